@@ -127,15 +127,6 @@ fn write_page(www: &Path) -> Result<()> {
     Ok(fs::set_permissions(page, Permissions::from_mode(0o755))?)
 }
 
-/// Runs a command on a host, and returns what it printed if it succeeded.
-fn on(host: &Host, line: &str) -> Result<String> {
-    let mut command = Command::new("ip");
-    command.args(["netns", "exec", &host.node.namespace, "sh", "-c", line]);
-    let output = command.output()?;
-    ensure!(output.status.success(), "{line}: {}", text(&output));
-    Ok(text(&output))
-}
-
 fn tasks_reach_what_their_host_reaches_under_its_address(network: &mut Network) -> Result<()> {
     let first = &network.nodes.hosts[0].node.address;
     until("it has a way out", || {
@@ -154,28 +145,28 @@ fn strangers_reach_no_task_and_no_names_though_they_have_a_route(network: &mut N
     let ask = format!("dig +tries=1 +time=1 @{gateway} client.shoal.internal");
     let fetches = [format!("{FETCH} http://{v4}/cgi-bin/who"), format!("{FETCH} http://[{v6}]/cgi-bin/who")];
     for (way, number) in [(first, 1), (second, 2)] {
-        on(stranger, &format!("ip route replace 10.64.0.0/10 via {}", way.node.address))?;
-        on(stranger, &format!("ip -6 route replace fd00::/8 via 2001:db8::{number}"))?;
+        stranger.shell(&format!("ip route replace 10.64.0.0/10 via {}", way.node.address))?;
+        stranger.shell(&format!("ip -6 route replace fd00::/8 via 2001:db8::{number}"))?;
         for line in fetches.iter().chain([&ask]) {
-            let said = on(stranger, line);
+            let said = stranger.shell(line);
             ensure!(said.is_err(), "through {}: {line}: {said:?}", way.node.name);
         }
         for line in &fetches {
-            on(way, line).context("a node's host reaches tasks")?;
+            way.shell(line).context("a node's host reaches tasks")?;
         }
     }
-    ensure!(on(first, &ask)?.contains("ANSWER: 1"), "the host asks there, too");
-    on(stranger, &format!("ip route replace 10.64.0.0/10 via {}", first.node.address))?;
-    on(stranger, "ip -6 route replace fd00::/8 via 2001:db8::1")?;
+    ensure!(first.shell(&ask)?.contains("ANSWER: 1"), "the host asks there, too");
+    stranger.shell(&format!("ip route replace 10.64.0.0/10 via {}", first.node.address))?;
+    stranger.shell("ip -6 route replace fd00::/8 via 2001:db8::1")?;
     until("without the rules its routes lead there", || {
-        on(first, "nft flush ruleset")?;
-        fetches.iter().chain([&ask]).try_for_each(|line| on(stranger, line).map(drop))
+        first.shell("nft flush ruleset")?;
+        fetches.iter().chain([&ask]).try_for_each(|line| stranger.shell(line).map(drop))
     })?;
     until("the rules are back", || {
-        ensure!(on(stranger, &fetches[0]).is_err());
+        ensure!(stranger.shell(&fetches[0]).is_err());
         Ok(())
     })?;
-    on(stranger, "ip route del 10.64.0.0/10 && ip -6 route del fd00::/8").map(drop)
+    stranger.shell("ip route del 10.64.0.0/10 && ip -6 route del fd00::/8").map(drop)
 }
 
 fn tasks_reach_only_those_that_share_a_network_with_them(network: &mut Network) -> Result<()> {
@@ -218,22 +209,21 @@ fn a_task_sends_from_no_address_but_its_own(network: &mut Network) -> Result<()>
     let first = &network.nodes.hosts[0];
     network.serve("forger", "node1", "--cap-add NET_ADMIN")?;
     let (own, to) = (network.addresses("forger.1")?, network.addresses("client.1")?);
-    on(first, "nft 'add table inet mine; add chain inet mine seen { type filter hook forward priority 50; }'")?;
+    first.shell("nft 'add table inet mine; add chain inet mine seen { type filter hook forward priority 50; }'")?;
     for (own, to, version) in [(&own[0], &to[0], "ip"), (&own[1], &format!("[{}]", to[1]), "ip6")] {
         let end = own.rfind(['.', ':']).context("an address")? + 1;
         let forged = format!("{}250", &own[..end]);
         network.shell("forger.1", &format!("busybox ip addr add {forged} dev eth0"))?;
         for (from, passes) in [(own, true), (&forged, false)] {
-            on(
-                first,
-                &format!("nft flush chain inet mine seen; nft add rule inet mine seen {version} saddr {from} counter"),
-            )?;
+            first.shell(&format!(
+                "nft flush chain inet mine seen; nft add rule inet mine seen {version} saddr {from} counter"
+            ))?;
             network.shell("forger.1", &format!("{FETCH} --interface {from} http://{to}/cgi-bin/who; true"))?;
-            let seen = on(first, "nft list chain inet mine seen")?;
+            let seen = first.shell("nft list chain inet mine seen")?;
             ensure!(seen.contains("packets 0 ") != passes, "{seen}");
         }
     }
-    on(first, "nft delete table inet mine")?;
+    first.shell("nft delete table inet mine")?;
     first.ok("service rm forger").map(drop)
 }
 
@@ -257,7 +247,7 @@ fn internal_networks_have_no_way_out(network: &mut Network) -> Result<()> {
 fn only_services_that_ask_for_it_have_metadata(network: &mut Network) -> Result<()> {
     let first = &network.nodes.hosts[0];
     let [v4, v6] = network.addresses("client.1")?;
-    let listed = |version: u8| on(first, &format!("nft list set inet shoal metadata{version}"));
+    let listed = |version: u8| first.shell(&format!("nft list set inet shoal metadata{version}"));
     ensure!(!listed(4)?.contains(&v4) && !listed(6)?.contains(&v6));
     let output = first.node.command("service update --detach --label-add shoal.metadata=yes client")?;
     ensure!(text(&output).contains("it may be \"closed\" (the default) or \"open\""), "{}", text(&output));
@@ -271,9 +261,9 @@ fn only_services_that_ask_for_it_have_metadata(network: &mut Network) -> Result<
 
 fn rules_that_somebody_flushed_come_back(network: &mut Network) -> Result<()> {
     let first = &network.nodes.hosts[0];
-    on(first, "nft flush ruleset")?;
+    first.shell("nft flush ruleset")?;
     let begun = Instant::now();
-    until("the rules are back", || on(first, "nft list table inet shoal"))?;
+    until("the rules are back", || first.shell("nft list table inet shoal"))?;
     println!("     after {:.1} s", begun.elapsed().as_secs_f64());
     ensure!(network.who("client.1", &network.stranger.node.address)? == first.node.address);
     ensure!(first.said().contains("somebody has removed the packet rules"), "{}", first.said());
@@ -282,8 +272,7 @@ fn rules_that_somebody_flushed_come_back(network: &mut Network) -> Result<()> {
 
 fn a_firewall_that_drops_packets_of_tasks_is_named_with_what_to_type(network: &mut Network) -> Result<()> {
     let (first, address) = (&network.nodes.hosts[0], &network.stranger.node.address);
-    on(
-        first,
+    first.shell(
         "nft 'add table inet mine; add chain inet mine strict { type filter hook forward priority 0; policy drop; }'",
     )?;
     let warning = until("its status names the chain", || {
@@ -293,14 +282,14 @@ fn a_firewall_that_drops_packets_of_tasks_is_named_with_what_to_type(network: &m
         ensure!(warning.contains("chain strict of table inet mine"), "{warning}");
         Ok(warning.to_owned())
     })?;
-    on(first, warning.split('`').nth(1).context("a command")?)?;
+    first.shell(warning.split('`').nth(1).context("a command")?)?;
     ensure!(network.who("client.1", address)? == first.node.address);
     until("all is well", || {
         let status = first.get("/shoal/status")?;
         ensure!(status["warnings"] == json!([]), "{status}");
         Ok(())
     })?;
-    on(first, "nft delete table inet mine").map(drop)
+    first.shell("nft delete table inet mine").map(drop)
 }
 
 fn a_task_sees_the_address_of_a_client_outside_whichever_node_that_reaches(network: &mut Network) -> Result<()> {
@@ -311,7 +300,7 @@ fn a_task_sees_the_address_of_a_client_outside_whichever_node_that_reaches(netwo
         until(&format!("{address} leads to the task, which sees the client"), || {
             for _ in 0..5 {
                 let seen =
-                    on(stranger, &format!("curl --silent --show-error --max-time 2 {address}:8080/cgi-bin/who"))?;
+                    stranger.shell(&format!("curl --silent --show-error --max-time 2 {address}:8080/cgi-bin/who"))?;
                 ensure!(seen.trim() == client, "{seen}");
             }
             Ok(())
@@ -346,13 +335,13 @@ fn one_address_stands_for_all_tasks_of_a_service(network: &mut Network) -> Resul
 fn rules_outlive_the_daemon_and_go_with_a_node_that_leaves(network: &mut Network) -> Result<()> {
     let last = &mut network.nodes.hosts[2];
     last.end()?;
-    on(last, "nft list table inet shoal")?;
+    last.shell("nft list table inet shoal")?;
     last.up(&[])?;
     network.nodes.agree()?;
     let last = &mut network.nodes.hosts[2];
-    on(last, "nft list table inet shoal")?;
+    last.shell("nft list table inet shoal")?;
     last.ok("leave")?;
     ensure!(last.ended()?, "{}", last.said());
-    ensure!(on(last, "nft list ruleset")?.is_empty());
+    ensure!(last.shell("nft list ruleset")?.is_empty());
     Ok(())
 }

@@ -5,6 +5,7 @@
 
 #![expect(clippy::print_stdout, reason = "these tests are their own harness")]
 
+#[allow(dead_code, reason = "other tests use the rest of it")]
 #[path = "support/hosts.rs"]
 mod hosts;
 #[path = "support/load.rs"]

@@ -51,6 +51,7 @@ impl Cluster {
             Command::CreateData { kind, new, bytes, encrypted } => self.create_data(kind, new, bytes, &encrypted),
             Command::LabelData { kind, id, version, labels } => self.label_data(kind, &id, version, labels),
             Command::RemoveData { kind, id } => self.remove_data(kind, &id),
+            Command::UpdateSettings { version, verbatim } => self.update_settings(version, verbatim),
             Command::HoldFormat(hold) => self.hold_format(hold),
             Command::HandOver => {
                 self.membership.hand_over(self.now.mono);
@@ -274,6 +275,9 @@ impl Cluster {
 
     fn write_service(&mut self, service: Service) -> Result<Receipt, CommandError> {
         self.check_format(service.format())?;
+        if !service.spec.placement.spread.iter().all(|spread| spread.attribute().is_plain()) {
+            self.check_format(4)?;
+        }
         let receipt = Receipt::Service { id: service.id, version: service.version };
         let before = self.intent.service(&service.id).filter(|before| before.rollout != service.rollout);
         let verdict = before.and_then(verdict_key);

@@ -18,6 +18,7 @@ pub mod range;
 pub mod removal;
 pub mod service;
 pub mod update;
+pub mod verbatim;
 
 mod digest;
 mod entry;
@@ -389,7 +390,7 @@ impl Intent {
             }
             Some(Kind::Block) => self.block_changes += 1,
             Some(Kind::Verdict) => self.verdict_changes += 1,
-            Some(Kind::Network | Kind::Secret | Kind::Config | Kind::Part) | None => {}
+            Some(Kind::Network | Kind::Secret | Kind::Config | Kind::Part | Kind::Settings) | None => {}
         }
     }
 }

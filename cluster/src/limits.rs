@@ -60,6 +60,8 @@ pub const ALL_DATA_BYTES_MAX: usize = INTENT_BYTES_MAX / 2;
 
 /// Bytes of all labels of one network, secret or config.
 pub const LABELS_BYTES_MAX: usize = VALUE_BYTES_MAX / 2;
+/// Bytes of the verbatim fields of a network, beside its labels, or of the shoal.
+pub const VERBATIM_BYTES_MAX: usize = VALUE_BYTES_MAX / 4;
 
 /// Networks, aliases on one network, ports, secrets and configs of one service, of each.
 pub const ATTACHMENTS_MAX: usize = 64;

@@ -14,10 +14,11 @@ use crate::id::{NodeId, ServiceId, TaskId};
 use crate::intent::conflict::Conflict;
 use crate::intent::format::Upgrade;
 use crate::intent::job::SlotSet;
-use crate::intent::node::NodeIntent;
+use crate::intent::node::{NodeIntent, NodeTimes};
 use crate::intent::object::{DataKind, DataSpec, Encrypted, NetworkSpec, Objects};
 use crate::intent::service::container::VolumeName;
 use crate::intent::update::Verdict;
+use crate::intent::verbatim::Settings;
 use crate::membership::member::{Member, MemberState, Role};
 use crate::name::Name;
 use crate::plan::names::Names;
@@ -49,6 +50,10 @@ pub struct Views {
     pub removed: BTreeMap<NodeId, NodeId>,
     /// The specs of nodes.
     pub nodes: BTreeMap<NodeId, NodeIntent>,
+    /// When each node came and was last changed.
+    pub node_times: Arc<BTreeMap<NodeId, NodeTimes>>,
+    /// What operators wrote on the shoal as a whole.
+    pub settings: Settings,
     /// Which node runs each slot, by the plan; the slots of global services have numbers that stand for nodes.
     pub assignments: Assignments,
     /// The completed slots of each job.

@@ -6,6 +6,7 @@ mod support;
 
 use std::time::Duration;
 
+use shoal_cluster::intent::constraint::Spread;
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::name::Name;
 use shoal_cluster::intent::service::container::{Mount, VolumeName, VolumeOptions};
@@ -82,6 +83,27 @@ fn operators_hold_the_format_and_let_it_go() {
     assert!(matches!(&error, CommandError::FormatBehind { behind, .. } if behind.is_empty()), "{error}");
     world.apply(1, Command::HoldFormat(false)).unwrap();
     world.run_until("it rises", |world| in_force(world) == [FORMAT; 2]);
+}
+
+#[test]
+fn settings_and_any_label_to_spread_over_wait_for_format_4() {
+    let mut world = World::tuned(2, |config| config.meta.wire_version = if config.epoch == 1 { 3 } else { FORMAT });
+    world.run_until("format 3 is in force", |world| in_force(world) == [3; 2]);
+    let mut spread = spec("web", 2);
+    spread.placement.spread = vec![Spread::parse("node.labels.rack:row").unwrap()];
+    let settings = Command::UpdateSettings { version: 1, verbatim: [("Name".into(), "1".into())].into() };
+    let commands = [Command::CreateService(spread), settings.clone()];
+    for command in commands.clone() {
+        assert!(matches!(world.apply(0, command), Err(CommandError::FormatBehind { needs: 4, .. })));
+    }
+    (0..2).for_each(|number| replace(&mut world, number));
+    world.run_until("it rises", |world| in_force(world) == [FORMAT; 2]);
+    for command in commands {
+        world.apply(0, command).unwrap();
+    }
+    world.run_until("the other knows", |world| world.views(1).settings.version == 1);
+    assert!(matches!(world.apply(1, settings), Err(CommandError::OutOfSequence { .. })));
+    assert_eq!(world.views(0).node_times.clone(), world.views(1).node_times);
 }
 
 /// Returns a service as a later release writes it: with a field that nobody here knows.

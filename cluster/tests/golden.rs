@@ -27,6 +27,7 @@ use shoal_cluster::intent::service::health::{HealthCheck, HealthTest};
 use shoal_cluster::intent::service::network::{Attachment, Endpoint, EndpointMode, Port, Protocol, PublishMode};
 use shoal_cluster::intent::service::{ImageRef, PlacementSpec, Reserved, Service, ServiceSpec, TaskSpec};
 use shoal_cluster::intent::update::{FailureAction, Rollout, Ruling, UpdateConfig, UpdateOrder, Verdict};
+use shoal_cluster::intent::verbatim::{Settings, Verbatim};
 use shoal_cluster::membership::MembershipMessage;
 use shoal_cluster::membership::member::{Member, MemberState, NodeMeta, Role};
 use shoal_cluster::membership::message::{Body, Update};
@@ -122,6 +123,14 @@ fn service_of_format_2() -> Service {
 /// It has one of its ports since an update.
 fn service_of_format_3() -> Service {
     Service { ports_ms: BTreeMap::from([((Protocol::Udp, 8080), 1_700_000_000_001)]), ..service() }
+}
+
+fn service_of_format_4() -> Service {
+    Service { spec: ServiceSpec { verbatim: verbatim(), ..service().spec }, ..service() }
+}
+
+fn verbatim() -> Verbatim {
+    [("Name".into(), "1".into())].into()
 }
 
 trait IntoService {
@@ -329,7 +338,7 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
         ("record member", Record::Member(member()).encode()),
         ("service", wire::encode(&service())),
         ("node intent", wire::encode(&node_intent())),
-        ("network", wire::encode(&object("back", NetworkSpec { attachable: true, internal: false }))),
+        ("network", wire::encode(&object("back", NetworkSpec { attachable: true, ..NetworkSpec::default() }))),
         ("secret", wire::encode(&object("key", DataSpec { bytes: 500 * 1024 }))),
         ("part", wire::encode(&part())),
         ("verdict", wire::encode(&ruling())),
@@ -340,6 +349,12 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
         ("format", wire::encode(&2_u16)),
         ("record raised", Record::Entry(raised()).encode()),
         ("service of format 3", grown::encode(&service_of_format_3())),
+        ("service of format 4", grown::encode(&service_of_format_4())),
+        (
+            "network of format 4",
+            grown::encode(&object("back", NetworkSpec { verbatim: verbatim(), ..Default::default() })),
+        ),
+        ("settings", grown::encode(&Settings { version: 2, index: 0, updated_ms: 300, verbatim: verbatim() })),
     ]
 }
 
@@ -362,7 +377,7 @@ fn every_encoding_reads_back_as_itself() {
     for (_, bytes) in messages().into_iter().filter(|(name, _)| name.starts_with("record")) {
         assert_eq!(Record::decode(&bytes).map(|record| record.encode()), Ok(bytes));
     }
-    for service in [service(), service_of_format_2(), service_of_format_3()] {
+    for service in [service(), service_of_format_2(), service_of_format_3(), service_of_format_4()] {
         assert_eq!(grown::decode(&grown::encode(&service)), Ok((service, None)));
     }
 }

@@ -7,6 +7,7 @@
 //! containers only whether one could be made as a spec says.
 
 mod attach;
+mod attachments;
 mod attempts;
 mod body;
 mod conflicts;
@@ -15,6 +16,7 @@ mod containers;
 mod data;
 mod disk;
 mod distribution;
+mod engine;
 mod error;
 mod events;
 mod exec;
@@ -30,6 +32,7 @@ mod plan;
 mod ports;
 pub mod rollouts;
 mod router;
+mod server;
 mod services;
 mod shoal;
 mod socket;
@@ -54,11 +57,11 @@ use axum::body::Body;
 use futures::future::BoxFuture;
 use shoal_cluster::intent::name::Name;
 use shoal_cluster::membership::member::Role;
-use shoal_cluster::{Command, NodeId, Views};
+use shoal_cluster::{Command, CommandError, NodeId, Views};
 use shoal_images::progress::Progress;
 use shoal_images::registry::Login;
 use shoal_images::{Digest, ImageStore, Reference};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use crate::commands::{self, Applied, ApplyError, CommandRequest};
 use crate::copies::Copies;
@@ -69,8 +72,10 @@ use crate::tasks::TaskRouter;
 use crate::volumes::Volumes;
 use error::ApiError;
 
+pub use engine::{Endpoints, Enter, Standing};
 pub use events::{Events, watch as watch_events};
 pub use exec::Instances as Execs;
+pub use server::Server;
 pub use socket::{ApiSocket, SocketError};
 pub use spec::{accept_outline, of_models};
 
@@ -106,8 +111,8 @@ pub struct NodeHandle {
     pub execs: Arc<Execs>,
     /// What happened lately.
     pub events: Arc<Events>,
-    /// Where it is asked to leave the shoal for good; the answer comes once it has left.
-    pub leave: mpsc::Sender<oneshot::Sender<()>>,
+    /// Whether it is in a shoal.
+    pub standing: Standing,
     /// Which nodes run on two machines.
     pub copies: Arc<Copies>,
     /// The published ports of this node.
@@ -171,6 +176,8 @@ pub struct NodeInfo {
     pub advertised: String,
     /// Where it answers DNS queries, each as `address:port`.
     pub dns: Vec<String>,
+    /// When its shoal was founded, in milliseconds since the Unix epoch.
+    pub founded_ms: u64,
     /// When it was started, in milliseconds since the Unix epoch.
     pub started_ms: u64,
     /// The tokens that admit others, if this node may admit.
@@ -201,6 +208,19 @@ impl NodeHandle {
     /// Returns `true` if this node was removed from its shoal.
     fn is_removed(&self) -> bool {
         self.views.borrow().removed.contains_key(&self.about.id)
+    }
+
+    /// Returns `true` if this node is in no shoal yet.
+    fn waits(&self) -> bool {
+        matches!(self.standing, Standing::Waits(_))
+    }
+
+    /// Refuses on a worker.
+    fn check_manager(&self) -> Result<(), ApiError> {
+        match self.about.role {
+            Role::Manager => Ok(()),
+            Role::Worker => Err(ApplyError::from(CommandError::NotManager).into()),
+        }
     }
 
     /// Has the core carry out a command, and returns once that is durable here, and on another node if one is up and
@@ -239,9 +259,4 @@ pub async fn refuse(socket: ApiSocket, message: String) {
     };
     let router = Router::new().fallback(refuse);
     connections::serve(socket, router, connections::Limits::default(), std::future::pending()).await;
-}
-
-/// Answers requests until `stopped` is ready; answers that are under way then have a moment to end.
-pub async fn serve(socket: ApiSocket, node: NodeHandle, stopped: impl Future<Output = ()>) {
-    connections::serve(socket, router::router(node), connections::Limits::default(), stopped).await;
 }

@@ -5,6 +5,7 @@
 
 mod conflicts;
 mod data;
+pub mod enter;
 mod events;
 mod exec;
 mod image;
@@ -131,7 +132,7 @@ pub enum ClientCommand {
     Version,
     /// Log in to a registry; logins of root are also used by the node on this machine.
     Login(login::LoginArgs),
-    /// Leave the shoal for good: move this node's tasks to others, delete its identity, and stop it.
+    /// Leave the shoal for good: move this node's tasks to others, and delete its identity.
     Leave {
         /// Leave even if no other node is up, which deletes the shoal's last state.
         #[arg(short, long)]

@@ -53,6 +53,16 @@ pub fn address(towards: Option<SocketAddr>) -> IpAddr {
     routed.ok().or_else(interface).unwrap_or(Ipv4Addr::LOCALHOST.into())
 }
 
+/// Returns the address of the interface of this name, IPv4 if it has one.
+pub fn address_of(name: &str) -> Option<IpAddr> {
+    let named = nix::ifaddrs::getifaddrs().ok()?.filter(|interface| interface.interface_name == name);
+    let addresses = named.filter_map(|interface| interface.address).filter_map(|address| {
+        let v6 = || Some(address.as_sockaddr_in6()?.ip()).filter(|v6| !v6.is_unicast_link_local()).map(IpAddr::V6);
+        address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip())).or_else(v6)
+    });
+    addresses.min_by_key(IpAddr::is_ipv6)
+}
+
 /// Returns the first IPv4 address of an interface that is up and is not loopback.
 fn interface() -> Option<IpAddr> {
     use nix::net::if_::InterfaceFlags;

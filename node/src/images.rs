@@ -81,7 +81,8 @@ pub enum ImageError {
 pub struct Images {
     own: NodeId,
     store: Arc<ImageStore>,
-    transport: Transport,
+    /// The way to other nodes, once this one is in a shoal.
+    transport: Option<Transport>,
     registries: Registries,
     views: watch::Receiver<Arc<Views>>,
     list: watch::Sender<BTreeSet<String>>,
@@ -95,7 +96,7 @@ impl Images {
     pub fn new(
         own: NodeId,
         store: Arc<ImageStore>,
-        transport: Transport,
+        transport: Option<Transport>,
         registries: Registries,
         views: watch::Receiver<Arc<Views>>,
         list: watch::Sender<BTreeSet<String>>,

@@ -67,8 +67,13 @@ fn run_node(args: up::UpArgs) -> anyhow::Result<ExitCode> {
     // Within the hard limit this is never refused.
     let _ = host::allow_open_files();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let done = runtime.block_on(up::run(args));
+    let done = runtime.block_on(async {
+        match cli::enter::run(&args).await? {
+            Some(status) => Ok(status),
+            None => up::run(args).await.map(|()| ExitCode::SUCCESS),
+        }
+    });
     // Nothing that still waits for a peer or a file may hold up the exit.
     runtime.shutdown_background();
-    done.map(|()| ExitCode::SUCCESS)
+    done
 }

@@ -173,6 +173,9 @@ pub enum TaskRequest {
     Wait,
     /// Sets the size of its terminal.
     Resize(WindowSize),
+    /// Removes its container, which has ended. Never sent to another node.
+    #[serde(skip)]
+    Remove,
 }
 
 /// The response to a [`TaskRequest`].

@@ -212,6 +212,14 @@ impl Transport {
         self.shared.listen
     }
 
+    /// Listens at a further address, if it is free.
+    pub fn listen(&self, address: SocketAddr) {
+        if address.port() != self.shared.listen.port() {
+            // Fails only if the transport has ended.
+            let _ = self.commands.send(TransportCommand::Listen(address));
+        }
+    }
+
     /// Sends a message, connecting first where necessary. Dropped and counted if it is longer than
     /// [`PAYLOAD_BYTES_MAX`], if the peer cannot be reached, or, oldest first, if too much waits for it.
     pub fn send(&self, to: NodeId, bytes: Vec<u8>) {
@@ -320,6 +328,12 @@ fn find_port(address: SocketAddr) -> Result<SocketAddr, TransportError> {
         Ok(address) => Ok(address),
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(TransportError::InUse { address }),
         Err(source) => Err(TransportError::Listen { address, source }),
+    }
+}
+
+fn listen_too(swarm: &mut Swarm<Behaviour>, address: SocketAddr) {
+    if !find_port(address).is_ok_and(|address| swarm.listen_on(multiaddress(address)).is_ok()) {
+        tracing::warn!(%address, "cannot listen there: nodes join at the address that `shoal join-token` prints");
     }
 }
 

@@ -7,58 +7,33 @@ mod about;
 mod args;
 mod copy;
 mod directory;
+mod engine;
+mod enter;
 mod names;
+mod node;
 mod parts;
 mod restart;
 mod seeds;
 mod stop;
 mod token;
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Context;
-use shoal_cluster::intent::name::Name;
-use shoal_cluster::limits::ENGINE_LABELS_BYTES_MAX;
-use shoal_cluster::membership::member::{Contacts, NodeMeta};
-use shoal_cluster::{Cluster, Config, Views, record};
-use shoal_dns::{DnsConfig, DnsServer, Upstreams};
-use shoal_images::registry::Registries;
-use shoal_overlay::Overlay;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 pub use self::args::UpArgs;
 use self::copy::RunsElsewhere;
-use self::directory::ViewsDirectory;
 use self::names::LastNames;
-use self::seeds::Seeds;
-pub use self::token::hide as hide_token;
-use crate::api::{self, NodeHandle, NodeInfo};
-use crate::commands::CommandRequest;
-use crate::copies::Copies;
-use crate::driver::{Clock, Driver, Inputs};
-use crate::error_chain::chain;
-use crate::executor::health::HealthStates;
-use crate::executor::{self, Executor};
-use crate::identity::{Identity, IdentityError, NodeKey, admission};
-use crate::images::{self, ImageSources, Images};
-use crate::lease::Lease;
+use self::node::{End, Node};
+pub use self::token::{hide as hide_token, to_join as token_to_join};
+use crate::api::{self, ApiSocket, Server};
+use crate::identity::Identity;
 use crate::ports::Ports;
-use crate::random::random;
-use crate::reconcile::{self, Targets};
-use crate::store::{DataDirectory, Store};
-use crate::tasks::{self, TaskRouter, Tasks};
-use crate::transport::Transport;
-use crate::volumes::Volumes;
-use crate::{host, telemetry, usage};
-
-/// Commands of operators that may wait for the driver.
-const COMMANDS_WAITING_MAX: usize = 256;
+use crate::store::DataDirectory;
+use crate::{executor, telemetry};
 
 /// Runs a node until it is told to stop, or until it cannot go on.
-pub async fn run(args: UpArgs) -> anyhow::Result<()> {
+pub async fn run(mut args: UpArgs) -> anyhow::Result<()> {
     telemetry::start(args.log_format, &args.log)?;
     if let Some(kept) = restart::keep(&args.socket, &args.data_dir) {
         return kept;
@@ -70,29 +45,55 @@ pub async fn run(args: UpArgs) -> anyhow::Result<()> {
     if let Some(elsewhere) = RunsElsewhere::noted(&args.data_dir) {
         return elsewhere.stand_aside(&args).await;
     }
-    match run_node(&args).await {
+    match run_node(&mut args).await {
         Err(error) => error.downcast::<RunsElsewhere>()?.stand_aside(&args).await,
         Ok(()) => Ok(()),
     }
 }
 
-async fn run_node(args: &UpArgs) -> anyhow::Result<()> {
+async fn run_node(args: &mut UpArgs) -> anyhow::Result<()> {
     let last = LastNames::take(&args.data_dir, &args.dns_listen);
     let (sockets, ports) = last.sockets();
     let ports = Arc::new(Ports::new(ports));
     let directory = DataDirectory::open(&args.data_dir)?;
-    let dns = new_dns(args);
+    let dns = parts::new_dns(args);
     last.answer(&dns, sockets).await;
-    let socket = api::bind(&args.socket).await?;
-    let (identity, contacts, is_new) = identify(args).await?;
-    let identity = Arc::new(identity);
-    let node = Node::start(args, &directory, Arc::clone(&identity), contacts, (dns, ports, last)).await?;
-    let stopping = Arc::new(Notify::new());
-    let serving = tokio::spawn(api::serve(socket, node.handle.clone(), {
-        let stopping = Arc::clone(&stopping);
-        async move { stopping.notified().await }
-    }));
-    about::announce(args, &identity, &node.handle.about, is_new);
+    let socket = match ApiSocket::inherited(&args.socket) {
+        Some(socket) => {
+            // They lead into the shoal that it has just left.
+            (args.seed, args.token_file) = (Vec::new(), None);
+            socket
+        }
+        None => api::bind(&args.socket).await?,
+    };
+    let server = Server::start(socket.clone());
+    let ran = async {
+        let stores = (parts::open_images(directory.path()).await?, parts::open_runtime(args, directory.path()).await?);
+        let (identity, is_new, asked) = match enter::by_flags(args).await? {
+            Some((identity, is_new)) => (identity, is_new, None),
+            None => match engine::wait(args, &stores, &server).await? {
+                Some((identity, asked)) => (identity, false, Some(asked)),
+                None => return Ok(false),
+            },
+        };
+        engine::recall(args);
+        let identity = Arc::new(identity);
+        let node = Node::start(args, &directory, Arc::clone(&identity), stores, (dns, ports, last)).await;
+        node.iter().for_each(|node| server.answer_for(node.handle.clone()));
+        if let Some(asked) = asked {
+            engine::answer(asked, node.as_ref().map(|node| &node.handle)).await;
+        }
+        let node = node?;
+        about::announce(args, &identity, &node.handle.about, is_new);
+        run_member(args, &directory, &node, &server).await
+    };
+    let has_left = ran.await;
+    server.finish().await;
+    if has_left? && args.engine { Err(engine::start_anew(&socket)) } else { Ok(()) }
+}
+
+/// Runs a member to its end. Returns `true` if it has left for good.
+async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, server: &Server) -> anyhow::Result<bool> {
     let (ended, asker) = match node.wait().await {
         Ok(End::Leaves(asker)) => {
             stop::stop(&node.handle, &node.executor, true).await;
@@ -117,275 +118,13 @@ async fn run_node(args: &UpArgs) -> anyhow::Result<()> {
         }
         Err(error) => (Err(error.context("the node ends, its tasks run on")), None),
     };
-    stopping.notify_one();
+    server.stop();
+    let has_left = asker.is_some();
     match asker {
         // Whoever asked may have gone.
         Some(asker) => drop(asker.send(())),
         None if ended.is_ok() => stop::stop(&node.handle, &node.executor, false).await,
         None => {}
     }
-    // A panic in an answer was logged where it happened.
-    let _ = serving.await;
-    ended
-}
-
-/// Why a node ends.
-enum End {
-    /// It was told to stop, and will be back.
-    Told,
-    /// It was told to make way for the next daemon, which takes over what runs.
-    Restarts,
-    /// Its identity runs at this address since before it started.
-    Elsewhere(SocketAddr),
-    /// It was asked to leave the shoal for good; whoever asked waits until it has.
-    Leaves(oneshot::Sender<()>),
-}
-
-/// Reads this node's identity or, the first time, founds a shoal or joins one. Returns also whom to ask for the way
-/// into the shoal, and whether that is new.
-async fn identify(args: &UpArgs) -> anyhow::Result<(Identity, Contacts, bool)> {
-    match Identity::load(&args.data_dir) {
-        Ok(identity) => {
-            // The file may go once the node has joined.
-            let is_gone = args.token_file.as_ref().is_some_and(|file| file.as_os_str() != "-" && !file.exists());
-            if let Some(token) = (!is_gone).then(|| token::read(args)).transpose()?.flatten() {
-                identity.check_token(&args.data_dir, &token)?;
-            }
-            // A node killed right after joining knows no member but those that its admission named.
-            let contacts = contacts_of(&identity);
-            return Ok((identity, contacts, false));
-        }
-        Err(IdentityError::Missing { .. }) => {}
-        Err(error) => return Err(error.into()),
-    }
-    let token = token::read(args)?;
-    let name = args.name.clone().unwrap_or_else(host::name);
-    if args.seed.is_empty() {
-        anyhow::ensure!(
-            token.is_none(),
-            "a token needs --seed HOST:PORT: the address of any node of the shoal to join"
-        );
-        return Ok((Identity::found(&args.data_dir, name.as_str())?, Vec::new(), true));
-    }
-    let token = token.context(
-        "--seed needs --token-file FILE or --token TOKEN: `shoal join-token` on a manager of the shoal prints it",
-    )?;
-    let key = NodeKey::generate();
-    let admitted = tokio::select! {
-        admitted = admission::join_any(&args.seed, &token, &key, name.as_str(), |seed, error| {
-            tracing::warn!(seed, error = chain(error), "not admitted yet");
-        }) => admitted?,
-        () = stop::told_to_stop() => anyhow::bail!("stopped before a seed admitted this node"),
-    };
-    let identity = Identity::adopt(&args.data_dir, name.as_str(), key, &admitted)?;
-    let contacts = contacts_of(&identity);
-    Ok((identity, contacts, false))
-}
-
-/// Returns whom to ask for the way into the shoal, with one address each.
-fn contacts_of(identity: &Identity) -> Contacts {
-    identity.contacts().iter().filter_map(|(id, addresses)| Some((*id, *addresses.first()?))).collect()
-}
-
-/// A running node.
-struct Node {
-    handle: NodeHandle,
-    executor: Arc<Executor>,
-    driver: tokio::sync::Mutex<tokio::task::JoinHandle<Result<(), crate::store::StoreError>>>,
-    leaves: tokio::sync::Mutex<mpsc::Receiver<oneshot::Sender<()>>>,
-    transport: Transport,
-}
-
-impl Node {
-    async fn start(
-        args: &UpArgs,
-        directory: &DataDirectory,
-        identity: Arc<Identity>,
-        contacts: Contacts,
-        (dns, ports, last): (Arc<DnsServer>, Arc<Ports>, LastNames),
-    ) -> anyhow::Result<Self> {
-        let (mut store, records) = Store::open(directory, identity.ca_fingerprint())?;
-        records.iter().try_for_each(|record| record::check_format(record))?;
-        let epoch = store.bump_epoch()?;
-        let (joiners, admissions) = admission::channel();
-        let copies = Arc::new(Copies::default());
-        let (transport, events) = Transport::start(&identity, args.listen, joiners, Arc::clone(&copies))?;
-        let data = directory.path();
-        let images = parts::open_images(data).await?;
-        let runtime = parts::open_runtime(args, data).await?;
-        let overlay = Arc::new(parts::start_overlay(args, &identity, transport.listen_address())?);
-        restart::take_interface();
-        let dns_addresses = listen_for_names(&dns, &args.dns_listen).await?;
-
-        let meta = describe(args, &identity, &transport, &overlay)?;
-        let (advertised, clock) = (meta.gossip, Clock::start());
-        let own = identity.node_id();
-        let config = Config::new(identity.ca_fingerprint(), epoch, meta, contacts, identity.signer()?);
-        let core = Cluster::restore(own, config, random(), clock.now(), records.into_iter())?;
-
-        transport.set_listed([(own, advertised)].into());
-        RunsElsewhere::check(data, &core, &transport).await?;
-
-        let (task_commands, commanded) = mpsc::unbounded_channel();
-        let (task_events, happened) = mpsc::unbounded_channel();
-        let (commands, requests) = mpsc::channel::<CommandRequest>(COMMANDS_WAITING_MAX);
-        // The first list counts as changed, so that the core hears it.
-        let (list, mut listed) = watch::channel(images::list_of(&images));
-        listed.mark_changed();
-        let (driver, views) =
-            Driver::new(core, clock, store, transport.clone(), task_commands, Lease::new(data.join("lease")));
-        reconcile::follow_members(&transport, &own, &views.borrow());
-        let registries = Registries::new(args.registries())?;
-        let images = Arc::new(Images::new(own, images, transport.clone(), registries, views.clone(), list));
-        run_images(&images, args.image_high_water);
-        let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the notes on health")?);
-        let volumes = Arc::new(Volumes::open(data.join("volumes")).context("cannot open the volumes")?);
-        let executor = Arc::new(Executor {
-            node: own,
-            node_name: identity.name().to_owned(),
-            cgroup_parent: format!("shoal/{own}"),
-            limits_where_possible: args.limits_where_possible,
-            runtime,
-            overlay: Arc::clone(&overlay),
-            images: Arc::clone(&images),
-            dns: Arc::clone(&dns),
-            volumes: Arc::clone(&volumes),
-            health: Arc::clone(&health),
-            data_key: identity.data_key().clone(),
-            lease: data.join("lease"),
-            files: args.data_dir.join("files"),
-            views: views.clone(),
-            events: task_events,
-            stopping: CancellationToken::new(),
-            supervisors: TaskTracker::new(),
-        });
-        serve_peers(&transport, &images);
-        let task_router = serve_tasks(&executor, &transport);
-        let members = Arc::new(ViewsDirectory { own, views: views.clone() });
-        tokio::spawn(admission::serve(Arc::clone(&identity), members, admissions));
-        tokio::spawn(executor::run(Arc::clone(&executor), commanded));
-        let targets = Targets { own, transport: transport.clone(), overlay, dns, ports: Arc::clone(&ports) };
-        tokio::spawn(reconcile::run(targets, last.fill(views.clone())));
-        tokio::spawn(Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
-        let usage = usage::watch(&executor);
-        let inputs = Inputs { transport: events, tasks: happened, images: listed, usage, commands: requests };
-        let driver = tokio::sync::Mutex::new(tokio::spawn(driver.run(inputs)));
-        let about = about::about(args, &identity, advertised, dns_addresses, &transport, &executor.overlay)?;
-        let (leave, leaves) = mpsc::channel(1);
-        let handle = handle(views, (commands, leave), about, &images, (health, volumes, copies, ports), task_router);
-        let events = Arc::clone(&handle.events);
-        tokio::spawn(api::watch_events(events, own, Arc::clone(&handle.task_router), handle.views.clone()));
-        Ok(Self { handle, executor, driver, leaves: tokio::sync::Mutex::new(leaves), transport })
-    }
-
-    /// Waits until somebody wants the node to stop, or its disk fails.
-    async fn wait(&self) -> anyhow::Result<End> {
-        let (mut driver, mut leaves) = (self.driver.lock().await, self.leaves.lock().await);
-        tokio::select! {
-            ended = &mut *driver => {
-                ended.context("the driver panicked; see the log above")?.map(|()| End::Told).map_err(Into::into)
-            }
-            Some(asker) = leaves.recv() => Ok(End::Leaves(asker)),
-            () = stop::told_to_stop() => Ok(End::Told),
-            () = restart::told_to() => Ok(End::Restarts),
-            address = self.handle.copies.first() => Ok(End::Elsewhere(address)),
-        }
-    }
-}
-
-fn new_dns(args: &UpArgs) -> Arc<DnsServer> {
-    let upstreams = if args.upstream.is_empty() { Upstreams::System } else { Upstreams::List(args.upstream.clone()) };
-    Arc::new(DnsServer::new(DnsConfig { upstreams, allowed: args.dns_allow.clone(), ..DnsConfig::default() }))
-}
-
-/// Returns what this node tells all others of itself.
-fn describe(args: &UpArgs, identity: &Identity, transport: &Transport, overlay: &Overlay) -> anyhow::Result<NodeMeta> {
-    let listen = transport.listen_address();
-    let address = args.advertise_addr.unwrap_or_else(|| {
-        let seed = || args.seed.iter().find_map(|seed| seed.parse().ok());
-        if listen.ip().is_unspecified() { host::address(seed()) } else { listen.ip() }
-    });
-    let label_bytes: usize = args.label.iter().map(|(key, value)| key.len() + value.len()).sum();
-    anyhow::ensure!(
-        label_bytes <= ENGINE_LABELS_BYTES_MAX,
-        "the engine labels have {label_bytes} bytes, at most {ENGINE_LABELS_BYTES_MAX} are allowed: every node keeps \
-         them; use node labels (`shoal node update --label-add`) for the rest"
-    );
-    Ok(NodeMeta {
-        tunnel: SocketAddr::new(address, overlay.listen_address().port()),
-        labels: args.label.iter().cloned().collect(),
-        software: env!("CARGO_PKG_VERSION").to_owned(),
-        os: std::env::consts::OS.to_owned(),
-        architecture: host::architecture().to_owned(),
-        nano_cpus: host::nano_cpus(),
-        memory_bytes: host::memory_bytes(),
-        ..NodeMeta::new(Name::new(identity.name())?, SocketAddr::new(address, listen.port()), identity.role())
-    })
-}
-
-/// Returns where DNS is answered, besides the overlay.
-async fn listen_for_names(dns: &DnsServer, wanted: &[SocketAddr]) -> anyhow::Result<Vec<SocketAddr>> {
-    let mut addresses = Vec::new();
-    for address in wanted {
-        addresses.push(dns.listen(*address).await?);
-    }
-    Ok(addresses)
-}
-
-/// Keeps room for images, and fetches them ahead.
-fn run_images(images: &Arc<Images>, high_water: u8) {
-    tokio::spawn(images::space::watch(Arc::clone(images), high_water));
-    tokio::spawn(images::prefetch::run(Arc::clone(images), high_water));
-}
-
-/// Lets managers ask for this node's tasks, and returns the way to those of all nodes.
-fn serve_tasks(executor: &Executor, transport: &Transport) -> TaskRouter {
-    let health = Arc::clone(&executor.health);
-    let local: Arc<dyn Tasks> = Arc::new(tasks::LocalTasks::new(executor.runtime.clone(), health));
-    tasks::serve(executor.node, transport, Arc::clone(&local), executor.views.clone());
-    tasks::router(executor.node, local, transport.clone(), executor.views.clone())
-}
-
-/// Lets peers read this node's blobs.
-fn serve_peers(transport: &Transport, images: &Images) {
-    let store = Arc::clone(images.store());
-    transport.serve_blobs(Arc::new(move |digest: &str| {
-        let digest = digest.parse().ok()?;
-        let whole = store.open_blob(&digest).map(Into::into);
-        whole.or_else(|| store.open_unfinished(&digest).map(Into::into))
-    }));
-}
-
-fn handle(
-    views: watch::Receiver<Arc<Views>>,
-    (commands, leave): (mpsc::Sender<CommandRequest>, mpsc::Sender<oneshot::Sender<()>>),
-    about: NodeInfo,
-    images: &Arc<Images>,
-    (health, volumes, copies, ports): (Arc<HealthStates>, Arc<Volumes>, Arc<Copies>, Arc<Ports>),
-    task_router: TaskRouter,
-) -> NodeHandle {
-    let images_changed = Arc::new(Notify::new());
-    let (changed, publishing) = (Arc::clone(&images_changed), Arc::clone(images));
-    tokio::spawn(async move {
-        loop {
-            changed.notified().await;
-            publishing.changed();
-        }
-    });
-    NodeHandle {
-        views,
-        commands,
-        about: Arc::new(about),
-        volumes,
-        health,
-        images: Arc::clone(images.store()),
-        images_changed,
-        sources: Arc::new(ImageSources(Arc::clone(images))),
-        task_router,
-        execs: Arc::default(),
-        events: Arc::default(),
-        leave,
-        copies,
-        ports,
-    }
+    ended.map(|()| has_left)
 }

@@ -173,7 +173,7 @@ impl Host {
         let log = fs::File::options().create(true).append(true).open(self.node.directory.join("log"))?;
         let mut command = Command::new(&self.program);
         command.arg("--socket").arg(self.node.socket()).args(["up", "--name", &self.node.name]);
-        command.args(["--listen", &format!("{}:7946", self.node.address), "--upstream", "127.0.0.1:9"]);
+        command.env("SHOAL_LISTEN", format!("{}:7946", self.node.address)).args(["--upstream", "127.0.0.1:9"]);
         command.arg("--data-dir").arg(self.node.directory.join("data")).args(arguments);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.daemon = Some(inside(&self.node.namespace, move || command.spawn())??);
@@ -196,6 +196,18 @@ impl Host {
         signal(i32::try_from(daemon.id())?, Signal::SIGUSR2)?;
         daemon.wait()?;
         Ok(())
+    }
+
+    /// Sends a signal to the daemon.
+    pub(crate) fn signal(&self, which: Signal) -> Result<()> {
+        signal(i32::try_from(self.daemon.as_ref().context("it runs")?.id())?, which)
+    }
+
+    /// Runs a line of shell on it, and returns what that printed if it succeeded.
+    pub(crate) fn shell(&self, line: &str) -> Result<String> {
+        let output = Command::new("ip").args(["netns", "exec", &self.node.namespace, "sh", "-c", line]).output()?;
+        ensure!(output.status.success(), "{line}: {}", text(&output));
+        Ok(text(&output))
     }
 
     /// Waits until the daemon has ended by itself; tells whether it said that all went well.

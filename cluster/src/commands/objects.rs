@@ -1,4 +1,4 @@
-//! Commands on networks, secrets and configs.
+//! Commands on networks, secrets, configs and the settings of the shoal.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -13,19 +13,34 @@ use crate::intent::object::{
 };
 use crate::intent::service::file::FileMount;
 use crate::intent::service::{Service, ServiceSpec};
+use crate::intent::verbatim::{VERBATIM_FORMAT, Verbatim};
 use crate::io::{CommandError, NewObject, Receipt};
-use crate::limits::{ALL_DATA_BYTES_MAX, DATA_BYTES_MAX, ENCRYPTION_BYTES_MAX, OBJECTS_MAX};
+use crate::limits::{ALL_DATA_BYTES_MAX, DATA_BYTES_MAX, ENCRYPTION_BYTES_MAX, OBJECTS_MAX, VERBATIM_BYTES_MAX};
+use crate::wire::grown::Grows;
 
 /// What error messages call a network.
 const NETWORK: &str = "network";
 
 impl Cluster {
+    pub(super) fn update_settings(&mut self, named: u64, verbatim: Verbatim) -> Result<Receipt, CommandError> {
+        let name = ObjectName::built_in();
+        check_read("swarm", &name, named, self.intent.settings().index)?;
+        check_verbatim("swarm", &name, &verbatim)?;
+        self.check_format(VERBATIM_FORMAT)?;
+        self.check_understood(&Key::settings())?;
+        let entry = self.intent.write_settings(self.now.wall_ms, verbatim);
+        self.publish(entry);
+        Ok(Receipt::Done)
+    }
+
     pub(super) fn create_network(&mut self, new: NewObject, spec: NetworkSpec) -> Result<Receipt, CommandError> {
         if new.name.as_str() == BUILT_IN {
             return Err(CommandError::ObjectTaken { what: NETWORK, name: new.name });
         }
         check_new(NETWORK, self.intent.networks(), &new)?;
+        check_verbatim(NETWORK, &new.name, &spec.verbatim)?;
         let network: Network = self.object(new, spec);
+        self.check_format(network.format())?;
         let entry = self.intent.write_network(self.now.wall_ms, &network);
         self.publish(entry);
         Ok(Receipt::Done)
@@ -166,4 +181,11 @@ fn check_labels(what: &'static str, name: &ObjectName, labels: &BTreeMap<String,
 fn find<'a, T>(what: &'static str, objects: &'a Objects<T>, id: &ObjectId) -> Result<&'a Object<T>, CommandError> {
     let found = objects.values().find(|object| object.id == *id);
     found.ok_or_else(|| CommandError::NoSuchObject { what, name: id.to_string() })
+}
+
+fn check_verbatim(what: &'static str, name: &ObjectName, verbatim: &Verbatim) -> Result<(), CommandError> {
+    match crate::wire::encode(verbatim).len() <= VERBATIM_BYTES_MAX {
+        true => Ok(()),
+        false => Err(CommandError::TooManyBytes { what, name: name.clone(), bytes_max: VERBATIM_BYTES_MAX }),
+    }
 }

@@ -57,7 +57,14 @@ impl Entry {
             Some(Kind::Block | Kind::Volume | Kind::Completions) => true,
             Some(Kind::Node) => self.key == Key::node(&author),
             Some(
-                Kind::Service | Kind::Verdict | Kind::Network | Kind::Secret | Kind::Config | Kind::Part | Kind::Format,
+                Kind::Service
+                | Kind::Verdict
+                | Kind::Network
+                | Kind::Secret
+                | Kind::Config
+                | Kind::Part
+                | Kind::Format
+                | Kind::Settings,
             )
             | None => false,
         };

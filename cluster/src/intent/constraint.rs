@@ -77,10 +77,15 @@ pub enum ConstraintError {
 }
 
 impl Attribute {
+    /// Returns `true` if a constraint can name it. Preferences can name any label, since format 4.
+    pub fn is_plain(&self) -> bool {
+        !matches!(self, Self::NodeLabel(name) | Self::EngineLabel(name) if !is_label(name))
+    }
+
     fn parse(text: &str) -> Option<Self> {
         let label = |prefix: &str| {
             let name = text.get(..prefix.len()).filter(|start| start.eq_ignore_ascii_case(prefix));
-            name.map(|_| &text[prefix.len()..]).filter(|name| is_label(name)).map(ToString::to_string)
+            name.map(|_| &text[prefix.len()..]).filter(|name| !name.is_empty()).map(ToString::to_string)
         };
         match text.to_ascii_lowercase().as_str() {
             "node.id" => Some(Self::Id),
@@ -123,7 +128,9 @@ impl Constraint {
             (None, None) => return Err(ConstraintError::Operator(text.to_string())),
         };
         let (name, value) = (text[..at].trim(), text[at + 2..].trim());
-        let attribute = Attribute::parse(name).ok_or_else(|| ConstraintError::Attribute(name.to_string()))?;
+        let attribute = Attribute::parse(name)
+            .filter(Attribute::is_plain)
+            .ok_or_else(|| ConstraintError::Attribute(name.to_string()))?;
         if !is_value(value) {
             return Err(ConstraintError::Value(text.to_string()));
         }
@@ -196,7 +203,7 @@ fn bounded(text: &str) -> Result<(), ConstraintError> {
 }
 
 fn is_label(name: &str) -> bool {
-    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte))
+    name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte))
 }
 
 /// Swarm's rule: letters and digits, and `:-_+./` and spaces between them.

@@ -51,10 +51,12 @@ pub enum Kind {
     /// The format in force, or the one that it is held at; the name says which, the value is its number. See
     /// [`super::format`].
     Format,
+    /// What operators wrote on the shoal as a whole; the name is empty, the value [`super::verbatim::Settings`].
+    Settings,
 }
 
 impl Kind {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Service,
         Self::Block,
         Self::Node,
@@ -66,6 +68,7 @@ impl Kind {
         Self::Part,
         Self::Completions,
         Self::Format,
+        Self::Settings,
     ];
 
     /// Returns the number of this kind on the wire.
@@ -82,6 +85,7 @@ impl Kind {
             Self::Part => 9,
             Self::Completions => 10,
             Self::Format => 11,
+            Self::Settings => 12,
         }
     }
 }
@@ -125,6 +129,11 @@ impl Key {
     /// Returns the key of the format that the one in force is held at.
     pub fn format_held() -> Self {
         Self { kind: Kind::Format.number(), name: "held".to_string() }
+    }
+
+    /// Returns the key of the shoal's settings.
+    pub fn settings() -> Self {
+        Self { kind: Kind::Settings.number(), name: String::new() }
     }
 
     /// Returns the key of the network, secret or config with this name.

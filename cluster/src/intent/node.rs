@@ -2,6 +2,7 @@
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
+use alloc::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +30,15 @@ pub struct NodeIntent {
 }
 
 impl Grows for NodeIntent {}
+
+/// When a node came and was last changed, in milliseconds since the Unix epoch; 0 if that is not known.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeTimes {
+    /// When it claimed its block of addresses, which is the first thing that a node writes.
+    pub created_ms: u64,
+    /// When an operator last wrote its spec.
+    pub updated_ms: u64,
+}
 
 /// What operators want of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,6 +92,11 @@ pub enum NodeSpecError {
 }
 
 impl Intent {
+    /// Returns when each node came and was last changed.
+    pub fn node_times(&self) -> &Arc<BTreeMap<NodeId, NodeTimes>> {
+        &self.served.node_times
+    }
+
     /// Writes what operators want of a node.
     pub fn write_node(&mut self, wall_ms: u64, intent: &NodeIntent) -> Entry {
         self.write(wall_ms, Key::node(&intent.node), Some(grown::encode(intent)))

@@ -10,16 +10,16 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::index::index;
 use super::key::{Key, Kind};
+use super::verbatim::Verbatim;
 use super::{Entry, Intent};
 use crate::crdt::{Register, Version};
 use crate::id::{NodeId, ObjectId};
 use crate::limits::{DATA_BYTES_MAX, ENCRYPTION_BYTES_MAX, LABELS_BYTES_MAX, OBJECT_NAME_BYTES_MAX, PART_BYTES_MAX};
-use crate::wire::grown::Grows;
+use crate::wire::grown::{Field, Grows, later};
 use crate::wire::{self, grown};
 
 /// The network that services are on which name none. It is always there.
@@ -50,7 +50,11 @@ pub struct Object<T> {
     pub spec: T,
 }
 
-impl<T: Serialize + DeserializeOwned + 'static> Grows for Object<T> {}
+impl Grows for Data {}
+
+impl Grows for Network {
+    const LATER: &'static [Field<Self>] = &[later!(1, since 4, spec.verbatim)];
+}
 
 /// A network.
 pub type Network = Object<NetworkSpec>;
@@ -64,6 +68,9 @@ pub struct NetworkSpec {
     pub attachable: bool,
     /// Whether it has no way out.
     pub internal: bool,
+    /// Its subnets and options, which have no effect.
+    #[serde(with = "crate::wire::grown::apart", default)]
+    pub verbatim: Verbatim,
 }
 
 /// What a secret or config is. Its bytes are its parts, found by its id.
@@ -254,7 +261,8 @@ impl ServedObjects {
                 | Kind::Verdict
                 | Kind::Volume
                 | Kind::Completions
-                | Kind::Format,
+                | Kind::Format
+                | Kind::Settings,
             )
             | None => None,
         }
@@ -277,9 +285,9 @@ impl DataSpec {
 }
 
 /// Lets the object of one name follow its register.
-fn follow<T>(objects: &mut Objects<T>, key: &Key, register: &Register, fits: impl Fn(&T) -> bool) -> Option<u16>
+fn follow<T: Clone>(objects: &mut Objects<T>, key: &Key, register: &Register, fits: impl Fn(&T) -> bool) -> Option<u16>
 where
-    T: Clone + Serialize + DeserializeOwned + 'static,
+    Object<T>: Grows,
 {
     let name = ObjectName::new(&key.name).ok()?;
     let read = |version: &Version| grown::decode::<Object<T>>(version.value.as_ref()?).ok();

@@ -8,12 +8,13 @@ use super::format::Formats;
 use super::index::index;
 use super::job::Completions;
 use super::key::{Key, Kind};
-use super::node::NodeIntent;
+use super::node::{NodeIntent, NodeTimes};
 use super::object::ServedObjects;
 use super::removal::Removals;
 use super::service::Service;
 use super::service::container::VolumeName;
 use super::update::{Rollout, Ruling, Verdict};
+use super::verbatim::Settings;
 use super::volume;
 use crate::address::BLOCK_COUNT;
 use crate::clock::Stamp;
@@ -34,6 +35,7 @@ pub(super) struct Served {
     /// The numbers of the blocks that each node holds.
     held: BTreeMap<NodeId, BTreeSet<u16>>,
     nodes: BTreeMap<NodeId, NodeIntent>,
+    pub(super) node_times: Arc<BTreeMap<NodeId, NodeTimes>>,
     pub(super) removals: Removals,
     volumes: BTreeMap<VolumeName, NodeId>,
     /// Where workers say that volumes are, or are no longer, until a manager has confirmed it.
@@ -130,6 +132,9 @@ impl Served {
             Some(Kind::Volume) => return self.refresh_volume(key, register),
             Some(Kind::Completions) => return self.refresh_completions(key, register),
             Some(Kind::Format) => return self.formats.refresh(key, register),
+            Some(Kind::Settings) => {
+                register.winner().and_then(|last| grown::decode::<Settings>(last.value.as_ref()?).ok()?.1)
+            }
             None => return,
         };
         self.formats.note(key, needs);
@@ -225,6 +230,7 @@ impl Served {
             return None;
         };
         intent.index = index(intent.version, register);
+        self.times_of(intent.node).updated_ms = winner?.stamp.wall_ms;
         self.nodes.insert(intent.node, intent);
         needs
     }
@@ -266,7 +272,13 @@ impl Served {
         }
         if let Some(node) = holder {
             self.held.entry(node).or_default().insert(number);
+            let claim = register.versions().iter().find(|version| version.dot.actor.node == node);
+            self.times_of(node).created_ms = claim.map_or(0, |claim| claim.stamp.wall_ms);
         }
+    }
+
+    fn times_of(&mut self, node: NodeId) -> &mut NodeTimes {
+        Arc::make_mut(&mut self.node_times).entry(node).or_default()
     }
 }
 

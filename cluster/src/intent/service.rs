@@ -10,6 +10,7 @@ use self::network::{Attachment, Endpoint, Outside};
 use super::constraint::{Constraint, Spread};
 use super::history::{Kept, Packed};
 use super::update::{FailureAction, Rollout, UpdateConfig};
+use super::verbatim::Verbatim;
 use crate::id::{NodeId, ServiceId};
 use crate::limits::{CONSTRAINTS_MAX, REPLICAS_MAX, VALUE_BYTES_MAX};
 use crate::name::Name;
@@ -93,10 +94,13 @@ pub struct ServiceSpec {
     pub rollback: UpdateConfig,
     /// What each task runs.
     pub task: TaskSpec,
+    /// How the client wrote what stands here in other words.
+    #[serde(with = "crate::wire::grown::apart", default)]
+    pub verbatim: Verbatim,
 }
 
 impl Grows for ServiceSpec {
-    const LATER: &'static [Field<Self>] = &[later!(1, within task)];
+    const LATER: &'static [Field<Self>] = &[later!(1, within task), later!(2, since 4, verbatim)];
 }
 
 /// How many tasks a service has.
@@ -166,6 +170,7 @@ impl ServiceSpec {
             update: UpdateConfig::default(),
             rollback: UpdateConfig::default(),
             task,
+            verbatim: Verbatim::new(),
         }
     }
 
@@ -238,7 +243,7 @@ impl ServiceSpec {
 
     /// Returns an upper bound of the bytes of text in the spec.
     fn weight(&self) -> usize {
-        let labels = self.labels.iter().map(|(key, value)| key.len() + value.len() + 16);
+        let labels = self.labels.iter().chain(&self.verbatim).map(|(key, value)| key.len() + value.len() + 16);
         let constraints = self.placement.constraints.iter().map(|one| one.to_string().len());
         let platforms = self.placement.platforms.iter().map(|(os, architecture)| os.len() + architecture.len() + 4);
         labels.sum::<usize>()

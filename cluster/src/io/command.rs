@@ -9,6 +9,7 @@ use crate::intent::node::{NodeSpec, NodeSpecError};
 use crate::intent::object::{DataKind, NetworkSpec, ObjectName};
 use crate::intent::service::container::VolumeName;
 use crate::intent::service::{ServiceSpec, SpecError};
+use crate::intent::verbatim::Verbatim;
 use crate::name::Name;
 use crate::plan::ports::PortError;
 
@@ -102,6 +103,13 @@ pub enum Command {
         /// The secret or config.
         id: ObjectId,
     },
+    /// Replace what operators wrote on the shoal as a whole.
+    UpdateSettings {
+        /// The index of the settings that the caller saw last.
+        version: u64,
+        /// The new fields.
+        verbatim: Verbatim,
+    },
     /// Keep the format in force where it is, so that nodes can go back to the release before, or let it rise again.
     HoldFormat(bool),
     /// Announce that this node will leave: its tasks move to other nodes, which start the new ones first.
@@ -159,7 +167,7 @@ pub enum Receipt {
 pub enum CommandError {
     /// Only managers may change intent. Clients of Docker match the first words.
     #[error(
-        "this node is not a swarm manager: workers run tasks and can't change what is wanted. Run this command on a manager \
+        "This node is not a swarm manager. Workers run tasks and can't change what is wanted. Run this command on a manager \
          (`shoal node ls` shows them)"
     )]
     NotManager,

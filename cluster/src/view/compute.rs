@@ -31,6 +31,8 @@ pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Instant, conflicts
         rollouts: rollouts(planes),
         removed: planes.intent.out().clone(),
         nodes: planes.intent.nodes().clone(),
+        node_times: Arc::clone(planes.intent.node_times()),
+        settings: planes.intent.settings(),
         assignments: planes.plan.assignments.clone(),
         completed: planes.intent.jobs().map(|job| (job.id, planes.intent.completed(job))).collect(),
         volumes: planes.intent.volumes().clone(),

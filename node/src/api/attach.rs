@@ -54,7 +54,8 @@ pub(super) async fn attach(
     }
     let logs = params.flag("logs").then(|| there.logs(all_so_far(id, wanted)));
     let session = shown(logs, session, wanted);
-    Ok(exec::answer(upgrade, session, Manner { tty, has_input, detach, stays: false }, |_| {}))
+    let manner = Manner { tty, raw: tty, has_input, outputs: [true; 2], detach, stays: false };
+    Ok(exec::answer(upgrade, Box::pin(std::future::ready(session)), manner, |_| {}).await)
 }
 
 fn all_so_far(task: TaskId, wanted: OutputSelection) -> LogRequest {

@@ -1,16 +1,18 @@
 //! Bodies: JSON within a bound, refused with the place where it stops making sense.
 
+mod lenient;
+
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{FromRequest, Request};
 use futures::TryStreamExt;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::error::{ApiError, shown};
-use super::spec::of_models;
+use super::spec::check_whole;
+use lenient::Lenient;
 
 /// Longest JSON body in bytes. A service spec may have half of `VALUE_BYTES_MAX`, so this is ample.
 pub(super) const JSON_BYTES_MAX: usize = 1 << 20;
@@ -18,16 +20,13 @@ pub(super) const JSON_BYTES_MAX: usize = 1 << 20;
 /// How long a JSON body may take to arrive.
 const ARRIVAL_MAX: Duration = Duration::from_secs(30);
 
-/// Fields that only older clients send, and that ask for nothing: no two networks have one name anyway.
-const OUTDATED: &[&str] = &["CheckDuplicate"];
-
-/// A body of JSON of which every field that says something is known to `T`.
+/// A body of JSON. Fields that `T` does not have are ignored, as by Docker's engine.
 #[derive(Debug)]
 pub(super) struct Parsed<T>(pub(super) T);
 
 impl<T, S> FromRequest<S> for Parsed<T>
 where
-    T: DeserializeOwned + Serialize,
+    T: DeserializeOwned,
     S: Sync,
 {
     type Rejection = ApiError;
@@ -68,54 +67,13 @@ pub(super) async fn drain(body: Body) {
     }
 }
 
-/// Parses JSON, and refuses fields that `T` does not have: what is not understood must not be ignored.
-fn parse<T: DeserializeOwned + Serialize>(bytes: &[u8]) -> Result<T, ApiError> {
-    if bytes.is_empty() {
-        return Err(ApiError::BadRequest("the request has no body, expected JSON".to_owned()));
-    }
-    let malformed =
-        |error: serde_json::Error| ApiError::BadRequest(format!("malformed JSON: {}", shown(&error.to_string())));
-    let mut given: Value = serde_json::from_slice(bytes).map_err(malformed)?;
-    // What is spelt as the models do is parsed from the text, so that errors name a place in it.
-    let parsed: T = match of_models(&mut given) {
-        true => T::deserialize(&given).map_err(malformed)?,
-        false => serde_json::from_slice(bytes).map_err(malformed)?,
-    };
-    let understood = serde_json::to_value(&parsed).map_err(|error| ApiError::internal(&error))?;
-    match unknown_field(&given, &understood) {
-        Some(field) => Err(ApiError::BadRequest(format!("unknown field {}", shown(&field)))),
-        None => Ok(parsed),
-    }
-}
-
-/// Returns the path of a field that says something in `given` and is missing from `understood`.
-fn unknown_field(given: &Value, understood: &Value) -> Option<String> {
-    match (given, understood) {
-        (Value::Object(given), Value::Object(understood)) => given.iter().find_map(|(key, value)| {
-            let below = match understood.get(key) {
-                Some(understood) => unknown_field(value, understood)?,
-                None if is_empty(value) || OUTDATED.contains(&key.as_str()) => return None,
-                None => String::new(),
-            };
-            Some(if below.is_empty() { key.clone() } else { format!("{key}.{below}") })
-        }),
-        (Value::Array(given), Value::Array(understood)) => {
-            given.iter().zip(understood).find_map(|(given, understood)| unknown_field(given, understood))
-        }
-        _ => None,
-    }
-}
-
-/// Returns `true` if a value says nothing: Go's clients send zero values for what was not set.
-fn is_empty(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(value) => !value,
-        Value::Number(value) => value.as_f64() == Some(0.0),
-        Value::String(value) => value.is_empty(),
-        Value::Array(value) => value.is_empty(),
-        Value::Object(value) => value.values().all(is_empty),
-    }
+/// Parses JSON. No body, or `null`, sets no field.
+fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
+    let malformed = |error: String| ApiError::BadRequest(format!("malformed JSON: {}", shown(&error)));
+    let bytes = if matches!(bytes.trim_ascii(), b"" | b"null") { b"{}" } else { bytes };
+    let mut given: Value = serde_json::from_slice(bytes).map_err(|error| malformed(error.to_string()))?;
+    check_whole(&mut given)?;
+    serde_path_to_error::deserialize(Lenient(given)).map_err(|error| malformed(error.to_string()))
 }
 
 #[cfg(test)]
@@ -131,21 +89,26 @@ mod tests {
     #[test]
     fn malformed_json_is_refused_with_its_position() {
         assert!(error("{\n  \"Name\": ]").contains("line 2 column 11"));
-        assert!(error(r#"{"Mode":{"Replicated":{"Replicas":"three"}}}"#).contains("column"));
-        assert!(error("").contains("no body"));
+        assert!(error(r#"{"Mode":{"Replicated":{"Replicas":"three"}}}"#).contains("Mode.Replicated.Replicas"));
+        assert!(error("[]").contains("expected struct"));
     }
 
     #[test]
-    fn fields_that_are_not_understood_are_refused_unless_they_say_nothing() {
-        assert_eq!(
-            error(r#"{"TaskTemplate":{"ContainerSpec":{"Imagee":"web"}}}"#),
-            "unknown field TaskTemplate.ContainerSpec.Imagee"
-        );
-        let quirk = r#"{"TaskTemplate":{"ContainerSpec":{"Healthcheck":{"Test":["NONE"]}}}}"#;
-        assert!(parse::<ServiceSpec>(quirk.as_bytes()).is_ok());
-        assert_eq!(error(r#"{"name":"web"}"#), "unknown field name");
-        let quiet = r#"{"Name":"web","New":{"A":null,"B":[],"C":{},"D":0,"E":false,"F":""}}"#;
-        assert_eq!(parse::<ServiceSpec>(quiet.as_bytes()).unwrap().name.as_deref(), Some("web"));
+    fn bodies_are_read_as_dockers_engine_reads_them() {
+        let read = |text: &str| parse::<ServiceSpec>(text.as_bytes()).unwrap();
+        for (sent, meant) in [
+            ("", "{}"),
+            ("null\n", "{}"),
+            (r#"{"Mode":{"global":{}}}"#, r#"{"Mode":{"Global":{}}}"#),
+            (r#"{"name":"web","Name":"web","version":3,"Mode":null}"#, r#"{"Name":"web"}"#),
+            (r#"{"labels":{"name":"a","NAME":null}}"#, r#"{"Labels":{"name":"a","NAME":""}}"#),
+            (
+                r#"{"endpointspec":{"PORTS":[{"protocol":"UDP"}]}}"#,
+                r#"{"EndpointSpec":{"Ports":[{"Protocol":"udp"}]}}"#,
+            ),
+        ] {
+            assert_eq!(read(sent), serde_json::from_str(meant).unwrap(), "{sent}");
+        }
     }
 
     #[test]

@@ -50,6 +50,7 @@ fn conflict(views: &Views, found: &Found) -> Conflict {
         Some(Kind::Config) => "config".to_owned(),
         Some(Kind::Part) => "part".to_owned(),
         Some(Kind::Completions) => "completions".to_owned(),
+        Some(Kind::Settings) => "swarm".to_owned(),
         Some(Kind::Format) => "format".to_owned(),
         None => found.key.kind.to_string(),
     };

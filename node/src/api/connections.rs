@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -17,8 +18,9 @@ use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -32,6 +34,8 @@ use crate::lock::lock;
 
 /// How long a client waits for a place before it is told that there is none.
 const PATIENCE: Duration = Duration::from_secs(1);
+/// How long a session waits for its client to read the head of the answer.
+const HEAD_READ_MAX: Duration = Duration::from_secs(5);
 /// How long answers that are under way may take after the node was told to stop.
 const DRAIN_MAX: Duration = Duration::from_secs(2);
 
@@ -80,8 +84,9 @@ pub(super) async fn serve(socket: ApiSocket, router: Router, limits: Limits, sto
         }
     };
     tokio::select! {
-        () = accepting => {}
+        biased;
         () = stopped => {}
+        () = accepting => {}
     }
     drop(socket);
     stopping.cancel();
@@ -120,6 +125,21 @@ async fn answer(
     let _ = serving.await;
 }
 
+/// Returns both directions of a connection that a client takes over, once the client has read the head of the answer.
+/// Libraries read that through a buffer and what follows past it: they would lose what came with the head.
+pub(super) async fn take_over(upgraded: Upgraded) -> (impl AsyncRead + Unpin, impl AsyncWrite + Unpin) {
+    let parts = upgraded.downcast::<TokioIo<Connection>>().expect("all connections are made by `serve`");
+    let connection = parts.io.into_inner();
+    let read = async {
+        while connection.has_unread() {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    let _ = timeout(HEAD_READ_MAX, read).await;
+    let (reading, writing) = tokio::io::split(connection);
+    (io::Cursor::new(parts.read_buf).chain(reading), writing)
+}
+
 /// Tells a client that there is no place for it.
 async fn refuse(stream: UnixStream, limits: Limits) {
     let service = service_fn(async |_| Ok::<_, Infallible>(too_many(limits.connections, "connections")));
@@ -148,6 +168,23 @@ struct Connection {
     _place: OwnedSemaphorePermit,
     /// The place among the streams, if its last request was for one.
     long: Arc<Mutex<Place>>,
+}
+
+nix::ioctl_read_bad!(
+    /// SIOCOUTQ: how much of what was written to a socket its peer has not read.
+    unread,
+    nix::libc::TIOCOUTQ,
+    nix::libc::c_int
+);
+
+impl Connection {
+    fn has_unread(&self) -> bool {
+        let mut bytes = 0;
+        #[expect(unsafe_code, reason = "SIOCOUTQ has no safe wrapper")]
+        // SAFETY: the descriptor is open, and SIOCOUTQ writes one integer.
+        let asked = unsafe { unread(self.stream.as_raw_fd(), &mut bytes) };
+        asked.is_ok() && bytes > 0
+    }
 }
 
 impl AsyncRead for Connection {

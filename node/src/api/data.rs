@@ -13,14 +13,13 @@ use serde::Serialize;
 use shoal_cluster::intent::object::{Data, DataKind, ObjectName};
 use shoal_cluster::limits::DATA_BYTES_MAX;
 use shoal_cluster::membership::member::Role;
-use shoal_cluster::{Command, CommandError, NewObject, ObjectId, Views};
+use shoal_cluster::{Command, NewObject, ObjectId, Views};
 
 use super::body::Parsed;
 use super::error::ApiError;
 use super::filters::{Filters, in_map};
 use super::params::{Params, Segment};
 use super::{NodeHandle, lookup};
-use crate::commands::ApplyError;
 use crate::random::random;
 use crate::timestamp::rfc3339;
 
@@ -138,9 +137,7 @@ async fn update(
     Parsed(spec): Parsed<SecretSpec>,
 ) -> Result<StatusCode, ApiError> {
     // Before the bytes are compared, which would tell a worker whether it has guessed them.
-    if node.about.role == Role::Worker {
-        return Err(ApplyError::from(CommandError::NotManager).into());
-    }
+    node.check_manager()?;
     let version = params.number("version")?;
     let id = {
         let views = node.views();

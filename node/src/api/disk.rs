@@ -7,43 +7,43 @@ use std::path::Path;
 
 use axum::Json;
 use axum::extract::State;
-use bollard::models::{ContainerSummary, ImageSummary};
+use bollard::models::ImageSummary;
 use serde_json::{Value, json};
 use shoal_cluster::intent::service::container::ContainerOptions;
-use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::view::TaskView;
-use shoal_containers::Runtime;
 use shoal_images::disk::tree_bytes;
 use shoal_images::{Digest, Image};
 
 use super::error::ApiError;
 use super::params::Params;
-use super::spec::image_text;
-use super::tasks::spec_of;
 use super::volumes::ShownVolume;
 use super::{NodeHandle, containers, images, volumes};
-use crate::executor::CONTAINERS;
 
-/// `GET /system/df`
-pub(super) async fn usage(State(node): State<NodeHandle>) -> Result<Json<Value>, ApiError> {
+/// `GET /system/df?type=KIND`
+pub(super) async fn usage(State(node): State<NodeHandle>, params: Params) -> Result<Json<Value>, ApiError> {
+    const KINDS: [&str; 4] = ["image", "container", "volume", "build-cache"];
+    if let Some(kind) = params.all("type").find(|kind| !KINDS.contains(kind)) {
+        return Err(ApiError::BadRequest(format!("unknown object type: {}", super::error::shown(kind))));
+    }
+    let [image, container, volume, cache] =
+        KINDS.map(|kind| params.text("type").is_none() || params.all("type").any(|asked| asked == kind));
     let Json(images) = images::list(State(node.clone()), Params::default()).await?;
-    let Json(containers) = containers::list(State(node.clone()), Params::with("all", "1")).await?;
+    let containers = containers::summaries(&node, &Params::with("all", "1"), container).await?;
     let Json(volumes) = volumes::list(State(node.clone()), Params::default()).await?;
     let counted = tokio::task::spawn_blocking(move || {
-        let (layers_bytes, images) = of_images(&node, images);
+        let (layers_bytes, images) = image.then(|| of_images(&node, images, &containers)).unzip();
         json!({
-            "LayersSize": layers_bytes,
+            "LayersSize": layers_bytes.unwrap_or_default(),
             "Images": images,
-            "Containers": of_containers(&node, containers),
-            "Volumes": of_volumes(&node, volumes.volumes),
-            "BuildCache": [],
+            "Containers": container.then_some(containers),
+            "Volumes": volume.then(|| of_volumes(&node, volumes.volumes)),
+            "BuildCache": cache.then_some(json!([])),
         })
     });
     counted.await.map(Json).map_err(|error| ApiError::internal(&error))
 }
 
 /// Returns the bytes of all images together, and each with what it shares with others and how many containers it has.
-fn of_images(node: &NodeHandle, shown: Vec<ImageSummary>) -> (u64, Vec<Value>) {
+fn of_images(node: &NodeHandle, shown: Vec<ImageSummary>, containers: &[Value]) -> (u64, Vec<Value>) {
     let found = |shown: &ImageSummary| node.images.image(&node.images.resolve(&shown.id)?).ok();
     let images: Vec<(Image, ImageSummary)> =
         shown.into_iter().filter_map(|shown| Some((found(&shown)?, shown))).collect();
@@ -59,38 +59,15 @@ fn of_images(node: &NodeHandle, shown: Vec<ImageSummary>) -> (u64, Vec<Value>) {
     };
     let alone: u64 = images.iter().map(|(image, _)| image.size_bytes - shared(image)).sum();
     let common: u64 = layers.values().filter(|(_, images)| *images > 1).map(|(bytes, _)| bytes).sum();
-    let used = used(node);
     let shown = images.iter().map(|(image, shown)| {
         let mut value = json!(shown);
         value["SharedSize"] = shared(image).into();
-        value["Containers"] = used.iter().filter(|digest| **digest == image.digest).count().into();
+        value["Containers"] = containers.iter().filter(|container| container["ImageID"] == shown.id).count().into();
         // Older clients look for the size here.
         value["VirtualSize"] = value["Size"].clone();
         value
     });
     (alone + common, shown.collect())
-}
-
-/// Returns the image of each container of this node.
-fn used(node: &NodeHandle) -> Vec<Digest> {
-    let views = node.views();
-    let here = views.tasks.iter().filter(|task| task.node == node.about.id && task.report.state >= TaskState::Running);
-    let image = |task: &TaskView| {
-        let service = views.services.iter().find(|service| service.id == task.report.service)?;
-        node.images.resolve(&image_text(&spec_of(service, task.report.revision)?.image))
-    };
-    here.filter_map(image).collect()
-}
-
-fn of_containers(node: &NodeHandle, shown: Vec<ContainerSummary>) -> Vec<Value> {
-    let state = node.about.data_dir.join(CONTAINERS);
-    let counted = shown.into_iter().map(|shown| {
-        let bytes = tree_bytes(&Runtime::written(&state, shown.id.as_deref().unwrap_or_default()));
-        let mut value = json!(shown);
-        value["SizeRw"] = bytes.into();
-        value
-    });
-    counted.collect()
 }
 
 fn of_volumes(node: &NodeHandle, shown: Vec<ShownVolume>) -> Vec<Value> {

@@ -47,12 +47,15 @@ pub enum ApiError {
         /// The bound.
         max_bytes: u64,
     },
-    /// A node that runs is in a shoal. The first sentence is Docker's.
-    #[error(
-        "This node is already part of a swarm. \"shoal up\" founds one as it starts, or joins one with --seed and --token; \
-         \"shoal leave\" leaves it."
-    )]
+    /// The node is in a shoal already. The first sentence is Docker's.
+    #[error("This node is already part of a swarm. `shoal leave` or `docker swarm leave` leaves it.")]
     PartOfOne,
+    /// The node waits for a shoal. The first sentence is Docker's.
+    #[error(
+        "This node is not a swarm manager. It is in no shoal yet: `shoal up` or `docker swarm init` founds one, \
+         `shoal join-token` on a manager prints how to join one."
+    )]
+    InNoShoal,
     /// Docker has it, shoal does not.
     #[error("shoal does not support {0} yet")]
     NotSupported(String),
@@ -94,7 +97,7 @@ impl ApiError {
             Self::Conflict(_) => StatusCode::CONFLICT,
             Self::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             Self::TooSlow(_) => StatusCode::REQUEST_TIMEOUT,
-            Self::Busy(_) | Self::PartOfOne | Self::NotManager(_) | Self::Unavailable(_) => {
+            Self::Busy(_) | Self::PartOfOne | Self::InNoShoal | Self::NotManager(_) | Self::Unavailable(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Self::NotSupported(_) | Self::Otherwise(_) => StatusCode::NOT_IMPLEMENTED,

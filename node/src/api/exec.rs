@@ -7,14 +7,19 @@ mod detach;
 mod instances;
 mod pump;
 
+use std::future::ready;
+use std::sync::Arc;
+
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{FromRequest, Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::{Bytes, BytesMut};
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
 use hyper::upgrade::OnUpgrade;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_containers::{ExecSpec, WindowSize};
 use tokio::sync::mpsc;
@@ -24,14 +29,14 @@ use super::error::ApiError;
 use super::logs::{STDERR, content_type, frame};
 use super::params::{Params, Segment};
 use super::{NodeHandle, containers};
-use crate::tasks::{ExecRequest, Session, SessionInput, TaskError, check_access};
+use crate::tasks::{ExecRequest, Session, SessionInput, SessionOutput, TaskError, check_access};
 pub use detach::Detach;
 use instances::Instance;
 pub use instances::Instances;
 pub(super) use pump::Manner;
 
 /// What a client announces.
-#[derive(Debug, Default, Deserialize, Serialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Announced {
     user: Option<String>,
@@ -41,7 +46,6 @@ pub(super) struct Announced {
     attach_stdin: bool,
     attach_stdout: bool,
     attach_stderr: bool,
-    detach: bool,
     detach_keys: Option<String>,
     env: Option<Vec<String>>,
     working_dir: Option<String>,
@@ -49,7 +53,7 @@ pub(super) struct Announced {
 }
 
 /// How a client starts it.
-#[derive(Debug, Default, Deserialize, Serialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Start {
     detach: bool,
@@ -85,8 +89,9 @@ pub(super) async fn create(
         privileged: announced.privileged,
     };
     let ask = ExecRequest { task: task.report.id, spec, size: announced.console_size.map(window) };
-    let has_output = announced.attach_stdout || announced.attach_stderr;
-    let id = node.execs.announce(Instance::new(task.node, ask, (announced.attach_stdin, has_output), detach))?;
+    let outputs = [announced.attach_stdout, announced.attach_stderr];
+    let id =
+        node.execs.announce(Instance { on: task.node, ask, has_input: announced.attach_stdin, outputs, detach })?;
     Ok((StatusCode::CREATED, Json(json!({ "Id": id }))).into_response())
 }
 
@@ -98,33 +103,56 @@ pub(super) async fn start(
 ) -> Result<Response, ApiError> {
     let upgrade = takes_over(&mut request);
     let Parsed(start) = Parsed::<Start>::from_request(request, &()).await?;
-    let (on, mut ask, has_input, detach) = node.execs.take(&id)?;
-    ask.size = start.console_size.map(window).or(ask.size);
-    let tty = ask.spec.tty;
-    let mut session = match (node.task_router)(on).exec(ask).await {
-        Ok(session) => session,
-        // As Docker does: a command that cannot be run has said so, and has an exit status.
-        Err(TaskError::NotRun { exit_code, message }) if !start.detach => failed(exit_code, &message),
-        Err(error) => {
-            node.execs.ended(&id, pump::LOST);
-            return Err(error.into());
-        }
-    };
-    node.execs.runs(&id, session.pid, session.input.clone());
-    if start.detach || !has_input || upgrade.is_none() {
-        // It may have ended.
-        let _ = session.input.send(SessionInput::End).await;
-    }
+    let mut instance = node.execs.take(&id)?;
+    instance.ask.size = start.console_size.map(window).or(instance.ask.size);
+    instance.has_input &= upgrade.is_some() && !start.detach;
+    let Instance { has_input, outputs, detach, .. } = instance.clone();
+    let manner = Manner { tty: instance.ask.spec.tty, raw: start.tty, has_input, outputs, detach, stays: true };
+    let ended = Ended(Arc::clone(&node.execs), id.clone());
+    node.views().task(&instance.ask.task).map_or(Ok(()), containers::check_runs)?;
+    let begun = begin(node, id, instance);
     if start.detach {
-        tokio::spawn(async move {
-            let code = pump::discard(&mut session.output).await;
-            node.execs.ended(&id, code);
-        });
+        let mut session = begun.await?;
+        tokio::spawn(async move { ended.with(pump::discard(&mut session.output).await) });
         return Ok(StatusCode::OK.into_response());
     }
-    Ok(answer(upgrade, session, Manner { tty, has_input, detach, stays: true }, move |code| {
-        node.execs.ended(&id, code)
-    }))
+    let failed = move |error| failed(&error, outputs[1]);
+    let session = match upgrade {
+        Some(_) => begun.unwrap_or_else(failed).boxed(),
+        None => match begun.await {
+            Err(error) if !matches!(error, TaskError::NotRun { .. }) => return Err(error.into()),
+            begun => ready(begun.unwrap_or_else(failed)).boxed(),
+        },
+    };
+    Ok(answer(upgrade, session, manner, move |code| ended.with(code)).await)
+}
+
+/// Notes how a command ended; dropped before that, it notes that the command was lost.
+struct Ended(Arc<Instances>, String);
+
+impl Ended {
+    fn with(&self, code: i32) {
+        self.0.ended(&self.1, code);
+    }
+}
+
+impl Drop for Ended {
+    fn drop(&mut self) {
+        self.with(pump::LOST);
+    }
+}
+
+/// Starts the process.
+async fn begin(node: NodeHandle, id: String, instance: Instance) -> Result<Session, TaskError> {
+    let session = (node.task_router)(instance.on).exec(instance.ask).await?;
+    // It may have ended, and takes neither.
+    if let Some(size) = node.execs.runs(&id, session.pid, session.input.clone()) {
+        let _ = session.input.send(SessionInput::Resize(size)).await;
+    }
+    if !instance.has_input {
+        let _ = session.input.send(SessionInput::End).await;
+    }
+    Ok(session)
 }
 
 /// Takes the connection out of a request whose client wants it for itself.
@@ -134,15 +162,14 @@ pub(super) fn takes_over(request: &mut Request) -> Option<OnUpgrade> {
 }
 
 /// Returns the answer that carries a session: over the connection that was taken over, or its output alone as the
-/// body.
-pub(super) fn answer(
+/// body. A client that takes the connection has read the head of the answer before the session begins.
+pub(super) async fn answer(
     upgrade: Option<OnUpgrade>,
-    session: Session,
+    session: BoxFuture<'static, Session>,
     manner: Manner,
     ended: impl Fn(i32) + Send + 'static,
 ) -> Response {
-    let tty = manner.tty;
-    let kind = [(header::CONTENT_TYPE, HeaderValue::from_static(content_type(tty)))];
+    let kind = [(header::CONTENT_TYPE, HeaderValue::from_static(content_type(manner.raw)))];
     match upgrade {
         Some(upgrade) => {
             tokio::spawn(pump::upgraded(upgrade, session, manner, ended));
@@ -152,18 +179,19 @@ pub(super) fn answer(
             ];
             (StatusCode::SWITCHING_PROTOCOLS, switch, kind).into_response()
         }
-        None => (kind, Body::from_stream(pump::body(session, tty, ended))).into_response(),
+        None => (kind, Body::from_stream(pump::body(session.await, manner, ended))).into_response(),
     }
 }
 
 /// Returns the session of a command that could not be run: it says why, and ends.
-fn failed(exit_code: i32, message: &str) -> Session {
+fn failed(error: &TaskError, has_stderr: bool) -> Session {
+    let exit_code = if let TaskError::NotRun { exit_code, .. } = error { *exit_code } else { pump::LOST };
     let (input, _) = mpsc::channel(1);
     let (sender, output) = mpsc::channel(2);
-    let text = Bytes::from(format!("shoal: {message}\r\n"));
+    let text = Bytes::from(format!("shoal: {error}\r\n"));
     // There is room for both.
-    let _ = sender.try_send(crate::tasks::SessionOutput::Stderr(text));
-    let _ = sender.try_send(crate::tasks::SessionOutput::Exit(exit_code));
+    let _ = sender.try_send(if has_stderr { SessionOutput::Stderr(text) } else { SessionOutput::Stdout(text) });
+    let _ = sender.try_send(SessionOutput::Exit(exit_code));
     Session { pid: 0, input, output }
 }
 
@@ -174,7 +202,7 @@ pub(super) async fn resize(
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let size = size(&params)?;
-    let input = node.execs.input(&id)?;
+    let Some(input) = node.execs.resize(&id, size)? else { return Ok(StatusCode::OK) };
     // A command that takes no input for so long does not look at its size either.
     let _ = tokio::time::timeout(pump::RESIZE_TIMEOUT, input.send(SessionInput::Resize(size))).await;
     Ok(StatusCode::OK)
@@ -194,9 +222,9 @@ pub(super) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment
     node.execs.show(&id).map(Json)
 }
 
-/// Returns a text as a frame on standard error, or plainly where there is a terminal.
-fn said(text: &str, tty: bool) -> Bytes {
+/// Returns a text as a frame on standard error, or plainly where the stream is raw.
+fn said(text: &str, raw: bool) -> Bytes {
     let mut out = BytesMut::new();
-    frame(&mut out, STDERR, tty, &[text.as_bytes()]);
+    frame(&mut out, STDERR, raw, &[text.as_bytes()]);
     out.freeze()
 }

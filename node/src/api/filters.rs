@@ -4,10 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use regex::{RegexBuilder, RegexSetBuilder};
 use serde::Deserialize;
 
 use super::error::{ApiError, shown};
-use super::params::Params;
+use super::params::{self, Params};
+
+/// Memory that the regular expressions of one filter may take.
+const PATTERNS_BYTES_MAX: usize = 1 << 20;
 
 /// The filters of one request.
 #[derive(Debug, Default)]
@@ -58,14 +62,45 @@ impl Filters {
         })
     }
 
+    /// Returns `true` if something with these labels may be pruned, by the filters `label` and `label!`.
+    pub(super) fn prunes(&self, labels: &HashMap<String, String>) -> bool {
+        self.labels("label", in_map(labels)) && !(self.has("label!") && self.labels("label!", in_map(labels)))
+    }
+
+    /// Returns `true` if the filter has a value.
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.values(name).next().is_some()
+    }
+
+    /// Returns what tells whether a text matches the filter, whose values are regular expressions. One that is
+    /// malformed matches nothing, as in Docker.
+    pub(super) fn patterns(&self, name: &str) -> Result<impl Fn(&str) -> bool + use<>, ApiError> {
+        let malformed = |text| matches!(RegexBuilder::new(text).size_limit(0).build(), Err(regex::Error::Syntax(_)));
+        let set = RegexSetBuilder::new(self.values(name).filter(|text| !malformed(text)))
+            .size_limit(PATTERNS_BYTES_MAX)
+            .build();
+        let set = set.map_err(|error| ApiError::BadRequest(format!("invalid filter '{name}': {error}")))?;
+        let given = self.has(name);
+        Ok(move |text: &str| !given || set.is_match(text))
+    }
+
+    /// Returns before when something must have been created, by the filter `until`, in milliseconds since 1970.
+    pub(super) fn until_ms(&self) -> Result<u64, ApiError> {
+        self.values("until").try_fold(u64::MAX, |least, text| {
+            Ok(least.min(u64::try_from(params::time("until", text)?.as_millis()).unwrap_or(u64::MAX)))
+        })
+    }
+
+    /// Refuses a value of the filter that is not `valid`.
+    pub(super) fn check(&self, name: &str, valid: impl Fn(&str) -> bool) -> Result<(), ApiError> {
+        let refused = |value| Err(ApiError::BadRequest(format!("invalid filter '{name}={}'", shown(value))));
+        self.values(name).find(|value| !valid(value)).map_or(Ok(()), refused)
+    }
+
     /// Returns the filter's one truth value, if it is given.
     pub(super) fn flag(&self, name: &str) -> Result<Option<bool>, ApiError> {
-        let mut values = self.values(name).map(|value| match value {
-            "1" | "true" => Ok(true),
-            "0" | "false" => Ok(false),
-            _ => Err(ApiError::BadRequest(format!("invalid filter '{name}={}'", shown(value)))),
-        });
-        values.next().transpose()
+        self.check(name, |value| matches!(value, "1" | "true" | "True" | "0" | "false" | "False"))?;
+        Ok(self.values(name).next().map(|value| matches!(value, "1" | "true" | "True")))
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Names of images may contain slashes, so one route takes all that lies below `/images/` and looks at the end.
 
+mod list;
 mod load;
 mod progress;
 mod prune;
@@ -15,23 +16,21 @@ use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
-use bollard::models::{ImageDeleteResponseItem, ImageSummary};
+use bollard::models::ImageDeleteResponseItem;
 use shoal_cluster::intent::service::Service;
 use shoal_cluster::view::TaskView;
-use shoal_images::{Digest, ImageStore, Reference, StoreError};
+use shoal_images::{Digest, Image, ImageStore, Reference, StoreError};
 
 use super::NodeHandle;
 use super::error::{ApiError, shown};
-use super::filters::Filters;
 use super::params::{Params, Segment};
 use crate::images::space;
 
+pub(super) use list::list;
 pub(super) use load::load;
 pub(super) use prune::prune;
 pub(super) use pull::{check_login, create, login};
 pub(super) use save::save;
-
-const FILTERS: &[&str] = &["reference", "dangling", "label"];
 
 /// Runs a call of the image store, which blocks, where that is allowed.
 async fn blocking<T, F>(node: &NodeHandle, call: F) -> Result<T, ApiError>
@@ -44,26 +43,6 @@ where
     done.map_err(|error| ApiError::internal(&error))?
 }
 
-/// `GET /images/json`
-pub(super) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<ImageSummary>>, ApiError> {
-    let filters = Filters::read(&params, FILTERS)?;
-    let dangling = filters.flag("dangling")?;
-    let all = blocking(&node, |images| Ok(images.list())).await?;
-    let chosen = all.into_iter().map(show::summary).filter(|image| {
-        let named = |wanted: &str| {
-            let wanted = wanted.parse::<Reference>().map_or_else(|_| wanted.to_owned(), |wanted| wanted.to_string());
-            image.repo_tags.contains(&wanted)
-        };
-        filters.any("reference", named)
-            && dangling.is_none_or(|dangling| dangling == image.repo_tags.is_empty())
-            && filters.labels("label", super::filters::in_map(&image.labels))
-    });
-    let mut chosen: Vec<ImageSummary> = chosen.collect();
-    // Docker's order: the newest first.
-    chosen.sort_by_key(|image| (std::cmp::Reverse(image.created), image.id.clone()));
-    Ok(Json(chosen))
-}
-
 /// Everything below `/images/` that has a name in its path.
 pub(super) async fn named(
     State(node): State<NodeHandle>,
@@ -72,8 +51,8 @@ pub(super) async fn named(
     request: Request,
 ) -> Result<Response, ApiError> {
     match (request.method(), rest.rsplit_once('/')) {
-        (&Method::GET, Some((name, "json"))) => inspect(&node, name).await,
-        (&Method::GET, Some((name, "history"))) => history(&node, name).await,
+        (&Method::GET, Some((name, "json"))) => Ok(Json(show::inspect(&find(&node, name).await?)).into_response()),
+        (&Method::GET, Some((name, "history"))) => Ok(Json(show::history(&find(&node, name).await?)).into_response()),
         (&Method::GET, Some((name, "get"))) => save::answer(&node, vec![name.to_owned()]).await,
         (&Method::POST, Some((name, "tag"))) => tag(&node, name, &params).await,
         (&Method::DELETE, _) => remove(&node, &rest, params.flag("force")).await,
@@ -89,23 +68,11 @@ fn resolve(images: &ImageStore, name: &str) -> Result<Digest, ApiError> {
     images.resolve(name).ok_or_else(|| ApiError::NotFound(format!("No such image: {}", shown(name))))
 }
 
-async fn inspect(node: &NodeHandle, name: &str) -> Result<Response, ApiError> {
+/// Returns the image of this name or id.
+pub(super) async fn find(node: &NodeHandle, name: &str) -> Result<Image, ApiError> {
     let name = name.to_owned();
-    let image = blocking(node, move |images| {
-        let digest = resolve(images, &name)?;
-        images.image(&digest).map_err(|error| ApiError::internal(&error))
-    });
-    Ok(Json(show::inspect(&image.await?)).into_response())
-}
-
-/// `GET /images/{name}/history`
-async fn history(node: &NodeHandle, name: &str) -> Result<Response, ApiError> {
-    let name = name.to_owned();
-    let image = blocking(node, move |images| {
-        let digest = resolve(images, &name)?;
-        images.image(&digest).map_err(|error| ApiError::internal(&error))
-    });
-    Ok(Json(show::history(&image.await?)).into_response())
+    blocking(node, move |images| images.image(&resolve(images, &name)?).map_err(|error| ApiError::internal(&error)))
+        .await
 }
 
 /// `POST /images/{name}/tag?repo=R&tag=T`
@@ -160,6 +127,10 @@ fn plan_removal(images: &ImageStore, name: &str, in_use: &BTreeSet<Digest>, forc
     let tags = references.iter().filter(|reference| reference.tag().is_some()).count();
     if let Some(reference) = named.filter(|_| tags > 1) {
         return Ok(Removal::Name(reference));
+    }
+    if tags > 1 && !force {
+        let why = "(must be forced) - it has several tags: remove them one by one, or use --force";
+        return Err(ApiError::Conflict(format!("conflict: unable to delete {} {why}", shown(name))));
     }
     if is_used && !force {
         let why = "a task on this node runs it: remove its service first, or force it";

@@ -14,6 +14,11 @@ pub(super) fn service<'a>(views: &'a Views, text: &str) -> Result<&'a Service, A
     find("service", text, views.services.iter(), |service| service.id.to_string(), named)
 }
 
+/// Returns the service of a task, if it is still there.
+pub(super) fn service_of<'a>(views: &'a Views, task: &TaskView) -> Option<&'a Service> {
+    views.services.iter().find(|service| service.id == task.report.service)
+}
+
 /// Finds a node; `self` is the one that answers.
 pub(super) fn node<'a>(views: &'a Views, own: NodeId, text: &str) -> Result<&'a Member, ApiError> {
     if text == "self" {
@@ -47,7 +52,7 @@ pub(super) fn task<'a>(views: &'a Views, text: &str) -> Result<&'a TaskView, Api
 /// Returns the name of a task's container: service, slot (for a global service its node) and id, as in Swarm.
 pub(super) fn container_name(views: &Views, task: &TaskView) -> String {
     let report = &task.report;
-    match views.services.iter().find(|service| service.id == report.service) {
+    match service_of(views, task) {
         Some(service) => {
             let global = service.spec.mode.is_global();
             let place = if global { task.node.to_string() } else { report.slot.to_string() };

@@ -6,33 +6,40 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPruneResponse};
+use serde_json::{Value, json};
 use shoal_cluster::intent::object::{BUILT_IN, Network as Made, NetworkSpec, ObjectName};
 use shoal_cluster::intent::service::ServiceSpec;
+use shoal_cluster::intent::verbatim::{VERBATIM_FORMAT, Verbatim};
 use shoal_cluster::plan::addresses::POOL_V4;
 use shoal_cluster::{Command, NewObject, ObjectId, Views, hash};
 
-use super::NodeHandle;
 use super::body::Parsed;
-use super::error::ApiError;
+use super::error::{ApiError, shown};
 use super::filters::{Filters, in_map};
 use super::params::{Params, Segment};
+use super::{NodeHandle, attachments};
 use crate::random::random;
 use crate::timestamp::rfc3339;
 
 const FILTERS: &[&str] = &["id", "name", "driver", "scope", "type", "label", "dangling"];
-const PRUNE_FILTERS: &[&str] = &["label", "label!"];
+const PRUNE_FILTERS: &[&str] = &["label", "label!", "until"];
 /// The only driver there is.
 const DRIVER: &str = "overlay";
+/// The fields that are kept and shown, and have no effect.
+const SUBNETS: &str = "IPAM.Config";
+const OPTIONS: &str = "Options";
+/// What is said of the first.
+const NO_SUBNETS: &str = "the subnet is kept and shown, but has no effect: tasks have addresses of the shoal's pool";
 
 /// `GET /networks`
 pub(super) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<Network>>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let dangling = filters.flag("dangling")?;
-    let views = node.views();
+    let (views, named) = (node.views(), filters.patterns("name")?);
     let matches = |network: &Network| {
         let (id, name) = (network.id.as_deref().unwrap_or_default(), network.name.as_deref().unwrap_or_default());
         filters.any("id", |prefix| id.starts_with(prefix))
-            && filters.any("name", |part| name.contains(part))
+            && named(name)
             && filters.any("driver", |driver| driver == DRIVER)
             && filters.any("scope", |scope| scope == "swarm")
             && filters.any("type", |kind| kind == if name == BUILT_IN { "builtin" } else { "custom" })
@@ -40,18 +47,22 @@ pub(super) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
             && dangling.is_none_or(|dangling| dangling != is_used(&views, name))
     };
     let mut networks: Vec<Network> = views.networks.values().map(|network| show(&views, network)).collect();
-    networks.push(built_in(&views));
+    networks.extend((!node.waits()).then(|| built_in(&views)));
     networks.retain(matches);
     Ok(Json(networks))
 }
 
-/// `GET /networks/{id or name}`
-pub(super) async fn inspect(State(node): State<NodeHandle>, Segment(name): Segment) -> Result<Json<Network>, ApiError> {
+/// `GET /networks/{id or name}`, with this node's containers that are on it.
+pub(super) async fn inspect(State(node): State<NodeHandle>, Segment(name): Segment) -> Result<Json<Value>, ApiError> {
     let views = node.views();
-    if is_built_in(&name) {
-        return Ok(Json(built_in(&views)));
-    }
-    Ok(Json(show(&views, find(&views, &name)?)))
+    let network = match find(&views, &name) {
+        _ if is_built_in(&name) => built_in(&views),
+        Err(_) if built_in_id().starts_with(&name) => built_in(&views),
+        found => show(&views, found?),
+    };
+    let mut shown = json!(network);
+    shown["Containers"] = attachments::containers_on(&views, node.about.id, &network.name.unwrap_or_default());
+    Ok(Json(shown))
 }
 
 /// `POST /networks/create`
@@ -61,15 +72,30 @@ pub(super) async fn create(
 ) -> Result<(StatusCode, Json<NetworkCreateResponse>), ApiError> {
     refuse(&request)?;
     let name = ObjectName::new(&request.name).map_err(|error| ApiError::BadRequest(error.to_string()))?;
+    let subnets = request.ipam.and_then(|ipam| ipam.config).filter(|subnets| !subnets.is_empty());
+    subnets.iter().flatten().try_for_each(check_subnet)?;
+    let warning = subnets.as_ref().map_or("", |_| NO_SUBNETS).to_owned();
+    let options = request.options.filter(|options| !options.is_empty());
+    let keeps = node.views().upgrade.in_force >= VERBATIM_FORMAT;
+    let kept = [(SUBNETS, json!(subnets)), (OPTIONS, json!(options))]
+        .into_iter()
+        .filter(|(_, value)| keeps && !value.is_null());
     let labels: BTreeMap<String, String> = request.labels.unwrap_or_default().into_iter().collect();
     let spec = NetworkSpec {
         attachable: request.attachable.unwrap_or_default(),
         internal: request.internal.unwrap_or_default(),
+        verbatim: kept.map(|(field, value)| (field.to_owned(), value.to_string())).collect(),
     };
     let id = ObjectId(random());
     node.apply(Command::CreateNetwork { new: NewObject { id, name, labels }, spec }).await?;
-    let created = NetworkCreateResponse { id: id.to_string(), warning: String::new() };
+    let created = NetworkCreateResponse { id: id.to_string(), warning };
     Ok((StatusCode::CREATED, Json(created)))
+}
+
+fn check_subnet(config: &IpamConfig) -> Result<(), ApiError> {
+    let text = config.subnet.as_deref().unwrap_or_default();
+    let invalid = |_| ApiError::BadRequest(format!("invalid subnet {:?}: expected one like 10.0.1.0/24", shown(text)));
+    text.parse::<ipnet::IpNet>().map(drop).map_err(invalid)
 }
 
 /// Refuses what networks do not have, by its name. Traffic between nodes is always encrypted.
@@ -82,7 +108,6 @@ fn refuse(request: &NetworkCreateRequest) -> Result<(), ApiError> {
         (request.ingress == Some(true), "docker network create --ingress: Ingress"),
         (request.config_only == Some(true), "docker network create --config-only: ConfigOnly"),
         (request.config_from.is_some(), "docker network create --config-from: ConfigFrom"),
-        (ipam.config.is_some_and(|config| !config.is_empty()), "subnets of one's own (addresses are automatic): IPAM"),
         (!matches!(ipam.driver.as_deref(), None | Some("" | "default")), "docker network create --ipam-driver: IPAM"),
         (options, "docker network create --opt besides encrypted: Options"),
     ];
@@ -109,11 +134,9 @@ pub(super) async fn prune(
 ) -> Result<Json<NetworkPruneResponse>, ApiError> {
     let filters = Filters::read(&params, PRUNE_FILTERS)?;
     let views = node.views();
-    let mut deleted = Vec::new();
+    let (until_ms, mut deleted) = (filters.until_ms()?, Vec::new());
     for network in views.networks.values().filter(|network| !is_used(&views, network.name.as_str())) {
-        let labels = network.labels.clone().into_iter().collect();
-        let spared = filters.values("label!").next().is_some() && filters.labels("label!", in_map(&labels));
-        if filters.labels("label", in_map(&labels)) && !spared {
+        if network.created_ms < until_ms && filters.prunes(&network.labels.clone().into_iter().collect()) {
             node.apply(Command::RemoveNetwork(network.id)).await?;
             deleted.push(network.name.to_string());
         }
@@ -152,15 +175,30 @@ fn built_in_id() -> String {
     ObjectId(hash::id128("network", &[BUILT_IN.as_bytes()])).to_string()
 }
 
+/// Shows the network of this name.
+pub(super) fn named(views: &Views, name: &str) -> Option<Network> {
+    match name {
+        BUILT_IN => Some(built_in(views)),
+        _ => Some(show(views, views.networks.get(&ObjectName::new(name).ok()?)?)),
+    }
+}
+
+fn kept<T: serde::de::DeserializeOwned>(verbatim: &Verbatim, field: &str) -> Option<T> {
+    serde_json::from_str(verbatim.get(field)?).ok()
+}
+
 fn show(views: &Views, network: &Made) -> Network {
+    let (plain, verbatim) = (built_in(views), &network.spec.verbatim);
     Network {
+        ipam: plain.ipam.map(|ipam| Ipam { config: kept(verbatim, SUBNETS).or(ipam.config), ..ipam }),
+        options: kept(verbatim, OPTIONS).or(plain.options),
         name: Some(network.name.to_string()),
         id: Some(network.id.to_string()),
         created: Some(rfc3339(network.created_ms)),
         internal: Some(network.spec.internal),
         attachable: Some(network.spec.attachable),
         labels: Some(network.labels.clone().into_iter().collect()),
-        ..built_in(views)
+        ..plain
     }
 }
 
@@ -183,6 +221,7 @@ fn built_in(views: &Views) -> Network {
         internal: Some(false),
         attachable: Some(false),
         ingress: Some(false),
+        config_only: Some(false),
         options: Some(Default::default()),
         labels: Some(Default::default()),
         ..Network::default()

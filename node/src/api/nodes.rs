@@ -16,6 +16,7 @@ use super::filters::Filters;
 use super::params::{Params, Segment};
 use super::status::Stored;
 use super::{NodeHandle, lookup};
+use crate::timestamp::rfc3339;
 
 const FILTERS: &[&str] = &["id", "name", "role", "membership", "label", "node.label", "engine.label"];
 
@@ -23,15 +24,16 @@ const FILTERS: &[&str] = &["id", "name", "role", "membership", "label", "node.la
 pub(super) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<Node>>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let views = node.views();
+    let leader = leader(&views);
     let chosen = views.listed().filter(|member| matches(&filters, member, wanted(&views, member)));
-    Ok(Json(chosen.map(|member| show(member, wanted(&views, member))).collect()))
+    Ok(Json(chosen.map(|member| show(&views, member, leader)).collect()))
 }
 
 /// `GET /nodes/{id or name}`
 pub(super) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Node>, ApiError> {
     let views = node.views();
     let member = lookup::node(&views, node.about.id, &id)?;
-    Ok(Json(show(member, wanted(&views, member))))
+    Ok(Json(show(&views, member, leader(&views))))
 }
 
 /// `POST /nodes/{id or name}/update?version=N`
@@ -56,11 +58,7 @@ pub(super) async fn update(
         let what = "docker node promote and demote (a node has the role of the token that it joined with: let it leave, and join with the other)";
         return Err(ApiError::NotSupported(what.to_owned()));
     }
-    let availability = match spec.availability {
-        None | Some(NodeSpecAvailabilityEnum::EMPTY | NodeSpecAvailabilityEnum::ACTIVE) => Availability::Active,
-        Some(NodeSpecAvailabilityEnum::PAUSE) => Availability::Pause,
-        Some(NodeSpecAvailabilityEnum::DRAIN) => Availability::Drain,
-    };
+    let availability = accept_availability(spec.availability);
     let spec = IntendedSpec { availability, labels: spec.labels.unwrap_or_default().into_iter().collect() };
     Ok(Json(node.apply(Command::UpdateNode { node: id, version, spec }).await?.into()))
 }
@@ -113,6 +111,15 @@ pub(super) fn role_word(role: Role) -> &'static str {
     }
 }
 
+/// Reads an availability.
+pub(super) fn accept_availability(given: Option<NodeSpecAvailabilityEnum>) -> Availability {
+    match given {
+        None | Some(NodeSpecAvailabilityEnum::EMPTY | NodeSpecAvailabilityEnum::ACTIVE) => Availability::Active,
+        Some(NodeSpecAvailabilityEnum::PAUSE) => Availability::Pause,
+        Some(NodeSpecAvailabilityEnum::DRAIN) => Availability::Drain,
+    }
+}
+
 /// Returns Docker's word for an availability.
 pub(super) fn availability(availability: Availability) -> NodeSpecAvailabilityEnum {
     match availability {
@@ -122,7 +129,17 @@ pub(super) fn availability(availability: Availability) -> NodeSpecAvailabilityEn
     }
 }
 
-fn show(member: &Member, wanted: Option<&NodeIntent>) -> Node {
+/// Returns the manager that is shown as the leader, for scripts that want something done on one node: of those that
+/// are up, the one that came first. It has no more to say than the others.
+fn leader(views: &Views) -> Option<NodeId> {
+    let manages = |member: &&Member| member.meta.role == Role::Manager && !views.removed.contains_key(&member.id);
+    let came = |id: &NodeId| views.node_times.get(id).map(|times| times.created_ms).filter(|ms| *ms > 0);
+    let up = views.members.iter().filter(manages).filter(|member| member.state.is_up());
+    up.map(|member| member.id).min_by_key(|id| (came(id).unwrap_or(u64::MAX), *id))
+}
+
+fn show(views: &Views, member: &Member, leader: Option<NodeId>) -> Node {
+    let (wanted, times) = (wanted(views, member), views.node_times.get(&member.id).copied().unwrap_or_default());
     let meta = &member.meta;
     let amount = |amount: u64| Some(i64::try_from(amount).unwrap_or(i64::MAX));
     let role = match meta.role {
@@ -156,8 +173,9 @@ fn show(member: &Member, wanted: Option<&NodeIntent>) -> Node {
             tls_info: None,
         }),
         status: Some(status(member)),
-        manager_status: (meta.role == Role::Manager).then(|| manager_status(member)),
-        ..Node::default()
+        manager_status: (meta.role == Role::Manager).then(|| manager_status(member, leader)),
+        created_at: Some(rfc3339(times.created_ms)),
+        updated_at: Some(rfc3339(times.updated_ms.max(times.created_ms))),
     }
 }
 
@@ -175,10 +193,13 @@ fn status(member: &Member) -> NodeStatus {
     }
 }
 
-/// All managers are equals: none is ever the leader.
-fn manager_status(member: &Member) -> ManagerStatus {
+fn manager_status(member: &Member, leader: Option<NodeId>) -> ManagerStatus {
     let reachability = if member.state.is_up() { Reachability::REACHABLE } else { Reachability::UNREACHABLE };
-    ManagerStatus { leader: Some(false), reachability: Some(reachability), addr: Some(member.meta.gossip.to_string()) }
+    ManagerStatus {
+        leader: Some(leader == Some(member.id)),
+        reachability: Some(reachability),
+        addr: Some(member.meta.gossip.to_string()),
+    }
 }
 
 /// Returns an architecture in the kernel's words, which is what Docker shows of nodes.

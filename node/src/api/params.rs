@@ -1,6 +1,5 @@
 //! Query parameters and path segments, parsed as Docker's engine parses them.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -8,14 +7,15 @@ use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::request::Parts;
 
 use super::error::{ApiError, shown};
-use crate::timestamp::parse_rfc3339;
+use crate::timestamp::{parse_rfc3339, since_1970};
+use crate::units::parse_duration;
 
 /// The end of the year 9999, the last that RFC 3339 can write.
 const SECONDS_MAX: u64 = 253_402_300_800;
 
 /// The parameters of a request's query.
 #[derive(Debug, Default)]
-pub(super) struct Params(BTreeMap<String, String>);
+pub(super) struct Params(Vec<(String, String)>);
 
 /// The one variable segment of a request's path, decoded.
 #[derive(Debug)]
@@ -24,12 +24,23 @@ pub(super) struct Segment(pub(super) String);
 impl Params {
     /// Returns this parameter alone, for what one answer takes from another.
     pub(super) fn with(name: &str, value: &str) -> Self {
-        Self(BTreeMap::from([(name.to_owned(), value.to_owned())]))
+        Self(vec![(name.to_owned(), value.to_owned())])
     }
 
     /// Returns a parameter, unless it is absent or empty.
     pub(super) fn text(&self, name: &str) -> Option<&str> {
-        self.0.get(name).map(String::as_str).filter(|text| !text.is_empty())
+        self.all(name).last().filter(|text| !text.is_empty())
+    }
+
+    /// Returns each value of a parameter that may be repeated.
+    pub(super) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns a parameter that bounds a count; none if it is absent or negative.
+    pub(super) fn bound(&self, name: &str) -> Result<Option<u64>, ApiError> {
+        let given = self.text(name).filter(|text| !text.parse::<i64>().is_ok_and(i64::is_negative));
+        given.map(|_| self.number(name)).transpose()
     }
 
     /// Returns a parameter as a truth value: everything but Docker's words for no counts as yes.
@@ -45,15 +56,20 @@ impl Params {
 }
 
 impl Params {
-    /// Returns a parameter as time since 1970, if it is given: as Docker's clients send it, seconds with a fraction,
-    /// or as RFC 3339.
+    /// Returns a parameter as time since 1970, if it is given.
     pub(super) fn time(&self, name: &str) -> Result<Option<Duration>, ApiError> {
-        let Some(text) = self.text(name) else { return Ok(None) };
-        let time = parse_rfc3339(text).map(Duration::from_millis).or_else(|| seconds(text));
-        let time = time.filter(|time| time.as_secs() < SECONDS_MAX);
-        let expected = "expected seconds since 1970, or a time as RFC 3339";
-        time.map(Some).ok_or_else(|| ApiError::BadRequest(format!("invalid {name} {:?}: {expected}", shown(text))))
+        self.text(name).map(|text| time(name, text)).transpose()
     }
+}
+
+/// Reads a time as Docker's engine does: seconds since 1970, RFC 3339 or its beginning, or how long ago.
+pub(super) fn time(name: &str, text: &str) -> Result<Duration, ApiError> {
+    let dated = ["", "Z", ":00Z", "T00:00:00Z"].iter().find_map(|rest| parse_rfc3339(&format!("{text}{rest}")));
+    let ago = || Some(since_1970().saturating_sub(parse_duration(text).ok()?));
+    let time = dated.map(Duration::from_millis).or_else(|| seconds(text)).or_else(ago);
+    let expected = "expected seconds since 1970, a time as RFC 3339, or a duration such as 24h";
+    let invalid = || ApiError::BadRequest(format!("invalid {name} {:?}: {expected}", shown(text)));
+    time.filter(|time| time.as_secs() < SECONDS_MAX).ok_or_else(invalid)
 }
 
 /// Reads seconds with up to nine digits of a fraction.
@@ -88,10 +104,11 @@ mod tests {
 
     #[test]
     fn times_are_read_to_the_nanosecond() {
-        let time = |text: &str| Params(BTreeMap::from([("since".to_owned(), text.to_owned())])).time("since").ok();
+        let time = |text: &str| Params::with("since", text).time("since").ok();
         assert_eq!(time("1700000000.000000001"), Some(Some(Duration::new(1_700_000_000, 1))));
         assert_eq!(time("1.5"), Some(Some(Duration::from_millis(1_500))));
         assert_eq!(time("1970-01-01T00:00:02Z"), Some(Some(Duration::from_secs(2))));
+        assert_eq!(time("1970-01-02"), Some(Some(Duration::from_secs(86_400))));
         assert_eq!(time(""), Some(None));
         for text in ["-1", "1.1234567890", "1.x", "x", "99999999999999"] {
             assert_eq!(time(text), None, "{text}");

@@ -1,6 +1,5 @@
 //! The router: which call is answered where, and what all answers have in common.
 
-use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::uri::PathAndQuery;
@@ -8,6 +7,8 @@ use axum::http::{HeaderValue, Method, Uri, header};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, delete, get, post};
+use axum::{Json, Router};
+use serde_json::json;
 use shoal_cluster::CommandError;
 use shoal_cluster::intent::object::DataKind;
 use tower::ServiceExt;
@@ -16,8 +17,9 @@ use super::body::drain;
 use super::error::{ApiError, shown};
 use super::system::version_text;
 use super::{
-    API_VERSION, API_VERSION_MIN, NodeHandle, attach, conflicts, containers, data, disk, distribution, events, exec,
-    images, logs, networks, nodes, plan, ports, rollouts, services, shoal, swarm, system, tasks, unsupported, volumes,
+    API_VERSION, API_VERSION_MIN, NodeHandle, attach, conflicts, containers, data, disk, distribution, engine, events,
+    exec, images, logs, networks, nodes, plan, ports, rollouts, services, shoal, swarm, system, tasks, unsupported,
+    volumes,
 };
 use crate::commands::ApplyError;
 
@@ -31,6 +33,10 @@ pub(super) fn router(node: NodeHandle) -> Router {
                 Ok(uri) if is_of_shoal(uri.path()) && node.is_removed() => {
                     drain(request.into_body()).await;
                     ApiError::from(ApplyError::from(CommandError::Removed)).into_response()
+                }
+                Ok(uri) if node.waits() && needs_a_shoal(request.method(), uri.path()) => {
+                    drain(request.into_body()).await;
+                    ApiError::InNoShoal.into_response()
                 }
                 Ok(uri) => {
                     *request.uri_mut() = uri;
@@ -55,18 +61,28 @@ fn is_of_shoal(path: &str) -> bool {
     path == "/swarm" || !SAFE.contains(&path) && path.split('/').nth(1).is_some_and(|first| WHOLE.contains(&first))
 }
 
+/// Returns `true` if a node that is in no shoal cannot answer a request. It can say that it has no networks.
+fn needs_a_shoal(method: &Method, path: &str) -> bool {
+    let asks_for_networks = path.starts_with("/networks") && method == Method::GET || path == "/networks/prune";
+    is_of_shoal(path) && !asks_for_networks || matches!(path, "/shoal/status" | "/swarm/update" | "/swarm/unlockkey")
+}
+
 fn paths(node: NodeHandle) -> Router {
+    of_the_shoal()
+        .merge(of_this_machine())
+        .fallback(not_found)
+        .method_not_allowed_fallback(not_allowed)
+        .with_state(node)
+}
+
+fn of_the_shoal() -> Router<NodeHandle> {
     Router::new()
-        .route("/_ping", get(system::ping))
-        .route("/version", get(system::version))
-        .route("/info", get(system::info))
-        .route("/events", get(events::events))
-        .route("/system/df", get(disk::usage))
         .route("/swarm", get(swarm::inspect))
-        .route("/swarm/init", post(swarm::part_of_one))
-        .route("/swarm/join", post(swarm::part_of_one))
+        .route("/swarm/init", post(engine::init))
+        .route("/swarm/join", post(engine::join))
+        .route("/swarm/update", post(swarm::update))
         .route("/swarm/unlockkey", get(swarm::unlock_key))
-        .route("/swarm/leave", post(swarm::leave))
+        .route("/swarm/leave", post(engine::leave))
         .route("/nodes", get(nodes::list))
         .route("/nodes/{id}", get(nodes::inspect).delete(nodes::remove))
         .route("/nodes/{id}/update", post(nodes::update))
@@ -84,6 +100,25 @@ fn paths(node: NodeHandle) -> Router {
         .route("/networks/{id}", get(networks::inspect).merge(delete(networks::remove)))
         .nest("/secrets", data::routes(DataKind::Secret))
         .nest("/configs", data::routes(DataKind::Config))
+        .route("/shoal/status", get(shoal::status))
+        .route("/shoal/join", get(shoal::join))
+        .route("/shoal/upgrade", post(shoal::hold_format))
+        .route("/shoal/volumes/{name}", post(volumes::place))
+        .route("/shoal/usage", get(shoal::usage))
+        .route("/shoal/conflicts", get(conflicts::list))
+        .route("/shoal/plan", get(plan::plan))
+        .route("/shoal/ports", get(ports::troubles))
+        .route("/shoal/services/{id}/history", get(rollouts::history))
+        .route("/shoal/why", get(plan::why))
+}
+
+fn of_this_machine() -> Router<NodeHandle> {
+    Router::new()
+        .route("/_ping", get(system::ping))
+        .route("/version", get(system::version))
+        .route("/info", get(system::info))
+        .route("/events", get(events::events))
+        .route("/system/df", get(disk::usage))
         .route("/images/json", get(images::list))
         .route("/images/load", post(images::load))
         .route("/images/create", post(images::create))
@@ -93,6 +128,8 @@ fn paths(node: NodeHandle) -> Router {
         .route("/images/{*rest}", any(images::named))
         .route("/distribution/{*rest}", get(distribution::inspect))
         .route("/containers/json", get(containers::list))
+        .route("/containers/prune", post(containers::prune))
+        .route("/containers/{id}", delete(containers::remove))
         .route("/containers/{id}/json", get(containers::inspect))
         .route("/containers/{id}/stats", get(containers::stats))
         .route("/containers/{id}/top", get(containers::top))
@@ -106,23 +143,12 @@ fn paths(node: NodeHandle) -> Router {
         .route("/exec/{id}/start", post(exec::start))
         .route("/exec/{id}/resize", post(exec::resize))
         .route("/exec/{id}/json", get(exec::inspect))
+        .route("/build/prune", post(async || Json(json!({ "CachesDeleted": [], "SpaceReclaimed": 0 }))))
+        .route("/plugins", get(async || Json(json!([]))))
         .route("/volumes", get(volumes::list))
         .route("/volumes/create", post(volumes::create))
         .route("/volumes/prune", post(volumes::prune))
         .route("/volumes/{name}", get(volumes::inspect).merge(delete(volumes::remove)))
-        .route("/shoal/status", get(shoal::status))
-        .route("/shoal/join", get(shoal::join))
-        .route("/shoal/upgrade", post(shoal::hold_format))
-        .route("/shoal/volumes/{name}", post(volumes::place))
-        .route("/shoal/usage", get(shoal::usage))
-        .route("/shoal/conflicts", get(conflicts::list))
-        .route("/shoal/plan", get(plan::plan))
-        .route("/shoal/ports", get(ports::troubles))
-        .route("/shoal/services/{id}/history", get(rollouts::history))
-        .route("/shoal/why", get(plan::why))
-        .fallback(not_found)
-        .method_not_allowed_fallback(not_allowed)
-        .with_state(node)
 }
 
 async fn not_found(method: Method, uri: Uri, body: Body) -> ApiError {

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
 use bollard::models::{
     ObjectVersion, Service as DockerService, ServiceEndpoint, ServiceServiceStatus, ServiceSpec as DockerSpec,
 };
@@ -19,7 +20,9 @@ use super::filters::{Filters, in_map};
 use super::images::login;
 use super::params::{Params, Segment};
 use super::rollouts::{still_paused, update_status};
-use super::spec::{Known, accept, answer, mode_word, show, show_template_of, with_network_ids};
+use super::spec::{
+    Known, accept, answer, answer_each, mode_word, show, show_template_of, with_network_ids, without_effect,
+};
 use super::status::{Conflict, Created, Stored};
 use super::virtual_addresses::VirtualAddresses;
 use super::{NodeHandle, conflicts, jobs, lookup, ports};
@@ -29,15 +32,27 @@ use crate::timestamp::rfc3339;
 const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
 
 /// `GET /services`
-pub(super) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Value>, ApiError> {
+pub(super) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Response, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let views = node.views();
     let addresses = VirtualAddresses::of(&views);
-    let chosen = views.services.iter().filter(|service| matches(&filters, service)).map(|service| DockerService {
-        service_status: params.flag("status").then(|| status(&views, service)),
-        ..shown(&views, &addresses, service)
+    let chosen = views.services.iter().filter(|service| matches(&filters, service)).map(|service| Inspected {
+        service: DockerService {
+            service_status: params.flag("status").then(|| status(&views, service)),
+            ..shown(&views, &addresses, service)
+        },
+        previous: previous(&views, service),
+        conflict: None,
     });
-    answer(&node, &chosen.collect::<Vec<_>>())
+    answer_each(&node, |show| chosen.for_each(show))
+}
+
+/// Returns what a service was before its last write. The history has no write that changed nothing.
+fn previous(views: &Views, service: &Service) -> Option<DockerSpec> {
+    let last = service.history.first().filter(|kept| kept.version.saturating_add(1) == service.version);
+    let mut spec = show(last.map(|kept| &kept.spec).or((service.version > 1).then_some(&service.spec))?);
+    with_network_ids(views, spec.task_template.as_mut()?);
+    Some(spec)
 }
 
 fn matches(filters: &Filters, service: &Service) -> bool {
@@ -60,13 +75,13 @@ pub(super) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment
             service_status: service.spec.mode.is_job().then(|| status(&views, service)),
             ..shown(&views, &VirtualAddresses::of(&views), service)
         },
-        previous: service.history.first().map(|kept| show(&kept.spec)),
+        previous: previous(&views, service),
         conflict: conflicts::of_service(&views, &service.spec.name),
     };
     answer(&node, &inspected)
 }
 
-/// A service, and the writes that contradict each other.
+/// A service, what it was before, and the writes that contradict each other.
 #[derive(Debug, Serialize)]
 struct Inspected {
     #[serde(flatten)]
@@ -86,6 +101,7 @@ pub(super) async fn create(
     if spec.name.as_deref().unwrap_or_default().is_empty() {
         spec.name = Some(made_up_name(&spec));
     }
+    let ignored = without_effect(&spec);
     let mut spec = accept(&Known::of(&node.views()), spec)?;
     let (image, doubt) = pin(&node, spec.task.image, None, login(&headers)?).await?;
     spec.task.image = image;
@@ -93,7 +109,8 @@ pub(super) async fn create(
     let applied = node.apply(Command::CreateService(spec)).await?;
     match applied.receipt {
         Receipt::Service { id, .. } => {
-            let created = Created { id: id.to_string(), stored: Stored::from(applied).and(doubt).and(warning) };
+            let created =
+                Created { id: id.to_string(), stored: Stored::from(applied).and(doubt).and(warning).and(ignored) };
             Ok((StatusCode::CREATED, Json(created)))
         }
         Receipt::Done => Err(ApiError::Internal(format!("service {name} was created, but its id is not known"))),
@@ -119,13 +136,14 @@ pub(super) async fn update(
         let applied = node.apply(Command::RollbackService { id, version, to }).await?;
         return Ok(Json(Stored::from(applied).and(replaced)));
     }
+    let ignored = without_effect(&spec);
     let mut spec = accept(&Known::of(&node.views()), spec)?;
     let (image, doubt) = pin(&node, spec.task.image, Some(&present), login(&headers)?).await?;
     spec.task.image = image;
     let (warning, replaced) = (ports::not_served(&spec.endpoint.ports), conflicts::replaced(&node.views(), &name));
     let applied = node.apply(Command::UpdateService { id, version, spec }).await?;
     let paused = still_paused(&node.views(), &id);
-    Ok(Json(Stored::from(applied).and(doubt).and(warning).and(replaced).and(paused)))
+    Ok(Json(Stored::from(applied).and(doubt).and(warning).and(ignored).and(replaced).and(paused)))
 }
 
 /// Returns the version that a service is to go back to: `previous` is Docker's, a number ours.

@@ -2,19 +2,21 @@
 
 use std::fs;
 use std::io;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use tokio::net::{UnixListener, UnixStream};
 
 /// Who may use the socket: its owner and its group, as with Docker's.
 const MODE: u32 = 0o660;
 
-/// The API's socket, bound. The file is removed when this is dropped.
-#[derive(Debug)]
+/// The API's socket, bound. The file is removed when the last clone is dropped.
+#[derive(Clone, Debug)]
 pub struct ApiSocket {
-    listener: UnixListener,
-    _file: Remove,
+    listener: Arc<UnixListener>,
+    _file: Arc<Remove>,
 }
 
 /// Why there is no socket.
@@ -61,7 +63,22 @@ impl ApiSocket {
         })?;
         let file = Remove(path.to_owned());
         fs::set_permissions(path, fs::Permissions::from_mode(MODE)).map_err(failed)?;
-        Ok(Self { listener, _file: file })
+        Ok(Self { listener: Arc::new(listener), _file: Arc::new(file) })
+    }
+
+    /// Returns the socket at `path` if standard input is that: a node that has left its shoal starts anew so.
+    pub fn inherited(path: &Path) -> Option<Self> {
+        let listener = std::os::unix::net::UnixListener::from(io::stdin().as_fd().try_clone_to_owned().ok()?);
+        listener.local_addr().ok().filter(|address| address.as_pathname() == Some(path))?;
+        // Or children of this process would keep it open.
+        nix::unistd::dup2_stdin(fs::File::open("/dev/null").ok()?).ok()?;
+        let listener = Arc::new(UnixListener::from_std(listener).ok()?);
+        Some(Self { listener, _file: Arc::new(Remove(path.to_owned())) })
+    }
+
+    /// Returns a descriptor of it, to be [inherited](Self::inherited).
+    pub fn descriptor(&self) -> io::Result<OwnedFd> {
+        self.listener.as_fd().try_clone_to_owned()
     }
 
     /// Waits for the next connection.

@@ -17,11 +17,13 @@ mod spelling;
 #[cfg(test)]
 mod tests;
 mod uses;
+mod verbatim;
 
 pub use accept::accept_outline;
 pub(super) use accept::{AcceptError, accept};
-pub(super) use answer::{answer, answer_each};
+pub(super) use answer::{answer, answer_each, check_whole};
 pub(super) use mode::word as mode_word;
+pub(super) use place::without_effect;
 pub(super) use show::{image_text, show, show_template_of};
 pub use spelling::of_models;
 pub(super) use uses::{Known, show_port, with_network_ids};

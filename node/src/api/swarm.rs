@@ -1,96 +1,116 @@
 //! `/swarm`: the shoal as Docker's swarm.
 
 use axum::Json;
-use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
-use bollard::models::{
-    ClusterInfo, JoinTokens, ObjectVersion, Swarm, SwarmSpec, SwarmSpecCaConfig, SwarmSpecEncryptionConfig,
-    SwarmSpecOrchestration, TlsInfo, UnlockKeyResponse,
-};
+use bollard::models::{ClusterInfo, ObjectVersion, SwarmSpec, TlsInfo, UnlockKeyResponse};
+use serde_json::{Value, json};
+use shoal_cluster::intent::verbatim::Verbatim;
 use shoal_cluster::limits::TASK_HISTORY_PER_SLOT;
 use shoal_cluster::plan::addresses::{BLOCK_PREFIX_V4, POOL_V4};
-use shoal_cluster::{ServiceId, hash};
+use shoal_cluster::{Command, ServiceId, hash};
 
-use tokio::sync::oneshot;
-
-use super::body::drain;
+use super::NodeHandle;
+use super::body::Parsed;
 use super::error::ApiError;
 use super::params::Params;
-use super::{NodeHandle, NodeInfo};
-use crate::commands::ApplyError;
+use crate::identity::authority::LEAF_VALID;
 use crate::timestamp::rfc3339;
 
-/// `GET /swarm`
-pub(super) async fn inspect(State(node): State<NodeHandle>) -> Json<Swarm> {
-    let about = &node.about;
-    let cluster = cluster(about);
-    // Docker's client prints both, and takes an absent one for an empty one.
-    let tokens = JoinTokens { worker: about.tokens.worker.clone(), manager: about.tokens.manager.clone() };
-    Json(Swarm {
-        id: cluster.id,
-        version: cluster.version,
-        created_at: cluster.created_at,
-        updated_at: cluster.updated_at,
-        spec: cluster.spec,
-        tls_info: cluster.tls_info,
-        root_rotation_in_progress: cluster.root_rotation_in_progress,
-        data_path_port: cluster.data_path_port,
-        default_addr_pool: cluster.default_addr_pool,
-        subnet_size: cluster.subnet_size,
-        join_tokens: Some(tokens),
-    })
-}
-
-/// `POST /swarm/init`, `POST /swarm/join`: what runs is in a shoal already.
-pub(super) async fn part_of_one(body: Body) -> ApiError {
-    drain(body).await;
-    ApiError::PartOfOne
+/// `GET /swarm`: tools tell managers from workers by whether it is answered.
+pub(super) async fn inspect(State(node): State<NodeHandle>) -> Result<Json<Value>, ApiError> {
+    node.check_manager()?;
+    let (mut swarm, tokens) = (json!(cluster(&node)), &node.about.tokens);
+    swarm["JoinTokens"] = json!({ "Worker": tokens.worker, "Manager": tokens.manager });
+    Ok(Json(swarm))
 }
 
 /// `GET /swarm/unlockkey`: there is none, since no manager is ever locked.
-pub(super) async fn unlock_key() -> Json<UnlockKeyResponse> {
-    Json(UnlockKeyResponse { unlock_key: Some(String::new()) })
+pub(super) async fn unlock_key(State(node): State<NodeHandle>) -> Result<Json<UnlockKeyResponse>, ApiError> {
+    node.check_manager()?;
+    Ok(Json(UnlockKeyResponse { unlock_key: Some(String::new()) }))
 }
 
-/// `POST /swarm/leave`: hands this node's tasks over, leaves the shoal for good, and ends. Answered once it has left.
-pub(super) async fn leave(State(node): State<NodeHandle>, params: Params) -> Result<StatusCode, ApiError> {
-    let views = node.views();
-    let is_last = !views.members.iter().any(|member| member.id != node.about.id && member.state.is_up())
-        && !views.removed.contains_key(&node.about.id);
-    if is_last && !params.flag("force") {
-        return Err(ApiError::Conflict(
-            "no other node of this shoal is up: its services, secrets and configs would go with this one. Start another \
-             node, or use `--force` to suppress this message."
-                .to_owned(),
-        ));
+/// `POST /swarm/update?version=N`
+pub(super) async fn update(
+    State(node): State<NodeHandle>,
+    params: Params,
+    Parsed(spec): Parsed<SwarmSpec>,
+) -> Result<StatusCode, ApiError> {
+    if ["rotateWorkerToken", "rotateManagerToken", "rotateManagerUnlockKey"].iter().any(|name| params.flag(name)) {
+        return Err(ApiError::NotSupported("--rotate of tokens and keys".to_owned()));
     }
-    let (answer, left) = oneshot::channel();
-    node.leave.send(answer).await.map_err(|_| ApplyError::Stopping)?;
-    left.await.map_err(|_| ApplyError::Stopping)?;
+    node.apply(Command::UpdateSettings { verbatim: accept(&spec)?, version: params.number("version")? }).await?;
     Ok(StatusCode::OK)
 }
 
+/// Returns the fields of a spec that are kept and shown, and have no effect. Refuses those that would promise safety.
+pub(super) fn accept(spec: &SwarmSpec) -> Result<Verbatim, ApiError> {
+    let (given, defaults) = (json!(spec), defaults());
+    let unset = [json!(false), json!(0), json!(""), json!([]), json!({})];
+    let said = |field: &str| {
+        given.pointer(field).filter(|value| !unset.contains(value) && Some(*value) != defaults.pointer(field))
+    };
+    let refused = [
+        ("/EncryptionConfig/AutoLockManagers", "--autolock"),
+        ("/CAConfig/NodeCertExpiry", "--cert-expiry"),
+        ("/CAConfig/ExternalCAs", "--external-ca"),
+        ("/CAConfig/SigningCACert", "--ca-cert"),
+        ("/CAConfig/SigningCAKey", "--ca-key"),
+        ("/CAConfig/ForceRotate", "docker swarm ca --rotate"),
+        ("/TaskDefaults/LogDriver", "a log driver for all services"),
+    ];
+    if let Some((field, option)) = refused.iter().find(|(field, _)| said(field).is_some()) {
+        return Err(ApiError::NotSupported(format!("{option} ({})", field[1..].replace('/', "."))));
+    }
+    let kept = [
+        "/Name",
+        "/Labels",
+        "/Orchestration/TaskHistoryRetentionLimit",
+        "/Dispatcher/HeartbeatPeriod",
+        "/Raft/SnapshotInterval",
+        "/Raft/KeepOldSnapshots",
+        "/Raft/LogEntriesForSlowFollowers",
+        "/Raft/ElectionTick",
+        "/Raft/HeartbeatTick",
+    ];
+    Ok(kept.iter().filter_map(|field| Some(((*field).to_owned(), said(field)?.to_string()))).collect())
+}
+
+/// Returns the spec of a shoal on which nobody wrote one. `Raft` and `Dispatcher` are Swarm's defaults.
+fn defaults() -> Value {
+    json!({
+        "Name": "default",
+        "Labels": {},
+        "Orchestration": { "TaskHistoryRetentionLimit": TASK_HISTORY_PER_SLOT },
+        "Raft": {
+            "SnapshotInterval": 10_000, "KeepOldSnapshots": 0, "LogEntriesForSlowFollowers": 500,
+            "ElectionTick": 10, "HeartbeatTick": 1,
+        },
+        "Dispatcher": { "HeartbeatPeriod": 5_000_000_000_u64 },
+        "CAConfig": { "NodeCertExpiry": LEAF_VALID.as_secs() * 1_000_000_000 },
+        "TaskDefaults": {},
+        "EncryptionConfig": { "AutoLockManagers": false },
+    })
+}
+
 /// Returns what there is to say of the shoal as a whole.
-pub(super) fn cluster(about: &NodeInfo) -> ClusterInfo {
-    let port = about.advertised.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-    let history = i64::try_from(TASK_HISTORY_PER_SLOT).unwrap_or(i64::MAX);
+pub(super) fn cluster(node: &NodeHandle) -> ClusterInfo {
+    let (views, about, mut spec) = (node.views(), &node.about, defaults());
+    for (field, text) in &views.settings.verbatim {
+        if let (Some(field), Ok(value)) = (spec.pointer_mut(field), serde_json::from_str(text)) {
+            *field = value;
+        }
+    }
     ClusterInfo {
         id: Some(ServiceId(hash::id128("shoal", &[&about.shoal])).to_string()),
-        version: Some(ObjectVersion { index: Some(1) }),
-        created_at: Some(rfc3339(about.started_ms)),
-        updated_at: Some(rfc3339(about.started_ms)),
-        spec: Some(SwarmSpec {
-            name: Some("default".to_owned()),
-            labels: Some(Default::default()),
-            orchestration: Some(SwarmSpecOrchestration { task_history_retention_limit: Some(history) }),
-            ca_config: Some(SwarmSpecCaConfig::default()),
-            encryption_config: Some(SwarmSpecEncryptionConfig { auto_lock_managers: Some(false) }),
-            ..SwarmSpec::default()
-        }),
+        version: Some(ObjectVersion { index: Some(views.settings.index) }),
+        created_at: Some(rfc3339(about.founded_ms)),
+        updated_at: Some(rfc3339(about.founded_ms.max(views.settings.updated_ms))),
+        spec: serde_json::from_value(spec).ok(),
         tls_info: Some(TlsInfo { trust_root: Some(about.ca_pem.clone()), ..TlsInfo::default() }),
         root_rotation_in_progress: Some(false),
-        data_path_port: port,
+        data_path_port: views.member(&about.id).map(|own| own.meta.tunnel.port().into()),
         default_addr_pool: Some(vec![format!("{}/{}", POOL_V4.0, POOL_V4.1)]),
         subnet_size: Some(u32::from(BLOCK_PREFIX_V4)),
     }

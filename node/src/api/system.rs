@@ -25,6 +25,7 @@ pub(super) fn version_text((major, minor): (u32, u32)) -> String {
 /// `GET /_ping`
 pub(super) async fn ping(State(node): State<NodeHandle>) -> Response {
     let swarm = match node.about.role {
+        _ if node.waits() => "inactive",
         Role::Manager => "active/manager",
         Role::Worker => "active/worker",
     };
@@ -119,8 +120,14 @@ pub(super) async fn info(State(node): State<NodeHandle>) -> Json<SystemInfo> {
 }
 
 fn swarm_block(views: &Views, node: &NodeHandle) -> SwarmInfo {
+    if node.waits() {
+        let [node_id, node_addr, error] = [(); 3].map(|()| Some(String::new()));
+        let (local_node_state, control_available) = (Some(LocalNodeState::INACTIVE), Some(false));
+        return SwarmInfo { node_id, node_addr, error, local_node_state, control_available, ..SwarmInfo::default() };
+    }
+    let manages = node.about.role == Role::Manager;
     let count = |count: usize| Some(i64::try_from(count).unwrap_or(i64::MAX));
-    let managers = || views.members.iter().filter(|member| member.meta.role == Role::Manager);
+    let managers = || views.listed().filter(|member| member.meta.role == Role::Manager);
     let peer =
         |member: &Member| PeerNode { node_id: Some(member.id.to_string()), addr: Some(member.meta.gossip.to_string()) };
     let (own, is_out) = (views.member(&node.about.id), node.is_removed());
@@ -132,12 +139,12 @@ fn swarm_block(views: &Views, node: &NodeHandle) -> SwarmInfo {
             true => LocalNodeState::ACTIVE,
             false => LocalNodeState::PENDING,
         }),
-        control_available: Some(node.about.role == Role::Manager),
+        control_available: Some(manages),
         error: Some(if is_out { CommandError::Removed.to_string() } else { String::new() }),
         remote_managers: Some(managers().map(peer).collect()),
-        nodes: count(views.members.len()),
+        nodes: count(views.listed().count()),
         managers: count(managers().count()),
-        cluster: Some(swarm::cluster(&node.about)),
+        cluster: Some(swarm::cluster(node)),
     }
 }
 

@@ -12,6 +12,7 @@ use bollard::models::{
     ContainerStatus, ObjectVersion, Task, TaskSpec as DockerTaskSpec, TaskSpecContainerSpec, TaskState as DockerState,
     TaskStatus,
 };
+use serde::Serialize;
 use serde_json::Value;
 use shoal_cluster::intent::service::{Mode, Service, TaskSpec};
 use shoal_cluster::plan::placement::Obstacles;
@@ -19,11 +20,11 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, TaskId, Views, hash};
 
-use super::error::{ApiError, shown};
+use super::error::ApiError;
 use super::filters::{Filters, in_map};
 use super::params::{Params, Segment};
 use super::spec::{answer, answer_each, show_template_of};
-use super::{NodeHandle, attempts, jobs, lookup, ports, waits};
+use super::{NodeHandle, attachments, attempts, jobs, lookup, ports, waits};
 use crate::timestamp::{now_ms, rfc3339};
 
 const FILTERS: &[&str] = &["id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime"];
@@ -39,6 +40,15 @@ struct TaskFilter {
     filters: Filters,
 }
 
+/// A task, with a field that the models lack.
+#[derive(Debug, Serialize)]
+struct Attached {
+    #[serde(flatten)]
+    task: Task,
+    #[serde(rename = "NetworksAttachments", skip_serializing_if = "Vec::is_empty")]
+    networks: Vec<Value>,
+}
+
 /// `GET /tasks`
 pub(super) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Response, ApiError> {
     let views = node.views();
@@ -49,20 +59,22 @@ pub(super) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
 /// `GET /tasks/{id}`
 pub(super) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Value>, ApiError> {
     let views = node.views();
-    let find = |id: &str| {
-        let mut found = None;
-        visit(&views, &TaskFilter::default(), &mut |task| {
-            if task.id.as_deref() == Some(id) {
-                found = Some(task);
-            }
-        });
-        found
-    };
-    let task = match find(&id) {
+    let task = match find(&views, &id, None) {
         Some(task) => Some(task),
-        None => find(&lookup::task(&views, &id)?.report.id.to_string()),
+        None => find(&views, &lookup::task(&views, &id)?.report.id.to_string(), None),
     };
     answer(&node, &task.ok_or_else(|| ApiError::not_found("task", &id))?)
+}
+
+/// Returns the task with this id; knowing its node makes that quicker.
+pub(super) fn find(views: &Views, id: &str, on: Option<NodeId>) -> Option<impl Serialize + use<>> {
+    let mut found = None;
+    visit(views, &TaskFilter { nodes: on.map(|node| [node].into()), ..TaskFilter::default() }, &mut |shown| {
+        if shown.task.id.as_deref() == Some(id) {
+            found = Some(shown);
+        }
+    });
+    found
 }
 
 impl TaskFilter {
@@ -83,9 +95,7 @@ impl TaskFilter {
             .values("node")
             .map(|text| Ok(lookup::node(views, own, text)?.id))
             .collect::<Result<_, ApiError>>()?;
-        if let Some(state) = filters.values("desired-state").find(|state| !desired_word(state)) {
-            return Err(ApiError::BadRequest(format!("invalid filter 'desired-state={}'", shown(state))));
-        }
+        filters.check("desired-state", desired_word)?;
         Ok(Self {
             services: chosen.then_some(services),
             nodes: (!nodes.is_empty()).then_some(nodes),
@@ -138,10 +148,10 @@ fn word(state: DockerState) -> &'static str {
 }
 
 /// Shows every wanted task, one by one: there may be thousands.
-fn visit(views: &Views, wanted: &TaskFilter, show: &mut dyn FnMut(Task)) {
-    let mut show = |service: Option<&Service>, task: Task| {
+fn visit(views: &Views, wanted: &TaskFilter, show: &mut dyn FnMut(Attached)) {
+    let mut show = |service: Option<&Service>, task: Task, networks| {
         if wanted.task(&task, service.map(|service| service.spec.name.as_str())) {
-            show(task);
+            show(Attached { task, networks });
         }
     };
     visit_reported(views, wanted, &mut show);
@@ -150,8 +160,8 @@ fn visit(views: &Views, wanted: &TaskFilter, show: &mut dyn FnMut(Task)) {
     }
 }
 
-/// Takes a task and its service, if that is still there.
-type Show<'a> = dyn FnMut(Option<&Service>, Task) + 'a;
+/// Takes a task's service, if that is still there, the task, and its networks.
+type Show<'a> = dyn FnMut(Option<&Service>, Task, Vec<Value>) + 'a;
 
 fn visit_reported(views: &Views, wanted: &TaskFilter, shown: &mut Show<'_>) {
     let services: BTreeMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
@@ -172,7 +182,8 @@ fn visit_reported(views: &Views, wanted: &TaskFilter, shown: &mut Show<'_>) {
         let service = services.get(&report.service).copied();
         let revision = wanted.revision(views, report.revision, service);
         if revision && wanted.service(report.service) && wanted.node(Some(task.node)) {
-            shown(service, show(views, task, service, created_ms));
+            let networks = service.map(|service| attachments::of_task(views, service, task));
+            shown(service, show(views, task, service, created_ms), networks.unwrap_or_default());
         }
     }
 }
@@ -310,7 +321,7 @@ fn visit_pending(views: &Views, wanted: &TaskFilter, shown: &mut Show<'_>) {
         let node_id = at.filter(|_| service.spec.mode.is_global() || state.is_some()).map(ToString::to_string);
         let status = waits(since, state, error);
         let desired_state = if over { Some(DockerState::SHUTDOWN) } else { task.desired_state };
-        shown(Some(service), Task { status: Some(status), desired_state, node_id, ..task });
+        shown(Some(service), Task { status: Some(status), desired_state, node_id, ..task }, Vec::new());
     }
 }
 

@@ -42,6 +42,11 @@ async fn ask(shoal: &Shoal, method: Method, path: &str, body: impl Into<Body>) -
     (status, body)
 }
 
+/// Answers at a socket for as long as it is polled.
+async fn serve(socket: super::ApiSocket, node: super::NodeHandle) {
+    super::connections::serve(socket, router(node), Default::default(), std::future::pending()).await;
+}
+
 async fn get(path: &str) -> Value {
     let (status, body) = send(Method::GET, path, "").await;
     assert_eq!(status, StatusCode::OK, "{path}: {body}");
@@ -102,7 +107,7 @@ async fn unknown_paths_and_methods_are_refused() {
     refused(Method::PUT, "/services", "", StatusCode::METHOD_NOT_ALLOWED, "method not allowed").await;
     refused(Method::DELETE, "/services/create", "", StatusCode::METHOD_NOT_ALLOWED, "method not allowed").await;
     refused(Method::POST, "/v1.44/swarm/init", "{}", StatusCode::SERVICE_UNAVAILABLE, "already part of a swarm").await;
-    refused(Method::POST, "/swarm/update?version=1", "{}", StatusCode::NOT_IMPLEMENTED, "docker swarm update").await;
+    refused(Method::POST, "/swarm/update?rotateWorkerToken=1", "{}", StatusCode::NOT_IMPLEMENTED, "--rotate").await;
     refused(Method::POST, "/containers/create", "{}", StatusCode::NOT_IMPLEMENTED, "containers").await;
     refused(Method::GET, "/containers/x/attach/ws", "", StatusCode::NOT_IMPLEMENTED, "websocket").await;
     refused(Method::POST, "/nodes/a/update?version=0", "{}", StatusCode::NOT_FOUND, "node a not found").await;
@@ -130,7 +135,7 @@ async fn nodes_are_listed_and_found_by_id_prefix_name_and_self() {
     assert_eq!(names(&nodes, "/Description/Hostname"), ["node-a", "node-b", "node-c"]);
     assert_eq!(names(&nodes, "/Status/State"), ["ready", "ready", "down"]);
     assert_eq!(names(&nodes, "/ManagerStatus/Reachability"), ["reachable", "reachable", "unreachable"]);
-    assert!(nodes.as_array().unwrap().iter().all(|node| node["ManagerStatus"]["Leader"] == false));
+    assert_eq!([0, 1, 2].map(|node| nodes[node]["ManagerStatus"]["Leader"] == true), [true, false, false]);
     let id = nodes[1]["ID"].as_str().unwrap();
     for name in [id, &id[..12], "node-b", "NODE-B"] {
         assert_eq!(get(&format!("/nodes/{name}")).await["ID"], id, "{name}");
@@ -260,10 +265,9 @@ async fn bodies_that_make_no_sense_are_refused_and_change_nothing() {
         async move { send(Method::POST, "/services/create", body).await }
     };
     for (body, status, part) in [
-        ("", 400, "no body"),
+        ("", 400, "no image"),
         ("{", 400, "line 1 column 1"),
         ("[]", 400, "malformed JSON"),
-        (r#"{"Name":"x","Colour":"red"}"#, 400, "unknown field Colour"),
         (r#"{"Name":"x"}"#, 400, "no image"),
         (r#"{"Name":"x.y","TaskTemplate":{"ContainerSpec":{"Image":"far:1"}}}"#, 400, "not a valid name"),
         (r#"{"Name":"x","TaskTemplate":{"ContainerSpec":{"Image":"nowhere:1"}}}"#, 404, "shoal image load"),
@@ -390,9 +394,10 @@ async fn the_client_speaks_to_a_served_socket_until_it_stops() {
     let shoal = Shoal::new();
     let socket = super::bind(&path).await.unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let serving = tokio::spawn(super::serve(socket, shoal.handle.clone(), async move {
-        let _ = stopped.await;
-    }));
+    let serving =
+        tokio::spawn(super::connections::serve(socket, router(shoal.handle.clone()), Default::default(), async move {
+            let _ = stopped.await;
+        }));
     let client = Client::connect(&path).await.unwrap();
     assert_eq!(client.docker().list_services(None).await.unwrap().len(), 2);
     let status: super::status::Status = client.ask("/shoal/status").await.unwrap();

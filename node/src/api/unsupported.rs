@@ -8,16 +8,8 @@ use super::error::ApiError;
 type Entry = (&'static str, &'static str, &'static str);
 
 /// What shoal does in another way, and how.
-const ALTERNATIVES: &[Entry] = &[
-    (
-        "POST",
-        "/swarm/update",
-        "docker swarm update has nothing to set here: what can be set of a node are flags of `shoal up`. Join tokens \
-         stay as they are, so let only those have them who may join",
-    ),
-    ("POST", "/networks/?/connect", NETWORKS),
-    ("POST", "/networks/?/disconnect", NETWORKS),
-];
+const ALTERNATIVES: &[Entry] =
+    &[("POST", "/networks/?/connect", NETWORKS), ("POST", "/networks/?/disconnect", NETWORKS)];
 const NETWORKS: &str =
     "a container is on the networks of its service: use `docker service update` with --network-add or --network-rm";
 
@@ -29,7 +21,6 @@ const UNSUPPORTED: &[Entry] = &[
     ("*", "/containers/?/attach/ws", "attach by websocket (POST /containers/ID/attach takes the connection over)"),
     ("*", "/containers/*", "containers besides those of services (docker run, cp, commit, …)"),
     ("PUT", "/volumes/?", "docker volume update"),
-    ("*", "/plugins", "plugins"),
     ("*", "/plugins/*", "plugins"),
     ("POST", "/build", "docker build"),
     ("POST", "/build/*", "docker build"),
@@ -44,6 +35,12 @@ pub(super) fn refusal(method: &Method, path: &str, otherwise: ApiError) -> ApiEr
         let method_fits = *wanted == "*" || *wanted == method.as_str() || (*wanted == "GET" && method == Method::HEAD);
         method_fits && path_fits(pattern, path)
     };
+    // `docker inspect` asks for one kind after the other, by a name that may have slashes.
+    for kind in ["container", "plugin"] {
+        if let Some(name) = path.strip_prefix(&format!("/{kind}s/")).and_then(|rest| rest.strip_suffix("/json")) {
+            return ApiError::not_found(kind, name);
+        }
+    }
     if let Some((_, _, how)) = ALTERNATIVES.iter().find(fits) {
         return ApiError::Otherwise(how);
     }

@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use bollard::models::ServiceEndpointVirtualIps;
-use shoal_cluster::intent::object::BUILT_IN;
 use shoal_cluster::intent::service::Service;
-use shoal_cluster::plan::addresses::{Addresses, POOL_V4};
+use shoal_cluster::plan::addresses::Addresses;
 use shoal_cluster::plan::virtual_addresses::virtual_addresses;
 use shoal_cluster::{ServiceId, Views};
 
-use super::networks;
+use super::{attachments, networks};
 
 /// The virtual addresses of all services.
 pub(super) struct VirtualAddresses(BTreeMap<ServiceId, Addresses>);
@@ -21,15 +20,12 @@ impl VirtualAddresses {
 
     /// Returns that of a service for each of its networks, with the prefix length of the network.
     pub(super) fn show(&self, views: &Views, service: &Service) -> Option<Vec<ServiceEndpointVirtualIps>> {
-        let address = self.0.get(&service.id)?;
-        let address = address.v4.map_or_else(|| format!("{}/32", address.v6), |v4| format!("{v4}/{}", POOL_V4.1));
-        let on = |network: &str| ServiceEndpointVirtualIps {
+        let address = attachments::with_prefix(*self.0.get(&service.id)?);
+        let on = |network: &String| ServiceEndpointVirtualIps {
             network_id: networks::id_of(views, network),
             addr: Some(address.clone()),
         };
-        let attached = service.spec.networks.iter().map(|attachment| attachment.network.as_str());
-        let built_in = service.spec.networks.is_empty().then_some(BUILT_IN);
-        Some(attached.chain(built_in).map(on).collect())
+        Some(attachments::names(views, service).iter().map(on).collect())
     }
 }
 

@@ -62,11 +62,11 @@ pub struct VolumeList {
 pub(super) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<VolumeList>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let dangling = filters.flag("dangling")?;
-    let volumes = local(&node).await?;
+    let (named, volumes) = (filters.patterns("name")?, local(&node).await?);
     let (views, used) = (node.views(), if dangling.is_some() { used(&node).await? } else { BTreeSet::new() });
     let chosen = volumes.iter().filter(|volume| {
         let labels = volume.about.labels.clone().into_iter().collect();
-        filters.any("name", |part| volume.name.as_str().contains(part))
+        named(volume.name.as_str())
             && filters.any("driver", |driver| driver == DRIVER)
             && filters.labels("label", in_map(&labels))
             && dangling.is_none_or(|dangling| dangling != used.contains(&volume.name))
@@ -80,14 +80,16 @@ pub(super) async fn inspect(
     State(node): State<NodeHandle>,
     Segment(name): Segment,
 ) -> Result<Json<ShownVolume>, ApiError> {
-    let name = parse(&name)?;
+    // `docker inspect` asks for a volume by whatever it was given, and goes on only after "not found".
+    let missing = |error: ApiError| ApiError::NotFound(error.to_string());
+    let name = parse(&name).map_err(missing)?;
     let found = blocking(&node, {
         let name = name.clone();
         move |node| Ok(node.volumes.find(&name))
     });
     match found.await? {
         Some(volume) => Ok(Json(show(&node.views(), &node, &volume))),
-        None => Err(not_here(&node.views(), &node, &name)),
+        None => Err(missing(not_here(&node.views(), &node, &name))),
     }
 }
 
@@ -110,7 +112,7 @@ pub(super) async fn create(
         None => parse(&shoal_cluster::TaskId(random()).to_string())?,
     };
     let labels: BTreeMap<String, String> = request.labels.unwrap_or_default().into_iter().collect();
-    if node.views().volumes.get(&name) != Some(&node.about.id) {
+    if !node.waits() && node.views().volumes.get(&name) != Some(&node.about.id) {
         node.apply(Command::ClaimVolume(name.clone())).await?;
     }
     let made = blocking(&node, move |node| node.volumes.ensure(&name, &labels)).await?;
@@ -195,9 +197,7 @@ pub(super) async fn prune(
     let mut deleted = Vec::new();
     let used = used(&node).await?;
     for volume in local(&node).await?.into_iter().filter(|volume| all && !used.contains(&volume.name)) {
-        let labels = volume.about.labels.clone().into_iter().collect();
-        let spared = filters.values("label!").next().is_some() && filters.labels("label!", in_map(&labels));
-        if filters.labels("label", in_map(&labels)) && !spared {
+        if filters.prunes(&volume.about.labels.clone().into_iter().collect()) {
             remove_one(&node, volume.name.clone(), false).await?;
             deleted.push(volume.name.to_string());
         }
@@ -228,7 +228,8 @@ async fn used(node: &NodeHandle) -> Result<BTreeSet<VolumeName>, ApiError> {
     Ok(used)
 }
 
-fn volume_of(mount: &Mount) -> Option<VolumeName> {
+/// Returns the named volume that a mount is of.
+pub(super) fn volume_of(mount: &Mount) -> Option<VolumeName> {
     match &mount.source {
         MountSource::Volume { directory, .. } => Volumes::name_at(directory),
         MountSource::Bind(_) | MountSource::BindSlave(_) | MountSource::Tmpfs { .. } => None,

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::process::ExitCode;
 
-use bollard::models::{Network, NetworkCreateRequest, NetworkCreateResponse};
+use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse};
 use clap::{Args, Subcommand};
 
 use super::objects::{self, FilterArgs, ObjectKind};
@@ -66,6 +66,9 @@ pub struct NetworkCreateArgs {
     /// Set an option of the driver (repeat for several).
     #[arg(short, long, value_name = "OPTION=VALUE")]
     opt: Vec<String>,
+    /// Subnet (repeat for several): kept and shown, has no effect.
+    #[arg(long, value_name = "CIDR")]
+    subnet: Vec<String>,
     /// The name of the network.
     #[arg(value_name = "NETWORK")]
     name: String,
@@ -87,6 +90,7 @@ pub(super) async fn run(command: NetworkCommand, client: &Client, output: &mut O
 fn request(args: NetworkCreateArgs) -> NetworkCreateRequest {
     NetworkCreateRequest {
         name: args.name,
+        ipam: ipam(args.subnet),
         driver: Some(args.driver),
         attachable: Some(args.attachable),
         internal: Some(args.internal),
@@ -94,6 +98,12 @@ fn request(args: NetworkCreateArgs) -> NetworkCreateRequest {
         options: Some(labels(&args.opt)).filter(|options: &HashMap<_, _>| !options.is_empty()),
         ..NetworkCreateRequest::default()
     }
+}
+
+/// Returns subnets as Docker has them.
+pub(super) fn ipam(subnets: Vec<String>) -> Option<Ipam> {
+    let config = |subnet| IpamConfig { subnet: Some(subnet), ..IpamConfig::default() };
+    (!subnets.is_empty()).then(|| Ipam { config: Some(subnets.into_iter().map(config).collect()), ..Ipam::default() })
 }
 
 /// Makes a network and returns its id; what the node warns of is noted.

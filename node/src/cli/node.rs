@@ -167,11 +167,10 @@ fn row(node: &Node, own: Option<&str>) -> [String; 6] {
         Some(NodeSpecAvailabilityEnum::PAUSE) => "Pause",
         Some(NodeSpecAvailabilityEnum::ACTIVE | NodeSpecAvailabilityEnum::EMPTY) | None => "Active",
     };
-    let manager = match node.manager_status.as_ref().map(|manager| (manager.leader, manager.reachability)) {
-        Some((Some(true), _)) => "Leader",
-        Some((_, Some(Reachability::REACHABLE))) => "Reachable",
-        Some((_, Some(Reachability::UNREACHABLE))) => "Unreachable",
-        Some((_, Some(Reachability::UNKNOWN) | None)) => "Unknown",
+    let manager = match node.manager_status.as_ref().map(|manager| manager.reachability) {
+        Some(Some(Reachability::REACHABLE)) => "Reachable",
+        Some(Some(Reachability::UNREACHABLE)) => "Unreachable",
+        Some(Some(Reachability::UNKNOWN) | None) => "Unknown",
         None => "",
     };
     let engine = node.description.as_ref().and_then(|description| description.engine.as_ref());

@@ -31,7 +31,7 @@ fn ignored(key: &str) -> Option<&'static str> {
         "mac_address" | "domainname" | "ipv4_address" | "ipv6_address" | "link_local_ips" => {
             "tasks get their addresses from the plan, and are found by the name of their service"
         }
-        "ipam" | "enable_ipv4" | "enable_ipv6" => "networks get their addresses by themselves",
+        "enable_ipv4" | "enable_ipv6" => "networks get their addresses by themselves",
         "runtime" | "isolation" => "each node has one runtime: `shoal up --runtime`",
         "oom_kill_disable" | "oom_score_adj" | "mem_swappiness" => "the kernel's defaults hold",
         "profiles" | "develop" | "attach" | "annotations" => "it says nothing to a cluster",

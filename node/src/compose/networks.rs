@@ -22,6 +22,8 @@ pub struct Network {
     pub attachable: bool,
     /// Whether it has no way out.
     pub internal: bool,
+    /// Its subnets, which are kept and shown, and have no effect.
+    pub subnets: Vec<String>,
     /// Its labels.
     pub labels: HashMap<String, String>,
 }
@@ -45,6 +47,7 @@ impl Networks {
             external: false,
             attachable: false,
             internal: false,
+            subnets: Vec::new(),
             labels: surroundings.labelled(HashMap::new()),
         };
         let mut declared = BTreeMap::from([(DEFAULT.to_owned(), plain(DEFAULT))]);
@@ -128,6 +131,17 @@ fn aliases(what: &str, at: &At<'_>, warnings: &mut Vec<String>) -> Result<Vec<St
     Ok(aliases)
 }
 
+fn subnets(ipam: &At<'_>) -> Result<Vec<String>, ComposeError> {
+    let mut subnets = Vec::new();
+    for (_, pools) in ipam.entries()?.iter().filter(|(key, _)| *key == "config") {
+        for pool in pools.items()? {
+            let subnet = pool.entries()?.into_iter().find(|(key, _)| *key == "subnet");
+            subnets.extend(subnet.map(|(_, at)| at.text()).transpose()?);
+        }
+    }
+    Ok(subnets)
+}
+
 fn network(
     name: &str,
     mut network: Network,
@@ -148,6 +162,7 @@ fn network(
             "attachable" => network.attachable = at.truth()?,
             "internal" => network.internal = at.truth()?,
             "labels" => network.labels = surroundings.labelled(at.labels()?),
+            "ipam" => network.subnets = subnets(&at)?,
             "driver_opts" => {
                 // Traffic between nodes is always encrypted.
                 let others = at.entries()?.into_iter().filter(|(option, _)| *option != "encrypted");

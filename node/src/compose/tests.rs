@@ -294,14 +294,13 @@ networks:
         ("service web on network front", "`ipv4_address`"),
         ("the bind of /srv", "`create_host_path`"),
         ("network front", "`driver: bridge`"),
-        ("network front", "`ipam`"),
         ("network front", "the option `mtu`"),
     ] {
         let told = |warning: &String| warning.starts_with(&format!("{what}: {key} is ignored"));
         assert_eq!(stack.warnings.iter().filter(|warning| told(warning)).count(), 1, "{key}: {:#?}", stack.warnings);
     }
     assert!(stack.warnings[0].starts_with("the variable TYPO is not set"), "{:#?}", stack.warnings);
-    assert_eq!(stack.warnings.len(), 10, "{:#?}", stack.warnings);
+    assert_eq!(stack.warnings.len(), 9, "{:#?}", stack.warnings);
     let mounts = container(&service(&stack, "shop_web")).mounts.unwrap();
     assert_eq!(mounts[0].tmpfs_options.clone().unwrap().size_bytes, Some(256 << 20));
 }

@@ -23,9 +23,9 @@ use super::token::SECRET_BYTES;
 use super::{Authority, Contacts, DataKey};
 use crate::unfinished::Place;
 
-pub use join::join_any;
 #[cfg(test)]
 pub(crate) use join::{AdmissionError, connect, join, join_at};
+pub use join::{DEFAULT_PORT, join_any};
 pub use serve::{MemberDirectory, channel, serve};
 
 /// Version of the request and the answer, sent before them: one more than the newest format that the sender reads.

@@ -25,7 +25,7 @@ pub const SERVER_NAME: &str = "node.shoal.internal";
 /// How far certificates reach back, so that a node whose clock is a little behind takes them.
 const BACKDATED: Duration = Duration::from_secs(3600);
 /// How long leaves and the root are valid; rotation comes before this matters.
-const LEAF_VALID: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+pub const LEAF_VALID: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 const ROOT_VALID: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 /// What a node may do.
@@ -156,6 +156,12 @@ pub(super) fn validity(certificate: &CertificateDer<'_>) -> Option<(i64, i64)> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let validity = certificate.validity();
     Some((validity.not_before.timestamp(), validity.not_after.timestamp()))
+}
+
+/// Returns when a certificate was issued, in milliseconds since 1970.
+pub fn issued_ms(certificate: &CertificateDer<'_>) -> u64 {
+    let from = validity(certificate).and_then(|(from, _)| u64::try_from(from).ok());
+    from.map_or(0, |from| (from + BACKDATED.as_secs()) * 1_000)
 }
 
 /// Returns parameters that are valid from a little before now, with a serial number of their own.

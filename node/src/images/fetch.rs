@@ -134,7 +134,8 @@ impl Fetch<'_> {
     async fn try_all(&mut self, source_order: &SourceOrder, others_too: bool) -> Result<bool, String> {
         let holders = source_order.holders.iter().filter(|_| others_too);
         // Last come connected nodes that may have it, though they have not reported it yet.
-        let connected: Vec<NodeId> = self.images.transport.peers().into_keys().filter(|_| others_too).collect();
+        let connected: Vec<NodeId> =
+            self.images.transport.iter().flat_map(|it| it.peers().into_keys()).filter(|_| others_too).collect();
         for peer in source_order.ahead.iter().chain(holders).chain(&connected) {
             let wrongs = self.bad.iter().filter(|bad| *bad == peer).count();
             if wrongs >= WRONG_MAX || *peer == self.images.own {
@@ -154,7 +155,8 @@ impl Fetch<'_> {
     async fn take(&mut self, peer: NodeId) -> Result<(), FetchError> {
         let from = self.writer.as_ref().map_or(0, BlobWriter::written_bytes);
         let digest = self.wanted.digest.to_string();
-        let mut blob = self.images.transport.fetch_blob(peer, &digest, from).await.map_err(|error| match error {
+        let transport = self.images.transport.as_ref().expect("only members know peers");
+        let mut blob = transport.fetch_blob(peer, &digest, from).await.map_err(|error| match error {
             BlobFetchError::Io { .. } | BlobFetchError::NotFound { .. } | BlobFetchError::Busy { .. } => {
                 error.to_string()
             }

@@ -220,7 +220,7 @@ mod tests {
         let digests = names.iter().map(|name| store.load(&named(name)[..]).unwrap()[0].digest).collect();
         let registries = Registries::new(Default::default()).unwrap();
         let (viewed, list) = (watch::channel(Arc::new(views(0, &[]))).1, watch::channel(Default::default()).0);
-        let images = Images::new(node.id(), store, node.transport.clone(), registries, viewed, list);
+        let images = Images::new(node.id(), store, Some(node.transport.clone()), registries, viewed, list);
         (images, digests, (node, folder))
     }
 

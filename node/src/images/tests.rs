@@ -98,6 +98,8 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
     let images =
         if nodes.is_empty() { BTreeMap::new() } else { BTreeMap::from([(format!("web:1@{}", image()), nodes)]) };
     Views {
+        node_times: Default::default(),
+        settings: Default::default(),
         upgrade: Default::default(),
         settled: true,
         majority: true,

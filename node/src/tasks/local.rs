@@ -74,6 +74,7 @@ impl LocalTasks {
                 self.running(task)?;
                 self.runtime.resize(&id, size).await.map(|()| TaskResponse::Done).map_err(failed)
             }
+            TaskRequest::Remove => self.runtime.remove(&id).await.map(|()| TaskResponse::Done).map_err(failed),
             TaskRequest::Wait => self.runtime.wait(&id).await.map(TaskResponse::Ended).map_err(failed),
         }
     }

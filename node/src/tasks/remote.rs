@@ -97,7 +97,7 @@ impl RemoteTasks {
 
     async fn respond(self, task: TaskId, request: TaskRequest) -> Result<TaskResponse, TaskError> {
         let within = match &request {
-            TaskRequest::Wait => None,
+            TaskRequest::Wait | TaskRequest::Remove => None,
             // Its service may say longer, and the answer then comes late; an hour is for those.
             TaskRequest::Stop { grace_ms: None, .. } => Some(Duration::from_secs(3_600)),
             TaskRequest::Stop { grace_ms: Some(ms), .. } => Some(ANSWER_TIMEOUT + Duration::from_millis(*ms)),

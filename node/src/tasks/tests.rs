@@ -169,6 +169,7 @@ impl Tasks for Scripted {
             }
             TaskRequest::Signal(64) => Err(TaskError::NotRunning(task)),
             TaskRequest::Signal(_) | TaskRequest::Resize(_) => Ok(TaskResponse::Done),
+            TaskRequest::Remove => Ok(TaskResponse::Done),
             TaskRequest::Stop { .. } | TaskRequest::Wait => Ok(TaskResponse::Ended(exit)),
         };
         std::future::ready(answer).boxed()

@@ -48,6 +48,8 @@ pub(super) enum TransportCommand {
     SetAddresses(BTreeMap<NodeId, Vec<SocketAddr>>),
     /// Dial an address, whichever node listens there.
     Dial(SocketAddr),
+    /// Listen at a further address.
+    Listen(SocketAddr),
     /// Close all connections to a peer.
     Close(NodeId),
     /// Messages wait for a peer that is not connected.
@@ -118,6 +120,7 @@ impl EventLoop {
         match command {
             TransportCommand::SetAddresses(addresses) => self.set_addresses(addresses),
             TransportCommand::Dial(address) => self.dial_seed(address),
+            TransportCommand::Listen(address) => super::listen_too(&mut self.swarm, address),
             TransportCommand::Close(node) => self.close(node, true).await,
             TransportCommand::WriteTimedOut(node) => self.close(node, false).await,
             TransportCommand::Connect(node) => self.connect(node).await,

@@ -288,6 +288,12 @@ async fn of_two_machines_with_one_identity_the_later_one_hears_of_the_first_befo
     copy.transport.dial(one.address());
     let first = timeout(PATIENCE, copy.copies.first()).await.expect("it is told");
     assert_eq!(first, two.address());
+    let noted = async {
+        while two.copies.known().is_empty() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(PATIENCE, noted).await.expect("the first hears of it too");
     assert_eq!(two.copies.known(), BTreeMap::from([(two.id(), copy.address())]));
     assert!(copy.transport.peers().is_empty());
     assert!(timeout(Duration::from_millis(100), two.copies.first()).await.is_err());

@@ -34,6 +34,7 @@ pub(super) fn about(
         data_dir: args.data_dir.clone(),
         advertised: advertised.to_string(),
         dns: dns.iter().map(ToString::to_string).collect(),
+        founded_ms: authority::issued_ms(identity.ca()),
         started_ms: now_ms(),
         tokens: Tokens { manager: token(authority::Role::Manager), worker: token(authority::Role::Worker) },
         data_key: identity.data_key().clone(),

@@ -25,6 +25,9 @@ pub struct UpArgs {
     /// File whose first line is the join token, `-` for standard input.
     #[arg(long, env = "SHOAL_TOKEN_FILE", value_name = "FILE|-", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
+    /// Found no shoal: wait for `docker swarm init` or `docker swarm join`, and wait again after leaving.
+    #[arg(long, env = "SHOAL_ENGINE")]
+    pub engine: bool,
     /// Node name, used when the node is new [default: the host's name].
     #[arg(long, env = "SHOAL_NAME", value_name = "NODE_NAME", value_parser = Name::new)]
     pub name: Option<Name>,
@@ -87,6 +90,9 @@ pub struct UpArgs {
     /// Where the API's socket is: the value of the option that all commands have.
     #[arg(skip = api::SOCKET)]
     pub socket: PathBuf,
+    /// The addresses that `docker swarm init` or `join` named.
+    #[arg(skip)]
+    pub endpoints: api::Endpoints,
 }
 
 fn label(text: &str) -> Result<(String, String), String> {

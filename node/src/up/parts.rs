@@ -1,10 +1,11 @@
-//! The parts of a node that work on the host: images, containers, and links between tasks.
+//! The parts of a node that work on the host: images, containers, names, and links between tasks.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::Context;
 use shoal_containers::{Runtime, ShimCommand};
+use shoal_dns::{DnsConfig, DnsServer, Upstreams};
 use shoal_images::ImageStore;
 use shoal_overlay::{Overlay, OverlayConfig};
 
@@ -12,6 +13,9 @@ use super::UpArgs;
 use crate::executor;
 use crate::identity::authority::node_id_of;
 use crate::identity::{self, Identity};
+
+/// What a node has with and without a shoal.
+pub(super) type Stores = (Arc<ImageStore>, Runtime);
 
 pub(super) async fn open_images(data: &std::path::Path) -> anyhow::Result<Arc<ImageStore>> {
     let path = data.join("images");
@@ -44,4 +48,9 @@ pub(super) fn start_overlay(args: &UpArgs, identity: &Identity, gossip: SocketAd
         server_name: identity::SERVER_NAME.to_owned(),
         identify: Arc::new(node_id_of),
     })?)
+}
+
+pub(super) fn new_dns(args: &UpArgs) -> Arc<DnsServer> {
+    let upstreams = if args.upstream.is_empty() { Upstreams::System } else { Upstreams::List(args.upstream.clone()) };
+    Arc::new(DnsServer::new(DnsConfig { upstreams, allowed: args.dns_allow.clone(), ..DnsConfig::default() }))
 }

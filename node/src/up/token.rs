@@ -12,7 +12,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 
 use super::UpArgs;
 use crate::identity::Token;
@@ -53,6 +53,19 @@ pub(super) fn read(args: &UpArgs) -> anyhow::Result<Option<Token>> {
     let mut line = String::new();
     BufReader::new(source.take(LINE_BYTES_MAX)).read_line(&mut line)?;
     Ok(Some(line.parse()?))
+}
+
+/// Returns the token of a new node that is to join; none if it is to found a shoal.
+pub fn to_join(args: &UpArgs) -> anyhow::Result<Option<Token>> {
+    match (read(args)?, args.seed.is_empty()) {
+        (Some(_), true) => bail!("a token needs --seed HOST:PORT: the address of any node of the shoal to join"),
+        (None, false) => {
+            bail!(
+                "--seed needs --token-file FILE or --token TOKEN: `shoal join-token` on a manager of the shoal prints it"
+            )
+        }
+        (token, _) => Ok(token),
+    }
 }
 
 fn open(path: &Path) -> io::Result<File> {

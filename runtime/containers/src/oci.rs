@@ -250,8 +250,10 @@ fn resources(limits: Limits, devices: &[FoundDevice], host: &HostFacts) -> Value
         }
     }
     if let Some(nano) = limits.nano_cpus {
-        let quota_us = nano.saturating_mul(CPU_PERIOD_US) / 1_000_000_000;
-        resources["cpu"] = json!({ "quota": i64::try_from(quota_us).unwrap_or(i64::MAX), "period": CPU_PERIOD_US });
+        // The kernel gives no less than a millisecond of a period.
+        let period_us = if nano < 10_000_000 { 10 * CPU_PERIOD_US } else { CPU_PERIOD_US };
+        let quota_us = nano.saturating_mul(period_us) / 1_000_000_000;
+        resources["cpu"] = json!({ "quota": i64::try_from(quota_us).unwrap_or(i64::MAX), "period": period_us });
     }
     if let Some(pids) = limits.pids_max {
         resources["pids"] = json!({ "limit": i64::try_from(pids).unwrap_or(i64::MAX) });

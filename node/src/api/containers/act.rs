@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
+use shoal_cluster::view::TaskView;
 use shoal_containers::{ContainerProcess, Exit};
 use tokio::time::timeout;
 
@@ -23,6 +24,9 @@ use crate::api::error::{ApiError, shown};
 use crate::api::params::{Params, Segment};
 use crate::tasks::{TaskRequest, TaskResponse};
 
+const KILL: i32 = Signal::SIGKILL as i32;
+/// How long the report of an end may take to get here.
+const REPORT_MAX: Duration = Duration::from_secs(2);
 /// The highest number of a signal, real-time signals included.
 const SIGNAL_MAX: i32 = 64;
 /// How soon an answer comes whole, with the status that goes with it.
@@ -38,10 +42,30 @@ pub(in crate::api) async fn kill(
     Segment(id): Segment,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    let signal = signal(&params)?.unwrap_or(Signal::SIGKILL as i32);
+    let signal = signal(&params)?.unwrap_or(KILL);
     let task = find(&node, &id)?;
-    ask(&node, &task, TaskRequest::Signal(signal)).await?;
+    match signal {
+        KILL => kill_and_wait(&node, &task).await?,
+        _ => drop(ask(&node, &task, TaskRequest::Signal(signal)).await?),
+    }
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Kills a container, and returns once it has ended.
+pub(super) async fn kill_and_wait(node: &NodeHandle, task: &TaskView) -> Result<(), ApiError> {
+    ask(node, task, TaskRequest::Signal(KILL)).await?;
+    match ask(node, task, TaskRequest::Wait).await {
+        Ok(_) | Err(ApiError::NotFound(_)) => end_is_known(node, task).await,
+        Err(error) => return Err(error),
+    }
+    Ok(())
+}
+
+/// Waits until lists show that a container has ended: the client's next request may be for one.
+async fn end_is_known(node: &NodeHandle, task: &TaskView) {
+    let mut views = node.views.clone();
+    let known = views.wait_for(|views| views.task(&task.report.id).is_none_or(|task| task.report.state.is_final()));
+    let _ = timeout(REPORT_MAX, known).await;
 }
 
 /// `POST /containers/{id}/stop?signal=NAME&t=SECONDS`
@@ -61,6 +85,7 @@ pub(in crate::api) async fn stop(
         return Ok(StatusCode::NOT_MODIFIED);
     }
     ended(ask(&node, &task, request).await?)?;
+    end_is_known(&node, &task).await;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -1,17 +1,21 @@
 //! `GET /containers/{id}/json`: one container, as its node knows it.
 
+use std::sync::Arc;
+
 use axum::Json;
 use axum::extract::State;
 use serde_json::{Map, Value, json};
 use shoal_cluster::Views;
-use shoal_cluster::view::TaskView;
+use shoal_cluster::intent::object::BUILT_IN;
 use shoal_containers::{ContainerSpec, Mount, MountSource};
 
-use super::{details, find, labels, spec_of};
+use super::list::{Container, Port};
+use super::{details, find, image_named, labels, spec_of};
 use crate::api::error::ApiError;
 use crate::api::params::Segment;
+use crate::api::spec::answer;
 use crate::api::spec::image_text;
-use crate::api::{NodeHandle, lookup};
+use crate::api::{NodeHandle, attachments, lookup, tasks, volumes};
 use crate::executor::health::{Health, OUTPUT_BYTES_MAX, PROBES_KEPT, Probe};
 use crate::tasks::Details;
 use crate::timestamp::rfc3339;
@@ -26,15 +30,29 @@ pub(in crate::api) async fn inspect(
 ) -> Result<Json<Value>, ApiError> {
     let task = find(&node, &id)?;
     let details = details(&node, &task).await?;
-    Ok(Json(show(&node.views(), &task, &details)))
+    let views = node.views();
+    let name = spec_of(&views, &task).map(|spec| image_text(&spec.image)).unwrap_or_default();
+    let image = image_named(&node, &name).await.map(Arc::new);
+    let mut shown = show(&views, &Container { task: &task, details, image });
+    // `docker inspect TASK` asks for a container first, and both have one id.
+    let as_task = tasks::find(&views, &task.report.id.to_string(), Some(task.node));
+    if let Some(Json(Value::Object(fields))) = as_task.map(|task| answer(&node, &task)).transpose()? {
+        fields.into_iter().filter(|(name, _)| name != "Name").for_each(|(name, value)| shown[name] = value);
+    }
+    Ok(Json(shown))
 }
 
-fn show(views: &Views, task: &TaskView, details: &Details) -> Value {
+fn show(views: &Views, container: &Container<'_>) -> Value {
+    let Container { task, details, .. } = container;
     let spec = &details.spec;
     let image = spec_of(views, task).map(|spec| &spec.image);
-    let digest = image.and_then(|image| image.digest.clone()).unwrap_or_default();
+    let digest = container.image_id().or_else(|| image?.digest.clone()).unwrap_or_default();
+    let networks = attachments::of_container(views, task);
+    let port = |(protocol, number, published): Port| {
+        let bound = published.map(|public| json!([{ "HostIp": "0.0.0.0", "HostPort": public.to_string() }]));
+        (format!("{number}/{protocol}"), bound)
+    };
     let node = views.member(&task.node).map_or_else(String::new, |member| member.meta.name.to_string());
-    let addresses = task.report.addresses;
     json!({
         "Id": spec.id,
         "Name": format!("/{}", lookup::container_name(views, task)),
@@ -47,7 +65,7 @@ fn show(views: &Views, task: &TaskView, details: &Details) -> Value {
         "Driver": "overlayfs",
         "Platform": "linux",
         "ExecIDs": null,
-        "HostConfig": host_config(spec),
+        "HostConfig": host_config(spec, networks.keys().next().map_or(BUILT_IN, String::as_str)),
         "Mounts": spec.mounts.iter().map(mount).collect::<Vec<_>>(),
         "Config": {
             "Hostname": spec.hostname,
@@ -65,11 +83,8 @@ fn show(views: &Views, task: &TaskView, details: &Details) -> Value {
             "Labels": labels(views, task),
         },
         "NetworkSettings": {
-            "Ports": {},
-            "Networks": { "shoal": {
-                "IPAddress": addresses.v4.map(|address| address.to_string()).unwrap_or_default(),
-                "GlobalIPv6Address": addresses.v6.to_string(),
-            } },
+            "Ports": container.ports(views).into_iter().map(port).collect::<Value>(),
+            "Networks": networks,
         },
         // Docker's engine knows containers of its own machine only.
         "Node": { "ID": task.node.to_string(), "Name": node },
@@ -125,7 +140,7 @@ fn time(ms: u64) -> String {
     if ms == 0 { NEVER.to_owned() } else { rfc3339(ms) }
 }
 
-fn host_config(spec: &ContainerSpec) -> Value {
+fn host_config(spec: &ContainerSpec, network: &str) -> Value {
     let limits = &spec.limits;
     let mut tmpfs = Map::new();
     for mount in &spec.mounts {
@@ -134,7 +149,7 @@ fn host_config(spec: &ContainerSpec) -> Value {
         }
     }
     json!({
-        "NetworkMode": "shoal",
+        "NetworkMode": network,
         "RestartPolicy": { "Name": "", "MaximumRetryCount": 0 },
         "LogConfig": { "Type": "json-file", "Config": {
             "max-size": spec.log.file_bytes_max.to_string(),
@@ -156,18 +171,22 @@ fn host_config(spec: &ContainerSpec) -> Value {
     })
 }
 
-fn mount(mount: &Mount) -> Value {
+pub(super) fn mount(mount: &Mount) -> Value {
     let (kind, source) = match &mount.source {
         MountSource::Bind(path) | MountSource::BindSlave(path) => ("bind", path.display().to_string()),
         MountSource::Volume { directory, .. } => ("volume", directory.display().to_string()),
         MountSource::Tmpfs { .. } => ("tmpfs", String::new()),
     };
-    json!({
+    let mut shown = json!({
         "Type": kind,
         "Source": source,
         "Destination": mount.target,
         "Mode": if mount.readonly { "ro" } else { "" },
         "RW": !mount.readonly,
         "Propagation": if kind == "bind" { "rprivate" } else { "" },
-    })
+    });
+    if let Some(name) = volumes::volume_of(mount) {
+        (shown["Name"], shown["Driver"]) = (name.as_str().into(), "local".into());
+    }
+    shown
 }

@@ -1,36 +1,43 @@
 //! Commands that were announced: what they are, whether they run, how they ended.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use shoal_cluster::NodeId;
+use shoal_containers::WindowSize;
 use tokio::sync::mpsc;
 
 use super::Detach;
 use crate::api::error::{ApiError, shown};
+use crate::api::shoal::hex;
 use crate::random::random;
 use crate::tasks::{ExecRequest, SessionInput};
 
-/// Commands that are kept; those that run count.
-const INSTANCES_MAX: usize = 1_000;
+/// Commands that are kept. Beyond that those go early that have ended, then those that were never started.
+const INSTANCES_MAX: usize = 2_000;
 /// How long one is kept that was not started, or has ended.
 const KEPT: Duration = Duration::from_secs(5 * 60);
 
 /// All commands that this node was asked for and has not forgotten.
 #[derive(Debug, Default)]
-pub struct Instances(Mutex<BTreeMap<String, Instance>>);
+pub struct Instances(Mutex<BTreeMap<String, Kept>>);
 
 /// One command.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Instance {
-    on: NodeId,
-    ask: ExecRequest,
-    has_input: bool,
-    has_output: bool,
-    detach: Detach,
+    pub(super) on: NodeId,
+    pub(super) ask: ExecRequest,
+    pub(super) has_input: bool,
+    /// Whether standard output was asked for, and standard error.
+    pub(super) outputs: [bool; 2],
+    pub(super) detach: Detach,
+}
+
+#[derive(Debug)]
+struct Kept {
+    instance: Instance,
     since: Instant,
     state: State,
 }
@@ -39,23 +46,17 @@ pub(super) struct Instance {
 enum State {
     /// Entered by `create`, ended by `start` or time.
     Announced,
-    /// Entered by `start`, ended by the answer of the task's node.
-    Starting,
+    /// Entered by `start`, ended by the answer of the task's node. A new size of its terminal waits here.
+    Starting { size: Option<WindowSize> },
     /// Entered when it runs, ended by its end or the loss of its node.
     Running { pid: i32, input: mpsc::Sender<SessionInput> },
     /// Ended by time.
     Ended { code: i32 },
 }
 
-impl Instance {
-    /// `streams` are `true` for input and output if the command has them.
-    pub(super) fn new(on: NodeId, ask: ExecRequest, streams: (bool, bool), detach: Detach) -> Self {
-        let (has_input, has_output) = streams;
-        Self { on, ask, has_input, has_output, detach, since: Instant::now(), state: State::Announced }
-    }
-
-    fn is_over(&self, now: Instant) -> bool {
-        matches!(self.state, State::Announced | State::Ended { .. }) && now.saturating_duration_since(self.since) > KEPT
+impl Kept {
+    fn is_idle(&self) -> bool {
+        matches!(self.state, State::Announced | State::Ended { .. })
     }
 }
 
@@ -67,37 +68,35 @@ impl Instances {
 
     fn announce_at(&self, now: Instant, instance: Instance) -> Result<String, ApiError> {
         let mut all = self.lock();
-        all.retain(|_, instance| !instance.is_over(now));
+        all.retain(|_, kept| !kept.is_idle() || now.saturating_duration_since(kept.since) <= KEPT);
         if all.len() >= INSTANCES_MAX {
-            return Err(ApiError::Conflict(format!(
-                "{INSTANCES_MAX} commands were asked of this node in the last minutes: try again, or ask another node"
-            )));
+            let idle = all.iter().filter(|(_, kept)| kept.is_idle());
+            let oldest = idle.min_by_key(|(_, kept)| (matches!(kept.state, State::Announced), kept.since));
+            let full =
+                || format!("{INSTANCES_MAX} commands run for clients of this node: end some, or ask another node");
+            let oldest = oldest.ok_or_else(|| ApiError::Conflict(full()))?.0.clone();
+            all.remove(&oldest);
         }
-        let id = random::<32>().iter().fold(String::new(), |mut id, byte| {
-            // Writing to a String cannot fail.
-            let _ = write!(id, "{byte:02x}");
-            id
-        });
-        all.insert(id.clone(), instance);
+        let id = hex(&random::<32>());
+        all.insert(id.clone(), Kept { instance, since: Instant::now(), state: State::Announced });
         Ok(id)
     }
 
-    /// Takes one that is about to start: its node, what to ask of it, whether it has input, and what lets go of it.
-    pub(super) fn take(&self, id: &str) -> Result<(NodeId, ExecRequest, bool, Detach), ApiError> {
+    /// Takes one that is about to start.
+    pub(super) fn take(&self, id: &str) -> Result<Instance, ApiError> {
         let mut all = self.lock();
-        let instance = all.get_mut(id).ok_or_else(|| missing(id))?;
-        if !matches!(instance.state, State::Announced) {
+        let kept = all.get_mut(id).ok_or_else(|| missing(id))?;
+        if !matches!(kept.state, State::Announced) {
             return Err(ApiError::Conflict(format!("exec {} has been started before", shown(id))));
         }
-        instance.state = State::Starting;
-        Ok((instance.on, instance.ask.clone(), instance.has_input, instance.detach.clone()))
+        kept.state = State::Starting { size: None };
+        Ok(kept.instance.clone())
     }
 
-    /// Notes that one runs.
-    pub(super) fn runs(&self, id: &str, pid: i32, input: mpsc::Sender<SessionInput>) {
-        if let Some(instance) = self.lock().get_mut(id) {
-            instance.state = State::Running { pid, input };
-        }
+    /// Notes that one runs. Returns the size that its terminal was given while it started.
+    pub(super) fn runs(&self, id: &str, pid: i32, input: mpsc::Sender<SessionInput>) -> Option<WindowSize> {
+        let before = std::mem::replace(&mut self.lock().get_mut(id)?.state, State::Running { pid, input });
+        if let State::Starting { size } = before { size } else { None }
     }
 
     /// Notes how one ended. The first word counts.
@@ -110,11 +109,15 @@ impl Instances {
         }
     }
 
-    /// Returns the way to one that runs.
-    pub(super) fn input(&self, id: &str) -> Result<mpsc::Sender<SessionInput>, ApiError> {
-        match &self.lock().get(id).ok_or_else(|| missing(id))?.state {
-            State::Running { input, .. } => Ok(input.clone()),
-            State::Announced | State::Starting | State::Ended { .. } => {
+    /// Returns where to send the new size of a terminal; of a command that still starts, it is kept instead.
+    pub(super) fn resize(&self, id: &str, new: WindowSize) -> Result<Option<mpsc::Sender<SessionInput>>, ApiError> {
+        match &mut self.lock().get_mut(id).ok_or_else(|| missing(id))?.state {
+            State::Running { input, .. } => Ok(Some(input.clone())),
+            State::Starting { size } => {
+                *size = Some(new);
+                Ok(None)
+            }
+            State::Announced | State::Ended { .. } => {
                 Err(ApiError::Conflict(format!("exec {} is not running", shown(id))))
             }
         }
@@ -123,9 +126,10 @@ impl Instances {
     /// Shows one as Docker does.
     pub(super) fn show(&self, id: &str) -> Result<Value, ApiError> {
         let all = self.lock();
-        let instance = all.get(id).ok_or_else(|| missing(id))?;
-        let (running, code, pid) = match &instance.state {
-            State::Announced | State::Starting => (false, None, 0),
+        let Kept { instance, state, .. } = all.get(id).ok_or_else(|| missing(id))?;
+        let (running, code, pid) = match state {
+            State::Announced => (false, None, 0),
+            State::Starting { .. } => (true, None, 0),
             State::Running { pid, .. } => (true, None, *pid),
             State::Ended { code } => (false, Some(*code), 0),
         };
@@ -137,8 +141,8 @@ impl Instances {
             "ExitCode": code,
             "Pid": pid,
             "OpenStdin": instance.has_input,
-            "OpenStdout": instance.has_output,
-            "OpenStderr": instance.has_output && !spec.tty,
+            "OpenStdout": instance.outputs[0],
+            "OpenStderr": instance.outputs[1] && !spec.tty,
             "CanRemove": false,
             "DetachKeys": "",
             "ProcessConfig": {
@@ -151,7 +155,7 @@ impl Instances {
         }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Instance>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Kept>> {
         // Every change is one call; a panic elsewhere leaves the map whole.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -170,7 +174,7 @@ mod tests {
 
     fn instance() -> Instance {
         let ask = ExecRequest { task: TaskId([1; 16]), spec: ExecSpec::default(), size: None };
-        Instance::new(NodeId([1; 32]), ask, (false, true), Detach::read(None).unwrap())
+        Instance { on: NodeId([1; 32]), ask, has_input: false, outputs: [true; 2], detach: Detach::read(None).unwrap() }
     }
 
     #[test]
@@ -181,10 +185,11 @@ mod tests {
         assert!(matches!(all.take(&id), Err(ApiError::Conflict(_))));
         all.runs(&id, 7, mpsc::channel(1).0);
         assert_eq!(all.show(&id).unwrap()["Running"], true);
-        for _ in 1..INSTANCES_MAX {
-            all.announce(instance()).unwrap();
+        let waits = all.announce(instance()).unwrap();
+        for _ in 0..INSTANCES_MAX + 10 {
+            all.ended(&all.announce(instance()).unwrap(), 0);
         }
-        assert!(matches!(all.announce(instance()), Err(ApiError::Conflict(_))));
+        assert!(all.lock().len() == INSTANCES_MAX && all.show(&waits).is_ok(), "those that have ended make room");
         let later = Instant::now() + KEPT * 2;
         all.announce_at(later, instance()).unwrap();
         assert_eq!(all.lock().len(), 2, "the one that runs is kept");

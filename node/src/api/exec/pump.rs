@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::Stream;
+use futures::future::BoxFuture;
 use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
 use super::{Detach, said};
+use crate::api::connections::take_over;
 use crate::api::logs::{STDERR, STDOUT, frame};
 use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput};
 
@@ -30,7 +31,7 @@ pub(super) async fn discard(output: &mut mpsc::Receiver<SessionOutput>) -> i32 {
 }
 
 /// Returns a piece of output as the client gets it, or the exit status.
-fn rendered(output: Option<SessionOutput>, tty: bool) -> Result<Bytes, Option<i32>> {
+fn rendered(output: Option<SessionOutput>, manner: &Manner) -> Result<Bytes, Option<i32>> {
     let (stream, piece) = match output {
         Some(SessionOutput::Stdout(piece)) => (STDOUT, piece),
         Some(SessionOutput::Stderr(piece)) => (STDERR, piece),
@@ -38,13 +39,16 @@ fn rendered(output: Option<SessionOutput>, tty: bool) -> Result<Bytes, Option<i3
         None => return Err(None),
     };
     let mut out = BytesMut::new();
-    frame(&mut out, stream, tty, &[&piece]);
+    // A client that names neither stream gets both.
+    if manner.outputs != [stream != STDOUT, stream != STDERR] {
+        frame(&mut out, stream, manner.raw, &[&piece]);
+    }
     Ok(out.freeze())
 }
 
 /// What is said when the node is lost.
-fn lost(tty: bool) -> Bytes {
-    said("shoal: the node of this task was lost, or the way to it; the command may still run\r\n", tty)
+fn lost(raw: bool) -> Bytes {
+    said("shoal: the node of this task was lost, or the way to it; the command may still run\r\n", raw)
 }
 
 /// How a client is connected with a process.
@@ -52,6 +56,10 @@ fn lost(tty: bool) -> Bytes {
 pub(in crate::api) struct Manner {
     /// Whether by a terminal.
     pub(in crate::api) tty: bool,
+    /// Whether it reads the output as it is, without frames.
+    pub(in crate::api) raw: bool,
+    /// Whether it asked for standard output, and for standard error.
+    pub(in crate::api) outputs: [bool; 2],
     /// Whether it types.
     pub(in crate::api) has_input: bool,
     /// What lets go of a terminal.
@@ -62,11 +70,16 @@ pub(in crate::api) struct Manner {
 
 /// Carries both directions over a connection that was taken over, until the command's end, the client's loss or its
 /// letting go. `ended` is told the exit status before the client can know.
-pub(super) async fn upgraded(upgrade: OnUpgrade, session: Session, manner: Manner, ended: impl Fn(i32)) {
+pub(super) async fn upgraded(
+    upgrade: OnUpgrade,
+    session: BoxFuture<'static, Session>,
+    manner: Manner,
+    ended: impl Fn(i32),
+) {
     let Ok(upgraded) = upgrade.await else { return ended(LOST) };
-    let Manner { tty, has_input, detach, stays } = manner;
-    let (reading, mut writing) = tokio::io::split(TokioIo::new(upgraded));
-    let Session { input, mut output, .. } = session;
+    let Manner { tty, has_input, detach, stays, .. } = manner.clone();
+    let (reading, mut writing) = take_over(upgraded).await;
+    let Session { input, mut output, .. } = session.await;
     // A terminal whose operator is gone is hung up; a pipe that has ended still wants the answer.
     let hangs_up = tty && has_input;
     let mut hearing = tokio::spawn(hear(reading, input, has_input, tty.then_some(detach)));
@@ -81,12 +94,12 @@ pub(super) async fn upgraded(upgrade: OnUpgrade, session: Session, manner: Manne
                 break LOST;
             }
         };
-        let bytes = match rendered(received, tty) {
+        let bytes = match rendered(received, &manner) {
             Ok(bytes) => bytes,
             Err(Some(code)) => break code,
             Err(None) => {
                 // Whoever is gone need not be told.
-                let _ = writing.write_all(&lost(tty)).await;
+                let _ = writing.write_all(&lost(manner.raw)).await;
                 break LOST;
             }
         };
@@ -136,20 +149,20 @@ async fn hear(
 /// Returns the output alone, for clients that do not take over the connection.
 pub(super) fn body(
     session: Session,
-    tty: bool,
+    manner: Manner,
     ended: impl Fn(i32) + Send + 'static,
 ) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static {
-    futures::stream::unfold(Some((session, ended)), move |state| async move {
-        let (mut session, ended) = state?;
-        match rendered(session.output.recv().await, tty) {
-            Ok(bytes) => Some((Ok(bytes), Some((session, ended)))),
+    futures::stream::unfold(Some((session, manner, ended)), move |state| async move {
+        let (mut session, manner, ended) = state?;
+        match rendered(session.output.recv().await, &manner) {
+            Ok(bytes) => Some((Ok(bytes), Some((session, manner, ended)))),
             Err(Some(code)) => {
                 ended(code);
                 None
             }
             Err(None) => {
                 ended(LOST);
-                Some((Ok(lost(tty)), None))
+                Some((Ok(lost(manner.raw)), None))
             }
         }
     })

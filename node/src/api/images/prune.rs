@@ -15,10 +15,15 @@ pub(in crate::api) async fn prune(
     State(node): State<NodeHandle>,
     params: Params,
 ) -> Result<Json<ImagePruneResponse>, ApiError> {
-    let filters = Filters::read(&params, &["dangling"])?;
+    let filters = Filters::read(&params, &["dangling", "label", "label!", "until"])?;
     let only_dangling = filters.flag("dangling")?.unwrap_or(true);
-    let wanted = super::wanted(&node);
+    let (until_ms, mut wanted) = (filters.until_ms()?, super::wanted(&node));
     let pruned = super::blocking(&node, move |images| {
+        let spared = images.list().into_iter().filter(|image| {
+            let labels = image.config.labels_of_config().cloned().unwrap_or_default();
+            super::show::created_ms(image) >= until_ms || !filters.prunes(&labels)
+        });
+        wanted.extend(spared.map(|image| image.digest));
         let mut untagged = Vec::new();
         let unwanted = images.list().into_iter().filter(|image| !super::digests(image).any(|it| wanted.contains(it)));
         for image in unwanted.filter(|_| !only_dangling) {

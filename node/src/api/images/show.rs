@@ -8,8 +8,13 @@ use shoal_images::{Digest, Image, ImageSummary as Stored, Reference};
 
 use crate::timestamp::parse_rfc3339;
 
+/// Returns when an image was built, in milliseconds since 1970.
+pub(super) fn created_ms(image: &Stored) -> u64 {
+    image.created.as_deref().and_then(parse_rfc3339).unwrap_or_default()
+}
+
 pub(super) fn summary(image: Stored) -> ImageSummary {
-    let created = image.created.as_deref().and_then(parse_rfc3339).unwrap_or_default();
+    let created = created_ms(&image);
     ImageSummary {
         id: image.config_digest.to_string(),
         repo_tags: tags(&image.references),

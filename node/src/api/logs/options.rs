@@ -41,8 +41,8 @@ impl Options {
 
 fn tail(params: &Params) -> Result<Option<u64>, ApiError> {
     match params.text("tail") {
-        None | Some("all" | "-1") => Ok(None),
-        Some(_) => params.number("tail").map(Some),
+        None | Some("all") => Ok(None),
+        Some(_) => params.bound("tail"),
     }
 }
 

@@ -11,10 +11,11 @@ use shoal_cluster::intent::name::{Name, NameError};
 use shoal_cluster::intent::service::{
     ImageRef, Mode, Resources, RestartCondition, RestartPolicy, ServiceSpec, SpecError, TaskSpec,
 };
+use shoal_cluster::intent::verbatim::VERBATIM_FORMAT;
 use shoal_images::{Reference, ReferenceError};
 
 use super::uses::{self, Known};
-use super::{NS_PER_MS, container as options, health, mode, mount, place, refuse, rolling};
+use super::{NS_PER_MS, container as options, health, mode, mount, place, refuse, rolling, show, verbatim};
 use crate::executor;
 use crate::executor::template::{self, HOSTNAME_BYTES_MAX};
 use crate::{policy, ports};
@@ -78,7 +79,7 @@ impl AcceptError {
 /// Returns the spec as shoal has it. Its image is pinned only if the client has pinned it.
 pub(in crate::api) fn accept(known: &Known, spec: DockerSpec) -> Result<ServiceSpec, AcceptError> {
     refuse::service(&spec)?;
-    let outline = accept_outline(&spec)?;
+    let (given, outline) = (spec.clone(), accept_outline(&spec)?);
     check_rolling(&spec, outline.mode)?;
     let mut template = spec.task_template.unwrap_or_default();
     let networks = uses::networks(known, template.networks.take(), spec.networks)?;
@@ -86,7 +87,10 @@ pub(in crate::api) fn accept(known: &Known, spec: DockerSpec) -> Result<ServiceS
     ports::check_labels(&outline.labels).map_err(|(field, reason)| AcceptError::Invalid { field, reason })?;
     let (update, rollback) = (rolling::update(spec.update_config)?, rolling::rollback(spec.rollback_config)?);
     let task = task(known, outline.mode, template)?;
-    let spec = ServiceSpec { networks, endpoint, update, rollback, task, ..outline };
+    let mut spec = ServiceSpec { networks, endpoint, update, rollback, task, ..outline };
+    if known.format >= VERBATIM_FORMAT {
+        spec.verbatim = verbatim::keep(&given, &show(&spec));
+    }
     spec.check()?;
     executor::check(&spec.task).map_err(AcceptError::Container)?;
     policy::check(&spec.labels).map_err(|reason| AcceptError::Invalid { field: "Labels", reason })?;

@@ -47,6 +47,14 @@ pub(in crate::api) fn answer_each<T: Serialize>(
     Ok(([(CONTENT_TYPE, "application/json")], text).into_response())
 }
 
+/// Refuses a spec that was read on a worker, which has left something out.
+pub(in crate::api) fn check_whole(spec: &mut Value) -> Result<(), ApiError> {
+    let mut is_whole = true;
+    containers(spec, &mut |container| is_whole &= !container.contains_key(HIDDEN));
+    let text = "this spec was read on a worker, and lacks what ContainerSpec.Hidden names: read it on a manager";
+    if is_whole { Ok(()) } else { Err(ApiError::BadRequest(text.to_owned())) }
+}
+
 fn value_of<T: Serialize>(node: &NodeHandle, specs: &T) -> serde_json::Result<Value> {
     let mut value = serde_json::to_value(specs)?;
     of_docker(&mut value);

@@ -1,12 +1,13 @@
 //! Placement and reservations, between Docker's words and shoal's.
 
 use bollard::models::{
-    Platform, ResourceObject, TaskSpecPlacement, TaskSpecPlacementPreferences, TaskSpecPlacementSpread,
+    Platform, ResourceObject, ServiceSpec, TaskSpecPlacement, TaskSpecPlacementPreferences, TaskSpecPlacementSpread,
 };
-use shoal_cluster::intent::constraint::{Constraint, Spread};
+use shoal_cluster::intent::constraint::{Constraint, ConstraintError, Spread};
 use shoal_cluster::intent::service::{PlacementSpec, Reserved};
 
 use super::accept::AcceptError;
+use crate::api::error::shown;
 
 /// Accepts what a task reserves.
 pub(super) fn reserved(given: Option<&ResourceObject>) -> Result<Reserved, AcceptError> {
@@ -25,20 +26,31 @@ pub(super) fn reserved(given: Option<&ResourceObject>) -> Result<Reserved, Accep
 pub(super) fn placement(given: Option<&TaskSpecPlacement>) -> Result<PlacementSpec, AcceptError> {
     let Some(given) = given else { return Ok(PlacementSpec::default()) };
     let constraints = given.constraints.iter().flatten().map(|text| Constraint::parse(text));
-    let descriptor = |preference: &TaskSpecPlacementPreferences| {
-        let spread = preference.spread.as_ref().and_then(|spread| spread.spread_descriptor.clone());
-        Spread::parse(&spread.unwrap_or_default())
-    };
     let most = given.max_replicas.unwrap_or_default();
     Ok(PlacementSpec {
         constraints: constraints.collect::<Result<_, _>>()?,
-        spread: given.preferences.iter().flatten().map(descriptor).collect::<Result<_, _>>()?,
+        spread: descriptors(given).filter(|text| !names_no_label(text)).map(Spread::parse).collect::<Result<_, _>>()?,
         replicas_per_node_max: u32::try_from(most).map_err(|_| AcceptError::Invalid {
             field: "Placement.MaxReplicas",
             reason: format!("{most} replicas per node"),
         })?,
         platforms: given.platforms.iter().flatten().map(platform).collect(),
     })
+}
+
+fn descriptors(placement: &TaskSpecPlacement) -> impl Iterator<Item = &str> {
+    placement.preferences.iter().flatten().filter_map(|one| one.spread.as_ref()?.spread_descriptor.as_deref())
+}
+
+/// Swarm takes such a preference, and does nothing by it.
+fn names_no_label(descriptor: &str) -> bool {
+    !descriptor.contains('=') && matches!(Spread::parse(descriptor), Err(ConstraintError::Preference(_)))
+}
+
+/// Warns of a preference that has no effect.
+pub(in crate::api) fn without_effect(spec: &ServiceSpec) -> Option<String> {
+    let text = descriptors(spec.task_template.as_ref()?.placement.as_ref()?).find(|text| names_no_label(text))?;
+    Some(format!("spread={} has no effect: use spread=node.labels.NAME or spread=engine.labels.NAME", shown(text)))
 }
 
 fn platform(platform: &Platform) -> (String, String) {

@@ -11,12 +11,12 @@ use shoal_cluster::intent::service::{
     ImageRef, Resources, RestartCondition, RestartPolicy, Service, ServiceSpec, TaskSpec,
 };
 
-use super::{NS_PER_MS, container as options, health, mode, place, rolling, uses};
+use super::{NS_PER_MS, container as options, health, mode, place, rolling, uses, verbatim};
 
 /// Returns the spec as Docker has it.
 pub(in crate::api) fn show(spec: &ServiceSpec) -> DockerSpec {
     let rolls = !spec.mode.is_job();
-    DockerSpec {
+    let shown = DockerSpec {
         name: Some(spec.name.to_string()),
         labels: Some(map(&spec.labels)),
         task_template: Some(template(spec, &spec.task)),
@@ -25,12 +25,14 @@ pub(in crate::api) fn show(spec: &ServiceSpec) -> DockerSpec {
         rollback_config: rolls.then(|| rolling::show_rollback(&spec.rollback)),
         endpoint_spec: Some(uses::show_endpoint(&spec.endpoint)),
         ..DockerSpec::default()
-    }
+    };
+    verbatim::restore(shown, "", &spec.verbatim)
 }
 
 /// Returns what those tasks of a service are made from that run this, one of its revisions.
 pub(in crate::api) fn show_template_of(views: &Views, service: &Service, task: &TaskSpec) -> DockerTaskSpec {
-    template(&service.in_force(views.verdict(&service.id).is_back()), task)
+    let spec = service.in_force(views.verdict(&service.id).is_back());
+    verbatim::restore(template(&spec, task), "/TaskTemplate", &spec.verbatim)
 }
 
 fn template(spec: &ServiceSpec, task: &TaskSpec) -> DockerTaskSpec {

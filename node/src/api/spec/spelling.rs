@@ -1,8 +1,7 @@
 //! Spelling: one field that Docker's engine and the models we parse with write differently.
 //!
 //! Docker's clients say `Healthcheck`, as its engine does; the models follow the API's description, `HealthCheck`.
-//! Without this, a health check would be an unknown field of a service, and be lost by programs that look for
-//! Docker's.
+//! Without this, a health check would be lost by programs that look for Docker's.
 
 use serde_json::{Map, Value};
 

@@ -29,12 +29,17 @@ pub(in crate::api) struct Known {
     secrets: Objects<DataSpec>,
     configs: Objects<DataSpec>,
     encrypted: Encrypted,
+    /// The format in force.
+    pub(super) format: u16,
 }
 
 impl Known {
     /// Returns those of these views.
     pub(in crate::api) fn of(views: &Views) -> Self {
-        Self::new(&views.networks, &views.secrets, &views.configs, &views.encrypted)
+        Self {
+            format: views.upgrade.in_force,
+            ..Self::new(&views.networks, &views.secrets, &views.configs, &views.encrypted)
+        }
     }
 
     /// Returns these.
@@ -45,7 +50,7 @@ impl Known {
         encrypted: &Encrypted,
     ) -> Self {
         let (secrets, configs) = (secrets.clone(), configs.clone());
-        Self { networks: networks.clone(), secrets, configs, encrypted: encrypted.clone() }
+        Self { networks: networks.clone(), secrets, configs, encrypted: encrypted.clone(), format: 0 }
     }
 
     /// Returns the name of the network with this name or id.

@@ -58,7 +58,7 @@ async fn served(test: impl AsyncFnOnce(Docker)) {
     let socket = directory.path().join("shoal.sock");
     let shoal = Shoal::new();
     let bound = api::bind(&socket).await.unwrap();
-    let serving = tokio::spawn(api::serve(bound, shoal.handle.clone(), std::future::pending()));
+    let serving = tokio::spawn(super::serve(bound, shoal.handle.clone()));
     test(Docker { socket, directory }).await;
     serving.abort();
 }
@@ -77,7 +77,7 @@ async fn dockers_client_shows_the_shoal() {
         }
         let nodes = docker.out("node ls").await;
         assert!(nodes.contains(" * ") && nodes.contains("Reachable") && nodes.contains("Down"), "{nodes}");
-        assert!(!nodes.contains("Leader"));
+        assert_eq!(nodes.matches("Leader").count(), 1);
         docker.out("node inspect --pretty self").await;
         docker.out("node ps self").await;
         let services = docker.out("service ls").await;
@@ -150,7 +150,6 @@ async fn dockers_client_makes_uses_and_removes_networks_secrets_and_configs() {
 
         for (line, part) in [
             ("network create -d macvlan x", "network drivers besides overlay"),
-            ("network create -d overlay --subnet 10.1.0.0/16 x", "subnets of one's own"),
             ("network create -d overlay -o a=b x", "--opt besides encrypted"),
             ("network create -d overlay a/b", "not a valid name"),
             ("network rm shoal", "pre-defined"),
@@ -302,7 +301,7 @@ async fn dockers_client_runs_a_services_life() {
             ("swarm init", "This node is already part of a swarm"),
             ("swarm join --token a 10.0.0.1:2377", "This node is already part of a swarm"),
             ("swarm unlock-key", "no unlock key is set"),
-            ("swarm update --task-history-limit 3", "flags of `shoal up`"),
+            ("swarm update --autolock", "autolock"),
             ("network connect shoal web.1", "docker service update"),
         ] {
             let error = docker.error(line).await;

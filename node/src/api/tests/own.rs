@@ -92,7 +92,7 @@ async fn served(test: impl AsyncFnOnce(&Own)) {
     let own = Own { shoal: Shoal::new(), folder: tempfile::tempdir().unwrap() };
     let socket: &Path = &own.folder.path().join("shoal.sock");
     let bound = api::bind(socket).await.unwrap();
-    let serving = tokio::spawn(api::serve(bound, own.shoal.handle.clone(), std::future::pending()));
+    let serving = tokio::spawn(super::serve(bound, own.shoal.handle.clone()));
     test(&own).await;
     serving.abort();
 }

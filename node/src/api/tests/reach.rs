@@ -155,7 +155,6 @@ async fn a_command_without_input_prints_and_tells_its_exit_status() {
     for (body, status, part) in [
         (json!({}), StatusCode::BAD_REQUEST, "No exec command specified"),
         (json!({ "Cmd": ["cat"], "DetachKeys": "ctrl-1" }), StatusCode::BAD_REQUEST, "Invalid escape keys (ctrl-1)"),
-        (json!({ "Cmd": ["cat"], "Colour": "red" }), StatusCode::BAD_REQUEST, "unknown field Colour"),
     ] {
         refused(Method::POST, "/containers/web.1/exec", &body.to_string(), status, part).await;
     }
@@ -170,7 +169,7 @@ async fn a_command_with_input_takes_the_connection_over() {
     let path = directory.path().join("shoal.sock");
     let shoal = Shoal::new();
     let socket = api::bind(&path).await.unwrap();
-    let serving = tokio::spawn(api::serve(socket, shoal.handle.clone(), std::future::pending()));
+    let serving = tokio::spawn(super::serve(socket, shoal.handle.clone()));
     let body = json!({ "Cmd": ["cat"], "AttachStdin": true, "AttachStdout": true, "AttachStderr": true });
     let id = announce(&shoal, body).await;
     let mut stream = UnixStream::connect(&path).await.unwrap();

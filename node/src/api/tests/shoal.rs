@@ -73,7 +73,7 @@ impl Shoal {
             task_router: Arc::new(|on| Arc::new(tasks(on))),
             execs: Arc::default(),
             events: Arc::default(),
-            leave: mpsc::channel(1).0,
+            standing: crate::api::Standing::Member(mpsc::channel(1).0),
             copies: Arc::default(),
             ports: Arc::default(),
         };
@@ -198,9 +198,12 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
             views.encrypted = intent.encrypted().clone();
             Ok(Receipt::Done)
         }
-        Command::HoldFormat(_) | Command::HandOver | Command::Leave | Command::Retire | Command::Compare => {
-            Ok(Receipt::Done)
-        }
+        Command::UpdateSettings { .. }
+        | Command::HoldFormat(_)
+        | Command::HandOver
+        | Command::Leave
+        | Command::Retire
+        | Command::Compare => Ok(Receipt::Done),
     }
 }
 
@@ -287,6 +290,7 @@ fn write_object(intent: &mut Intent, command: Command) {
 
 fn about() -> NodeInfo {
     NodeInfo {
+        founded_ms: 0,
         id: node(1),
         name: Name::new("node-a").unwrap(),
         role: Role::Manager,
@@ -372,6 +376,8 @@ pub(crate) fn views() -> Views {
         members.iter().map(|member| (member.id, Block::derive(&SHOAL, &member.id, Some(3)))).collect();
     let peer = PeerAgreement { intent: [1; 32], plan: [8; 32], behind: 4, age_ms: 100 };
     Views {
+        node_times: Arc::default(),
+        settings: Default::default(),
         upgrade: Default::default(),
         settled: true,
         majority: true,

@@ -52,7 +52,7 @@ async fn a_worker_leaves_out_what_may_be_secret_and_says_so() {
     // Written back to a manager, it would take the environment away.
     let manager = Shoal::new();
     let (status, answer) = ask(&manager, Method::POST, "/services/create", service["Spec"].to_string()).await;
-    let unknown = "unknown field TaskTemplate.ContainerSpec.Hidden";
+    let unknown = "this spec was read on a worker, and lacks what ContainerSpec.Hidden names: read it on a manager";
     assert_eq!((status, &answer["message"]), (StatusCode::BAD_REQUEST, &json!(unknown)));
 }
 

@@ -143,6 +143,7 @@ impl Run<'_> {
 fn request(declared: Network) -> NetworkCreateRequest {
     NetworkCreateRequest {
         name: declared.name,
+        ipam: network::ipam(declared.subnets),
         driver: Some(network::DRIVER.to_owned()),
         attachable: Some(declared.attachable),
         internal: Some(declared.internal),

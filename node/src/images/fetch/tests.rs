@@ -45,7 +45,7 @@ impl Lab {
         let registries = Registries::new(Default::default()).unwrap();
         let (views, viewed) = watch::channel(Arc::new(views(0, &[])));
         let list = watch::channel(Default::default()).0;
-        let images = Arc::new(Images::new(two.id(), store, two.transport.clone(), registries, viewed, list));
+        let images = Arc::new(Images::new(two.id(), store, Some(two.transport.clone()), registries, viewed, list));
         let wanted = Descriptor { digest: Digest::of(&right()), size_bytes: BYTES as u64 };
         Self { _one: one, _two: two, served, images, views, wanted, folder }
     }

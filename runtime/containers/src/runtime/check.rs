@@ -150,8 +150,8 @@ fn limits(spec: &ContainerSpec) -> Result<(), String> {
     if spec.limits.memory_bytes.is_some_and(|bytes| bytes < 6 * 1024 * 1024) {
         return Err("the memory limit is below 6 MiB, the least that Docker allows".to_owned());
     }
-    if spec.limits.nano_cpus.is_some_and(|nano| nano < 10_000_000) {
-        return Err("the CPU limit is below a hundredth of a processor".to_owned());
+    if spec.limits.nano_cpus.is_some_and(|nano| nano < 1_000_000) {
+        return Err("the CPU limit is below a thousandth of a processor".to_owned());
     }
     if spec.limits.pids_max == Some(0) {
         return Err("a limit of no processes lets nothing run".to_owned());

@@ -195,6 +195,8 @@ async fn sweep(shim: &ShimCommand, bundle: &Path) -> io::Result<()> {
 pub(super) async fn discard(shim: &ShimCommand, bundle: &Path) -> io::Result<()> {
     sweep(shim, bundle).await?;
     let bundle = bundle.to_path_buf();
-    let removed = tokio::task::spawn_blocking(move || bundle::remove_tree(&bundle)).await;
+    // Its exit may be acknowledged at the same moment, which makes a file in it.
+    let remove = move || bundle::remove_tree(&bundle).or_else(|_| bundle::remove_tree(&bundle));
+    let removed = tokio::task::spawn_blocking(remove).await;
     removed.unwrap_or_else(|error| Err(io::Error::other(error)))
 }

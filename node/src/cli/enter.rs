@@ -1,0 +1,37 @@
+//! `shoal up` on a machine whose node runs already and waits for a shoal: that node founds one, or joins one.
+
+use std::process::ExitCode;
+
+use bollard::models::{LocalNodeState, SystemInfo};
+use serde_json::json;
+
+use super::output::Output;
+use crate::client::Client;
+use crate::up::{UpArgs, token_to_join};
+
+/// Tells the node that waits what was asked. Returns none if there is no such node.
+pub async fn run(args: &UpArgs) -> anyhow::Result<Option<ExitCode>> {
+    // A daemon that is ending, or starting, answers nothing.
+    let is_member = args.data_dir.join("identity").exists();
+    let Some(client) = Client::connect(&args.socket).await.ok().filter(|_| !args.engine && !is_member) else {
+        return Ok(None);
+    };
+    let info = tokio::time::timeout(std::time::Duration::from_secs(2), client.ask::<SystemInfo>("/info")).await;
+    let state = info.ok().and_then(|info| info.ok()?.swarm?.local_node_state);
+    if state != Some(LocalNodeState::INACTIVE) {
+        return Ok(None);
+    }
+    let token = token_to_join(args)?.map(|token| token.to_string());
+    let body = json!({
+        "NodeName": args.name, "ListenAddr": args.listen, "AdvertiseAddr": args.advertise_addr,
+        "RemoteAddrs": args.seed, "JoinToken": token,
+    });
+    let (path, done) =
+        if token.is_some() { ("/swarm/join", "joined the shoal") } else { ("/swarm/init", "founded a new shoal") };
+    client.tell(path, &body).await?;
+    Output::new().line(&format!(
+        "The node that waited on this machine has {done}, and runs on with its own flags.\n\
+         `shoal join-token` on a manager prints how other machines join."
+    ))?;
+    Ok(Some(ExitCode::SUCCESS))
+}
