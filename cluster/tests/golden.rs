@@ -279,6 +279,10 @@ fn ruling() -> Ruling {
     }
 }
 
+fn vectors() -> Vec<(&'static str, Vec<u8>)> {
+    [messages(), records_and_values()].concat()
+}
+
 fn messages() -> Vec<(&'static str, Vec<u8>)> {
     let hashes = PlaneHashes { intent: [1; 32], plan: [2; 32], known: [3; 32], writes: [4; 32] };
     let node = NodeId([0x11; 32]);
@@ -329,6 +333,11 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
         ),
         ("given", Message::Delta(given).encode()),
         ("gone", Message::Gone(Gone { writes: vec![(entry().key, entry().version.dot)] }).encode()),
+    ]
+}
+
+fn records_and_values() -> Vec<(&'static str, Vec<u8>)> {
+    vec![
         ("record start", Record::Start(300).encode()),
         ("record entry", Record::Entry(entry()).encode()),
         ("record vector", Record::Vector(vec![(actor(), 7)]).encode()),
@@ -361,7 +370,7 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
 #[test]
 fn encodings_are_what_they_were() {
     let golden = include_str!("golden.txt");
-    let present: String = messages().iter().map(|(name, bytes)| format!("{name}: {}\n", hex(bytes))).collect();
+    let present: String = vectors().iter().map(|(name, bytes)| format!("{name}: {}\n", hex(bytes))).collect();
     assert!(present == golden, "the encodings are now:\n{present}");
 }
 
