@@ -80,11 +80,15 @@ impl Table {
         Ok(Self { wanted: Some(wanted), warnings, virtual_addresses, _thread: thread })
     }
 
-    /// Makes the rules follow this policy, soon.
+    /// Makes the rules follow this policy, soon, unless they are being removed.
     pub(crate) fn set(&self, policy: Policy) {
         let Some(wanted) = &self.wanted else { return };
         wanted.send_if_modified(|present| {
-            let differ = !matches!(present, Wanted::Rules(present) if **present == policy);
+            let differ = match present {
+                Wanted::Unknown => true,
+                Wanted::Rules(present) => **present != policy,
+                Wanted::Removed => false,
+            };
             if differ {
                 *present = Wanted::Rules(Arc::new(policy));
             }
@@ -250,5 +254,23 @@ pub(crate) fn nft(arguments: &[&str], input: &str) -> Result<String, NftError> {
     match output.status.success() {
         true => Ok(said(&output.stdout)),
         false => Err(NftError::Refused(said(&output.stderr).lines().take(2).collect::<Vec<_>>().join(" "))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn a_policy_that_comes_late_does_not_keep_a_node_from_leaving() {
+        let (wanted, unread) = watch::channel(Wanted::Unknown);
+        let _thread = thread::start("idle", async |ready| ready.report(Ok(()))).expect("a thread");
+        let virtual_addresses = watch::channel(BTreeSet::new()).1;
+        let table = Table { wanted: Some(wanted), warnings: Warnings::default(), virtual_addresses, _thread };
+        assert_eq!(table.remove().now_or_never(), None);
+        table.set(Policy { own: Block { v4: None, v6: 0.into() }, services: Vec::new(), fronts: Default::default() });
+        assert!(matches!(*unread.borrow(), Wanted::Removed));
     }
 }
