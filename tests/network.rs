@@ -13,7 +13,7 @@ mod hosts;
 #[allow(dead_code, reason = "other tests use the rest of it")]
 mod support;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -41,6 +41,12 @@ const TESTS: &[(&str, Test)] = named_by_function![
     a_firewall_that_drops_packets_of_tasks_is_named_with_what_to_type,
     a_task_sees_the_address_of_a_client_outside_whichever_node_that_reaches,
     one_address_stands_for_all_tasks_of_a_service,
+    a_client_of_ipv6_is_seen_by_tasks_that_listen_there_and_served_by_others,
+    with_sessions_a_client_keeps_its_task,
+    tasks_find_slots_ports_and_owners_at_dockers_address,
+    programs_of_both_c_libraries_share_their_load,
+    the_doctor_names_each_pair_that_packets_do_not_get_through,
+    forwarding_that_somebody_switched_off_comes_back,
     rules_outlive_the_daemon_and_go_with_a_node_that_leaves,
 ];
 
@@ -62,8 +68,8 @@ impl Network {
     fn make() -> Result<Self> {
         let mut nodes = Hosts::make(Path::new(PROGRAM))?;
         nodes.found()?;
-        let programs = [&tools::TOOLS[..], &["busybox", "curl"]].concat();
-        let add = |root: &Path| write_page(&root.join("www"));
+        let programs = [&tools::TOOLS[..], &["busybox", "curl", "dig"]].concat();
+        let add = |root: &Path| write_page(&root.join("www")).and_then(|()| build_with_musl(root));
         let archive = tools::archive_with(&nodes.path("image"), "web:1", &json!({}), &programs, add)?;
         nodes.hosts[0].ok(&format!("image load {}", archive.display()))?;
         nodes.add(Path::new(PROGRAM))?;
@@ -86,6 +92,15 @@ impl Network {
         let service = format!("service create --detach --name {name} --constraint node.hostname=={node} {options}");
         self.nodes.hosts[0].ok(&format!("{service} web:1 busybox httpd -f -p 80 -h /www"))?;
         self.nodes.settle(name, 1).map(drop)
+    }
+
+    /// Makes the service `many`, with a task on each node that tells its slot at `/hostname`.
+    fn serve_many(&self, options: &str) -> Result<Vec<String>> {
+        let each = "--replicas 3 --replicas-max-per-node 1 --hostname slot-{{.Task.Slot}}";
+        self.nodes.hosts[0].ok(&format!(
+            "service create --detach --name many {each} {options} web:1 busybox httpd -f -p 80 -h /etc"
+        ))?;
+        self.nodes.settle("many", 3)
     }
 
     /// Returns the addresses of a task, IPv4 first.
@@ -125,6 +140,13 @@ fn write_page(www: &Path) -> Result<()> {
     fs::create_dir_all(www.join("cgi-bin"))?;
     fs::write(&page, "#!/bin/sh\nwho=${REMOTE_ADDR#[} who=${who%]}\necho\necho \"${who#::ffff:}\"\n")?;
     Ok(fs::set_permissions(page, Permissions::from_mode(0o755))?)
+}
+
+/// Builds `/musl-fetch`, where there is a compiler for it.
+fn build_with_musl(root: &Path) -> Result<()> {
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/support/fetch.c");
+    let built = Command::new("musl-gcc").args(["-static", source, "-o"]).arg(root.join("musl-fetch")).output();
+    built.map_or(Ok(()), |built| built.status.success().then_some(()).with_context(|| text(&built)))
 }
 
 fn tasks_reach_what_their_host_reaches_under_its_address(network: &mut Network) -> Result<()> {
@@ -311,9 +333,7 @@ fn a_task_sees_the_address_of_a_client_outside_whichever_node_that_reaches(netwo
 
 fn one_address_stands_for_all_tasks_of_a_service(network: &mut Network) -> Result<()> {
     let first = &network.nodes.hosts[0];
-    let options = "--replicas 3 --replicas-max-per-node 1 --hostname slot-{{.Task.Slot}}";
-    first.ok(&format!("service create --detach --name many {options} web:1 busybox httpd -f -p 80 -h /etc"))?;
-    network.nodes.settle("many", 3)?;
+    network.serve_many("")?;
     let mut slots = BTreeMap::new();
     until("a task reaches all of them by one address", || {
         let found = first.ok("exec client.1 busybox nslookup many")?;
@@ -332,7 +352,111 @@ fn one_address_stands_for_all_tasks_of_a_service(network: &mut Network) -> Resul
     first.ok("service rm many").map(drop)
 }
 
+fn a_client_of_ipv6_is_seen_by_tasks_that_listen_there_and_served_by_others(network: &mut Network) -> Result<()> {
+    let first = &network.nodes.hosts[0];
+    first.ok("service create --detach --name old -p 8081:80 web:1 busybox httpd -f -p 0.0.0.0:80 -h /www")?;
+    network.nodes.settle("old", 1)?;
+    network.serve("front", "node2", "--publish 8080:80")?;
+    for (port, is_seen) in [(8080, true), (8081, false)] {
+        until("the port leads to the task from each node", || {
+            for node in 1..=3 {
+                let seen = network.stranger.shell(&format!("{FETCH} http://[2001:db8::{node}]:{port}/cgi-bin/who"))?;
+                ensure!((seen.trim() == "2001:db8::4") == is_seen, "{port} of node {node}: {seen}");
+            }
+            Ok(())
+        })?;
+    }
+    first.ok("service rm front old").map(drop)
+}
+
+fn with_sessions_a_client_keeps_its_task(network: &mut Network) -> Result<()> {
+    network.serve_many("--label shoal.sticky=on -p 8080:80")?;
+    let (first, stranger) = (&network.nodes.hosts[0], &network.stranger);
+    let thrice = |asked: &str| format!("for n in 1 2 3; do {FETCH} {asked}/hostname || exit; done");
+    let only = |said: String| {
+        ensure!(said.lines().collect::<BTreeSet<_>>().len() == 1, "{said}");
+        Ok(said)
+    };
+    stranger.shell("for n in $(seq 100 139); do ip addr add 198.18.106.$n/24 dev eth0; done")?;
+    until("each has one task, and all tasks have clients", || {
+        let ask =
+            |client| only(stranger.shell(&thrice(&format!("--interface 198.18.106.{client} 198.18.106.$n:8080")))?);
+        ensure!((100..140).map(ask).collect::<Result<BTreeSet<_>>>()?.len() == 3);
+        Ok(())
+    })?;
+    only(network.shell("client.1", &thrice("many"))?)?;
+    only(first.shell(&thrice("127.0.0.1:8080"))?)?;
+    first.ok("service rm many").map(drop)
+}
+
+fn tasks_find_slots_ports_and_owners_at_dockers_address(network: &mut Network) -> Result<()> {
+    let ids = network.serve_many("-p 8080:80")?;
+    let [v4, v6] = network.addresses("many.2")?;
+    for (question, answer) in [
+        ("2.many", v4.as_str()),
+        (&format!("+tcp many.2.{} AAAA", ids[1]), &v6),
+        ("many SRV", "0 1 80 3.many.shoal.internal."),
+        (&format!("-x {v4}"), "2.many.shoal.internal."),
+        ("tasks.nothing", "NXDOMAIN"),
+    ] {
+        until(question, || {
+            let said = network.shell("client.1", &format!("dig +tries=1 @127.0.0.11 {question}"))?;
+            said.contains(answer).then_some(()).context(said)
+        })?;
+    }
+    network.nodes.hosts[0].ok("service rm many").map(drop)
+}
+
+fn programs_of_both_c_libraries_share_their_load(network: &mut Network) -> Result<()> {
+    if network.shell("client.1", "test -x /musl-fetch").is_err() {
+        return support::skip("musl-gcc is not installed");
+    }
+    network.serve_many("")?;
+    for fetch in [
+        "/musl-fetch many",
+        "busybox wget -qO- many/hostname",
+        r"printf 'GET /hostname HTTP/1.0\r\n\r\n' | busybox nc many 80",
+    ] {
+        until(fetch, || {
+            let said = network.shell("client.1", &format!("for n in 1 2 3 4 5 6; do {fetch}; done"))?;
+            (1..=3).all(|slot| said.matches(&format!("slot-{slot}")).count() == 2).then_some(()).context(said)
+        })?;
+    }
+    network.nodes.hosts[0].ok("service rm many").map(drop)
+}
+
+fn the_doctor_names_each_pair_that_packets_do_not_get_through(network: &mut Network) -> Result<()> {
+    let [first, second, _] = &network.nodes.hosts[..] else { unreachable!("three") };
+    ensure!(first.ok("doctor")?.matches(": ok").count() == 3);
+    second.shell("nft 'add table ip mine; add chain ip mine in { type filter hook input priority 0; }'")?;
+    for (dropped, found) in [("udp length > 500", "only short packets get"), ("udp dport 7946", "no tunnel")] {
+        second.shell(&format!("nft 'add rule ip mine in ip saddr 198.18.106.3 {dropped} drop'"))?;
+        until(found, || {
+            let said = format!("{:#}", first.ok("doctor").err().context("it fails")?);
+            let lines =
+                ["node1: ok".to_owned(), format!("node2: {found} to node3"), format!("node3: {found} to node2")];
+            lines.iter().all(|line| said.contains(line)).then_some(()).context(said)
+        })?;
+    }
+    until("its status says so", || {
+        let status = second.get("/shoal/status")?.to_string();
+        status.contains("ufw allow 7946/udp").then_some(()).context(status)
+    })?;
+    second.shell("nft delete table ip mine")?;
+    until("all is well", || first.ok("doctor")).map(drop)
+}
+
+fn forwarding_that_somebody_switched_off_comes_back(network: &mut Network) -> Result<()> {
+    let first = &network.nodes.hosts[0];
+    first.shell("echo 0 > /proc/sys/net/ipv4/ip_forward")?;
+    until("tasks have their way out", || network.who("client.1", &network.stranger.node.address))?;
+    ensure!(first.said().contains("switched net.ipv4.ip_forward off"), "{}", first.said());
+    Ok(())
+}
+
 fn rules_outlive_the_daemon_and_go_with_a_node_that_leaves(network: &mut Network) -> Result<()> {
+    // Rules that nft refuses are made anew, so only the log shows it.
+    ensure!(!network.nodes.hosts.iter().any(|host| host.said().contains("nft refuses")));
     let last = &mut network.nodes.hosts[2];
     last.end()?;
     last.shell("nft list table inet shoal")?;

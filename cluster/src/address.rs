@@ -3,20 +3,19 @@
 //! IPv6 needs no agreement: the block is derived from the node's key. IPv4 blocks are claimed as intent
 //! (see `docs/protocol.md#addresses`). A task takes a free host number of its own node's block.
 
+mod pool;
+
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use serde::{Deserialize, Serialize};
 
+pub use self::pool::Pool;
 use crate::hash;
 use crate::id::NodeId;
 use crate::mutation::{self, Mutation};
 
-/// The IPv4 pool of which every node owns one /24: 10.64.0.0/10, which holds [`BLOCK_COUNT`] blocks.
-pub const POOL_V4: (Ipv4Addr, u8) = (Ipv4Addr::new(10, 64, 0, 0), 10);
-/// How many IPv4 blocks there are.
+/// How many IPv4 blocks the largest pool has.
 pub const BLOCK_COUNT: u16 = 1 << 14;
-/// The blocks that nodes claim last, for services have their virtual addresses there: 10.112.0.0/12.
-pub const VIRTUAL_BLOCKS: core::ops::Range<u16> = BLOCK_COUNT / 4 * 3..BLOCK_COUNT;
 /// Prefix length of a node's IPv4 block.
 pub const BLOCK_PREFIX_V4: u8 = 24;
 /// Prefix length of a node's IPv6 block.
@@ -57,27 +56,22 @@ impl Overlay {
         Self([bits[0], bits[1], bits[2]])
     }
 
-    /// Returns the block of `node` with the IPv4 block numbered `v4`.
-    pub(crate) fn block(&self, node: &NodeId, v4: Option<u16>) -> Block {
+    /// Returns the block of `node` with this IPv4 block.
+    pub(crate) fn block(&self, node: &NodeId, v4: Option<Ipv4Addr>) -> Block {
         let shared = mutation::on(Mutation::SharedBlock);
         let node_bits = if shared { [0; 32] } else { hash::digest("overlay-node", &[&node.0]) };
         let mut octets = [0; 16];
         octets[0] = 0xfd;
         octets[1..4].copy_from_slice(&self.0);
         octets[4..10].copy_from_slice(&node_bits[..6]);
-        Block { v4: v4.map(block_v4), v6: Ipv6Addr::from(octets) }
+        Block { v4, v6: Ipv6Addr::from(octets) }
     }
 }
 
 impl Block {
-    /// Returns the block of `node` in the shoal whose CA has this fingerprint, with the IPv4 block numbered `v4`.
+    /// Returns the block of `node` in the shoal whose CA has this fingerprint, with block `v4` of the default pool.
     pub fn derive(shoal: &[u8; 32], node: &NodeId, v4: Option<u16>) -> Self {
-        Overlay::new(shoal).block(node, v4)
-    }
-
-    /// Returns the same node's block with another IPv4 block.
-    pub(crate) fn renumbered(&self, v4: Option<u16>) -> Self {
-        Self { v4: v4.map(block_v4), v6: self.v6 }
+        Overlay::new(shoal).block(node, v4.and_then(|number| Pool::default().block(number)))
     }
 
     /// Returns the addresses with host number `host` in this block.
@@ -107,12 +101,6 @@ impl Addresses {
     pub fn iter(&self) -> impl Iterator<Item = IpAddr> {
         self.v4.map(IpAddr::V4).into_iter().chain([IpAddr::V6(self.v6)])
     }
-}
-
-/// Returns the first address of the IPv4 block with this number.
-pub(crate) fn block_v4(number: u16) -> Ipv4Addr {
-    debug_assert!(number < BLOCK_COUNT);
-    Ipv4Addr::from(u32::from(POOL_V4.0) | (u32::from(number) << 8))
 }
 
 #[cfg(test)]

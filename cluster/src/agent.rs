@@ -107,6 +107,8 @@ pub struct Agent {
     hosts: HostNumbers,
     /// This node's IPv4 block at the last reconciliation.
     claimed: Option<u16>,
+    /// See [`crate::Config::shunned_blocks`].
+    pub(crate) shunned_blocks: BTreeSet<u16>,
     /// When the block that was claimed last may be used.
     block_due: Instant,
     /// The nodes for whose confirmation tasks here wait.
@@ -130,6 +132,7 @@ impl Agent {
             wake_at: None,
             hosts: HostNumbers::default(),
             claimed: None,
+            shunned_blocks: BTreeSet::new(),
             block_due: Instant::default(),
             awaited: BTreeSet::new(),
             fence: Fence::default(),

@@ -61,6 +61,10 @@ impl Cluster {
                 self.membership.leave(self.now.mono);
                 Ok(Receipt::Done)
             }
+            Command::Move { from, to } => {
+                self.membership.move_own(from, to, self.now.mono);
+                Ok(Receipt::Done)
+            }
             Command::Retire => self.retire(),
             Command::Compare => {
                 self.gossip(Gossip::compare);

@@ -1,8 +1,10 @@
 //! The configuration of one core.
 
+use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use core::time::Duration;
 
+use crate::address::Pool;
 use crate::limits::{BATCH_BYTES_MAX, TOMBSTONE_HORIZON};
 use crate::membership::member::{Contacts, NodeMeta};
 use crate::signer::Signer;
@@ -44,6 +46,10 @@ pub struct Config {
     /// Whether this node computes the plan and acts on it. A node that does not only replicates the planes. Default
     /// true.
     pub plans: bool,
+    /// Where IPv4 addresses come from; the same on all nodes.
+    pub pool: Pool,
+    /// The blocks in which this host has networks of its own. The node claims another if it can. Default none.
+    pub shunned_blocks: BTreeSet<u16>,
 }
 
 /// SWIM's timers; the names are those of the paper (Das et al., 2002) and of Lifeguard (Dadgar et al., 2018). The
@@ -122,6 +128,8 @@ impl Config {
             settle_timeout: Duration::from_secs(4),
             tombstone_horizon: TOMBSTONE_HORIZON,
             plans: true,
+            pool: Pool::default(),
+            shunned_blocks: BTreeSet::new(),
         }
     }
 }

@@ -156,8 +156,11 @@ impl Cluster {
         let others = membership.members().keys().chain(config.contacts.iter().map(|(id, _)| id));
         let alone = others.into_iter().all(|other| *other == own);
         let gossip = Gossip::new(&config, alone, now.mono, stream);
-        let plan =
-            if config.plans { plan::plan(&config.shoal, &intent, &membership, &reports) } else { Plan::default() };
+        let mut plan = Plan::default();
+        plan.pool = config.pool;
+        if config.plans {
+            plan = plan::follow(plan, &config.shoal, &intent, &membership, &reports);
+        }
         let mut cluster = Self {
             own,
             config,
@@ -178,6 +181,7 @@ impl Cluster {
             views: None,
             viewed: now.mono,
         };
+        cluster.agent.shunned_blocks.clone_from(&cluster.config.shunned_blocks);
         cluster.outbox.persist(&Record::Start(epoch));
         cluster.recall_removals();
         if alone {

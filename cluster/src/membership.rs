@@ -282,6 +282,14 @@ impl Membership {
         self.publish_own(now);
     }
 
+    /// Announces that this node listens at another address.
+    pub fn move_own(&mut self, from: core::net::IpAddr, to: core::net::IpAddr, now: Instant) {
+        let meta = Arc::make_mut(&mut self.own.meta);
+        [&mut meta.gossip, &mut meta.tunnel].into_iter().filter(|at| at.ip() == from).for_each(|at| at.set_ip(to));
+        self.own.incarnation = self.own.incarnation.saturating_add(1);
+        self.publish_own(now);
+    }
+
     /// Leaves: tells several members, who spread it. Nothing is probed afterwards.
     pub fn leave(&mut self, now: Instant) {
         Arc::make_mut(&mut self.own.meta).leaving = true;

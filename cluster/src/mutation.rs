@@ -46,6 +46,8 @@ pub enum Mutation {
     NamesOfTheDead,
     /// All nodes have the same IPv6 block.
     SharedBlock,
+    /// Of two services that want one port, the later has it.
+    PortStolen,
     /// Drained nodes get tasks.
     DrainIgnored,
     /// Every node may run everything.
@@ -120,7 +122,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them that must be caught.
-    pub const ALL: [Self; 54] = [
+    pub const ALL: [Self; 55] = [
         Self::DroppedDelta,
         Self::ReusedDot,
         Self::VectorOverHole,
@@ -140,6 +142,7 @@ impl Mutation {
         Self::LostSlot,
         Self::NamesOfTheDead,
         Self::SharedBlock,
+        Self::PortStolen,
         Self::DrainIgnored,
         Self::ConstraintsIgnored,
         Self::RoomIgnored,

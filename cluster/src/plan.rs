@@ -25,7 +25,7 @@ use self::names::{Homes, Names};
 use self::placement::{Assignments, Inputs, Placed, ServiceInput};
 use self::routes::{PeerRoute, Routes};
 pub use crate::address as addresses;
-use crate::address::{Block, Overlay};
+use crate::address::{Block, Overlay, Pool};
 use crate::hash::{self, Sum};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
@@ -57,6 +57,8 @@ pub struct Plan {
     pub names: Names,
     /// Each member's block of the overlay, whether it is up or not.
     pub blocks: BTreeMap<NodeId, Block>,
+    /// Where their IPv4 addresses come from. It stays that of the earlier plan.
+    pub pool: Pool,
     /// By the rules of which format all this was computed: the one in force, or the newest that this code knows.
     pub version: u16,
     /// Of all the above: equal on two nodes if and only if they planned alike.
@@ -240,11 +242,11 @@ fn follow_blocks(plan: &mut Plan, shoal: &[u8; 32], intent: &Intent, membership:
             changes.push((gone, Some(block), None));
         }
         while numbers.next_if(|(other, _)| other < id).is_some() {}
-        let number = numbers.next_if(|(other, _)| other == id).map(|(_, number)| number);
+        let v4 = numbers.next_if(|(other, _)| other == id).and_then(|(_, number)| plan.pool.block(number));
         let held = before.next_if(|(other, _)| other == id).map(|(_, block)| block);
         let block = match held {
-            Some(held) => held.renumbered(number),
-            None => Overlay::new(shoal).block(id, number),
+            Some(held) => Block { v4, ..held },
+            None => Overlay::new(shoal).block(id, v4),
         };
         if held != Some(block) {
             changes.push((*id, held, Some(block)));

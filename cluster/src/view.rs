@@ -41,6 +41,8 @@ pub struct Views {
     pub members: Vec<Member>,
     /// Each member's block of the overlay, this node's included.
     pub blocks: BTreeMap<NodeId, Block>,
+    /// Where their IPv4 addresses come from.
+    pub pool: crate::address::Pool,
     /// Every service, in order of name.
     pub services: Services,
     /// How far the rollouts of services have come, of those that ever had one.
@@ -154,6 +156,16 @@ pub struct PeerAgreement {
 }
 
 impl Views {
+    /// Returns the virtual address of each service that has one.
+    pub fn virtual_addresses(&self) -> BTreeMap<ServiceId, crate::address::Addresses> {
+        crate::plan::virtual_addresses::virtual_addresses(
+            self.services.iter(),
+            &self.blocks,
+            &self.routes.own,
+            self.pool,
+        )
+    }
+
     /// Returns the members to list: all but those that were removed. One that has left for good is listed until it is
     /// removed, or another has its name.
     pub fn listed(&self) -> impl Iterator<Item = &Member> + Clone {

@@ -1,22 +1,20 @@
 //! Answers to questions about names of the shoal. Pure: a question and the table in, records out.
 //!
-//! A service is known by its bare name, as `web`, and as `web.shoal.internal`; to those on a network with it also by
-//! its aliases there. Tasks get its virtual address, if it has one; others, and whoever asks for `tasks.web`, get the
-//! addresses of its running tasks. Other bare labels do not exist and are never asked of the host's resolvers, which
-//! could only leak them (except for what a validating resolver asks of a top-level domain, such as `DS` of `com`).
-//! Names outside the zone with two labels or more are [`Decision::Forward`]. Negative answers follow RFC 2308: they
-//! carry the SOA when the name is in the zone.
+//! Which names there are is in [`crate::lookup`]. Other bare labels and `tasks.` before them do not exist, and are
+//! never asked of the host's resolvers, which could only leak them (except for what a validating resolver asks of a
+//! top-level domain, such as `DS` of `com`). All else outside the zone is [`Decision::Forward`]. Negative answers
+//! follow RFC 2308: they carry the SOA when the name is in the zone.
 
 use std::net::IpAddr;
 
 use hickory_proto::op::ResponseCode;
-use hickory_proto::rr::rdata::{A, AAAA, NS, SOA};
+use hickory_proto::rr::rdata::{NS, SOA};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 
-use shoal_cluster::plan::addresses::Addresses;
 use shoal_cluster::plan::names::ZONE;
 
-use crate::table::{Family, MatchedServices, Table};
+use crate::lookup::{Lookup, reversed};
+use crate::table::Table;
 
 /// Seconds that a client may keep an answer, positive or negative. One second: a name must not outlive a dead task
 /// by more than its detection, and asking again costs a tenth of a millisecond on the same machine.
@@ -47,21 +45,6 @@ pub(crate) struct Answer {
     pub(crate) authority: Vec<Record>,
 }
 
-/// What kind of name a question is about.
-#[derive(Debug, PartialEq, Eq)]
-enum QueriedName {
-    /// The zone itself.
-    Apex,
-    /// Possibly a service, by this name in lower case, or its `tasks`; `in_zone` unless the name is bare. If there is
-    /// no such service the answer is `absent`: NOERROR for empty non-terminals, which exist because names exist under
-    /// them, otherwise NXDOMAIN.
-    Service { name: String, tasks: bool, in_zone: bool, absent: ResponseCode },
-    /// A name that cannot exist.
-    NonExistent,
-    /// A name outside the shoal.
-    Outside,
-}
-
 /// Answers questions about one zone.
 #[derive(Debug)]
 pub(crate) struct Zone {
@@ -85,55 +68,26 @@ impl Zone {
         if class != DNSClass::IN || matches!(kind, RecordType::AXFR | RecordType::IXFR) {
             return Decision::Answer(Answer::error(ResponseCode::Refused));
         }
-        let serial = table.serial();
-        Decision::Answer(match self.classify(name) {
-            QueriedName::Outside => return Decision::Forward,
-            QueriedName::NonExistent => self.negative(ResponseCode::NXDomain, serial, true),
-            QueriedName::Apex => self.apex_answer(kind, serial),
-            QueriedName::Service { name: service, tasks, in_zone, absent } => match table.find(client, &service) {
-                // It may be a domain of the world.
-                None if !in_zone && (tasks || of_top_level_domains(kind)) => return Decision::Forward,
-                None => self.negative(absent, serial, in_zone),
-                Some(found) => {
-                    let stands = if tasks { None } else { table.find_virtual(client, &service) };
-                    let records = address_records(&found, stands, name, kind);
-                    match records.is_empty() {
-                        true => self.negative(ResponseCode::NoError, serial, in_zone),
-                        false => Answer { code: ResponseCode::NoError, records, authority: Vec::new() },
-                    }
-                }
-            },
-        })
-    }
-
-    /// Returns what kind of name this is.
-    fn classify(&self, name: &Name) -> QueriedName {
-        let Some(first) = label(name, 0) else {
-            return if name.is_root() { QueriedName::Outside } else { QueriedName::NonExistent };
+        let in_zone = self.apex.zone_of(name);
+        let own = name.iter().take(name.iter().len() - if in_zone { self.apex.iter().len() } else { 0 });
+        let labels: Vec<String> = own.map(|label| String::from_utf8_lossy(label).to_ascii_lowercase()).collect();
+        let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
+        let found = Lookup { table, client, kind }.records(name, &labels);
+        let code = match (found, &labels[..], in_zone) {
+            (Some(found), ..) if !found.is_empty() => {
+                let records =
+                    found.into_iter().map(|data| Record::from_rdata(name.clone(), TTL_SECONDS, data)).collect();
+                return Decision::Answer(Answer { code: ResponseCode::NoError, records, authority: Vec::new() });
+            }
+            (None, [], true) => return Decision::Answer(self.apex_answer(kind, table.serial())),
+            (None, [_], false) if of_top_level_domains(kind) => return Decision::Forward,
+            // A name exists if there are names under it.
+            (Some(_), ..) | (None, ["tasks" | "ns"], true) | (None, ["internal"], false) => ResponseCode::NoError,
+            (None, _, true) | (None, [_] | ["tasks", _], false) => ResponseCode::NXDomain,
+            (None, ..) if reversed(name).is_some_and(|address| table.is_of_overlay(address)) => ResponseCode::NXDomain,
+            (None, ..) => return Decision::Forward,
         };
-        let service = |name: String, in_zone, empty_non_terminal| {
-            let absent = if empty_non_terminal { ResponseCode::NoError } else { ResponseCode::NXDomain };
-            QueriedName::Service { name, tasks: false, in_zone, absent }
-        };
-        let tasks = |in_zone| match label(name, 1) {
-            Some(name) => QueriedName::Service { name, tasks: true, in_zone, absent: ResponseCode::NXDomain },
-            None => QueriedName::NonExistent,
-        };
-        if !self.apex.zone_of(name) {
-            let empty_non_terminal = name.zone_of(&self.apex);
-            return match (name.num_labels(), first.as_str()) {
-                (1, _) => service(first, false, empty_non_terminal),
-                (2, "tasks") => tasks(false),
-                _ => QueriedName::Outside,
-            };
-        }
-        match (name.num_labels() - self.apex.num_labels(), first.as_str()) {
-            (0, _) => QueriedName::Apex,
-            (1, "tasks" | "ns") => service(first, true, true),
-            (1, _) => service(first, true, false),
-            (2, "tasks") => tasks(true),
-            _ => QueriedName::NonExistent,
-        }
+        Decision::Answer(self.negative(code, table.serial(), in_zone))
     }
 
     fn apex_answer(&self, kind: RecordType, serial: u32) -> Answer {
@@ -170,37 +124,9 @@ impl Answer {
     }
 }
 
-/// Returns the address records of `kind` of a service, owned by the name that was asked for. In the families in which
-/// an address `stands` for its tasks, they are not told.
-fn address_records(service: &MatchedServices, stands: Option<Addresses>, name: &Name, kind: RecordType) -> Vec<Record> {
-    let families: &[Family] = match kind {
-        RecordType::A => &[Family::V4],
-        RecordType::AAAA => &[Family::V6],
-        RecordType::ANY => &[Family::V4, Family::V6],
-        _ => return Vec::new(),
-    };
-    let data = |family: &Family, addresses: &Addresses| match family {
-        Family::V4 => addresses.v4.map(|address| RData::A(A(address))),
-        Family::V6 => Some(RData::AAAA(AAAA(addresses.v6))),
-    };
-    let of_family = |family: &Family| -> Vec<RData> {
-        let stands = stands.and_then(|addresses| data(family, &addresses));
-        let tasks =
-            || service.rotated(*family).take(ANSWER_ADDRESSES_MAX).filter_map(|one| data(family, one)).collect();
-        stands.map_or_else(tasks, |one| vec![one])
-    };
-    let records = families.iter().flat_map(of_family);
-    records.map(|data| Record::from_rdata(name.clone(), TTL_SECONDS, data)).collect()
-}
-
 /// Returns `true` if records of this kind are asked of top-level domains by resolvers that walk or validate the tree.
 fn of_top_level_domains(kind: RecordType) -> bool {
     matches!(kind, RecordType::NS | RecordType::SOA | RecordType::DS | RecordType::DNSKEY)
-}
-
-/// Returns the label of `name` at `index` in lower case, if it is text.
-fn label(name: &Name, index: usize) -> Option<String> {
-    name.iter().nth(index).and_then(|label| std::str::from_utf8(label).ok()).map(str::to_ascii_lowercase)
 }
 
 #[cfg(test)]
@@ -209,9 +135,13 @@ mod tests {
 
     use hickory_proto::op::ResponseCode::{NXDomain, NoError, Refused};
     use proptest::prelude::*;
+    use shoal_cluster::TaskId;
+    use shoal_cluster::intent::service::network::{Port, Protocol, PublishMode};
+    use shoal_cluster::plan::addresses::{Addresses, Block};
     use shoal_cluster::plan::names::Names;
 
     use super::*;
+    use crate::{Details, ServiceDetails};
 
     const HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
@@ -227,6 +157,13 @@ mod tests {
             services: services.map(|(name, list)| (name.to_string(), list)).into(),
             ..Names::default()
         });
+        let port =
+            Port { name: "HTTP".into(), protocol: Protocol::Tcp, target: 80, published: 1, mode: PublishMode::Ingress };
+        let tasks = vec![(1, TaskId([1; 16]), task(2)), (7, TaskId([7; 16]), task(3))];
+        let web = ServiceDetails { virtual_address: Some(task(200)), tasks, ports: vec![port] };
+        let idle = ServiceDetails { virtual_address: Some(task(201)), ..ServiceDetails::default() };
+        let services = [("web".to_owned(), web), ("idle".to_owned(), idle)].into();
+        *crate::lock::write(&table.details) = Details::new(services, vec![Block { v4: task(0).v4, v6: task(0).v6 }]);
         table
     }
 
@@ -262,7 +199,6 @@ mod tests {
     fn a_task_gets_the_address_that_stands_for_all_and_finds_them_by_tasks() {
         let (table, client) = (table(), IpAddr::V4(Ipv4Addr::new(10, 64, 3, 9)));
         table.scopes.set_client(client, Some("idle"));
-        table.set_virtual_addresses(["web", "idle"].map(|name| (name.to_owned(), task(200))).into());
         let answers = |client, name: &str, kind| {
             let question = (&Name::from_ascii(name).expect("name"), kind, DNSClass::IN);
             let Decision::Answer(answer) = Zone::default().answer(&table, client, question) else { panic!("foreign") };
@@ -274,6 +210,29 @@ mod tests {
         assert_eq!(answers(HOST, "web.", RecordType::A).len(), 2, "packets of others may not pass this host");
         assert_eq!(answers(client, "idle.", RecordType::A), [""; 0], "nothing stands for no task");
         assert_eq!(answers(client, "new.", RecordType::AAAA), ["fd00::9"], "it has none");
+    }
+
+    #[test]
+    fn slots_ports_and_addresses_have_names() {
+        let (swarms, v6) = (format!("web.7.{}.", TaskId([7; 16])), Name::from(task(3).v6).to_string());
+        for (name, kind, code, data) in [
+            ("7.web.", RecordType::A, NoError, "10.64.3.3"),
+            ("1.web.shoal.internal.", RecordType::AAAA, NoError, "fd00::2"),
+            (&swarms, RecordType::A, NoError, "10.64.3.3"),
+            ("2.web.", RecordType::A, NoError, ""),
+            ("_http._tcp.web.", RecordType::SRV, NoError, "0 1 80 1.web.shoal.internal.,0 1 80 7.web.shoal.internal."),
+            ("tasks.web.", RecordType::SRV, NoError, "0 1 80 1.web.shoal.internal.,0 1 80 7.web.shoal.internal."),
+            ("_53._udp.web.", RecordType::SRV, NoError, "0 1 53 1.web.shoal.internal.,0 1 53 7.web.shoal.internal."),
+            ("_http._udp.web.", RecordType::SRV, NoError, ""),
+            ("_tcp.web.shoal.internal.", RecordType::A, NoError, ""),
+            ("2.3.64.10.in-addr.arpa.", RecordType::PTR, NoError, "1.web.shoal.internal."),
+            (&v6, RecordType::PTR, NoError, "7.web.shoal.internal."),
+            ("200.3.64.10.in-addr.arpa.", RecordType::PTR, NoError, "web.shoal.internal."),
+            ("99.3.64.10.in-addr.arpa.", RecordType::PTR, NXDomain, ""),
+        ] {
+            let said = says(name, kind);
+            assert_eq!((said.0, said.1.join(",").as_str()), (code, data), "{name}");
+        }
     }
 
     #[test]
@@ -353,7 +312,15 @@ mod tests {
 
     #[test]
     fn names_outside_the_shoal_are_foreign() {
-        for name in ["example.com.", ".", "xshoal.internal.", "web.shoal.internal.com.", "internal.example."] {
+        for name in [
+            "example.com.",
+            ".",
+            "xshoal.internal.",
+            "web.shoal.internal.com.",
+            "internal.example.",
+            "163.com.",
+            "1.4.64.10.in-addr.arpa.",
+        ] {
             let name = Name::from_ascii(name).expect("name");
             assert_eq!(
                 Zone::default().answer(&table(), HOST, (&name, RecordType::A, DNSClass::IN)),
@@ -403,7 +370,7 @@ mod tests {
                     Some(if known(service) { NoError } else { NXDomain })
                 }
                 [.., "shoal", "internal"] => Some(NXDomain),
-                ["tasks", service] => known(service).then_some(NoError),
+                ["tasks", service] => Some(if known(service) { NoError } else { NXDomain }),
                 _ => None,
             };
             let found = match Zone::default().answer(&table(), HOST, (&name, RecordType::A, DNSClass::IN)) {

@@ -1,17 +1,16 @@
 //! Clients: whose questions are answered.
 //!
-//! Input: a source address, and the networks of this host. Output: whether it is this host, a task, or in a network
+//! Input: a source address, and the networks of this host. Output: whether it is this host, or in a network
 //! that the host is attached to or an operator has named. All others are refused, so that a listener on a public
 //! address tells nobody which services there are, and asks nothing for strangers.
 
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::str::FromStr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::SockaddrStorage;
-use shoal_cluster::plan::addresses::POOL_V4;
 
 use crate::lock::lock;
 
@@ -20,8 +19,6 @@ const READ_AGAIN: Duration = Duration::from_secs(10);
 const READ_SOONER: Duration = Duration::from_secs(1);
 /// How often operators are told that somebody was refused.
 const WARN_EVERY: Duration = Duration::from_secs(60);
-/// How many bits the IPv6 addresses of one shoal have in common.
-const POOL_PREFIX_V6: u8 = 32;
 
 /// A network, such as 192.0.2.0/24.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,11 +79,10 @@ impl Clients {
         Self { named, attached: Mutex::default(), warned: Mutex::default() }
     }
 
-    /// Returns `true` if a question from this address is answered by a server that listens at `own`.
-    pub(crate) fn allows(&self, source: IpAddr, own: &Mutex<Vec<SocketAddr>>) -> bool {
+    /// Returns `true` if a question from this address is answered, which is not of the overlay.
+    pub(crate) fn allows(&self, source: IpAddr) -> bool {
         let source = source.to_canonical();
         let allowed = source.is_loopback()
-            || is_task(source, &lock(own))
             || self.named.iter().any(|network| network.contains(source))
             || self.named.is_empty() && lock(&self.attached).contain(source);
         if !allowed {
@@ -113,19 +109,6 @@ impl Attached {
         }
         found(&self.networks)
     }
-}
-
-/// Returns `true` if an address is one of the overlay: its IPv6 addresses begin like those on which the server
-/// listens.
-fn is_task(source: IpAddr, own: &[SocketAddr]) -> bool {
-    let pool = Network { address: POOL_V4.0.into(), prefix: POOL_V4.1 };
-    let shares = |own: &SocketAddr| match own.ip() {
-        IpAddr::V6(v6) if v6.is_unique_local() => {
-            Network { address: own.ip(), prefix: POOL_PREFIX_V6 }.contains(source)
-        }
-        IpAddr::V4(_) | IpAddr::V6(_) => false,
-    };
-    pool.contains(source) || own.iter().any(shares)
 }
 
 /// Returns the networks of the host's interfaces.
@@ -171,19 +154,18 @@ mod tests {
     }
 
     #[test]
-    fn this_host_and_tasks_are_always_answered_and_others_if_they_are_near_or_named() {
-        let own = Mutex::new(vec!["[fd12:3456:789a::1]:53".parse().expect("an address")]);
+    fn this_host_is_always_answered_and_others_if_they_are_near_or_named() {
         let strangers = ["203.0.113.9", "2001:db8::9", "fd12:3457::9"];
         let (near, named) = (Clients::new(Vec::new()), Clients::new(vec!["203.0.113.0/24".parse().expect("one")]));
         for clients in [&near, &named] {
-            for source in ["127.0.0.1", "::1", "::ffff:127.0.0.1", "10.64.3.2", "10.127.0.2", "fd12:3456:1::2"] {
-                assert!(clients.allows(ip(source), &own), "{source}");
+            for source in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
+                assert!(clients.allows(ip(source)), "{source}");
             }
         }
-        assert_eq!(strangers.map(|source| near.allows(ip(source), &own)), [false; 3]);
-        assert_eq!(strangers.map(|source| named.allows(ip(source), &own)), [true, false, false]);
+        assert_eq!(strangers.map(|source| near.allows(ip(source))), [false; 3]);
+        assert_eq!(strangers.map(|source| named.allows(ip(source))), [true, false, false]);
         for network in attached() {
-            assert!(near.allows(network.address, &own), "{network}");
+            assert!(near.allows(network.address), "{network}");
         }
     }
 }

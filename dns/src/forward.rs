@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use futures::stream::{FuturesUnordered, StreamExt};
 use hickory_proto::op::{Edns, Header, Message, OpCode, Query, ResponseCode};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -23,12 +24,19 @@ use crate::lock::lock;
 
 /// How many resolvers of the host's list are used, as in glibc.
 const UPSTREAMS_MAX: usize = 3;
+/// How long a resolver has to itself.
+const NEXT_AFTER: Duration = Duration::from_millis(300);
+/// After this time the order of the list counts again: the first may know names that the others do not.
+const PREFERRED_FOR: Duration = Duration::from_secs(30);
 /// Where resolvers answer.
 const DNS_PORT: u16 = 53;
 /// Bytes of `/etc/resolv.conf` that are read at most.
 const RESOLV_CONF_BYTES_MAX: usize = 64 * 1024;
 /// How long a list read from `/etc/resolv.conf` is used before the file is read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Resolvers in their order.
+type List = Arc<[SocketAddr]>;
 
 /// A question to be forwarded.
 #[derive(Clone, Debug)]
@@ -74,15 +82,24 @@ pub(crate) struct Forwarder {
     upstreams: Upstreams,
     resolv_conf: PathBuf,
     attempt_timeout: Duration,
-    read: Mutex<Option<(Instant, Arc<[SocketAddr]>)>>,
+    read: Mutex<Option<(Instant, List)>>,
+    /// Who of each list answers, and since when.
+    answered: Mutex<BTreeMap<List, (SocketAddr, Instant)>>,
     /// The upstreams of clients that have their own.
-    clients: Mutex<BTreeMap<IpAddr, Arc<[SocketAddr]>>>,
+    clients: Mutex<BTreeMap<IpAddr, List>>,
 }
 
 impl Forwarder {
     /// Makes a forwarder that gives each upstream `attempt_timeout` to answer.
     pub(crate) fn new(upstreams: Upstreams, resolv_conf: PathBuf, attempt_timeout: Duration) -> Self {
-        Self { upstreams, resolv_conf, attempt_timeout, read: Mutex::new(None), clients: Mutex::default() }
+        Self {
+            upstreams,
+            resolv_conf,
+            attempt_timeout,
+            read: Mutex::new(None),
+            answered: Mutex::default(),
+            clients: Mutex::default(),
+        }
     }
 
     /// Puts the questions of this client to these upstreams; to those of all if there are none.
@@ -109,18 +126,35 @@ impl Forwarder {
     }
 
     /// Returns the answer of the first upstream that has one. `own` are our own addresses, which are never asked.
-    /// Takes at most the time for one attempt per upstream.
+    /// Whoever answered last is asked first, and the next one as well after [`NEXT_AFTER`].
     pub(crate) async fn forward(&self, question: &Question, own: &[SocketAddr]) -> Option<Vec<u8>> {
-        let mut second_best = None;
-        let upstreams = self.upstreams(question.client);
-        for upstream in upstreams.iter().filter(|upstream| !own.contains(upstream)).take(UPSTREAMS_MAX) {
-            let Some(answer) = self.attempt(question, *upstream).await else { continue };
-            match answer.code {
-                ResponseCode::ServFail | ResponseCode::Refused => second_best = second_best.or(Some(answer.bytes)),
-                _ => return Some(answer.bytes),
+        let listed = self.upstreams(question.client);
+        let mut upstreams: Vec<_> =
+            listed.iter().filter(|one| !own.contains(one)).take(UPSTREAMS_MAX).copied().collect();
+        let last = lock(&self.answered).get(&listed).copied().filter(|(_, since)| since.elapsed() < PREFERRED_FOR);
+        let last = last.map(|(upstream, _)| upstream);
+        upstreams.sort_by_key(|upstream| Some(*upstream) != last);
+        let (mut waiting, mut asked, mut second_best) = (upstreams.into_iter(), FuturesUnordered::new(), None);
+        loop {
+            asked.extend(
+                waiting.next().map(|upstream| async move { (upstream, self.attempt(question, upstream).await) }),
+            );
+            match timeout(NEXT_AFTER, asked.next()).await {
+                Ok(None) => return second_best,
+                Ok(Some((_, Some(UpstreamReply { code: ResponseCode::ServFail | ResponseCode::Refused, bytes })))) => {
+                    second_best = second_best.or(Some(bytes));
+                }
+                Ok(Some((upstream, Some(reply)))) => {
+                    if last != Some(upstream) {
+                        let mut answered = lock(&self.answered);
+                        answered.retain(|_, (_, since)| since.elapsed() < PREFERRED_FOR);
+                        answered.insert(listed, (upstream, Instant::now()));
+                    }
+                    return Some(reply.bytes);
+                }
+                Ok(Some((_, None))) | Err(_) => {}
             }
         }
-        second_best
     }
 
     /// Asks one upstream, over TCP if the client did, else over UDP. TCP refused by the upstream falls back to UDP.
@@ -145,7 +179,7 @@ impl Forwarder {
     }
 
     /// Returns the upstreams in force for a client, reading the host's list again when the last reading is old.
-    fn upstreams(&self, client: IpAddr) -> Arc<[SocketAddr]> {
+    fn upstreams(&self, client: IpAddr) -> List {
         if let Some(own) = lock(&self.clients).get(&client) {
             return own.clone();
         }
@@ -156,7 +190,7 @@ impl Forwarder {
                 match read.as_ref() {
                     Some((at, list)) if at.elapsed() < RELOAD_INTERVAL => list.clone(),
                     _ => {
-                        let list: Arc<[SocketAddr]> = self.read_resolv_conf().into();
+                        let list: List = self.read_resolv_conf().into();
                         *read = Some((Instant::now(), list.clone()));
                         list
                     }
@@ -253,9 +287,14 @@ impl UpstreamQuery {
 fn nameservers(text: &str) -> Vec<SocketAddr> {
     let address = |line: &str| {
         let mut words = line.split_whitespace();
-        (words.next() == Some("nameserver")).then(|| words.next()).flatten()?.parse::<IpAddr>().ok()
+        let word = (words.next() == Some("nameserver")).then(|| words.next()).flatten()?;
+        let Some((address, link)) = word.split_once('%') else {
+            return Some(SocketAddr::new(word.parse().ok()?, DNS_PORT));
+        };
+        let link = link.parse().ok().or_else(|| nix::net::if_::if_nametoindex(link).ok())?;
+        Some(SocketAddrV6::new(address.parse().ok()?, DNS_PORT, 0, link).into())
     };
-    text.lines().filter_map(address).map(|address| SocketAddr::new(address, 53)).take(UPSTREAMS_MAX).collect()
+    text.lines().filter_map(address).take(UPSTREAMS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -268,6 +307,7 @@ mod tests {
                     nameserver\noptions ndots:2\nnameserver 192.0.2.2\nnameserver 192.0.2.3\n";
         let expected = ["192.0.2.1:53", "[2001:db8::1]:53", "192.0.2.2:53"].map(|text| text.parse().expect("address"));
         assert_eq!(nameservers(text), expected);
+        assert_eq!(nameservers("nameserver fe80::53%lo")[0].to_string(), "[fe80::53%1]:53");
         assert!(nameservers("").is_empty());
     }
 }

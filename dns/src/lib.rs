@@ -6,14 +6,17 @@
 
 mod answer;
 mod clients;
+mod details;
 mod forward;
 mod handler;
 mod lock;
+mod lookup;
 mod scopes;
 mod server;
+mod short;
 mod table;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -21,7 +24,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use shoal_cluster::plan::addresses::Addresses;
 use shoal_cluster::plan::names::Names;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
@@ -34,9 +36,10 @@ use crate::lock::lock;
 use crate::server::Shared;
 
 pub use crate::clients::Network;
+pub use crate::details::{Details, ServiceDetails};
 
-/// Bytes of the receive buffer of a UDP socket: the kernel's default loses half of a burst of 1,000 questions.
-const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
+/// Bytes of each buffer of a UDP socket: the kernel's default loses half of a burst of 1,000 questions.
+const BUFFER_BYTES: usize = 1 << 20;
 /// How many TCP connections the kernel keeps for us to accept.
 const BACKLOG: i32 = 128;
 /// Ports tried when any free port was asked for and the TCP half of it was taken.
@@ -60,8 +63,7 @@ pub struct DnsConfig {
     pub upstreams: Upstreams,
     /// The file that names the host's resolvers. Default `/etc/resolv.conf`.
     pub resolv_conf: PathBuf,
-    /// How long each upstream may take, 100 ms to 10 s. Default 2 s: a resolver in good health takes less, and three
-    /// of them still fit the patience of most clients (5 s and a second attempt).
+    /// How long each upstream may take, 100 ms to 10 s. Default 2 s: a resolver in good health takes less.
     pub forward_timeout: Duration,
     /// Questions that may be with the upstreams at once; the next ones are answered with SERVFAIL. Default 256.
     pub forwards_max: usize,
@@ -126,8 +128,8 @@ impl DnsServer {
         let (udp, tcp) = (UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?);
         let bound = udp.local_addr()?;
         lock(&self.shared.own).push(bound);
-        let udp = self.reading.spawn(server::serve_udp(udp, self.shared.clone())).abort_handle();
-        let tcp = tokio::spawn(server::serve_tcp(tcp, self.shared.clone())).abort_handle();
+        let udp = self.reading.spawn(server::udp::serve(udp, self.shared.clone())).abort_handle();
+        let tcp = tokio::spawn(server::tcp::serve(tcp, self.shared.clone())).abort_handle();
         lock(&self.listeners).insert(bound, [udp, tcp]);
         tracing::debug!(address = %bound, "DNS server listens");
         Ok(bound)
@@ -203,10 +205,10 @@ impl DnsServer {
         self.shared.handler.table.replace(names);
     }
 
-    /// Answers tasks with these addresses, each of which stands for all tasks of a service, by its name in lower case.
-    /// Those of other services are answered with the addresses of their tasks.
-    pub fn set_virtual_addresses(&self, addresses: BTreeMap<String, Addresses>) {
-        self.shared.handler.table.set_virtual_addresses(addresses);
+    /// Makes the server answer by these details from the next question on.
+    pub fn set_details(&self, details: Details) {
+        // No question waits while the old ones are freed.
+        let _old = std::mem::replace(&mut *lock::write(&self.shared.handler.table.details), details);
     }
 
     /// Reads the host's list of resolvers again at the next question that needs it.
@@ -228,7 +230,8 @@ fn bind(address: SocketAddr) -> io::Result<(Socket, Socket)> {
     let mut attempts = if address.port() == 0 { PORT_ATTEMPTS } else { 1 };
     loop {
         let udp = socket(address, Type::DGRAM, Protocol::UDP)?;
-        udp.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+        udp.set_recv_buffer_size(BUFFER_BYTES)?;
+        udp.set_send_buffer_size(BUFFER_BYTES)?;
         udp.bind(&address.into())?;
         let bound = udp.local_addr()?;
         let tcp = socket(address, Type::STREAM, Protocol::TCP)?;

@@ -10,6 +10,7 @@ use std::sync::{Arc, RwLock};
 
 use shoal_cluster::intent::object::BUILT_IN;
 use shoal_cluster::plan::names::Names;
+use smallvec::SmallVec;
 
 use crate::lock::{read, write};
 
@@ -58,15 +59,20 @@ impl Scopes {
 
     /// Returns the services that `name` (lower case) means when `client` asks. Some of them may not exist.
     pub(crate) fn services(&self, client: IpAddr, name: &str) -> Vec<String> {
-        self.of_task(client, name).unwrap_or_else(|| vec![name.to_owned()])
+        self.matching(client, name, |names, _| names.iter().map(|name| (*name).to_owned()).collect())
     }
 
-    /// Returns the same if `client` is a task.
-    pub(crate) fn of_task(&self, client: IpAddr, name: &str) -> Option<Vec<String>> {
-        let clients = read(&self.clients);
-        let asking = clients.get(&client)?;
-        let index = read(&self.index).clone();
-        Some(index.services(asking, name))
+    /// Shows the same to `look` without copying it, and whether `client` is a task.
+    pub(crate) fn matching<T>(&self, client: IpAddr, name: &str, look: impl FnOnce(&[&str], bool) -> T) -> T {
+        match read(&self.clients).get(&client) {
+            Some(asking) => look(&read(&self.index).services(asking, name), true),
+            None => look(&[name], false),
+        }
+    }
+
+    /// Returns `true` if a task of this node has the address.
+    pub(crate) fn is_task(&self, address: IpAddr) -> bool {
+        read(&self.clients).contains_key(&address)
     }
 }
 
@@ -85,15 +91,17 @@ impl Index {
         index
     }
 
-    fn services(&self, asking: &str, name: &str) -> Vec<String> {
-        let built_in = [BUILT_IN.to_owned()];
-        let networks = self.networks.get(asking).map_or(&built_in[..], Vec::as_slice);
-        let called = |network: &String| self.services.get(network)?.get(name);
-        let mut found: BTreeSet<&str> = networks.iter().filter_map(called).flatten().map(String::as_str).collect();
-        if networks.iter().any(|network| network == BUILT_IN) && !self.networks.contains_key(name) {
-            found.insert(name);
+    fn services<'a>(&'a self, asking: &str, name: &'a str) -> SmallVec<[&'a str; 4]> {
+        let named = self.networks.get(asking);
+        let mut networks = named.into_iter().flatten().map(String::as_str).chain(named.is_none().then_some(BUILT_IN));
+        let called = |network: &str| self.services.get(network)?.get(name);
+        let mut found: SmallVec<_> = networks.clone().filter_map(called).flatten().map(String::as_str).collect();
+        if networks.any(|network| network == BUILT_IN) && !self.networks.contains_key(name) {
+            found.push(name);
         }
-        found.into_iter().map(str::to_owned).collect()
+        found.sort_unstable();
+        found.dedup();
+        found
     }
 }
 

@@ -1,44 +1,34 @@
-//! The sockets: loops of our own over UDP and TCP that drive hickory-server's request and handler types.
+//! The sockets: loops of our own over UDP and TCP, and what becomes of each question.
 //!
 //! Input: datagrams and streams. Output: answers. hickory's own loops are not used because (0.26.3) they answer
 //! malformed packets that are themselves answers, reserve memory by a count that a stranger writes, cap no
 //! connections and make a task for every packet. Here a question about the shoal is answered in the loop that read
 //! it; only forwarded ones get a task of their own, bounded in number.
 
-use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
-use std::pin::pin;
+pub(crate) mod tcp;
+pub(crate) mod udp;
+
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use hickory_proto::op::{Header, HeaderCounts, Metadata, OpCode, ResponseCode};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder, BinEncodable};
-use hickory_server::net::runtime::TokioTime;
 use hickory_server::net::xfer::Protocol;
-use hickory_server::server::{Request, RequestHandler};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::OwnedWriteHalf;
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use hickory_server::server::Request;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::answer::Decision;
+use crate::answer::{Answer, Decision};
 use crate::clients::Clients;
 use crate::forward::{Forwarder, Question};
-use crate::handler::{ResponseBuffer, ZoneHandler, udp_bytes_max};
+use crate::handler::{ZoneHandler, bytes_max, encode, udp_bytes_max};
 use crate::lock::lock;
+use crate::short;
 
 /// Bytes of a question at most; longer datagrams are cut by the kernel and then malformed.
 const QUESTION_BYTES_MAX: usize = 4096;
 /// Bytes of a DNS header.
-const HEADER_BYTES: usize = 12;
-/// TCP connections at once, of all clients and of one.
-const CONNECTIONS_MAX: usize = 128;
-const CONNECTIONS_PER_CLIENT_MAX: usize = 32;
-/// How long a TCP client may be silent, or keep us from writing.
-const TCP_IDLE: Duration = Duration::from_secs(10);
+pub(crate) const HEADER_BYTES: usize = 12;
 
 /// What all listeners share.
 pub(crate) struct Shared {
@@ -50,7 +40,6 @@ pub(crate) struct Shared {
     pub(crate) own: Mutex<Vec<SocketAddr>>,
     /// Cancelled when no more questions are to be read.
     pub(crate) finishing: CancellationToken,
-    connections: Mutex<HashMap<IpAddr, usize>>,
     clients: Clients,
 }
 
@@ -58,8 +47,8 @@ pub(crate) struct Shared {
 enum Outcome {
     /// They are not a question: nothing is sent.
     Ignore,
-    /// The bytes to send.
-    Answer(Vec<u8>),
+    /// The bytes to send are written.
+    Answered,
     /// The host's resolvers are asked first.
     Forward(Box<Forward>),
 }
@@ -81,38 +70,42 @@ impl Shared {
             forwards: Arc::new(Semaphore::new(forwards_max)),
             own: Mutex::default(),
             finishing: CancellationToken::new(),
-            connections: Mutex::default(),
             clients,
         }
     }
 
-    /// Decides on some bytes from a client.
-    async fn handle(&self, bytes: &[u8], from: SocketAddr, protocol: Protocol) -> Outcome {
+    /// Decides on some bytes from a client. An answer is appended to `out`.
+    fn handle(&self, bytes: &[u8], from: SocketAddr, protocol: Protocol, out: &mut Vec<u8>) -> Outcome {
         if bytes.len() < HEADER_BYTES || bytes[2] & 0x80 != 0 || from.port() == 0 {
             return Outcome::Ignore;
         }
-        if !self.clients.allows(from.ip(), &self.own) {
-            return header_only_answer(bytes, ResponseCode::Refused);
-        }
-        if let Some(code) = header_error(bytes) {
-            return header_only_answer(bytes, code);
-        }
-        let Ok(request) = Request::from_bytes(bytes.to_vec(), from, protocol) else {
-            return header_only_answer(bytes, ResponseCode::FormErr);
+        let (client, table) = (from.ip().to_canonical(), &self.handler.table);
+        let answer = if !(client.is_loopback() || table.is_of_overlay(client) || self.clients.allows(client)) {
+            header_only_answer(bytes, ResponseCode::Refused)
+        } else if short::answer(table, client, bytes, protocol == Protocol::Tcp, out).is_some() {
+            return Outcome::Answered;
+        } else if let Some(code) = header_error(bytes) {
+            header_only_answer(bytes, code)
+        } else if let Ok(request) = Request::from_bytes(bytes.to_vec(), from, protocol) {
+            match self.handler.decide(&request) {
+                Decision::Answer(answer) => encode(&request, answer),
+                Decision::Forward => match question(&request).zip(self.forwards.clone().try_acquire_owned().ok()) {
+                    Some((question, permit)) => {
+                        return Outcome::Forward(Box::new(Forward {
+                            question,
+                            bytes_max: bytes_max(&request),
+                            permit,
+                        }));
+                    }
+                    None => encode(&request, Answer::error(ResponseCode::ServFail)),
+                },
+            }
+        } else {
+            header_only_answer(bytes, ResponseCode::FormErr)
         };
-        if let Decision::Forward = self.handler.decide(&request)
-            && let Some(question) = question(&request)
-            && let Ok(permit) = self.forwards.clone().try_acquire_owned()
-        {
-            let bytes_max = if question.over_tcp { u16::MAX } else { udp_bytes_max(&request) }.into();
-            return Outcome::Forward(Box::new(Forward { question, bytes_max, permit }));
-        }
-        let reply = ResponseBuffer::default();
-        self.handler.handle_request::<_, TokioTime>(&request, reply.clone()).await;
-        match reply.take() {
-            bytes if bytes.is_empty() => Outcome::Ignore,
-            bytes => Outcome::Answer(bytes),
-        }
+        let Some(answer) = answer else { return Outcome::Ignore };
+        out.extend(answer);
+        Outcome::Answered
     }
 
     /// Asks the host's resolvers and returns what is to be sent to the client: SERVFAIL if none answered.
@@ -127,139 +120,6 @@ impl Shared {
             None => question.answer(ResponseCode::ServFail, false),
         }
     }
-
-    /// Counts one more connection from `client` unless there are too many.
-    fn admit(self: &Arc<Self>, client: IpAddr) -> Option<Connection> {
-        let mut connections = lock(&self.connections);
-        let all: usize = connections.values().sum();
-        let count = connections.entry(client).or_default();
-        if all >= CONNECTIONS_MAX || *count >= CONNECTIONS_PER_CLIENT_MAX {
-            if *count == 0 {
-                connections.remove(&client);
-            }
-            return None;
-        }
-        *count += 1;
-        Some(Connection { shared: self.clone(), client })
-    }
-}
-
-/// An admitted TCP connection; counted until dropped.
-struct Connection {
-    shared: Arc<Shared>,
-    client: IpAddr,
-}
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        let mut connections = lock(&self.shared.connections);
-        if let Some(count) = connections.get_mut(&self.client) {
-            *count -= 1;
-            if *count == 0 {
-                connections.remove(&self.client);
-            }
-        }
-    }
-}
-
-/// Answers datagrams until the server finishes, or until dropped, which also ends what it forwards, so that the port
-/// is free at once.
-pub(crate) async fn serve_udp(socket: UdpSocket, shared: Arc<Shared>) {
-    let socket = Arc::new(socket);
-    let mut buffer = vec![0; QUESTION_BYTES_MAX];
-    let mut forwards = JoinSet::new();
-    let mut finishing = pin!(shared.finishing.cancelled());
-    loop {
-        while forwards.try_join_next().is_some() {}
-        let received = tokio::select! {
-            received = socket.recv_from(&mut buffer) => received,
-            () = &mut finishing => break,
-        };
-        let (length, from) = match received {
-            Ok(received) => received,
-            Err(error) => {
-                tracing::debug!(%error, "receiving a question failed");
-                tokio::time::sleep(Duration::from_millis(10)).await;
-                continue;
-            }
-        };
-        match shared.handle(&buffer[..length], from, Protocol::Udp).await {
-            Outcome::Ignore => {}
-            Outcome::Answer(bytes) => send(&socket, &bytes, from).await,
-            Outcome::Forward(forward) => {
-                let (shared, socket) = (shared.clone(), socket.clone());
-                forwards.spawn(async move { send(&socket, &shared.forward(*forward).await, from).await });
-            }
-        }
-    }
-    while forwards.join_next().await.is_some() {}
-}
-
-async fn send(socket: &UdpSocket, bytes: &[u8], to: SocketAddr) {
-    if let Err(error) = socket.send_to(bytes, to).await {
-        tracing::debug!(%error, %to, "sending an answer failed");
-    }
-}
-
-/// Accepts and answers TCP connections until dropped; those beyond the limits are closed at once.
-pub(crate) async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>) {
-    let mut connections = JoinSet::new();
-    loop {
-        while connections.try_join_next().is_some() {}
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            () = shared.finishing.cancelled() => break,
-        };
-        match accepted {
-            Ok((stream, from)) => {
-                if let Some(connection) = shared.admit(from.ip()) {
-                    connections.spawn(serve_connection(stream, from, connection));
-                }
-            }
-            Err(error) => {
-                tracing::debug!(%error, "accepting a connection failed");
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-        }
-    }
-    while connections.join_next().await.is_some() {}
-}
-
-/// Answers the questions of one connection until it ends, is silent too long, or sends what is no question.
-async fn serve_connection(stream: TcpStream, from: SocketAddr, connection: Connection) {
-    let connection = Arc::new(connection);
-    let shared = &connection.shared;
-    let (mut reader, writer) = stream.into_split();
-    let writer = Arc::new(tokio::sync::Mutex::new(writer));
-    let mut buffer = vec![0; QUESTION_BYTES_MAX];
-    loop {
-        let Ok(Ok(length)) = timeout(TCP_IDLE, reader.read_u16()).await else { return };
-        let Some(bytes) = buffer.get_mut(..length.into()) else { return };
-        let Ok(Ok(_)) = timeout(TCP_IDLE, reader.read_exact(bytes)).await else { return };
-        match shared.handle(bytes, from, Protocol::Tcp).await {
-            Outcome::Ignore => return,
-            Outcome::Answer(bytes) => {
-                if write(&writer, &bytes).await.is_err() {
-                    return;
-                }
-            }
-            Outcome::Forward(forward) => {
-                let (connection, writer) = (connection.clone(), writer.clone());
-                tokio::spawn(async move {
-                    let bytes = connection.shared.forward(*forward).await;
-                    let _ = write(&writer, &bytes).await;
-                });
-            }
-        }
-    }
-}
-
-/// Writes one message with its length before it.
-async fn write(writer: &tokio::sync::Mutex<OwnedWriteHalf>, bytes: &[u8]) -> std::io::Result<()> {
-    let length = u16::try_from(bytes.len()).map_err(std::io::Error::other)?;
-    let framed = [&length.to_be_bytes(), bytes].concat();
-    let mut writer = writer.lock().await;
-    timeout(TCP_IDLE, writer.write_all(&framed)).await.map_err(std::io::Error::other)?
 }
 
 /// Returns why a packet is refused by its header alone, before anything in it is believed.
@@ -274,14 +134,11 @@ fn header_error(bytes: &[u8]) -> Option<ResponseCode> {
 }
 
 /// Returns an answer of a header alone, to a packet of which only the header was understood.
-fn header_only_answer(bytes: &[u8], code: ResponseCode) -> Outcome {
-    let Ok(header) = Header::read(&mut BinDecoder::new(bytes)) else { return Outcome::Ignore };
+fn header_only_answer(bytes: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
+    let header = Header::read(&mut BinDecoder::new(bytes)).ok()?;
     let mut metadata = Metadata::response_from_request(&header.metadata);
     metadata.response_code = code;
-    match (Header { metadata, counts: HeaderCounts::default() }).to_bytes() {
-        Ok(bytes) => Outcome::Answer(bytes),
-        Err(_) => Outcome::Ignore,
-    }
+    Header { metadata, counts: HeaderCounts::default() }.to_bytes().ok()
 }
 
 /// Returns the question of a request, to be put to others.

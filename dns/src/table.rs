@@ -4,14 +4,17 @@
 //! for anything but a hash lookup. Only names that changed are replaced, so that a change of one service among
 //! thousands neither copies the others nor makes a question wait for it.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 
 use shoal_cluster::plan::addresses::Addresses;
 use shoal_cluster::plan::names::Names;
+use smallvec::SmallVec;
 
+use crate::answer::ANSWER_ADDRESSES_MAX;
+use crate::details::Details;
 use crate::lock::{read, write};
 use crate::scopes::Scopes;
 
@@ -33,9 +36,13 @@ pub(crate) enum Family {
     V6,
 }
 
-/// The services that a name matches: one, or several that share an alias.
+/// What a name matches: one service, or several that share an alias.
 #[derive(Debug)]
-pub(crate) struct MatchedServices(Vec<Arc<Service>>);
+pub(crate) struct MatchedServices {
+    services: SmallVec<[Arc<Service>; 1]>,
+    /// The address that stands for their tasks, if the client is to have that.
+    stands: Option<Addresses>,
+}
 
 /// All services by name in lower case.
 #[derive(Debug, Default)]
@@ -43,8 +50,7 @@ pub(crate) struct Table {
     /// Which services a client can see.
     pub(crate) scopes: Scopes,
     services: RwLock<HashMap<String, Arc<Service>>>,
-    /// The virtual addresses of services, by name in lower case.
-    virtual_addresses: RwLock<BTreeMap<String, Addresses>>,
+    pub(crate) details: RwLock<Details>,
     serial: AtomicU32,
 }
 
@@ -55,15 +61,31 @@ impl Service {
     }
 }
 
+impl Family {
+    pub(crate) fn of(self, addresses: &Addresses) -> Option<IpAddr> {
+        match self {
+            Self::V4 => addresses.v4.map(IpAddr::V4),
+            Self::V6 => Some(IpAddr::V6(addresses.v6)),
+        }
+    }
+}
+
 impl MatchedServices {
     /// Returns the addresses of all of them, beginning one further at each call, so that clients which take the first
     /// spread out.
-    pub(crate) fn rotated(&self, family: Family) -> impl Iterator<Item = &Addresses> {
-        let all = self.0.iter().flat_map(|service| &service.addresses);
-        let count = self.0.iter().map(|service| service.addresses.len()).sum::<usize>().max(1);
-        let turn =
-            self.0.first().map_or(0, |first| first.turns[family as usize].fetch_add(1, Ordering::Relaxed) % count);
+    fn rotated(&self, family: Family) -> impl Iterator<Item = &Addresses> {
+        let all = self.services.iter().flat_map(|service| &service.addresses);
+        let count = self.services.iter().map(|service| service.addresses.len()).sum::<usize>().max(1);
+        let turn = self.services[0].turns[family as usize].fetch_add(1, Ordering::Relaxed) % count;
         all.clone().skip(turn).chain(all.take(turn))
+    }
+
+    /// Tells the addresses of an answer, one by one.
+    pub(crate) fn tell(&self, family: Family, mut told: impl FnMut(IpAddr)) {
+        match self.stands.and_then(|stands| family.of(&stands)) {
+            Some(stands) => told(stands),
+            None => self.rotated(family).take(ANSWER_ADDRESSES_MAX).filter_map(|task| family.of(task)).for_each(told),
+        }
     }
 }
 
@@ -85,26 +107,26 @@ impl Table {
         self.serial.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the services that this name (lower case) matches when `client` asks, if there are any.
-    pub(crate) fn find(&self, client: IpAddr, name: &str) -> Option<MatchedServices> {
-        let matching = self.scopes.services(client, name);
-        let services = read(&self.services);
-        let found: Vec<Arc<Service>> = matching.iter().filter_map(|name| services.get(name)).cloned().collect();
-        (!found.is_empty()).then_some(MatchedServices(found))
+    /// Returns the services that this name (lower case) matches when `client` asks, if there are any. A task gets the
+    /// virtual address of a single service whose tasks run, unless it asks for the `tasks`.
+    pub(crate) fn find(&self, client: IpAddr, name: &str, tasks: bool) -> Option<MatchedServices> {
+        self.scopes.matching(client, name, |names, is_task| {
+            let known = read(&self.services);
+            let found: SmallVec<[_; 2]> = names.iter().filter_map(|name| Some((*name, known.get(*name)?))).collect();
+            let stands = match found[..] {
+                [] => return None,
+                [(name, only)] if is_task && !tasks && !only.addresses.is_empty() => {
+                    read(&self.details).services.get(name).and_then(|details| details.virtual_address)
+                }
+                _ => None,
+            };
+            Some(MatchedServices { services: found.iter().map(|(_, service)| Arc::clone(service)).collect(), stands })
+        })
     }
 
-    /// Makes tasks reach these services by one address that stands for all their tasks.
-    pub(crate) fn set_virtual_addresses(&self, addresses: BTreeMap<String, Addresses>) {
-        *write(&self.virtual_addresses) = addresses;
-    }
-
-    /// Returns the virtual address that stands for the tasks of what `name` (lower case) matches when `client` asks:
-    /// if that is a task, and `name` means one service whose tasks run.
-    pub(crate) fn find_virtual(&self, client: IpAddr, name: &str) -> Option<Addresses> {
-        let matching = self.scopes.of_task(client, name)?;
-        let [service] = &matching[..] else { return None };
-        let runs = read(&self.services).get(service).is_some_and(|service| !service.addresses.is_empty());
-        read(&self.virtual_addresses).get(service).copied().filter(|_| runs)
+    /// Returns `true` if this is the address of a task or a node.
+    pub(crate) fn is_of_overlay(&self, address: IpAddr) -> bool {
+        self.scopes.is_task(address) || read(&self.details).is_of_node(address)
     }
 
     /// Returns a number that grows with each change: the serial of the zone.
@@ -146,7 +168,7 @@ mod tests {
     }
 
     fn find(table: &Table, name: &str) -> Option<Arc<Service>> {
-        table.find(HOST, name).map(|found| found.0[0].clone())
+        table.find(HOST, name, false).map(|found| found.services[0].clone())
     }
 
     #[test]
@@ -167,7 +189,7 @@ mod tests {
     fn each_answer_begins_one_address_further() {
         let found = |hosts: &[&[u16]]| {
             let service = |hosts: &&[u16]| Arc::new(Service::new(hosts.iter().copied().map(address).collect()));
-            MatchedServices(hosts.iter().map(service).collect())
+            MatchedServices { services: hosts.iter().map(service).collect(), stands: None }
         };
         for service in [found(&[&[1, 2, 3]]), found(&[&[1], &[], &[2, 3]])] {
             let first = |family| service.rotated(family).next().copied().expect("three");

@@ -374,30 +374,48 @@ async fn answers_of_the_zone_never_wait_for_a_slow_upstream() {
 }
 
 #[tokio::test]
-async fn connections_are_capped_and_come_free_again() {
+async fn of_too_many_connections_the_idlest_makes_way() {
     let (_server, address) = serve(vec![], PATIENCE).await;
-    let mut held = Vec::new();
-    for _ in 0..40 {
-        held.push(TcpStream::connect(address).await.expect("the kernel accepts"));
-    }
-    let mut closed = 0;
-    for stream in &mut held {
-        let mut byte = [0];
-        if let Ok(Ok(0) | Err(_)) = timeout(Duration::from_millis(200), stream.read(&mut byte)).await {
-            closed += 1;
+    let (mut held, asked) = (Vec::new(), question("web.", RecordType::A).to_vec().expect("encodes"));
+    for newest in 0..40 {
+        held.push(TcpStream::connect(address).await.expect("connected"));
+        for busy in [newest, 0] {
+            write_framed(&mut held[busy], &asked).await;
+            read_framed(&mut held[busy]).await;
         }
     }
-    assert_eq!(closed, 8, "beyond 32 of one client");
-    drop(held);
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let mut stream = TcpStream::connect(address).await.expect("connected");
-        write_framed(&mut stream, &question("web.", RecordType::A).to_vec().expect("encodes")).await;
-        match timeout(PATIENCE, stream.read_u16()).await.expect("answered or closed") {
-            Ok(_) => break,
-            Err(_) => assert!(Instant::now() < deadline, "the places are free again"),
-        }
+    for (number, stream) in held.iter_mut().enumerate() {
+        write_framed(stream, &asked).await;
+        assert_eq!(stream.read_u16().await.is_err(), (1..=8).contains(&number), "{number}: one client has 32");
     }
+}
+
+#[tokio::test]
+async fn questions_in_one_write_are_all_answered_though_the_client_has_finished() {
+    let (resolver, _) = upstream(Duration::from_millis(50)).await;
+    let (_server, address) = serve(vec![resolver], PATIENCE).await;
+    let framed = |name| {
+        let bytes = question(name, RecordType::A).to_vec().expect("encodes");
+        [&[0, bytes.len() as u8], &bytes[..]].concat()
+    };
+    let mut stream = TcpStream::connect(address).await.expect("connected");
+    stream.write_all(&[framed("example.com."), framed("big.").repeat(300)].concat()).await.expect("sent");
+    stream.shutdown().await.expect("finished");
+    let mut records = 0;
+    for _ in 0..301 {
+        records += Message::from_vec(&read_framed(&mut stream).await).expect("well-formed").answers.len();
+    }
+    assert_eq!(records, 1 + 300 * 200);
+}
+
+#[tokio::test]
+async fn a_slow_resolver_is_overtaken_and_then_left_alone() {
+    let ((slow, of_slow), (quick, of_quick)) = (upstream(Duration::from_secs(8)).await, upstream(Duration::ZERO).await);
+    let (_server, address) = serve(vec![slow, quick], PATIENCE).await;
+    for _ in 0..10 {
+        assert_eq!(ask(address, &question("example.com.", RecordType::A)).await.answers.len(), 1);
+    }
+    assert!(of_quick.load(Ordering::SeqCst) == 10 && of_slow.load(Ordering::SeqCst) < 5);
 }
 
 #[tokio::test]

@@ -16,6 +16,7 @@ mod containers;
 mod data;
 mod disk;
 mod distribution;
+mod doctor;
 mod engine;
 mod error;
 mod events;

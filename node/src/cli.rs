@@ -5,6 +5,7 @@
 
 mod conflicts;
 mod data;
+mod doctor;
 pub mod enter;
 mod events;
 mod exec;
@@ -124,6 +125,8 @@ pub enum ClientCommand {
     Upgrade(upgrade::UpgradeArgs),
     /// Show conflicts: concurrent writes by nodes that could not reach each other.
     Conflicts(conflicts::ConflictsArgs),
+    /// Try the tunnel between every pair of nodes, and say what does not get through.
+    Doctor,
     /// Show how many tasks each node runs, and which would move if nodes failed, joined or were drained.
     Plan(plan::PlanArgs),
     /// Show why a task runs on its node, or why it is pending.
@@ -190,6 +193,7 @@ async fn carry_out(command: ClientCommand, socket: &Path) -> anyhow::Result<Exit
         ClientCommand::Secret(command) => data::run(ObjectKind::Secret, command, &client, &mut output).await,
         ClientCommand::Config(command) => data::run(ObjectKind::Config, command, &client, &mut output).await,
         ClientCommand::Node(command) => node::run(command, &client, &mut output).await,
+        ClientCommand::Doctor => doctor::run(&client, &mut output).await,
         ClientCommand::Conflicts(args) => conflicts::run(&args, &client, &mut output).await,
         ClientCommand::Plan(args) => plan::plan(args, &client, &mut output).await,
         ClientCommand::Why(args) => plan::why(args, &client, &mut output).await,

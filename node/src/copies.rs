@@ -31,6 +31,8 @@ pub struct Copies {
     born_us: u64,
     /// Where each node listens by the list of members.
     listed: Mutex<BTreeMap<NodeId, SocketAddr>>,
+    /// Where this very process was listed before its host got another address.
+    left: Mutex<Option<SocketAddr>>,
     met: Mutex<BTreeMap<NodeId, (SocketAddr, Instant)>>,
     first: watch::Sender<Option<SocketAddr>>,
 }
@@ -38,7 +40,13 @@ pub struct Copies {
 impl Default for Copies {
     fn default() -> Self {
         let born_us = u64::try_from(since_1970().as_micros()).unwrap_or(u64::MAX);
-        Self { born_us, listed: Mutex::default(), met: Mutex::default(), first: watch::Sender::default() }
+        Self {
+            born_us,
+            listed: Mutex::default(),
+            left: Mutex::default(),
+            met: Mutex::default(),
+            first: watch::Sender::default(),
+        }
     }
 }
 
@@ -56,6 +64,16 @@ impl Copies {
     /// Returns where a node listens by the list of members.
     pub fn listed(&self, node: &NodeId) -> Option<SocketAddr> {
         lock(&self.listed).get(node).copied()
+    }
+
+    /// Takes in that this node has left the address at which it is listed.
+    pub fn leave(&self, own: &NodeId) {
+        *lock(&self.left) = self.listed(own);
+    }
+
+    /// Returns `true` if it is this process that listens at this address, or did until it moved.
+    pub fn is_own(&self, own: &NodeId, address: SocketAddr) -> bool {
+        self.listed(own) == Some(address) || *lock(&self.left) == Some(address)
     }
 
     /// Takes in that a second machine with the identity of a node listens at this address.

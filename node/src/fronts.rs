@@ -3,15 +3,18 @@
 //! Input: services, the tasks that answer, and which published ports this node has open. Output: [`Fronts`] for the
 //! overlay. See `docs/networking.md`.
 
+mod ipv6;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
 use shoal_cluster::intent::service::network::{Outside, Protocol, PublishMode};
 use shoal_cluster::plan::addresses::{Addresses, BLOCK_PREFIX_V6};
-use shoal_cluster::plan::virtual_addresses::virtual_addresses;
 use shoal_cluster::{NodeId, ServiceId, Views};
+use shoal_dns::{Details, ServiceDetails};
 use shoal_overlay::{Front, Fronts, PublishedPort, packet};
 
+pub use self::ipv6::Ipv6Listeners;
 use crate::ports;
 
 /// Nodes of an older format drop packets of clients of others.
@@ -29,7 +32,7 @@ pub fn of(views: &Views, open: &[Outside]) -> (Vec<String>, Fronts) {
     }
     let older = views.members.iter().filter(|member| member.meta.wire_version < FORMAT_MIN);
     let older: BTreeSet<NodeId> = older.map(|member| member.id).collect();
-    let virtual_addresses = virtual_addresses(views.services.iter(), &views.blocks, &views.routes.own);
+    let virtual_addresses = views.virtual_addresses();
     let fronts = views.services.iter().filter_map(|service| {
         let name = service.spec.name.folded();
         let tasks = views.names.services.get(name).filter(|tasks| !tasks.is_empty())?;
@@ -38,6 +41,7 @@ pub fn of(views: &Views, open: &[Outside]) -> (Vec<String>, Fronts) {
             virtual_address: virtual_addresses.get(&service.id).copied(),
             ports: published.remove(&service.id).unwrap_or_default(),
             prefers_local: ports::prefers_local(&service.spec.labels),
+            has_sessions: ports::has_sessions(&service.spec.labels),
             tasks: tasks.iter().filter_map(with_node).collect(),
         };
         Some((name.to_owned(), front))
@@ -52,9 +56,28 @@ pub fn of(views: &Views, open: &[Outside]) -> (Vec<String>, Fronts) {
         Fronts {
             services,
             open: open.iter().filter_map(numbers).filter(|port| !kept.contains(port)).collect(),
+            open_v6: BTreeSet::new(),
             nodes: nodes.collect(),
         },
     )
+}
+
+/// Returns what DNS tells besides the names of the plan; of virtual addresses those that are `in_force`.
+pub fn details(views: &Views, in_force: &BTreeSet<Addresses>) -> Details {
+    let virtual_addresses = views.virtual_addresses();
+    let services = views.services.iter().filter_map(|service| {
+        let name = service.spec.name.folded();
+        let answering: BTreeSet<_> = views.names.services.get(name).filter(|tasks| !tasks.is_empty())?.iter().collect();
+        let tasks = ports::tasks_of(views, service.id).iter().map(|task| &task.report);
+        let tasks = tasks.filter(|task| !task.state.is_final() && answering.contains(&task.addresses));
+        let details = ServiceDetails {
+            virtual_address: virtual_addresses.get(&service.id).filter(|one| in_force.contains(one)).copied(),
+            tasks: tasks.map(|task| (task.slot, task.id, task.addresses)).collect(),
+            ports: service.spec.endpoint.ports.clone(),
+        };
+        Some((name.to_owned(), details))
+    });
+    Details::new(services.collect(), views.blocks.values().copied().collect())
 }
 
 /// Returns a port as packets have it.

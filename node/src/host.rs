@@ -40,8 +40,8 @@ pub fn name() -> Name {
 }
 
 /// Returns the address of this host that others are told: the one that a packet to `towards` would leave from, or the
-/// first of an interface that is up, or loopback.
-pub fn address(towards: Option<SocketAddr>) -> IpAddr {
+/// first of another interface than `tun`, or loopback.
+pub fn address(towards: Option<SocketAddr>, tun: &str) -> IpAddr {
     // Connecting a UDP socket sends nothing: the kernel only looks up the route. 192.0.2.1 is of RFC 5737.
     let towards = towards.unwrap_or_else(|| (Ipv4Addr::new(192, 0, 2, 1), 9).into());
     let any: IpAddr =
@@ -50,31 +50,70 @@ pub fn address(towards: Option<SocketAddr>) -> IpAddr {
         socket.connect(towards)?;
         Ok(socket.local_addr()?.ip())
     });
-    routed.ok().or_else(interface).unwrap_or(Ipv4Addr::LOCALHOST.into())
+    let is_plain = |one: &Assigned| one.interface != tun && !one.address.is_loopback();
+    let first = || assigned().filter(is_plain).min_by_key(|one| (!one.is_running, one.address.is_ipv6()));
+    routed.ok().or_else(|| Some(first()?.address)).unwrap_or(Ipv4Addr::LOCALHOST.into())
 }
 
 /// Returns the address of the interface of this name, IPv4 if it has one.
 pub fn address_of(name: &str) -> Option<IpAddr> {
-    let named = nix::ifaddrs::getifaddrs().ok()?.filter(|interface| interface.interface_name == name);
-    let addresses = named.filter_map(|interface| interface.address).filter_map(|address| {
-        let v6 = || Some(address.as_sockaddr_in6()?.ip()).filter(|v6| !v6.is_unicast_link_local()).map(IpAddr::V6);
-        address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip())).or_else(v6)
-    });
-    addresses.min_by_key(IpAddr::is_ipv6)
+    assigned().filter(|one| one.interface == name).map(|one| one.address).min_by_key(IpAddr::is_ipv6)
 }
 
-/// Returns the first IPv4 address of an interface that is up and is not loopback.
-fn interface() -> Option<IpAddr> {
+/// Returns `true` if other machines may reach this one by IPv6, at another address than this.
+pub fn has_ipv6_besides(own: std::net::Ipv6Addr) -> bool {
+    let (listed, own) = (std::fs::read_to_string("/proc/net/if_inet6"), format!("{:032x}", own.to_bits()));
+    listed
+        .unwrap_or_default()
+        .lines()
+        .any(|line| line.split_whitespace().nth(3) == Some("00") && !line.starts_with(&own))
+}
+
+/// An address of this host.
+#[derive(Debug)]
+pub struct Assigned {
+    /// The name of its interface.
+    pub interface: String,
+    /// The address.
+    pub address: IpAddr,
+    is_running: bool,
+}
+
+/// Returns the addresses of all interfaces that are up, but those of IPv6 that count on their link only.
+pub fn assigned() -> impl Iterator<Item = Assigned> {
     use nix::net::if_::InterfaceFlags;
-    let up =
-        |flags: InterfaceFlags| flags.contains(InterfaceFlags::IFF_UP) && !flags.contains(InterfaceFlags::IFF_LOOPBACK);
-    let mut addresses = nix::ifaddrs::getifaddrs().ok()?.filter(|interface| up(interface.flags));
-    addresses.find_map(|interface| Some(IpAddr::V4(interface.address?.as_sockaddr_in()?.ip())))
+    nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|one| {
+        let address = one.address.filter(|_| one.flags.contains(InterfaceFlags::IFF_UP))?;
+        let v6 = || Some(address.as_sockaddr_in6()?.ip()).filter(|v6| !v6.is_unicast_link_local()).map(IpAddr::V6);
+        let address = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip())).or_else(v6)?;
+        Some(Assigned {
+            interface: one.interface_name,
+            address,
+            is_running: one.flags.contains(InterfaceFlags::IFF_RUNNING),
+        })
+    })
+}
+
+/// Returns the domains in which this host looks for short names.
+pub fn search_domains() -> Vec<String> {
+    domains_in(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
+}
+
+fn domains_in(resolv_conf: &str) -> Vec<String> {
+    let mut lines = resolv_conf.lines().rev().map(str::split_whitespace);
+    let words = lines.find_map(|mut words| matches!(words.next()?, "search" | "domain").then_some(words));
+    let domains = words.into_iter().flatten().take_while(|word| !word.starts_with(['#', ';']));
+    domains.filter(|domain| *domain != ".").map(str::to_owned).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_line_that_names_domains_counts() {
+        assert_eq!(domains_in("domain old\r\nsearch\ta.example . b # c\r\n\n#search d\n"), ["a.example", "b"]);
+    }
 
     #[test]
     fn as_many_files_may_be_open_as_the_system_allows() {

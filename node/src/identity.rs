@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use rcgen::{DistinguishedName, DnType, KeyPair};
 use rustls::pki_types::CertificateDer;
+use shoal_cluster::address::Pool;
 use shoal_cluster::id::NodeId;
 use shoal_cluster::membership::member;
 
@@ -159,9 +160,9 @@ impl fmt::Debug for Identity {
 
 impl Identity {
     /// Founds a shoal: makes node key, CA and tokens, and keeps them in `<data>/identity/`. `name` is the node's name.
-    pub fn found(data: &Path, name: &str) -> Result<Self, IdentityError> {
+    pub fn found(data: &Path, name: &str, pool: Pool) -> Result<Self, IdentityError> {
         let key = NodeKey::generate();
-        let (ca, ca_key) = authority::found_root()?;
+        let (ca, ca_key) = authority::found_root(pool)?;
         let (_, leaf) = authority::issue_leaf(&ca, &ca_key, &key.signing_request()?, Role::Manager)?;
         let secrets = Secrets { manager: Secret::generate(), worker: Secret::generate() };
         let identity = Self {

@@ -10,6 +10,7 @@ mod commands;
 mod compose;
 mod copies;
 mod demo;
+mod doctor;
 mod driver;
 mod error_chain;
 mod executor;

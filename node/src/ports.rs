@@ -32,7 +32,7 @@ use self::wanted::{Backends, wanted};
 use crate::error_chain::chain;
 use crate::lock::lock;
 
-pub use self::wanted::{check_labels, prefers_local};
+pub use self::wanted::{check_labels, has_sessions, listens_on_ipv6, prefers_local, tasks_of};
 
 /// How many connections the kernel keeps for us to accept: as many as its own limit allows by default.
 const BACKLOG: i32 = 4_096;

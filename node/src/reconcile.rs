@@ -6,13 +6,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ipnet::Ipv4Net;
+use shoal_cluster::address::BLOCK_PREFIX_V4;
 use shoal_cluster::{NodeId, Views};
 use shoal_dns::DnsServer;
 use shoal_overlay::{Overlay, Policy};
 use tokio::sync::watch;
 
 use crate::error_chain::chain;
-use crate::fronts;
+use crate::fronts::{self, Ipv6Listeners};
 use crate::policy::Policies;
 use crate::ports::Ports;
 use crate::transport::Transport;
@@ -40,28 +42,28 @@ pub struct Targets {
 
 /// Runs until the views' sender is gone.
 pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
-    let (mut listening, mut policies) = (Vec::new(), Policies::default());
+    let (mut listening, mut policies, mut ipv6) = (Vec::new(), Policies::default(), Ipv6Listeners::default());
     let mut in_force = targets.overlay.virtual_addresses();
     loop {
         let present = views.borrow_and_update().clone();
         targets.dns.set_names(&present.names);
+        let known = in_force.borrow_and_update().clone();
+        targets.dns.set_details(fronts::details(&present, &known));
         follow_members(&targets.transport, &targets.own, &present);
         let addresses = present.members.iter().filter(|member| member.id != targets.own);
         targets.transport.set_addresses(addresses.map(|member| (member.id, vec![member.meta.gossip])).collect());
         let open = targets.ports.follow(&targets.own, &present);
         // Before, a daemon knows less than the rules that the last one has left.
         if present.settled {
-            let (names, fronts) = fronts::of(&present, &targets.ports.open_to_all());
-            let known = in_force.borrow_and_update().clone();
-            let named = names.into_iter().zip(fronts.services.iter().map(|front| front.virtual_address));
-            let in_force = named.filter_map(|(name, address)| Some((name, address.filter(|one| known.contains(one))?)));
-            targets.dns.set_virtual_addresses(in_force.collect());
+            let (names, mut fronts) = fronts::of(&present, &targets.ports.open_to_all());
+            fronts.open_v6 = ipv6.follow(&present, &names, &fronts);
             targets.overlay.set_policy(Policy { fronts, ..policies.follow(&targets.own, &present) });
         }
         let done = apply(&targets, &present, &mut listening).await && open;
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
             Ok(()) = in_force.changed() => {}
+            () = ipv6.found.notified() => {}
             () = tokio::time::sleep(if done { REAPPLY } else { RETRY }) => {}
         }
     }
@@ -78,7 +80,11 @@ pub fn follow_members(transport: &Transport, own: &NodeId, views: &Views) {
 /// Sets the overlay's routes, then answers DNS on the overlay addresses that the node has now. Returns `true` if all
 /// went well.
 async fn apply(targets: &Targets, views: &Views, listening: &mut Vec<SocketAddr>) -> bool {
-    if let Err(error) = targets.overlay.set_routes(views.routes.clone()).await {
+    // Also the blocks of nodes that are down: what is meant for their tasks is refused here, and leaves for nowhere.
+    let blocks = views.blocks.values().filter_map(|block| Ipv4Net::new(block.v4?, BLOCK_PREFIX_V4).ok());
+    let in_use: Vec<_> =
+        blocks.chain(views.virtual_addresses().values().filter_map(|one| Some(one.v4?.into()))).collect();
+    if let Err(error) = targets.overlay.set_routes(views.routes.clone(), &in_use).await {
         tracing::warn!(error = chain(&error), "cannot set the routes of the overlay; trying again");
         return false;
     }

@@ -52,6 +52,9 @@ pub trait Tasks: Send + Sync {
     /// Attaches to the streams of a task's own process, from now on.
     fn attach(&self, request: AttachRequest) -> BoxFuture<'static, Result<Session, TaskError>>;
 
+    /// Tries the ways from their node to all others, and returns what is wrong.
+    fn examine(&self) -> BoxFuture<'static, Result<Vec<String>, TaskError>>;
+
     /// Sends a request to one task.
     fn request(&self, task: TaskId, request: TaskRequest) -> BoxFuture<'static, Result<TaskResponse, TaskError>>;
 }

@@ -7,6 +7,7 @@
 mod counted;
 mod door;
 mod event_loop;
+mod failure;
 mod handshake;
 pub mod hello;
 mod message;
@@ -17,7 +18,7 @@ mod streams;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -190,6 +191,9 @@ impl Transport {
         swarm
             .listen_on(multiaddress(listen))
             .map_err(|error| TransportError::Listen { address: listen, source: io::Error::other(error) })?;
+        if listen.ip() == Ipv6Addr::UNSPECIFIED {
+            listen_too(&mut swarm, (Ipv4Addr::UNSPECIFIED, listen.port()).into());
+        }
         let shared = Arc::new(Shared {
             listen,
             node: identity.node_id(),
@@ -261,6 +265,15 @@ impl Transport {
     /// Returns `true` if this node's identity runs at this address since before this process began.
     pub async fn runs_elsewhere(&self, address: SocketAddr) -> bool {
         self.shared.handshake.runs_elsewhere(Some(address)).await
+    }
+
+    /// Makes all connections anew: they are from an address that this host has no more.
+    pub fn moved(&self) {
+        self.shared.copies.leave(&self.shared.node);
+        for node in self.peers().into_keys() {
+            self.command(TransportCommand::Close(node));
+            self.command(TransportCommand::Connect(node));
+        }
     }
 
     /// Closes all connections, and takes no others.

@@ -4,6 +4,7 @@
 //! told before the tasks are stopped.
 
 mod about;
+mod address;
 mod args;
 mod copy;
 mod directory;

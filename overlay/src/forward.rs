@@ -28,17 +28,21 @@ pub enum DropReason {
     ForeignDestination,
     /// The owner of its destination is known, but there is no connection to it just now.
     NotConnected,
-    /// It does not fit into a datagram; the sender was told the size that does.
+    /// It does not fit into a datagram that the path takes.
     TooBig,
     /// The connection has as much waiting as it may.
     QueueFull,
     /// The TUN did not take it.
     InterfaceFull,
+    /// No peer's key opens its datagram.
+    Stranger,
+    /// Its datagram has come before, or is too old to tell.
+    Replayed,
 }
 
 impl DropReason {
     /// Every reason, in the order of the counters.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::Malformed,
         Self::NoRoute,
         Self::NoTask,
@@ -48,6 +52,8 @@ impl DropReason {
         Self::TooBig,
         Self::QueueFull,
         Self::InterfaceFull,
+        Self::Stranger,
+        Self::Replayed,
     ];
 }
 

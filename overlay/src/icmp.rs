@@ -104,7 +104,7 @@ fn error_message_v6(packet: &[u8], error: IcmpError) -> Option<Vec<u8>> {
 }
 
 /// Returns the Internet checksum (RFC 1071) of `bytes`, begun with `initial`.
-fn checksum(bytes: &[u8], initial: u64) -> u16 {
+pub(crate) fn checksum(bytes: &[u8], initial: u64) -> u16 {
     let mut sum = initial + sum_words(bytes);
     while sum > 0xffff {
         sum = (sum >> 16) + (sum & 0xffff);
@@ -112,8 +112,11 @@ fn checksum(bytes: &[u8], initial: u64) -> u16 {
     !(sum as u16)
 }
 
-fn sum_words(bytes: &[u8]) -> u64 {
-    bytes.chunks(2).map(|pair| u64::from(u16::from_be_bytes([pair[0], pair.get(1).copied().unwrap_or(0)]))).sum()
+/// Returns a sum that folds to that of all 16-bit words.
+pub(crate) fn sum_words(bytes: &[u8]) -> u64 {
+    let (words, rest) = bytes.as_chunks();
+    let rest = rest.iter().zip([24, 16, 8]).map(|(byte, shift)| u64::from(*byte) << shift);
+    words.iter().map(|word| u64::from(u32::from_be_bytes(*word))).sum::<u64>() + rest.sum::<u64>()
 }
 
 #[cfg(test)]

@@ -23,8 +23,8 @@ const WAYS_MAX: usize = 1 << 12;
 
 /// A port that clients outside use: the number of its protocol in IP headers, and its own.
 pub type PublishedPort = (u8, u16);
-/// The nodes behind each published port: as often as they have tasks.
-pub type Published = BTreeMap<PublishedPort, Vec<NodeId>>;
+/// The nodes behind each published port: as often as they have tasks. And whether its service has sessions.
+pub(crate) type Published = BTreeMap<PublishedPort, (Vec<NodeId>, bool)>;
 
 /// Returns the nodes behind each published port.
 pub(crate) fn published(fronts: &Fronts, own: &Block) -> Published {
@@ -34,7 +34,7 @@ pub(crate) fn published(fronts: &Fronts, own: &Block) -> Published {
         let prefers_near = front.prefers_local && front.tasks.iter().any(|task| is_near(&task));
         let tasks = front.tasks.iter().filter(|task| !prefers_near || is_near(task));
         let nodes: Vec<NodeId> = tasks.map(|(node, _)| *node).collect();
-        published.extend(front.ports.keys().map(|port| (*port, nodes.clone())));
+        published.extend(front.ports.keys().map(|port| (*port, (nodes.clone(), front.has_sessions))));
     }
     published
 }
@@ -82,12 +82,13 @@ impl Ingress {
             return Ok(Next::Peer(way));
         }
         let nodes = published.get(&flow.port()).filter(|_| is_own_address(flow.destination));
-        let nodes = nodes.ok_or(DropReason::NoRoute)?;
+        let (nodes, has_sessions) = nodes.ok_or(DropReason::NoRoute)?;
+        let counts = if *has_sessions { Flow { source_port: 0, destination_port: 0, ..*flow } } else { *flow };
         let kept = self
             .chosen
             .get(flow)
             .filter(|node| flow.goes_on && if flow.is_tcp() { is_up(node) } else { nodes.contains(node) });
-        let node = kept.or_else(|| choose(nodes, flow)).ok_or(DropReason::NoRoute)?;
+        let node = kept.or_else(|| choose(nodes, &counts)).ok_or(DropReason::NoRoute)?;
         self.chosen.set(*flow, node);
         Ok(if node == self.own { Next::Tasks } else { Next::Peer(node) })
     }
@@ -115,11 +116,7 @@ impl Ingress {
 
 /// Chooses a node for a connection: every node comes to the same, and as few as possible move when tasks come and go.
 fn choose(nodes: &[NodeId], flow: &Flow) -> Option<NodeId> {
-    let client = match flow.source {
-        IpAddr::V4(address) => u64::from(u32::from(address)),
-        IpAddr::V6(address) => mix((u128::from(address) >> 64) as u64) ^ u128::from(address) as u64,
-    };
-    let client = mix(client ^ u64::from(flow.source_port) << 48 ^ u64::from(flow.destination_port) << 32);
+    let client = mix(bits(flow.source) ^ u64::from(flow.source_port) << 48 ^ u64::from(flow.destination_port) << 32);
     let weight = |(task, node): &(u64, &NodeId)| {
         let (words, _) = node.0.as_chunks::<8>();
         mix(client ^ u64::from_be_bytes(words[0]) ^ mix(*task))
@@ -134,8 +131,20 @@ fn choose(nodes: &[NodeId], flow: &Flow) -> Option<NodeId> {
     numbered.max_by_key(weight).map(|(_, node)| *node)
 }
 
+/// Returns how well a task suits a client: its sessions are with the one of the highest rank.
+pub fn session_rank(client: IpAddr, task: IpAddr) -> u64 {
+    mix(mix(bits(client)) ^ bits(task))
+}
+
+fn bits(address: IpAddr) -> u64 {
+    match address {
+        IpAddr::V4(address) => u64::from(u32::from(address)),
+        IpAddr::V6(address) => mix((u128::from(address) >> 64) as u64) ^ u128::from(address) as u64,
+    }
+}
+
 /// Spreads the bits of a number (the finaliser of `SplitMix64`).
-fn mix(value: u64) -> u64 {
+pub(crate) fn mix(value: u64) -> u64 {
     let value = (value ^ value >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ value >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     value ^ value >> 31
@@ -184,7 +193,7 @@ mod tests {
     }
 
     fn published(nodes: &[u8]) -> Published {
-        [((TCP, 8080), nodes.iter().copied().map(node).collect())].into()
+        [((TCP, 8080), (nodes.iter().copied().map(node).collect(), false))].into()
     }
 
     fn is_host(address: IpAddr) -> bool {

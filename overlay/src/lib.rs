@@ -1,7 +1,7 @@
 //! The overlay: carries packets between the tasks of all nodes by a route table.
 //!
 //! Input: [`Routes`], the tasks of this node, and a [`Policy`]. Output: one TUN, one routed veth per task, packet
-//! rules, and one QUIC connection per peer, on which every packet travels as one datagram under mutual TLS. Knows
+//! rules, and one QUIC connection per peer, under mutual TLS, with a lane for packets beside it. Knows
 //! nothing of planes or images. See `docs/architecture.md#overlay` and `docs/protocol.md#tunnel`.
 
 mod clients;
@@ -11,14 +11,19 @@ mod firewalls;
 pub mod forward;
 pub mod icmp;
 mod ingress;
+mod lane;
 mod links;
 mod netlink;
 mod netns;
 mod nft;
+mod offload;
 pub mod packet;
 mod peers;
+pub mod ping;
+mod routing;
 mod rules;
 mod services;
+mod socket;
 mod stats;
 mod sysctl;
 mod thread;
@@ -33,25 +38,27 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use ipnet::Ipv4Net;
 use rustls::pki_types::CertificateDer;
 use shoal_cluster::id::NodeId;
-use shoal_cluster::plan::addresses::Addresses;
+use shoal_cluster::plan::addresses::{Addresses, BLOCK_PREFIX_V4, Pool};
 use shoal_cluster::plan::routes::Routes;
 use tokio::sync::watch;
 
-use crate::clients::Clients;
 use crate::data::{Parts, Ways};
+use crate::ingress::Published;
 use crate::links::Links;
 use crate::nft::Table;
 use crate::peers::Identity;
 use crate::stats::Counters;
 use crate::thread::JoinOnDrop;
-use crate::tun::TunFile;
+use crate::tun::Tun;
 use crate::tunnel::Configs;
 
 pub use crate::forward::DropReason;
-pub use crate::ingress::{Published, PublishedPort};
+pub use crate::ingress::{PublishedPort, session_rank};
 pub use crate::netlink::LinkError;
+pub use crate::routing::HostNetworks;
 pub use crate::rules::{Policy, ServicePolicy};
 pub use crate::services::{Front, Fronts};
 pub use crate::stats::Stats;
@@ -65,8 +72,8 @@ pub type Identify = dyn Fn(&[CertificateDer<'_>]) -> Option<NodeId> + Send + Syn
 pub const PORT: u16 = 7946;
 /// The name of the TUN where none is chosen.
 pub const INTERFACE: &str = "shoal0";
-/// The inner MTU where none is chosen, in bytes. With QUIC, UDP and IPv6 around it, it fits a path of 1436 bytes, as
-/// clouds and PPPoE have; on narrower paths, down to 1366, senders are told the smaller size that fits.
+/// The inner MTU where none is chosen, in bytes. With the lane, UDP and IPv6 around it, it fits a path of 1426 bytes,
+/// as clouds and PPPoE have; on narrower paths packets travel in parts.
 pub const MTU: u16 = 1350;
 
 /// How one node's overlay is set up.
@@ -76,10 +83,14 @@ pub struct OverlayConfig {
     pub node: NodeId,
     /// Where the tunnel listens; port 0 takes any free one. Default 0.0.0.0, port [`PORT`].
     pub listen: SocketAddr,
+    /// Where IPv4 addresses come from.
+    pub pool: Pool,
     /// Name of the TUN, unique in the network namespace, 1 to 15 characters. Default [`INTERFACE`].
     pub interface: String,
     /// Longest inner packet in bytes, [`MTU_MIN`] to [`MTU_MAX`], the same on all nodes. Default [`MTU`].
     pub mtu: u16,
+    /// How many threads carry packets each way; one at least, four at most.
+    pub threads: usize,
     /// TLS for connections that peers make: demands a certificate of the shoal's CA. ALPN is set by the caller.
     pub server: Arc<rustls::ServerConfig>,
     /// TLS for connections to peers: shows our certificate, demands one of the shoal's CA. ALPN as in `server`.
@@ -134,26 +145,22 @@ impl Overlay {
             return Err(OverlayError::Mtu { mtu: config.mtu });
         }
         let configs = Configs::new(Arc::clone(&config.client), Arc::clone(&config.server), config.mtu)?;
-        let socket = tunnel::bind(config.listen)?;
-        let listen = socket.local_addr().map_err(|source| TunnelError::Io { address: config.listen, source })?;
-        let tun = TunFile::open(&config.interface)?;
-        let links = Links::start(config.interface.clone(), config.mtu)?;
+        let stripes = config.threads.clamp(1, lane::STRIPES);
+        let sockets = tunnel::bind(config.listen, stripes)?;
+        let listen =
+            sockets[0].udp.local_addr().map_err(|source| TunnelError::Io { address: config.listen, source })?;
+        let tun = Tun::open(&config.interface)?;
+        let links = Links::start(config.interface.clone(), config.mtu, config.pool)?;
         let counters = Arc::new(Counters::default());
         let identity = Identity {
             node: config.node,
             epoch: random_epoch(),
             server_name: config.server_name,
             identify: config.identify,
+            mtu: config.mtu,
         };
-        let data = DataThread::start(Parts {
-            identity,
-            configs,
-            socket,
-            tun,
-            clients: Clients::open(),
-            counters: Arc::clone(&counters),
-        })?;
-        Ok(Self { listen, counters, links, table: Table::start(config.interface)?, data })
+        let data = DataThread::start(Parts { identity, configs, sockets, tun, counters: Arc::clone(&counters) })?;
+        Ok(Self { listen, counters, links, table: Table::start(config.interface, config.pool)?, data })
     }
 
     /// Returns where the tunnel listens; the port is the real one if 0 was asked for.
@@ -163,9 +170,11 @@ impl Overlay {
 
     /// Makes addresses, routes and connections those of `routes`. Idempotent: the next call tries again what failed,
     /// and restores what others have removed, so call it every few seconds. When it returns, the node's own addresses
-    /// can be listened on; connections come up later.
-    pub async fn set_routes(&self, routes: Routes) -> Result<(), LinkError> {
-        let own = routes.own;
+    /// can be listened on; connections come up later. `further` IPv4 networks lead into the TUN, too.
+    pub async fn set_routes(&self, routes: Routes, further: &[Ipv4Net]) -> Result<(), LinkError> {
+        let blocks = routes.peers.values().filter_map(|peer| peer.block.v4).chain(routes.own.v4);
+        let blocks = blocks.map(|block| Ipv4Net::new_assert(block, BLOCK_PREFIX_V4));
+        let own = (routes.own, blocks.chain(further.iter().copied()).collect());
         self.data.set_routes(routes);
         self.links.set_own(own).await
     }
@@ -207,7 +216,7 @@ impl Overlay {
 
     /// Returns what keeps packets of tasks from where they may go, each with what to type.
     pub fn warnings(&self) -> Vec<String> {
-        self.table.warnings()
+        [self.table.warnings(), self.links.warnings.get()].concat()
     }
 
     /// Returns what was carried and dropped so far, and who is connected.

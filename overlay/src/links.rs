@@ -6,13 +6,16 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use shoal_cluster::plan::addresses::{Addresses, Block};
+use ipnet::Ipv4Net;
+use shoal_cluster::plan::addresses::{Addresses, Block, Pool};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::OverlayError;
 use crate::netlink::{LinkError, Netlink};
+use crate::nft::Warnings;
+use crate::routing::HostNetworks;
 use crate::thread::{self, JoinOnDrop, Ready};
-use crate::{veth, way_back};
+use crate::{sysctl, veth, way_back};
 
 /// Requests that may wait; later callers wait for room in the queue.
 const QUEUE: usize = 256;
@@ -25,8 +28,11 @@ const OWN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 type Reply = oneshot::Sender<Result<(), LinkError>>;
 
+/// The node's block, and all IPv4 networks of the shoal that are in use.
+type Own = (Block, BTreeSet<Ipv4Net>);
+
 enum Request {
-    SetOwn(Block),
+    SetOwn(Own),
     Attach { key: String, pid: i32, addresses: Addresses },
     Detach { key: String },
     Retain { keys: BTreeSet<String> },
@@ -36,6 +42,7 @@ enum Request {
 #[derive(Debug)]
 pub(crate) struct Links {
     requests: Option<mpsc::Sender<(Request, Reply)>>,
+    pub(crate) warnings: Warnings,
     /// Joined after the sender of requests is dropped.
     _thread: JoinOnDrop,
 }
@@ -45,20 +52,27 @@ struct Worker {
     netlink: Netlink,
     interface: u32,
     mtu: u16,
-    /// The block whose addresses the TUN has, and since when that is known.
-    own: Option<(Block, Instant)>,
+    /// The addresses and routes that the TUN has, and since when that is known.
+    own: Option<(Own, Instant)>,
+    name: String,
+    pool: Pool,
+    warnings: Warnings,
 }
 
 impl Links {
     /// Starts the thread, in the namespace of the calling thread, and sets up the TUN `interface`.
-    pub(crate) fn start(interface: String, mtu: u16) -> Result<Self, OverlayError> {
+    pub(crate) fn start(interface: String, mtu: u16, pool: Pool) -> Result<Self, OverlayError> {
         let (requests, receive) = mpsc::channel(QUEUE);
-        let thread = thread::start("shoal-links", move |ready| work(interface, mtu, receive, ready))?;
-        Ok(Self { requests: Some(requests), _thread: thread })
+        let warnings = Warnings::default();
+        let told = warnings.clone();
+        let thread = thread::start("shoal-links", async move |ready| {
+            work(Worker::start(interface, mtu, pool, told).await, receive, ready).await
+        })?;
+        Ok(Self { requests: Some(requests), warnings, _thread: thread })
     }
 
-    /// Gives the TUN the addresses of the node in `own`, unless they were set within the last seconds.
-    pub(crate) async fn set_own(&self, own: Block) -> Result<(), LinkError> {
+    /// Gives the TUN its addresses and routes, unless they were set within the last seconds.
+    pub(crate) async fn set_own(&self, own: Own) -> Result<(), LinkError> {
         self.send(Request::SetOwn(own)).await
     }
 
@@ -91,8 +105,8 @@ impl Drop for Links {
     }
 }
 
-async fn work(interface: String, mtu: u16, mut requests: mpsc::Receiver<(Request, Reply)>, ready: Ready) {
-    let mut worker = match Worker::start(&interface, mtu).await {
+async fn work(started: Result<Worker, LinkError>, mut requests: mpsc::Receiver<(Request, Reply)>, ready: Ready) {
+    let mut worker = match started {
         Ok(worker) => worker,
         Err(error) => return ready.report(Err(error.into())),
     };
@@ -132,27 +146,34 @@ async fn work(interface: String, mtu: u16, mut requests: mpsc::Receiver<(Request
 }
 
 impl Worker {
-    async fn start(interface: &str, mtu: u16) -> Result<Self, LinkError> {
+    async fn start(name: String, mtu: u16, pool: Pool, warnings: Warnings) -> Result<Self, LinkError> {
         let netlink = Netlink::open()?;
-        let interface = netlink.prepare_tun(interface, mtu).await?;
-        Ok(Self { netlink, interface, mtu, own: None })
+        let interface = netlink.prepare_tun(&name, mtu).await?;
+        Ok(Self { netlink, interface, mtu, own: None, name, pool, warnings })
+    }
+
+    async fn set_own(&mut self, own: Own) -> Result<(), LinkError> {
+        if self.own.as_ref().is_some_and(|(is, since)| *is == own && since.elapsed() < OWN_CHECK_INTERVAL) {
+            return Ok(());
+        }
+        // Until all of it is done, nothing is known: the next call then does it again.
+        if self.own.take().is_none() {
+            self.netlink.check_first(self.interface).await?;
+        } else if !sysctl::forwards() {
+            tracing::warn!("somebody has switched net.ipv4.ip_forward off, which tasks need: switching it on again");
+        }
+        sysctl::enable_forwarding()?;
+        self.netlink.set_own(self.interface, &own.0).await?;
+        self.warnings
+            .set(HostNetworks::read(self.pool, &self.name).route(&self.netlink, self.interface, &own.1).await?);
+        way_back::set(&self.netlink, self.interface).await?;
+        self.own = Some((own, Instant::now()));
+        Ok(())
     }
 
     async fn handle(&mut self, request: Request) -> Result<(), LinkError> {
         match request {
-            Request::SetOwn(own)
-                if self.own.is_some_and(|(is, since)| is == own && since.elapsed() < OWN_CHECK_INTERVAL) =>
-            {
-                Ok(())
-            }
-            Request::SetOwn(own) => {
-                // Until all of it is done, nothing is known: the next call then does it again.
-                self.own = None;
-                self.netlink.set_own(self.interface, &own).await?;
-                way_back::set(&self.netlink, self.interface).await?;
-                self.own = Some((own, Instant::now()));
-                Ok(())
-            }
+            Request::SetOwn(own) => self.set_own(own).await,
             Request::Attach { key, pid, addresses } => {
                 veth::attach(&self.netlink, &key, pid, addresses, self.mtu).await
             }

@@ -5,15 +5,15 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::PathBuf;
 
 use futures::TryStreamExt;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteScope};
+use rtnetlink::packet_route::route::RouteMessage;
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
-use shoal_cluster::plan::addresses::{Addresses, Block, POOL_V4};
+use shoal_cluster::plan::addresses::{Addresses, Block};
 use tokio::task::JoinHandle;
 
 use crate::rules::TUN_GROUP;
@@ -78,15 +78,9 @@ pub enum LinkError {
         #[source]
         source: io::Error,
     },
-    /// Something else carries the packets to the addresses of tasks: another shoal, or a network of the same range.
-    #[error(
-        "the route to {pool}/{prefix}, the tasks of all nodes, belongs to interface {interface}: run one shoal per network namespace, and no other network of that range"
-    )]
+    /// The tunnel of another node was here first.
+    #[error("interface {interface} carries the packets of another node: run one node per network namespace")]
     PoolTaken {
-        /// The range of all tasks' addresses.
-        pool: Ipv4Addr,
-        /// Its prefix length.
-        prefix: u8,
         /// Number of the interface, as `ip link` shows it.
         interface: u32,
     },
@@ -191,42 +185,21 @@ impl Netlink {
         Ok(index)
     }
 
-    /// Returns the interface that the route to exactly this IPv4 range leads to, if there is one.
-    async fn route_to(&self, pool: Ipv4Addr, prefix: u8) -> Result<Option<u32>, LinkError> {
-        let mut routes = self.handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
-        let listing = |error| netlink_error(format!("list the routes to {pool}/{prefix}"), error);
-        while let Some(route) = routes.try_next().await.map_err(listing)? {
-            let leads = route.attributes.contains(&RouteAttribute::Destination(RouteAddress::Inet(pool)))
-                && route.header.destination_prefix_length == prefix;
-            let interface = route.attributes.iter().find_map(|attribute| match attribute {
-                RouteAttribute::Oif(index) => Some(*index),
-                _ => None,
-            });
-            if leads && interface.is_some() {
-                return Ok(interface);
-            }
-        }
-        Ok(None)
+    /// Refuses if the TUN of another node that runs is older than this one.
+    pub(crate) async fn check_first(&self, tun: u32) -> Result<(), LinkError> {
+        let links = self.handle.link().get().execute().try_collect::<Vec<_>>().await;
+        let links = links.map_err(|error| netlink_error("list the network interfaces".to_owned(), error))?;
+        let marks = [LinkAttribute::Group(TUN_GROUP), LinkAttribute::Carrier(1)];
+        let older = links
+            .iter()
+            .find(|link| link.header.index < tun && marks.iter().all(|mark| link.attributes.contains(mark)));
+        older.map_or(Ok(()), |link| Err(LinkError::PoolTaken { interface: link.header.index }))
     }
 
-    /// Gives the TUN the node's own addresses in `own`, and routes the pools of the whole overlay into it. A route of
-    /// another interface stays as it is.
+    /// Gives the TUN the node's own addresses in `own`, and routes the shoal's IPv6 pool into it.
     pub(crate) async fn set_own(&self, tun: u32, own: &Block) -> Result<(), LinkError> {
         let addresses = own.node();
         self.set_addresses(tun, &addresses).await?;
-        if let Some(source) = addresses.v4 {
-            let (pool, prefix) = POOL_V4;
-            if let Some(interface) = self.route_to(pool, prefix).await?.filter(|interface| *interface != tun) {
-                return Err(LinkError::PoolTaken { pool, prefix, interface });
-            }
-            let route = RouteMessageBuilder::<Ipv4Addr>::new()
-                .destination_prefix(pool, prefix)
-                .output_interface(tun)
-                .pref_source(source)
-                .scope(RouteScope::Link)
-                .build();
-            self.set_route(&format!("{pool}/{prefix}"), route).await?;
-        }
         if sysctl::has_ipv6() {
             let pool = pool_v6(own);
             let route = RouteMessageBuilder::<Ipv6Addr>::new()

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use shoal_cluster::plan::addresses::{Addresses, Block, POOL_V4};
+use shoal_cluster::plan::addresses::{Addresses, Block, Pool};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -67,11 +67,11 @@ pub(crate) struct Table {
 
 impl Table {
     /// Starts the thread, in the namespace of the calling thread; `tun` is the interface of the tunnel.
-    pub(crate) fn start(tun: String) -> Result<Self, OverlayError> {
+    pub(crate) fn start(tun: String, pool: Pool) -> Result<Self, OverlayError> {
         let (wanted, receive) = watch::channel(Wanted::Unknown);
         let warnings = Warnings::default();
         let (in_force, virtual_addresses) = watch::channel(BTreeSet::new());
-        let worker = Worker { tun, in_force, warnings: warnings.clone(), ..Worker::default() };
+        let worker = Worker { tun, pool, in_force, warnings: warnings.clone(), ..Worker::default() };
         let work = move |ready: Ready| async move {
             ready.report(Ok(()));
             worker.run(receive).await;
@@ -124,6 +124,7 @@ impl Drop for Table {
 #[derive(Debug, Default)]
 struct Worker {
     tun: String,
+    pool: Pool,
     /// What the tables have, if that is known, and by which policy.
     loaded: Option<(Arc<Policy>, Rules, Elements)>,
     /// The virtual addresses that they have.
@@ -177,7 +178,7 @@ impl Worker {
     fn apply(&mut self, policy: &Arc<Policy>) -> Result<Vec<String>, NftError> {
         let mut warnings = None;
         if self.looked.is_none_or(|at| at.elapsed() >= LOOK_INTERVAL) {
-            let listing = Listing::read(&nft(&LIST, "")?, &pools(&policy.own));
+            let listing = Listing::read(&nft(&LIST, "")?, &pools(self.pool, &policy.own));
             if self.loaded.is_some() && !listing.has_table {
                 tracing::warn!("somebody has removed the packet rules of this node: setting them again");
                 self.loaded = None;
@@ -189,12 +190,12 @@ impl Worker {
             let (rules, services) = (Rules::new(policy), Elements::new(&policy.fronts, &policy.own));
             // If this fails, the tables are made anew the next time.
             let mut gone = BTreeSet::new();
-            let text = match self.loaded.take() {
+            let text = match self.loaded.take().filter(|(before, ..)| before.own == policy.own) {
                 Some((_, before, fronts)) => {
                     gone = fronts.gone(&services);
                     before.change(&rules) + &fronts.change(&services)
                 }
-                None => rules.load() + &services.load(&policy.own, &self.tun),
+                None => rules.load() + &services.load(&policy.own, self.pool, &self.tun),
             };
             if !text.is_empty() {
                 nft(&["--file", "-"], &text)?;
@@ -210,15 +211,15 @@ impl Worker {
 
 /// What is wrong, each with what to type.
 #[derive(Clone, Debug, Default)]
-struct Warnings(Arc<Mutex<Vec<String>>>);
+pub(crate) struct Warnings(Arc<Mutex<Vec<String>>>);
 
 impl Warnings {
-    fn get(&self) -> Vec<String> {
+    pub(crate) fn get(&self) -> Vec<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Replaces them, and logs what is new.
-    fn set(&self, warnings: Vec<String>) {
+    pub(crate) fn set(&self, warnings: Vec<String>) {
         let mut present = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         for warning in warnings.iter().filter(|warning| !present.contains(warning)) {
             tracing::warn!("{warning}");
@@ -233,9 +234,8 @@ fn without_rules(error: NftError) -> String {
 }
 
 /// Returns the networks in which all tasks have their addresses.
-fn pools(own: &Block) -> [String; 2] {
-    let (v4, prefix) = POOL_V4;
-    [format!("{v4}/{prefix}"), format!("{}/{POOL_PREFIX_V6}", pool_v6(own))]
+fn pools(v4: Pool, own: &Block) -> [String; 2] {
+    [v4.to_string(), format!("{}/{POOL_PREFIX_V6}", pool_v6(own))]
 }
 
 /// Runs the program, and returns what it printed.

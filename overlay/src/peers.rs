@@ -5,41 +5,31 @@
 //! connections with one epoch of the peer, the one that the lower id dialled stays; a peer's new epoch replaces the
 //! old at once. See `docs/protocol.md#tunnel`.
 
-use std::collections::{BTreeMap, VecDeque};
+mod dial;
+
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::atomic::AtomicU32;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use quinn::{Connection, Endpoint};
-use rustls::pki_types::CertificateDer;
 use shoal_cluster::id::NodeId;
 use shoal_cluster::plan::routes::Routes;
-use tokio::sync::Notify;
-use tokio::task::{AbortHandle, JoinHandle};
-use tokio::time::{Instant, timeout};
+use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
 
 use crate::Identify;
-use crate::forward::Table;
+use crate::forward::{DropReason, Table};
 use crate::ingress::Published;
+use crate::lane::{self, Lane, LaneId};
+use crate::socket::{Batch, Socket};
 use crate::stats::Counters;
-use crate::tunnel::{self, Close, HANDSHAKES_MAX, HelloError};
+use crate::thread::lock;
+use crate::tunnel::Close;
 
-/// Pause after the first failed dial; doubled each time up to [`REDIAL_MAX`].
-const REDIAL_MIN: Duration = Duration::from_millis(200);
-/// Longest pause between dials.
-const REDIAL_MAX: Duration = Duration::from_secs(5);
-/// How long the node with the higher id waits for the other to dial.
-const GRACE: Duration = Duration::from_millis(500);
-/// Longest time for a handshake with its hello.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// After the loss of a connection that lived this long, the first pause is short again.
-const STABLE_AFTER: Duration = Duration::from_secs(5);
-
-const _: () = assert!(REDIAL_MIN.as_millis() < REDIAL_MAX.as_millis());
-const _: () = assert!(GRACE.as_millis() < HANDSHAKE_TIMEOUT.as_millis());
-
-/// Starts taking the packets that arrive on a connection, until it is lost.
-pub(crate) type Receiver = Box<dyn Fn(&Arc<Peers>, NodeId, Connection) + Send + Sync>;
+/// Is told of each new connection, whose packets are to be taken.
+type Connected = mpsc::UnboundedSender<(NodeId, Connection)>;
 
 /// Who this node is, and how it knows others.
 #[derive(Clone)]
@@ -50,6 +40,8 @@ pub(crate) struct Identity {
     /// The DNS name in every leaf certificate.
     pub(crate) server_name: String,
     pub(crate) identify: Arc<Identify>,
+    /// Longest inner packet in bytes.
+    pub(crate) mtu: u16,
 }
 
 /// All connections of this node.
@@ -57,12 +49,17 @@ pub(crate) struct Peers {
     identity: Identity,
     endpoint: Endpoint,
     counters: Arc<Counters>,
-    receiver: Receiver,
+    connected: Connected,
+    probes: Mutex<Batch>,
+    lanes_made: AtomicU32,
     state: Mutex<State>,
 }
 
+#[derive(Default)]
 struct State {
-    table: Arc<Table>,
+    table: Option<Arc<Table>>,
+    /// Those of all tunnels, and until the next tick those that have ended: their last packets are under way.
+    lanes: BTreeMap<LaneId, Arc<Lane>>,
     published: Arc<Published>,
     peers: BTreeMap<NodeId, Peer>,
 }
@@ -73,14 +70,35 @@ struct Peer {
     /// Wakes the dialler: there is a new endpoint, or a connection.
     changed: Arc<Notify>,
     dialler: JoinHandle<()>,
-    up: Option<Established>,
+    up: Option<Arc<Tunnel>>,
+}
+
+impl Peer {
+    fn lane(&self) -> Option<Arc<Lane>> {
+        self.up.as_ref()?.lane.clone()
+    }
 }
 
 /// A connection after its hello.
-struct Established {
-    connection: Connection,
+pub(crate) struct Tunnel {
+    pub(crate) connection: Connection,
+    /// None to a peer whose release has none.
+    pub(crate) lane: Option<Arc<Lane>>,
     origin: ConnectionOrigin,
     since: Instant,
+}
+
+impl Tunnel {
+    /// Returns where the lane hears the peer, if the connection will not follow it there.
+    fn moved_to(&self) -> Option<SocketAddr> {
+        Some(self.lane.as_ref()?.address()).filter(|address| self.is_dialled_elsewhere(*address))
+    }
+
+    /// Returns `true` if this node has dialled, and another address than this.
+    fn is_dialled_elsewhere(&self, address: SocketAddr) -> bool {
+        let plain = |address: SocketAddr| (address.ip().to_canonical(), address.port());
+        self.connection.side().is_client() && plain(self.connection.remote_address()) != plain(address)
+    }
 }
 
 /// What decides which of two connections to one peer stays.
@@ -91,37 +109,22 @@ struct ConnectionOrigin {
     dialled_by_lower: bool,
 }
 
-/// Why a dial came to nothing.
-#[derive(Debug, thiserror::Error)]
-enum DialError {
-    #[error("cannot dial: {0}")]
-    Connect(#[from] quinn::ConnectError),
-    #[error("handshake failed: {0}")]
-    Handshake(#[from] quinn::ConnectionError),
-    #[error("no answer within {HANDSHAKE_TIMEOUT:?}")]
-    Timeout,
-    #[error("the certificate there is another node's: {found:?}")]
-    WrongNode { found: Option<NodeId> },
-    #[error(transparent)]
-    Hello(#[from] HelloError),
-}
-
 impl Peers {
-    /// Makes the connections of this node on `endpoint`; `routes` are the first ones, but nothing is dialled yet.
+    /// Makes the connections of this node on `endpoint`, whose socket this is; nothing is dialled yet.
     pub(crate) fn new(
         identity: Identity,
         endpoint: Endpoint,
+        socket: &Arc<Socket>,
         counters: Arc<Counters>,
-        routes: &Routes,
-        receiver: Receiver,
+        connected: Connected,
     ) -> Arc<Self> {
-        let state = State { table: Arc::new(Table::new(routes)), published: Arc::default(), peers: BTreeMap::new() };
-        Arc::new(Self { identity, endpoint, counters, receiver, state: Mutex::new(state) })
+        let (probes, lanes_made) = (Mutex::new(Batch::new(socket, &counters)), AtomicU32::new(identity.epoch as u32));
+        Arc::new(Self { identity, endpoint, counters, connected, probes, lanes_made, state: Mutex::default() })
     }
 
     /// Returns the table in force.
-    pub(crate) fn table(&self) -> Arc<Table> {
-        Arc::clone(&self.state().table)
+    pub(crate) fn table(&self) -> Result<Arc<Table>, DropReason> {
+        self.state().table.clone().ok_or(DropReason::NotConnected)
     }
 
     /// Returns which nodes have tasks behind published ports.
@@ -146,15 +149,39 @@ impl Peers {
         *node == self.identity.node || self.state().peers.contains_key(node)
     }
 
-    /// Returns the connection to `peer`, if there is one.
-    pub(crate) fn connection(&self, peer: &NodeId) -> Option<Connection> {
-        self.state().peers.get(peer).and_then(|peer| peer.up.as_ref()).map(|up| up.connection.clone())
+    /// Returns the tunnel to `peer`, if there is one.
+    pub(crate) fn tunnel(&self, peer: &NodeId) -> Option<Arc<Tunnel>> {
+        self.state().peers.get(peer)?.up.clone()
+    }
+
+    /// Returns the lane that a datagram names.
+    pub(crate) fn lane(&self, id: LaneId) -> Option<Arc<Lane>> {
+        self.state().lanes.get(&id).cloned()
+    }
+
+    /// Has all lanes probe their paths and change their keys, for ever.
+    pub(crate) async fn tend_lanes(self: Arc<Self>) {
+        let mut keyed = Instant::now();
+        loop {
+            sleep(lane::TICK).await;
+            let lanes: Vec<_> = self.state().peers.values().filter_map(Peer::lane).collect();
+            lanes.iter().for_each(|lane| lane.tick(&mut lock(&self.probes)));
+            if keyed.elapsed() + lane::TICK >= lane::EPOCH {
+                keyed = Instant::now();
+                lanes.iter().for_each(|lane| lane.end_epoch());
+            }
+            self.counters.set_lanes(lanes.iter().filter(|lane| lane.is_open()).count());
+            let mut state = self.state();
+            state.lanes = lanes.into_iter().map(|lane| (lane.id, lane)).collect();
+            let has_moved = |peer: &&Peer| peer.up.as_ref().is_some_and(|up| up.moved_to().is_some());
+            state.peers.values().filter(has_moved).for_each(|peer| peer.changed.notify_one());
+        }
     }
 
     /// Makes the connections those that `routes` asks for. Level-based: calling again with the same does nothing.
     pub(crate) fn set_routes(self: &Arc<Self>, routes: &Routes) {
         let mut state = self.state();
-        state.table = Arc::new(Table::new(routes));
+        state.table = Some(Arc::new(Table::new(routes)));
         let gone: Vec<NodeId> = state.peers.keys().filter(|peer| !routes.peers.contains_key(peer)).copied().collect();
         for id in gone {
             if let Some(peer) = state.peers.remove(&id) {
@@ -162,7 +189,7 @@ impl Peers {
                 if let Some(up) = peer.up {
                     Close::NoRoute.close(&up.connection);
                 }
-                self.counters.set_connected(id, false);
+                self.counters.forget(&id);
             }
         }
         for (&id, route) in routes.peers.iter().filter(|(id, _)| **id != self.identity.node) {
@@ -176,6 +203,7 @@ impl Peers {
                     let changed = Arc::new(Notify::new());
                     let dialler = tokio::spawn(Arc::clone(self).keep_connected(id, Arc::clone(&changed)));
                     state.peers.insert(id, Peer { endpoint: route.endpoint, changed, dialler, up: None });
+                    self.counters.set_connected(id, false);
                 }
             }
         }
@@ -188,131 +216,8 @@ impl Peers {
         }
     }
 
-    /// Accepts connections until the endpoint is closed.
-    pub(crate) async fn accept(self: Arc<Self>) {
-        // A peer needs milliseconds: of too many at a time, the oldest are those of nobody.
-        let mut handshakes: VecDeque<AbortHandle> = VecDeque::new();
-        while let Some(incoming) = self.endpoint.accept().await {
-            handshakes.retain(|handshake| !handshake.is_finished());
-            if handshakes.len() >= HANDSHAKES_MAX
-                && let Some(oldest) = handshakes.pop_front()
-            {
-                oldest.abort();
-            }
-            let peers = Arc::clone(&self);
-            let handshake = tokio::spawn(async move {
-                let from = incoming.remote_address();
-                match timeout(HANDSHAKE_TIMEOUT, peers.accept_incoming(incoming)).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(error)) => tracing::debug!(%from, %error, "refused a tunnel connection"),
-                    Err(_) => tracing::debug!(%from, "a tunnel handshake was not finished in time"),
-                }
-            });
-            handshakes.push_back(handshake.abort_handle());
-        }
-    }
-
-    /// Takes one incoming connection through handshake, checks and hello.
-    async fn accept_incoming(self: &Arc<Self>, incoming: quinn::Incoming) -> Result<(), DialError> {
-        let connection = incoming.accept()?.await?;
-        let Some(peer) = self.node_of(&connection) else {
-            Close::Identity.close(&connection);
-            return Err(DialError::WrongNode { found: None });
-        };
-        if !self.state().peers.contains_key(&peer) {
-            tracing::debug!(%peer, "refused a tunnel connection: the node is not in the routes");
-            Close::NoRoute.close(&connection);
-            return Ok(());
-        }
-        self.establish(peer, connection, peer < self.identity.node).await
-    }
-
-    /// Keeps a connection to `peer`: dials while there is none. Runs until the peer leaves the routes.
-    async fn keep_connected(self: Arc<Self>, peer: NodeId, changed: Arc<Notify>) {
-        let mut pause = REDIAL_MIN;
-        let mut warned = false;
-        let grace = if self.identity.node > peer { GRACE } else { Duration::ZERO };
-        while let Some(endpoint) = self.endpoint_of(&peer) {
-            if let Some((connection, since)) = self.current(&peer) {
-                let reason = connection.closed().await;
-                if self.remove_connection(&peer, &connection) {
-                    tracing::info!(%peer, %reason, "lost the tunnel to a peer");
-                }
-                warned = false;
-                pause = if since.elapsed() >= STABLE_AFTER { REDIAL_MIN } else { (pause * 2).min(REDIAL_MAX) };
-                self.wait(&peer, endpoint, pause + grace, &changed).await;
-                continue;
-            }
-            if !warned {
-                self.wait(&peer, endpoint, grace, &changed).await;
-            }
-            if self.current(&peer).is_some() || self.endpoint_of(&peer) != Some(endpoint) {
-                continue;
-            }
-            if let Err(error) = self.dial(peer, endpoint).await {
-                if warned {
-                    tracing::debug!(%peer, %endpoint, %error, "no tunnel to a peer yet");
-                } else {
-                    tracing::warn!(%peer, %endpoint, %error, "no tunnel to a peer; trying on");
-                    warned = true;
-                }
-                self.wait(&peer, endpoint, pause, &changed).await;
-                pause = (pause * 2).min(REDIAL_MAX);
-            }
-        }
-    }
-
-    /// Waits for `pause`, or until the peer has a connection or another endpoint.
-    async fn wait(&self, peer: &NodeId, endpoint: SocketAddr, pause: Duration, changed: &Notify) {
-        let is_changed = async {
-            while self.current(peer).is_none() && self.endpoint_of(peer) == Some(endpoint) {
-                changed.notified().await;
-            }
-        };
-        // Running out of time is the usual end.
-        let _ = timeout(pause, is_changed).await;
-    }
-
-    async fn dial(self: &Arc<Self>, peer: NodeId, endpoint: SocketAddr) -> Result<(), DialError> {
-        let attempt = async {
-            let connection = self.endpoint.connect(endpoint, &self.identity.server_name)?.await?;
-            let found = self.node_of(&connection);
-            if found != Some(peer) {
-                Close::Identity.close(&connection);
-                return Err(DialError::WrongNode { found });
-            }
-            self.establish(peer, connection, self.identity.node < peer).await
-        };
-        timeout(HANDSHAKE_TIMEOUT, attempt).await.unwrap_or(Err(DialError::Timeout))
-    }
-
-    async fn establish(
-        self: &Arc<Self>,
-        peer: NodeId,
-        connection: Connection,
-        dialled_by_lower: bool,
-    ) -> Result<(), DialError> {
-        match tunnel::exchange_hellos(&connection, self.identity.epoch).await {
-            Ok(epoch) => {
-                self.install(
-                    peer,
-                    Established {
-                        connection,
-                        origin: ConnectionOrigin { epoch, dialled_by_lower },
-                        since: Instant::now(),
-                    },
-                );
-                Ok(())
-            }
-            Err(error) => {
-                Close::Hello.close(&connection);
-                Err(error.into())
-            }
-        }
-    }
-
     /// Takes a connection into use, or closes it for a better one.
-    fn install(self: &Arc<Self>, id: NodeId, new: Established) {
+    fn install(&self, id: NodeId, new: Tunnel) {
         let mut state = self.state();
         let Some(peer) = state.peers.get_mut(&id) else {
             Close::NoRoute.close(&new.connection);
@@ -325,13 +230,17 @@ impl Peers {
             }
             Close::Replaced.close(&old.connection);
         }
-        let connection = new.connection.clone();
+        let (connection, lane) = (new.connection.clone(), new.lane.clone());
         tracing::info!(peer = %id, from = %connection.remote_address(), "the tunnel to a peer is up");
-        peer.up = Some(new);
+        peer.up = Some(Arc::new(new));
         peer.changed.notify_one();
         self.counters.set_connected(id, true);
-        drop(state);
-        (self.receiver)(self, id, connection);
+        if let Some(lane) = lane {
+            lane.tick(&mut lock(&self.probes));
+            state.lanes.insert(lane.id, lane);
+        }
+        // Nobody listens once the node stops.
+        let _ = self.connected.send((id, connection));
     }
 
     /// Removes `connection` if it is the current one. Returns `true` if it was.
@@ -346,23 +255,12 @@ impl Peers {
         current
     }
 
-    fn current(&self, peer: &NodeId) -> Option<(Connection, Instant)> {
-        self.state().peers.get(peer).and_then(|peer| peer.up.as_ref()).map(|up| (up.connection.clone(), up.since))
-    }
-
     fn endpoint_of(&self, peer: &NodeId) -> Option<SocketAddr> {
         self.state().peers.get(peer).map(|peer| peer.endpoint)
     }
 
-    /// Returns the node that the verified certificate chain of the other side names.
-    fn node_of(&self, connection: &Connection) -> Option<NodeId> {
-        let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
-        (self.identity.identify)(&chain)
-    }
-
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic elsewhere leaves whole values behind: each field is replaced at once.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 }
 

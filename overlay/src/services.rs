@@ -3,17 +3,20 @@
 //! Input: [`Fronts`]. Output: a table for each version of IP, and the elements of its maps; a change of one service
 //! writes the elements of that service only. See `docs/design/0048-client-addresses.md`.
 
+mod places;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::IpAddr;
 
 use shoal_cluster::id::NodeId;
-use shoal_cluster::plan::addresses::{Addresses, Block, POOL_V4};
+use shoal_cluster::plan::addresses::{Addresses, BLOCK_PREFIX_V4, BLOCK_PREFIX_V6, Block, Pool};
 use shoal_cluster::plan::virtual_addresses;
 
+use self::places::{Draw, Places};
 use crate::ingress::PublishedPort;
-use crate::netlink::{POOL_PREFIX_V6, pool_v6};
 use crate::rules::{TASK_GROUP, TUN_GROUP};
+use crate::veth::RESOLVER;
 
 /// The bit in marks of packets and connections that says: a client outside, who came through the tunnel. The highest
 /// bits are the ones that others use least.
@@ -25,9 +28,9 @@ const TABLE: &str = include_str!("services.nft");
 /// Removes both, whether they are there or not.
 pub(crate) const REMOVE: &str =
     "add table ip shoal\ndelete table ip shoal\nadd table ip6 shoal\ndelete table ip6 shoal\n";
-/// How many turns the tasks of a service take, by the map that they are in.
-const FEW: usize = 12;
-const MANY: usize = 60;
+/// The maps of places, each with how a rule goes on after the place.
+const TASKS: (&str, &str) = ("tasks", "FAMILY daddr map @tasks");
+const HERE: (&str, &str) = ("here", "meta l4proto . th dport map @here : meta l4proto . th dport map @targets");
 
 /// By which addresses and ports services are reached.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,6 +39,8 @@ pub struct Fronts {
     pub services: Vec<Front>,
     /// The published ports at which this node takes packets from outside.
     pub open: BTreeSet<PublishedPort>,
+    /// Those of them at which it takes packets of IPv6, too: many programs listen on IPv4 alone.
+    pub open_v6: BTreeSet<PublishedPort>,
     /// The addresses at which nodes reach each other.
     pub nodes: BTreeSet<IpAddr>,
 }
@@ -49,12 +54,14 @@ pub struct Front {
     pub ports: BTreeMap<PublishedPort, u16>,
     /// Whether clients get tasks of the node that they reached, if there are any.
     pub prefers_local: bool,
+    /// Whether all connections from one address go to one task.
+    pub has_sessions: bool,
     /// The tasks that answer, each with its node.
     pub tasks: Vec<(NodeId, Addresses)>,
 }
 
 /// Tasks that take turns.
-type Behind<Key> = BTreeMap<Key, Vec<Addresses>>;
+type Behind<Key> = BTreeMap<Key, Places>;
 
 /// The elements of both tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -65,15 +72,15 @@ pub(crate) struct Elements {
     here: Behind<(PublishedPort, u16)>,
     /// Published ports with tasks anywhere.
     published: BTreeSet<PublishedPort>,
-    /// Those of them that this node takes from outside.
-    open: BTreeSet<PublishedPort>,
+    /// Those of them that this node takes from outside, by family.
+    open: BTreeSet<(&'static str, PublishedPort)>,
     /// The tasks of this node.
     same: BTreeSet<Addresses>,
     nodes: BTreeSet<IpAddr>,
 }
 
 impl Elements {
-    pub(crate) fn new(Fronts { services, open, nodes }: &Fronts, own: &Block) -> Self {
+    pub(crate) fn new(Fronts { services, open, open_v6, nodes }: &Fronts, own: &Block) -> Self {
         let mut elements = Self { nodes: nodes.clone(), ..Self::default() };
         for front in services.iter().filter(|front| !front.tasks.is_empty()) {
             let tasks: Vec<Addresses> = front.tasks.iter().map(|(_, task)| *task).collect();
@@ -81,11 +88,16 @@ impl Elements {
             elements.published.extend(front.ports.keys());
             elements.same.extend(&here);
             if !here.is_empty() {
-                elements.here.extend(front.ports.iter().map(|(port, target)| ((*port, *target), here.clone())));
+                let places = |port: u16| Places::new(HERE, here.clone(), front.has_sessions, port.into());
+                elements.here.extend(front.ports.iter().map(|(port, target)| ((*port, *target), places(port.1))));
             }
-            elements.stand_in.extend(front.virtual_address.map(|address| (address, tasks)));
+            let places =
+                |address: Addresses| Places::new(TASKS, tasks, front.has_sessions, address.v6.to_bits() as u64);
+            elements.stand_in.extend(front.virtual_address.map(|address| (address, places(address))));
         }
-        elements.open = open.intersection(&elements.published).copied().collect();
+        for (family, open) in [("ip", open), ("ip6", open_v6)] {
+            elements.open.extend(open.intersection(&elements.published).map(|port| (family, *port)));
+        }
         elements
     }
 
@@ -102,20 +114,20 @@ impl Elements {
     }
 
     /// Returns what makes both tables anew, whatever there is; `tun` is the interface of the tunnel.
-    pub(crate) fn load(&self, own: &Block, tun: &str) -> String {
-        let virtual_v6 = virtual_addresses::network_v6(own);
+    pub(crate) fn load(&self, own: &Block, pool: Pool, tun: &str) -> String {
+        let block = own.v4.unwrap_or(pool.network());
         let v4 = [
             ("FAMILY", "ip".to_owned()),
-            ("POOL", format!("{}/{}", POOL_V4.0, POOL_V4.1)),
-            ("VIRTUAL", format!("{}/{}", virtual_addresses::NETWORK_V4.0, virtual_addresses::NETWORK_V4.1)),
-            ("GATEWAY", POOL_V4.0.to_string()),
+            ("BLOCK", format!("{block}/{BLOCK_PREFIX_V4}")),
+            ("GATEWAY", block.to_string()),
         ];
         let v6 = [
             ("FAMILY", "ip6".to_owned()),
-            ("POOL", format!("{}/{POOL_PREFIX_V6}", pool_v6(own))),
-            ("VIRTUAL", format!("{}/{}", virtual_v6.0, virtual_v6.1)),
-            ("GATEWAY", virtual_v6.0.to_string()),
+            ("BLOCK", format!("{}/{BLOCK_PREFIX_V6}", own.v6)),
+            ("GATEWAY", virtual_addresses::network_v6(own).0.to_string()),
         ];
+        let names = format!("iifgroup {TASK_GROUP} ip daddr {RESOLVER} meta l4proto {{ tcp, udp }} th dport 53");
+        let names = own.node().v4.map(|node| format!("add rule ip shoal translate {names} dnat to {node}\n"));
         let same = [
             ("LINKS", format!("{{ {TASK_GROUP}, {TUN_GROUP} }}")),
             ("TUN", format!("{tun:?}")),
@@ -126,28 +138,40 @@ impl Elements {
         let table = |words: &[(&str, String)]| {
             words.iter().chain(&same).fold(TABLE.to_owned(), |text, (word, is)| text.replace(word, is))
         };
-        REMOVE.to_owned() + &table(&v4) + &table(&v6) + &Self::default().change(self)
+        REMOVE.to_owned() + &table(&v4) + &table(&v6) + &names.unwrap_or_default() + &Self::default().change(self)
     }
 
     /// Returns what turns tables with these elements into those with the next; nothing if they are the same.
     pub(crate) fn change(&self, next: &Self) -> String {
         let mut changes = Changes::default();
         changes.of_maps(&self.stand_in, &next.stand_in, |changes, address, tasks, verb| {
-            let (map, turns) = if FEW.is_multiple_of(tasks.len()) { ("few", FEW) } else { ("many", MANY) };
-            for (turn, task) in tasks.iter().cycle().take(turns).enumerate() {
+            for address in address.iter() {
+                changes.add(verb, family(address), "draw_tasks", &address.to_string(), &format!("goto {}", tasks.draw));
+            }
+            for (turn, task) in tasks.iter() {
                 if let (Some(address), Some(task)) = (address.v4, task.v4) {
-                    changes.add(verb, "ip", map, &format!("{turn} . {address}"), &task.to_string());
+                    changes.add(verb, "ip", "tasks", &format!("{turn} . {address}"), &task.to_string());
                 }
-                changes.add(verb, "ip6", map, &format!("{turn} . {}", address.v6), &task.v6.to_string());
+                changes.add(verb, "ip6", "tasks", &format!("{turn} . {}", address.v6), &task.v6.to_string());
             }
         });
         changes.of_maps(&self.here, &next.here, |changes, ((protocol, port), target), tasks, verb| {
-            for (turn, task) in tasks.iter().cycle().take(MANY).enumerate() {
+            for family in ["ip", "ip6"] {
+                changes.add(verb, family, "targets", &format!("{protocol} . {port}"), &target.to_string());
+                changes.add(
+                    verb,
+                    family,
+                    "draw_here",
+                    &format!("{protocol} . {port}"),
+                    &format!("goto {}", tasks.draw),
+                );
+            }
+            for (turn, task) in tasks.iter() {
                 let key = format!("{turn} . {protocol} . {port}");
                 if let Some(task) = task.v4 {
-                    changes.add(verb, "ip", "here", &key, &format!("{task} . {target}"));
+                    changes.add(verb, "ip", "here", &key, &task.to_string());
                 }
-                changes.add(verb, "ip6", "here", &key, &format!("{} . {target}", task.v6));
+                changes.add(verb, "ip6", "here", &key, &task.v6.to_string());
             }
         });
         changes.of_sets(&self.published, &next.published, |changes, (protocol, port), verb| {
@@ -155,9 +179,8 @@ impl Elements {
                 changes.add(verb, family, "published", &format!("{protocol} . {port}"), "");
             }
         });
-        // Many programs listen on IPv4 alone. So the daemon serves clients of IPv6, and reaches them by that.
-        changes.of_sets(&self.open, &next.open, |changes, (protocol, port), verb| {
-            changes.add(verb, "ip", "open", &format!("{protocol} . {port}"), "");
+        changes.of_sets(&self.open, &next.open, |changes, (family, (protocol, port)), verb| {
+            changes.add(verb, family, "open", &format!("{protocol} . {port}"), "");
         });
         changes.of_sets(&self.same, &next.same, |changes, task, verb| {
             for address in task.iter() {
@@ -167,7 +190,13 @@ impl Elements {
         changes.of_sets(&self.nodes, &next.nodes, |changes, address, verb| {
             changes.add(verb, family(*address), "nodes", &address.to_string(), "");
         });
-        changes.text()
+        let (present, wanted) = (self.draws(), next.draws());
+        let (new, old) = (wanted.difference(&present).map(Draw::add), present.difference(&wanted).map(Draw::delete));
+        new.chain([changes.text()]).chain(old).collect()
+    }
+
+    fn draws(&self) -> BTreeSet<Draw> {
+        self.stand_in.values().chain(self.here.values()).map(|places| places.draw).collect()
     }
 }
 
@@ -175,8 +204,8 @@ impl Elements {
 fn missing<Key: Ord>(present: &Behind<Key>, next: &Behind<Key>) -> BTreeSet<Addresses> {
     let changed = present.iter().filter(|(key, tasks)| next.get(key) != Some(tasks));
     let left = changed.flat_map(|(key, tasks)| {
-        let stay = next.get(key).map(Vec::as_slice).unwrap_or_default();
-        tasks.iter().filter(|task| !stay.contains(task))
+        let stay: BTreeSet<_> = next.get(key).into_iter().flat_map(|places| &places.tasks).collect();
+        tasks.tasks.iter().filter(move |task| !stay.contains(task))
     });
     left.copied().collect()
 }
@@ -210,7 +239,7 @@ impl Changes {
         &mut self,
         present: &Behind<Key>,
         next: &Behind<Key>,
-        write: impl Fn(&mut Self, &Key, &[Addresses], Verb),
+        write: impl Fn(&mut Self, &Key, &Places, Verb),
     ) {
         for (key, tasks) in present.iter().filter(|(key, tasks)| next.get(key) != Some(tasks)) {
             write(self, key, tasks, Verb::Delete);
@@ -252,11 +281,12 @@ mod tests {
             virtual_address: Some(task(200)),
             ports: [((6, 8080), 80)].into(),
             prefers_local: false,
+            has_sessions: false,
             tasks: tasks.iter().map(|host| (NodeId([1; 32]), task(*host))).collect(),
         };
         let other = Front { virtual_address: Some(task(201)), tasks: front.tasks.clone(), ..Front::default() };
         let services = vec![front, other];
-        let fronts = Fronts { services, open: [(6, 8080), (6, 9)].into(), nodes: BTreeSet::new() };
+        let fronts = Fronts { services, open: [(6, 8080), (6, 9)].into(), ..Fronts::default() };
         Elements::new(&fronts, &Block { v4: task(0).v4, v6: task(0).v6 })
     }
 
@@ -264,23 +294,23 @@ mod tests {
     fn tasks_take_even_turns_and_a_change_writes_what_goes_first() {
         let text = Elements::default().change(&elements(&[2, 3]));
         let turns = |task: &str| text.matches(&format!("10.64.0.200 : {task}")).count();
-        assert_eq!([turns("10.64.0.2,"), turns("10.64.0.3,")], [6, 6], "{text}");
+        assert_eq!([turns("10.64.0.2,"), turns("10.64.0.3,")], [1, 1], "{text}");
         assert!(text.contains("add element ip shoal open { 6 . 8080, }"), "a port without tasks is not taken: {text}");
         assert_eq!(elements(&[2]).change(&elements(&[2])), "");
         let change = elements(&[2]).change(&elements(&[2, 3]));
         let deleted = change.rfind("delete element").expect("turns");
         assert!(deleted < change.find("add element").expect("turns"), "{change}");
         assert_eq!(elements(&[2, 3]).gone(&elements(&[2, 4])), [task(3)].into());
-        let many: Vec<u8> = (2..9).collect();
-        assert!(elements(&many).change(&elements(&[2])).contains("delete element ip shoal many {"));
+        let many: Vec<u8> = (2..199).collect();
+        assert_eq!(elements(&[2]).change(&elements(&many)).matches("10.64.0.200 : 10.").count(), many.len());
     }
 
     #[test]
     fn both_tables_say_what_differs_in_their_own_words() {
-        let text = elements(&[2]).load(&Block { v4: task(0).v4, v6: task(0).v6 }, "shoal0");
-        for word in ["FAMILY", "POOL", "VIRTUAL", "GATEWAY", "LINKS", "TUN", "MARK", "REPLY"] {
+        let text = elements(&[2]).load(&Block { v4: task(0).v4, v6: task(0).v6 }, Pool::default(), "shoal0");
+        for word in ["FAMILY", "BLOCK", "GATEWAY", "LINKS", "TUN", "MARK", "REPLY"] {
             assert!(!text.contains(word), "{word}");
         }
-        assert!(text.contains("ip6 daddr fd00:0:ffff:ffff:ffff::/80"), "{text}");
+        assert!(text.contains("ip6 daddr != fd00::/80"), "{text}");
     }
 }

@@ -1,14 +1,16 @@
 //! Counters of the data path: written by the data thread, read by anybody.
 
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use shoal_cluster::id::NodeId;
 
 use crate::forward::DropReason;
+use crate::thread::lock;
 
-/// What the overlay has carried since it started.
+/// What the overlay has carried since it started. Segments that the host hands over or takes together are one packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stats {
     /// Inner packets sent to peers.
@@ -23,6 +25,10 @@ pub struct Stats {
     pub drops: [(DropReason, u64); DropReason::ALL.len()],
     /// The peers to which there is a connection now.
     pub connected: BTreeSet<NodeId>,
+    /// To how many of them packets go by the lane.
+    pub lanes: usize,
+    /// The other peers, with how long they have been without one.
+    pub unconnected: BTreeMap<NodeId, Duration>,
 }
 
 impl Stats {
@@ -40,7 +46,9 @@ pub(crate) struct Counters {
     packets_in: AtomicU64,
     bytes_in: AtomicU64,
     drops: [AtomicU64; DropReason::ALL.len()],
-    connected: Mutex<BTreeSet<NodeId>>,
+    /// Since when each peer is without a connection, if it is.
+    peers: Mutex<BTreeMap<NodeId, Option<Instant>>>,
+    lanes: AtomicUsize,
 }
 
 impl Counters {
@@ -59,22 +67,28 @@ impl Counters {
     }
 
     pub(crate) fn set_connected(&self, peer: NodeId, connected: bool) {
-        let mut peers = self.connected.lock().unwrap_or_else(PoisonError::into_inner);
-        if connected {
-            peers.insert(peer);
-        } else {
-            peers.remove(&peer);
-        }
+        lock(&self.peers).insert(peer, (!connected).then(Instant::now));
+    }
+
+    pub(crate) fn forget(&self, peer: &NodeId) {
+        lock(&self.peers).remove(peer);
+    }
+
+    pub(crate) fn set_lanes(&self, open: usize) {
+        self.lanes.store(open, Ordering::Relaxed);
     }
 
     pub(crate) fn read(&self) -> Stats {
+        let peers = lock(&self.peers);
         Stats {
             packets_out: self.packets_out.load(Ordering::Relaxed),
             bytes_out: self.bytes_out.load(Ordering::Relaxed),
             packets_in: self.packets_in.load(Ordering::Relaxed),
             bytes_in: self.bytes_in.load(Ordering::Relaxed),
             drops: DropReason::ALL.map(|reason| (reason, self.drops[reason as usize].load(Ordering::Relaxed))),
-            connected: self.connected.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            connected: peers.iter().filter(|(_, since)| since.is_none()).map(|(peer, _)| *peer).collect(),
+            lanes: self.lanes.load(Ordering::Relaxed),
+            unconnected: peers.iter().filter_map(|(peer, since)| Some((*peer, (*since)?.elapsed()))).collect(),
         }
     }
 }

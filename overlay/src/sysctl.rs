@@ -11,6 +11,11 @@ pub(crate) fn has_ipv6() -> bool {
     Path::new("/proc/sys/net/ipv6/conf").is_dir()
 }
 
+/// Returns `true` if this host forwards IPv4.
+pub(crate) fn forwards() -> bool {
+    read("ipv4/ip_forward").is_ok_and(|value| value == "1")
+}
+
 /// Lets this host forward between interfaces, without losing the routes that it learns from router advertisements.
 pub(crate) fn enable_forwarding() -> Result<(), LinkError> {
     set("ipv4/ip_forward", "1")?;
@@ -49,6 +54,8 @@ pub(crate) fn prepare_tun(interface: &str) -> Result<(), LinkError> {
 
 /// Sets an interface inside a task's network namespace.
 pub(crate) fn prepare_inside(interface: &str) -> Result<(), LinkError> {
+    // For the resolver at 127.0.0.11. The host passes nothing to an address of loopback on.
+    set(&format!("ipv4/conf/{interface}/route_localnet"), "1")?;
     prepare_ipv6(interface)
 }
 

@@ -3,9 +3,13 @@
 //! The runtime is made and dropped on its thread, since dropping one inside another is a panic.
 
 use std::future::Future;
-use std::sync::mpsc;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::{self, JoinHandle};
 
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 use tokio::runtime;
 
 use crate::OverlayError;
@@ -48,7 +52,20 @@ where
         })
         .map_err(OverlayError::Thread)?;
     let handle = JoinOnDrop(Some(thread));
-    let ended = || OverlayError::Thread(std::io::Error::other("the thread ended before it was ready"));
+    let ended = || OverlayError::Thread(io::Error::other("the thread ended before it was ready"));
     started.recv().unwrap_or_else(|_| Err(ended()))?;
     Ok(handle)
+}
+
+/// Locks what threads share. A panic elsewhere leaves whole values behind.
+pub(crate) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns what tells the runtime of this thread that there is something to read.
+pub(crate) fn watch(file: impl AsFd) -> io::Result<AsyncFd<OwnedFd>> {
+    let file = file.as_fd().try_clone_to_owned()?;
+    #[expect(unsafe_code, reason = "tokio leaves it to the caller that the descriptor does not change")]
+    // SAFETY: an `OwnedFd` is the same descriptor each time, which stays open as long as the `AsyncFd` owns it.
+    Ok(unsafe { AsyncFd::register_with_interest(file, Interest::READABLE) }?)
 }

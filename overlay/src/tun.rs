@@ -3,11 +3,12 @@
 //! Opened in the network namespace of the calling thread. The interface disappears with the last handle.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, IoSlice, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 
-use tokio::io::unix::AsyncFd;
+use crate::forward::DropReason;
+use crate::offload::Offload;
 
 const DEVICE: &str = "/dev/net/tun";
 
@@ -50,53 +51,33 @@ pub enum TunError {
     },
 }
 
-/// An open TUN that belongs to no runtime yet.
+/// An open TUN. It has one queue, so that a daemon of any release can take it over from another.
 #[derive(Debug)]
-pub(crate) struct TunFile(File);
+pub(crate) struct Tun(pub(crate) File);
 
-/// An open TUN in a tokio runtime.
-#[derive(Debug)]
-pub(crate) struct Tun(AsyncFd<File>);
-
-impl TunFile {
-    /// Makes the interface `name`: layer 3, no packet information header.
+impl Tun {
+    /// Makes the interface `name`: layer 3, with segmentation offload.
     pub(crate) fn open(name: &str) -> Result<Self, TunError> {
         if !name_is_valid(name) {
             return Err(TunError::Name { name: name.to_owned() });
         }
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC)
-            .open(DEVICE)
-            .map_err(|error| open_error(name, error))?;
+        let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(DEVICE);
+        let file = file.map_err(|error| open_error(name, error))?;
         set_interface(&file, name).map_err(|error| attach_error(name, error))?;
         Ok(Self(file))
     }
 
-    /// Hands the TUN to the runtime of the calling task.
-    pub(crate) fn into_async(self) -> io::Result<Tun> {
-        #[expect(unsafe_code, reason = "tokio leaves it to the caller that the descriptor does not change")]
-        // SAFETY: a `File` returns the same descriptor each time, which stays open as long as the `AsyncFd` owns it.
-        let file = unsafe { AsyncFd::register_with_interest(self.0, tokio::io::Interest::READABLE) }?;
-        Ok(Tun(file))
-    }
-}
-
-impl Tun {
-    /// Waits until there is a packet to read.
-    pub(crate) async fn readable(&self) -> io::Result<tokio::io::unix::AsyncFdReadyGuard<'_, File>> {
-        self.0.readable().await
-    }
-
     /// Reads one packet, or fails with `WouldBlock`.
-    pub(crate) fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.get_ref().read(buffer)
+    pub(crate) fn read<'a>(&self, buffer: &'a mut [u8]) -> io::Result<(Offload, &'a [u8])> {
+        let length = (&self.0).read(buffer)?;
+        let (header, packet) = buffer[..length].split_first_chunk().ok_or(io::ErrorKind::UnexpectedEof)?;
+        Ok((Offload::read(header), packet))
     }
 
     /// Gives one packet to the host. Never waits: what the kernel does not take at once is lost.
-    pub(crate) fn write(&self, packet: &[u8]) -> io::Result<()> {
-        self.0.get_ref().write(packet).map(|_| ())
+    pub(crate) fn write(&self, offload: Offload, packet: &[u8]) -> Result<(), DropReason> {
+        let written = (&self.0).write_vectored(&[IoSlice::new(&offload.header(packet)), IoSlice::new(packet)]);
+        written.map(drop).map_err(|_| DropReason::InterfaceFull)
     }
 }
 
@@ -127,8 +108,8 @@ fn set_interface(file: &File, name: &str) -> io::Result<()> {
     let mut request = libc::ifreq {
         ifr_name: [0; libc::IFNAMSIZ],
         ifr_ifru: libc::__c_anonymous_ifr_ifru {
-            // Both constants lie below 2^15, so they fit the kernel's short.
-            ifru_flags: (libc::IFF_TUN | libc::IFF_NO_PI) as libc::c_short,
+            // The constants lie below 2^15, so they fit the kernel's short.
+            ifru_flags: (libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short,
         },
     };
     for (slot, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
@@ -138,7 +119,14 @@ fn set_interface(file: &File, name: &str) -> io::Result<()> {
     // SAFETY: the descriptor is open, and TUNSETIFF reads and writes one `ifreq`, which `request` is and outlives the
     // call.
     let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF as _, &raw mut request) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    nix::errno::Errno::result(result)?;
+    let offloads = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
+    #[expect(unsafe_code, reason = "TUNSETOFFLOAD has no safe wrapper")]
+    // SAFETY: the descriptor is open, and the argument is a number. A kernel that refuses cuts packets by itself.
+    unsafe {
+        libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD as _, libc::c_ulong::from(offloads))
+    };
+    Ok(())
 }
 
 #[cfg(test)]
@@ -148,7 +136,7 @@ mod tests {
     #[test]
     fn names_the_kernel_would_refuse_are_refused_before() {
         for name in ["", "a-name-of-16-char", "a/b", "a b", "%d", "."] {
-            assert!(matches!(TunFile::open(name), Err(TunError::Name { .. })), "{name:?}");
+            assert!(matches!(Tun::open(name), Err(TunError::Name { .. })), "{name:?}");
         }
     }
 

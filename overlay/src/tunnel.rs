@@ -5,18 +5,22 @@
 
 use std::any::Any;
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use quinn::{Connection, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
-use socket2::{Domain, Protocol, Socket, Type};
+
+use crate::lane::Offer;
+use crate::socket::{QuicSocket, Socket};
 
 /// What QUIC adds to an inner packet, in bytes, at most: flags 1, connection id 8, packet number 4, tag 16, and the
 /// datagram frame's header 9 (RFC 9000 §17.3, RFC 9221 §4).
 pub(crate) const OVERHEAD: u16 = 38;
+/// Bytes of UDP payload that every path has to take (RFC 9000 §14).
+pub(crate) const DATAGRAM_BYTES_MIN: u16 = 1200;
 /// The smallest inner MTU: what IPv6 demands of every link (RFC 8200 §5).
 pub const MTU_MIN: u16 = 1280;
 /// The largest inner MTU. Ten datagrams that leave together must fit into 64 KiB.
@@ -32,13 +36,11 @@ const SEND_BUFFER_BYTES: usize = 1 << 20;
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// Bytes in flight per connection. Fixed: the inner connections do congestion control, and twice is once too often.
 const WINDOW_BYTES: u64 = 4 << 20;
-/// What is asked of the kernel for the socket, each way; it gives what its limits allow.
-const SOCKET_BUFFER_BYTES: usize = 8 << 20;
 /// Handshakes at a time; beyond that the oldest make way.
 pub(crate) const HANDSHAKES_MAX: usize = 256;
 
-/// Length of the hello in bytes: its version and the sender's epoch. Later ones may be longer.
-const HELLO_BYTES: usize = 9;
+/// Length of a hello in bytes at most. What follows the known fields is of later releases.
+const HELLO_BYTES_MAX: usize = 1024;
 /// The first release insists on it, so it stays.
 const HELLO_VERSION: u8 = 1;
 
@@ -110,26 +112,13 @@ impl Close {
     }
 }
 
-/// Opens the UDP socket of the tunnel, in the network namespace of the calling thread.
-pub(crate) fn bind(address: SocketAddr) -> Result<std::net::UdpSocket, TunnelError> {
-    open_socket(address).map_err(|source| match source.kind() {
+/// Opens the sockets of the tunnel, in the network namespace of the calling thread.
+pub(crate) fn bind(address: SocketAddr, stripes: usize) -> Result<Vec<Socket>, TunnelError> {
+    Socket::bind(address, stripes).map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => TunnelError::PortInUse { address },
         io::ErrorKind::AddrNotAvailable => TunnelError::NotOurAddress { address },
         _ => TunnelError::Io { address, source },
     })
-}
-
-fn open_socket(address: SocketAddr) -> io::Result<std::net::UdpSocket> {
-    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-    if address.ip() == Ipv6Addr::UNSPECIFIED {
-        socket.set_only_v6(false)?;
-    }
-    // Bigger buffers are better, not needed: the kernel cuts them to its own limits.
-    let _ = socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES);
-    let _ = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
-    socket.set_nonblocking(true)?;
-    socket.bind(&address.into())?;
-    Ok(socket.into())
 }
 
 /// The two configurations of the endpoint, for connections it makes and for those it accepts.
@@ -155,24 +144,26 @@ impl Configs {
 }
 
 /// Makes the endpoint on `socket`, in the runtime of the calling task.
-pub(crate) fn endpoint(configs: Configs, socket: std::net::UdpSocket) -> io::Result<quinn::Endpoint> {
+pub(crate) fn endpoint(configs: Configs, socket: QuicSocket) -> io::Result<quinn::Endpoint> {
     let mut config = EndpointConfig::default();
     // Never an error: the bound is 1200 or more.
     let _ = config.max_udp_payload_size(MTU_MAX + OVERHEAD);
-    let mut endpoint = quinn::Endpoint::new(config, Some(configs.server), socket, Arc::new(quinn::TokioRuntime))?;
+    // That bit tells QUIC from the lane.
+    config.grease_quic_bit(false);
+    let (socket, runtime) = (Arc::new(socket), Arc::new(quinn::TokioRuntime));
+    let mut endpoint = quinn::Endpoint::new_with_abstract_socket(config, Some(configs.server), socket, runtime)?;
     endpoint.set_default_client_config(configs.client);
     Ok(endpoint)
 }
 
 fn transport(mtu: u16) -> TransportConfig {
     let mut discovery = MtuDiscoveryConfig::default();
-    discovery.upper_bound(mtu + OVERHEAD);
+    discovery.upper_bound(mtu + OVERHEAD).minimum_change(1).black_hole_cooldown(KEEP_ALIVE_INTERVAL);
     let idle = IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT.as_millis() as u32));
     let mut config = TransportConfig::default();
     config
-        // The inner MTU fits from the first packet on; and an IPv6 packet of 1280 fits whatever the path does to us.
-        .initial_mtu(mtu + OVERHEAD)
-        .min_mtu(MTU_MIN + OVERHEAD)
+        .initial_mtu(DATAGRAM_BYTES_MIN)
+        .min_mtu(DATAGRAM_BYTES_MIN)
         .mtu_discovery_config(Some(discovery))
         .max_idle_timeout(Some(idle))
         .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
@@ -226,29 +217,34 @@ pub(crate) enum HelloError {
     #[error("the hello could not be sent: {0}")]
     Write(#[from] quinn::WriteError),
     #[error("the hello could not be read: {0}")]
-    Read(#[from] quinn::ReadExactError),
+    Read(#[from] quinn::ReadToEndError),
+    #[error("the hello is too short")]
+    Short,
 }
 
-/// Sends our hello and waits for the peer's. Returns the peer's epoch, which differs after each of its restarts.
+/// Sends our hello and waits for the peer's. Returns the peer's epoch, which differs after each of its restarts, and
+/// its lane, if its release has one.
 ///
 /// Only after this is the connection up: a TLS 1.3 client that was refused learns of it here, not in its handshake.
-pub(crate) async fn exchange_hellos(connection: &Connection, epoch: u64) -> Result<u64, HelloError> {
+pub(crate) async fn exchange_hellos(
+    connection: &Connection,
+    epoch: u64,
+    lane: Offer,
+) -> Result<(u64, Option<Offer>), HelloError> {
     let send = async {
         let mut stream = connection.open_uni().await?;
-        let mut bytes = [HELLO_VERSION; HELLO_BYTES];
-        bytes[1..].copy_from_slice(&epoch.to_be_bytes());
-        stream.write_all(&bytes).await?;
+        stream
+            .write_all(&[&[HELLO_VERSION][..], &epoch.to_be_bytes(), &[lane.has_aes.into()], &lane.id].concat())
+            .await?;
         // Finishing a stream twice is the only error, and it is finished once.
         let _ = stream.finish();
         Ok::<_, HelloError>(())
     };
     let receive = async {
-        let mut stream = connection.accept_uni().await?;
-        let mut bytes = [0; HELLO_BYTES];
-        stream.read_exact(&mut bytes).await?;
-        let [_, epoch @ ..] = bytes;
-        Ok(u64::from_be_bytes(epoch))
+        let bytes = connection.accept_uni().await?.read_to_end(HELLO_BYTES_MAX).await?;
+        let (&[_, epoch @ ..], rest) = bytes.split_first_chunk::<9>().ok_or(HelloError::Short)?;
+        let lane = rest.first_chunk::<4>().map(|&[flags, id @ ..]| Offer { id, has_aes: flags & 1 != 0 });
+        Ok((u64::from_be_bytes(epoch), lane))
     };
-    let ((), epoch) = futures::try_join!(send, receive)?;
-    Ok(epoch)
+    Ok(futures::try_join!(send, receive)?.1)
 }

@@ -31,6 +31,8 @@ const REMOVAL_GROUP: u32 = 0x5ea1_9d3c;
 const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 /// The same for IPv6 (RFC 4291 §2.5.6).
 const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+/// Where Docker's containers ask for names. A task's packets to it go to its node, and no port of the task is taken.
+pub(crate) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 type Mac = [u8; 6];
 
@@ -203,13 +205,16 @@ async fn set_inside(addresses: Addresses, gateway_mac: Mac) -> Result<(), LinkEr
     netlink.set_addresses(index, &addresses).await?;
     if let Some(source) = addresses.v4 {
         set_neighbour(&netlink, index, GATEWAY_V4.into(), gateway_mac).await?;
-        let route = RouteMessageBuilder::<Ipv4Addr>::new()
-            .gateway(GATEWAY_V4)
-            .output_interface(index)
-            .pref_source(source)
-            .onlink()
-            .build();
-        netlink.set_route("everywhere inside a task", route).await?;
+        let route = || {
+            RouteMessageBuilder::<Ipv4Addr>::new()
+                .gateway(GATEWAY_V4)
+                .output_interface(index)
+                .pref_source(source)
+                .onlink()
+        };
+        netlink.set_route("everywhere inside a task", route().build()).await?;
+        let resolver = route().destination_prefix(RESOLVER, 32).table_id(libc::RT_TABLE_LOCAL.into());
+        netlink.set_route("the resolver inside a task", resolver.build()).await?;
     }
     if sysctl::has_ipv6() {
         set_neighbour(&netlink, index, GATEWAY_V6.into(), gateway_mac).await?;
@@ -273,6 +278,11 @@ pub(crate) fn host_name(key: &str) -> String {
         value /= 36;
     }
     name
+}
+
+/// Returns `true` if [`host_name`] may have made this name.
+pub(crate) fn is_host_name(name: &str) -> bool {
+    name.strip_prefix(PREFIX).is_some_and(|hash| hash.len() == 13)
 }
 
 /// Returns the hardware addresses of the link of `key`, host's end first: locally administered, unicast.

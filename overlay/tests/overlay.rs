@@ -2,6 +2,10 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test that cannot go on should stop")]
 
+#[path = "overlay/balancing.rs"]
+mod balancing;
+#[path = "overlay/lane.rs"]
+mod lane;
 mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,6 +53,8 @@ fn config(number: u8, tls: &Tls) -> OverlayConfig {
         listen: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), PORT),
         interface: INTERFACE.to_owned(),
         mtu: MTU,
+        pool: Default::default(),
+        threads: 2 + usize::from(number),
         server: tls.server.clone(),
         client: tls.client.clone(),
         server_name: SERVER_NAME.to_owned(),
@@ -82,7 +88,7 @@ impl Pair {
     fn start(&mut self, number: u8) {
         let config = config(number, &self.tls[usize::from(number)]);
         let node = self.hosts[usize::from(number)].run(move || Overlay::start(config)).unwrap();
-        block_on(node.set_routes(routes(number, &[1 - number]))).unwrap();
+        block_on(node.set_routes(routes(number, &[1 - number]), &[])).unwrap();
         self.nodes[usize::from(number)] = Some(node);
     }
 
@@ -182,6 +188,7 @@ fn an_address_that_nobody_has_is_refused_at_once() {
     let pair = Pair::new();
     let (near, near_addresses) = pair.task(0, 2);
     pair.wait_connected();
+    block_on(pair.node(0).set_routes(routes(0, &[1]), &["10.64.14.0/24".parse().unwrap()])).unwrap();
     let nobody = [block(0).host(99), block(1).host(99), block(9).host(2)];
     for (_, to) in nobody.into_iter().flat_map(|addresses| pairs(near_addresses, addresses)) {
         let begin = Instant::now();
@@ -222,11 +229,11 @@ fn a_node_that_is_not_in_the_routes_is_refused_until_it_is() {
     }
     let pair = Pair::new();
     pair.wait_connected();
-    block_on(pair.node(0).set_routes(routes(0, &[]))).unwrap();
+    block_on(pair.node(0).set_routes(routes(0, &[]), &[])).unwrap();
     wait_until("the connection is closed", || !pair.connected(0) && !pair.connected(1));
     std::thread::sleep(Duration::from_secs(1));
     assert!(!pair.connected(0) && !pair.connected(1));
-    block_on(pair.node(0).set_routes(routes(0, &[1]))).unwrap();
+    block_on(pair.node(0).set_routes(routes(0, &[1]), &[])).unwrap();
     pair.wait_connected();
 }
 
@@ -289,7 +296,7 @@ fn handshakes_that_go_no_further_keep_no_peer_out() {
     pair.stop(1);
     // The first node cannot reach it from now on, and has to let it in.
     let elsewhere = PeerRoute { endpoint: (UNDERLAY[1], 9).into(), ..peer(1) };
-    block_on(pair.node(0).set_routes(Routes { own: block(0), peers: [(node(1), elsewhere)].into() })).unwrap();
+    block_on(pair.node(0).set_routes(Routes { own: block(0), peers: [(node(1), elsewhere)].into() }, &[])).unwrap();
     wait_until("it is noticed", || !pair.connected(0));
     begin_handshakes(&pair, 300);
     pair.start(1);
@@ -485,25 +492,25 @@ fn a_new_block_re_addresses_the_node() {
     assert!(can_bind(old));
     let moved = Block::derive(&SHOAL, &node(0), Some(77));
     let wanted = Routes { own: moved, ..routes(0, &[1]) };
-    block_on(pair.node(0).set_routes(wanted)).unwrap();
+    block_on(pair.node(0).set_routes(wanted, &[])).unwrap();
     assert!(can_bind(moved.node().v4.unwrap()) && !can_bind(old));
 
     let unclaimed = Routes { own: Block { v4: None, ..moved }, peers: BTreeMap::new() };
-    block_on(pair.node(0).set_routes(unclaimed)).unwrap();
+    block_on(pair.node(0).set_routes(unclaimed, &[])).unwrap();
     assert!(!can_bind(moved.node().v4.unwrap()));
     let v6 = moved.node().v6;
     assert!(pair.hosts[0].run(move || UdpSocket::bind((v6, 0)).is_ok()));
 }
 
-/// Runs `ip -4 route` on a host, for the IPv4 addresses of all tasks; returns what it printed.
+/// Runs `ip -4 route` on a host, for the IPv4 addresses of the second node; returns what it printed.
 fn ip_route(host: &Host, verb: &'static str) -> String {
-    let run = move || Command::new("ip").args(["-4", "route", verb, "10.64.0.0/10"]).output();
+    let run = move || Command::new("ip").args(["-4", "route", verb, "10.64.6.0/24"]).output();
     let output = host.run(move || undisturbed(run)).unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Returns `true` if the route to the IPv4 addresses of all tasks leads to this interface.
+/// Returns `true` if the route to the IPv4 addresses of the second node leads to this interface.
 fn has_route(host: &Host, interface: &str) -> bool {
     ip_route(host, "show").contains(interface)
 }
@@ -518,7 +525,7 @@ fn a_route_that_others_removed_comes_again() {
     ip_route(&pair.hosts[0], "del");
     assert!(!has_route(&pair.hosts[0], INTERFACE));
     wait_until("the route is there again", || {
-        block_on(pair.node(0).set_routes(routes(0, &[1]))).unwrap();
+        block_on(pair.node(0).set_routes(routes(0, &[1]), &[])).unwrap();
         has_route(&pair.hosts[0], INTERFACE)
     });
 }
@@ -542,7 +549,7 @@ fn a_second_node_in_one_namespace_says_what_is_taken_and_leaves_nothing() {
     other.listen.set_port(0);
     let other = pair.hosts[0].run(move || Overlay::start(other)).unwrap();
     assert_ne!(other.listen_address().port(), 0);
-    let refused = block_on(other.set_routes(routes(1, &[])));
+    let refused = block_on(other.set_routes(routes(1, &[]), &[]));
     assert!(matches!(refused, Err(LinkError::PoolTaken { .. })), "{refused:?}");
     undisturbed(|| drop(other));
     assert!(has_route(&pair.hosts[0], INTERFACE), "the second node took the route of the first");

@@ -12,6 +12,7 @@ pub(crate) mod fenced;
 mod followed;
 pub(crate) mod forecast;
 mod forged;
+pub(crate) mod fronts;
 pub(crate) mod jobs;
 pub(crate) mod kept;
 mod names;
@@ -41,7 +42,7 @@ pub(crate) use tombstones::kept;
 type Checker = (&'static str, fn(&mut World) -> Result<(), String>);
 
 /// Every checker of a healed world, the cheap ones first.
-const ALL: [Checker; 16] = [
+const ALL: [Checker; 17] = [
     ("agreement", agreement::check),
     ("followed", followed::check),
     ("forged", forged::check),
@@ -56,6 +57,7 @@ const ALL: [Checker; 16] = [
     ("volumes", volumes::check),
     ("names", names::check),
     ("addresses", addresses::check),
+    ("fronts", fronts::check),
     ("durability", durability::check),
     ("overruled", overruled::check),
 ];

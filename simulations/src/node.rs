@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use shoal_cluster::address::VIRTUAL_BLOCKS;
+use shoal_cluster::address::Pool;
 use shoal_cluster::config::Config;
 use shoal_cluster::membership::member::{Contacts, NodeMeta, Role};
 use shoal_cluster::name::Name;
@@ -291,7 +291,7 @@ fn strange(mut config: Config, nodes: usize, seed: &[u8; 32]) -> Config {
 /// (`docs/protocol.md#addresses`).
 fn rivals() -> &'static [NodeId] {
     static RIVALS: OnceLock<Vec<NodeId>> = OnceLock::new();
-    let block = |id: &NodeId| hash::rank64("block", &[&id.0]) % u64::from(VIRTUAL_BLOCKS.start);
+    let block = |id: &NodeId| hash::rank64("block", &[&id.0]) % u64::from(Pool::default().virtual_blocks().start);
     RIVALS.get_or_init(|| {
         let wanted = block(&node_id(0));
         (1_000_000..).map(node_id).filter(|id| block(id) == wanted).take(RIVALS_MAX).collect()

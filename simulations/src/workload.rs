@@ -28,6 +28,7 @@ use shoal_cluster::record::Record;
 use shoal_cluster::seed::Stream;
 use shoal_cluster::{Cluster, Command, CommandError, Receipt, TaskOrder};
 
+use crate::checkers::fronts::free_port;
 use crate::checkers::{overruled, watch};
 use crate::options::{Fault, seed_bytes};
 use crate::world::World;
@@ -94,6 +95,7 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
         return;
     }
     let (write, has_volumes) = (world.ledger.tried + 1, world.options.volumes);
+    let has_ports = !world.options.has(Fault::MixedVersions);
     let Some(core) = world.core(home) else { return };
     let known = Name::new(&name).expect("a plain name");
     let present = core.intent().service_named(&known).cloned();
@@ -101,6 +103,7 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
         None => {
             let mut spec = spec(core, &name, write, roll);
             objects::draw(core, &mut spec, roll);
+            spec.endpoint.ports.extend(free_port(core).filter(|_| has_ports && !spec.mode.is_job()));
             (Command::CreateService(spec), Some(write))
         }
         Some(service) if roll % 100 < 15 => (Command::RemoveService(service.id), None),

@@ -2,16 +2,17 @@
 
 use alloc::collections::BTreeSet;
 
-use crate::address::{TASK_HOSTS, VIRTUAL_BLOCKS};
+use crate::address::{Pool, TASK_HOSTS};
 use crate::hash;
 use crate::id::NodeId;
 
 /// Returns the number of the block that `node` should claim: the first by hash of its key that is not taken, in order
-/// from there, and those of virtual addresses last. None if all are.
-pub(super) fn choose(node: &NodeId, taken: &BTreeSet<u16>) -> Option<u16> {
-    let first = (hash::rank64("block", &[&node.0]) % u64::from(VIRTUAL_BLOCKS.start)) as u16;
-    let probes = (first..VIRTUAL_BLOCKS.start).chain(0..first).chain(VIRTUAL_BLOCKS);
-    probes.into_iter().find(|number| !taken.contains(number))
+/// from there; those of virtual addresses and those that it `shuns` last. None if all are.
+pub(super) fn choose(node: &NodeId, pool: Pool, taken: &BTreeSet<u16>, shuns: &BTreeSet<u16>) -> Option<u16> {
+    let last = pool.virtual_blocks();
+    let first = (hash::rank64("block", &[&node.0]) % u64::from(last.start)) as u16;
+    let mut free = (first..last.start).chain(0..first).chain(last).filter(|number| !taken.contains(number));
+    free.clone().find(|number| !shuns.contains(number)).or_else(|| free.next())
 }
 
 /// Gives host numbers in rotation, so that one that was freed is not used again soon: others may still know it as an
@@ -45,11 +46,13 @@ mod tests {
     #[test]
     fn the_first_free_block_from_the_hash_on_is_chosen_until_none_is_left() {
         let node = NodeId([7; 32]);
+        let choose = |node, taken: &BTreeSet<u16>| choose(node, Pool::default(), taken, &BTreeSet::new());
         let mut taken = BTreeSet::new();
         let first = choose(&node, &taken).expect("all are free");
+        assert_eq!(super::choose(&node, Pool::default(), &taken, &[first].into()), Some(first + 1));
         for step in 0..50 {
             let number = choose(&node, &taken).expect("some are free");
-            assert_eq!(number, (first + step) % VIRTUAL_BLOCKS.start);
+            assert_eq!(number, (first + step) % Pool::default().virtual_blocks().start);
             taken.insert(number);
         }
         taken = (0..BLOCK_COUNT).filter(|number| number + 1 != first && *number != BLOCK_COUNT - 1).collect();

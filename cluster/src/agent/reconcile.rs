@@ -35,8 +35,9 @@ impl Agent {
             self.actions.push_back(AgentAction::Notify(Event::BlockLost { to }));
         }
         self.claimed = own;
+        let taken = || planes.intent.blocks().map(|(number, _)| number).collect();
         if own.is_none()
-            && let Some(number) = block::choose(&self.own, &planes.intent.blocks().map(|(number, _)| number).collect())
+            && let Some(number) = block::choose(&self.own, planes.plan.pool, &taken(), &self.shunned_blocks)
         {
             self.actions.push_back(AgentAction::ClaimBlock(number));
             self.block_due = now.mono + CLAIM;

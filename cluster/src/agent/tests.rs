@@ -73,7 +73,8 @@ impl World {
             obedient: true,
             beside: false,
         };
-        let number = block::choose(&id(0), &BTreeSet::new()).expect("none is taken");
+        let number =
+            block::choose(&id(0), Default::default(), &BTreeSet::new(), &BTreeSet::new()).expect("none is taken");
         world.intent.claim_block(1, number);
         for service in services {
             world.intent.write_service(1, service);

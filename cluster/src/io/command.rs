@@ -123,12 +123,20 @@ pub enum Command {
     /// Ask members that last said otherwise than this node, or nothing, what they know now: whether all agree is seen
     /// in the views once they have answered.
     Compare,
+    /// Tell all that this node's host has another address.
+    Move {
+        /// The one that it has no more.
+        from: core::net::IpAddr,
+        /// The one in its place.
+        to: core::net::IpAddr,
+    },
 }
 
 impl Command {
     /// Returns `true` if workers accept it, too: it concerns that node alone.
     pub(crate) fn is_for_workers(&self) -> bool {
-        matches!(self, Self::ClaimVolume(_) | Self::ReleaseVolume(_) | Self::Compare) || self.is_goodbye()
+        matches!(self, Self::ClaimVolume(_) | Self::ReleaseVolume(_) | Self::Compare | Self::Move { .. })
+            || self.is_goodbye()
     }
 
     /// Returns `true` if a node that was removed accepts it, too.

@@ -10,6 +10,7 @@ use alloc::vec::Vec;
 use crate::id::ServiceId;
 use crate::intent::Intent;
 use crate::intent::service::network::{Outside, PublishMode};
+use crate::mutation::{self, Mutation};
 use crate::name::Name;
 
 /// The numbers from which nodes choose where nobody named one: 30000 to 32767, as in Swarm.
@@ -77,6 +78,9 @@ pub fn ports(intent: &Intent) -> Ports {
     }
     let in_order = |mut claims: Vec<(bool, Claim)>| {
         claims.sort_by_key(|(returned, claim)| (*returned, claim.since_ms, claim.service));
+        if mutation::on(Mutation::PortStolen) {
+            claims.reverse();
+        }
         claims.into_iter().map(|(_, claim)| claim).collect()
     };
     ranked.into_iter().map(|(outside, claims)| (outside, in_order(claims))).collect()

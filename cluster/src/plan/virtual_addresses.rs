@@ -6,7 +6,7 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::net::{Ipv4Addr, Ipv6Addr};
 
-use crate::address::{Addresses, BLOCK_PREFIX_V4, BLOCK_PREFIX_V6, Block};
+use crate::address::{Addresses, BLOCK_PREFIX_V4, BLOCK_PREFIX_V6, Block, Pool};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::service::Service;
 use crate::intent::service::network::EndpointMode;
@@ -17,6 +17,7 @@ pub fn virtual_addresses<'a>(
     services: impl Iterator<Item = &'a Service> + Clone,
     blocks: &BTreeMap<NodeId, Block>,
     own: &Block,
+    pool: Pool,
 ) -> BTreeMap<ServiceId, Addresses> {
     let network = |address: Ipv4Addr| u32::from(address) >> (32 - BLOCK_PREFIX_V4);
     let of_nodes: BTreeSet<u32> = blocks.values().filter_map(|block| block.v4).map(network).collect();
@@ -24,19 +25,16 @@ pub fn virtual_addresses<'a>(
     let mut owners: BTreeMap<Ipv4Addr, (u64, ServiceId)> = BTreeMap::new();
     for service in with_one.clone() {
         let age = (service.created_ms, service.id);
-        let owner = owners.entry(v4(&service.id)).or_insert(age);
+        let owner = owners.entry(v4(&service.id, pool)).or_insert(age);
         *owner = age.min(*owner);
     }
     let addresses = |service: &Service| {
-        let v4 = v4(&service.id);
+        let v4 = v4(&service.id, pool);
         let has = owners.get(&v4).is_some_and(|(_, owner)| *owner == service.id) && !of_nodes.contains(&network(v4));
         (service.id, Addresses { v4: has.then_some(v4), v6: v6(&service.id, own) })
     };
     with_one.map(addresses).collect()
 }
-
-/// The network of all virtual IPv4 addresses, in the blocks that nodes take last.
-pub const NETWORK_V4: (Ipv4Addr, u8) = (Ipv4Addr::new(10, 112, 0, 0), 12);
 
 /// Returns the network of all virtual IPv6 addresses: in the shoal's own, where the bits of a node are all ones.
 pub fn network_v6(own: &Block) -> (Ipv6Addr, u8) {
@@ -47,10 +45,9 @@ pub fn network_v6(own: &Block) -> (Ipv6Addr, u8) {
 }
 
 /// Returns the IPv4 address that a service wants.
-fn v4(service: &ServiceId) -> Ipv4Addr {
+fn v4(service: &ServiceId, pool: Pool) -> Ipv4Addr {
     let [a, b, c, d, ..] = service.0;
-    let (network, prefix) = NETWORK_V4;
-    Ipv4Addr::from(u32::from(network) | u32::from_be_bytes([a, b, c, d]) >> prefix)
+    pool.virtual_address(u32::from_be_bytes([a, b, c, d]))
 }
 
 fn v6(service: &ServiceId, own: &Block) -> Ipv6Addr {
@@ -64,7 +61,6 @@ mod tests {
     use alloc::vec::Vec;
 
     use super::*;
-    use crate::address::{VIRTUAL_BLOCKS, block_v4};
 
     fn service(id: [u8; 16], created_ms: u64) -> Service {
         Service { id: ServiceId(id), created_ms, ..crate::plan::tests::service(1, "web", 1, 1) }
@@ -76,18 +72,18 @@ mod tests {
         let blocks = BTreeMap::new();
         let own = Block::derive(&[1; 32], &NodeId([1; 32]), Some(3));
         let services = [service(one, 20), service(other, 10), service([9; 16], 30)];
-        let found = virtual_addresses(services.iter(), &blocks, &own);
+        let found = virtual_addresses(services.iter(), &blocks, &own, Pool::default());
         let has_v4: Vec<bool> = services.iter().map(|service| found[&service.id].v4.is_some()).collect();
         assert_eq!(has_v4, [false, true, true]);
         let addresses: BTreeSet<Ipv6Addr> = found.values().map(|addresses| addresses.v6).collect();
         assert_eq!(addresses.len(), 3);
         assert!(addresses.iter().all(|address| !own.contains((*address).into())));
         let v4 = found[&ServiceId([9; 16])].v4.unwrap();
-        assert_eq!(NETWORK_V4.0, block_v4(VIRTUAL_BLOCKS.start));
-        assert_eq!(u32::from(v4) >> 20, u32::from(NETWORK_V4.0) >> 20);
+        assert_eq!(v4.octets(), [10, 112, 0x90, 0x90]);
 
         let taken = Block { v4: Some(Ipv4Addr::from(u32::from(v4) & !0xff)), ..own };
-        let found = virtual_addresses(services.iter(), &BTreeMap::from([(NodeId([1; 32]), taken)]), &own);
+        let found =
+            virtual_addresses(services.iter(), &BTreeMap::from([(NodeId([1; 32]), taken)]), &own, Pool::default());
         assert_eq!(found[&ServiceId([9; 16])].v4, None, "tasks of a node may have it");
     }
 }

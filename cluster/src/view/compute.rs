@@ -23,6 +23,7 @@ use crate::upgrade;
 /// Returns the present views.
 pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Instant, conflicts: Vec<Conflict>) -> Views {
     Views {
+        pool: planes.plan.pool,
         settled: rounds.settling() == Settling::Settled,
         majority: planes.membership.has_majority(),
         members: planes.membership.members().values().cloned().collect(),

@@ -5,7 +5,7 @@
 use serde_json::{Map, Value, json};
 use shoal_cluster::intent::object::BUILT_IN;
 use shoal_cluster::intent::service::Service;
-use shoal_cluster::plan::addresses::{Addresses, POOL_V4};
+use shoal_cluster::plan::addresses::Addresses;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, Views};
 
@@ -23,8 +23,8 @@ pub(super) fn names(views: &Views, service: &Service) -> Vec<String> {
 }
 
 /// Returns the first address with the prefix length of its network. Tools make a target of each that they are shown.
-pub(super) fn with_prefix(addresses: Addresses) -> String {
-    addresses.v4.map_or_else(|| format!("{}/{PREFIX_V6}", addresses.v6), |v4| format!("{v4}/{}", POOL_V4.1))
+pub(super) fn with_prefix(views: &Views, addresses: Addresses) -> String {
+    addresses.v4.map_or_else(|| format!("{}/{PREFIX_V6}", addresses.v6), |v4| format!("{v4}/{}", views.pool.prefix()))
 }
 
 /// Returns `NetworksAttachments` of a task. One that has ended has none: its address may be another's.
@@ -39,7 +39,7 @@ pub(super) fn of_task(views: &Views, service: &Service, task: &TaskView) -> Vec<
         let ipam = json!({ "Driver": { "Name": "default" }, "Configs": network.ipam?.config });
         Some(json!({
             "Network": { "ID": network.id, "Spec": spec, "DriverState": driver, "IPAMOptions": ipam },
-            "Addresses": [with_prefix(task.report.addresses)],
+            "Addresses": [with_prefix(views, task.report.addresses)],
         }))
     };
     names(views, service).iter().filter(|_| !task.report.state.is_final()).filter_map(attachment).collect()
@@ -53,7 +53,7 @@ pub(super) fn of_container(views: &Views, task: &TaskView) -> Map<String, Value>
     let endpoint = |name: String| {
         let endpoint = json!({
             "NetworkID": networks::id_of(views, &name), "EndpointID": task.report.id.to_string(), "MacAddress": "",
-            "IPAddress": text(addresses.v4.map(|v4| v4.to_string())), "IPPrefixLen": POOL_V4.1,
+            "IPAddress": text(addresses.v4.map(|v4| v4.to_string())), "IPPrefixLen": views.pool.prefix(),
             "Gateway": text(gateway.map(|v4| v4.to_string())),
             "GlobalIPv6Address": text(Some(addresses.v6.to_string())), "GlobalIPv6PrefixLen": PREFIX_V6,
         });
@@ -70,7 +70,7 @@ pub(super) fn containers_on(views: &Views, node: NodeId, network: &str) -> Value
         let (id, addresses) = (task.report.id.to_string(), task.report.addresses);
         let endpoint = json!({
             "Name": lookup::container_name(views, task), "EndpointID": id, "MacAddress": "",
-            "IPv4Address": addresses.v4.map(|_| with_prefix(addresses)).unwrap_or_default(),
+            "IPv4Address": addresses.v4.map(|_| with_prefix(views, addresses)).unwrap_or_default(),
             "IPv6Address": format!("{}/{PREFIX_V6}", addresses.v6),
         });
         (id, endpoint)

@@ -14,7 +14,7 @@ use shoal_cluster::NodeId;
 use shoal_cluster::intent::name::Name;
 use shoal_cluster::intent::node::Availability;
 use shoal_cluster::intent::verbatim::Verbatim;
-use shoal_cluster::plan::addresses::POOL_V4;
+use shoal_cluster::plan::addresses::Pool;
 use tokio::sync::{mpsc, oneshot};
 
 use super::body::Parsed;
@@ -49,6 +49,8 @@ pub struct Enter {
     pub endpoints: Endpoints,
     /// Whether it takes tasks at first.
     pub availability: Availability,
+    /// The pool of a new shoal, if it is not the one that the node was started with.
+    pub pool: Option<Pool>,
     /// The settings of a new shoal.
     pub settings: Verbatim,
     /// Takes the node's id once it acts, or why it does not.
@@ -95,9 +97,6 @@ pub(super) async fn init(
     if body.auto_lock_managers {
         body.spec.encryption_config.get_or_insert_default().auto_lock_managers = Some(true);
     }
-    if body.default_addr_pool.iter().any(|pool| *pool != format!("{}/{}", POOL_V4.0, POOL_V4.1)) {
-        return Err(ApiError::NotSupported("--default-addr-pool (DefaultAddrPool)".to_owned()));
-    }
     Ok(Json(enter(&node, body, None).await?.to_string()))
 }
 
@@ -129,9 +128,14 @@ async fn enter(node: &NodeHandle, body: EnterBody, join: Option<(Vec<String>, To
         data_path: reachable("DataPathAddr", &body.data_path_addr)?,
     };
     let (availability, settings) = (nodes::accept_availability(body.availability), swarm::accept(&body.spec)?);
+    let pool = match &body.default_addr_pool[..] {
+        [] => None,
+        [pool] => Some(pool.parse().map_err(|why| ApiError::BadRequest(format!("DefaultAddrPool: {why}")))?),
+        _ => return Err(ApiError::NotSupported("more than one --default-addr-pool (DefaultAddrPool)".to_owned())),
+    };
     let (answer, entered) = oneshot::channel();
     // The daemon listens no more once it has entered for somebody else.
-    let request = Enter { join, name: body.node_name, endpoints, availability, settings, answer };
+    let request = Enter { join, name: body.node_name, endpoints, availability, pool, settings, answer };
     daemon.send(request).await.map_err(|_| ApiError::PartOfOne)?;
     entered.await.map_err(|_| ApiError::PartOfOne)?.map_err(ApiError::Unavailable)
 }

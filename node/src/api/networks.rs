@@ -10,7 +10,6 @@ use serde_json::{Value, json};
 use shoal_cluster::intent::object::{BUILT_IN, Network as Made, NetworkSpec, ObjectName};
 use shoal_cluster::intent::service::ServiceSpec;
 use shoal_cluster::intent::verbatim::{VERBATIM_FORMAT, Verbatim};
-use shoal_cluster::plan::addresses::POOL_V4;
 use shoal_cluster::{Command, NewObject, ObjectId, Views, hash};
 
 use super::body::Parsed;
@@ -206,10 +205,7 @@ fn built_in(views: &Views) -> Network {
     let subnet = |subnet: String| IpamConfig { subnet: Some(subnet), ..IpamConfig::default() };
     // All blocks of a shoal share the first 32 bits; see `docs/protocol.md#addresses`.
     let prefix = u128::from(views.routes.own.v6) & !(u128::MAX >> 32);
-    let subnets = vec![
-        subnet(format!("{}/{}", POOL_V4.0, POOL_V4.1)),
-        subnet(format!("{}/32", std::net::Ipv6Addr::from(prefix))),
-    ];
+    let subnets = vec![subnet(views.pool.to_string()), subnet(format!("{}/32", std::net::Ipv6Addr::from(prefix)))];
     Network {
         name: Some(BUILT_IN.to_owned()),
         id: Some(built_in_id()),

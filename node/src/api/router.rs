@@ -17,9 +17,9 @@ use super::body::drain;
 use super::error::{ApiError, shown};
 use super::system::version_text;
 use super::{
-    API_VERSION, API_VERSION_MIN, NodeHandle, attach, conflicts, containers, data, disk, distribution, engine, events,
-    exec, images, logs, networks, nodes, plan, ports, rollouts, services, shoal, swarm, system, tasks, unsupported,
-    volumes,
+    API_VERSION, API_VERSION_MIN, NodeHandle, attach, conflicts, containers, data, disk, distribution, doctor, engine,
+    events, exec, images, logs, networks, nodes, plan, ports, rollouts, services, shoal, swarm, system, tasks,
+    unsupported, volumes,
 };
 use crate::commands::ApplyError;
 
@@ -105,6 +105,7 @@ fn of_the_shoal() -> Router<NodeHandle> {
         .route("/shoal/upgrade", post(shoal::hold_format))
         .route("/shoal/volumes/{name}", post(volumes::place))
         .route("/shoal/usage", get(shoal::usage))
+        .route("/shoal/doctor", get(doctor::examine))
         .route("/shoal/conflicts", get(conflicts::list))
         .route("/shoal/plan", get(plan::plan))
         .route("/shoal/ports", get(ports::troubles))

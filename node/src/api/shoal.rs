@@ -65,6 +65,11 @@ fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
     removed.into_iter().chain(copies).chain(unanswered(views, &node.about)).chain(own).collect()
 }
 
+/// Returns where others reach this node now.
+fn advertised(views: &Views, about: &NodeInfo) -> String {
+    views.member(&about.id).map_or_else(|| about.advertised.clone(), |own| own.meta.gossip.to_string())
+}
+
 /// Says what to type if no other member answers, as when all machines have come back with other addresses.
 fn unanswered(views: &Views, about: &NodeInfo) -> Option<String> {
     let is_missed = |member: &&Member| member.id != about.id && !views.removed.contains_key(&member.id);
@@ -118,7 +123,7 @@ pub(super) async fn join(State(node): State<NodeHandle>) -> Result<Json<Join>, A
     if tokens.manager.is_none() && tokens.worker.is_none() {
         return Err(ApiError::NotFound("this node holds no join tokens: ask a manager".to_owned()));
     }
-    Ok(Json(Join { seed: node.about.advertised.clone(), manager: tokens.manager, worker: tokens.worker }))
+    Ok(Json(Join { seed: advertised(&node.views(), &node.about), manager: tokens.manager, worker: tokens.worker }))
 }
 
 /// `GET /shoal/usage`: what tasks use, by their ids, as their nodes told last.
@@ -162,7 +167,7 @@ fn own(views: &Views, about: &NodeInfo) -> NodeStatus {
         rss_bytes: rss_bytes(),
         traffic: (about.traffic)(),
         data_dir: about.data_dir.display().to_string(),
-        advertised: about.advertised.clone(),
+        advertised: advertised(views, about),
         dns: about.dns.clone(),
     }
 }

@@ -7,7 +7,7 @@ use bollard::models::{ClusterInfo, ObjectVersion, SwarmSpec, TlsInfo, UnlockKeyR
 use serde_json::{Value, json};
 use shoal_cluster::intent::verbatim::Verbatim;
 use shoal_cluster::limits::TASK_HISTORY_PER_SLOT;
-use shoal_cluster::plan::addresses::{BLOCK_PREFIX_V4, POOL_V4};
+use shoal_cluster::plan::addresses::BLOCK_PREFIX_V4;
 use shoal_cluster::{Command, ServiceId, hash};
 
 use super::NodeHandle;
@@ -111,7 +111,7 @@ pub(super) fn cluster(node: &NodeHandle) -> ClusterInfo {
         tls_info: Some(TlsInfo { trust_root: Some(about.ca_pem.clone()), ..TlsInfo::default() }),
         root_rotation_in_progress: Some(false),
         data_path_port: views.member(&about.id).map(|own| own.meta.tunnel.port().into()),
-        default_addr_pool: Some(vec![format!("{}/{}", POOL_V4.0, POOL_V4.1)]),
+        default_addr_pool: Some(vec![views.pool.to_string()]),
         subnet_size: Some(u32::from(BLOCK_PREFIX_V4)),
     }
 }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use bollard::models::ServiceEndpointVirtualIps;
 use shoal_cluster::intent::service::Service;
 use shoal_cluster::plan::addresses::Addresses;
-use shoal_cluster::plan::virtual_addresses::virtual_addresses;
 use shoal_cluster::{ServiceId, Views};
 
 use super::{attachments, networks};
@@ -15,12 +14,12 @@ pub(super) struct VirtualAddresses(BTreeMap<ServiceId, Addresses>);
 
 impl VirtualAddresses {
     pub(super) fn of(views: &Views) -> Self {
-        Self(virtual_addresses(views.services.iter(), &views.blocks, &views.routes.own))
+        Self(views.virtual_addresses())
     }
 
     /// Returns that of a service for each of its networks, with the prefix length of the network.
     pub(super) fn show(&self, views: &Views, service: &Service) -> Option<Vec<ServiceEndpointVirtualIps>> {
-        let address = attachments::with_prefix(*self.0.get(&service.id)?);
+        let address = attachments::with_prefix(views, *self.0.get(&service.id)?);
         let on = |network: &String| ServiceEndpointVirtualIps {
             network_id: networks::id_of(views, network),
             addr: Some(address.clone()),

@@ -25,6 +25,7 @@ pub async fn run(args: &UpArgs) -> anyhow::Result<Option<ExitCode>> {
     let body = json!({
         "NodeName": args.name, "ListenAddr": args.listen, "AdvertiseAddr": args.advertise_addr,
         "RemoteAddrs": args.seed, "JoinToken": token,
+        "DefaultAddrPool": args.address_pool.map(|pool| [pool.to_string()]),
     });
     let (path, done) =
         if token.is_some() { ("/swarm/join", "joined the shoal") } else { ("/swarm/init", "founded a new shoal") };

@@ -116,10 +116,11 @@ fn command(order: &TaskOrder, entrypoint: Option<&[String]>, cmd: Option<&[Strin
 }
 
 /// Returns the resolver's configuration: the node's own DNS server, the zone for plain names, and what the service
-/// asks.
+/// asks; the host's domains unless it names its own.
 fn resolv_conf(server: Addresses, asked: &Dns) -> String {
     let server = server.iter().next().map_or_else(String::new, |address| format!("nameserver {address}\n"));
-    let search = [&[ZONE.to_owned()][..], &asked.search].concat().join(" ");
+    let domains = if asked.search.is_empty() { crate::host::search_domains() } else { asked.search.clone() };
+    let search = [&[ZONE.to_owned()][..], &domains].concat().join(" ");
     let options = if asked.options.is_empty() { OPTIONS.to_owned() } else { asked.options.join(" ") };
     format!("{server}search {search}\noptions {options}\n")
 }

@@ -13,6 +13,7 @@ use rcgen::{
 };
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use sha2::{Digest, Sha256};
+use shoal_cluster::address::Pool;
 use shoal_cluster::id::NodeId;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -51,12 +52,15 @@ impl Role {
     }
 }
 
-/// Makes a root CA: a new key and its self-signed certificate.
-pub(super) fn found_root() -> Result<(CertificateDer<'static>, KeyPair), IdentityError> {
+/// Makes a root CA: a new key and its self-signed certificate, which names the pool unless that is the default.
+pub(super) fn found_root(pool: Pool) -> Result<(CertificateDer<'static>, KeyPair), IdentityError> {
     let key = KeyPair::generate_for(&PKCS_ED25519)?;
     let short = super::token::base32(&Sha256::digest(key.public_key_raw())[..5]);
     let mut params = dated(ROOT_VALID);
     params.distinguished_name = super::name_of(&format!("shoal {short}"));
+    if pool != Pool::default() {
+        params.distinguished_name.push(DnType::LocalityName, pool.to_string());
+    }
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok((params.self_signed(&key)?.der().clone(), key))
@@ -116,6 +120,13 @@ fn key_in(certificate: &X509Certificate<'_>) -> Option<[u8; 32]> {
         return None;
     }
     key.subject_public_key.data.as_ref().try_into().ok()
+}
+
+/// Returns the pool of the shoal with this root.
+pub fn pool_of(root: &CertificateDer<'_>) -> Pool {
+    let named =
+        || X509Certificate::from_der(root).ok()?.1.subject().iter_locality().next()?.as_str().ok()?.parse().ok();
+    named().unwrap_or_default()
 }
 
 /// Returns the role in a leaf that TLS has verified.

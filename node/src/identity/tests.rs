@@ -15,7 +15,7 @@ use super::*;
 
 fn founded() -> (tempfile::TempDir, Identity) {
     let data = tempfile::tempdir().expect("tempdir");
-    let identity = Identity::found(data.path(), "one").expect("founds");
+    let identity = Identity::found(data.path(), "one", Default::default()).expect("founds");
     (data, identity)
 }
 
@@ -176,11 +176,11 @@ fn a_missing_file_is_unreadable_and_a_missing_identity_is_missing() {
 #[test]
 fn an_identity_is_not_overwritten_and_state_without_one_is_not_adopted() {
     let (data, _) = founded();
-    assert!(matches!(Identity::found(data.path(), "again"), Err(IdentityError::Exists { .. })));
+    assert!(matches!(Identity::found(data.path(), "again", Default::default()), Err(IdentityError::Exists { .. })));
     let orphan = tempfile::tempdir().expect("tempdir");
     fs::create_dir(orphan.path().join("state")).expect("mkdir");
     fs::write(orphan.path().join("state/log"), b"old").expect("write");
-    assert!(matches!(Identity::found(orphan.path(), "x"), Err(IdentityError::Orphaned { .. })));
+    assert!(matches!(Identity::found(orphan.path(), "x", Default::default()), Err(IdentityError::Orphaned { .. })));
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn a_crash_before_the_identity_was_complete_leaves_none() {
     fs::create_dir(data.path().join("identity.new")).expect("mkdir");
     fs::write(data.path().join("identity.new/node.key"), b"half").expect("write");
     assert!(matches!(Identity::load(data.path()), Err(IdentityError::Missing { .. })));
-    Identity::found(data.path(), "one").expect("founds over the rest");
+    Identity::found(data.path(), "one", Default::default()).expect("founds over the rest");
     Identity::load(data.path()).expect("loads");
 }
 

@@ -98,6 +98,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
     let images =
         if nodes.is_empty() { BTreeMap::new() } else { BTreeMap::from([(format!("web:1@{}", image()), nodes)]) };
     Views {
+        pool: Default::default(),
         node_times: Default::default(),
         settings: Default::default(),
         upgrade: Default::default(),

@@ -61,7 +61,7 @@ pub(super) async fn serve(
             places.tell(&present.service, from.ip(), FULL);
             continue;
         };
-        turn = turn.wrapping_add(1);
+        turn = present.turn(from.ip(), turn.wrapping_add(1));
         let backends = backends.clone();
         connections.spawn(async move {
             if let Ok((address, task)) = timeout(PATIENCE, connect(&backends, turn)).await {

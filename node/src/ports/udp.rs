@@ -105,7 +105,7 @@ impl Flows {
             self.places.tell(&backends.service, client, FULL);
             return None;
         };
-        self.turn = self.turn.wrapping_add(1);
+        self.turn = backends.turn(client, self.turn.wrapping_add(1));
         let task = backends.offers(self.turn).next()?;
         let begun = Flow::begin(Arc::clone(socket), way, task, place).await;
         begun.inspect_err(|error| tracing::debug!(%error, %task, "cannot talk to a task")).ok()

@@ -18,6 +18,10 @@ use shoal_cluster::view::TaskView;
 const ALLOW_LABEL: &str = "shoal.allow";
 /// The label that says whether tasks on the node that a client reached come before all others: `on` or `off`.
 const PREFER_LOCAL_LABEL: &str = "shoal.prefer-local";
+/// The label that says whether all connections from one address go to one task.
+const SESSIONS_LABEL: &str = "shoal.sticky";
+/// The label that says whether tasks listen on IPv6.
+const IPV6_LABEL: &str = "shoal.ipv6";
 /// How many tasks one connection is offered to at most.
 const OFFERS_MAX: usize = 8;
 
@@ -29,6 +33,7 @@ pub(super) struct Backends {
     /// Its healthy tasks; the first so many come before the others.
     tasks: Vec<SocketAddr>,
     first: usize,
+    has_sessions: bool,
     /// The addresses of all that run, those included that get nothing new; absent while the node has not heard of all.
     live: Option<BTreeSet<IpAddr>>,
     /// The networks that clients may come from; any if that is not said.
@@ -40,7 +45,14 @@ impl Backends {
     #[cfg(test)]
     pub(super) fn to(tasks: &[SocketAddr]) -> Self {
         let service = "web".to_owned();
-        Self { service, tasks: tasks.to_vec(), first: tasks.len(), live: Some(BTreeSet::new()), allowed: None }
+        Self {
+            service,
+            tasks: tasks.to_vec(),
+            first: tasks.len(),
+            has_sessions: false,
+            live: Some(BTreeSet::new()),
+            allowed: None,
+        }
     }
 
     /// Returns `true` if a client may come from this address.
@@ -52,6 +64,13 @@ impl Backends {
     /// Returns `true` if clients may come from anywhere.
     pub(super) fn is_for_all(&self) -> bool {
         self.allowed.is_none()
+    }
+
+    /// Returns the number of a client for [`Self::offers`]: the `next` one, unless it is to keep its task.
+    pub(super) fn turn(&self, client: IpAddr, next: usize) -> usize {
+        let choice = if self.first > 0 { self.first } else { self.tasks.len() };
+        let rank = |place: &usize| shoal_overlay::session_rank(client.to_canonical(), self.tasks[*place].ip());
+        self.has_sessions.then(|| (0..choice).max_by_key(rank)).flatten().unwrap_or(next)
     }
 
     /// Returns the tasks to which the client with this number is offered, in order: each in turn comes first.
@@ -100,6 +119,7 @@ pub(super) fn wanted(views: &Views) -> BTreeMap<Outside, Backends> {
         let backends = Backends {
             service: service.spec.name.to_string(),
             first: first.len(),
+            has_sessions: has_sessions(&service.spec.labels),
             tasks: first.into_iter().chain(others).filter_map(at).collect(),
             live: views.settled.then(|| live.collect()),
             // A list that cannot be read lets nobody in.
@@ -111,7 +131,7 @@ pub(super) fn wanted(views: &Views) -> BTreeMap<Outside, Backends> {
 }
 
 /// Returns the tasks of a service, by which the views are in order.
-fn tasks_of(views: &Views, service: ServiceId) -> &[TaskView] {
+pub fn tasks_of(views: &Views, service: ServiceId) -> &[TaskView] {
     let first = views.tasks.partition_point(|task| task.report.service < service);
     let count = views.tasks[first..].partition_point(|task| task.report.service == service);
     &views.tasks[first..first + count]
@@ -119,7 +139,21 @@ fn tasks_of(views: &Views, service: ServiceId) -> &[TaskView] {
 
 /// Returns `true` if tasks on the node that a client reached come before all others, by the labels of their service.
 pub fn prefers_local(labels: &BTreeMap<String, String>) -> bool {
-    labels.get(PREFER_LOCAL_LABEL).is_some_and(|value| value == "on")
+    switch(labels, PREFER_LOCAL_LABEL) == Some(true)
+}
+
+/// Returns `true` if all connections from one address go to one task.
+pub fn has_sessions(labels: &BTreeMap<String, String>) -> bool {
+    switch(labels, SESSIONS_LABEL) == Some(true)
+}
+
+/// Returns whether tasks listen on IPv6, if their service says.
+pub fn listens_on_ipv6(labels: &BTreeMap<String, String>) -> Option<bool> {
+    switch(labels, IPV6_LABEL)
+}
+
+fn switch(labels: &BTreeMap<String, String>, label: &str) -> Option<bool> {
+    labels.get(label).filter(|value| ["on", "off"].contains(&value.as_str())).map(|value| value == "on")
 }
 
 fn allowed(labels: &BTreeMap<String, String>) -> Option<Result<Vec<IpNet>, String>> {
@@ -137,10 +171,12 @@ fn allowed(labels: &BTreeMap<String, String>) -> Option<Result<Vec<IpNet>, Strin
 /// Which label, and what is wrong with it.
 pub fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), (&'static str, String)> {
     allowed(labels).transpose().map_err(|reason| (ALLOW_LABEL, reason))?;
-    match labels.get(PREFER_LOCAL_LABEL).map(String::as_str) {
-        None | Some("on" | "off") => Ok(()),
-        Some(other) => Err((PREFER_LOCAL_LABEL, format!("{other:?} is neither on nor off"))),
-    }
+    [PREFER_LOCAL_LABEL, SESSIONS_LABEL, IPV6_LABEL].into_iter().try_for_each(|label| {
+        match (labels.get(label), switch(labels, label)) {
+            (Some(other), None) => Err((label, format!("{other:?} is neither on nor off"))),
+            _ => Ok(()),
+        }
+    })
 }
 
 #[cfg(test)]

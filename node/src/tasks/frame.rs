@@ -38,6 +38,8 @@ pub(super) enum StreamRequest {
     Exec(Box<ExecRequest>),
     Task(TaskId, TaskRequest),
     Attach(AttachRequest),
+    /// From format 4 on.
+    Examine,
 }
 
 /// The answer to [`StreamRequest::Exec`] and [`StreamRequest::Attach`] (the process) and [`StreamRequest::Task`]; logs
@@ -47,6 +49,8 @@ pub(super) enum Reply {
     Started(i32),
     Response(TaskResponse),
     Failed(TaskError),
+    /// To [`StreamRequest::Examine`].
+    Findings(Vec<String>),
 }
 
 /// One frame. The first four go to the task's node, the others come from it.

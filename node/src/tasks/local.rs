@@ -34,12 +34,14 @@ const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 pub struct LocalTasks {
     runtime: Runtime,
     health: Arc<HealthStates>,
+    /// None while the node is in no shoal.
+    doctor: Option<crate::doctor::Doctor>,
 }
 
 impl LocalTasks {
     /// Gives access to the containers of this runtime, with their `health`.
-    pub fn new(runtime: Runtime, health: Arc<HealthStates>) -> Self {
-        Self { runtime, health }
+    pub fn new(runtime: Runtime, health: Arc<HealthStates>, doctor: Option<crate::doctor::Doctor>) -> Self {
+        Self { runtime, health, doctor }
     }
 
     async fn respond(self, task: TaskId, request: TaskRequest) -> Result<TaskResponse, TaskError> {
@@ -119,6 +121,14 @@ impl LocalTasks {
 }
 
 impl Tasks for LocalTasks {
+    fn examine(&self) -> BoxFuture<'static, Result<Vec<String>, TaskError>> {
+        let doctor = self.doctor.clone();
+        let examined = tokio::task::spawn_blocking(move || doctor.map_or(Ok(Vec::new()), |doctor| doctor.examine()));
+        Box::pin(async {
+            async { examined.await? }.await.map_err(|why| TaskError::Refused(format!("cannot ping: {why}")))
+        })
+    }
+
     fn logs(&self, request: LogRequest) -> mpsc::Receiver<LogEvent> {
         logs::read(&self.runtime, request)
     }

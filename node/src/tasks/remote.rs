@@ -112,7 +112,7 @@ impl RemoteTasks {
         match self.read_reply(&mut reading, within).await? {
             Reply::Response(response) => Ok(response),
             Reply::Failed(error) => Err(error),
-            Reply::Started(_) => Err(lost(io::ErrorKind::InvalidData.into())),
+            Reply::Started(_) | Reply::Findings(_) => Err(lost(io::ErrorKind::InvalidData.into())),
         }
     }
 
@@ -121,7 +121,7 @@ impl RemoteTasks {
         let pid = match self.read_reply(&mut reading, Some(ANSWER_TIMEOUT)).await? {
             Reply::Started(pid) => pid,
             Reply::Failed(error) => return Err(error),
-            Reply::Response(_) => return Err(lost(io::ErrorKind::InvalidData.into())),
+            Reply::Response(_) | Reply::Findings(_) => return Err(lost(io::ErrorKind::InvalidData.into())),
         };
         let (input, received) = mpsc::channel(WAITING_MAX);
         let (sender, output) = mpsc::channel(WAITING_MAX);
@@ -161,6 +161,18 @@ impl RemoteTasks {
 }
 
 impl Tasks for RemoteTasks {
+    fn examine(&self) -> BoxFuture<'static, Result<Vec<String>, TaskError>> {
+        let remote = self.clone();
+        Box::pin(async move {
+            let (mut reading, _writing) = remote.open(StreamRequest::Examine).await?;
+            match remote.read_reply(&mut reading, Some(2 * OPEN_TIMEOUT)).await? {
+                Reply::Findings(findings) => Ok(findings),
+                Reply::Failed(error) => Err(error),
+                Reply::Started(_) | Reply::Response(_) => Err(lost(io::ErrorKind::InvalidData.into())),
+            }
+        })
+    }
+
     fn logs(&self, request: LogRequest) -> mpsc::Receiver<LogEvent> {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
         let remote = self.clone();

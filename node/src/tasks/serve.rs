@@ -59,7 +59,7 @@ async fn serve_request(stream: Stream, tasks: &dyn Tasks, refusal: Option<TaskEr
     if let Some(error) = refusal {
         let refused = match request {
             StreamRequest::Logs(_) => Frame::Log(LogEvent::Failed(error)),
-            StreamRequest::Exec(_) | StreamRequest::Attach(_) | StreamRequest::Task(..) => {
+            StreamRequest::Exec(_) | StreamRequest::Attach(_) | StreamRequest::Task(..) | StreamRequest::Examine => {
                 Frame::Reply(Box::new(Reply::Failed(error)))
             }
         };
@@ -69,6 +69,10 @@ async fn serve_request(stream: Stream, tasks: &dyn Tasks, refusal: Option<TaskEr
             StreamRequest::Logs(request) => logs(tasks, request, &mut reading, &mut writing).await?,
             StreamRequest::Exec(request) => serve_session(tasks.exec(*request).await, reading, &mut writing).await?,
             StreamRequest::Attach(request) => serve_session(tasks.attach(request).await, reading, &mut writing).await?,
+            StreamRequest::Examine => {
+                let reply = tasks.examine().await.map_or_else(Reply::Failed, Reply::Findings);
+                frame::write(&mut writing, &Frame::Reply(Box::new(reply))).await?;
+            }
             StreamRequest::Task(task, request) => {
                 let waits = request == TaskRequest::Wait;
                 let answered = tasks.request(task, request);

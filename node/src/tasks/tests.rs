@@ -57,6 +57,10 @@ impl Scripted {
 }
 
 impl Tasks for Scripted {
+    fn examine(&self) -> BoxFuture<'static, Result<Vec<String>, TaskError>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
     fn logs(&self, request: LogRequest) -> mpsc::Receiver<LogEvent> {
         let (sender, receiver) = mpsc::channel(1);
         if let Some(error) = self.refusal.clone() {

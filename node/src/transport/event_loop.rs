@@ -4,7 +4,6 @@
 //! streams for who asked. Messages do not pass through it.
 
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,6 +22,7 @@ use tracing::{debug, error, info};
 
 use super::counted::Counters;
 use super::door;
+use super::failure::{is_refusal, reason_of};
 use super::handshake::{Handshake, multiaddress};
 use super::message::{SendQueue, read_messages, write_messages};
 use super::peer_state::PeerState;
@@ -118,7 +118,7 @@ impl EventLoop {
 
     async fn handle_command(&mut self, command: TransportCommand) {
         match command {
-            TransportCommand::SetAddresses(addresses) => self.set_addresses(addresses),
+            TransportCommand::SetAddresses(addresses) => self.set_addresses(addresses).await,
             TransportCommand::Dial(address) => self.dial_seed(address),
             TransportCommand::Listen(address) => super::listen_too(&mut self.swarm, address),
             TransportCommand::Close(node) => self.close(node, true).await,
@@ -129,8 +129,12 @@ impl EventLoop {
         }
     }
 
-    fn set_addresses(&mut self, addresses: BTreeMap<NodeId, Vec<SocketAddr>>) {
-        self.addresses = addresses;
+    async fn set_addresses(&mut self, addresses: BTreeMap<NodeId, Vec<SocketAddr>>) {
+        for (node, before) in std::mem::replace(&mut self.addresses, addresses) {
+            if self.addresses.get(&node).is_some_and(|now| before.iter().all(|old| !now.contains(old))) {
+                self.abandon(node, &before).await;
+            }
+        }
         let now = Instant::now();
         let (known, shared) = (&self.addresses, &self.shared);
         self.peers.retain(|node, state| {
@@ -140,6 +144,26 @@ impl EventLoop {
             }
             keep
         });
+    }
+
+    /// Closes the connections to addresses that a peer has left: they would take minutes to fail.
+    async fn abandon(&mut self, node: NodeId, left: &[SocketAddr]) {
+        let Some(state) = self.peers.get_mut(&node) else { return };
+        if state.connections.iter().all(|(_, address)| left.contains(address)) {
+            return self.close(node, true).await;
+        }
+        let dead: Vec<_> = state.connections.extract_if(.., |(_, address)| left.contains(address)).collect();
+        for (connection, _) in dead {
+            self.swarm.close_connection(connection);
+            self.start_writer(node);
+        }
+    }
+
+    /// Has messages for a peer written to its newest connection.
+    fn start_writer(&mut self, node: NodeId) {
+        let Some(state) = self.peers.get_mut(&node) else { return };
+        let writing = write_messages(node, state.queue.clone(), self.internal.0.clone(), self.shared.counters.clone());
+        state.writer.replace(self.tasks.spawn(writing)).inspect(|before| before.abort());
     }
 
     fn dial_seed(&mut self, address: SocketAddr) {
@@ -251,9 +275,7 @@ impl EventLoop {
             door::dismiss(node, self.internal.0.clone());
         }
         if first {
-            let (queue, commands, counters) =
-                (state.queue.clone(), self.internal.0.clone(), self.shared.counters.clone());
-            state.writer = Some(self.tasks.spawn(write_messages(node, queue, commands, counters)));
+            self.start_writer(node);
             debug!(%node, %address, dialled = point.is_dialer(), "connected");
             self.emit(TransportEvent::Connected(node, address)).await;
         }
@@ -353,45 +375,4 @@ impl Behaviour {
     pub(super) fn new(limits: libp2p::connection_limits::Behaviour) -> Self {
         Self { streams: Streams::default(), limits }
     }
-}
-
-/// Returns `true` if the failure shows that the node's process is not there: nobody listens, or another node does.
-fn is_refusal(error: &DialError) -> bool {
-    match error {
-        DialError::WrongPeerId { .. } => true,
-        DialError::Transport(failures) => {
-            !failures.is_empty() && failures.iter().all(|(_, failure)| causes(failure).any(is_connection_refused))
-        }
-        DialError::LocalPeerId { .. }
-        | DialError::NoAddresses
-        | DialError::DialPeerConditionFalse(_)
-        | DialError::Aborted
-        | DialError::Denied { .. } => false,
-    }
-}
-
-fn is_connection_refused(error: &(dyn Error + 'static)) -> bool {
-    error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
-}
-
-/// Returns the innermost causes of a failed dial, in words.
-fn reason_of(error: &DialError) -> String {
-    match error {
-        DialError::Transport(failures) => {
-            let innermost = |failure| causes(failure).last().map(ToString::to_string);
-            let reasons: Vec<String> = failures.iter().filter_map(|(_, failure)| innermost(failure)).collect();
-            reasons.join(", ")
-        }
-        other => other.to_string(),
-    }
-}
-
-/// Returns an error and all its sources.
-fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    let mut next = Some(error);
-    std::iter::from_fn(move || {
-        let error = next?;
-        next = error.source();
-        Some(error)
-    })
 }

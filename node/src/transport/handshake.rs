@@ -229,7 +229,7 @@ impl Handshake {
     /// Returns `true` if this node's identity runs since before this process began at this address, where a peer says
     /// that this node listens. Mostly it has moved, and nobody is there.
     pub(super) async fn runs_elsewhere(&self, listed: Option<SocketAddr>) -> bool {
-        let Some(there) = listed.filter(|there| Some(*there) != self.copies.listed(&self.node)) else { return false };
+        let Some(there) = listed.filter(|there| !self.copies.is_own(&self.node, *there)) else { return false };
         let hello = self.hello(None);
         let found = ask(self.gossip_client.clone(), there, hello).await;
         // Behind a translated address this node may meet itself.

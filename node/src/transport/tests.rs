@@ -63,7 +63,7 @@ impl Node {
 
     pub(crate) fn founder() -> Self {
         let data = tempfile::tempdir().expect("tempdir");
-        Self::start(Identity::found(data.path(), "founder").expect("founds"), data)
+        Self::start(Identity::found(data.path(), "founder", Default::default()).expect("founds"), data)
     }
 
     /// Joins by the real exchange and starts.

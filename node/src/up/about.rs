@@ -2,13 +2,13 @@
 
 use std::io::IsTerminal;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use shoal_cluster::intent::name::Name;
-use shoal_overlay::Overlay;
 
 use super::UpArgs;
 use crate::api::{self, NodeInfo, Tokens};
+use crate::doctor::Doctor;
+use crate::executor::Executor;
 use crate::identity::Identity;
 use crate::identity::authority;
 use crate::timestamp::now_ms;
@@ -21,9 +21,9 @@ pub(super) fn about(
     advertised: SocketAddr,
     dns: Vec<SocketAddr>,
     transport: &Transport,
-    overlay: &Arc<Overlay>,
+    executor: &Executor,
 ) -> anyhow::Result<NodeInfo> {
-    let (transport, overlay) = (transport.clone(), Arc::clone(overlay));
+    let (transport, doctor) = (transport.clone(), Doctor::of(executor));
     let token = |role| identity.token(role).map(|token| token.to_string());
     Ok(NodeInfo {
         id: identity.node_id(),
@@ -39,7 +39,7 @@ pub(super) fn about(
         tokens: Tokens { manager: token(authority::Role::Manager), worker: token(authority::Role::Worker) },
         data_key: identity.data_key().clone(),
         traffic: Box::new(move || traffic(&transport)),
-        packets: Box::new(move || overlay.warnings()),
+        packets: Box::new(move || doctor.warnings()),
     })
 }
 

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Args;
+use shoal_cluster::address::Pool;
 use shoal_cluster::intent::name::Name;
 use shoal_cluster::limits::LABEL_BYTES_MAX;
 use shoal_dns::Network;
@@ -43,6 +44,9 @@ pub struct UpArgs {
     /// Address at which other nodes reach this one [default: the listen address, or the one that routes to the seed].
     #[arg(long, env = "SHOAL_ADVERTISE_ADDR", value_name = "ADDRESS")]
     pub advertise_addr: Option<IpAddr>,
+    /// IPv4 network for the tasks of all nodes, used when the shoal is founded [default: 10.64.0.0/10].
+    #[arg(long, env = "SHOAL_ADDRESS_POOL", value_name = "CIDR")]
+    pub address_pool: Option<Pool>,
     /// Address for DNS queries of this host (repeat for several); port 0 takes a free one.
     #[arg(
         long,

@@ -9,6 +9,9 @@ use tokio::sync::watch;
 
 use crate::identity::admission::MemberDirectory;
 
+/// Releases before this format know the default pool only.
+const FORMAT_OF_POOLS: u16 = 4;
+
 /// The members in the views.
 pub(super) struct ViewsDirectory {
     /// The node itself, which comes first among the members.
@@ -35,6 +38,7 @@ impl MemberDirectory for ViewsDirectory {
     }
 
     fn format(&self) -> u16 {
-        self.views.borrow().upgrade.in_force
+        let views = self.views.borrow();
+        views.upgrade.in_force.max(if views.pool == Default::default() { 0 } else { FORMAT_OF_POOLS })
     }
 }

@@ -70,7 +70,7 @@ async fn identify(args: &UpArgs, asked: &Enter) -> anyhow::Result<Identity> {
     enter::check_port(&args)?;
     let name = asked.name.clone().or(args.name.clone()).unwrap_or_else(host::name);
     let identity = match &asked.join {
-        None => Identity::found(&args.data_dir, name.as_str())?,
+        None => enter::found(&args, name.as_str(), asked.pool.or(args.address_pool))?,
         Some((seeds, token)) => {
             let (key, mut telling) = (NodeKey::generate(), (false, format!("{} does not answer", seeds.join(", "))));
             // A refusal says more than a port at which nobody listens.
@@ -157,7 +157,7 @@ fn handle(args: &UpArgs, (images, runtime): &parts::Stores, standing: Standing) 
     let images = Arc::new(Images::new(id, Arc::clone(images), None, registries, views.clone(), list));
     let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the notes on health")?);
     let volumes = Arc::new(Volumes::open(data.join("volumes")).context("cannot open the volumes")?);
-    let tasks: Arc<dyn Tasks> = Arc::new(LocalTasks::new(runtime.clone(), Arc::clone(&health)));
+    let tasks: Arc<dyn Tasks> = Arc::new(LocalTasks::new(runtime.clone(), Arc::clone(&health), None));
     let about = NodeInfo {
         id,
         name,

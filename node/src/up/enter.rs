@@ -5,6 +5,8 @@
 use std::net::{TcpListener, UdpSocket};
 
 use anyhow::Context;
+use shoal_cluster::address::Pool;
+use shoal_overlay::HostNetworks;
 
 use super::{UpArgs, stop, token};
 use crate::error_chain::chain;
@@ -32,7 +34,7 @@ pub(super) async fn by_flags(args: &UpArgs) -> anyhow::Result<Option<(Identity, 
     let token = token::to_join(args)?;
     check_port(args)?;
     let name = args.name.clone().unwrap_or_else(host::name);
-    let Some(token) = token else { return Ok(Some((Identity::found(&args.data_dir, name.as_str())?, true))) };
+    let Some(token) = token else { return Ok(Some((found(args, name.as_str(), args.address_pool)?, true))) };
     let key = NodeKey::generate();
     let admitted = tokio::select! {
         admitted = admission::join_any(&args.seed, &token, &key, name.as_str(), |seed, error| {
@@ -41,6 +43,14 @@ pub(super) async fn by_flags(args: &UpArgs) -> anyhow::Result<Option<(Identity, 
         () = stop::told_to_stop() => anyhow::bail!("stopped before a seed admitted this node"),
     };
     Ok(Some((Identity::adopt(&args.data_dir, name.as_str(), key, &admitted)?, false)))
+}
+
+/// Founds a shoal, unless the pool that was chosen for it is in use on this host.
+pub(super) fn found(args: &UpArgs, name: &str, pool: Option<Pool>) -> anyhow::Result<Identity> {
+    if let Some(overlap) = pool.and_then(|pool| HostNetworks::read(pool, &args.interface).overlap()) {
+        anyhow::bail!("{overlap}: choose a pool that none of your machines uses");
+    }
+    Ok(Identity::found(&args.data_dir, name, pool.unwrap_or_default())?)
 }
 
 /// Refuses if the node's port cannot be had.

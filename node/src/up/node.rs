@@ -10,7 +10,7 @@ use shoal_cluster::membership::member::{Contacts, NodeMeta, Role};
 use shoal_cluster::{Cluster, Config, Views, record};
 use shoal_dns::DnsServer;
 use shoal_images::registry::Registries;
-use shoal_overlay::Overlay;
+use shoal_overlay::HostNetworks;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -19,14 +19,15 @@ use super::copy::RunsElsewhere;
 use super::directory::ViewsDirectory;
 use super::names::LastNames;
 use super::seeds::Seeds;
-use super::{UpArgs, about, parts, restart, stop};
+use super::{UpArgs, about, address, parts, restart, stop};
 use crate::api::{self, NodeHandle, NodeInfo, Standing};
 use crate::commands::CommandRequest;
 use crate::copies::Copies;
+use crate::doctor::Doctor;
 use crate::driver::{Clock, Driver, Inputs};
 use crate::executor::health::HealthStates;
 use crate::executor::{self, Executor};
-use crate::identity::{Identity, admission};
+use crate::identity::{Identity, admission, authority};
 use crate::images::{self, ImageSources, Images};
 use crate::lease::Lease;
 use crate::ports::Ports;
@@ -74,18 +75,16 @@ impl Node {
         records.iter().try_for_each(|record| record::check_format(record))?;
         let epoch = store.bump_epoch()?;
         let (joiners, admissions) = admission::channel();
-        let copies = Arc::new(Copies::default());
-        let (transport, events) = Transport::start(&identity, args.listen, joiners, Arc::clone(&copies))?;
+        let (copies, (listen, address)) = (Arc::new(Copies::default()), address::choose(args, &identity));
+        let (transport, events) = Transport::start(&identity, listen, joiners, Arc::clone(&copies))?;
         let data = directory.path();
         args.endpoints.listen.iter().filter(|_| identity.role() == Role::Manager).for_each(|at| transport.listen(*at));
         let overlay = Arc::new(parts::start_overlay(args, &identity, transport.listen_address())?);
         restart::take_interface();
         let dns_addresses = listen_for_names(&dns, &args.dns_listen).await?;
 
-        let meta = describe(args, &identity, &transport, &overlay)?;
-        let (advertised, clock) = (meta.gossip, Clock::start());
-        let own = identity.node_id();
-        let config = Config::new(identity.ca_fingerprint(), epoch, meta, contacts_of(&identity), identity.signer()?);
+        let advertised = SocketAddr::new(address, transport.listen_address().port());
+        let (own, clock, config) = (identity.node_id(), Clock::start(), configure(args, &identity, epoch, advertised)?);
         let core = Cluster::restore(own, config, random(), clock.now(), records.into_iter())?;
 
         transport.set_listed([(own, advertised)].into());
@@ -132,10 +131,11 @@ impl Node {
         let targets = Targets { own, transport: transport.clone(), overlay, dns, ports: Arc::clone(&ports) };
         tokio::spawn(reconcile::run(targets, last.fill(views.clone())));
         tokio::spawn(Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
+        tokio::spawn(address::follow(address, transport.clone(), commands.clone()));
         let usage = usage::watch(&executor);
         let inputs = Inputs { transport: events, tasks: happened, images: listed, usage, commands: requests };
         let driver = tokio::sync::Mutex::new(tokio::spawn(driver.run(inputs)));
-        let about = about::about(args, &identity, advertised, dns_addresses, &transport, &executor.overlay)?;
+        let about = about::about(args, &identity, advertised, dns_addresses, &transport, &executor)?;
         let ((leave, leaves), shared) = (mpsc::channel(1), (health, volumes, copies, ports));
         let handle = handle(views, (commands, Standing::Member(leave)), about, &images, shared, task_router);
         let events = Arc::clone(&handle.events);
@@ -158,13 +158,17 @@ impl Node {
     }
 }
 
+fn configure(args: &UpArgs, identity: &Identity, epoch: u64, address: SocketAddr) -> anyhow::Result<Config> {
+    let (meta, pool) = (describe(args, identity, address)?, authority::pool_of(identity.ca()));
+    if let Some(asked) = args.address_pool.filter(|asked| *asked != pool) {
+        tracing::warn!("--address-pool {asked} has no effect: this shoal was founded with {pool}, and keeps it");
+    }
+    let config = Config::new(identity.ca_fingerprint(), epoch, meta, contacts_of(identity), identity.signer()?);
+    Ok(Config { pool, shunned_blocks: HostNetworks::read(pool, &args.interface).blocks(pool), ..config })
+}
+
 /// Returns what this node tells all others of itself.
-fn describe(args: &UpArgs, identity: &Identity, transport: &Transport, overlay: &Overlay) -> anyhow::Result<NodeMeta> {
-    let listen = transport.listen_address();
-    let address = args.advertise_addr.unwrap_or_else(|| {
-        let seed = || args.seed.iter().find_map(|seed| seed.parse().ok());
-        if listen.ip().is_unspecified() { host::address(seed()) } else { listen.ip() }
-    });
+fn describe(args: &UpArgs, identity: &Identity, address: SocketAddr) -> anyhow::Result<NodeMeta> {
     let label_bytes: usize = args.label.iter().map(|(key, value)| key.len() + value.len()).sum();
     anyhow::ensure!(
         label_bytes <= ENGINE_LABELS_BYTES_MAX,
@@ -172,9 +176,9 @@ fn describe(args: &UpArgs, identity: &Identity, transport: &Transport, overlay: 
          them; use node labels (`shoal node update --label-add`) for the rest"
     );
     Ok(NodeMeta {
-        tunnel: SocketAddr::new(args.endpoints.data_path.unwrap_or(address), overlay.listen_address().port()),
+        tunnel: SocketAddr::new(args.endpoints.data_path.unwrap_or(address.ip()), address.port()),
         labels: args.label.iter().cloned().collect(),
-        ..of_this_host(Name::new(identity.name())?, SocketAddr::new(address, listen.port()), identity.role())
+        ..of_this_host(Name::new(identity.name())?, address, identity.role())
     })
 }
 
@@ -208,7 +212,8 @@ fn run_images(images: &Arc<Images>, high_water: u8) {
 /// Lets managers ask for this node's tasks, and returns the way to those of all nodes.
 fn serve_tasks(executor: &Executor, transport: &Transport) -> TaskRouter {
     let health = Arc::clone(&executor.health);
-    let local: Arc<dyn Tasks> = Arc::new(tasks::LocalTasks::new(executor.runtime.clone(), health));
+    let local: Arc<dyn Tasks> =
+        Arc::new(tasks::LocalTasks::new(executor.runtime.clone(), health, Some(Doctor::of(executor))));
     tasks::serve(executor.node, transport, Arc::clone(&local), executor.views.clone());
     tasks::router(executor.node, local, transport.clone(), executor.views.clone())
 }

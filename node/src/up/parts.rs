@@ -11,7 +11,7 @@ use shoal_overlay::{Overlay, OverlayConfig};
 
 use super::UpArgs;
 use crate::executor;
-use crate::identity::authority::node_id_of;
+use crate::identity::authority::{node_id_of, pool_of};
 use crate::identity::{self, Identity};
 
 /// What a node has with and without a shoal.
@@ -36,13 +36,15 @@ pub(super) async fn open_runtime(args: &UpArgs, data: &std::path::Path) -> anyho
     Ok(Runtime::open(data.join(executor::CONTAINERS), shim).await?)
 }
 
-pub(super) fn start_overlay(args: &UpArgs, identity: &Identity, gossip: SocketAddr) -> anyhow::Result<Overlay> {
-    let listen = SocketAddr::new(args.listen.ip(), gossip.port());
+pub(super) fn start_overlay(args: &UpArgs, identity: &Identity, listen: SocketAddr) -> anyhow::Result<Overlay> {
     Ok(Overlay::start(OverlayConfig {
         node: identity.node_id(),
         listen,
+        pool: pool_of(identity.ca()),
         interface: args.interface.clone(),
         mtu: shoal_overlay::MTU,
+        // The other half of the processors make and take what is carried.
+        threads: std::thread::available_parallelism().map_or(1, |processors| processors.get() / 2),
         server: identity.tunnel_server()?,
         client: identity.tunnel_client()?,
         server_name: identity::SERVER_NAME.to_owned(),

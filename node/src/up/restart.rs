@@ -53,6 +53,13 @@ nix::ioctl_write_int!(
     203
 );
 
+nix::ioctl_write_int!(
+    /// TUNSETOFFLOAD: what the kernel leaves to whoever reads the interface.
+    set_offloads,
+    b'T',
+    208
+);
+
 /// Returns when the node is told to make way for the next daemon. Older releases end at once by this signal.
 pub(super) async fn told_to() {
     match signal(SignalKind::user_defined2()) {
@@ -211,6 +218,9 @@ impl Process {
             #[expect(unsafe_code, reason = "TUNSETPERSIST has no safe wrapper")]
             // SAFETY: the descriptor is open, and TUNSETPERSIST takes a number.
             let set = unsafe { set_persistent(interface.as_raw_fd(), keep.into()) };
+            #[expect(unsafe_code, reason = "TUNSETOFFLOAD has no safe wrapper")]
+            // SAFETY: as above. The next daemon may be of a release that takes only packets which are complete.
+            let set = if keep { set.and(unsafe { set_offloads(interface.as_raw_fd(), 0) }) } else { set };
             if let Err(error) = set {
                 tracing::warn!(%error, keep, "cannot say whether the overlay's interface stays");
             }

@@ -201,6 +201,7 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         Command::UpdateSettings { .. }
         | Command::HoldFormat(_)
         | Command::HandOver
+        | Command::Move { .. }
         | Command::Leave
         | Command::Retire
         | Command::Compare => Ok(Receipt::Done),
@@ -376,6 +377,7 @@ pub(crate) fn views() -> Views {
         members.iter().map(|member| (member.id, Block::derive(&SHOAL, &member.id, Some(3)))).collect();
     let peer = PeerAgreement { intent: [1; 32], plan: [8; 32], behind: 4, age_ms: 100 };
     Views {
+        pool: Default::default(),
         node_times: Arc::default(),
         settings: Default::default(),
         upgrade: Default::default(),

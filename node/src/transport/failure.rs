@@ -1,0 +1,47 @@
+//! What a dial that failed says: whether the node is gone, and why in words.
+
+use std::error::Error;
+use std::io;
+
+use libp2p::swarm::DialError;
+
+/// Returns `true` if the failure shows that the node's process is not there: nobody listens, or another node does.
+pub(super) fn is_refusal(error: &DialError) -> bool {
+    match error {
+        DialError::WrongPeerId { .. } => true,
+        DialError::Transport(failures) => {
+            !failures.is_empty() && failures.iter().all(|(_, failure)| causes(failure).any(is_connection_refused))
+        }
+        DialError::LocalPeerId { .. }
+        | DialError::NoAddresses
+        | DialError::DialPeerConditionFalse(_)
+        | DialError::Aborted
+        | DialError::Denied { .. } => false,
+    }
+}
+
+fn is_connection_refused(error: &(dyn Error + 'static)) -> bool {
+    error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+/// Returns the innermost causes of a failed dial, in words.
+pub(super) fn reason_of(error: &DialError) -> String {
+    match error {
+        DialError::Transport(failures) => {
+            let innermost = |failure| causes(failure).last().map(ToString::to_string);
+            let reasons: Vec<String> = failures.iter().filter_map(|(_, failure)| innermost(failure)).collect();
+            reasons.join(", ")
+        }
+        other => other.to_string(),
+    }
+}
+
+/// Returns an error and all its sources.
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    let mut next = Some(error);
+    std::iter::from_fn(move || {
+        let error = next?;
+        next = error.source();
+        Some(error)
+    })
+}

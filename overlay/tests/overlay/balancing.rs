@@ -1,0 +1,85 @@
+//! What thousands of services cost a node and its connections: a benchmark, which `tests/bench/ports` runs.
+
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+
+use shoal_overlay::{Front, Fronts, Policy};
+
+use super::*;
+
+const TIMES: u32 = 3000;
+
+fn front(number: u32, tasks: Vec<(NodeId, Addresses)>) -> Front {
+    let stands = Addresses { v4: Some((0x0a70_0000 + number).into()), v6: (0xfd << 120 | u128::from(number)).into() };
+    Front {
+        virtual_address: Some(stands),
+        ports: [((6, 10_000 + number as u16), 80)].into(),
+        tasks,
+        ..Front::default()
+    }
+}
+
+/// Returns how long it takes until the rules have these services.
+fn set(overlay: &Overlay, services: &[Front]) -> Duration {
+    let open = services.iter().flat_map(|front| front.ports.keys().copied()).collect();
+    let (fronts, begun) = (Fronts { services: services.to_vec(), open, ..Fronts::default() }, Instant::now());
+    overlay.set_policy(Policy { own: block(0), services: Vec::new(), fronts });
+    block_on(overlay.virtual_addresses().wait_for(|all| all.len() == services.len())).unwrap();
+    begun.elapsed()
+}
+
+fn kernel_kibibytes() -> i64 {
+    let told = std::fs::read_to_string("/proc/meminfo").unwrap();
+    told.split_whitespace().skip_while(|word| *word != "SUnreclaim:").nth(1).unwrap().parse().unwrap()
+}
+
+/// Returns the microseconds of a new connection and of a round trip; one thread plays both ends.
+fn costs(server: &TcpListener, to: SocketAddr) -> [f64; 2] {
+    let median = |work: &mut dyn FnMut()| {
+        let mut took: Vec<_> = (0..TIMES).map(|_| (Instant::now(), work()).0.elapsed()).collect();
+        took.sort_unstable();
+        took[took.len() / 2].as_secs_f64() * 1e6
+    };
+    let connect = || [TcpStream::connect(to).unwrap(), server.accept().unwrap().0];
+    let open = connect();
+    let pass =
+        |from: usize| (&open[from]).write_all(b"x").and_then(|()| (&open[1 - from]).read_exact(&mut [0])).unwrap();
+    [median(&mut || drop(connect())), median(&mut || (0..2).for_each(pass))]
+}
+
+#[test]
+#[ignore = "a benchmark"]
+fn services_of_ten_tasks() {
+    for count in [1000, 5000] {
+        let pair = Pair::new();
+        let ((client, _), (server, at)) = (pair.task(0, 2), pair.task(0, 3));
+        let task = |number: u32| (node(1), block(1 + (number / 250) as u8).host(2 + (number % 250) as u8));
+        let mut all: Vec<_> = (1..count).map(|one| front(one, (one * 10..one * 10 + 10).map(task).collect())).collect();
+        std::thread::sleep(Duration::from_secs(3));
+        let (before, load) = (kernel_kibibytes(), set(pair.node(0), &all));
+        std::thread::sleep(load * 5 + Duration::from_secs(1));
+        all.push(front(0, vec![(node(0), at)]));
+        let (memory, change) = ((kernel_kibibytes() - before) / 1024, set(pair.node(0), &all));
+        println!("{count} services: load {load:.2?}, one change {change:.0?}, {memory} MiB of the kernel");
+        let (task, server) = (at.v4.unwrap(), Arc::new(server.run(|| TcpListener::bind("0.0.0.0:80").unwrap())));
+        let rule = format!("type nat hook prerouting priority -101; tcp dport 81 dnat to {task}:80;");
+        let plain = format!("table ip plain {{ chain in {{ {rule} }}; }}");
+        assert!(pair.hosts[0].run(move || Command::new("nft").arg(plain).status()).unwrap().success());
+        let mut direct = None;
+        for (way, to) in [
+            ("direct", (task, 80)),
+            ("plain DNAT", (UNDERLAY[0], 81)),
+            ("virtual address", (Ipv4Addr::new(10, 112, 0, 0), 80)),
+            ("published port", (UNDERLAY[0], 10_000)),
+        ] {
+            let server = Arc::clone(&server);
+            let work = move || costs(&server, to.into());
+            let [new, trip] = if way == "published port" { pair.hosts[1].run(work) } else { client.run(work) };
+            let ratio = *direct.get_or_insert(new) / new;
+            println!(
+                "  {way:16} {:6.0} connections/s ({ratio:.2}), {new:5.1} us each, round trip {trip:.1} us",
+                1e6 / new
+            );
+        }
+    }
+}
