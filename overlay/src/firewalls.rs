@@ -1,7 +1,7 @@
 //! Other firewalls of the host: whether they drop what tasks send, which they are, and what to type.
 //!
 //! Input: what `nft --terse list ruleset` prints. Our table accepts nothing for good: a packet still passes the chains
-//! of all other tables. So it counts the first packets of connections before and after them. If none gets through,
+//! of all other tables. So it counts the first packets of connections before and after them. If many are missing,
 //! the chains that drop what they do not know are named.
 
 /// Our own table.
@@ -70,10 +70,10 @@ impl Passage {
         let mut warnings = Vec::new();
         for (hook, (_, what)) in HOOKS.iter().enumerate() {
             let ([last_before, last_after], [before, after]) = (self.counts[hook], listing.counts[hook]);
-            if after != last_after {
-                self.is_blocked[hook] = false;
-            } else if before > last_before {
-                self.is_blocked[hook] = true;
+            let (came, passed) = (before.saturating_sub(last_before), after.saturating_sub(last_after));
+            if came + passed > 0 {
+                // Some are between both counters while these are read.
+                self.is_blocked[hook] = passed == 0 || came > passed + passed / 8 + 2;
             }
             if !self.is_blocked[hook] {
                 continue;
@@ -108,7 +108,7 @@ fn what_to_type(table: &str, chain: &str, hook: usize, pools: &[String; 2], list
         false => format!("nft insert rule {table} {chain} {word} {field} {pool} udp dport 53 accept"),
     };
     match is_forward {
-        true if has("ufw-before-forward") => format!("ufw route allow from {pool}"),
+        true if has("ufw-before-forward") => format!("ufw route allow from {pool} && ufw route allow to {pool}"),
         true => format!("{} && {}", rule("-s", "saddr"), rule("-d", "daddr")),
         false if has("ufw-before-input") => format!("ufw allow proto udp from {pool} to any port 53"),
         false => rule("-s", "saddr"),
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_firewall_is_named_once_nothing_gets_through_and_until_something_does() {
+    fn a_firewall_is_named_while_much_does_not_get_through() {
         let mut passage = Passage::default();
         assert_eq!(passage.look(&listing(0, 0, DOCKER)), [""; 0], "nobody has tried");
         let warnings = passage.look(&listing(2, 0, DOCKER));
@@ -161,6 +161,7 @@ mod tests {
         assert_eq!(passage.look(&listing(2, 0, DOCKER)), warnings, "nobody has tried again");
         assert_eq!(passage.look(&listing(4, 1, DOCKER)), [""; 0]);
         assert_eq!(passage.look(&listing(1, 1, DOCKER)), [""; 0], "the table was made anew");
+        assert_eq!(passage.look(&listing(11, 6, DOCKER)), warnings, "one version of IP gets through");
     }
 
     #[test]
@@ -172,7 +173,7 @@ mod tests {
         };
         let ufw = chain("ip filter", "FORWARD", "forward", "drop") + "\tchain ufw-before-forward {\n";
         for (others, command) in [
-            (ufw, "`ufw route allow from 10.64.0.0/10`"),
+            (ufw, "`ufw route allow from 10.64.0.0/10 && ufw route allow to 10.64.0.0/10`"),
             (
                 chain("inet firewalld", "filter_FORWARD", "forward", "accept"),
                 "--add-source=fd12:3456::/32 && firewall-cmd",
