@@ -109,13 +109,16 @@ pub(crate) fn a_token_of_another_shoal_is_refused(lab: &mut Lab) -> Result<()> {
     ensure!(!foreigner.socket.exists() || !foreigner.said().contains("member"), "{}", foreigner.said());
     let said = lab.ok("node ls")?;
     ensure!(!said.contains("foreigner") && !said.contains("other"), "a stranger is a member:\n{said}");
-    ensure!(founder.said().contains("belongs to interface"), "{}", founder.said());
+    until("the second node of a host says why it routes nothing", || {
+        ensure!(founder.said().contains("carries the packets of another node"), "{}", founder.said());
+        Ok(())
+    })?;
     for stranger in [&founder, &foreigner] {
         lab.stop(stranger)?;
     }
-    let route = ["-n", &lab.nodes[2].namespace, "-4", "route", "show", "10.64.0.0/10"];
+    let route = ["-n", &lab.nodes[2].namespace, "-4", "route", "show", "root", "10.64.0.0/10"];
     let route = text(&std::process::Command::new("ip").args(route).output()?);
-    ensure!(route.contains("shoal0"), "the stranger took the route to the tasks of node3: {route:?}");
+    ensure!(route.matches("/24 dev shoal0").count() >= 3, "the stranger took routes of node3: {route:?}");
     Ok(())
 }
 
@@ -144,7 +147,7 @@ pub(crate) fn a_joiner_whose_clock_is_far_off_is_refused(lab: &mut Lab) -> Resul
 
 pub(crate) fn what_two_halves_wrote_is_shown_until_someone_writes_again(lab: &mut Lab) -> Result<()> {
     let written = lab.ok("service scale --detach web=3")?;
-    ensure!(written.contains("stored on 2 nodes") || written.contains("stored on 3 nodes"), "{written}");
+    ensure!(!written.contains("stored on"), "{written}");
     cable("down")?;
     for (node, line) in [(0, "service scale --detach web=5"), (2, "service scale --detach web=4")] {
         until("the halves know that they are split", || {

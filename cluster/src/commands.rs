@@ -46,6 +46,7 @@ impl Cluster {
             Command::ClaimVolume(name) => self.claim_volume(&name),
             Command::PlaceVolume { name, node } => self.place_volume(&name, node),
             Command::ReleaseVolume(name) => self.release_volume(&name),
+            Command::WriteShare { name, options } => self.write_share(&name, options.as_ref()),
             Command::CreateNetwork { new, spec } => self.create_network(new, spec),
             Command::RemoveNetwork(id) => self.remove_network(&id),
             Command::CreateData { kind, new, bytes, encrypted } => self.create_data(kind, new, bytes, &encrypted),

@@ -17,6 +17,7 @@ pub mod object;
 pub mod range;
 pub mod removal;
 pub mod service;
+pub mod share;
 pub mod update;
 pub mod verbatim;
 
@@ -390,7 +391,7 @@ impl Intent {
             }
             Some(Kind::Block) => self.block_changes += 1,
             Some(Kind::Verdict) => self.verdict_changes += 1,
-            Some(Kind::Network | Kind::Secret | Kind::Config | Kind::Part | Kind::Settings) | None => {}
+            Some(Kind::Network | Kind::Secret | Kind::Config | Kind::Part | Kind::Settings | Kind::Share) | None => {}
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::id::{NodeId, ServiceId, TaskId};
 use crate::intent::service::TaskSpec;
 use crate::name::Name;
 use crate::reports::task::TaskState;
+use crate::reports::trouble::Trouble;
 use crate::reports::usage::Usage;
 
 /// What happened.
@@ -38,6 +39,8 @@ pub enum Input {
     Images(BTreeSet<String>),
     /// What this node's tasks use, complete. Each change is sent to all nodes: changes should be rare.
     Usage(BTreeMap<TaskId, Usage>),
+    /// What is wrong with this node's host, complete. Each change is sent to all nodes, too.
+    Troubles(Vec<Trouble>),
     /// A deadline passed (see [`crate::Cluster::poll_timeout`]); early or twice is harmless.
     Timeout,
 }

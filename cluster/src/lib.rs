@@ -208,6 +208,7 @@ impl Cluster {
             Input::Task(event) => self.task_event(event),
             Input::Images(images) => self.reports.report_images(&images),
             Input::Usage(usage) => self.reports.report_usage(usage),
+            Input::Troubles(troubles) => self.reports.report_troubles(troubles),
             Input::Timeout => self.timeout(),
         }
         self.turn();

@@ -46,8 +46,14 @@ pub const OBJECT_NAME_BYTES_MAX: usize = 128;
 /// Networks, secrets and configs in one shoal, of each.
 pub const OBJECTS_MAX: usize = 10_000;
 
-/// Bytes of one secret or config, as in Docker.
-pub const DATA_BYTES_MAX: usize = 500 * 1024;
+/// Volumes that were created with options. They are read anew for each view.
+pub const SHARES_MAX: usize = 1_000;
+
+/// Bytes of one secret, as in Docker.
+pub const SECRET_BYTES_MAX: usize = 500 * 1024;
+
+/// Bytes of one config, as in Docker.
+pub const CONFIG_BYTES_MAX: usize = 1_000 * 1024;
 
 /// Bytes that encryption may add.
 pub const ENCRYPTION_BYTES_MAX: usize = 256;

@@ -132,6 +132,7 @@ fn follow_services(
     let pinned = inputs::pinned(intent, membership, reports, &volumes::affinities(intent), &nodes);
     nodes.drain(..own_order(intent).min(nodes.len()));
     let tasks_per_node_max = inputs::tasks_per_node_max(version(intent));
+    let services = inputs::avoiding(services, &nodes, version(intent), reports);
     let inputs = Inputs { services, nodes, pinned, tasks_per_node_max };
     let same = !wanted.follow(inputs);
     let mut plan = with_blocks(Plan { wanted, ..earlier }, same, shoal, intent, membership);
@@ -195,8 +196,7 @@ pub fn follow_reports(
 }
 
 /// Returns `true` if other slots are pinned than in this plan, while only reports have changed, and only of these
-/// services. Placement depends on reports in nothing else: some node is paused, or some service is pinned where it
-/// runs.
+/// services. That takes a node that is paused, or a service that is pinned where it runs.
 pub fn pins_others(
     plan: &Plan,
     intent: &Intent,

@@ -121,6 +121,7 @@ impl Cluster {
         let moved = core::mem::replace(&mut self.planning.rollout_changes, rollout_changes) != rollout_changes;
         let replaces = !same_specs
             || !same(|of| of.members)
+            || touched.blocked
             || plan::pins_others(&self.plan, intent, membership, reports, &touched.pinned);
         if !replaces && same_blocks && same(|of| of.running) {
             return moved;

@@ -11,6 +11,7 @@ mod heads;
 pub mod item;
 pub mod node;
 pub mod task;
+pub mod trouble;
 pub mod usage;
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -353,8 +354,10 @@ impl Reports {
         if range.complete {
             self.coming.remove(&node);
             let services: BTreeSet<ServiceId> = report.services().collect();
+            let blocks = report.blocked().next().is_some();
             let before = self.nodes.insert(node, report);
             effect = Effect::whole(before.iter().flat_map(NodeReport::services).chain(services).collect());
+            effect.services.blocked = blocks || before.iter().flat_map(NodeReport::blocked).next().is_some();
         } else {
             self.coming.insert(node, report);
         }
@@ -380,18 +383,7 @@ impl Reports {
     }
 }
 
-impl Head {
-    /// Returns `true` if two states are of one edition, so that their numbers compare.
-    pub fn same_edition(&self, other: &Self) -> bool {
-        (self.epoch, self.edition) == (other.epoch, other.edition)
-    }
-}
-
 /// Cuts a text to at most `bytes` bytes, between two characters.
 fn cut(text: &mut String, bytes: usize) {
-    let mut end = text.len().min(bytes);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    text.truncate(end);
+    text.truncate(text.floor_char_boundary(bytes));
 }

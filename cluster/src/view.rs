@@ -16,7 +16,7 @@ use crate::intent::format::Upgrade;
 use crate::intent::job::SlotSet;
 use crate::intent::node::{NodeIntent, NodeTimes};
 use crate::intent::object::{DataKind, DataSpec, Encrypted, NetworkSpec, Objects};
-use crate::intent::service::container::VolumeName;
+use crate::intent::service::container::{VolumeName, VolumeOptions};
 use crate::intent::update::Verdict;
 use crate::intent::verbatim::Settings;
 use crate::membership::member::{Member, MemberState, Role};
@@ -28,6 +28,7 @@ use crate::plan::routes::Routes;
 use crate::plan::volumes::VolumeAffinity;
 use crate::reports::attempts::Attempts;
 use crate::reports::task::TaskReport;
+use crate::reports::trouble::Trouble;
 use crate::reports::usage::Usage;
 
 /// The present state, as the edge reads it.
@@ -62,6 +63,8 @@ pub struct Views {
     pub completed: BTreeMap<ServiceId, SlotSet>,
     /// Which node each named volume lives on.
     pub volumes: BTreeMap<VolumeName, NodeId>,
+    /// The volumes that were created with options, and are on no node.
+    pub shares: BTreeMap<VolumeName, VolumeOptions>,
     /// To which nodes volumes bind services; services that are not bound are left out.
     pub volume_affinities: BTreeMap<ServiceId, VolumeAffinity>,
     /// The networks that operators made.
@@ -84,6 +87,8 @@ pub struct Views {
     pub images_away: BTreeMap<String, BTreeSet<NodeId>>,
     /// What tasks use, by the last report of their node, whether it is up or not.
     pub usage: BTreeMap<TaskId, Usage>,
+    /// What is wrong with the hosts of nodes that are up; those that are well are left out.
+    pub troubles: BTreeMap<NodeId, Vec<Trouble>>,
     /// What DNS answers with.
     pub names: Names,
     /// Who wants each published port; the first has it.

@@ -36,6 +36,7 @@ use shoal_cluster::record::Record;
 use shoal_cluster::reports::attempts::{Attempts, AttemptsKey, Next};
 use shoal_cluster::reports::item::{Failures, Item};
 use shoal_cluster::reports::task::{TaskReport, TaskState};
+use shoal_cluster::reports::trouble::Trouble;
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::reports::{Head, ReportRange};
 use shoal_cluster::signer::AuthorProof;
@@ -364,6 +365,8 @@ fn records_and_values() -> Vec<(&'static str, Vec<u8>)> {
             grown::encode(&object("back", NetworkSpec { verbatim: verbatim(), ..Default::default() })),
         ),
         ("settings", grown::encode(&Settings { version: 2, index: 0, updated_ms: 300, verbatim: verbatim() })),
+        ("troubles", wire::encode(&vec![Trouble { text: "full".into(), blocks: [ServiceId([7; 16])].into() }])),
+        ("share", grown::encode(&VolumeOptions { kind: "nfs".into(), device: ":/a".into(), options: "ro".into() })),
     ]
 }
 

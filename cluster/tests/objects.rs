@@ -14,7 +14,7 @@ use shoal_cluster::intent::service::container::{Mount, MountSource, VolumeName};
 use shoal_cluster::intent::service::file::FileMount;
 use shoal_cluster::intent::service::network::Attachment;
 use shoal_cluster::intent::update::Verdict;
-use shoal_cluster::limits::{DATA_BYTES_MAX, ENCRYPTION_BYTES_MAX, LABELS_BYTES_MAX};
+use shoal_cluster::limits::{ENCRYPTION_BYTES_MAX, LABELS_BYTES_MAX, SECRET_BYTES_MAX};
 use shoal_cluster::name::Name;
 use shoal_cluster::{Command, CommandError, NewObject, ObjectId};
 use support::{World, spec};
@@ -55,7 +55,7 @@ fn settled() -> World {
 #[test]
 fn what_is_made_on_one_node_is_on_all_and_used_by_all() {
     let mut world = settled();
-    let encrypted: Vec<u8> = (0..DATA_BYTES_MAX + ENCRYPTION_BYTES_MAX).map(|at| (at % 251) as u8).collect();
+    let encrypted: Vec<u8> = (0..SECRET_BYTES_MAX + ENCRYPTION_BYTES_MAX).map(|at| (at % 251) as u8).collect();
     assert!(matches!(
         world.apply(0, Command::CreateService(using(7))),
         Err(CommandError::NoSuchObject { what: "network", .. })
@@ -186,7 +186,7 @@ fn what_cannot_be_is_refused_and_changes_nothing() {
         (secret(9, "key", vec![1]), "already exists"),
         (network(9, "back"), "already exists"),
         (network(9, BUILT_IN), "already exists"),
-        (secret(9, "large", vec![0; DATA_BYTES_MAX + ENCRYPTION_BYTES_MAX + 1]), "more than 512000 bytes"),
+        (secret(9, "large", vec![0; SECRET_BYTES_MAX + ENCRYPTION_BYTES_MAX + 1]), "more than 512000 bytes"),
         (label(7, 1, 1), "update out of sequence"),
         (label(9, 1, 1), "not found"),
         (label(7, read, LABELS_BYTES_MAX), "too long"),

@@ -44,6 +44,7 @@ mod system;
 mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
+mod troubles;
 mod unsupported;
 mod virtual_addresses;
 pub mod volumes;
@@ -78,7 +79,7 @@ pub use events::{Events, watch as watch_events};
 pub use exec::Instances as Execs;
 pub use server::Server;
 pub use socket::{ApiSocket, SocketError};
-pub use spec::{accept_outline, of_models};
+pub use spec::{accept_outline, check_alone, of_models};
 
 /// Where a node's API is unless told otherwise.
 pub const SOCKET: &str = "/run/shoal/shoal.sock";
@@ -187,8 +188,6 @@ pub struct NodeInfo {
     pub data_key: DataKey,
     /// Reads the counters of what it has sent and received.
     pub traffic: Box<dyn Fn() -> status::TrafficTotals + Send + Sync>,
-    /// Returns what keeps packets of its tasks from where they may go, each with what to type.
-    pub packets: Box<dyn Fn() -> Vec<String> + Send + Sync>,
 }
 
 /// Join tokens; absent where this node does not hold them.

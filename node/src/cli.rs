@@ -9,14 +9,17 @@ mod doctor;
 pub mod enter;
 mod events;
 mod exec;
+mod format;
 mod image;
 mod input;
 mod join_token;
 mod login;
 mod logs;
+pub mod manual;
 mod network;
 mod node;
 mod objects;
+mod outline;
 mod output;
 mod plan;
 mod service;
@@ -36,7 +39,7 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand};
 
 use crate::api::SOCKET;
-use crate::client::Client;
+use crate::client::{Client, ClientError};
 use crate::up::UpArgs;
 use objects::ObjectKind;
 use output::Output;
@@ -65,6 +68,17 @@ pub enum Command {
     /// Deploy, check, list and remove stacks: what Compose files declare.
     #[command(subcommand)]
     Stack(stack::StackCommand),
+    /// Print the script with which a shell completes commands and flags.
+    Completion {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write a manual page for each command into a directory.
+    #[command(hide = true)]
+    Manual {
+        /// The directory.
+        directory: PathBuf,
+    },
     /// Ask a running node.
     #[command(flatten)]
     Client(ClientCommand),
@@ -104,7 +118,7 @@ pub enum ClientCommand {
     Stats(stats::StatsArgs),
     /// Show events of containers, images, services and nodes as they happen.
     Events(events::EventsArgs),
-    /// List, create and remove the volumes of a node.
+    /// Create, list, back up, move and remove volumes.
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
     /// Create, list, inspect and remove networks.
@@ -125,19 +139,23 @@ pub enum ClientCommand {
     Upgrade(upgrade::UpgradeArgs),
     /// Show conflicts: concurrent writes by nodes that could not reach each other.
     Conflicts(conflicts::ConflictsArgs),
-    /// Try the tunnel between every pair of nodes, and say what does not get through.
+    /// Say what is missing: on this host before `shoal up`, afterwards on every node and between them.
     Doctor,
     /// Show how many tasks each node runs, and which would move if nodes failed, joined or were drained.
     Plan(plan::PlanArgs),
     /// Show why a task runs on its node, or why it is pending.
     Why(plan::WhyArgs),
     /// Show the versions of the client and of the node.
-    Version,
+    Version {
+        /// Print `json`, or by a Go template such as '{{.Server.Version}}'.
+        #[arg(short, long, value_name = "FORMAT")]
+        format: Option<String>,
+    },
     /// Log in to a registry; logins of root are also used by the node on this machine.
     Login(login::LoginArgs),
     /// Leave the shoal for good: move this node's tasks to others, and delete its identity.
     Leave {
-        /// Leave even if no other node is up, which deletes the shoal's last state.
+        /// Ask nothing, and leave even if no other node is up, which deletes the shoal's last state.
         #[arg(short, long)]
         force: bool,
     },
@@ -177,10 +195,11 @@ fn wait_for(work: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Res
 
 async fn carry_out(command: ClientCommand, socket: &Path) -> anyhow::Result<ExitCode> {
     let mut output = Output::new();
-    if let ClientCommand::Version = command {
-        return version::run(socket, &mut output).await;
-    }
-    let client = Client::connect(socket).await?;
+    let client = match (&command, Client::connect(socket).await) {
+        (ClientCommand::Version { format }, _) => return version::run(format.as_deref(), socket, &mut output).await,
+        (ClientCommand::Doctor, Err(ClientError::NotRunning(_))) => return doctor::before_up(&mut output),
+        (_, client) => client?,
+    };
     match command {
         ClientCommand::Image(command) => image::run(command, &client, &mut output).await,
         ClientCommand::Service(command) => service::run(command, &client, &mut output).await,
@@ -200,13 +219,9 @@ async fn carry_out(command: ClientCommand, socket: &Path) -> anyhow::Result<Exit
         ClientCommand::Status(args) => status::run(args, &client, &mut output).await,
         ClientCommand::Upgrade(args) => upgrade::run(&args, &client, &mut output).await,
         ClientCommand::Login(args) => login::run(args, &client, &mut output).await,
-        ClientCommand::Leave { force } => {
-            client.tell(&format!("/swarm/leave?force={force}"), &()).await?;
-            output.line("Node left the shoal.")?;
-            Ok(ExitCode::SUCCESS)
-        }
+        ClientCommand::Leave { force } => node::leave(force, &client, &mut output).await,
         ClientCommand::JoinToken(args) => join_token::run(&args, &client, &mut output).await,
-        ClientCommand::Version => Ok(ExitCode::SUCCESS),
+        ClientCommand::Version { .. } => Ok(ExitCode::SUCCESS),
     }
 }
 

@@ -6,21 +6,26 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use axum::body::Body;
 use bollard::{ClientVersion, Docker};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
+use tokio::io::AsyncRead;
 use tokio::net::UnixStream;
+use tokio_util::io::ReaderStream;
 
 use crate::api::API_VERSION;
 
 /// Longest answer in bytes that is taken in: a status of the largest shoal has a few megabytes.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Bytes of an upload that are read at once.
+const UPLOAD_PIECE_BYTES: usize = 256 << 10;
 /// How long one call may take, in seconds. Loading an image is one call.
 const CALL_TIMEOUT_SECONDS: u64 = 60 * 60;
 
@@ -144,6 +149,16 @@ impl Client {
         self.call(Method::POST, path, body.into()).await.map(drop)
     }
 
+    /// Puts what is read from `source` at this path.
+    ///
+    /// # Errors
+    /// As [`Client::ask`].
+    pub async fn upload(&self, path: &str, source: impl AsyncRead + Send + 'static) -> Result<(), ClientError> {
+        let body = Body::from_stream(ReaderStream::with_capacity(source, UPLOAD_PIECE_BYTES));
+        let answer = self.send(Method::PUT, path, body, None).await?;
+        if answer.status().is_success() { Ok(()) } else { Err(self.refusal(answer).await) }
+    }
+
     /// Deletes what lies at this path.
     ///
     /// # Errors
@@ -158,7 +173,7 @@ impl Client {
     /// # Errors
     /// As [`Client::ask`].
     pub async fn open(&self, path: &str) -> Result<Response<Incoming>, ClientError> {
-        let answer = self.send(Method::GET, path, Bytes::new(), None).await?;
+        let answer = self.send(Method::GET, path, Body::empty(), None).await?;
         if answer.status().is_success() {
             return Ok(answer);
         }
@@ -188,7 +203,7 @@ impl Client {
     }
 
     async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, ClientError> {
-        let answer = self.send(method, path, body, None).await?;
+        let answer = self.send(method, path, body.into(), None).await?;
         let status = answer.status();
         let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
         let bytes = body.map_err(|error| self.answer(error))?.to_bytes();
@@ -200,7 +215,7 @@ impl Client {
         &self,
         method: Method,
         path: &str,
-        body: Bytes,
+        body: Body,
         upgrade: Option<&str>,
     ) -> Result<Response<Incoming>, ClientError> {
         let broken =
@@ -218,7 +233,7 @@ impl Client {
         if let Some(protocol) = upgrade {
             request = request.header(header::CONNECTION, "Upgrade").header(header::UPGRADE, protocol);
         }
-        let request = request.body(Full::new(body)).map_err(|error| self.answer(error.into()))?;
+        let request = request.body(body).map_err(|error| self.answer(error.into()))?;
         sender.send_request(request).await.map_err(broken)
     }
 

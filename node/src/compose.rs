@@ -6,6 +6,7 @@
 //! taken, refused by name, or told in a warning; none is ignored silently. See `docs/stacks.md`.
 
 mod deploy;
+mod environment;
 mod external;
 mod files;
 mod health;
@@ -17,6 +18,7 @@ mod networks;
 pub mod ports;
 mod service;
 mod tree;
+mod words;
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -24,10 +26,11 @@ use std::path::Path;
 
 use bollard::models::ServiceSpec;
 use serde_json::Value;
+use shoal_cluster::intent::object::DataKind;
 
-pub use files::{DATA_BYTES_MAX, FileUse, SecretOrConfig};
+pub use environment::{ENV_FILE_BYTES_MAX, env_file};
+pub use files::{FileUse, SecretOrConfig};
 pub use networks::Network;
-pub use service::{ENV_FILE_BYTES_MAX, env_file};
 pub use tree::ComposeError;
 
 use tree::{At, wrong};
@@ -48,9 +51,9 @@ pub struct Stack {
     pub services: Vec<ServiceSpec>,
     /// The networks that services use.
     pub networks: Vec<Network>,
-    /// The secrets that services use.
+    /// The secrets: its own, and the external ones that services use.
     pub secrets: Vec<SecretOrConfig>,
-    /// The configs that services use.
+    /// The configs, likewise.
     pub configs: Vec<SecretOrConfig>,
     /// What was left out, and why, a sentence each.
     pub warnings: Vec<String>,
@@ -66,6 +69,8 @@ pub struct Surroundings<'a> {
     pub variables: &'a dyn Fn(&str) -> Option<String>,
     /// Reads a file that the Compose file names, relative to its folder, of so many bytes at most.
     pub read: &'a dyn Fn(&Path, usize) -> io::Result<Vec<u8>>,
+    /// Says why no node would take a service.
+    pub check: &'a dyn Fn(&ServiceSpec) -> Result<(), String>,
 }
 
 impl Surroundings<'_> {
@@ -84,50 +89,46 @@ impl Surroundings<'_> {
 /// Reads Compose files as one, each over those before it, and returns what they declare.
 ///
 /// # Errors
-/// The place in the file, and what is wrong with it.
+/// Each place in the file that is wrong, and why.
 pub fn read(texts: &[String], surroundings: &Surroundings<'_>) -> Result<Stack, ComposeError> {
-    let mut file = Value::Object(serde_json::Map::new());
+    let (mut file, mut warnings) = (Value::Object(serde_json::Map::new()), Vec::new());
     let mut variables = interpolate::Variables::new(surroundings.variables);
     for text in texts {
-        let mut next = tree::parse(text)?;
+        let mut next = tree::parse(text, &mut warnings)?;
         interpolate::values(&mut next, "", &mut variables)?;
         merge::merge(&mut file, next, "");
     }
-    let mut warnings = variables.warnings();
-    let root = At::root(&file);
-    let mut sections: BTreeMap<&str, At<'_>> = BTreeMap::new();
-    for (key, at) in root.entries()? {
-        match key {
-            "services" | "networks" | "volumes" | "secrets" | "configs" => {
-                sections.insert(key, at);
-            }
-            // Says nothing any more; the stack's name is given beside the file, as Docker has it.
-            "version" | "name" => {}
-            "include" => return Err(wrong(&at, "is not supported: give each file with -c")),
-            _ => return Err(at.unknown()),
+    warnings.extend(variables.warnings());
+    let (root, mut refused) = (At::root(&file), Vec::new());
+    let mut sections: BTreeMap<&str, Vec<(&str, At<'_>)>> = BTreeMap::new();
+    tree::each(&root, &mut refused, |key, at| match key {
+        "services" | "networks" | "volumes" | "secrets" | "configs" => {
+            at.entries().map(|all| drop(sections.insert(key, all)))
         }
-    }
-    let section = |name: &str| sections.get(name).map_or_else(|| Ok(Vec::new()), At::entries);
-    let mut networks = networks::Networks::read(section("networks")?, surroundings, &mut warnings)?;
-    let volumes = mounts::Volumes::read(section("volumes")?, surroundings)?;
-    let mut secrets = files::Blobs::read("secrets", section("secrets")?, surroundings)?;
-    let mut configs = files::Blobs::read("configs", section("configs")?, surroundings)?;
-    let mut services = Vec::new();
-    for (name, at) in section("services")? {
-        let mut around = service::Around {
-            surroundings,
-            networks: &mut networks,
-            volumes: &volumes,
-            secrets: &mut secrets,
-            configs: &mut configs,
-            warnings: &mut warnings,
-        };
-        services.push(service::read(name, &at, &mut around)?);
-    }
+        // Says nothing any more; the stack's name is given beside the file, as Docker has it.
+        "version" | "name" => Ok(()),
+        "include" => Err(wrong(&at, "is not supported: give each file with -c")),
+        _ => Err(at.unknown()),
+    });
+    let mut section = |name: &str| sections.remove(name).unwrap_or_default();
+    let mut networks = networks::Networks::read(section("networks"), surroundings, &mut warnings, &mut refused);
+    let volumes = mounts::Volumes::read(section("volumes"), surroundings, &mut refused);
+    let mut secrets = files::Blobs::read(DataKind::Secret, section("secrets"), surroundings, &mut refused);
+    let mut configs = files::Blobs::read(DataKind::Config, section("configs"), surroundings, &mut refused);
+    let mut around = service::Around {
+        surroundings,
+        networks: &mut networks,
+        volumes: &volumes,
+        secrets: &mut secrets,
+        configs: &mut configs,
+        warnings: &mut warnings,
+    };
+    let services = section("services").into_iter().map(|(name, at)| service::read(name, &at, &mut around));
+    let services = tree::all(refused.into_iter().map(Err).chain(services))?;
     if services.is_empty() {
         return Err(wrong(&root, "declares no services: expected a section `services`"));
     }
-    Ok(Stack { services, networks: networks.used(), secrets: secrets.used(), configs: configs.used(), warnings })
+    Ok(Stack { services, networks: networks.used(), secrets: secrets.needed(), configs: configs.needed(), warnings })
 }
 
 #[cfg(test)]

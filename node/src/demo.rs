@@ -7,7 +7,7 @@
 mod dns;
 mod lab;
 mod namespace;
-mod preflight;
+pub mod preflight;
 mod process;
 mod remains;
 mod show;

@@ -12,6 +12,8 @@ use tokio::sync::watch;
 
 use crate::executor::Executor;
 
+/// How a finding begins that names the nodes without a tunnel.
+pub const NO_TUNNEL: &str = "no tunnel to";
 /// A node that is up has a tunnel after this time, unless something is in the way.
 const TUNNEL_DUE: Duration = Duration::from_secs(8);
 /// Nodes that are named at most, and the bytes of a short ping.
@@ -61,7 +63,7 @@ impl Doctor {
         let (address, port) = (listen.ip(), listen.port());
         let closed = self.named(without_tunnel).map(|nodes| {
             format!(
-                "no tunnel to {nodes}, so tasks there are not reached: open that port for UDP on both hosts and between \
+                "{NO_TUNNEL} {nodes}, so tasks there are not reached: open that port for UDP on both hosts and between \
                  them, as by `ufw allow {port}/udp` or `firewall-cmd --add-port={port}/udp`"
             )
         });

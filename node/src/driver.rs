@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_cluster::reports::trouble::Trouble;
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::{
     Action, Cluster, CommandError, Input, Instant, Now, Receipt, TaskCommand, TaskEvent, TaskId, Views,
@@ -72,6 +73,8 @@ pub struct Inputs {
     pub images: watch::Receiver<BTreeSet<String>>,
     /// What this node's tasks use, complete.
     pub usage: watch::Receiver<BTreeMap<TaskId, Usage>>,
+    /// What is wrong with this node's host, complete.
+    pub troubles: watch::Receiver<Vec<Trouble>>,
     /// Commands of operators.
     pub commands: mpsc::Receiver<CommandRequest>,
 }
@@ -105,6 +108,9 @@ impl Driver {
     /// Runs until the commands' senders are gone; ends early only if the disk fails, since nothing may be promised
     /// then.
     pub async fn run(mut self, mut inputs: Inputs) -> Result<(), StoreError> {
+        // The core has not heard what these began with.
+        inputs.images.mark_changed();
+        inputs.troubles.mark_changed();
         self.turn(Vec::new())?;
         loop {
             self.lease.keep();
@@ -134,6 +140,11 @@ impl Driver {
                 Ok(()) = inputs.usage.changed() => {
                     let usage = inputs.usage.borrow_and_update().clone();
                     self.core.handle(self.clock.now(), Input::Usage(usage));
+                    Vec::new()
+                }
+                Ok(()) = inputs.troubles.changed() => {
+                    let troubles = inputs.troubles.borrow_and_update().clone();
+                    self.core.handle(self.clock.now(), Input::Troubles(troubles));
                     Vec::new()
                 }
                 request = inputs.commands.recv() => {

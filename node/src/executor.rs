@@ -33,7 +33,7 @@ use self::end::{is_exit_known, supervise};
 use self::files::TaskFiles;
 use self::health::HealthStates;
 pub use self::labels::{DEVICES, USERNS};
-pub use self::options::check;
+pub use self::options::{check, host_paths, is_docker_socket};
 use self::retry::retry;
 use crate::error_chain::chain;
 use crate::identity::DataKey;
@@ -74,6 +74,8 @@ pub struct Executor {
     pub lease: PathBuf,
     /// Where secrets and configs are mounted from.
     pub files: PathBuf,
+    /// The socket of this node's API.
+    pub socket: PathBuf,
     /// The present views.
     pub views: watch::Receiver<Arc<Views>>,
     /// Where events go.

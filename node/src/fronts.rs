@@ -58,6 +58,7 @@ pub fn of(views: &Views, open: &[Outside]) -> (Vec<String>, Fronts) {
             open: open.iter().filter_map(numbers).filter(|port| !kept.contains(port)).collect(),
             open_v6: BTreeSet::new(),
             nodes: nodes.collect(),
+            uses_spare_dns_port: false,
         },
     )
 }

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::path::Path;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use shoal_cluster::intent::name::Name;
@@ -23,6 +24,38 @@ pub fn nano_cpus() -> u64 {
 /// Returns bytes of memory; 0 if the kernel does not say.
 pub fn memory_bytes() -> u64 {
     nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total())
+}
+
+/// The room on a file system, as `df` has it: what is reserved is neither used nor free.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskSpace {
+    /// How full it is.
+    pub used_percent: u8,
+    /// What is left.
+    pub free_bytes: u64,
+}
+
+impl DiskSpace {
+    /// Returns that of the file system at `path`, if the kernel says.
+    pub fn of(path: &Path) -> Option<Self> {
+        let stat = nix::sys::statvfs::statvfs(path).ok()?;
+        let used = u128::from(stat.blocks().saturating_sub(stat.blocks_free()));
+        let percent = (used * 100).checked_div(used + u128::from(stat.blocks_available()))?;
+        let has_inodes = stat.files() == 0 || stat.files_available() > 0;
+        let free_bytes = stat.blocks_available().saturating_mul(stat.fragment_size());
+        let full = Self { used_percent: 100, free_bytes: 0 };
+        Some(if has_inodes { Self { used_percent: u8::try_from(percent).unwrap_or(100), free_bytes } } else { full })
+    }
+
+    /// Returns `true` if operators should make room soon.
+    pub fn is_nearly_full(&self) -> bool {
+        self.used_percent >= 95 && self.free_bytes < 8 << 30
+    }
+
+    /// Returns `true` if there is hardly room for a container.
+    pub fn is_full(&self) -> bool {
+        self.is_nearly_full() && self.free_bytes < 64 << 20
+    }
 }
 
 /// Lets this process open as many files as the system allows it: each task, peer and reader of a log needs some.

@@ -29,8 +29,10 @@ mod reconcile;
 mod store;
 mod tasks;
 mod telemetry;
+mod text;
 mod timestamp;
 mod transport;
+mod troubles;
 mod unfinished;
 mod units;
 mod up;
@@ -58,6 +60,8 @@ fn main() -> ExitCode {
         Command::Demo(args) => demo::run(&args),
         Command::Simulate(args) => cli::simulate::run(&args),
         Command::Stack(command) => cli::stack::run(command, &socket),
+        Command::Completion { shell } => cli::manual::completion(shell),
+        Command::Manual { directory } => cli::manual::pages(&directory),
         Command::Client(command) => cli::run(command, &socket),
     };
     done.unwrap_or_else(|error| cli::report(&error))

@@ -13,13 +13,14 @@ mod tests;
 mod udp;
 mod wanted;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
-use shoal_cluster::intent::service::network::{Outside, Protocol};
+use shoal_cluster::intent::service::Service;
+use shoal_cluster::intent::service::network::{Outside, Port, Protocol, PublishMode};
 use shoal_cluster::{NodeId, Views};
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
@@ -144,6 +145,21 @@ impl Ports {
         Ok(Open { address, backends: sender, _listens: AbortOnDropHandle::new(listens) })
     }
 
+    /// Returns the ports that are to be open here and are not.
+    pub fn closed(&self) -> BTreeSet<Outside> {
+        lock(&self.closed).keys().copied().collect()
+    }
+
+    /// Says who has a port, if a process of the host does.
+    pub fn taken(&self, outside: Outside) -> Option<String> {
+        // Locked, so that it is not opened while it is tried.
+        let open = lock(&self.open);
+        let is_taken =
+            !open.contains_key(&outside) && bind(outside).is_err_and(|why| why.kind() == io::ErrorKind::AddrInUse);
+        drop(open);
+        is_taken.then(|| format!("port {} is taken: {}", shown(outside), holder::of(outside)))
+    }
+
     /// Returns what is wrong with the ports of this node, each with what to type.
     pub fn warnings(&self) -> Vec<String> {
         let closed = lock(&self.closed).clone();
@@ -158,6 +174,11 @@ impl Ports {
         };
         closed.into_iter().map(warning).collect()
     }
+}
+
+/// Returns the ports that a service publishes only where its tasks run.
+pub fn on_host(service: &Service) -> impl Iterator<Item = Outside> {
+    service.spec.endpoint.ports.iter().filter(|port| port.mode == PublishMode::Host).filter_map(Port::outside)
 }
 
 /// Returns a port as Docker writes it, such as `8080/tcp`.

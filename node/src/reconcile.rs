@@ -10,7 +10,7 @@ use ipnet::Ipv4Net;
 use shoal_cluster::address::BLOCK_PREFIX_V4;
 use shoal_cluster::{NodeId, Views};
 use shoal_dns::DnsServer;
-use shoal_overlay::{Overlay, Policy};
+use shoal_overlay::{Overlay, Policy, SPARE_DNS_PORT, has_ipv6};
 use tokio::sync::watch;
 
 use crate::error_chain::chain;
@@ -53,13 +53,14 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
         let addresses = present.members.iter().filter(|member| member.id != targets.own);
         targets.transport.set_addresses(addresses.map(|member| (member.id, vec![member.meta.gossip])).collect());
         let open = targets.ports.follow(&targets.own, &present);
+        let done = apply(&targets, &present, &mut listening).await && open;
         // Before, a daemon knows less than the rules that the last one has left.
         if present.settled {
             let (names, mut fronts) = fronts::of(&present, &targets.ports.open_to_all());
             fronts.open_v6 = ipv6.follow(&present, &names, &fronts);
+            fronts.uses_spare_dns_port = listening.iter().any(|at| at.is_ipv4() && at.port() == SPARE_DNS_PORT);
             targets.overlay.set_policy(Policy { fronts, ..policies.follow(&targets.own, &present) });
         }
-        let done = apply(&targets, &present, &mut listening).await && open;
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
             Ok(()) = in_force.changed() => {}
@@ -88,19 +89,20 @@ async fn apply(targets: &Targets, views: &Views, listening: &mut Vec<SocketAddr>
         tracing::warn!(error = chain(&error), "cannot set the routes of the overlay; trying again");
         return false;
     }
-    let wanted: Vec<SocketAddr> = views.routes.own.node().iter().map(|ip: IpAddr| (ip, DNS_PORT).into()).collect();
-    for old in listening.iter().filter(|address| !wanted.contains(address)) {
-        targets.dns.unlisten(*old);
-    }
-    listening.retain(|address| wanted.contains(address));
-    for address in wanted {
-        if listening.contains(&address) {
+    let wanted: Vec<IpAddr> = views.routes.own.node().iter().filter(|ip| ip.is_ipv4() || has_ipv6()).collect();
+    listening.extract_if(.., |address| !wanted.contains(&address.ip())).for_each(|old| targets.dns.unlisten(old));
+    for ip in &wanted {
+        if listening.iter().any(|address| address.ip() == *ip) {
             continue;
         }
-        match targets.dns.listen(address).await {
+        let bound = match targets.dns.listen((*ip, DNS_PORT).into()).await {
+            Ok(bound) => Ok(bound),
+            Err(taken) => targets.dns.listen((*ip, SPARE_DNS_PORT).into()).await.map_err(|_| taken),
+        };
+        match bound {
             Ok(bound) => listening.push(bound),
             Err(error) => tracing::warn!(error = chain(&error), "no DNS for the tasks of this node yet; trying again"),
         }
     }
-    listening.len() == views.routes.own.node().iter().count()
+    listening.len() == wanted.len()
 }

@@ -12,7 +12,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::Errno;
 use tracing::{info, warn};
 
@@ -146,7 +146,7 @@ impl Store {
         if !log_path.exists() {
             return Self::create(&folder, log_path, epoch_path, owner).map(|store| (store, Vec::new()));
         }
-        let bytes = fs::read(&log_path).map_err(|source| StoreError::Read { path: log_path.clone(), source })?;
+        let bytes = read_from_disk(&log_path).map_err(|source| StoreError::Read { path: log_path.clone(), source })?;
         let header = Header::decode(&bytes).ok_or_else(|| match Header::other_version(&bytes) {
             Some(version) => StoreError::OtherVersion { path: log_path.clone(), version },
             None => StoreError::NotALog { path: log_path.clone() },
@@ -312,6 +312,16 @@ fn open_for_append(path: &Path, end: usize, length: usize) -> Result<File, Store
         file.set_len(end as u64).and_then(|()| file.sync_all()).map_err(failed)?;
     }
     Ok(file)
+}
+
+/// Reads what the disk has of a file. After a failed fsync the page cache holds bytes that will never get there, and
+/// calls them clean: so they are dropped first.
+fn read_from_disk(path: &Path) -> io::Result<Vec<u8>> {
+    let file = File::open(path)?;
+    // What a killed daemon left unwritten is written now, or dropped with the rest.
+    let _ = file.sync_data();
+    fadvise(&file, 0, None, Advice::DontNeed)?;
+    fs::read(path)
 }
 
 /// Reads the number of the last start.

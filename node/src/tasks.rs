@@ -19,6 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
+use shoal_cluster::intent::service::container::VolumeName;
 use shoal_cluster::{NodeId, TaskId};
 use shoal_containers::log::LogLine;
 use shoal_containers::{ContainerProcess, ContainerSpec, ExecSpec, Exit, Stats, WindowSize};
@@ -28,7 +29,7 @@ use crate::executor::health::Health;
 
 pub use access::check as check_access;
 pub use local::LocalTasks;
-pub use remote::router;
+pub use remote::{clock_of, router};
 pub use serve::serve;
 
 /// Tasks whose logs one node is asked for at once.
@@ -54,6 +55,10 @@ pub trait Tasks: Send + Sync {
 
     /// Tries the ways from their node to all others, and returns what is wrong.
     fn examine(&self) -> BoxFuture<'static, Result<Vec<String>, TaskError>>;
+
+    /// Reads, writes or removes a volume of their node. Archives are the session's streams, and why it failed is on its
+    /// standard error.
+    fn volume(&self, request: VolumeRequest) -> BoxFuture<'static, Result<Session, TaskError>>;
 
     /// Sends a request to one task.
     fn request(&self, task: TaskId, request: TaskRequest) -> BoxFuture<'static, Result<TaskResponse, TaskError>>;
@@ -118,6 +123,22 @@ pub struct AttachRequest {
     pub task: TaskId,
     /// Whether to write to its input, if it has one that is open. Its end is not passed on: the input stays open.
     pub stdin: bool,
+}
+
+/// What is wanted of a volume.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VolumeRequest {
+    /// Its contents, as a tar archive.
+    Export(VolumeName),
+    /// That it has the contents of an archive, all or none of them.
+    Import {
+        /// The volume.
+        name: VolumeName,
+        /// Whether what it has may be lost.
+        replace: bool,
+    },
+    /// That it is removed.
+    Remove(VolumeName),
 }
 
 /// A command that runs, or a task's own. Dropping both ends closes its streams and hangs up its terminal; the process

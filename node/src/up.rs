@@ -24,6 +24,7 @@ use anyhow::Context;
 
 pub use self::args::UpArgs;
 use self::copy::RunsElsewhere;
+pub use self::enter::check_port;
 use self::names::LastNames;
 use self::node::{End, Node};
 pub use self::token::{hide as hide_token, to_join as token_to_join};

@@ -10,11 +10,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 use serde::{Deserialize, Serialize};
 use shoal_cluster::TaskId;
 use shoal_cluster::intent::service::container::VolumeName;
 use shoal_containers::remove_tree;
 
+use crate::random::random;
 use crate::timestamp::now_ms;
 
 /// Where a volume's contents are.
@@ -23,6 +25,8 @@ const DATA: &str = "_data";
 const ABOUT: &str = "volume.json";
 /// Where the volumes without a name are.
 const OF_TASKS: &str = ".tasks";
+/// Where archives are unpacked.
+const INCOMING: &str = ".incoming";
 /// Most bytes that are read of what is known of a volume.
 const ABOUT_BYTES_MAX: u64 = 64 * 1024;
 /// Named volumes that one node may have.
@@ -80,6 +84,8 @@ impl Volumes {
     /// Opens the directory of all volumes, making it if needed.
     pub fn open(directory: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(directory.join(OF_TASKS))?;
+        // What an import left that was broken off; mostly there is nothing.
+        let _ = remove_tree(&directory.join(INCOMING));
         Ok(Self { directory, changes: Mutex::default() })
     }
 
@@ -133,6 +139,27 @@ impl Volumes {
     pub fn remove(&self, name: &VolumeName) -> Result<(), VolumeError> {
         let _one_at_a_time = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         remove(&self.directory.join(name.as_str()), name.as_str())
+    }
+
+    /// Returns `true` if a volume is here and something is in it.
+    pub fn has_contents(&self, name: &VolumeName) -> bool {
+        fs::read_dir(self.path(name.as_str())).is_ok_and(|mut entries| entries.next().is_some())
+    }
+
+    /// Makes an empty directory for [`Self::exchange`].
+    pub fn incoming(&self) -> io::Result<PathBuf> {
+        let path = self.directory.join(INCOMING).join(TaskId(random()).to_string());
+        fs::create_dir_all(&path).map(|()| path)
+    }
+
+    /// Gives a volume the contents of a directory, and that directory the volume's, in one durable step.
+    pub fn exchange(&self, name: &VolumeName, incoming: &Path) -> Result<(), VolumeError> {
+        let Volume { data, .. } = self.ensure(name, &BTreeMap::new())?;
+        let exchanged = || {
+            renameat_with(CWD, incoming, CWD, &data, RenameFlags::EXCHANGE)?;
+            Ok(syncfs(fs::File::open(&data)?)?)
+        };
+        exchanged().map_err(|source| VolumeError::Io { doing: "fill", name: name.to_string(), source })
     }
 
     /// Makes the volume without a name that a task mounts as its mount of this number.

@@ -60,8 +60,9 @@ pub use crate::ingress::{PublishedPort, session_rank};
 pub use crate::netlink::LinkError;
 pub use crate::routing::HostNetworks;
 pub use crate::rules::{Policy, ServicePolicy};
-pub use crate::services::{Front, Fronts};
+pub use crate::services::{Front, Fronts, SPARE_DNS_PORT};
 pub use crate::stats::Stats;
+pub use crate::sysctl::has_ipv6;
 pub use crate::tun::TunError;
 pub use crate::tunnel::{MTU_MAX, MTU_MIN, TunnelError};
 

@@ -173,7 +173,7 @@ impl Worker {
 
     async fn handle(&mut self, request: Request) -> Result<(), LinkError> {
         match request {
-            Request::SetOwn(own) => self.set_own(own).await,
+            Request::SetOwn(own) => self.set_own(own).await.inspect_err(|why| self.warnings.set(vec![why.to_string()])),
             Request::Attach { key, pid, addresses } => {
                 veth::attach(&self.netlink, &key, pid, addresses, self.mtu).await
             }

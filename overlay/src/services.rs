@@ -23,6 +23,8 @@ use crate::veth::RESOLVER;
 pub(crate) const CLIENT_MARK: u32 = 0x0100_0000;
 /// The same for packets that this node sends to its clients for another node.
 pub(crate) const REPLY_MARK: u32 = 0x0200_0000;
+/// Where a node answers names if it cannot have port 53; questions of its tasks are led there.
+pub const SPARE_DNS_PORT: u16 = 7954;
 /// The tables, with words for what differs.
 const TABLE: &str = include_str!("services.nft");
 /// Removes both, whether they are there or not.
@@ -43,6 +45,8 @@ pub struct Fronts {
     pub open_v6: BTreeSet<PublishedPort>,
     /// The addresses at which nodes reach each other.
     pub nodes: BTreeSet<IpAddr>,
+    /// Whether this node answers its tasks at [`SPARE_DNS_PORT`], since a process of the host has port 53.
+    pub uses_spare_dns_port: bool,
 }
 
 /// How one service is reached.
@@ -77,11 +81,14 @@ pub(crate) struct Elements {
     /// The tasks of this node.
     same: BTreeSet<Addresses>,
     nodes: BTreeSet<IpAddr>,
+    /// Port 53, if questions are led from there to the spare port.
+    taken: BTreeSet<u16>,
 }
 
 impl Elements {
-    pub(crate) fn new(Fronts { services, open, open_v6, nodes }: &Fronts, own: &Block) -> Self {
-        let mut elements = Self { nodes: nodes.clone(), ..Self::default() };
+    pub(crate) fn new(Fronts { services, open, open_v6, nodes, uses_spare_dns_port }: &Fronts, own: &Block) -> Self {
+        let taken = uses_spare_dns_port.then_some(53).into_iter().collect();
+        let mut elements = Self { nodes: nodes.clone(), taken, ..Self::default() };
         for front in services.iter().filter(|front| !front.tasks.is_empty()) {
             let tasks: Vec<Addresses> = front.tasks.iter().map(|(_, task)| *task).collect();
             let here: Vec<Addresses> = tasks.iter().filter(|task| own.contains(task.v6.into())).copied().collect();
@@ -126,8 +133,14 @@ impl Elements {
             ("BLOCK", format!("{}/{BLOCK_PREFIX_V6}", own.v6)),
             ("GATEWAY", virtual_addresses::network_v6(own).0.to_string()),
         ];
-        let names = format!("iifgroup {TASK_GROUP} ip daddr {RESOLVER} meta l4proto {{ tcp, udp }} th dport 53");
-        let names = own.node().v4.map(|node| format!("add rule ip shoal translate {names} dnat to {node}\n"));
+        let names = own.node().v4.map(|node| {
+            let rule =
+                format!("add rule ip shoal translate iifgroup {TASK_GROUP} meta l4proto {{ tcp, udp }} ip daddr");
+            format!(
+                "{rule} {{ {RESOLVER}, {node} }} th dport @taken dnat to {node}:{SPARE_DNS_PORT}\n\
+                 {rule} {RESOLVER} th dport 53 dnat to {node}\n"
+            )
+        });
         let same = [
             ("LINKS", format!("{{ {TASK_GROUP}, {TUN_GROUP} }}")),
             ("TUN", format!("{tun:?}")),
@@ -189,6 +202,9 @@ impl Elements {
         });
         changes.of_sets(&self.nodes, &next.nodes, |changes, address, verb| {
             changes.add(verb, family(*address), "nodes", &address.to_string(), "");
+        });
+        changes.of_sets(&self.taken, &next.taken, |changes, port, verb| {
+            changes.add(verb, "ip", "taken", &port.to_string(), "");
         });
         let (present, wanted) = (self.draws(), next.draws());
         let (new, old) = (wanted.difference(&present).map(Draw::add), present.difference(&wanted).map(Draw::delete));

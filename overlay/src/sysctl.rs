@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::netlink::LinkError;
 
 /// Returns `true` if this kernel speaks IPv6 at all.
-pub(crate) fn has_ipv6() -> bool {
+pub fn has_ipv6() -> bool {
     Path::new("/proc/sys/net/ipv6/conf").is_dir()
 }
 

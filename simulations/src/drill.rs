@@ -58,13 +58,11 @@ pub enum DrillError {
     Declaration(String),
 }
 
-/// Reads a declaration.
-pub fn read<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T, DrillError> {
-    let text =
-        std::fs::read_to_string(path).map_err(|source| ScriptError::File { path: path.to_path_buf(), source })?;
+/// Reads the text of a declaration; errors name its path.
+pub fn parse<T: serde::de::DeserializeOwned>(path: &Path, text: &str) -> Result<T, DrillError> {
     let malformed =
         |error: toml::de::Error| ScriptError::Malformed { path: path.to_path_buf(), reason: error.to_string() };
-    Ok(toml::from_str(&text).map_err(malformed)?)
+    Ok(toml::from_str(text).map_err(malformed)?)
 }
 
 /// Runs the services on the nodes and lets a fault happen to each set of nodes, in a world of its own.

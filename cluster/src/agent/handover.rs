@@ -49,6 +49,14 @@ impl Agent {
         due <= now.mono
     }
 
+    /// Returns `true` if this node stops, and tasks still live here whose slots other nodes have got. What cannot go
+    /// elsewhere ends after them, so that it is down no longer than the node.
+    pub(super) fn hands_over(&self, planes: Planes<'_>) -> bool {
+        let moves = |task: &Task| planes.plan.assignments.get(&task.slot()).is_some_and(|node| *node != self.own);
+        let mut live = self.tasks.values().filter(|task| !task.report.state.is_final());
+        planes.membership.own().meta.leaving && live.any(moves)
+    }
+
     /// Returns `true` if `node` is up and has reported since it came up that the slot of `task` has what it needs
     /// there, of the same revision or of one that the service's slots run on purpose: a task that runs, or one that
     /// did its work for good. One that failed for good is as much as will come where this one has to go. Revisions are

@@ -165,8 +165,8 @@ impl Agent {
             // It runs, and the node that should run it does not yet.
             Some(_) => Decision::Keep,
             None if report.state < TaskState::Running => Decision::Stop,
-            None if self.must_go(report, planes) => Decision::StopSoon,
-            // No node has room for it, this one neither; it may run on.
+            None if self.must_go(report, planes) && !self.hands_over(planes) => Decision::StopSoon,
+            // No node has room for it, or this one stops and it ends last.
             None => Decision::Keep,
         }
     }

@@ -1,4 +1,4 @@
-//! Commands on networks, secrets, configs and the settings of the shoal.
+//! Commands on networks, secrets, configs, shares and the settings of the shoal.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -11,11 +11,15 @@ use crate::intent::key::Key;
 use crate::intent::object::{
     BUILT_IN, Data, DataKind, DataSpec, Network, NetworkSpec, Object, ObjectName, Objects, labels_fit,
 };
+use crate::intent::service::container::{VolumeName, VolumeOptions};
 use crate::intent::service::file::FileMount;
 use crate::intent::service::{Service, ServiceSpec};
+use crate::intent::share::SHARES_FORMAT;
 use crate::intent::verbatim::{VERBATIM_FORMAT, Verbatim};
 use crate::io::{CommandError, NewObject, Receipt};
-use crate::limits::{ALL_DATA_BYTES_MAX, DATA_BYTES_MAX, ENCRYPTION_BYTES_MAX, OBJECTS_MAX, VERBATIM_BYTES_MAX};
+use crate::limits::{
+    ALL_DATA_BYTES_MAX, ENCRYPTION_BYTES_MAX, OBJECTS_MAX, SECRET_BYTES_MAX, SHARES_MAX, VERBATIM_BYTES_MAX,
+};
 use crate::wire::grown::Grows;
 
 /// What error messages call a network.
@@ -29,6 +33,20 @@ impl Cluster {
         self.check_format(VERBATIM_FORMAT)?;
         self.check_understood(&Key::settings())?;
         let entry = self.intent.write_settings(self.now.wall_ms, verbatim);
+        self.publish(entry);
+        Ok(Receipt::Done)
+    }
+
+    pub(super) fn write_share(
+        &mut self,
+        name: &VolumeName,
+        options: Option<&VolumeOptions>,
+    ) -> Result<Receipt, CommandError> {
+        self.check_format(SHARES_FORMAT)?;
+        if options.is_some() && self.intent.shares().len() >= SHARES_MAX {
+            return Err(CommandError::TooManyObjects { what: "share", max: SHARES_MAX });
+        }
+        let entry = self.intent.write_share(self.now.wall_ms, name, options);
         self.publish(entry);
         Ok(Receipt::Done)
     }
@@ -63,8 +81,13 @@ impl Cluster {
         bytes: u32,
         encrypted: &[u8],
     ) -> Result<Receipt, CommandError> {
-        if bytes as usize > DATA_BYTES_MAX || encrypted.len() > DATA_BYTES_MAX + ENCRYPTION_BYTES_MAX {
-            return Err(CommandError::TooManyBytes { what: kind.word(), name: new.name, bytes_max: DATA_BYTES_MAX });
+        let bytes_max = kind.bytes_max();
+        if bytes as usize > bytes_max || encrypted.len() > bytes_max + ENCRYPTION_BYTES_MAX {
+            return Err(CommandError::TooManyBytes { what: kind.word(), name: new.name, bytes_max });
+        }
+        // Earlier releases take no longer configs than secrets.
+        if bytes as usize > SECRET_BYTES_MAX {
+            self.check_format(4)?;
         }
         check_new(kind.word(), self.intent.data(kind), &new)?;
         if self.intent.bytes() + encrypted.len() > ALL_DATA_BYTES_MAX {

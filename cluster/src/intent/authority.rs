@@ -64,7 +64,8 @@ impl Entry {
                 | Kind::Config
                 | Kind::Part
                 | Kind::Format
-                | Kind::Settings,
+                | Kind::Settings
+                | Kind::Share,
             )
             | None => false,
         };

@@ -70,7 +70,15 @@ impl Rival {
             Some(Kind::Volume) => wire::decode(value).map(Written::Volume).ok(),
             Some(Kind::Network) => read(value).map(Written::Network),
             Some(Kind::Secret | Kind::Config) => read(value).map(Written::Data),
-            Some(Kind::Block | Kind::Verdict | Kind::Part | Kind::Completions | Kind::Format | Kind::Settings)
+            Some(
+                Kind::Block
+                | Kind::Verdict
+                | Kind::Part
+                | Kind::Completions
+                | Kind::Format
+                | Kind::Settings
+                | Kind::Share,
+            )
             | None => None,
         };
         written.unwrap_or(Written::Unknown)

@@ -53,10 +53,12 @@ pub enum Kind {
     Format,
     /// What operators wrote on the shoal as a whole; the name is empty, the value [`super::verbatim::Settings`].
     Settings,
+    /// How a volume is mounted that is on no node; the name is the volume's, the value its options.
+    Share,
 }
 
 impl Kind {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::Service,
         Self::Block,
         Self::Node,
@@ -69,6 +71,7 @@ impl Kind {
         Self::Completions,
         Self::Format,
         Self::Settings,
+        Self::Share,
     ];
 
     /// Returns the number of this kind on the wire.
@@ -86,6 +89,7 @@ impl Kind {
             Self::Completions => 10,
             Self::Format => 11,
             Self::Settings => 12,
+            Self::Share => 13,
         }
     }
 }

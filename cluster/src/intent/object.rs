@@ -18,7 +18,9 @@ use super::verbatim::Verbatim;
 use super::{Entry, Intent};
 use crate::crdt::{Register, Version};
 use crate::id::{NodeId, ObjectId};
-use crate::limits::{DATA_BYTES_MAX, ENCRYPTION_BYTES_MAX, LABELS_BYTES_MAX, OBJECT_NAME_BYTES_MAX, PART_BYTES_MAX};
+use crate::limits::{
+    CONFIG_BYTES_MAX, ENCRYPTION_BYTES_MAX, LABELS_BYTES_MAX, OBJECT_NAME_BYTES_MAX, PART_BYTES_MAX, SECRET_BYTES_MAX,
+};
 use crate::wire::grown::{Field, Grows, later};
 use crate::wire::{self, grown};
 
@@ -76,7 +78,7 @@ pub struct NetworkSpec {
 /// What a secret or config is. Its bytes are its parts, found by its id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataSpec {
-    /// How many bytes it has, unencrypted; 0 to [`DATA_BYTES_MAX`].
+    /// How many bytes it has, unencrypted; 0 to [`CONFIG_BYTES_MAX`].
     pub bytes: u32,
 }
 
@@ -95,6 +97,14 @@ impl DataKind {
         match self {
             Self::Secret => "secret",
             Self::Config => "config",
+        }
+    }
+
+    /// Returns how many bytes one may have.
+    pub fn bytes_max(self) -> usize {
+        match self {
+            Self::Secret => SECRET_BYTES_MAX,
+            Self::Config => CONFIG_BYTES_MAX,
         }
     }
 
@@ -189,7 +199,7 @@ pub struct Part {
 impl Part {
     /// Cuts encrypted bytes into parts; there is one at least.
     ///
-    /// The caller has checked that they are at most [`DATA_BYTES_MAX`] and [`ENCRYPTION_BYTES_MAX`].
+    /// The caller has checked that they are at most [`CONFIG_BYTES_MAX`] and [`ENCRYPTION_BYTES_MAX`].
     fn cut(id: ObjectId, encrypted: &[u8]) -> Vec<Self> {
         let chunks: Vec<&[u8]> =
             if encrypted.is_empty() { Vec::from([encrypted]) } else { encrypted.chunks(PART_BYTES_MAX).collect() };
@@ -262,7 +272,8 @@ impl ServedObjects {
                 | Kind::Volume
                 | Kind::Completions
                 | Kind::Format
-                | Kind::Settings,
+                | Kind::Settings
+                | Kind::Share,
             )
             | None => None,
         }
@@ -280,7 +291,7 @@ impl ServedObjects {
 
 impl DataSpec {
     fn is_bounded(&self) -> bool {
-        self.bytes as usize <= DATA_BYTES_MAX
+        self.bytes as usize <= CONFIG_BYTES_MAX
     }
 }
 
@@ -356,7 +367,7 @@ impl Intent {
 }
 
 const _: () =
-    assert!(DATA_BYTES_MAX + ENCRYPTION_BYTES_MAX <= PART_BYTES_MAX * u8::MAX as usize, "parts can be counted");
+    assert!(CONFIG_BYTES_MAX + ENCRYPTION_BYTES_MAX <= PART_BYTES_MAX * u8::MAX as usize, "parts can be counted");
 
 #[cfg(test)]
 mod tests;

@@ -135,7 +135,7 @@ impl Served {
             Some(Kind::Settings) => {
                 register.winner().and_then(|last| grown::decode::<Settings>(last.value.as_ref()?).ok()?.1)
             }
-            None => return,
+            Some(Kind::Share) | None => return,
         };
         self.formats.note(key, needs);
     }

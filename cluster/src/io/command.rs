@@ -103,6 +103,13 @@ pub enum Command {
         /// The secret or config.
         id: ObjectId,
     },
+    /// Say how a volume is mounted that is on no node, or forget it.
+    WriteShare {
+        /// The volume.
+        name: VolumeName,
+        /// Its options; none to forget it.
+        options: Option<crate::intent::service::container::VolumeOptions>,
+    },
     /// Replace what operators wrote on the shoal as a whole.
     UpdateSettings {
         /// The index of the settings that the caller saw last.

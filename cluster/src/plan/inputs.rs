@@ -14,8 +14,7 @@ use crate::limits::PLACED_PER_NODE_MAX;
 use crate::membership::Membership;
 use crate::membership::member::{Member, NodeMeta, Role};
 use crate::mutation::{self, Mutation};
-use crate::reports::node::PinnedTask;
-use crate::reports::task::TaskState;
+use crate::reports::task::{PinnedTask, TaskState};
 use crate::reports::{NodeReport, Reports};
 
 /// Returns every service.
@@ -36,12 +35,37 @@ pub(super) fn nodes(before: &[Arc<NodeInput>], intent: &Intent, membership: &Mem
     nodes.collect()
 }
 
+/// Returns the services, each without the nodes that cannot start it, if another node could: else its tasks go on
+/// being tried, which shows operators why they fail.
+pub(super) fn avoiding(
+    mut services: Arc<Vec<ServiceInput>>,
+    nodes: &[Arc<NodeInput>],
+    version: u16,
+    reports: &Reports,
+) -> Arc<Vec<ServiceInput>> {
+    let mut blocked: BTreeMap<ServiceId, BTreeSet<NodeId>> = BTreeMap::new();
+    let counts = |node: &NodeId| version >= 4 && nodes.binary_search_by_key(node, |up| up.id).is_ok();
+    for (service, node) in reports.blocked().filter(|(_, node)| counts(node)) {
+        blocked.entry(service).or_default().insert(node);
+    }
+    for index in 0..services.len() {
+        let service = &services[index];
+        let could = |node: &NodeInput| node.active && service.may_run_on(node) && service.reserved.fits(&node.capacity);
+        let has_other = |at: &BTreeSet<NodeId>| nodes.iter().any(|node| !at.contains(&node.id) && could(node));
+        let avoided = blocked.remove(&service.id).filter(|at| !service.global && has_other(at)).unwrap_or_default();
+        if service.avoided != avoided {
+            Arc::make_mut(&mut services)[index].avoided = avoided;
+        }
+    }
+    services
+}
+
 /// Returns how many tasks one node may get.
 pub(super) fn tasks_per_node_max(version: u16) -> u32 {
     if version >= 3 { PLACED_PER_NODE_MAX as u32 } else { 0 }
 }
 
-/// Returns the pinned slots: the only input of placement that depends on reports.
+/// Returns the pinned slots.
 pub(super) fn pinned(
     intent: &Intent,
     membership: &Membership,
@@ -72,6 +96,7 @@ fn service(service: &Service, intent: &Intent, affinity: Option<&VolumeAffinity>
         spread: placement.spread.clone(),
         replicas_per_node_max: if alone { 1 } else { placement.replicas_per_node_max },
         pinned: is_pinned(service),
+        avoided: BTreeSet::new(),
     };
     if let Some(affinity) = affinity {
         affinity.bind(&mut input);

@@ -24,12 +24,14 @@ pub struct Touched {
     pub answers: BTreeSet<ServiceId>,
     /// Those of which other slots may be pinned.
     pub pinned: BTreeSet<ServiceId>,
+    /// Whether other services may be those that a node cannot start.
+    pub blocked: bool,
 }
 
 impl Effect {
     /// Returns that of replacing all that was said of these services.
     pub(super) fn whole(services: BTreeSet<ServiceId>) -> Self {
-        Self { proves: true, services: Touched { answers: services.clone(), pinned: services } }
+        Self { proves: true, services: Touched { answers: services.clone(), pinned: services, blocked: false } }
     }
 
     pub(super) fn add(&mut self, other: Self) {
@@ -42,6 +44,7 @@ impl Touched {
     pub(super) fn add(&mut self, other: Self) {
         self.answers.extend(other.answers);
         self.pinned.extend(other.pinned);
+        self.blocked |= other.blocked;
     }
 }
 

@@ -43,3 +43,10 @@ impl Reports {
 fn line(node: &NodeId, head: &Head) -> [u8; 32] {
     hash::digest("report", &[&node.0, &head.epoch.to_be_bytes(), &head.edition.to_be_bytes(), &head.seq.to_be_bytes()])
 }
+
+impl Head {
+    /// Returns `true` if two states are of one edition, so that their numbers compare.
+    pub fn same_edition(&self, other: &Self) -> bool {
+        (self.epoch, self.edition) == (other.epoch, other.edition)
+    }
+}

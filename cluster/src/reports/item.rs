@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::attempts::{Attempts, AttemptsKey};
 use super::task::TaskReport;
+use super::trouble::Trouble;
 use super::usage::Usage;
 use crate::id::{RolloutDirection, ServiceId, TaskId};
 use crate::limits::{
@@ -44,6 +45,8 @@ pub enum ItemKey {
     Attempts(AttemptsKey),
     /// What the node's tasks use; kind 5, key empty, value a map of [`Usage`] by task.
     Usage,
+    /// What is wrong with the node's host; kind 6, key empty, value a list of [`Trouble`].
+    Troubles,
     /// A kind that this code does not know.
     Other(u16, Vec<u8>),
 }
@@ -65,6 +68,7 @@ pub(super) enum ItemBody {
     Failures(Failures),
     Attempts(Attempts),
     Usage(BTreeMap<TaskId, Usage>),
+    Troubles(Vec<Trouble>),
     Other(Vec<u8>),
     Withdrawn,
 }
@@ -74,6 +78,7 @@ const IMAGE: u16 = 2;
 const FAILURES: u16 = 3;
 const ATTEMPTS: u16 = 4;
 const USAGE: u16 = 5;
+const TROUBLES: u16 = 6;
 
 impl Grows for TaskReport {}
 impl Grows for Failures {}
@@ -88,6 +93,7 @@ impl ItemKey {
             Self::Failures(service, direction) => (FAILURES, wire::encode(&(service, direction))),
             Self::Attempts(key) => (ATTEMPTS, wire::encode(key)),
             Self::Usage => (USAGE, Vec::new()),
+            Self::Troubles => (TROUBLES, Vec::new()),
             Self::Other(kind, key) => (*kind, key.clone()),
         }
     }
@@ -100,6 +106,7 @@ impl ItemKey {
             FAILURES => wire::decode(key).map(|(service, direction)| Self::Failures(service, direction)).ok(),
             ATTEMPTS => wire::decode(key).map(Self::Attempts).ok(),
             USAGE if key.is_empty() => Some(Self::Usage),
+            TROUBLES if key.is_empty() => Some(Self::Troubles),
             _ => None,
         };
         known.unwrap_or_else(|| Self::Other(kind, key.to_vec()))
@@ -157,6 +164,7 @@ impl ItemBody {
             ItemKey::Failures(..) => of(grown::decode(value)?, Self::Failures),
             ItemKey::Attempts(_) => of(grown::decode(value)?, Self::Attempts),
             ItemKey::Usage => (Self::Usage(wire::decode(value)?), None),
+            ItemKey::Troubles => (Self::Troubles(wire::decode(value)?), None),
             ItemKey::Other(..) => (Self::Other(value.to_vec()), None),
         })
     }

@@ -11,7 +11,8 @@ use litemap::LiteMap;
 use super::attempts::{Attempts, AttemptsKey};
 use super::effect::{Effect, Proof, Touched, proof};
 use super::item::{Failures, Item, ItemBody, ItemKey, Read};
-use super::task::{TaskReport, TaskState};
+use super::task::{PinnedTask, TaskReport, pinned_task, running};
+use super::trouble::Trouble;
 use super::usage::Usage;
 use super::{Followed, Head, ReportRange, Running};
 use crate::id::{NodeId, RolloutDirection, ServiceId, TaskId};
@@ -34,6 +35,8 @@ pub struct NodeReport {
     pub attempts: LiteMap<AttemptsKey, Attempts>,
     /// What its tasks use, as it reported last.
     pub usage: BTreeMap<TaskId, Usage>,
+    /// What is wrong with its host.
+    pub troubles: Vec<Trouble>,
     /// Items of kinds that this code does not know.
     others: BTreeMap<(u16, Vec<u8>), Vec<u8>>,
     /// The values of items of which this code does not understand all, as they came.
@@ -57,6 +60,7 @@ impl NodeReport {
             failures: LiteMap::new(),
             attempts: LiteMap::new(),
             usage: BTreeMap::new(),
+            troubles: Vec::new(),
             others: BTreeMap::new(),
             unread: BTreeMap::new(),
             places: LiteMap::new(),
@@ -200,6 +204,7 @@ impl NodeReport {
             ItemKey::Failures(service, direction) => self.failures.contains_key(&(*service, *direction)),
             ItemKey::Attempts(key) => self.attempts.contains_key(key),
             ItemKey::Usage => !self.usage.is_empty(),
+            ItemKey::Troubles => !self.troubles.is_empty(),
             ItemKey::Other(kind, key) => self.others.contains_key(&(*kind, key.clone())),
         }
     }
@@ -215,7 +220,7 @@ impl NodeReport {
                 ItemBody::Failures(_) => self.failures.len() < IMAGES_PER_NODE_MAX,
                 ItemBody::Attempts(_) => self.attempts.len() < ATTEMPTS_PER_NODE_MAX,
                 ItemBody::Other(_) => self.others.len() < IMAGES_PER_NODE_MAX,
-                ItemBody::Usage(_) | ItemBody::Withdrawn => true,
+                ItemBody::Usage(_) | ItemBody::Troubles(_) | ItemBody::Withdrawn => true,
             }
     }
 
@@ -230,6 +235,7 @@ impl NodeReport {
             ItemKey::Failures(service, direction) => self.failures.get(&(*service, *direction)).map(grown::encode),
             ItemKey::Attempts(key) => self.attempts.get(key).map(grown::encode),
             ItemKey::Usage => (!self.usage.is_empty()).then(|| wire::encode(&self.usage)),
+            ItemKey::Troubles => (!self.troubles.is_empty()).then(|| wire::encode(&self.troubles)),
             ItemKey::Other(kind, key) => self.others.get(&(*kind, key.clone())).cloned(),
         }
     }
@@ -264,6 +270,8 @@ impl NodeReport {
             (ItemKey::Attempts(key), ItemBody::Withdrawn) => drop(self.attempts.remove(key)),
             (ItemKey::Usage, ItemBody::Usage(usage)) => self.usage = usage,
             (ItemKey::Usage, ItemBody::Withdrawn) => self.usage.clear(),
+            (ItemKey::Troubles, ItemBody::Troubles(troubles)) => self.troubles = troubles,
+            (ItemKey::Troubles, ItemBody::Withdrawn) => self.troubles.clear(),
             (ItemKey::Other(kind, name), ItemBody::Other(value)) => {
                 self.others.insert((*kind, name.clone()), value);
             }
@@ -274,6 +282,7 @@ impl NodeReport {
                 | ItemKey::Failures(..)
                 | ItemKey::Attempts(_)
                 | ItemKey::Usage
+                | ItemKey::Troubles
                 | ItemKey::Other(..),
                 _,
             ) => {
@@ -284,7 +293,8 @@ impl NodeReport {
         let (answers, pins) = (answer != before.0, pin != before.2);
         let answered = [before.0, answer].into_iter().flatten().map(|task| task.service).filter(|_| answers);
         let repinned = [before.2, pin].into_iter().flatten().map(|task| task.service).filter(|_| pins);
-        let effect = Effect { proves, services: Touched { answers: answered.collect(), pinned: repinned.collect() } };
+        let blocked = key == ItemKey::Troubles;
+        let services = Touched { answers: answered.collect(), pinned: repinned.collect(), blocked };
         if pins {
             self.pinned = self.tasks.values().filter_map(pinned_task).collect();
         }
@@ -292,7 +302,7 @@ impl NodeReport {
             self.order.remove(&before);
         }
         self.order.insert(seq, key);
-        effect
+        Effect { proves, services }
     }
 
     /// Returns its tasks in these slots of a service.
@@ -317,6 +327,11 @@ impl NodeReport {
         self.places.keys().map(|(service, ..)| *service).dedup()
     }
 
+    /// Returns the services that it cannot start.
+    pub(super) fn blocked(&self) -> impl Iterator<Item = ServiceId> {
+        self.troubles.iter().flat_map(|trouble| trouble.blocks.iter().copied())
+    }
+
     /// Returns its tasks that run.
     pub(super) fn running(&self) -> impl Iterator<Item = Running> {
         self.tasks.values().filter_map(running)
@@ -335,7 +350,7 @@ impl NodeReport {
                 self.failures.get(&(*service, *direction)).map(|failures| Proof::Failed(failures.slots.len()))
             }
             ItemKey::Attempts(key) => self.attempts.get(key).filter(|attempts| attempts.is_over()).map(|_| Proof::Over),
-            ItemKey::Image(_) | ItemKey::Usage | ItemKey::Other(..) => None,
+            ItemKey::Image(_) | ItemKey::Usage | ItemKey::Troubles | ItemKey::Other(..) => None,
         }
     }
 
@@ -356,29 +371,6 @@ impl NodeReport {
 fn beginning_at<'a, K: Ord, V>(map: &'a LiteMap<K, V>, first: &K) -> &'a [(K, V)] {
     let at = map.find_index(first).unwrap_or_else(|next| next);
     &map.as_slice()[at..]
-}
-
-/// A task whose slot is pinned to its node, if its service or node says so.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PinnedTask {
-    /// The service.
-    pub service: ServiceId,
-    /// The slot.
-    pub slot: u32,
-    /// The state of the task.
-    pub state: TaskState,
-    /// When it came into this state, in milliseconds since the Unix epoch by its node's clock.
-    pub since_ms: u64,
-}
-
-fn running(task: &TaskReport) -> Option<Running> {
-    let TaskReport { id, service, slot, addresses, state, .. } = *task;
-    (state == TaskState::Running).then_some(Running { service, slot, id, addresses })
-}
-
-fn pinned_task(task: &TaskReport) -> Option<PinnedTask> {
-    let TaskReport { service, slot, state, since_ms, .. } = *task;
-    task.pins_slot().then_some(PinnedTask { service, slot, state, since_ms })
 }
 
 /// Reads the items of a range, which must ascend and lie in it.

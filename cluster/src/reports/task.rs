@@ -87,3 +87,26 @@ impl TaskState {
         matches!(self, Self::Complete | Self::Failed | Self::Shutdown)
     }
 }
+
+/// A task whose slot is pinned to its node, if its service or node says so.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PinnedTask {
+    /// The service.
+    pub service: ServiceId,
+    /// The slot.
+    pub slot: u32,
+    /// The state of the task.
+    pub state: TaskState,
+    /// When it came into this state, in milliseconds since the Unix epoch by its node's clock.
+    pub since_ms: u64,
+}
+
+pub(super) fn running(task: &TaskReport) -> Option<Running> {
+    let TaskReport { id, service, slot, addresses, state, .. } = *task;
+    (state == TaskState::Running).then_some(Running { service, slot, id, addresses })
+}
+
+pub(super) fn pinned_task(task: &TaskReport) -> Option<PinnedTask> {
+    let TaskReport { service, slot, state, since_ms, .. } = *task;
+    task.pins_slot().then_some(PinnedTask { service, slot, state, since_ms })
+}

@@ -16,6 +16,7 @@ use crate::intent::object::DataKind;
 use crate::plan::rollout::{Goal, Progress};
 use crate::plan::{self, Planes};
 use crate::reports::attempts::{Attempts, AttemptsKey};
+use crate::reports::trouble::Trouble;
 use crate::reports::usage::Usage;
 use crate::sync::rounds::{Rounds, Settling};
 use crate::upgrade;
@@ -37,6 +38,7 @@ pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Instant, conflicts
         assignments: planes.plan.assignments.clone(),
         completed: planes.intent.jobs().map(|job| (job.id, planes.intent.completed(job))).collect(),
         volumes: planes.intent.volumes().clone(),
+        shares: planes.intent.shares(),
         volume_affinities: plan::volumes::affinities(planes.intent),
         networks: Arc::clone(planes.intent.networks()),
         secrets: Arc::clone(planes.intent.data(DataKind::Secret)),
@@ -48,6 +50,7 @@ pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Instant, conflicts
         images: images(planes, true),
         images_away: images(planes, false),
         usage: usage(planes),
+        troubles: troubles(planes),
         names: planes.plan.names.clone(),
         ports: plan::ports::ports(planes.intent),
         routes: plan::routes(&planes.intent.actor().node, planes.plan, planes.membership),
@@ -129,6 +132,11 @@ fn images(planes: Planes<'_>, up: bool) -> BTreeMap<String, BTreeSet<NodeId>> {
 fn usage(planes: Planes<'_>) -> BTreeMap<TaskId, Usage> {
     let told = planes.reports.iter().flat_map(|(_, report)| &report.usage);
     told.map(|(task, usage)| (*task, *usage)).collect()
+}
+
+fn troubles(planes: Planes<'_>) -> BTreeMap<NodeId, Vec<Trouble>> {
+    let told = planes.reports.iter().filter(|(node, it)| !it.troubles.is_empty() && planes.membership.is_up(node));
+    told.map(|(node, report)| (*node, report.troubles.clone())).collect()
 }
 
 fn agreement(planes: Planes<'_>, rounds: &Rounds, now: Instant) -> Agreement {

@@ -14,8 +14,8 @@ use super::error::{ApiError, shown};
 use super::spec::check_whole;
 use lenient::Lenient;
 
-/// Longest JSON body in bytes. A service spec may have half of `VALUE_BYTES_MAX`, so this is ample.
-pub(super) const JSON_BYTES_MAX: usize = 1 << 20;
+/// Longest JSON body in bytes. The longest is that of a config, in base64.
+pub(super) const JSON_BYTES_MAX: usize = 2 << 20;
 
 /// How long a JSON body may take to arrive.
 const ARRIVAL_MAX: Duration = Duration::from_secs(30);

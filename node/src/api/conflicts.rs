@@ -45,6 +45,7 @@ fn conflict(views: &Views, found: &Found) -> Conflict {
         Some(Kind::Block) => "block".to_owned(),
         Some(Kind::Volume) => "volume".to_owned(),
         Some(Kind::Verdict) => "verdict".to_owned(),
+        Some(Kind::Share) => "share".to_owned(),
         Some(Kind::Network) => "network".to_owned(),
         Some(Kind::Secret) => "secret".to_owned(),
         Some(Kind::Config) => "config".to_owned(),

@@ -11,7 +11,6 @@ use base64::prelude::BASE64_STANDARD;
 use bollard::models::SecretSpec;
 use serde::Serialize;
 use shoal_cluster::intent::object::{Data, DataKind, ObjectName};
-use shoal_cluster::limits::DATA_BYTES_MAX;
 use shoal_cluster::membership::member::Role;
 use shoal_cluster::{Command, NewObject, ObjectId, Views};
 
@@ -121,10 +120,11 @@ fn decode(kind: DataKind, text: &str) -> Result<Vec<u8>, ApiError> {
     let bytes = bytes.map_err(|_| ApiError::BadRequest(format!("the data of the {} is not base64", kind.word())))?;
     match bytes.len() {
         0 => Err(ApiError::BadRequest(format!("the {} has no data: give it at least one byte", kind.word()))),
-        1..=DATA_BYTES_MAX => Ok(bytes),
+        length if length <= kind.bytes_max() => Ok(bytes),
         length => Err(ApiError::BadRequest(format!(
-            "the {} has {length} bytes, more than the {DATA_BYTES_MAX} that one may have: use a volume, or an image",
-            kind.word()
+            "the {} has {length} bytes, more than the {} that one may have: use a volume, or an image",
+            kind.word(),
+            kind.bytes_max()
         ))),
     }
 }

@@ -6,7 +6,8 @@ use axum::Json;
 use axum::extract::State;
 use shoal_cluster::membership::member::Member;
 
-use super::NodeHandle;
+use super::{NodeHandle, troubles};
+use crate::doctor::NO_TUNNEL;
 
 /// Nodes of an older format do not know the request.
 const FORMAT_MIN: u16 = 4;
@@ -28,5 +29,9 @@ async fn findings(node: &NodeHandle, Member { id, meta, state, .. }: &Member) ->
     } else {
         (node.task_router)(*id).examine().await.map_err(|error| error.to_string())
     };
-    (meta.name.to_string(), found.unwrap_or_else(|why| vec![format!("not examined: {why}")]))
+    let mut found = found.unwrap_or_else(|why| vec![format!("not examined: {why}")]);
+    // What it has just said of its tunnels is newer than what it reported.
+    let reported: Vec<String> = troubles::of(&node.views(), id).filter(|text| !found.contains(text)).collect();
+    found.extend(reported.into_iter().filter(|text| !text.starts_with(NO_TUNNEL)));
+    (meta.name.to_string(), found)
 }

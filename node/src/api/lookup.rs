@@ -1,5 +1,7 @@
 //! Lookups: nodes and services by id, by name, or by the beginning of an id that no other shares, as Docker has it.
 
+use std::cmp::Reverse;
+
 use shoal_cluster::intent::service::Service;
 use shoal_cluster::membership::member::Member;
 use shoal_cluster::reports::task::TaskState;
@@ -7,6 +9,9 @@ use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, Views};
 
 use super::error::{ApiError, shown};
+
+/// Characters of an id that tables show.
+const SHORT_ID_CHARS: usize = 12;
 
 /// Finds a service.
 pub(super) fn service<'a>(views: &'a Views, text: &str) -> Result<&'a Service, ApiError> {
@@ -24,19 +29,20 @@ pub(super) fn node<'a>(views: &'a Views, own: NodeId, text: &str) -> Result<&'a 
     if text == "self" {
         return views.member(&own).ok_or_else(|| ApiError::not_found("node", text));
     }
-    let mut named = views.listed().filter(|member| member.meta.name.folded() == text.to_ascii_lowercase());
     // Names are unique by admission, but a node that was wiped and joined again has the name of its former self.
-    let (first, rest) = (named.next(), named.count());
-    if rest > 0 {
-        let mut up = views
-            .listed()
-            .filter(|member| member.state.is_up() && member.meta.name.folded() == text.to_ascii_lowercase());
-        return match (up.next(), up.next()) {
-            (Some(member), None) => Ok(member),
-            _ => Err(ambiguous("node", text, rest + 1)),
-        };
+    let named: Vec<_> =
+        views.listed().filter(|member| member.meta.name.folded() == text.to_ascii_lowercase()).collect();
+    let rank = |member: &Member| (member.state.is_up(), !views.removed.contains_key(&member.id));
+    let best = named.iter().copied().max_by_key(|member| (rank(member), member.meta.epoch));
+    if best.is_some_and(|best| rank(best).1 && named.iter().filter(|member| rank(member) == rank(best)).count() > 1) {
+        return Err(ambiguous("node", text, named.len()));
     }
-    find("node", text, views.listed(), |member| member.id.to_string(), first)
+    find("node", text, views.listed(), |member| member.id.to_string(), best)
+}
+
+/// Returns `true` if a text names a node as tables show it: by its name, or by the beginning of its id.
+pub(super) fn is_node(views: &Views, id: &NodeId, text: &str) -> bool {
+    text.len() >= SHORT_ID_CHARS && id.to_string().starts_with(text) || node_name(views, id).eq_ignore_ascii_case(text)
 }
 
 /// Returns a node's name, or its id if it is not known any more.
@@ -66,13 +72,24 @@ pub(super) fn container_name(views: &Views, task: &TaskView) -> String {
 pub(super) fn container<'a>(views: &'a Views, own: NodeId, text: &str) -> Result<&'a TaskView, ApiError> {
     let wanted = text.strip_prefix('/').unwrap_or(text);
     let made = views.tasks.iter().filter(|task| task.report.state > TaskState::Preparing);
+    let (of, place) = wanted.split_once('.').unwrap_or_default();
+    let of = views.services.iter().find(|service| service.spec.name.as_str() == of);
     let named = |task: &&TaskView| {
-        let name = container_name(views, task);
-        // Up to its id the name says which, if only one task of the slot runs.
-        name == wanted || name.rsplit_once('.').is_some_and(|(slot, _)| slot == wanted && !task.report.state.is_final())
+        let Some(service) = of.filter(|service| service.id == task.report.service) else {
+            return service_of(views, task).is_none() && container_name(views, task) == wanted;
+        };
+        let (place, id) = place.split_once('.').unwrap_or((place, ""));
+        let is_there = if service.spec.mode.is_global() {
+            is_node(views, &task.node, place)
+        } else {
+            place == task.report.slot.to_string()
+        };
+        is_there && task.report.id.to_string().starts_with(id)
     };
     let mut all: Vec<&TaskView> = made.collect();
-    all.sort_by_key(|task| task.node != own);
+    // Without an id a name means the task that runs in the slot, or else the last one that did.
+    let ended = |task: &TaskView| task.report.state.is_final().then_some(Reverse(task.report.since_ms));
+    all.sort_by_key(|task| (!task.reachable, ended(task), task.node != own));
     let found = all.iter().copied().find(named);
     let missing = || ApiError::NotFound(format!("No such container: {}", shown(text)));
     find("container", wanted, all.iter().copied(), |task| task.report.id.to_string(), found).map_err(

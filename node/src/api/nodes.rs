@@ -7,6 +7,7 @@ use bollard::models::{
     NodeState, NodeStatus, ObjectVersion, Platform, Reachability, ResourceObject,
 };
 use shoal_cluster::intent::node::{Availability, NodeIntent, NodeSpec as IntendedSpec};
+use shoal_cluster::intent::service::Service;
 use shoal_cluster::membership::member::{Member, MemberState, Role};
 use shoal_cluster::{Command, NodeId, Views};
 
@@ -15,7 +16,7 @@ use super::error::ApiError;
 use super::filters::Filters;
 use super::params::{Params, Segment};
 use super::status::Stored;
-use super::{NodeHandle, lookup};
+use super::{NodeHandle, lookup, troubles};
 use crate::timestamp::rfc3339;
 
 const FILTERS: &[&str] = &["id", "name", "role", "membership", "label", "node.label", "engine.label"];
@@ -75,15 +76,36 @@ pub(super) async fn remove(
     Ok(Json(stored.and(volumes_lost(&views, &id))))
 }
 
-/// Says which volumes went with a node.
+/// `GET /shoal/nodes/{id or name}/data`: what would stay behind if it went, as a sentence, or `null`.
+pub(super) async fn data(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+) -> Result<Json<Option<String>>, ApiError> {
+    let views = node.views();
+    Ok(Json(volumes_lost(&views, &lookup::node(&views, node.about.id, &id)?.id)))
+}
+
+/// Says which volumes stay behind with a node, and which services with them.
 fn volumes_lost(views: &Views, node: &NodeId) -> Option<String> {
     let there = views.volumes.iter().filter(|(_, holder)| *holder == node);
-    let names: Vec<&str> = there.map(|(name, _)| name.as_str()).collect();
-    (!names.is_empty()).then(|| {
+    let volumes: Vec<&str> = there.map(|(name, _)| name.as_str()).collect();
+    let is_there = |service: &&Service| {
+        !service.spec.mode.is_global()
+            && service.spec.task.container.volumes().any(|name| volumes.contains(&name.as_str()))
+    };
+    let services: Vec<&str> =
+        views.services.iter().filter(is_there).map(|service| service.spec.name.as_str()).collect();
+    let wait = if services.is_empty() {
+        String::new()
+    } else {
+        format!(" These services wait for them: {}.", services.join(", "))
+    };
+    (!volumes.is_empty()).then(|| {
         format!(
-            "these volumes are on that node alone: {}. Services that mount them wait; `shoal volume rm --force VOLUME` \
-             gives one up, and the next task makes it anew",
-            names.join(", ")
+            "these volumes are on that node alone: {}.{wait} While it is a member, `shoal volume move` takes one \
+             elsewhere; once its machine has joined again, `shoal volume place` uses one there; `shoal volume import` \
+             restores a backup",
+            volumes.join(", ")
         )
     })
 }
@@ -172,14 +194,14 @@ fn show(views: &Views, member: &Member, leader: Option<NodeId>) -> Node {
             }),
             tls_info: None,
         }),
-        status: Some(status(member)),
+        status: Some(status(views, member)),
         manager_status: (meta.role == Role::Manager).then(|| manager_status(member, leader)),
         created_at: Some(rfc3339(times.created_ms)),
         updated_at: Some(rfc3339(times.updated_ms.max(times.created_ms))),
     }
 }
 
-fn status(member: &Member) -> NodeStatus {
+fn status(views: &Views, member: &Member) -> NodeStatus {
     let (state, message) = match member.state {
         MemberState::Alive => (NodeState::READY, None),
         MemberState::Suspect => (NodeState::READY, Some("it missed a probe")),
@@ -188,7 +210,7 @@ fn status(member: &Member) -> NodeStatus {
     };
     NodeStatus {
         state: Some(state),
-        message: message.map(str::to_owned),
+        message: message.map(str::to_owned).or_else(|| troubles::of(views, &member.id).next()),
         addr: Some(member.meta.gossip.ip().to_canonical().to_string()),
     }
 }

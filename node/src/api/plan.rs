@@ -11,7 +11,7 @@ use shoal_cluster::{NodeId, ServiceId, Views};
 use super::error::{ApiError, shown};
 use super::params::Params;
 use super::status::{Assigned, Moved, NodePlan, PlanAnswer, Reserved, WhyAnswer};
-use super::{NodeHandle, attempts, lookup, ports, waits};
+use super::{NodeHandle, attempts, lookup, ports, troubles, waits};
 use crate::timestamp::now_ms;
 
 /// Most changes that one forecast may name, and most nodes that may join in it.
@@ -36,11 +36,17 @@ pub(super) async fn plan(State(node): State<NodeHandle>, params: Params) -> Resu
     Ok(Json(answer(&views, &forecast)))
 }
 
-/// `GET /shoal/why?service=NAME&slot=N`
+/// `GET /shoal/why?service=NAME&slot=N`; of a global service, `slot` may name the node.
 pub(super) async fn why(State(node): State<NodeHandle>, params: Params) -> Result<Json<WhyAnswer>, ApiError> {
     let views = node.views();
     let service = lookup::service(&views, params.text("service").unwrap_or_default())?;
-    let slot = u32::try_from(params.number("slot")?).unwrap_or(u32::MAX);
+    let named = params.text("slot").filter(|_| service.spec.mode.is_global());
+    let on_node =
+        named.and_then(|text| views.assignments.slots(&service.id).find(|(_, at)| lookup::is_node(&views, at, text)));
+    let slot = match on_node {
+        Some((slot, _)) => slot,
+        None => u32::try_from(params.number("slot")?).unwrap_or(u32::MAX),
+    };
     let (id, name) = (service.id, service.spec.name.to_string());
     let (fence, alone) = (waits::fence_of(&views, service), waits::alone(service));
     let (waits, has_slot) = (waits::waits_for(&views, service, slot), service.spec.has_slot(slot));
@@ -77,6 +83,7 @@ pub(super) async fn why(State(node): State<NodeHandle>, params: Params) -> Resul
         .chain(past)
         .chain(error)
         .chain(port)
+        .chain(troubles::blocking(&views, id))
         .fold(waits.to_owned(), |waits, one| format!("{waits}; {one}"));
     let refused = match &why {
         Why::Displaced { refused } => refused.clone(),

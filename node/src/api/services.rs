@@ -9,6 +9,7 @@ use bollard::models::{
 };
 use serde::Serialize;
 use serde_json::Value;
+use shoal_cluster::intent::service::container::{Mount, MountSource};
 use shoal_cluster::intent::service::{Service, ServiceSpec};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{Command, Receipt, ServiceId, Views};
@@ -25,7 +26,8 @@ use super::spec::{
 };
 use super::status::{Conflict, Created, Stored};
 use super::virtual_addresses::VirtualAddresses;
-use super::{NodeHandle, conflicts, jobs, lookup, ports};
+use super::{NodeHandle, SOCKET, conflicts, jobs, lookup, ports};
+use crate::executor::is_docker_socket;
 use crate::random::random;
 use crate::timestamp::rfc3339;
 
@@ -106,15 +108,26 @@ pub(super) async fn create(
     let (image, doubt) = pin(&node, spec.task.image, None, login(&headers)?).await?;
     spec.task.image = image;
     let (name, warning) = (spec.name.clone(), ports::not_served(&spec.endpoint.ports));
+    let socket = about_docker_socket(&spec);
     let applied = node.apply(Command::CreateService(spec)).await?;
     match applied.receipt {
         Receipt::Service { id, .. } => {
-            let created =
-                Created { id: id.to_string(), stored: Stored::from(applied).and(doubt).and(warning).and(ignored) };
+            let created = Created {
+                id: id.to_string(),
+                stored: Stored::from(applied).and(doubt).and(warning).and(ignored).and(socket),
+            };
             Ok((StatusCode::CREATED, Json(created)))
         }
         Receipt::Done => Err(ApiError::Internal(format!("service {name} was created, but its id is not known"))),
     }
+}
+
+/// Says what a service gets that binds Docker's socket.
+fn about_docker_socket(spec: &ServiceSpec) -> Option<String> {
+    let binds = |mount: &Mount| matches!(&mount.source, MountSource::Bind(path) if is_docker_socket(path.as_ref()));
+    spec.task.container.mounts.iter().any(binds).then(|| {
+        format!("in place of docker.sock tasks get their node's socket, unless its host has Docker's: bind {SOCKET} to get it there, too")
+    })
 }
 
 /// `POST /services/{id or name}/update?version=N`

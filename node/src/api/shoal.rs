@@ -24,7 +24,7 @@ use super::services::{running, wanted};
 use super::status::{
     HoldFormat, Join, MemberStatus, NodeBehind, NodeStatus, PlaneReport, Reserved, Status, UpgradeStatus,
 };
-use super::{NodeHandle, NodeInfo, ports};
+use super::{NodeHandle, NodeInfo, ports, troubles};
 use crate::commands::CommandRequest;
 use crate::copies::WHAT_TO_TYPE;
 use crate::timestamp::now_ms;
@@ -61,7 +61,7 @@ fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
         let Member { meta, .. } = views.member(&id)?;
         Some(format!("{} runs at {} and was started again at {there}: {WHAT_TO_TYPE}", meta.name, meta.gossip))
     });
-    let own = ports::warnings(views, node).into_iter().chain((node.about.packets)());
+    let own = ports::warnings(views, node).into_iter().chain(troubles::warnings(views));
     removed.into_iter().chain(copies).chain(unanswered(views, &node.about)).chain(own).collect()
 }
 

@@ -19,10 +19,11 @@ mod tests;
 mod uses;
 mod verbatim;
 
-pub use accept::accept_outline;
 pub(super) use accept::{AcceptError, accept};
+pub use accept::{accept_outline, check_alone};
 pub(super) use answer::{answer, answer_each, check_whole};
 pub(super) use mode::word as mode_word;
+pub(super) use mount::{share_options, show_share};
 pub(super) use place::without_effect;
 pub(super) use show::{image_text, show, show_template_of};
 pub use spelling::of_models;

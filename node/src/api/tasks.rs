@@ -24,7 +24,7 @@ use super::error::ApiError;
 use super::filters::{Filters, in_map};
 use super::params::{Params, Segment};
 use super::spec::{answer, answer_each, show_template_of};
-use super::{NodeHandle, attachments, attempts, jobs, lookup, ports, waits};
+use super::{NodeHandle, attachments, attempts, jobs, lookup, ports, troubles, waits};
 use crate::timestamp::{now_ms, rfc3339};
 
 const FILTERS: &[&str] = &["id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime"];
@@ -308,12 +308,14 @@ fn visit_pending(views: &Views, wanted: &TaskFilter, shown: &mut Show<'_>) {
         let at = views.assignments.get(&(service.id, slot));
         let nowhere = || {
             let obstacles = Obstacles::of(&views.inputs, &views.assignments, &service.id)?;
-            Some(format!("{obstacles}{}", waits::alone(service)))
+            let why = format!("{obstacles}{}", waits::alone(service));
+            Some(troubles::blocking(views, service.id).fold(why, |why, node| format!("{why}; {node}")))
         };
         let nowhere = (at.is_none() && !over).then(|| obstacles.entry(service.id).or_insert_with(nowhere).clone());
         let fence = || waits::fence_of(views, service).map(str::to_owned);
         let address = || Some(waits::address_at(views, at.filter(|at| full.contains(at))?));
-        let reason = waits::waits_for(views, service, slot).or(nowhere.flatten()).or_else(address);
+        let volume = waits::waits_for(views, service, slot).filter(|_| at.is_none());
+        let reason = volume.or(nowhere.flatten()).or_else(address);
         let error = reason.or(past).or_else(fence);
         let since = since_ms(service, slot);
         let task = waiting(views, service, slot, since);

@@ -282,7 +282,7 @@ async fn bodies_that_make_no_sense_are_refused_and_change_nothing() {
         assert_eq!(found.as_u16(), status, "{body}: {answer}");
         assert!(answer["message"].as_str().unwrap_or_default().contains(part), "{body}: {answer}");
     }
-    let (status, answer) = create(&" ".repeat((1 << 20) + 1)).await;
+    let (status, answer) = create(&" ".repeat((2 << 20) + 1)).await;
     assert_eq!(status, StatusCode::PAYLOAD_TOO_LARGE, "{answer}");
     refused(Method::POST, "/services/web/update", "{}", StatusCode::BAD_REQUEST, "invalid version").await;
     refused(Method::POST, "/services/web/update?version=x", "{}", StatusCode::BAD_REQUEST, "invalid version").await;

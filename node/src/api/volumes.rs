@@ -1,4 +1,6 @@
-//! `/volumes`: the named volumes of the node that is asked, and which node each lives on.
+//! `/volumes`: the named volumes of the node that is asked, and which node each lives on; and shares.
+
+pub(super) mod archive;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -7,7 +9,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use bollard::models::{VolumeCreateRequest, VolumePruneResponse};
 use serde::{Deserialize, Serialize};
-use shoal_cluster::intent::service::container::VolumeName;
+use shoal_cluster::intent::service::container::{VolumeName, VolumeOptions};
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{Command, NodeId, Views};
 use shoal_containers::{Mount, MountSource};
@@ -16,10 +18,10 @@ use super::body::Parsed;
 use super::error::{ApiError, shown};
 use super::filters::{Filters, in_map};
 use super::params::{Params, Segment};
-use super::{NodeHandle, containers, lookup, waits};
+use super::{NodeHandle, containers, lookup, spec, waits};
 use crate::random::random;
 use crate::timestamp::rfc3339;
-use crate::volumes::{Volume, VolumeError, Volumes};
+use crate::volumes::{About, Volume, VolumeError, Volumes};
 
 const FILTERS: &[&str] = &["name", "label", "driver", "dangling"];
 const PRUNE_FILTERS: &[&str] = &["label", "label!", "all"];
@@ -42,9 +44,9 @@ pub struct ShownVolume {
     pub labels: HashMap<String, String>,
     /// `local`.
     pub scope: String,
-    /// Always empty.
+    /// How it is mounted, if it is a share.
     pub options: HashMap<String, String>,
-    /// `Node`: the name of the node that the shoal knows it on, if that is another, or none.
+    /// `Node`: the name of the node that the shoal knows it on, if that is another; `none`, or of a share `any`.
     pub status: BTreeMap<String, String>,
 }
 
@@ -62,7 +64,7 @@ pub struct VolumeList {
 pub(super) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<VolumeList>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let dangling = filters.flag("dangling")?;
-    let (named, volumes) = (filters.patterns("name")?, local(&node).await?);
+    let (named, volumes) = (filters.patterns("name")?, listed(&node).await?);
     let (views, used) = (node.views(), if dangling.is_some() { used(&node).await? } else { BTreeSet::new() });
     let chosen = volumes.iter().filter(|volume| {
         let labels = volume.about.labels.clone().into_iter().collect();
@@ -87,7 +89,7 @@ pub(super) async fn inspect(
         let name = name.clone();
         move |node| Ok(node.volumes.find(&name))
     });
-    match found.await? {
+    match found.await?.or_else(|| node.views().shares.contains_key(&name).then(|| share(&node, &name))) {
         Some(volume) => Ok(Json(show(&node.views(), &node, &volume))),
         None => Err(missing(not_here(&node.views(), &node, &name))),
     }
@@ -101,9 +103,6 @@ pub(super) async fn create(
     if !matches!(request.driver.as_deref().unwrap_or_default(), "" | DRIVER) {
         return Err(ApiError::NotSupported("volume drivers besides local: Driver".to_owned()));
     }
-    if request.driver_opts.is_some_and(|options| !options.is_empty()) {
-        return Err(ApiError::NotSupported("options of volumes (docker volume create --opt): DriverOpts".to_owned()));
-    }
     if request.cluster_volume_spec.is_some() {
         return Err(ApiError::NotSupported("cluster volumes: ClusterVolumeSpec".to_owned()));
     }
@@ -112,11 +111,44 @@ pub(super) async fn create(
         None => parse(&shoal_cluster::TaskId(random()).to_string())?,
     };
     let labels: BTreeMap<String, String> = request.labels.unwrap_or_default().into_iter().collect();
-    if !node.waits() && node.views().volumes.get(&name) != Some(&node.about.id) {
+    if let Some(options) = spec::share_options(request.driver_opts)? {
+        create_share(&node, &name, options).await?;
+    }
+    if !node.waits()
+        && !node.views().shares.contains_key(&name)
+        && node.views().volumes.get(&name) != Some(&node.about.id)
+    {
         node.apply(Command::ClaimVolume(name.clone())).await?;
     }
     let made = blocking(&node, move |node| node.volumes.ensure(&name, &labels)).await?;
     Ok((StatusCode::CREATED, Json(show(&node.views(), &node, &made))))
+}
+
+async fn create_share(node: &NodeHandle, name: &VolumeName, options: VolumeOptions) -> Result<(), ApiError> {
+    let views = node.views();
+    options.check(name).map_err(|error| ApiError::BadRequest(error.to_string()))?;
+    match views.shares.get(name) {
+        _ if node.waits() => Err(ApiError::InNoShoal),
+        Some(present) if *present == options => Ok(()),
+        None if !views.volumes.contains_key(name) && !node.volumes.has_contents(name) => {
+            Ok(node.apply(Command::WriteShare { name: name.clone(), options: Some(options) }).await.map(drop)?)
+        }
+        _ => Err(ApiError::Conflict(format!("volume {name} exists with other options: remove it first"))),
+    }
+}
+
+/// Returns a share as a volume of this node, where it may never have been mounted.
+fn share(node: &NodeHandle, name: &VolumeName) -> Volume {
+    Volume { name: name.clone(), data: node.volumes.path(name.as_str()), about: About::default() }
+}
+
+/// Returns this node's volumes and all shares, in order of name.
+async fn listed(node: &NodeHandle) -> Result<Vec<Volume>, ApiError> {
+    let mut all = local(node).await?;
+    all.extend(node.views().shares.keys().map(|name| share(node, name)));
+    all.sort_by(|one, other| one.name.cmp(&other.name));
+    all.dedup_by(|one, other| one.name == other.name);
+    Ok(all)
 }
 
 /// `POST /shoal/volumes/{name}`: on which node a volume lives, whoever claimed it.
@@ -161,7 +193,10 @@ async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<
         let name = name.clone();
         move |node| Ok(node.volumes.find(&name).is_some())
     });
-    let here = here.await?;
+    let (here, is_share) = (here.await?, views.shares.contains_key(&name));
+    if is_share {
+        node.apply(Command::WriteShare { name: name.clone(), options: None }).await?;
+    }
     match holder {
         Some(holder) if holder != own && !here => {
             if !given_up {
@@ -169,7 +204,7 @@ async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<
             }
             tracing::debug!(volume = %name, node = %holder, "given up");
         }
-        None if !here && !force => return Err(ApiError::not_found("volume", name.as_str())),
+        None if !here && !force && !is_share => return Err(ApiError::not_found("volume", name.as_str())),
         Some(_) | None => {}
     }
     if here {
@@ -196,7 +231,8 @@ pub(super) async fn prune(
     let all = filters.flag("all")?.unwrap_or_default();
     let mut deleted = Vec::new();
     let used = used(&node).await?;
-    for volume in local(&node).await?.into_iter().filter(|volume| all && !used.contains(&volume.name)) {
+    let is_spare = |name: &VolumeName| all && !used.contains(name) && !node.views().shares.contains_key(name);
+    for volume in local(&node).await?.into_iter().filter(|volume| is_spare(&volume.name)) {
         if filters.prunes(&volume.about.labels.clone().into_iter().collect()) {
             remove_one(&node, volume.name.clone(), false).await?;
             deleted.push(volume.name.to_string());
@@ -267,7 +303,9 @@ fn not_here(views: &Views, node: &NodeHandle, name: &VolumeName) -> ApiError {
 
 fn show(views: &Views, node: &NodeHandle, volume: &Volume) -> ShownVolume {
     let holder = views.volumes.get(&volume.name);
+    let options = views.shares.get(&volume.name);
     let status = match holder {
+        _ if options.is_some() => Some("any".to_owned()),
         Some(holder) if *holder == node.about.id => None,
         Some(holder) => Some(lookup::node_name(views, holder)),
         None => Some("none".to_owned()),
@@ -279,7 +317,7 @@ fn show(views: &Views, node: &NodeHandle, volume: &Volume) -> ShownVolume {
         created_at: rfc3339(volume.about.created_ms),
         labels: volume.about.labels.clone().into_iter().collect(),
         scope: DRIVER.to_owned(),
-        options: HashMap::new(),
+        options: options.map(spec::show_share).unwrap_or_default(),
         status: status.map(|status| ("Node".to_owned(), status)).into_iter().collect(),
     }
 }

@@ -9,20 +9,20 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bollard::models::{IdResponse, Secret, SecretSpec};
 use clap::Subcommand;
+use shoal_cluster::limits::{CONFIG_BYTES_MAX, SECRET_BYTES_MAX};
 
+use super::format::InspectArgs;
 use super::input;
-use super::objects::{self, FilterArgs, ObjectKind};
+use super::objects::{self, ListArgs, ObjectKind};
 use super::output::Output;
 use super::service::labels;
-use super::table::table;
-use crate::cli::words::ago;
+use crate::cli::words::{ago, joined};
 use crate::client::Client;
-use crate::compose::DATA_BYTES_MAX;
 
 /// What to do with secrets or configs.
 #[derive(Debug, Subcommand)]
 pub enum DataCommand {
-    /// Create one from a file of at most 500 KiB.
+    /// Create one from a file: a secret of at most 500 KiB, a config of 1,000 KiB.
     Create {
         /// Add a label (repeat for several).
         #[arg(short, long, value_name = "KEY=VALUE")]
@@ -35,18 +35,14 @@ pub enum DataCommand {
     },
     /// List all, or those that match a filter.
     #[command(visible_alias = "list")]
-    Ls {
-        /// Print ids only.
-        #[arg(short, long)]
-        quiet: bool,
-        #[command(flatten)]
-        filter: FilterArgs,
-    },
+    Ls(ListArgs),
     /// Show details as JSON; the contents of secrets are never shown.
     Inspect {
         /// Print in a human-readable form.
-        #[arg(long)]
+        #[arg(long, conflicts_with = "format")]
         pretty: bool,
+        #[command(flatten)]
+        how: InspectArgs,
         /// Secrets or configs, by id or name.
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
@@ -74,9 +70,11 @@ pub(super) async fn run(
             output.line(&create(kind, &spec, client).await?)?;
             Ok(ExitCode::SUCCESS)
         }
-        DataCommand::Ls { quiet, filter } => list(kind, quiet, &filter, client, output).await,
-        DataCommand::Inspect { pretty: false, names } => objects::inspect(kind, &names, client, output).await,
-        DataCommand::Inspect { pretty: true, names } => {
+        DataCommand::Ls(args) => list(kind, &args, client, output).await,
+        DataCommand::Inspect { pretty: false, how, names } => {
+            objects::inspect(kind.collection(), &names, &how, client, output).await
+        }
+        DataCommand::Inspect { pretty: true, names, .. } => {
             for name in names {
                 let shown = pretty(kind, &client.ask(&kind.path(&name)).await?)?;
                 output.line(&shown)?;
@@ -89,7 +87,8 @@ pub(super) async fn run(
 
 fn bytes(kind: ObjectKind, file: &Path) -> anyhow::Result<Vec<u8>> {
     let word = kind.word();
-    let bytes = input::read(file, DATA_BYTES_MAX).with_context(|| format!("cannot create the {word}"))?;
+    let bytes_max = if kind == ObjectKind::Config { CONFIG_BYTES_MAX } else { SECRET_BYTES_MAX };
+    let bytes = input::read(file, bytes_max).with_context(|| format!("cannot create the {word}"))?;
     ensure!(!bytes.is_empty(), "cannot create the {word}: {} is empty, and it needs at least one byte", file.display());
     Ok(bytes)
 }
@@ -110,26 +109,17 @@ pub(super) async fn create(kind: ObjectKind, spec: &SecretSpec, client: &Client)
     Ok(made.id)
 }
 
-async fn list(
-    kind: ObjectKind,
-    quiet: bool,
-    filter: &FilterArgs,
-    client: &Client,
-    output: &mut Output,
-) -> anyhow::Result<ExitCode> {
-    let mut found: Vec<Secret> = client.ask(&filter.path(kind)).await?;
+async fn list(kind: ObjectKind, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let mut found: Vec<Secret> = client.ask(&args.filter.path(kind)).await?;
     found.sort_by_cached_key(|data| data.spec.as_ref().and_then(|spec| spec.name.clone()));
     let id = |data: &Secret| data.id.clone().unwrap_or_default();
     let row = |data: &Secret| {
         let name = data.spec.as_ref().and_then(|spec| spec.name.clone()).unwrap_or_default();
-        [id(data), name, ago(data.created_at.as_deref()), ago(data.updated_at.as_deref())]
+        let labels = joined(data.spec.iter().flat_map(|spec| spec.labels.iter().flatten()));
+        [id(data), name, ago(data.created_at.as_deref()), ago(data.updated_at.as_deref()), labels]
     };
-    let lines = match quiet {
-        true => found.iter().map(id).collect(),
-        false => table(["ID", "NAME", "CREATED", "UPDATED"], &found.iter().map(row).collect::<Vec<_>>()),
-    };
-    lines.iter().try_for_each(|line| output.line(line))?;
-    Ok(ExitCode::SUCCESS)
+    let columns = [("ID", "ID"), ("NAME", "Name"), ("CREATED", "CreatedAt"), ("UPDATED", "UpdatedAt"), ("", "Labels")];
+    args.print(columns, 0, &found.iter().map(row).collect::<Vec<_>>(), output)
 }
 
 /// Returns a description for people; for a config, with its contents.
@@ -166,7 +156,7 @@ mod tests {
         let file = folder.path().join("file");
         std::fs::write(&file, "").unwrap();
         assert!(bytes(ObjectKind::Secret, &file).unwrap_err().to_string().contains("is empty"));
-        std::fs::write(&file, vec![7; DATA_BYTES_MAX + 1]).unwrap();
+        std::fs::write(&file, vec![7; SECRET_BYTES_MAX + 1]).unwrap();
         assert!(format!("{:#}", bytes(ObjectKind::Secret, &file).unwrap_err()).contains("more than 512000 bytes"));
         std::fs::write(&file, "hunter2").unwrap();
         let mut spec = spec("key".to_owned(), &bytes(ObjectKind::Secret, &file).unwrap());

@@ -10,6 +10,7 @@ use http_body_util::BodyExt;
 use serde_json::Value;
 
 use super::logs::time;
+use super::objects::filter;
 use super::output::Output;
 use crate::client::{Client, encoded};
 use crate::timestamp::rfc3339;
@@ -33,11 +34,9 @@ pub struct EventsArgs {
     /// Print each event as JSON.
     #[arg(long)]
     json: bool,
-}
-
-fn filter(text: &str) -> Result<(String, String), String> {
-    let pair = text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
-    pair.ok_or_else(|| format!("{text:?} is not a filter, expected one like type=service"))
+    /// Print `json`, or each event by a Go template such as '{{.Type}} {{.Action}}'.
+    #[arg(long, value_name = "FORMAT", conflicts_with = "json")]
+    format: Option<String>,
 }
 
 pub(super) async fn run(args: &EventsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
@@ -59,7 +58,10 @@ pub(super) async fn run(args: &EventsArgs, client: &Client, output: &mut Output)
         while let Some(end) = waiting.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = waiting.drain(..=end).collect();
             let event: Value = serde_json::from_slice(&line).context("the node's answer is not understood")?;
-            output.line(&if args.json { event.to_string() } else { words(&event) })?;
+            match &args.format {
+                Some(template) => super::format::each(template, &[event], output)?,
+                None => output.line(&if args.json { event.to_string() } else { words(&event) })?,
+            }
         }
     }
     Ok(ExitCode::SUCCESS)

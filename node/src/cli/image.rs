@@ -3,7 +3,6 @@
 mod pull;
 mod save;
 
-use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -13,8 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use bollard::models::{ImageDeleteResponseItem, ImageSummary};
 use bollard::query_parameters::{
-    ImportImageOptionsBuilder, ListImagesOptions, PruneImagesOptionsBuilder, RemoveImageOptionsBuilder,
-    TagImageOptionsBuilder,
+    ImportImageOptionsBuilder, PruneImagesOptionsBuilder, RemoveImageOptionsBuilder, TagImageOptionsBuilder,
 };
 use clap::Subcommand;
 use futures::TryStreamExt;
@@ -22,8 +20,10 @@ use shoal_images::Reference;
 use tokio::io::AsyncRead;
 use tokio_util::io::ReaderStream;
 
+use super::format::InspectArgs;
+use super::input::confirm;
+use super::objects::{self, FilterArgs, ListArgs};
 use super::output::Output;
-use super::table::table;
 use crate::cli::words::{ago, short_id};
 use crate::client::Client;
 use crate::timestamp::rfc3339;
@@ -52,9 +52,17 @@ pub enum ImageCommand {
     },
     /// List the images of this node.
     #[command(visible_alias = "list")]
-    Ls,
+    Ls {
+        /// Do not truncate ids.
+        #[arg(long)]
+        no_trunc: bool,
+        #[command(flatten)]
+        args: ListArgs,
+    },
     /// Show details of images, as JSON.
     Inspect {
+        #[command(flatten)]
+        how: InspectArgs,
         /// Images, by name or id.
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
@@ -80,6 +88,12 @@ pub enum ImageCommand {
         /// Remove all images that no service uses.
         #[arg(short, long)]
         all: bool,
+        /// Do not ask.
+        #[arg(short, long)]
+        force: bool,
+        /// Remove only what matches, such as label=tier=web (repeat for several).
+        #[arg(long, value_name = "KEY=VALUE", value_parser = objects::filter)]
+        filter: Vec<(String, String)>,
     },
     /// Remove names of images; an image is deleted from this node with its last name.
     Rm {
@@ -98,9 +112,13 @@ pub(super) async fn run(command: ImageCommand, client: &Client, output: &mut Out
         ImageCommand::Pull { image } => pull::pull(&image, client, output).await,
         ImageCommand::Tag { image, name } => tag(&image, &name, client).await,
         ImageCommand::Save { output: file, images } => save::save(file.as_deref(), &images, client, output).await,
-        ImageCommand::Prune { all } => prune(all, client, output).await,
-        ImageCommand::Ls => list(client, output).await,
-        ImageCommand::Inspect { images } => inspect(&images, client, output).await,
+        ImageCommand::Prune { all, force, filter } => {
+            let which = if all { "that no service uses, also where no other node has them" } else { "without a name" };
+            confirm(force, &format!("This will remove the images of this node {which}"))?;
+            prune(all, FilterArgs { filters: filter }, client, output).await
+        }
+        ImageCommand::Ls { no_trunc, args } => list(no_trunc, &args, client, output).await,
+        ImageCommand::Inspect { how, images } => inspect(&images, &how, client, output).await,
         ImageCommand::Rm { force, images } => remove(&images, force, client, output).await,
     }
 }
@@ -149,9 +167,9 @@ async fn tag(image: &str, name: &str, client: &Client) -> anyhow::Result<ExitCod
     Ok(ExitCode::SUCCESS)
 }
 
-async fn prune(all: bool, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let filters = HashMap::from([("dangling".to_owned(), vec![(!all).to_string()])]);
-    let options = PruneImagesOptionsBuilder::default().filters(&filters).build();
+async fn prune(all: bool, mut filter: FilterArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    filter.add("dangling", &(!all).to_string());
+    let options = PruneImagesOptionsBuilder::default().filters(&filter.map()).build();
     let pruned = client.docker().prune_images(Some(options)).await.map_err(|error| client.error(error))?;
     for item in pruned.images_deleted.into_iter().flatten() {
         show_removed(item, output)?;
@@ -168,23 +186,28 @@ fn show_removed(item: ImageDeleteResponseItem, output: &mut Output) -> std::io::
     item.deleted.map_or(Ok(()), |digest| output.line(&format!("Deleted: {digest}")))
 }
 
-async fn list(client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let images = client.docker().list_images(None::<ListImagesOptions>).await.map_err(|error| client.error(error))?;
-    let rows: Vec<_> = images.iter().flat_map(rows).collect();
-    for line in table(["REPOSITORY", "TAG", "IMAGE ID", "CREATED", "SIZE"], &rows) {
-        output.line(&line)?;
-    }
-    Ok(ExitCode::SUCCESS)
+async fn list(no_trunc: bool, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let images: Vec<ImageSummary> = client.ask(&format!("/images/json{}", args.filter.query())).await?;
+    let rows: Vec<_> = images.iter().flat_map(|image| rows(image, no_trunc)).collect();
+    let columns = [
+        ("REPOSITORY", "Repository"),
+        ("TAG", "Tag"),
+        ("IMAGE ID", "ID"),
+        ("CREATED", "CreatedSince"),
+        ("SIZE", "Size"),
+    ];
+    args.print(columns, 2, &rows, output)
 }
 
 /// Returns a row for each name, or one for an image without any.
-fn rows(image: &ImageSummary) -> Vec<[String; 5]> {
+fn rows(image: &ImageSummary, no_trunc: bool) -> Vec<[String; 5]> {
     let created = u64::try_from(image.created).ok().filter(|seconds| *seconds > 0);
     let created =
         created.map_or_else(|| "N/A".to_owned(), |seconds| ago(Some(&rfc3339(seconds.saturating_mul(1_000)))));
     let bytes = size(u64::try_from(image.size).unwrap_or_default());
+    let id = if no_trunc { image.id.clone() } else { short_id(&image.id) };
     let row = |repository: &str, tag: &str| {
-        [repository.to_owned(), tag.to_owned(), short_id(&image.id), created.clone(), bytes.clone()]
+        [repository.to_owned(), tag.to_owned(), id.clone(), created.clone(), bytes.clone()]
     };
     if image.repo_tags.is_empty() {
         let repository = image.repo_digests.first().and_then(|name| Some(name.split_once('@')?.0));
@@ -194,12 +217,17 @@ fn rows(image: &ImageSummary) -> Vec<[String; 5]> {
     tags.map(|(repository, tag)| row(repository, tag)).collect()
 }
 
-async fn inspect(names: &[String], client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+async fn inspect(
+    names: &[String],
+    how: &InspectArgs,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<ExitCode> {
     let mut images = Vec::new();
     for name in names {
         images.push(client.docker().inspect_image(name).await.map_err(|error| client.error(error))?);
     }
-    output.json(&images)?;
+    how.print(&images, output)?;
     Ok(ExitCode::SUCCESS)
 }
 

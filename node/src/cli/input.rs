@@ -1,7 +1,7 @@
-//! What commands read: files, or standard input where the path is `-`, never more than a bound.
+//! What commands read: files, or standard input where the path is `-`, never more than a bound; and answers.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
 
 use anyhow::Context;
@@ -22,9 +22,24 @@ pub(super) fn read(path: &Path, bytes_max: usize) -> anyhow::Result<Vec<u8>> {
 /// Reads text in the same way.
 ///
 /// # Errors
-/// As [`read`], or it is not UTF-8.
+/// As [`read`], or it is no text.
 pub(super) fn text(path: &Path, bytes_max: usize) -> anyhow::Result<String> {
-    String::from_utf8(read(path, bytes_max)?).with_context(|| format!("{} is not UTF-8", path.display()))
+    crate::text::decode(&read(path, bytes_max)?).map_err(|why| anyhow::anyhow!("{} {why}", path.display()))
+}
+
+/// Asks before something is lost, if a person is there to answer and has not said `--force`.
+///
+/// # Errors
+/// The answer was not yes.
+pub(super) fn confirm(force: bool, warning: &str) -> anyhow::Result<()> {
+    if force || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Ok(());
+    }
+    write!(io::stderr(), "WARNING! {warning}.\nAre you sure you want to continue? [y/N] ")?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    anyhow::ensure!(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"), "cancelled: nothing was changed");
+    Ok(())
 }
 
 /// Reads everything, unless it is more than so many bytes.

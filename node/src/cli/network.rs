@@ -6,11 +6,11 @@ use std::process::ExitCode;
 use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse};
 use clap::{Args, Subcommand};
 
-use super::objects::{self, FilterArgs, ObjectKind};
+use super::format::InspectArgs;
+use super::objects::{self, ListArgs, ObjectKind};
 use super::output::Output;
 use super::service::labels;
-use super::table::table;
-use crate::cli::words::short_id;
+use crate::cli::words::{joined, short_id};
 use crate::client::Client;
 
 /// The only driver there is.
@@ -24,17 +24,16 @@ pub enum NetworkCommand {
     /// List the networks.
     #[command(visible_alias = "list")]
     Ls {
-        /// Print ids only.
-        #[arg(short, long)]
-        quiet: bool,
         /// Do not truncate ids.
         #[arg(long)]
         no_trunc: bool,
         #[command(flatten)]
-        filter: FilterArgs,
+        args: ListArgs,
     },
     /// Show details of networks, as JSON.
     Inspect {
+        #[command(flatten)]
+        how: InspectArgs,
         /// Networks, by id or name.
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
@@ -81,8 +80,10 @@ pub(super) async fn run(command: NetworkCommand, client: &Client, output: &mut O
             output.line(&id)?;
             Ok(ExitCode::SUCCESS)
         }
-        NetworkCommand::Ls { quiet, no_trunc, filter } => list(quiet, no_trunc, &filter, client, output).await,
-        NetworkCommand::Inspect { networks } => objects::inspect(ObjectKind::Network, &networks, client, output).await,
+        NetworkCommand::Ls { no_trunc, args } => list(no_trunc, &args, client, output).await,
+        NetworkCommand::Inspect { how, networks } => {
+            objects::inspect("/networks", &networks, &how, client, output).await
+        }
         NetworkCommand::Rm { networks } => objects::remove(ObjectKind::Network, &networks, client, output).await,
     }
 }
@@ -119,14 +120,8 @@ pub(super) async fn create(
     Ok(made.id)
 }
 
-async fn list(
-    quiet: bool,
-    no_trunc: bool,
-    filter: &FilterArgs,
-    client: &Client,
-    output: &mut Output,
-) -> anyhow::Result<ExitCode> {
-    let mut networks: Vec<Network> = client.ask(&filter.path(ObjectKind::Network)).await?;
+async fn list(no_trunc: bool, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let mut networks: Vec<Network> = client.ask(&args.filter.path(ObjectKind::Network)).await?;
     networks.sort_by(|one, other| one.name.cmp(&other.name));
     let id = |network: &Network| {
         let id = network.id.clone().unwrap_or_default();
@@ -134,14 +129,28 @@ async fn list(
     };
     let row = |network: &Network| {
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
-        [id(network), text(&network.name), text(&network.driver), text(&network.scope)]
+        let (internal, labels) =
+            (network.internal.unwrap_or_default().to_string(), joined(network.labels.iter().flatten()));
+        [
+            id(network),
+            text(&network.name),
+            text(&network.driver),
+            text(&network.scope),
+            internal,
+            labels,
+            text(&network.created),
+        ]
     };
-    let lines = match quiet {
-        true => networks.iter().map(id).collect(),
-        false => table(["NETWORK ID", "NAME", "DRIVER", "SCOPE"], &networks.iter().map(row).collect::<Vec<_>>()),
-    };
-    lines.iter().try_for_each(|line| output.line(line))?;
-    Ok(ExitCode::SUCCESS)
+    let columns = [
+        ("NETWORK ID", "ID"),
+        ("NAME", "Name"),
+        ("DRIVER", "Driver"),
+        ("SCOPE", "Scope"),
+        ("", "Internal"),
+        ("", "Labels"),
+        ("", "CreatedAt"),
+    ];
+    args.print(columns, 0, &networks.iter().map(row).collect::<Vec<_>>(), output)
 }
 
 #[cfg(test)]

@@ -5,19 +5,20 @@ use std::process::ExitCode;
 use bollard::models::{Node, NodeSpecAvailabilityEnum, NodeState, Reachability};
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::objects::remove_stored;
+use super::format::InspectArgs;
+use super::input::confirm;
+use super::objects::{self, ListArgs, remove_stored};
 use super::output::Output;
 use super::service::{HowArgs, all_services, tasks_where};
-use super::table::table;
 use crate::api::status::{Status, Stored};
-use crate::client::Client;
+use crate::client::{Client, encoded};
 
 /// What to do with nodes.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
     /// List the nodes.
     #[command(visible_alias = "list")]
-    Ls,
+    Ls(ListArgs),
     /// Change a node's availability and labels.
     Update(NodeUpdateArgs),
     /// Remove nodes for good. Their machines can join again as new nodes, with a token.
@@ -26,7 +27,7 @@ pub enum NodeCommand {
         /// Nodes, by id or name.
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Remove nodes that are up, too: their tasks end, and start on other nodes.
+        /// Ask nothing, and remove nodes that are up, too: their tasks end, and start on other nodes.
         #[arg(short, long)]
         force: bool,
     },
@@ -34,6 +35,11 @@ pub enum NodeCommand {
     Ps(NodePsArgs),
     /// Show details of nodes, as JSON.
     Inspect {
+        /// Print in a human-readable form.
+        #[arg(long, conflicts_with = "format")]
+        pretty: bool,
+        #[command(flatten)]
+        how: InspectArgs,
         /// Nodes, by id or name, or `self`.
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
@@ -111,13 +117,17 @@ async fn update(args: &NodeUpdateArgs, client: &Client, output: &mut Output) -> 
 
 pub(super) async fn run(command: NodeCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     match command {
-        NodeCommand::Ls => list(client, output).await,
+        NodeCommand::Ls(args) => list(&args, client, output).await,
         NodeCommand::Update(args) => update(&args, client, output).await,
         NodeCommand::Rm { nodes, force } => {
+            for node in &nodes {
+                data_of(node, client).await.map_or(Ok(()), |stays| confirm(force, &format!("{node}: {stays}")))?;
+            }
             remove_stored("/nodes", &nodes, &format!("?force={force}"), client, output).await
         }
         NodeCommand::Ps(args) => ps(&args, client, output).await,
-        NodeCommand::Inspect { nodes } => inspect(&nodes, client, output).await,
+        NodeCommand::Inspect { pretty: true, nodes, .. } => objects::pretty("/nodes", &nodes, client, output).await,
+        NodeCommand::Inspect { how, nodes, .. } => objects::inspect("/nodes", &nodes, &how, client, output).await,
     }
 }
 
@@ -130,17 +140,39 @@ async fn ps(args: &NodePsArgs, client: &Client, output: &mut Output) -> anyhow::
     tasks_where("node", ids, all_services(client).await?, &args.how, client, output).await
 }
 
-async fn list(client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let mut nodes = all(client).await?;
+async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let mut nodes: Vec<Node> = client.ask(&format!("/nodes{}", args.filter.query())).await?;
     let own = client.docker().info().await.map_err(|error| client.error(error))?.swarm.and_then(|swarm| swarm.node_id);
     nodes.sort_by_key(|node| (hostname(node), node.id.clone()));
-    let rows: Vec<_> = nodes.iter().map(|node| row(node, own.as_deref())).collect();
-    for line in table(["ID", "HOSTNAME", "STATUS", "AVAILABILITY", "MANAGER STATUS", "ENGINE VERSION"], &rows) {
-        output.line(&line)?;
-    }
+    let rows: Vec<_> = nodes.iter().map(|node| row(node, own.as_deref(), args.is_plain())).collect();
+    let columns = [
+        ("ID", "ID"),
+        ("HOSTNAME", "Hostname"),
+        ("STATUS", "Status"),
+        ("AVAILABILITY", "Availability"),
+        ("MANAGER STATUS", "ManagerStatus"),
+        ("ENGINE VERSION", "EngineVersion"),
+        ("", "Self"),
+    ];
+    args.print(columns, 0, &rows, output)?;
     let status: Status = client.ask("/shoal/status").await?;
     status.warnings.iter().for_each(|warning| output.note(&format!("warning: {warning}")));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Leaves the shoal for good, and says what stays behind.
+pub(super) async fn leave(force: bool, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let stays = data_of("self", client).await;
+    stays.iter().try_for_each(|stays| confirm(force, stays))?;
+    client.tell(&format!("/swarm/leave?force={force}"), &()).await?;
+    output.line("Node left the shoal.")?;
+    stays.iter().for_each(|stays| output.note(&format!("warning: {stays}")));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Says what would stay behind with a node. Nodes of earlier releases do not tell.
+async fn data_of(node: &str, client: &Client) -> Option<String> {
+    client.ask(&format!("/shoal/nodes/{}/data", encoded(node))).await.ok()?
 }
 
 /// Returns all nodes.
@@ -153,9 +185,11 @@ pub(super) fn hostname(node: &Node) -> String {
     node.description.as_ref().and_then(|description| description.hostname.clone()).unwrap_or_default()
 }
 
-fn row(node: &Node, own: Option<&str>) -> [String; 6] {
+fn row(node: &Node, own: Option<&str>, marks_own: bool) -> [String; 7] {
     let id = node.id.as_deref().unwrap_or_default();
-    let mark = if own == Some(id) { "*" } else { " " };
+    let is_own = own == Some(id);
+    let mark = if is_own { " *" } else { "  " };
+    let id = format!("{id}{}", if marks_own { mark } else { "" });
     let status = match node.status.as_ref().and_then(|status| status.state) {
         Some(NodeState::READY) => "Ready",
         Some(NodeState::DOWN) => "Down",
@@ -175,14 +209,5 @@ fn row(node: &Node, own: Option<&str>) -> [String; 6] {
     };
     let engine = node.description.as_ref().and_then(|description| description.engine.as_ref());
     let version = engine.and_then(|engine| engine.engine_version.clone()).unwrap_or_default();
-    [format!("{id} {mark}"), hostname(node), status.to_owned(), availability.to_owned(), manager.to_owned(), version]
-}
-
-async fn inspect(names: &[String], client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let mut nodes = Vec::new();
-    for name in names {
-        nodes.push(client.docker().inspect_node(name).await.map_err(|error| client.error(error))?);
-    }
-    output.json(&nodes)?;
-    Ok(ExitCode::SUCCESS)
+    [id, hostname(node), status.to_owned(), availability.to_owned(), manager.to_owned(), version, is_own.to_string()]
 }

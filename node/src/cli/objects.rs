@@ -7,6 +7,8 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::Value;
 
+use super::format::{Column, FormatArgs, InspectArgs};
+use super::outline::outline;
 use super::output::Output;
 use crate::api::status::Stored;
 use crate::client::{Client, encoded};
@@ -52,10 +54,45 @@ impl ObjectKind {
 pub struct FilterArgs {
     /// Filter by label, name or id, such as label=tier=web (repeat for several).
     #[arg(short, long = "filter", value_name = "KEY=VALUE", value_parser = filter)]
-    filters: Vec<(String, String)>,
+    pub(super) filters: Vec<(String, String)>,
 }
 
-fn filter(text: &str) -> Result<(String, String), String> {
+/// Which objects to list, and how.
+#[derive(Clone, Debug, Args)]
+pub struct ListArgs {
+    /// Print ids only.
+    #[arg(short, long)]
+    pub(super) quiet: bool,
+    #[command(flatten)]
+    pub(super) filter: FilterArgs,
+    #[command(flatten)]
+    pub(super) format: FormatArgs,
+}
+
+impl ListArgs {
+    /// Prints rows; when quiet, only what they have in the column `id`.
+    pub(super) fn print<const N: usize>(
+        &self,
+        columns: [Column; N],
+        id: usize,
+        rows: &[[String; N]],
+        output: &mut Output,
+    ) -> anyhow::Result<ExitCode> {
+        match self.quiet {
+            true => rows.iter().try_for_each(|row| output.line(&row[id]))?,
+            false => self.format.table(columns, rows, output)?,
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Returns `true` if the usual table is printed, for people.
+    pub(super) fn is_plain(&self) -> bool {
+        !self.quiet && self.format.is_plain()
+    }
+}
+
+/// Reads a filter.
+pub(super) fn filter(text: &str) -> Result<(String, String), String> {
     let split = text.split_once('=').filter(|(key, _)| !key.is_empty());
     let (key, value) = split.ok_or_else(|| format!("{text:?} is no filter, expected one like label=tier=web"))?;
     Ok((key.to_owned(), value.to_owned()))
@@ -65,6 +102,11 @@ impl FilterArgs {
     /// Returns the filter by this value of a label.
     pub(super) fn label(label: &str, value: &str) -> Self {
         Self { filters: vec![("label".to_owned(), format!("{label}={value}"))] }
+    }
+
+    /// Narrows it down further.
+    pub(super) fn add(&mut self, key: &str, value: &str) {
+        self.filters.push((key.to_owned(), value.to_owned()));
     }
 
     /// Returns the filter by any of these whole names.
@@ -88,9 +130,15 @@ impl FilterArgs {
 
     /// Returns the path that lists what is left.
     pub(super) fn path(&self, kind: ObjectKind) -> String {
-        match self.is_empty() {
-            true => kind.collection().to_owned(),
-            false => format!("{}?filters={}", kind.collection(), encoded(&serde_json::json!(self.map()).to_string())),
+        format!("{}{}", kind.collection(), self.query())
+    }
+
+    /// Returns the same as the query of a path.
+    pub(super) fn query(&self) -> String {
+        if self.is_empty() {
+            String::new()
+        } else {
+            format!("?filters={}", encoded(&serde_json::json!(self.map()).to_string()))
         }
     }
 }
@@ -113,18 +161,37 @@ impl Failures {
     }
 }
 
-/// Shows all that is known of objects, as JSON.
+/// Returns all that is known of objects below a path.
+pub(super) async fn details(collection: &str, names: &[String], client: &Client) -> anyhow::Result<Vec<Value>> {
+    let mut found = Vec::new();
+    for name in names {
+        found.push(client.ask(&format!("{collection}/{}", encoded(name))).await?);
+    }
+    Ok(found)
+}
+
+/// Shows all that is known of objects.
 pub(super) async fn inspect(
-    kind: ObjectKind,
+    collection: &str,
+    names: &[String],
+    how: &InspectArgs,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<ExitCode> {
+    how.print(&details(collection, names, client).await?, output)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Shows the same for people: a line for each field that says something.
+pub(super) async fn pretty(
+    collection: &str,
     names: &[String],
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let mut found = Vec::new();
-    for name in names {
-        found.push(client.ask::<Value>(&kind.path(name)).await?);
+    for object in details(collection, names, client).await? {
+        output.line(&outline(&object))?;
     }
-    output.json(&found)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -1,11 +1,15 @@
-//! Where results go: standard output, and some lines of progress on standard error while a person watches.
+//! Where results go: standard output, and progress on standard error.
 
 use std::io::{self, IsTerminal, Write};
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde_json::ser::{PrettyFormatter, Serializer};
 
 use crate::api::status::Stored;
+
+/// Without a terminal, a line of progress follows the last after so long; if only figures differ, after five times that.
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The results of one command.
 #[derive(Debug)]
@@ -13,11 +17,13 @@ pub(super) struct Output {
     /// How many lines of progress are shown now.
     shown_lines: usize,
     terminal: bool,
+    /// Without a terminal: the last line of progress, and when it was written.
+    logged: (String, Instant),
 }
 
 impl Output {
     pub(super) fn new() -> Self {
-        Self { shown_lines: 0, terminal: io::stderr().is_terminal() }
+        Self { shown_lines: 0, terminal: io::stderr().is_terminal(), logged: (String::new(), Instant::now()) }
     }
 
     /// Writes a line of results.
@@ -42,23 +48,30 @@ impl Output {
         let _ = writeln!(io::stderr().lock(), "{text}");
     }
 
-    /// Says on how many disks a change is, and what the node warns of.
+    /// Says what the node warns of, as that a change is on its disk only.
     pub(super) fn stored(&mut self, stored: &Stored) {
         for warning in stored.warnings.iter().flatten() {
             self.note(&format!("warning: {warning}"));
         }
-        if stored.stored_on > 1 {
-            self.note(&format!("stored on {} nodes", stored.stored_on));
-        }
     }
 
-    /// Shows how far something has come, in place of what was shown before; shows nothing if nobody watches.
+    /// Shows how far something has come, in place of what was shown before; without a terminal, its first line now and
+    /// then.
     pub(super) fn progress(&mut self, text: &str) {
         if self.terminal {
             self.clear_progress();
             let mut err = io::stderr().lock();
             let _ = write!(err, "{text}").and_then(|()| err.flush());
-            self.shown_lines = text.lines().count();
+            let chars = rustix::termios::tcgetwinsize(&err).map_or(0, |size| usize::from(size.ws_col));
+            let rows = |line: &str| if chars == 0 { 1 } else { line.chars().count().div_ceil(chars).max(1) };
+            self.shown_lines = text.lines().map(rows).sum();
+            return;
+        }
+        let (line, (last, since)) = (text.lines().next().unwrap_or_default(), &self.logged);
+        let words = |line: &str| line.replace(|letter: char| letter.is_ascii_digit(), "");
+        if line != last && since.elapsed() >= LOG_INTERVAL * if words(line) == words(last) { 5 } else { 1 } {
+            self.note(line);
+            self.logged = (line.to_owned(), Instant::now());
         }
     }
 

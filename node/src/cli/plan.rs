@@ -35,13 +35,14 @@ const TASKS_SHOWN: usize = 50;
 /// The slot to explain.
 #[derive(Debug, Args)]
 pub struct WhyArgs {
-    /// The slot, such as web.3.
+    /// The slot as `service ps` shows it, such as web.3.
     #[arg(value_name = "SERVICE.SLOT", value_parser = slot)]
-    slot: (String, u32),
+    slot: (String, String),
 }
 
-fn slot(text: &str) -> Result<(String, u32), String> {
-    let parsed = text.rsplit_once('.').and_then(|(service, slot)| Some((service.to_owned(), slot.parse().ok()?)));
+fn slot(text: &str) -> Result<(String, String), String> {
+    let mut parts = text.split('.').map(str::to_owned).take_while(|part| !part.is_empty());
+    let parsed = parts.next().zip(parts.next());
     parsed.ok_or_else(|| "expected SERVICE.SLOT, such as web.3".to_owned())
 }
 
@@ -62,9 +63,10 @@ pub(super) async fn plan(args: PlanArgs, client: &Client, output: &mut Output) -
 
 pub(super) async fn why(args: WhyArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let (service, slot) = args.slot;
-    let answer: WhyAnswer = client.ask(&format!("/shoal/why?service={}&slot={slot}", encoded(&service))).await?;
+    let answer: WhyAnswer =
+        client.ask(&format!("/shoal/why?service={}&slot={}", encoded(&service), encoded(&slot))).await?;
     let node = answer.node.as_deref().unwrap_or("no node");
-    output.line(&format!("{}.{} on {node}: {}", answer.service, answer.slot, answer.why))?;
+    output.line(&format!("{}.{slot} on {node}: {}", answer.service, answer.why))?;
     if !answer.refused.is_empty() {
         output.line(&format!("ranked higher: {}", answer.refused.join(", ")))?;
     }
@@ -72,9 +74,8 @@ pub(super) async fn why(args: WhyArgs, client: &Client, output: &mut Output) -> 
 }
 
 fn lines(answer: &PlanAnswer, changed: bool, tasks: bool) -> Vec<String> {
-    let then = |node: &crate::api::status::NodePlan| if changed { node.then.to_string() } else { String::new() };
     let rows: Vec<[String; 3]> =
-        answer.nodes.iter().map(|node| [node.name.clone(), node.tasks.to_string(), then(node)]).collect();
+        answer.nodes.iter().map(|node| [node.name.clone(), node.tasks.to_string(), node.then.to_string()]).collect();
     let mut lines = table(["NODE", "TASKS", if changed { "THEN" } else { "" }], &rows);
     let none = || "pending".to_owned();
     if tasks || answer.assignments.len() <= TASKS_SHOWN {
@@ -105,8 +106,8 @@ mod tests {
 
     #[test]
     fn a_slot_is_a_service_and_a_number() {
-        assert_eq!(slot("web.3"), Ok(("web".to_owned(), 3)));
-        for wrong in ["web", "web.", "web.x", ".", ""] {
+        assert_eq!(slot("web.3"), Ok(("web".to_owned(), "3".to_owned())));
+        for wrong in ["web", "web.", ".", ""] {
             assert!(slot(wrong).is_err(), "{wrong}");
         }
     }

@@ -16,6 +16,7 @@ mod update;
 mod uses;
 
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use bollard::models::{Service, ServiceSpec, ServiceUpdateStatusStateEnum as UpdateState};
@@ -23,12 +24,14 @@ use clap::{Args, Subcommand};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::objects::{FilterArgs, remove_stored};
+use super::format::InspectArgs;
+use super::objects::{self, ListArgs, remove_stored};
 use super::output::Output;
 use super::upgrade;
 use crate::api::of_models;
 use crate::api::status::Stored;
 use crate::client::{Client, encoded};
+use crate::units::parse_duration;
 use converge::converge;
 pub(super) use list::{HowArgs, all_services, services, tasks_of, tasks_where};
 pub(super) use mode::is_job;
@@ -42,17 +45,16 @@ pub enum ServiceCommand {
     Create(Box<create::ServiceCreateArgs>),
     /// List the services.
     #[command(visible_alias = "list")]
-    Ls {
-        /// Print ids only.
-        #[arg(short, long)]
-        quiet: bool,
-        #[command(flatten)]
-        filter: FilterArgs,
-    },
+    Ls(ListArgs),
     /// List the tasks of services.
     Ps(list::PsArgs),
     /// Show details of services, as JSON.
     Inspect {
+        /// Print in a human-readable form.
+        #[arg(long, conflicts_with = "format")]
+        pretty: bool,
+        #[command(flatten)]
+        how: InspectArgs,
         /// Services, by id or name.
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
@@ -95,6 +97,16 @@ pub struct WaitArgs {
     /// Show no progress.
     #[arg(short, long)]
     quiet: bool,
+    /// Stop waiting after this time, such as 90s, and fail; the work goes on [default: no limit].
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    timeout: Option<Duration>,
+}
+
+impl WaitArgs {
+    /// Returns those that wait without a limit, or not at all.
+    pub(super) fn new(waits: bool) -> Self {
+        Self { detach: !waits, quiet: false, timeout: None }
+    }
 }
 
 /// Flags of Docker's client that shoal does not need: nodes resolve images and use their logins by themselves.
@@ -112,8 +124,8 @@ struct ImageArgs {
 pub(super) async fn run(command: ServiceCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     match command {
         ServiceCommand::Create(args) => create::run(*args, client, output).await,
-        ServiceCommand::Ls { quiet, filter } => {
-            let listed = services(quiet, &filter, client, output).await?;
+        ServiceCommand::Ls(args) => {
+            let listed = services(&args, client, output).await?;
             upgrade::warn(client, output).await;
             Ok(listed)
         }
@@ -122,7 +134,12 @@ pub(super) async fn run(command: ServiceCommand, client: &Client, output: &mut O
             upgrade::warn(client, output).await;
             Ok(listed)
         }
-        ServiceCommand::Inspect { services } => inspect(&services, client, output).await,
+        ServiceCommand::Inspect { pretty: true, services, .. } => {
+            objects::pretty("/services", &services, client, output).await
+        }
+        ServiceCommand::Inspect { how, services, .. } => {
+            objects::inspect("/services", &services, &how, client, output).await
+        }
         ServiceCommand::Logs(args) => super::logs::service(&args, client, output).await,
         ServiceCommand::Scale { wait, scales } => run_scale(wait, &scales, client, output).await,
         ServiceCommand::Update(args) => update::run(*args, client, output).await,
@@ -178,7 +195,8 @@ async fn change(
     bail!("service {name} was changed by others {ATTEMPTS_MAX} times while it was to be changed: try again")
 }
 
-async fn run_scale(
+/// Sets the replicas of services.
+pub(super) async fn run_scale(
     wait: WaitArgs,
     scales: &[(String, u32)],
     client: &Client,
@@ -201,8 +219,9 @@ pub(super) async fn converge_all(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let mut all = ExitCode::SUCCESS;
+    let (mut all, begun) = (ExitCode::SUCCESS, Instant::now());
     for id in ids.iter().filter(|_| !wait.detach) {
+        let wait = WaitArgs { timeout: wait.timeout.map(|all| all.saturating_sub(begun.elapsed())), ..wait };
         match converge(wait, id, client, output).await? {
             ExitCode::SUCCESS => {
                 let service = find(client, id).await?;
@@ -225,19 +244,8 @@ fn was_rolled_back(service: &Service) -> bool {
     state == Some(UpdateState::ROLLBACK_COMPLETED)
 }
 
-async fn inspect(names: &[String], client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let mut services = Vec::new();
-    for name in names {
-        services.push(client.ask::<Value>(&format!("/services/{}", encoded(name))).await?);
-    }
-    output.json(&services)?;
-    Ok(ExitCode::SUCCESS)
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
-
     use axum::Router;
     use axum::routing::get;
     use tokio::net::UnixListener;
@@ -259,7 +267,7 @@ mod tests {
         let listener = UnixListener::bind(&socket).unwrap();
         let serving = tokio::spawn(async move { axum::serve(listener, node).await });
         let client = Client::connect(&socket).await.unwrap();
-        let wait = WaitArgs { detach: false, quiet: true };
+        let wait = WaitArgs { detach: false, quiet: true, timeout: None };
         let code = converge_all(wait, &["web".to_owned()], &client, &mut Output::new()).await;
         serving.abort();
         code.unwrap()

@@ -9,8 +9,9 @@ use clap::Args;
 use shoal_cluster::intent::service::ServiceSpec;
 use shoal_simulations::drill::{self, Fault, Services, Whom};
 
-use super::stack;
+use super::{input, stack};
 use crate::api::accept_outline;
+use crate::compose::FILE_BYTES_MAX;
 
 /// What to simulate.
 #[derive(Debug, Args)]
@@ -51,7 +52,7 @@ impl SimulateArgs {
 /// Simulates each loss; fails if a service stays below its replicas or is gone for too long.
 #[expect(clippy::print_stdout, reason = "the command's output")]
 pub fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
-    let (services, nodes) = (services(&args.stack)?, drill::read(&args.nodes)?);
+    let (services, nodes) = (services(&args.stack)?, declared(&args.nodes)?);
     let (fault, whom) = args.fault();
     let drill = drill::drill(&services, &nodes, (fault, &whom), args.seed)?;
     print!("{drill}");
@@ -60,15 +61,20 @@ pub fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
     Ok(if holds { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
+fn declared<T: serde::de::DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
+    Ok(drill::parse(path, &input::text(path, FILE_BYTES_MAX)?)?)
+}
+
 /// Reads the services, from a Compose file if it is called like one. Only how many they are, what they reserve, where
 /// they may run and with which volumes is of account.
 fn services(path: &Path) -> anyhow::Result<Vec<ServiceSpec>> {
-    let is_compose = path.extension().is_some_and(|extension| extension == "yml" || extension == "yaml");
+    let is_compose =
+        path.extension().is_some_and(|extension| ["yml", "yaml"].iter().any(|one| extension.eq_ignore_ascii_case(one)));
     if !is_compose {
-        return Ok(drill::read::<Services>(path)?.specs()?);
+        return Ok(declared::<Services>(path)?.specs()?);
     }
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
-    let stack = stack::read(&[path.to_owned()], &name)?;
+    let stack = stack::read_with(&[path.to_owned()], &name, &|_| Ok(()))?;
     let services = stack.services.iter().map(accept_outline).collect::<Result<Vec<ServiceSpec>, _>>()?;
     if let Some(job) = services.iter().find(|service| service.mode.is_job()) {
         anyhow::bail!("{} is a job (replicated-job or global-job), and jobs are not simulated: remove it", job.name);

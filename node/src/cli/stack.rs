@@ -21,13 +21,13 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::Value;
 use shoal_cluster::CommandError;
 
-use super::objects::{Failures, FilterArgs, ObjectKind};
+use super::format::FormatArgs;
+use super::objects::{Failures, ListArgs, ObjectKind};
 use super::output::Output;
 use super::service::{self, HowArgs, WaitArgs};
-use super::table::table;
 use crate::client::Client;
 use crate::compose::NAMESPACE_LABEL;
-pub(super) use files::read;
+pub(super) use files::read_with;
 use name::StackName;
 use plan::Choices;
 
@@ -49,7 +49,7 @@ pub enum StackClientCommand {
     Deploy(DeployArgs),
     /// List the stacks.
     #[command(visible_alias = "list")]
-    Ls,
+    Ls(FormatArgs),
     /// List the tasks of a stack.
     Ps {
         #[command(flatten)]
@@ -59,9 +59,8 @@ pub enum StackClientCommand {
     },
     /// List the services of a stack.
     Services {
-        /// Print ids only.
-        #[arg(short, long)]
-        quiet: bool,
+        #[command(flatten)]
+        list: ListArgs,
         /// The stack's name.
         stack: StackName,
     },
@@ -86,8 +85,8 @@ pub struct DeployArgs {
     /// Print the changes without making them.
     #[arg(long)]
     dry_run: bool,
-    /// When to resolve image names to digests again.
-    #[arg(long, value_enum, value_name = "WHEN", default_value_t = ResolveImage::Changed)]
+    /// When to ask which image a name means.
+    #[arg(long, value_enum, value_name = "WHEN", default_value_t = ResolveImage::Always)]
     resolve_image: ResolveImage,
     /// Accepted for compatibility, has no effect: nodes use the logins kept by `shoal login`.
     #[arg(long)]
@@ -105,6 +104,8 @@ enum ResolveImage {
     Changed,
     /// At each deployment, which follows tags that have moved.
     Always,
+    /// The same as `changed`: a service is always pinned to one image.
+    Never,
 }
 
 /// Carries out a command.
@@ -124,17 +125,17 @@ pub fn run(command: StackCommand, socket: &Path) -> anyhow::Result<ExitCode> {
 async fn ask(command: StackClientCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     match command {
         StackClientCommand::Deploy(args) => deploy(args, client, output).await,
-        StackClientCommand::Ls => list(client, output).await,
+        StackClientCommand::Ls(format) => list(&format, client, output).await,
         StackClientCommand::Ps { how, stack } => match ask::services(&stack, client).await? {
             services if services.is_empty() => Ok(nothing(&stack, output)),
             services => service::tasks_of(services, &how, client, output).await,
         },
-        StackClientCommand::Services { quiet, stack } => {
+        StackClientCommand::Services { mut list, stack } => {
             if ask::services(&stack, client).await?.is_empty() {
                 return Ok(nothing(&stack, output));
             }
-            let filter = FilterArgs::label(NAMESPACE_LABEL, stack.as_str());
-            service::services(quiet, &filter, client, output).await
+            list.filter.add("label", &format!("{NAMESPACE_LABEL}={stack}"));
+            service::services(&list, client, output).await
         }
         StackClientCommand::Rm { stacks } => remove(&stacks, client, output).await,
     }
@@ -146,13 +147,16 @@ fn nothing(stack: &StackName, output: &mut Output) -> ExitCode {
 }
 
 async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let stack = read(&args.files, args.stack.as_str())?;
+    let stack = files::read(&args.files, args.stack.as_str())?;
     stack.warnings.iter().for_each(|warning| output.note(&format!("warning: {warning}")));
     // A worker does not show what the services there are made of, so that all would seem to differ.
     let info: Value = client.ask("/info").await?;
     ensure!(info.pointer("/Swarm/ControlAvailable") != Some(&Value::Bool(false)), CommandError::NotManager);
-    let present = ask::present(&args.stack, &stack, client).await?;
-    let choices = Choices { prune: args.prune, repin: args.resolve_image == ResolveImage::Always };
+    let mut present = ask::present(&args.stack, &stack, client).await?;
+    if args.resolve_image == ResolveImage::Always {
+        present.images = ask::images(&stack, client).await;
+    }
+    let choices = Choices { prune: args.prune };
     let steps = plan::deploy(&stack, args.stack.as_str(), &present, choices)?;
     for step in &steps {
         output.line(&step.to_string())?;
@@ -182,7 +186,7 @@ async fn remove(stacks: &[StackName], client: &Client, output: &mut Output) -> a
     failures.done()
 }
 
-async fn list(client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+async fn list(format: &FormatArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let services: Vec<bollard::models::Service> = service::ask(client, ObjectKind::Service.collection()).await?;
     let mut stacks: BTreeMap<String, usize> = BTreeMap::new();
     for labels in services.iter().filter_map(|service| service.spec.as_ref()?.labels.as_ref()) {
@@ -191,6 +195,6 @@ async fn list(client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> 
         }
     }
     let rows: Vec<_> = stacks.into_iter().map(|(stack, services)| [stack, services.to_string()]).collect();
-    table(["NAME", "SERVICES"], &rows).iter().try_for_each(|line| output.line(line))?;
+    format.table([("NAME", "Name"), ("SERVICES", "Services")], &rows, output)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -9,8 +9,8 @@ use futures::StreamExt;
 use serde_json::Value;
 use shoal_cluster::reports::usage::Usage;
 
+use super::format::FormatArgs;
 use super::output::Output;
-use super::table::table;
 use crate::client::{Client, ClientError, encoded};
 use crate::units::size;
 
@@ -30,6 +30,11 @@ pub struct StatsArgs {
     /// Show only the tasks of this service, on all nodes.
     #[arg(long, value_name = "SERVICE")]
     service: Option<String>,
+    /// Accepted for compatibility, has no effect: one sample is printed.
+    #[arg(long)]
+    no_stream: bool,
+    #[command(flatten)]
+    format: FormatArgs,
 }
 
 /// One task.
@@ -58,9 +63,16 @@ pub(super) async fn run(args: &StatsArgs, client: &Client, output: &mut Output) 
         [row.name, row.node, cpu, memory, net, block, pids]
     });
     let shown: Vec<[String; 7]> = shown.collect();
-    for line in table(["NAME", "NODE", "CPU %", "MEM USAGE / LIMIT", "NET I/O", "BLOCK I/O", "PIDS"], &shown) {
-        output.line(&line)?;
-    }
+    let columns = [
+        ("NAME", "Name"),
+        ("NODE", "Node"),
+        ("CPU %", "CPUPerc"),
+        ("MEM USAGE / LIMIT", "MemUsage"),
+        ("NET I/O", "NetIO"),
+        ("BLOCK I/O", "BlockIO"),
+        ("PIDS", "PIDs"),
+    ];
+    args.format.table(columns, &shown, output)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -3,10 +3,17 @@
 use std::path::Path;
 use std::process::ExitCode;
 
+use serde_json::{Value, json};
+
 use super::output::Output;
 use crate::client::{Client, ClientError};
 
-pub(super) async fn run(socket: &Path, output: &mut Output) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(format: Option<&str>, socket: &Path, output: &mut Output) -> anyhow::Result<ExitCode> {
+    if let Some(template) = format {
+        let server: Option<Value> = async { Client::connect(socket).await?.ask("/version").await }.await.ok();
+        let both = json!({ "Client": { "Version": env!("CARGO_PKG_VERSION") }, "Server": server });
+        return super::format::each(template, &[both], output).map(|()| ExitCode::SUCCESS);
+    }
     output.line(&format!("Client:  shoal {}", env!("CARGO_PKG_VERSION")))?;
     let client = match Client::connect(socket).await {
         Ok(client) => client,

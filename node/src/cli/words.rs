@@ -26,6 +26,13 @@ pub(super) fn short_error(error: &str) -> String {
     }
 }
 
+/// Returns labels as one text, in order.
+pub(super) fn joined<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> String {
+    let mut pairs: Vec<String> = labels.into_iter().map(|(key, value)| format!("{key}={value}")).collect();
+    pairs.sort_unstable();
+    pairs.join(",")
+}
+
 /// Returns a word with a capital, as in `Running`.
 pub(super) fn capitalised(word: &str) -> String {
     let mut characters = word.chars();

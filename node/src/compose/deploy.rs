@@ -12,7 +12,7 @@ use bollard::models::{
     TaskSpecRestartPolicyConditionEnum as Condition,
 };
 
-use super::tree::{At, ComposeError, wrong};
+use super::tree::{self, At, ComposeError, wrong};
 use crate::units::parse_cpus;
 
 /// What the section says; absent is Docker's default.
@@ -52,8 +52,8 @@ struct Change {
 
 /// Reads the section.
 pub(super) fn read(at: &At<'_>) -> Result<Deploy, ComposeError> {
-    let mut deploy = Deploy::default();
-    for (key, at) in at.entries()? {
+    let (mut deploy, mut refused) = (Deploy::default(), Vec::new());
+    tree::each(at, &mut refused, |key, at| {
         match key {
             "mode" => deploy.mode = Some(one_of(&at, &["replicated", "global", "replicated-job", "global-job"])?),
             "replicas" => deploy.replicas = Some(at.count()?),
@@ -71,7 +71,9 @@ pub(super) fn read(at: &At<'_>) -> Result<Deploy, ComposeError> {
             }
             _ => return Err(at.unknown()),
         }
-    }
+        Ok(())
+    });
+    tree::none(refused)?;
     if deploy.replicas.is_some() && deploy.mode.as_deref().is_some_and(|mode| mode.starts_with("global")) {
         return Err(wrong(at, "a global service has one task on each node: remove `replicas`"));
     }

@@ -7,12 +7,11 @@ use bollard::models::{
     TaskSpecContainerSpecConfigs, TaskSpecContainerSpecFile, TaskSpecContainerSpecFile1, TaskSpecContainerSpecSecrets,
 };
 
+use shoal_cluster::intent::object::DataKind;
+
 use super::Surroundings;
 use super::external::Naming;
-use super::tree::{At, ComposeError, wrong};
-
-/// Most bytes of one secret or config, as in Docker.
-pub const DATA_BYTES_MAX: usize = 500 * 1024;
+use super::tree::{self, At, ComposeError, wrong};
 
 /// A secret or config that services of the stack use.
 #[derive(Clone, PartialEq, Eq)]
@@ -35,7 +34,7 @@ impl std::fmt::Debug for SecretOrConfig {
 /// All secrets, or all configs, of the file, by the names they have in it, and which of them services use.
 #[derive(Debug)]
 pub(super) struct Blobs {
-    section: &'static str,
+    kind: DataKind,
     declared: BTreeMap<String, SecretOrConfig>,
     used: BTreeSet<String>,
 }
@@ -94,35 +93,39 @@ impl FileUse {
 }
 
 impl Blobs {
-    /// Reads the section of this name.
+    /// Reads the section of this kind.
     pub(super) fn read(
-        section: &'static str,
+        kind: DataKind,
         entries: Vec<(&str, At<'_>)>,
         surroundings: &Surroundings<'_>,
-    ) -> Result<Self, ComposeError> {
-        let read = |(name, at): (&str, At<'_>)| Ok((name.to_owned(), blob(name, &at, surroundings)?));
-        Ok(Self {
-            section,
-            declared: entries.into_iter().map(read).collect::<Result<_, ComposeError>>()?,
-            used: BTreeSet::new(),
-        })
+        refused: &mut Vec<ComposeError>,
+    ) -> Self {
+        let read = |(name, at): (&str, At<'_>)| {
+            let blob = blob(name, &at, surroundings, kind.bytes_max()).map_err(|why| refused.push(why));
+            let stand_in = |()| SecretOrConfig { name: name.to_owned(), data: None, labels: HashMap::new() };
+            (name.to_owned(), blob.unwrap_or_else(stand_in))
+        };
+        Self { kind, declared: entries.into_iter().map(read).collect(), used: BTreeSet::new() }
     }
 
     /// Returns what a service gets of the secrets.
     pub(super) fn secrets(&mut self, at: &At<'_>) -> Result<Vec<TaskSpecContainerSpecSecrets>, ComposeError> {
-        Ok(self.given(at, "")?.into_iter().map(FileUse::secret).collect())
+        Ok(self.given(at)?.into_iter().map(FileUse::secret).collect())
     }
 
     /// Returns what a service gets of the configs.
     pub(super) fn configs(&mut self, at: &At<'_>) -> Result<Vec<TaskSpecContainerSpecConfigs>, ComposeError> {
-        Ok(self.given(at, "/")?.into_iter().map(FileUse::config).collect())
+        Ok(self.given(at)?.into_iter().map(FileUse::config).collect())
     }
 
-    fn given(&mut self, at: &At<'_>, folder: &str) -> Result<Vec<FileUse>, ComposeError> {
-        at.items()?.iter().map(|at| self.one(at, folder)).collect()
+    fn given(&mut self, at: &At<'_>) -> Result<Vec<FileUse>, ComposeError> {
+        let mut given = tree::all(at.items()?.iter().map(|at| self.one(at)))?;
+        // As Docker's client has them.
+        given.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(given)
     }
 
-    fn one(&mut self, at: &At<'_>, folder: &str) -> Result<FileUse, ComposeError> {
+    fn one(&mut self, at: &At<'_>) -> Result<FileUse, ComposeError> {
         let (mut source, mut target, mut uid, mut gid, mut mode) = (None, None, None, None, FileUse::MODE);
         if at.is_map() {
             for (key, at) in at.entries()? {
@@ -140,30 +143,39 @@ impl Blobs {
         }
         let source = source.ok_or_else(|| wrong(at, "expected a key `source`"))?;
         let Some(blob) = self.declared.get(&source) else {
-            return Err(wrong(at, format!("{source:?} is not declared in the section `{}`", self.section)));
+            return Err(wrong(at, format!("{source:?} is not declared in the section `{}s`", self.kind.word())));
         };
         let name = blob.name.clone();
-        let target = target.unwrap_or_else(|| format!("{folder}{source}"));
+        let target = target.unwrap_or_else(|| source.clone());
         self.used.insert(source);
         let root = || "0".to_owned();
         Ok(FileUse { id: None, name, target, uid: uid.unwrap_or_else(root), gid: gid.unwrap_or_else(root), mode })
     }
 
-    /// Returns those that services use, in order of name.
-    pub(super) fn used(self) -> Vec<SecretOrConfig> {
+    /// Returns the stack's own, which tools may look for by their labels, and those that services use, in order of name.
+    pub(super) fn needed(self) -> Vec<SecretOrConfig> {
         let Self { declared, used, .. } = self;
-        declared.into_iter().filter(|(name, _)| used.contains(name)).map(|(_, blob)| blob).collect()
+        declared
+            .into_iter()
+            .filter(|(name, blob)| blob.data.is_some() || used.contains(name))
+            .map(|(_, blob)| blob)
+            .collect()
     }
 }
 
-fn blob(name: &str, at: &At<'_>, surroundings: &Surroundings<'_>) -> Result<SecretOrConfig, ComposeError> {
+fn blob(
+    name: &str,
+    at: &At<'_>,
+    surroundings: &Surroundings<'_>,
+    bytes_max: usize,
+) -> Result<SecretOrConfig, ComposeError> {
     let (mut naming, mut data) = (Naming::default(), None);
     let mut labels = HashMap::new();
     for (key, at) in at.entries()? {
         match key {
             "file" => {
                 let path = at.text()?;
-                let read = (surroundings.read)(Path::new(&path), DATA_BYTES_MAX);
+                let read = (surroundings.read)(Path::new(&path), bytes_max);
                 data = Some(read.map_err(|error| wrong(&at, format!("cannot read {path}: {error}")))?);
             }
             "content" => data = Some(at.text()?.into_bytes()),
@@ -174,6 +186,12 @@ fn blob(name: &str, at: &At<'_>, surroundings: &Surroundings<'_>) -> Result<Secr
                 data = Some(value.into_bytes());
             }
             "labels" => labels = at.labels()?,
+            "template_driver" => {
+                return Err(wrong(
+                    &at,
+                    "templates in configs and secrets (`template_driver: golang`) are not supported: fill the file in before",
+                ));
+            }
             _ if naming.take(key, &at)? => {}
             _ => return Err(at.unknown()),
         }
@@ -182,8 +200,8 @@ fn blob(name: &str, at: &At<'_>, surroundings: &Surroundings<'_>) -> Result<Secr
         (Some(_), true) => Err(wrong(at, "is external, so it cannot have contents here")),
         (None, false) => Err(wrong(at, "expected `file`, `content`, `environment` or `external: true`")),
         (Some(data), _) if data.is_empty() => Err(wrong(at, "is empty")),
-        (Some(data), _) if data.len() > DATA_BYTES_MAX => {
-            Err(wrong(at, format!("has {} bytes, at most {DATA_BYTES_MAX} are allowed", data.len())))
+        (Some(data), _) if data.len() > bytes_max => {
+            Err(wrong(at, format!("has {} bytes, at most {bytes_max} are allowed", data.len())))
         }
         (Some(_) | None, _) => {
             Ok(SecretOrConfig { name: naming.resolve(name, surroundings), data, labels: surroundings.labelled(labels) })

@@ -25,9 +25,17 @@ pub(super) struct Volumes(BTreeMap<String, Volume>);
 
 impl Volumes {
     /// Reads the section `volumes`.
-    pub(super) fn read(section: Vec<(&str, At<'_>)>, surroundings: &Surroundings<'_>) -> Result<Self, ComposeError> {
-        let read = |(name, at): (&str, At<'_>)| Ok((name.to_owned(), volume(name, &at, surroundings)?));
-        Ok(Self(section.into_iter().map(read).collect::<Result<_, ComposeError>>()?))
+    pub(super) fn read(
+        section: Vec<(&str, At<'_>)>,
+        surroundings: &Surroundings<'_>,
+        refused: &mut Vec<ComposeError>,
+    ) -> Self {
+        let read = |(name, at): (&str, At<'_>)| {
+            let volume = volume(name, &at, surroundings).map_err(|why| refused.push(why));
+            let stand_in = |()| Volume { name: name.to_owned(), options: MountVolumeOptions::default() };
+            (name.to_owned(), volume.unwrap_or_else(stand_in))
+        };
+        Self(section.into_iter().map(read).collect())
     }
 
     /// Returns what a service mounts: an item of its `volumes`.

@@ -41,7 +41,8 @@ impl Networks {
         section: Vec<(&str, At<'_>)>,
         surroundings: &Surroundings<'_>,
         warnings: &mut Vec<String>,
-    ) -> Result<Self, ComposeError> {
+        refused: &mut Vec<ComposeError>,
+    ) -> Self {
         let plain = |name: &str| Network {
             name: surroundings.scoped(name),
             external: false,
@@ -52,10 +53,10 @@ impl Networks {
         };
         let mut declared = BTreeMap::from([(DEFAULT.to_owned(), plain(DEFAULT))]);
         for (name, at) in section {
-            let network = network(name, plain(name), &at, surroundings, warnings)?;
-            declared.insert(name.to_owned(), network);
+            let network = network(name, plain(name), &at, surroundings, warnings).map_err(|why| refused.push(why));
+            declared.insert(name.to_owned(), network.unwrap_or_else(|()| plain(name)));
         }
-        Ok(Self { declared, used: BTreeSet::new() })
+        Self { declared, used: BTreeSet::new() }
     }
 
     /// Returns how `service` is attached: to the networks that it names, or else to the stack's default network.

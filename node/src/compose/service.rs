@@ -1,7 +1,6 @@
 //! One service: from its keys in the file to its spec in Docker's API.
 
-use std::collections::HashMap;
-use std::path::Path;
+use std::collections::BTreeSet;
 
 use bollard::models::{
     EndpointSpec, ResourcesUlimits, ServiceSpec, TaskSpec, TaskSpecContainerSpec, TaskSpecContainerSpecPrivileges,
@@ -10,16 +9,14 @@ use bollard::models::{
 };
 
 use super::deploy::{self, Deploy};
+use super::environment::{env_files, environment};
 use super::files::Blobs;
 use super::mounts::{self, Volumes};
 use super::networks::Networks;
-use super::tree::{At, ComposeError, wrong};
+use super::tree::{self, At, ComposeError, wrong};
 use super::{IMAGE_LABEL, NEW_PRIVILEGES, Surroundings, health, ignored, ports};
 use crate::executor::{DEVICES, USERNS};
 use crate::extra_hosts::parse_address;
-
-/// Longest environment file in bytes.
-pub const ENV_FILE_BYTES_MAX: usize = 1 << 20;
 
 /// What a service may refer to.
 pub(super) struct Around<'a, 'b> {
@@ -49,9 +46,8 @@ struct Draft {
 
 /// Reads the service of this name.
 pub(super) fn read(name: &str, at: &At<'_>, around: &mut Around<'_, '_>) -> Result<ServiceSpec, ComposeError> {
-    let mut draft = Draft::default();
-    let mut networks = None;
-    for (key, at) in at.entries()? {
+    let (mut draft, mut networks, mut refused) = (Draft::default(), None, Vec::new());
+    tree::each(at, &mut refused, |key, at| {
         match key {
             "deploy" => draft.deploy = deploy::read(&at)?,
             "networks" => networks = (!at.is_null()).then_some(at),
@@ -59,7 +55,7 @@ pub(super) fn read(name: &str, at: &At<'_>, around: &mut Around<'_, '_>) -> Resu
             "configs" => draft.container.configs = Some(around.configs.configs(&at)?),
             "volumes" => {
                 let mount = |at: &At<'_>| around.volumes.mount(at, around.surroundings, around.warnings);
-                let mounts = at.items()?.iter().map(mount).collect::<Result<Vec<_>, _>>()?;
+                let mounts = tree::all(at.items()?.iter().map(mount))?;
                 draft.container.mounts.get_or_insert_default().extend(mounts);
             }
             "security_opt" => {
@@ -72,24 +68,24 @@ pub(super) fn read(name: &str, at: &At<'_>, around: &mut Around<'_, '_>) -> Resu
             }
             "env_file" => draft.env_files = env_files(&at, around.surroundings)?,
             "ports" => {
-                for at in at.items()? {
-                    draft.endpoint.ports.get_or_insert_default().extend(ports::read(&at, around.warnings)?);
-                }
+                let ports = tree::all(at.items()?.iter().map(|at| ports::read(at, around.warnings)))?;
+                draft.endpoint.ports = Some(ports.concat()).filter(|ports| !ports.is_empty());
             }
             _ if draft.container_key(key, &at)? || draft.process_key(key, &at)? => {}
             _ => ignored::key(&format!("service {name}"), key, &at, around.warnings)?,
         }
-    }
-    if draft.container.image.is_none() {
-        return Err(wrong(at, "has no image: build it, load it with `shoal image load` and name it here"));
-    }
-    let attachments = around.networks.attach(name, networks.as_ref(), around.warnings)?;
+        Ok(())
+    });
+    let has_image = draft.container.image.is_some();
+    let attachments = around.networks.attach(name, networks.as_ref(), around.warnings).map_err(|why| refused.push(why));
     let mut spec = draft.finish(around.surroundings);
     spec.name = Some(around.surroundings.scoped(name));
-    if let Some(task) = &mut spec.task_template {
-        task.networks = Some(attachments);
-    }
-    Ok(spec)
+    spec.task_template.get_or_insert_default().networks = attachments.ok();
+    refused.extend(match has_image {
+        true => (around.surroundings.check)(&spec).err().map(|why| wrong(at, why)),
+        false => Some(wrong(at, "has no image: build it, load it with `shoal image load` and name it here")),
+    });
+    tree::none(refused).map(|()| spec)
 }
 
 impl Draft {
@@ -118,8 +114,8 @@ impl Draft {
             "dns_opt" => container.dns_config.get_or_insert_default().options = Some(at.texts()?),
             "sysctls" => container.sysctls = Some(at.labels()?),
             "ulimits" => container.ulimits = Some(ulimits(at)?),
-            "cap_add" => container.capability_add = Some(at.texts()?),
-            "cap_drop" => container.capability_drop = Some(at.texts()?),
+            "cap_add" => container.capability_add = Some(capabilities(at)?),
+            "cap_drop" => container.capability_drop = Some(capabilities(at)?),
             "group_add" => container.groups = Some(at.texts()?),
             _ => return Ok(false),
         }
@@ -194,7 +190,16 @@ fn words(at: &At<'_>) -> Result<Option<Vec<String>>, ComposeError> {
         return Ok(Some(at.texts()?));
     }
     let text = at.text()?;
-    shlex::split(&text).map(Some).ok_or_else(|| wrong(at, "has a quote that does not end"))
+    super::words::split(&text).map(Some).ok_or_else(|| wrong(at, "has a quote that does not end"))
+}
+
+/// Returns capabilities in the words and the order of Docker's client.
+fn capabilities(at: &At<'_>) -> Result<Vec<String>, ComposeError> {
+    let names = at.texts()?.into_iter().map(|name| name.to_uppercase());
+    let full: BTreeSet<_> = names
+        .map(|name| if name == "ALL" || name.starts_with("CAP_") { name } else { format!("CAP_{name}") })
+        .collect();
+    Ok(full.into_iter().collect())
 }
 
 fn hosts(at: &At<'_>) -> Result<Vec<String>, ComposeError> {
@@ -286,87 +291,4 @@ fn restart(at: &At<'_>) -> Result<TaskSpecRestartPolicy, ComposeError> {
     let attempts =
         attempts.map(|count| count.parse().map_err(|_| wrong(at, "expected on-failure:TIMES"))).transpose()?;
     Ok(TaskSpecRestartPolicy { condition: Some(condition), max_attempts: attempts, ..TaskSpecRestartPolicy::default() })
-}
-
-/// Reads environment files, each a path or a map with `path`, `required` and `format`.
-fn env_files(at: &At<'_>, surroundings: &Surroundings<'_>) -> Result<Vec<(String, Option<String>)>, ComposeError> {
-    let mut variables = Vec::new();
-    for at in if at.is_map() { vec![at.clone()] } else { at.items_or_one()? } {
-        let (mut path, mut required) = (None, true);
-        if at.is_map() {
-            for (key, at) in at.entries()? {
-                match key {
-                    "path" => path = Some(at.text()?),
-                    "required" => required = at.truth()?,
-                    _ => return Err(at.unknown()),
-                }
-            }
-        } else {
-            path = Some(at.text()?);
-        }
-        let path = path.ok_or_else(|| wrong(&at, "expected a key `path`"))?;
-        match (surroundings.read)(Path::new(&path), ENV_FILE_BYTES_MAX) {
-            Ok(bytes) => {
-                let text = String::from_utf8(bytes).map_err(|_| wrong(&at, format!("{path} is not UTF-8")))?;
-                let read = env_file(&text);
-                let read = read.map_err(|line| wrong(&at, format!("{path}: line {line} is not NAME=VALUE")))?;
-                let plain = |value: String| unquoted(&value).to_owned();
-                variables.extend(read.into_iter().map(|(name, value)| (name, value.map(plain))));
-            }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound && !required => {}
-            Err(error) => return Err(wrong(&at, format!("cannot read {path}: {error}"))),
-        }
-    }
-    Ok(variables)
-}
-
-/// Reads lines of `NAME=VALUE` or `NAME`, comments and empty lines aside. Values are as they are written.
-///
-/// # Errors
-/// The number of the line that is neither.
-pub fn env_file(text: &str) -> Result<Vec<(String, Option<String>)>, usize> {
-    let mut variables = Vec::new();
-    for (index, line) in text.lines().enumerate() {
-        let line = line.trim_start();
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-        let line = line.strip_prefix("export ").unwrap_or(line);
-        let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| (name, Some(value)));
-        if name.is_empty() || name.contains(char::is_whitespace) {
-            return Err(index + 1);
-        }
-        variables.push((name.to_owned(), value.map(str::to_owned)));
-    }
-    Ok(variables)
-}
-
-/// Returns a value without quotes around it, which Compose takes off and `docker service create --env-file` does not.
-fn unquoted(value: &str) -> &str {
-    let value = value.trim();
-    let inside = |quote| value.strip_prefix(quote).and_then(|value| value.strip_suffix(quote));
-    inside('"').or_else(|| inside('\'')).unwrap_or(value)
-}
-
-/// Returns the environment as `NAME=value`, in order of name; the later of two equal names counts. A name without a
-/// value takes the one it has here. If it has none, it is left out of a file; as the service's own it stays a name
-/// alone, which takes the image's variable away.
-fn environment(
-    files: Vec<(String, Option<String>)>,
-    own: Vec<(String, Option<String>)>,
-    variables: &dyn Fn(&str) -> Option<String>,
-) -> Vec<String> {
-    let valued = |(name, value): (String, Option<String>)| {
-        let value = value.or_else(|| variables(&name));
-        (name, value)
-    };
-    let files = files.into_iter().map(valued).filter(|(_, value)| value.is_some());
-    let named: HashMap<String, Option<String>> = files.chain(own.into_iter().map(valued)).collect();
-    let entry = |(name, value): (String, Option<String>)| match value {
-        Some(value) => format!("{name}={value}"),
-        None => name,
-    };
-    let mut environment: Vec<String> = named.into_iter().map(entry).collect();
-    environment.sort_unstable();
-    environment
 }

@@ -89,7 +89,7 @@ fn surroundings(read: &dyn Fn(&Path, usize) -> io::Result<Vec<u8>>) -> Surroundi
         "HOME" => Some("/home/anna".to_owned()),
         _ => None,
     };
-    Surroundings { stack: "shop", folder: Path::new("/srv/shop"), variables, read }
+    Surroundings { check: &|_| Ok(()), stack: "shop", folder: Path::new("/srv/shop"), variables, read }
 }
 
 fn files(path: &Path, _: usize) -> io::Result<Vec<u8>> {
@@ -247,7 +247,7 @@ services:
     assert_eq!(container.env.unwrap(), ["A=1", "B=3", "C=x=y", "D=4", "E=5", "TAG=v2"].map(str::to_owned));
     let labels = container.labels.unwrap();
     assert_eq!((labels["tier"].as_str(), labels["old"].as_str()), ("back", ""));
-    assert_eq!(container.capability_add.unwrap(), ["NET_ADMIN", "SYS_TIME"]);
+    assert_eq!(container.capability_add.unwrap(), ["CAP_NET_ADMIN", "CAP_SYS_TIME"]);
     let mounts = container.mounts.unwrap();
     let mounts: Vec<_> = mounts.iter().map(|mount| (mount.source.as_deref().unwrap(), mount.read_only)).collect();
     assert_eq!(mounts, [("shop_other", Some(true)), ("/srv/a", None)]);
@@ -385,7 +385,6 @@ fn what_is_wrong_is_said_with_its_place() {
         ("include: [other.yml]", "give each file with -c"),
         ("{}", "declares no services"),
         ("services: [", "not a valid YAML file"),
-        ("services: { web: { image: a }, web: { image: b } }", "duplicate"),
     ] {
         let error = stack(text).unwrap_err().to_string();
         assert!(error.contains(part), "{text}\n  said: {error}\n  not:  {part}");

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use serde_json::{Map, Value};
+use serde_saphyr::DuplicateKeyPolicy;
 
 use super::FILE_BYTES_MAX;
 use crate::units::{parse_duration, parse_memory, parse_mode};
@@ -27,6 +28,43 @@ pub enum ComposeError {
         /// What is wrong with it, and what is expected.
         reason: String,
     },
+    /// Several are.
+    #[error("{} things are refused:{}", .0.len(), .0.iter().map(|one| format!("\n  {one}")).collect::<String>())]
+    Several(Vec<ComposeError>),
+}
+
+/// Returns all results, or all that is wrong: nobody should mend a file one refusal at a time.
+pub(super) fn all<T>(results: impl IntoIterator<Item = Result<T, ComposeError>>) -> Result<Vec<T>, ComposeError> {
+    let (mut values, mut errors) = (Vec::new(), Vec::new());
+    for result in results {
+        match result {
+            Ok(value) => values.push(value),
+            Err(ComposeError::Several(several)) => errors.extend(several),
+            Err(error) => errors.push(error),
+        }
+    }
+    match errors.len() {
+        0 => Ok(values),
+        1 => Err(errors.remove(0)),
+        _ => Err(ComposeError::Several(errors)),
+    }
+}
+
+/// Fails with all that was refused, if anything was.
+pub(super) fn none(refused: Vec<ComposeError>) -> Result<(), ComposeError> {
+    all(refused.into_iter().map(Err::<(), _>)).map(drop)
+}
+
+/// Takes each entry of a map, whatever is wrong with the others, and notes what is.
+pub(super) fn each<'a>(
+    at: &At<'a>,
+    refused: &mut Vec<ComposeError>,
+    mut take: impl FnMut(&'a str, At<'a>) -> Result<(), ComposeError>,
+) {
+    match at.entries() {
+        Ok(entries) => refused.extend(entries.into_iter().filter_map(|(key, at)| take(key, at).err())),
+        Err(error) => refused.push(error),
+    }
 }
 
 /// Returns the complaint that what is at this place `reason`.
@@ -36,18 +74,31 @@ pub(super) fn wrong(at: &At<'_>, reason: impl Into<String>) -> ComposeError {
 }
 
 /// Reads YAML 1.2 with anchors, aliases and merge keys; numbers with a leading zero stay text, which file modes need.
-pub(super) fn parse(text: &str) -> Result<Value, ComposeError> {
+/// As in Docker only the first document counts.
+pub(super) fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Value, ComposeError> {
     if text.len() > FILE_BYTES_MAX {
         return Err(ComposeError::Yaml(format!("it has {} bytes, at most {FILE_BYTES_MAX} are read", text.len())));
     }
-    let options = serde_saphyr::options! {
-        leading_zero_numbers_as_strings: true,
-        strict_booleans: true,
-        budget: serde_saphyr::budget! { max_depth: DEPTH_MAX, max_nodes: NODES_MAX },
+    let read = |duplicate_keys| {
+        let options = serde_saphyr::options! {
+            leading_zero_numbers_as_strings: true,
+            strict_booleans: true,
+            duplicate_keys: duplicate_keys,
+            budget: serde_saphyr::budget! { max_depth: DEPTH_MAX, max_nodes: NODES_MAX },
+        };
+        serde_saphyr::from_multiple_with_options::<Value>(text, options).map_err(|error| error.to_string())
     };
-    let value = serde_saphyr::from_str_with_options(text, options);
-    let value: Value = value.map_err(|error| ComposeError::Yaml(error.to_string()))?;
-    Ok(if value.is_null() { Value::Object(Map::new()) } else { value })
+    let documents = read(DuplicateKeyPolicy::Error).or_else(|doubled| {
+        warnings.push(format!(
+            "of a key that stands twice the last counts: {}",
+            doubled.lines().next().unwrap_or_default()
+        ));
+        read(DuplicateKeyPolicy::LastWins)
+    });
+    let mut documents = documents.map_err(ComposeError::Yaml)?.into_iter().filter(|document| !document.is_null());
+    let first = documents.next().unwrap_or_else(|| Value::Object(Map::new()));
+    warnings.extend(documents.next().map(|_| "what follows `---` is not read: give each file with -c".to_owned()));
+    Ok(first)
 }
 
 /// A value, and where it is.

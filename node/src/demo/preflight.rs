@@ -1,4 +1,4 @@
-//! What the demo needs of this machine, looked at before anything is started.
+//! What a node needs of this machine, looked at before anything is started.
 //!
 //! Output: a list of what is missing, each with how to get it. Nothing is left changed, except that the kernel may
 //! have loaded a module of its own.
@@ -17,10 +17,13 @@ use super::namespace::on_thread;
 /// Bytes of free disk that three nodes with one image take, with room to spare.
 const DISK_BYTES_MIN: u64 = 2 << 30;
 
+/// How another directory is chosen.
+const ELSEWHERE: &str = "--data-dir chooses another for a node, TMPDIR for the demo";
+
 /// Returns what is missing to run nodes that keep their data below `directory`, in words; nothing if all is there.
-pub(super) fn missing(directory: &Path) -> Vec<String> {
+pub fn missing(directory: &Path) -> Vec<String> {
     if !nix::unistd::geteuid().is_root() {
-        return vec!["root: the demo makes network namespaces and containers; run it with sudo, or as root".to_owned()];
+        return vec!["root: nodes make network interfaces and containers; use sudo, or be root".to_owned()];
     }
     let checks = [tun(), overlayfs(directory), cgroups(), namespaces(), bridge(), disk(directory)];
     checks.into_iter().filter_map(Result::err).collect()
@@ -52,13 +55,13 @@ fn overlayfs(directory: &Path) -> Result<(), String> {
     }
     let at = directory.display().to_string();
     try_overlay(directory).map_err(|error| {
-        format!("overlayfs in {at} ({error}): set TMPDIR to a directory on a plain file system, such as ext4 or xfs")
+        format!("overlayfs in {at} ({error}): it must be on a plain file system, such as ext4 or xfs ({ELSEWHERE})")
     })
 }
 
 /// Mounts an overlay in `directory` for a moment, in a mount namespace that nobody else sees.
 fn try_overlay(directory: &Path) -> io::Result<()> {
-    let trial = directory.join("trial");
+    let trial = directory.join(format!("shoal-trial-{}", std::process::id()));
     for part in ["lower", "upper", "work", "merged"] {
         fs::create_dir_all(trial.join(part))?;
     }
@@ -110,11 +113,7 @@ fn disk(directory: &Path) -> Result<(), String> {
     let Ok(status) = statfs(directory) else { return Ok(()) };
     let free = status.blocks_available().saturating_mul(u64::try_from(status.block_size()).unwrap_or(0));
     (free >= DISK_BYTES_MIN).then_some(()).ok_or_else(|| {
-        format!(
-            "disk: {} has {} MiB free, 2048 are needed; set TMPDIR to another directory",
-            directory.display(),
-            free >> 20
-        )
+        format!("disk: {} has {} MiB free, 2048 are needed ({ELSEWHERE})", directory.display(), free >> 20)
     })
 }
 

@@ -24,9 +24,13 @@ pub(super) fn apply(labels: &BTreeMap<String, String>, spec: &mut ContainerSpec)
         Some("private") => Some(first_id(&spec.id)),
         Some(other) => return Err(format!("the label {USERNS}={other} is neither private nor host")),
     };
-    let devices = labels.get(DEVICES).into_iter().flat_map(|list| list.split(',')).filter(|device| !device.is_empty());
-    spec.devices = devices.map(device).collect();
+    spec.devices = devices(labels).collect();
     Ok(())
+}
+
+/// Returns the devices that a task's labels ask for.
+pub(super) fn devices(labels: &BTreeMap<String, String>) -> impl Iterator<Item = Device> {
+    labels.get(DEVICES).into_iter().flat_map(|list| list.split(',')).filter(|text| !text.is_empty()).map(device)
 }
 
 /// Returns the first id of a container's users. Two containers of a node seldom have the same.

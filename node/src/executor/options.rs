@@ -26,6 +26,33 @@ pub fn check(task: &TaskSpec) -> Result<(), String> {
     spec.check().map_err(|error| error.to_string())
 }
 
+/// Returns the paths and devices that a task needs of its host, but those that differ from task to task.
+pub fn host_paths(task: &TaskSpec) -> impl Iterator<Item = PathBuf> {
+    let bound = task.container.mounts.iter().filter_map(|mount| match &mount.source {
+        MountSource::Bind(path) | MountSource::BindSlave(path) => Some(path),
+        MountSource::Volume { .. } | MountSource::Tmpfs { .. } => None,
+    });
+    let plain = bound.filter(|path| !path.contains("{{") && !is_docker_socket(Path::new(path)));
+    plain.map(PathBuf::from).chain(labels::devices(&task.labels).map(|device| device.host))
+}
+
+/// Returns `true` if tools look for Docker's engine at this path.
+pub fn is_docker_socket(path: &Path) -> bool {
+    ["/var/run/docker.sock", "/run/docker.sock"].map(Path::new).contains(&path)
+}
+
+/// Gives a container the node's own `socket` in place of Docker's, on a host that has none.
+pub(super) fn lend_socket(spec: &mut ContainerSpec, socket: &Path) {
+    for mount in &mut spec.mounts {
+        if let runtime::MountSource::Bind(path) | runtime::MountSource::BindSlave(path) = &mut mount.source
+            && is_docker_socket(path)
+            && !path.exists()
+        {
+            socket.clone_into(path);
+        }
+    }
+}
+
 /// Writes a task's options into the spec of its container. `directory` says where a volume is: the mount's number, and
 /// the volume's name if it has one; `secrets` where the task's secrets and configs are.
 pub(super) fn apply(

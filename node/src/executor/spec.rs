@@ -36,6 +36,7 @@ pub(super) fn container(
         Some(name) => executor.volumes.path(name),
         None => executor.volumes.path_of_task(&order.id, number),
     })?;
+    options::lend_socket(&mut made, &executor.socket);
     name_node(&mut made.hosts, dns);
     made.limits.where_possible = executor.limits_where_possible;
     Ok(made)

@@ -35,8 +35,8 @@ fn check(views: &Views, node: NodeId, order: &TaskOrder) -> Result<(), String> {
     let Some((name, holder)) = away else { return Ok(()) };
     let holder = views.member(holder).map_or_else(|| holder.to_string(), |member| member.meta.name.to_string());
     Err(format!(
-        "volume {name} lives on node {holder}, and would be empty here; if that node is gone for good, say so: \
-         shoal volume rm --force {name}"
+        "volume {name} lives on node {holder}, and would be empty here: `shoal volume move` brings it here, \
+         `shoal volume import` a backup of it"
     ))
 }
 

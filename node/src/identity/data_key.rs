@@ -66,14 +66,14 @@ impl fmt::Debug for DataKey {
 
 #[cfg(test)]
 mod tests {
-    use shoal_cluster::limits::{DATA_BYTES_MAX, ENCRYPTION_BYTES_MAX};
+    use shoal_cluster::limits::{CONFIG_BYTES_MAX, ENCRYPTION_BYTES_MAX};
 
     use super::*;
 
     #[test]
     fn what_is_encrypted_is_decrypted_with_the_same_key_for_the_same_id_only() {
         let (key, id) = (DataKey::generate(), ObjectId([7; 16]));
-        for bytes in [&b""[..], b"pass", &[3; DATA_BYTES_MAX]] {
+        for bytes in [&b""[..], b"pass", &[3; CONFIG_BYTES_MAX]] {
             let encrypted = key.encrypt(&id, bytes);
             assert!(encrypted.len() <= bytes.len() + ENCRYPTION_BYTES_MAX);
             assert_eq!(key.decrypt(&id, &encrypted).as_deref(), Some(bytes));

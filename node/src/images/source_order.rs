@@ -8,7 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_cluster::hash::rank64;
-use shoal_cluster::{NodeId, ServiceId, Views};
+use shoal_cluster::intent::service::Service;
+use shoal_cluster::intent::update::Verdict;
+use shoal_cluster::reports::task::TaskReport;
+use shoal_cluster::{NodeId, Views};
 use shoal_images::Digest;
 
 /// The nodes to ask for one blob.
@@ -56,12 +59,13 @@ pub(super) fn keepers(views: &Views, image: &Digest) -> BTreeSet<NodeId> {
 /// but while slots move to it one after the other, those whose turn has come.
 fn wanting(views: &Views, image: &Digest) -> BTreeSet<NodeId> {
     let text = image.to_string();
-    let is_open = |id: &ServiceId| views.rollouts.get(id).is_some_and(|rollout| rollout.verdict.is_open());
+    let is_moving = |service: &&Service| views.verdict(&service.id) != Verdict::Completed;
     let of_it =
         views.services.iter().filter(|service| service.spec.task.image.digest.as_deref() == Some(text.as_str()));
-    let (moving, settled): (Vec<ServiceId>, Vec<ServiceId>) = of_it.map(|service| service.id).partition(is_open);
-    let tasks = views.tasks.iter().filter(|task| task.desired && moving.contains(&task.report.service));
-    let planned = settled.iter().flat_map(|id| views.assignments.slots(id)).map(|(_, node)| node);
+    let (moving, settled): (Vec<&Service>, Vec<&Service>) = of_it.partition(is_moving);
+    let has_moved = |task: &TaskReport| moving.iter().any(|to| (to.id, to.revision) == (task.service, task.revision));
+    let tasks = views.tasks.iter().filter(|task| task.desired && has_moved(&task.report));
+    let planned = settled.iter().flat_map(|service| views.assignments.slots(&service.id)).map(|(_, node)| node);
     let mut nodes: BTreeSet<NodeId> = tasks.map(|task| task.node).chain(planned).collect();
     nodes.retain(|node| views.member(node).is_some_and(|member| member.state.is_up()));
     nodes

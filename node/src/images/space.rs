@@ -66,11 +66,7 @@ pub(super) fn is_full(path: &Path, high_water_percent: u8) -> bool {
     used_percent(path) >= high_water_percent
 }
 
-/// Returns how full the file system at `path` is, as `df` has it: what is reserved is neither used nor free. 0 if that
-/// cannot be found out.
+/// Returns how full the file system at `path` is; 0 if that cannot be found out.
 pub(super) fn used_percent(path: &Path) -> u8 {
-    let Ok(stat) = nix::sys::statvfs::statvfs(path) else { return 0 };
-    let used = u128::from(stat.blocks().saturating_sub(stat.blocks_free()));
-    let percent = (used * 100).checked_div(used + u128::from(stat.blocks_available())).unwrap_or_default();
-    u8::try_from(percent).unwrap_or(100)
+    crate::host::DiskSpace::of(path).map_or(0, |space| space.used_percent)
 }

@@ -119,6 +119,8 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         tasks: placed.iter().map(|((_, slot), on)| accepted(id, slot, on)).collect(),
         images,
         images_away: Default::default(),
+        troubles: BTreeMap::new(),
+        shares: BTreeMap::new(),
         usage: BTreeMap::new(),
         names: Names::default(),
         ports: BTreeMap::new(),
@@ -172,6 +174,9 @@ fn the_line_is_that_of_the_plan_and_while_slots_move_that_of_those_that_have_beg
     let rollout = RolloutView { verdict, task, ruled_ms, written_since: false, slots: 10, arrived: 1, failed: 0 };
     moving.rollouts.insert(moving.services[0].id, rollout);
     assert!((2..=10).all(|own| line(&moving, own).ahead.iter().all(|ahead| began.contains(ahead))));
+    // Nodes that still run what was before fetch nothing: the first to move waited 20 s for them.
+    moving.services[0].revision += 1;
+    assert!((2..=10).all(|own| line(&moving, own).ahead.is_empty()));
 }
 
 #[test]

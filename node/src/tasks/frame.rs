@@ -12,7 +12,10 @@ use shoal_cluster::TaskId;
 use shoal_cluster::wire;
 use shoal_containers::WindowSize;
 
-use super::{AttachRequest, ExecRequest, LogEvent, LogRequest, PIECE_BYTES_MAX, TaskError, TaskRequest, TaskResponse};
+use super::{
+    AttachRequest, ExecRequest, LogEvent, LogRequest, PIECE_BYTES_MAX, TaskError, TaskRequest, TaskResponse,
+    VolumeRequest,
+};
 
 /// Longest body, in bytes. A batch of log lines and the arguments and environment of a command are the longest.
 pub(super) const BODY_BYTES_MAX: usize = 512 << 10;
@@ -40,6 +43,10 @@ pub(super) enum StreamRequest {
     Attach(AttachRequest),
     /// From format 4 on.
     Examine,
+    /// From format 4 on.
+    Volume(VolumeRequest),
+    /// What time it is. From format 4 on; workers may ask, too.
+    Clock,
 }
 
 /// The answer to [`StreamRequest::Exec`] and [`StreamRequest::Attach`] (the process) and [`StreamRequest::Task`]; logs
@@ -51,6 +58,8 @@ pub(super) enum Reply {
     Failed(TaskError),
     /// To [`StreamRequest::Examine`].
     Findings(Vec<String>),
+    /// To [`StreamRequest::Clock`], in milliseconds since the Unix epoch.
+    Clock(u64),
 }
 
 /// One frame. The first four go to the task's node, the others come from it.

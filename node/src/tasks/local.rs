@@ -2,6 +2,7 @@
 
 mod exec;
 mod logs;
+mod volume;
 
 use std::fs;
 use std::sync::Arc;
@@ -15,12 +16,13 @@ use tokio::sync::mpsc;
 
 use super::{
     AttachRequest, Details, ExecRequest, LogEvent, LogRequest, Sample, Session, TaskError, TaskRequest, TaskResponse,
-    Tasks,
+    Tasks, VolumeRequest,
 };
 use crate::error_chain::chain;
 use crate::executor::health::HealthStates;
 use crate::executor::{self, ORDER_LABEL};
 use crate::host;
+use crate::volumes::Volumes;
 
 /// Nanoseconds in one tick of `/proc/stat`: `USER_HZ` is 100 on all Linux platforms.
 const TICK_NS: u64 = 10_000_000;
@@ -34,14 +36,20 @@ const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 pub struct LocalTasks {
     runtime: Runtime,
     health: Arc<HealthStates>,
+    volumes: Arc<Volumes>,
     /// None while the node is in no shoal.
     doctor: Option<crate::doctor::Doctor>,
 }
 
 impl LocalTasks {
-    /// Gives access to the containers of this runtime, with their `health`.
-    pub fn new(runtime: Runtime, health: Arc<HealthStates>, doctor: Option<crate::doctor::Doctor>) -> Self {
-        Self { runtime, health, doctor }
+    /// Gives access to the containers of this runtime, with their `health` and `volumes`.
+    pub fn new(
+        runtime: Runtime,
+        health: Arc<HealthStates>,
+        volumes: Arc<Volumes>,
+        doctor: Option<crate::doctor::Doctor>,
+    ) -> Self {
+        Self { runtime, health, volumes, doctor }
     }
 
     async fn respond(self, task: TaskId, request: TaskRequest) -> Result<TaskResponse, TaskError> {
@@ -127,6 +135,10 @@ impl Tasks for LocalTasks {
         Box::pin(async {
             async { examined.await? }.await.map_err(|why| TaskError::Refused(format!("cannot ping: {why}")))
         })
+    }
+
+    fn volume(&self, request: VolumeRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
+        futures::future::ready(volume::open(Arc::clone(&self.volumes), request)).boxed()
     }
 
     fn logs(&self, request: LogRequest) -> mpsc::Receiver<LogEvent> {

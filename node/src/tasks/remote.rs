@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::frame::{self, Frame, Reply, StreamRequest};
 use super::{
     AttachRequest, ExecRequest, LogEvent, LogRequest, Session, SessionInput, SessionOutput, TaskError, TaskRequest,
-    TaskResponse, TaskRouter, Tasks, WAITING_MAX, check_access,
+    TaskResponse, TaskRouter, Tasks, VolumeRequest, WAITING_MAX, check_access,
 };
 use crate::transport::Transport;
 
@@ -38,6 +38,17 @@ pub fn router(
             Arc::new(RemoteTasks { own, node, transport: transport.clone(), views: views.clone() })
         }
     })
+}
+
+/// Returns what time another node says it is, in milliseconds since the Unix epoch, if it answers soon.
+pub async fn clock_of(transport: &Transport, node: NodeId) -> Option<u64> {
+    let asked = async {
+        let mut stream = transport.open_task_stream(node).await?;
+        frame::write(&mut stream, &Frame::Request(StreamRequest::Clock)).await?;
+        frame::read(&mut stream).await
+    };
+    let Frame::Reply(reply) = timeout(OPEN_TIMEOUT, asked).await.ok()?.ok()?? else { return None };
+    if let Reply::Clock(ms) = *reply { Some(ms) } else { None }
 }
 
 /// The tasks of one other node.
@@ -112,7 +123,7 @@ impl RemoteTasks {
         match self.read_reply(&mut reading, within).await? {
             Reply::Response(response) => Ok(response),
             Reply::Failed(error) => Err(error),
-            Reply::Started(_) | Reply::Findings(_) => Err(lost(io::ErrorKind::InvalidData.into())),
+            _ => Err(lost(io::ErrorKind::InvalidData.into())),
         }
     }
 
@@ -121,7 +132,7 @@ impl RemoteTasks {
         let pid = match self.read_reply(&mut reading, Some(ANSWER_TIMEOUT)).await? {
             Reply::Started(pid) => pid,
             Reply::Failed(error) => return Err(error),
-            Reply::Response(_) | Reply::Findings(_) => return Err(lost(io::ErrorKind::InvalidData.into())),
+            _ => return Err(lost(io::ErrorKind::InvalidData.into())),
         };
         let (input, received) = mpsc::channel(WAITING_MAX);
         let (sender, output) = mpsc::channel(WAITING_MAX);
@@ -168,7 +179,7 @@ impl Tasks for RemoteTasks {
             match remote.read_reply(&mut reading, Some(2 * OPEN_TIMEOUT)).await? {
                 Reply::Findings(findings) => Ok(findings),
                 Reply::Failed(error) => Err(error),
-                Reply::Started(_) | Reply::Response(_) => Err(lost(io::ErrorKind::InvalidData.into())),
+                _ => Err(lost(io::ErrorKind::InvalidData.into())),
             }
         })
     }
@@ -191,6 +202,10 @@ impl Tasks for RemoteTasks {
 
     fn attach(&self, request: AttachRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
         self.clone().open_session(StreamRequest::Attach(request)).boxed()
+    }
+
+    fn volume(&self, request: VolumeRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
+        self.clone().open_session(StreamRequest::Volume(request)).boxed()
     }
 
     fn request(&self, task: TaskId, request: TaskRequest) -> BoxFuture<'static, Result<TaskResponse, TaskError>> {

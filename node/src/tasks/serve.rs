@@ -19,6 +19,7 @@ use super::{
     LOG_TASKS_MAX, LogEvent, LogRequest, Session, SessionInput, SessionOutput, TaskError, TaskRequest, Tasks,
     check_access,
 };
+use crate::timestamp::now_ms;
 use crate::transport::{Transport, serve_streams};
 
 /// Requests of all nodes at a time; followed logs and commands last.
@@ -56,12 +57,10 @@ async fn serve_request(stream: Stream, tasks: &dyn Tasks, refusal: Option<TaskEr
     let Some(Frame::Request(request)) = timeout(STEP_TIMEOUT, frame::read(&mut reading)).await?? else {
         return Err(io::ErrorKind::InvalidData.into());
     };
-    if let Some(error) = refusal {
+    if let Some(error) = refusal.filter(|_| request != StreamRequest::Clock) {
         let refused = match request {
             StreamRequest::Logs(_) => Frame::Log(LogEvent::Failed(error)),
-            StreamRequest::Exec(_) | StreamRequest::Attach(_) | StreamRequest::Task(..) | StreamRequest::Examine => {
-                Frame::Reply(Box::new(Reply::Failed(error)))
-            }
+            _ => Frame::Reply(Box::new(Reply::Failed(error))),
         };
         timeout(STEP_TIMEOUT, frame::write(&mut writing, &refused)).await??;
     } else {
@@ -69,6 +68,8 @@ async fn serve_request(stream: Stream, tasks: &dyn Tasks, refusal: Option<TaskEr
             StreamRequest::Logs(request) => logs(tasks, request, &mut reading, &mut writing).await?,
             StreamRequest::Exec(request) => serve_session(tasks.exec(*request).await, reading, &mut writing).await?,
             StreamRequest::Attach(request) => serve_session(tasks.attach(request).await, reading, &mut writing).await?,
+            StreamRequest::Volume(request) => serve_session(tasks.volume(request).await, reading, &mut writing).await?,
+            StreamRequest::Clock => frame::write(&mut writing, &Frame::Reply(Box::new(Reply::Clock(now_ms())))).await?,
             StreamRequest::Examine => {
                 let reply = tasks.examine().await.map_or_else(Reply::Failed, Reply::Findings);
                 frame::write(&mut writing, &Frame::Reply(Box::new(reply))).await?;

@@ -61,6 +61,10 @@ impl Tasks for Scripted {
         Box::pin(async { Ok(Vec::new()) })
     }
 
+    fn volume(&self, _: super::VolumeRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
+        Box::pin(async { Err(TaskError::Busy) })
+    }
+
     fn logs(&self, request: LogRequest) -> mpsc::Receiver<LogEvent> {
         let (sender, receiver) = mpsc::channel(1);
         if let Some(error) = self.refusal.clone() {

@@ -7,8 +7,6 @@ use shoal_cluster::intent::name::Name;
 
 use super::UpArgs;
 use crate::api::{self, NodeInfo, Tokens};
-use crate::doctor::Doctor;
-use crate::executor::Executor;
 use crate::identity::Identity;
 use crate::identity::authority;
 use crate::timestamp::now_ms;
@@ -21,9 +19,8 @@ pub(super) fn about(
     advertised: SocketAddr,
     dns: Vec<SocketAddr>,
     transport: &Transport,
-    executor: &Executor,
 ) -> anyhow::Result<NodeInfo> {
-    let (transport, doctor) = (transport.clone(), Doctor::of(executor));
+    let transport = transport.clone();
     let token = |role| identity.token(role).map(|token| token.to_string());
     Ok(NodeInfo {
         id: identity.node_id(),
@@ -39,7 +36,6 @@ pub(super) fn about(
         tokens: Tokens { manager: token(authority::Role::Manager), worker: token(authority::Role::Worker) },
         data_key: identity.data_key().clone(),
         traffic: Box::new(move || traffic(&transport)),
-        packets: Box::new(move || doctor.warnings()),
     })
 }
 
@@ -51,6 +47,9 @@ fn traffic(transport: &Transport) -> api::status::TrafficTotals {
 /// Prints what the operator needs to know first; the token once, when the shoal `is_new`.
 #[expect(clippy::print_stdout, reason = "the command's output")]
 pub(super) fn announce(args: &UpArgs, identity: &Identity, about: &NodeInfo, is_new: bool) {
+    if is_new {
+        println!("Founded a new shoal. Other machines join it: they found none of their own.");
+    }
     println!("node    {} ({})", about.id, about.name);
     println!("shoal   {}", crate::identity::short(&identity.ca_fingerprint()));
     println!("socket  {}", args.socket.display());

@@ -157,7 +157,8 @@ fn handle(args: &UpArgs, (images, runtime): &parts::Stores, standing: Standing) 
     let images = Arc::new(Images::new(id, Arc::clone(images), None, registries, views.clone(), list));
     let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the notes on health")?);
     let volumes = Arc::new(Volumes::open(data.join("volumes")).context("cannot open the volumes")?);
-    let tasks: Arc<dyn Tasks> = Arc::new(LocalTasks::new(runtime.clone(), Arc::clone(&health), None));
+    let tasks: Arc<dyn Tasks> =
+        Arc::new(LocalTasks::new(runtime.clone(), Arc::clone(&health), Arc::clone(&volumes), None));
     let about = NodeInfo {
         id,
         name,
@@ -172,7 +173,6 @@ fn handle(args: &UpArgs, (images, runtime): &parts::Stores, standing: Standing) 
         tokens: Default::default(),
         data_key: DataKey::generate(),
         traffic: Box::new(Default::default),
-        packets: Box::new(Vec::new),
     };
     let shared = (health, volumes, Arc::default(), Arc::default());
     Ok(node::handle(

@@ -54,7 +54,7 @@ pub(super) fn found(args: &UpArgs, name: &str, pool: Option<Pool>) -> anyhow::Re
 }
 
 /// Refuses if the node's port cannot be had.
-pub(super) fn check_port(args: &UpArgs) -> anyhow::Result<()> {
+pub fn check_port(args: &UpArgs) -> anyhow::Result<()> {
     let address = args.listen;
     match TcpListener::bind(address).and_then(|_| UdpSocket::bind(address)) {
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => anyhow::bail!(

@@ -37,7 +37,7 @@ use crate::store::{DataDirectory, Store};
 use crate::tasks::{self, TaskRouter, Tasks};
 use crate::transport::Transport;
 use crate::volumes::Volumes;
-use crate::{host, usage};
+use crate::{host, troubles, usage};
 
 /// Commands of operators that may wait for the driver.
 const COMMANDS_WAITING_MAX: usize = 256;
@@ -93,9 +93,7 @@ impl Node {
         let (task_commands, commanded) = mpsc::unbounded_channel();
         let (task_events, happened) = mpsc::unbounded_channel();
         let (commands, requests) = mpsc::channel::<CommandRequest>(COMMANDS_WAITING_MAX);
-        // The first list counts as changed, so that the core hears it.
-        let (list, mut listed) = watch::channel(images::list_of(&images));
-        listed.mark_changed();
+        let (list, listed) = watch::channel(images::list_of(&images));
         let (driver, views) =
             Driver::new(core, clock, store, transport.clone(), task_commands, Lease::new(data.join("lease")));
         reconcile::follow_members(&transport, &own, &views.borrow());
@@ -118,6 +116,7 @@ impl Node {
             data_key: identity.data_key().clone(),
             lease: data.join("lease"),
             files: args.data_dir.join("files"),
+            socket: std::path::absolute(&args.socket)?,
             views: views.clone(),
             events: task_events,
             stopping: CancellationToken::new(),
@@ -132,10 +131,10 @@ impl Node {
         tokio::spawn(reconcile::run(targets, last.fill(views.clone())));
         tokio::spawn(Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
         tokio::spawn(address::follow(address, transport.clone(), commands.clone()));
-        let usage = usage::watch(&executor);
-        let inputs = Inputs { transport: events, tasks: happened, images: listed, usage, commands: requests };
+        let (usage, troubles) = (usage::watch(&executor), troubles::watch(&executor, data, &transport, &ports));
+        let inputs = Inputs { transport: events, tasks: happened, images: listed, usage, troubles, commands: requests };
         let driver = tokio::sync::Mutex::new(tokio::spawn(driver.run(inputs)));
-        let about = about::about(args, &identity, advertised, dns_addresses, &transport, &executor)?;
+        let about = about::about(args, &identity, advertised, dns_addresses, &transport)?;
         let ((leave, leaves), shared) = (mpsc::channel(1), (health, volumes, copies, ports));
         let handle = handle(views, (commands, Standing::Member(leave)), about, &images, shared, task_router);
         let events = Arc::clone(&handle.events);
@@ -211,9 +210,9 @@ fn run_images(images: &Arc<Images>, high_water: u8) {
 
 /// Lets managers ask for this node's tasks, and returns the way to those of all nodes.
 fn serve_tasks(executor: &Executor, transport: &Transport) -> TaskRouter {
-    let health = Arc::clone(&executor.health);
-    let local: Arc<dyn Tasks> =
-        Arc::new(tasks::LocalTasks::new(executor.runtime.clone(), health, Some(Doctor::of(executor))));
+    let (runtime, health, volumes) =
+        (executor.runtime.clone(), Arc::clone(&executor.health), Arc::clone(&executor.volumes));
+    let local: Arc<dyn Tasks> = Arc::new(tasks::LocalTasks::new(runtime, health, volumes, Some(Doctor::of(executor))));
     tasks::serve(executor.node, transport, Arc::clone(&local), executor.views.clone());
     tasks::router(executor.node, local, transport.clone(), executor.views.clone())
 }

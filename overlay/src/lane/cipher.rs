@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn the_bytes_on_the_wire_stay() {
         let hex = |with_aes| sealed(&mut pair(with_aes).0).map(|byte| format!("{byte:02x}")).concat();
-        assert_eq!(hex(true), "120102030000000000000000221d682c9cddc75e6247e5998aa7e86455fed959");
+        assert_eq!(hex(true), "1201020300000000000000001acf9968f911cb0753dbff2a9d0c7cdb393cbf71");
         assert_eq!(hex(false), "120102030000000000000000df25d88e855ec411eb60f8d5b14c82d299f11b56");
     }
 

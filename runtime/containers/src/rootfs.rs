@@ -27,6 +27,8 @@ pub(super) const LAYERS_MAX: usize = 500;
 
 /// Largest file of an image that is read (`passwd`, `group`).
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
+/// Most tries of a lookup through `..`, which a rename or a mount anywhere on the machine makes fail.
+const LOOKUPS_MAX: usize = 1000;
 
 /// Mounts the layers at `rootfs` in the bundle.
 ///
@@ -125,7 +127,9 @@ impl Root {
     fn open_inside(&self, at: BorrowedFd<'_>, path: &str, flags: OFlag, mode: Mode) -> nix::Result<OwnedFd> {
         // An absolute path, and every `..` above the top, means the top.
         let resolve = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS;
-        openat2(at, path, OpenHow::new().flags(flags | OFlag::O_CLOEXEC).mode(mode).resolve(resolve))
+        let open = || openat2(at, path, OpenHow::new().flags(flags | OFlag::O_CLOEXEC).mode(mode).resolve(resolve));
+        let mut tries = std::iter::repeat_with(open).take(LOOKUPS_MAX);
+        tries.find(|opened| !matches!(opened, Err(Errno::EAGAIN))).unwrap_or(Err(Errno::EAGAIN))
     }
 
     fn open_dir(&self, path: &str) -> nix::Result<OwnedFd> {
@@ -247,5 +251,21 @@ mod tests {
         let top = tempfile::tempdir().unwrap();
         nix::unistd::mkfifo(&top.path().join("passwd"), Mode::from_bits_truncate(0o600)).unwrap();
         assert_eq!(Root::open(top.path().to_str().unwrap(), 0).unwrap().read_text("/passwd"), "");
+    }
+
+    #[test]
+    fn renames_elsewhere_on_the_machine_fail_no_lookup() {
+        let top = tempfile::tempdir().unwrap();
+        let (here, there) = (top.path().join("here"), top.path().join("there"));
+        fs::create_dir(&here).unwrap();
+        fs::create_dir(top.path().join("etc")).unwrap();
+        let root = Root::open(top.path().to_str().unwrap(), nix::unistd::geteuid().as_raw()).unwrap();
+        let renames = std::thread::spawn(move || {
+            (0..2_000).try_for_each(|_| fs::rename(&here, &there).and_then(|()| fs::rename(&there, &here)))
+        });
+        while !renames.is_finished() {
+            root.open_dir("/etc/../etc").unwrap();
+        }
+        renames.join().unwrap().unwrap();
     }
 }

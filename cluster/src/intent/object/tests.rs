@@ -40,7 +40,7 @@ fn secret(number: u8, called: &str, bytes: u32) -> Data {
 /// A plane in which a secret of these bytes was made, and its entries in order.
 fn made(on: &mut Intent, number: u8, called: &str, encrypted: &[u8]) -> Vec<Entry> {
     let mut entries = on.write_parts(5, id(number), encrypted);
-    let bytes = u32::try_from(encrypted.len().min(DATA_BYTES_MAX)).unwrap();
+    let bytes = u32::try_from(encrypted.len().min(CONFIG_BYTES_MAX)).unwrap();
     entries.push(on.write_data(5, DataKind::Secret, &secret(number, called, bytes)));
     entries
 }
@@ -57,7 +57,7 @@ fn names_are_dockers() {
 
 #[test]
 fn bytes_come_back_as_they_were_in_whatever_order_their_parts_came() {
-    for length in [0, 1, PART_BYTES_MAX, PART_BYTES_MAX + 1, DATA_BYTES_MAX + ENCRYPTION_BYTES_MAX] {
+    for length in [0, 1, PART_BYTES_MAX, PART_BYTES_MAX + 1, CONFIG_BYTES_MAX + ENCRYPTION_BYTES_MAX] {
         let encrypted: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
         let entries = made(&mut on(1), 7, "key", &encrypted);
         assert!(entries.iter().all(|entry| entry.version.check().is_ok()), "an entry can hold a part");
@@ -99,7 +99,7 @@ fn of_two_made_at_once_one_has_the_name_and_both_have_their_bytes() {
 #[test]
 fn what_no_operator_could_have_written_does_not_count() {
     let mut plane = on(1);
-    let huge = secret(1, "huge", u32::try_from(DATA_BYTES_MAX).unwrap() + 1);
+    let huge = secret(1, "huge", u32::try_from(CONFIG_BYTES_MAX).unwrap() + 1);
     plane.write_data(5, DataKind::Secret, &huge);
     let other_name = Key::object(Kind::Secret, &name("other"));
     plane.write(5, other_name, Some(wire::encode(&secret(2, "key", 1))));

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::SpecError;
 use super::file::{self, FileMount};
-use crate::limits::{CONTAINER_OPTIONS_MAX, VOLUME_NAME_BYTES_MAX};
+use crate::limits::{CONTAINER_OPTIONS_MAX, VALUE_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 
 /// What the container of a task gets beyond its image. The default is what it gets if nobody asks for anything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -339,25 +339,30 @@ impl ContainerOptions {
     /// Checks the options of volumes that live elsewhere.
     fn check_volume_options(&self) -> Result<(), SpecError> {
         for (name, options) in &self.volume_options {
-            let bad = |reason: &str| Err(SpecError::Option { what: "volume", reason: format!("{name}: {reason}") });
             if !self.named_volumes().any(|mounted| mounted == name) {
-                return bad("it has options and is not mounted");
+                return Err(SpecError::Option {
+                    what: "volume",
+                    reason: format!("{name}: it has options and is not mounted"),
+                });
             }
-            if options.device.is_empty() {
-                return bad("its options name no device");
-            }
-            if [&options.kind, &options.device, &options.options]
-                .into_iter()
-                .any(|text| text.contains(char::is_control))
-            {
-                return bad("its options have control characters");
-            }
+            options.check(name)?;
         }
         Ok(())
     }
 }
 
 impl VolumeOptions {
+    /// Refuses options with which nothing can be mounted.
+    pub fn check(&self, name: &VolumeName) -> Result<(), SpecError> {
+        let reason = match [&self.kind, &self.device, &self.options] {
+            _ if self.device.is_empty() => "its options name no device",
+            _ if self.weight() > VALUE_BYTES_MAX / 2 => "its options are too long",
+            texts if texts.iter().any(|text| text.contains(char::is_control)) => "its options have control characters",
+            _ => return Ok(()),
+        };
+        Err(SpecError::Option { what: "volume", reason: format!("{name}: {reason}") })
+    }
+
     fn weight(&self) -> usize {
         self.kind.len() + self.device.len() + self.options.len() + 16
     }

@@ -92,7 +92,7 @@ pub(super) struct Closed {
     pub(super) recounted: BTreeSet<usize>,
 }
 
-type RootKey = (Vec<Constraint>, Vec<(String, String)>, Option<Amounts>);
+type RootKey = (Vec<Constraint>, Vec<(String, String)>, Option<Amounts>, Vec<NodeId>);
 
 /// All nodes, and the pools of all services.
 #[derive(Clone, Debug, Default)]
@@ -124,9 +124,7 @@ impl Field {
                 return *known;
             }
             let pool = *pools.entry(root).or_insert_with(|| {
-                let eligible = |node: &(usize, &Arc<NodeInput>)| {
-                    node.1.active && service.may_run_on(node.1) && service.reserved.fits(&node.1.capacity)
-                };
+                let eligible = |node: &(usize, &Arc<NodeInput>)| service.may_be_placed_on(node.1);
                 let members = nodes.iter().enumerate().filter(eligible).map(|(index, _)| index as u16).collect();
                 field.add_pool(members)
             });
@@ -283,5 +281,5 @@ fn root_key(service: &ServiceInput, least: &Amounts) -> RootKey {
     constraints.sort();
     constraints.dedup();
     let large = (!service.reserved.fits(least)).then_some(service.reserved);
-    (constraints, service.platforms.clone(), large)
+    (constraints, service.platforms.clone(), large, service.avoided.iter().copied().collect())
 }

@@ -1,7 +1,7 @@
 //! What placement is computed from: services and nodes as plain values, in whatever order.
 
 use alloc::borrow::Cow;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -78,6 +78,8 @@ pub struct ServiceInput {
     pub replicas_per_node_max: u32,
     /// Whether its slots are pinned where they run: then [`Inputs::pinned`] names them.
     pub pinned: bool,
+    /// The nodes that get none of its slots, since they cannot start its tasks. What runs there may run on.
+    pub avoided: BTreeSet<NodeId>,
 }
 
 impl ServiceInput {
@@ -94,6 +96,7 @@ impl ServiceInput {
             spread: Vec::new(),
             replicas_per_node_max: 0,
             pinned: false,
+            avoided: BTreeSet::new(),
         }
     }
 }
@@ -103,6 +106,11 @@ impl ServiceInput {
     pub fn may_run_on(&self, node: &NodeInput) -> bool {
         let meets = |constraint| node.meets(constraint) || mutation::on(Mutation::ConstraintsIgnored);
         self.constraints.iter().all(meets) && node.runs(&self.platforms)
+    }
+
+    /// Returns `true` if a node may get its slots, were it empty.
+    pub(super) fn may_be_placed_on(&self, node: &NodeInput) -> bool {
+        node.active && self.may_run_on(node) && self.reserved.fits(&node.capacity) && !self.avoided.contains(&node.id)
     }
 }
 

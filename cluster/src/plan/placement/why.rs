@@ -53,6 +53,8 @@ pub struct Obstacles {
     pub platform: usize,
     /// Nodes that have less than the task reserves, even if they ran nothing else.
     pub too_small: usize,
+    /// Nodes that cannot start its tasks.
+    pub avoided: usize,
     /// Nodes that run as many replicas as one node may.
     pub replicas_max: usize,
     /// Nodes that have as many tasks as one may.
@@ -166,6 +168,8 @@ impl Obstacles {
             self.platform += 1;
         } else if !service.reserved.fits(&node.capacity) {
             self.too_small += 1;
+        } else if service.avoided.contains(&node.id) {
+            self.avoided += 1;
         } else {
             return false;
         }
@@ -195,6 +199,7 @@ impl fmt::Display for Obstacles {
         }
         say(f, format_args!("unsupported platform"), self.platform)?;
         say(f, format_args!("more reserved than the node has"), self.too_small)?;
+        say(f, format_args!("its tasks cannot start"), self.avoided)?;
         say(f, format_args!("max replicas per node limit exceeded"), self.replicas_max)?;
         say(f, format_args!("no address for another task"), self.crowded)?;
         say(f, format_args!("insufficient resources"), self.full)?;

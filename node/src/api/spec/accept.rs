@@ -47,6 +47,9 @@ pub enum AcceptError {
         /// Its name or id.
         name: String,
     },
+    /// It wants the network of its host.
+    #[error("shoal does not support the network `host`: publish the ports with mode=host instead")]
+    HostNetwork,
     /// The service name is invalid.
     #[error("invalid service name: {0}")]
     Name(#[from] NameError),
@@ -67,7 +70,7 @@ pub enum AcceptError {
 impl AcceptError {
     /// Returns `true` if Docker would have accepted it.
     pub(in crate::api) fn is_unsupported(&self) -> bool {
-        matches!(self, Self::Unsupported { .. })
+        matches!(self, Self::Unsupported { .. } | Self::HostNetwork)
     }
 
     /// Returns `true` if it uses something that is not there.
@@ -86,7 +89,10 @@ pub(in crate::api) fn accept(known: &Known, spec: DockerSpec) -> Result<ServiceS
     let endpoint = uses::endpoint(spec.endpoint_spec)?;
     ports::check_labels(&outline.labels).map_err(|(field, reason)| AcceptError::Invalid { field, reason })?;
     let (update, rollback) = (rolling::update(spec.update_config)?, rolling::rollback(spec.rollback_config)?);
-    let task = task(known, outline.mode, template)?;
+    let mut task = task(known, outline.mode, template)?;
+    let shares = task.container.volumes().filter_map(|name| Some((name.clone(), known.shares.get(name)?.clone())));
+    let shares: Vec<_> = shares.collect();
+    task.container.volume_options.extend(shares);
     let mut spec = ServiceSpec { networks, endpoint, update, rollback, task, ..outline };
     if known.format >= VERBATIM_FORMAT {
         spec.verbatim = verbatim::keep(&given, &show(&spec));
@@ -95,6 +101,14 @@ pub(in crate::api) fn accept(known: &Known, spec: DockerSpec) -> Result<ServiceS
     executor::check(&spec.task).map_err(AcceptError::Container)?;
     policy::check(&spec.labels).map_err(|reason| AcceptError::Invalid { field: "Labels", reason })?;
     Ok(spec)
+}
+
+/// Makes all checks of a spec that need no node: what it uses is taken to be there.
+///
+/// # Errors
+/// Why any node would refuse it.
+pub fn check_alone(spec: &DockerSpec) -> Result<(), AcceptError> {
+    accept(&Known::everything(), spec.clone()).map(drop)
 }
 
 /// Returns what placement needs to know of a spec: how many tasks, what they reserve, where they may run, and with

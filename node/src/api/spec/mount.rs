@@ -1,6 +1,6 @@
 //! Mounts, between Docker's words and shoal's.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use bollard::models::{
     Mount as DockerMount, MountBindOptions, MountBindOptionsPropagationEnum as Propagation, MountTmpfsOptions,
@@ -11,6 +11,9 @@ use shoal_cluster::intent::service::container::{Mount, MountSource, VolumeName, 
 use super::accept::{AcceptError, map, sample, text};
 use super::refuse::{check, some};
 use crate::api::error::shown;
+
+/// The field with the options of a share.
+const OPTIONS: &str = "DriverConfig.Options";
 
 /// Accepts one mount.
 pub(super) fn accept(mount: DockerMount) -> Result<Mount, AcceptError> {
@@ -108,34 +111,42 @@ fn refuse(mount: &DockerMount) -> Result<(), AcceptError> {
 
 /// Reads how the volume of a mount is mounted, if it lives elsewhere: the options of Docker's driver `local`.
 pub(super) fn volume_options(mount: &DockerMount) -> Result<Option<(VolumeName, VolumeOptions)>, AcceptError> {
-    let field = "DriverConfig.Options";
-    let invalid = |reason: String| AcceptError::Invalid { field, reason };
+    let invalid = |reason: String| AcceptError::Invalid { field: OPTIONS, reason };
     let driver = mount.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
-    let given = map(field, driver.and_then(|driver| driver.options.clone()))?;
-    if given.is_empty() {
-        return Ok(None);
-    }
+    let Some(options) = share_options(driver.and_then(|driver| driver.options.clone()))? else { return Ok(None) };
     let name = mount.source.as_deref().ok_or_else(|| invalid("only a volume with a name has options".to_owned()))?;
-    let name = VolumeName::new(name).map_err(|error| invalid(error.to_string()))?;
-    let mut options = VolumeOptions::default();
-    for (option, value) in given {
+    Ok(Some((VolumeName::new(name).map_err(|error| invalid(error.to_string()))?, options)))
+}
+
+/// Reads the options of Docker's driver `local`; none if there are none.
+pub(in crate::api) fn share_options(
+    given: Option<HashMap<String, String>>,
+) -> Result<Option<VolumeOptions>, AcceptError> {
+    let mut share: Option<VolumeOptions> = None;
+    for (option, value) in map(OPTIONS, given)? {
+        let options = share.get_or_insert_default();
         match option.as_str() {
             "type" => options.kind = value,
             "device" => options.device = value,
             "o" => options.options = value,
-            _ => return Err(invalid(format!("{:?} is none of type, device and o", shown(&option)))),
+            _ => {
+                let reason = format!("{:?} is none of type, device and o", shown(&option));
+                return Err(AcceptError::Invalid { field: OPTIONS, reason });
+            }
         }
     }
-    Ok(Some((name, options)))
+    Ok(share)
+}
+
+/// Returns the options of a share as Docker has them.
+pub(in crate::api) fn show_share(options: &VolumeOptions) -> HashMap<String, String> {
+    let VolumeOptions { kind, device, options } = options.clone();
+    let given = [("type", kind), ("device", device), ("o", options)].into_iter().filter(|(_, value)| !value.is_empty());
+    given.map(|(option, value)| (option.to_owned(), value)).collect()
 }
 
 fn show_driver(options: &VolumeOptions) -> MountVolumeOptionsDriverConfig {
-    let VolumeOptions { kind, device, options } = options.clone();
-    let given = [("type", kind), ("device", device), ("o", options)].into_iter().filter(|(_, value)| !value.is_empty());
-    MountVolumeOptionsDriverConfig {
-        name: Some("local".to_owned()),
-        options: Some(given.map(|(option, value)| (option.to_owned(), value)).collect()),
-    }
+    MountVolumeOptionsDriverConfig { name: Some("local".to_owned()), options: Some(show_share(options)) }
 }
 
 /// Shows one mount, and how its volume is mounted if it lives elsewhere.

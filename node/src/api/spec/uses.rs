@@ -3,6 +3,8 @@
 //! Docker's clients name networks by id or name, secrets and configs by both. A spec of shoal's has the network's name
 //! and the id of the secret or config; see `docs/design/0031-networks-secrets-configs-stacks.md`.
 
+use std::collections::BTreeMap;
+
 use bollard::models::{
     EndpointPortConfig, EndpointPortConfigProtocolEnum as DockerProtocol,
     EndpointPortConfigPublishModeEnum as DockerPublishMode, EndpointSpec, EndpointSpecModeEnum,
@@ -11,14 +13,17 @@ use bollard::models::{
 };
 use shoal_cluster::intent::name::Name;
 use shoal_cluster::intent::object::{DataKind, DataSpec, Encrypted, NetworkSpec, ObjectName, Objects};
+use shoal_cluster::intent::service::container::{VolumeName, VolumeOptions};
 use shoal_cluster::intent::service::file::FileMount;
 use shoal_cluster::intent::service::network::{Attachment, Endpoint, EndpointMode, Port, Protocol, PublishMode};
-use shoal_cluster::{ObjectId, Views};
+use shoal_cluster::{ObjectId, Views, hash};
 
 use super::accept::AcceptError;
 use super::refuse::check;
 use crate::api::networks;
 
+/// Docker's name for the network of a task's host.
+const HOST: &str = "host";
 /// Mode of a file unless the client says one, as Docker's client has it.
 const MODE: u32 = 0o444;
 
@@ -31,6 +36,10 @@ pub(in crate::api) struct Known {
     encrypted: Encrypted,
     /// The format in force.
     pub(super) format: u16,
+    /// The volumes that were created with options.
+    pub(super) shares: BTreeMap<VolumeName, VolumeOptions>,
+    /// Whether every name is taken to be that of an object.
+    has_everything: bool,
 }
 
 impl Known {
@@ -38,6 +47,7 @@ impl Known {
     pub(in crate::api) fn of(views: &Views) -> Self {
         Self {
             format: views.upgrade.in_force,
+            shares: views.shares.clone(),
             ..Self::new(&views.networks, &views.secrets, &views.configs, &views.encrypted)
         }
     }
@@ -50,13 +60,21 @@ impl Known {
         encrypted: &Encrypted,
     ) -> Self {
         let (secrets, configs) = (secrets.clone(), configs.clone());
-        Self { networks: networks.clone(), secrets, configs, encrypted: encrypted.clone(), format: 0 }
+        Self { networks: networks.clone(), secrets, configs, encrypted: encrypted.clone(), ..Self::default() }
+    }
+
+    /// Returns whatever is asked for.
+    pub(super) fn everything() -> Self {
+        Self { has_everything: true, ..Self::default() }
     }
 
     /// Returns the name of the network with this name or id.
     fn network(&self, target: &str) -> Option<ObjectName> {
         if networks::is_built_in(target) {
             return Some(ObjectName::built_in());
+        }
+        if self.has_everything {
+            return ObjectName::new(target).ok().filter(|_| target != HOST);
         }
         let named = self.networks.keys().find(|name| name.as_str() == target);
         named.or_else(|| Some(&self.networks.values().find(|network| network.id.to_string() == target)?.name)).cloned()
@@ -69,6 +87,9 @@ impl Known {
             DataKind::Config => &self.configs,
         };
         let name = ObjectName::new(name).ok();
+        if self.has_everything {
+            return name.map(|name| (ObjectId(hash::id128("any", &[name.as_str().as_bytes()])), name));
+        }
         if id.is_empty() {
             return objects.get(&name?).map(|object| (object.id, object.name.clone()));
         }
@@ -94,7 +115,9 @@ fn attachment(known: &Known, config: NetworkAttachmentConfig) -> Result<Attachme
     check(&[(options, "--network driver-opt", "Networks.DriverOpts")])?;
     let target = config.target.unwrap_or_default();
     let network = known.network(&target);
-    let network = network.ok_or(AcceptError::Missing { what: "network", name: target })?;
+    let missing =
+        if target == HOST { AcceptError::HostNetwork } else { AcceptError::Missing { what: "network", name: target } };
+    let network = network.ok_or(missing)?;
     let alias = |alias: String| {
         Name::new(&alias).map_err(|error| AcceptError::Invalid { field: "Networks.Aliases", reason: error.to_string() })
     };

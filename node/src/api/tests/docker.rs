@@ -250,7 +250,7 @@ async fn dockers_client_manages_volumes() {
         docker.out("volume rm mine").await;
         for (line, part) in [
             ("volume create --driver nfs x1", "volume drivers"),
-            ("volume create --opt type=nfs x1", "options of volumes"),
+            ("volume create --opt type=nfs x1", "name no device"),
             ("volume create .x", "not a valid name"),
             ("volume inspect mine", "no such volume"),
             ("volume rm mine", "not found"),

@@ -201,6 +201,7 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         Command::UpdateSettings { .. }
         | Command::HoldFormat(_)
         | Command::HandOver
+        | Command::WriteShare { .. }
         | Command::Move { .. }
         | Command::Leave
         | Command::Retire
@@ -304,7 +305,6 @@ fn about() -> NodeInfo {
         tokens: Tokens { manager: Some("SHOAL-1-secret".to_owned()), worker: None },
         data_key: DataKey::generate(),
         traffic: Box::new(|| TrafficTotals { sent_bytes: 1, received_bytes: 2 }),
-        packets: Box::new(Vec::new),
     }
 }
 
@@ -404,6 +404,8 @@ pub(crate) fn views() -> Views {
         attempts: BTreeMap::new(),
         images: BTreeMap::from([(format!("far:1@{FAR_DIGEST}"), BTreeSet::from([node(2)]))]),
         images_away: Default::default(),
+        troubles: BTreeMap::new(),
+        shares: BTreeMap::new(),
         usage: BTreeMap::new(),
         names: Names::default(),
         ports: BTreeMap::new(),

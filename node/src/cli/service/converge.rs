@@ -32,6 +32,8 @@ struct Progress {
     leftover: usize,
     /// What the newest failure said.
     error: Option<String>,
+    /// What the first slot without a task waits for.
+    waits: Option<String>,
     /// Whether a rollout goes on.
     rolls: bool,
     /// Why a rollout was paused, if it was.
@@ -54,7 +56,7 @@ pub(super) async fn converge(
         return Ok(ExitCode::SUCCESS);
     }
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
-    let mut done_since: Option<Instant> = None;
+    let (begun, mut done_since) = (Instant::now(), None::<Instant>);
     loop {
         let (service, tasks) = look(id, client).await?;
         let progress = progress(&service, &tasks);
@@ -72,6 +74,11 @@ pub(super) async fn converge(
                 output.line(&format!("verify: Service {name} converged"))?;
             }
             return Ok(ExitCode::SUCCESS);
+        }
+        if args.timeout.is_some_and(|timeout| begun.elapsed() >= timeout) {
+            output.note(&format!("service {name} has not converged in time, {}", progress.line()));
+            output.note(&format!("It goes on in the background: see `shoal service ps {name}`."));
+            return Ok(ExitCode::FAILURE);
         }
         if !args.quiet {
             output.progress(&progress.text());
@@ -148,6 +155,8 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
     let failed = tasks.iter().filter(|task| matches!(state(task), Some(TaskState::FAILED | TaskState::REJECTED)));
     let newest = failed.max_by_key(|task| task.status.as_ref().and_then(|status| status.timestamp.clone()));
     let error = newest.and_then(|task| task.status.as_ref()?.err.clone());
+    let waiting = tasks.iter().filter(|task| matches!(state(task), Some(TaskState::PENDING | TaskState::READY)));
+    let waits = waiting.filter_map(|task| task.status.as_ref()?.err.clone()).next();
     let stopped = status.filter(|_| matches!(update, Some(UpdateState::PAUSED | UpdateState::ROLLBACK_PAUSED)));
     let paused = stopped.map(|status| status.message.clone().unwrap_or_default());
     let newest = |slot: usize| {
@@ -156,7 +165,7 @@ fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
         wanted.and_then(state)
     };
     let slots = if global { Vec::new() } else { (1..=wanted.min(BARS_MAX + 1)).map(newest).collect() };
-    Progress { wanted, running, leftover, error, rolls, paused, job: false, slots }
+    Progress { wanted, running, leftover, error, waits, rolls, paused, job: false, slots }
 }
 
 /// Returns what a task's revision is made of: a service that joins another network goes on with the same tasks.
@@ -204,6 +213,9 @@ impl Progress {
         let mut line = format!("{what}: {} out of {}{complete} tasks", self.running, self.wanted);
         if self.leftover > 0 {
             line.push_str(&format!(", {} to stop", self.leftover));
+        }
+        if let Some(waits) = &self.waits {
+            line.push_str(&format!(": {waits}"));
         }
         if let Some(error) = self.error.as_ref().filter(|_| self.running < self.wanted) {
             line.push_str(&format!(" (last failure: {error})"));
@@ -339,5 +351,11 @@ mod tests {
         let tasks = [task(TaskState::FAILED, TaskState::SHUTDOWN, TaskSpec::default(), "no such command")];
         let line = progress(&service(1), &tasks).line();
         assert_eq!(line, "overall progress: 0 out of 1 tasks (last failure: no such command)");
+    }
+
+    #[test]
+    fn the_line_says_what_a_slot_waits_for() {
+        let tasks = [task(TaskState::PENDING, TaskState::RUNNING, TaskSpec::default(), "waits for volume data")];
+        assert_eq!(progress(&service(1), &tasks).line(), "overall progress: 0 out of 1 tasks: waits for volume data");
     }
 }

@@ -9,11 +9,14 @@ use clap::Args;
 
 use super::{find, mode};
 use crate::cli::node;
-use crate::cli::objects::FilterArgs;
+use crate::cli::objects::ListArgs;
 use crate::cli::output::Output;
-use crate::cli::table::table;
+use crate::cli::table::terminal_chars;
 use crate::cli::words::{ago, capitalised, short_error, short_id};
 use crate::client::Client;
+
+/// What stands before the name of a task that is not the newest of its slot.
+const EARLIER: &str = " \\_ ";
 
 /// Which tasks to list, and how.
 #[derive(Clone, Debug, Args)]
@@ -21,11 +24,11 @@ pub struct HowArgs {
     /// Do not truncate ids and errors.
     #[arg(long)]
     no_trunc: bool,
-    /// Print ids only.
-    #[arg(short, long)]
-    quiet: bool,
+    /// Show the ids of services and nodes, not their names.
+    #[arg(long)]
+    no_resolve: bool,
     #[command(flatten)]
-    filter: FilterArgs,
+    list: ListArgs,
 }
 
 /// The services whose tasks to list.
@@ -46,31 +49,26 @@ struct Names {
 }
 
 pub(in crate::cli) async fn services(
-    quiet: bool,
-    filter: &FilterArgs,
+    args: &ListArgs,
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let options = ListServicesOptionsBuilder::default().status(true).filters(&filter.map()).build();
+    let options = ListServicesOptionsBuilder::default().status(true).filters(&args.filter.map()).build();
     let mut services = client.docker().list_services(Some(options)).await.map_err(|error| client.error(error))?;
     services.sort_by_key(name);
-    if quiet {
-        return ids(services.into_iter().map(|service| service.id), output);
-    }
     let rows: Vec<_> = services.iter().map(service_row).collect();
-    for line in table(["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"], &rows) {
-        output.line(&line)?;
-    }
+    let columns = [
+        ("ID", "ID"),
+        ("NAME", "Name"),
+        ("MODE", "Mode"),
+        ("REPLICAS", "Replicas"),
+        ("IMAGE", "Image"),
+        ("PORTS", "Ports"),
+    ];
+    args.print(columns, 0, &rows, output)?;
     // Nodes of earlier releases open no ports.
     let troubles: Vec<String> = client.ask("/shoal/ports").await.unwrap_or_default();
     troubles.iter().for_each(|trouble| output.note(&format!("warning: {trouble}")));
-    Ok(ExitCode::SUCCESS)
-}
-
-fn ids(ids: impl Iterator<Item = Option<String>>, output: &mut Output) -> anyhow::Result<ExitCode> {
-    for id in ids.flatten() {
-        output.line(&short_id(&id))?;
-    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -141,22 +139,38 @@ pub(in crate::cli) async fn tasks_where(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let mut filters = how.filter.map();
+    let mut filters = how.list.filter.map();
     filters.insert(filter.to_owned(), values);
     let options = ListTasksOptionsBuilder::default().filters(&filters).build();
     let tasks = client.docker().list_tasks(Some(options)).await.map_err(|error| client.error(error))?;
     let nodes = node::all(client).await?;
     let nodes = nodes.iter().map(|node| (node.id.clone().unwrap_or_default(), node::hostname(node))).collect();
+    let (nodes, services) = if how.no_resolve { Default::default() } else { (nodes, services) };
     let names = Names { nodes, services, no_trunc: how.no_trunc };
     let tasks = in_order(tasks, &names);
-    if how.quiet {
-        return ids(tasks.into_iter().map(|task| task.id), output);
+    let mut rows = task_rows(&tasks, &names);
+    for (row, task) in rows.iter_mut().zip(&tasks) {
+        if !how.list.is_plain() {
+            row[1] = row[1].trim_start_matches(EARLIER).to_owned();
+        }
+        // A terminal gets it on a line of its own, if need be.
+        if let Some(error) =
+            task.status.as_ref().and_then(|status| status.err.as_ref()).filter(|_| terminal_chars().is_some())
+        {
+            row[6] = format!("\"{error}\"");
+        }
     }
-    let header = ["ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS"];
-    for line in table(header, &task_rows(&tasks, &names)) {
-        output.line(&line)?;
-    }
-    Ok(ExitCode::SUCCESS)
+    let columns = [
+        ("ID", "ID"),
+        ("NAME", "Name"),
+        ("IMAGE", "Image"),
+        ("NODE", "Node"),
+        ("DESIRED STATE", "DesiredState"),
+        ("CURRENT STATE", "CurrentState"),
+        ("ERROR", "Error"),
+        ("PORTS", "Ports"),
+    ];
+    how.list.print(columns, 0, &rows, output)
 }
 
 /// Sorts tasks by service and slot, the newest of a slot first.
@@ -194,7 +208,7 @@ fn task_rows(tasks: &[Task], names: &Names) -> Vec<[String; 8]> {
     let mut previous = String::new();
     let rows = tasks.iter().map(|task| {
         let name = format!("{}.{}", names.service(task), place(task));
-        let shown = if name == previous { format!(" \\_ {name}") } else { name.clone() };
+        let shown = if name == previous { format!("{EARLIER}{name}") } else { name.clone() };
         previous = name;
         task_row(task, shown, names)
     });

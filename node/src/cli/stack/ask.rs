@@ -1,15 +1,19 @@
 //! What a node is asked about a stack: which objects there are that it has, or that it names.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use bollard::models::{Network, Secret, Service};
+use bollard::models::{DistributionInspect, Network, Secret, Service};
+use futures::StreamExt;
 
 use super::name::StackName;
 use super::present::Present;
 use crate::cli::objects::{FilterArgs, ObjectKind};
 use crate::cli::service;
-use crate::client::Client;
-use crate::compose::{NAMESPACE_LABEL, SecretOrConfig, Stack};
+use crate::client::{Client, encoded};
+use crate::compose::{IMAGE_LABEL, NAMESPACE_LABEL, SecretOrConfig, Stack};
+
+/// Images that are asked for at once.
+const ASKED_AT_ONCE: usize = 8;
 
 /// Returns the objects that matter to the deployment of a stack.
 pub(super) async fn present(name: &StackName, stack: &Stack, client: &Client) -> anyhow::Result<Present> {
@@ -42,6 +46,17 @@ async fn data(kind: ObjectKind, name: &StackName, names: &FilterArgs, client: &C
         found.extend(client.ask::<Vec<Secret>>(&names.path(kind)).await?);
     }
     Ok(found)
+}
+
+/// Returns the digest that each name of an image means now, or why it means none.
+pub(super) async fn images(stack: &Stack, client: &Client) -> BTreeMap<String, Result<String, String>> {
+    let names: BTreeSet<&String> =
+        stack.services.iter().filter_map(|spec| spec.labels.as_ref()?.get(IMAGE_LABEL)).collect();
+    let asked = names.into_iter().map(async |name| {
+        let found = client.ask::<DistributionInspect>(&format!("/distribution/{}/json", encoded(name))).await;
+        (name.clone(), found.map(|found| found.descriptor.digest.unwrap_or_default()).map_err(|why| why.to_string()))
+    });
+    futures::stream::iter(asked).buffer_unordered(ASKED_AT_ONCE).collect().await
 }
 
 /// Returns the ids and names of a stack's services.

@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
+use bollard::models::ServiceSpec;
 use clap::Args;
 use serde_json::json;
 
 use super::name::StackName;
+use crate::api::check_alone;
 use crate::cli::input;
 use crate::cli::output::Output;
 use crate::compose::{self, FILE_BYTES_MAX, Network, SecretOrConfig, Stack, Surroundings};
@@ -33,12 +35,23 @@ pub(super) fn config(args: &ConfigArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Reads Compose files with the variables of this process; the files that they name are looked for beside the first.
-pub(in crate::cli) fn read(files: &[PathBuf], stack: &str) -> anyhow::Result<Stack> {
+/// Services are checked as a node would.
+pub(super) fn read(files: &[PathBuf], stack: &str) -> anyhow::Result<Stack> {
+    read_with(files, stack, &|spec| check_alone(spec).map_err(|why| why.to_string()))
+}
+
+/// Reads them with another check of services.
+pub(in crate::cli) fn read_with(
+    files: &[PathBuf],
+    stack: &str,
+    check: &dyn Fn(&ServiceSpec) -> Result<(), String>,
+) -> anyhow::Result<Stack> {
     let texts = files.iter().map(|path| input::text(path, FILE_BYTES_MAX)).collect::<anyhow::Result<Vec<_>>>()?;
     let folder = files.first().and_then(|path| path.parent()).unwrap_or(Path::new(""));
     let absolute = std::path::absolute(folder.join("."))?;
     let surroundings = Surroundings {
         stack,
+        check,
         folder: &absolute,
         variables: &|name| std::env::var(name).ok(),
         read: &|path, bytes_max| {

@@ -19,8 +19,6 @@ use crate::compose::{IMAGE_LABEL, Network, SecretOrConfig, Stack};
 pub(super) struct Choices {
     /// What the stack has and no longer declares is removed.
     pub(super) prune: bool,
-    /// An image is looked for again though its name is the same.
-    pub(super) repin: bool,
 }
 
 /// Returns the steps that bring about what a stack declares, in the order in which they can be taken.
@@ -28,18 +26,18 @@ pub(super) struct Choices {
 /// # Errors
 /// Something that it needs is not there, or something that it declares is there and not its own, or cannot be changed.
 pub(super) fn deploy(stack: &Stack, name: &str, present: &Present, choices: Choices) -> anyhow::Result<Vec<Step>> {
-    let mut steps = Vec::new();
-    for declared in &stack.networks {
-        steps.extend(network(declared, name, present)?);
-    }
-    for (kind, blobs) in [(ObjectKind::Secret, &stack.secrets), (ObjectKind::Config, &stack.configs)] {
-        for blob in blobs {
-            steps.extend(data(kind, blob, name, present)?);
+    let networks = stack.networks.iter().map(|declared| network(declared, name, present));
+    let blobs = [(ObjectKind::Secret, &stack.secrets), (ObjectKind::Config, &stack.configs)].into_iter();
+    let blobs = blobs.flat_map(|(kind, blobs)| blobs.iter().map(move |blob| data(kind, blob, name, present)));
+    let services = stack.services.iter().map(|spec| service(spec.clone(), name, present).map(Some));
+    let (mut steps, mut refused) = (Vec::new(), shared_ports(stack, name, present));
+    for step in networks.chain(blobs).chain(services) {
+        match step {
+            Ok(step) => steps.extend(step),
+            Err(why) => refused.push(why.to_string()),
         }
     }
-    for spec in &stack.services {
-        steps.push(service(spec.clone(), name, present, choices)?);
-    }
+    ensure!(refused.is_empty(), "{}", refused.join("\n"));
     let declared = declared(stack);
     let spare = present.of_stack(name).into_iter().filter(|owned| !declared.contains(&key(owned.kind, owned.name)));
     steps.extend(spare.map(|owned| match choices.prune {
@@ -47,6 +45,31 @@ pub(super) fn deploy(stack: &Stack, name: &str, present: &Present, choices: Choi
         false => step(owned.kind, owned.name, Change::NotPruned, "not in the files, --prune removes it"),
     }));
     Ok(steps)
+}
+
+/// Names the published ports that two of a stack's services want, or one of them and a service of no such stack.
+fn shared_ports(stack: &Stack, name: &str, present: &Present) -> Vec<String> {
+    let ports = |spec: &ServiceSpec| -> BTreeSet<String> {
+        let ports = spec.endpoint_spec.iter().flat_map(|endpoint| endpoint.ports.iter().flatten());
+        ports
+            .filter_map(|port| {
+                Some(format!("{}/{}", port.published_port.filter(|number| *number > 0)?, port.protocol?))
+            })
+            .collect()
+    };
+    let others = present.specs().filter(|spec| stack_of(spec.labels.as_ref()) != Some(name));
+    let mut holders: HashMap<String, &ServiceSpec> =
+        others.flat_map(|spec| ports(spec).into_iter().map(move |port| (port, spec))).collect();
+    let mut refused = Vec::new();
+    for (port, spec) in stack.services.iter().flat_map(|spec| ports(spec).into_iter().map(move |port| (port, spec))) {
+        if let Some(holder) = holders.insert(port.clone(), spec).filter(|holder| holder.name != spec.name) {
+            let [service, holder] = [spec, holder].map(|spec| spec.name.clone().unwrap_or_default());
+            refused.push(format!(
+                "the service {service} wants port {port}, which is that of the service {holder}: publish another"
+            ));
+        }
+    }
+    refused
 }
 
 /// Returns all that a stack names, what is external included.
@@ -171,24 +194,32 @@ pub(super) fn other_bytes(kind: ObjectKind, name: &str) -> String {
     )
 }
 
-fn service(mut spec: ServiceSpec, stack: &str, present: &Present, choices: Choices) -> anyhow::Result<Step> {
+fn service(mut spec: ServiceSpec, stack: &str, present: &Present) -> anyhow::Result<Step> {
     identify(&mut spec, |kind, name| present.data(kind).get(name)?.id.clone());
     let name = spec.name.clone().unwrap_or_default();
+    let meant = spec.labels.as_ref().and_then(|labels| present.images.get(labels.get(IMAGE_LABEL)?));
     let Some(found) = present.service(&name) else {
+        if let Some(Err(why)) = meant {
+            bail!("the service {name} cannot be created: {why}");
+        }
         return Ok(step(ObjectKind::Service, &name, Change::CreateService(Box::new(spec)), ""));
     };
     let there = found.spec.clone().unwrap_or_default();
     refuse_foreign(ObjectKind::Service, &name, stack, there.labels.as_ref())?;
     let stands = found.update_status.as_ref().is_none_or(stands);
     // What did not go through is looked for again: after a rollback the image of before runs.
-    keep(&mut spec, &there, Choices { repin: choices.repin || !stands, ..choices });
+    keep(&mut spec, &there, |pinned| {
+        stands && meant.and_then(|meant| meant.as_ref().ok()).is_none_or(|meant| meant == pinned)
+    });
     let id = found.id.clone().unwrap_or_else(|| name.clone());
     let mut differ = same::differences(&spec, &with_network_names(there, present));
     if !stands {
         differ.push("its last update did not go through".to_owned());
     }
     if differ.is_empty() {
-        return Ok(left(ObjectKind::Service, &name, &id, ""));
+        let note =
+            if matches!(meant, Some(Err(_))) { "its tag is not followed: nobody says what it means now" } else { "" };
+        return Ok(left(ObjectKind::Service, &name, &id, note));
     }
     let version = found.version.as_ref().and_then(|version| version.index).unwrap_or_default();
     let change = Change::UpdateService { id, version, spec: Box::new(spec) };
@@ -212,17 +243,21 @@ fn stands(status: &ServiceUpdateStatus) -> bool {
 }
 
 /// Keeps of a service what its Compose file says nothing of: how often its tasks were replaced by force, and which
-/// image its image's name meant.
-fn keep(spec: &mut ServiceSpec, there: &ServiceSpec, choices: Choices) {
+/// image its image's name meant, if that `holds`. And what it says in other words, which would replace its tasks.
+fn keep(spec: &mut ServiceSpec, there: &ServiceSpec, holds: impl Fn(&str) -> bool) {
     let Some(there_task) = &there.task_template else { return };
     let label = |spec: &ServiceSpec| spec.labels.as_ref().and_then(|labels| labels.get(IMAGE_LABEL).cloned());
-    let name = label(spec).filter(|name| !choices.repin && label(there).as_ref() == Some(name));
+    let name = label(spec).filter(|name| label(there).as_ref() == Some(name));
     let task = spec.task_template.get_or_insert_default();
     task.force_update = there_task.force_update;
-    let image = there_task.container_spec.as_ref().and_then(|container| container.image.clone());
-    if let Some(image) = image.filter(|image| name.is_some_and(|name| is_called(image, &name))) {
-        task.container_spec.get_or_insert_default().image = Some(image);
+    let (container, Some(there)) = (task.container_spec.get_or_insert_default(), &there_task.container_spec) else {
+        return;
+    };
+    let image = there.image.as_ref().filter(|image| holds(split_digest(image).1.unwrap_or_default()));
+    if image.zip(name).is_some_and(|(image, name)| is_called(image, &name)) {
+        container.image = image.cloned();
     }
+    same::keep_words(container, there);
 }
 
 /// Returns `true` if a pinned image is one that is meant by this name. A service that was rolled back, and scaled

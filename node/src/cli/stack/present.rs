@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use bollard::models::{Network, Secret, Service};
+use bollard::models::{Network, Secret, Service, ServiceSpec};
 
 use crate::cli::objects::ObjectKind;
 use crate::compose::NAMESPACE_LABEL;
@@ -15,6 +15,8 @@ pub(super) struct Present {
     configs: BTreeMap<String, Secret>,
     /// In lower case, as names of services are told apart without regard to case.
     services: BTreeMap<String, Service>,
+    /// The digests that names of images mean now, or why they mean none, as far as that was asked.
+    pub(super) images: BTreeMap<String, Result<String, String>>,
 }
 
 /// An object that belongs to a stack.
@@ -41,6 +43,7 @@ impl Present {
             secrets: secrets.into_iter().filter_map(data).collect(),
             configs: configs.into_iter().filter_map(data).collect(),
             services: services.into_iter().filter_map(service).collect(),
+            images: BTreeMap::new(),
         }
     }
 
@@ -52,6 +55,11 @@ impl Present {
     /// Returns the service of this name.
     pub(super) fn service(&self, name: &str) -> Option<&Service> {
         self.services.get(&name.to_ascii_lowercase())
+    }
+
+    /// Returns the specs of all services.
+    pub(super) fn specs(&self) -> impl Iterator<Item = &ServiceSpec> {
+        self.services.values().filter_map(|service| service.spec.as_ref())
     }
 
     /// Returns what belongs to a stack, in the order in which it can be removed.

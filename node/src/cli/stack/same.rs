@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use bollard::models::{EndpointPortConfig, ServiceSpec};
+use bollard::models::{EndpointPortConfig, ServiceSpec, TaskSpecContainerSpec};
 use serde_json::{Map, Value, json};
 use shoal_cluster::intent::constraint::Constraint;
 use shoal_cluster::plan::ports::is_chosen;
@@ -21,6 +21,23 @@ pub(super) fn differences(file: &ServiceSpec, there: &ServiceSpec) -> Vec<String
     let mut differ = Vec::new();
     compare("", &canonical(&with_chosen_ports(file, there)), &canonical(there), &mut differ);
     differ
+}
+
+/// Takes over the lists of a container that say the same in another order or other words, as earlier releases and
+/// Docker's clients write them.
+pub(super) fn keep_words(file: &mut TaskSpecContainerSpec, there: &TaskSpecContainerSpec) {
+    fn keep<T: Clone>(file: &mut Option<Vec<T>>, there: &Option<Vec<T>>, meaning: impl Fn(&T) -> String) {
+        let meant = |list: &Option<Vec<T>>| list.iter().flatten().map(&meaning).collect::<BTreeSet<_>>();
+        if meant(file) == meant(there) {
+            file.clone_from(there);
+        }
+    }
+    let capability = |name: &String| name.to_uppercase().trim_start_matches("CAP_").to_owned();
+    keep(&mut file.capability_add, &there.capability_add, capability);
+    keep(&mut file.capability_drop, &there.capability_drop, capability);
+    keep(&mut file.hosts, &there.hosts, String::clone);
+    keep(&mut file.secrets, &there.secrets, |secret| format!("{secret:?}"));
+    keep(&mut file.configs, &there.configs, |config| format!("{config:?}").replace("Some(\"/", "Some(\""));
 }
 
 /// Takes over the numbers that nodes chose for published ports to which the file gives none.

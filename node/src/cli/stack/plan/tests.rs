@@ -20,7 +20,7 @@ services:
     deploy: { replicas: 2 }
   db: { image: db }
 networks: { front: {}, unused: {} }
-secrets: { key: { content: hunter2 }, spare: { content: unused } }
+secrets: { key: { content: hunter2 } }
 configs: { conf: { content: "a = 1" } }
 "#;
 
@@ -30,6 +30,7 @@ fn stack(text: &str) -> Stack {
         folder: std::path::Path::new("/srv/shop"),
         variables: &|_| None,
         read: &|_, _| Err(std::io::Error::other("there are no files")),
+        check: &|_| Ok(()),
     };
     read(&[text.to_owned()], &surroundings).unwrap()
 }
@@ -133,6 +134,12 @@ fn what_is_not_there_is_made_in_the_order_in_which_it_is_needed() {
 }
 
 #[test]
+fn a_config_that_no_service_uses_is_made_as_by_docker() {
+    let steps = plan("services: { db: { image: db } }\nconfigs: { spare: { content: a } }", &Present::default());
+    assert_eq!(lines(&steps.unwrap())[1], "create config shop_spare");
+}
+
+#[test]
 fn a_stack_that_is_there_is_left_alone() {
     let steps = plan(SHOP, &deployed(SHOP)).unwrap();
     assert!(steps.iter().all(|step| step.change.word() == "leave"), "{:?}", lines(&steps));
@@ -159,12 +166,18 @@ fn a_service_that_differs_is_updated_and_keeps_what_its_file_says_nothing_of() {
 }
 
 #[test]
-fn an_image_is_looked_for_again_if_its_name_differs_or_if_that_is_asked_for() {
+fn an_image_is_looked_for_again_if_its_name_differs_or_its_tag_has_moved() {
     let steps = plan(&SHOP.replace("web:1", "web:2"), &deployed(SHOP)).unwrap();
     assert_eq!(container(&steps[5]).image.as_deref(), Some("web:2"));
-    let choices = Choices { repin: true, ..Choices::default() };
-    let steps = deploy(&stack(SHOP), "shop", &deployed(SHOP), choices).unwrap();
-    assert_eq!(container(&steps[5]).image.as_deref(), Some("web:1"));
+    for (meant, line) in [
+        (Ok("sha256:77"), "leave service shop_web"),
+        (Ok("sha256:88"), "update service shop_web (TaskTemplate.ContainerSpec.Image)"),
+        (Err("silent"), "leave service shop_web (its tag is not followed: nobody says what it means now)"),
+    ] {
+        let mut present = deployed(SHOP);
+        present.images.insert("web:1".to_owned(), meant.map(str::to_owned).map_err(str::to_owned));
+        assert_eq!(lines(&plan(SHOP, &present).unwrap())[5], line);
+    }
 }
 
 #[test]
@@ -230,7 +243,7 @@ fn what_is_no_longer_declared_stays_unless_it_is_to_be_pruned() {
             format!("leave network shop_front {left}"),
         ]
     );
-    let choices = Choices { prune: true, ..Choices::default() };
+    let choices = Choices { prune: true };
     let steps = deploy(&stack(less), "shop", &deployed(SHOP), choices).unwrap();
     let gone = ["service shop_web", "secret shop_key", "config shop_conf", "network shop_front"];
     assert_eq!(lines(&steps)[2..], gone.map(|what| format!("remove {what}")));

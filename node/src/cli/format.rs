@@ -1,0 +1,171 @@
+//! `--format`: Go's templates over the rows of a table, or over what `inspect` shows, as Docker's client has them.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use gotmpl::{MissingKey, Template, Value};
+use serde::Serialize;
+
+use super::output::Output;
+use super::table::{lines, table};
+use super::words::capitalised;
+
+/// A column: its heading, and the field that templates name it by. Without a heading it is for templates only.
+pub(super) type Column = (&'static str, &'static str);
+
+/// How to show a list.
+#[derive(Clone, Debug, Default, Args)]
+pub struct FormatArgs {
+    /// Print `json`, each row by a Go template such as '{{.Name}}', or a 'table TEMPLATE'.
+    #[arg(long, value_name = "FORMAT")]
+    pub(super) format: Option<String>,
+}
+
+/// How to show details.
+#[derive(Clone, Debug, Default, Args)]
+pub struct InspectArgs {
+    /// Print `json` on one line, or each by a Go template such as '{{json .Spec}}'.
+    #[arg(short, long, value_name = "FORMAT")]
+    format: Option<String>,
+}
+
+impl FormatArgs {
+    /// Prints rows.
+    pub(super) fn table<const N: usize>(
+        &self,
+        columns: [Column; N],
+        rows: &[[String; N]],
+        output: &mut Output,
+    ) -> anyhow::Result<()> {
+        Ok(self.lines(columns, rows)?.iter().try_for_each(|line| output.line(line))?)
+    }
+
+    /// Returns `true` if the usual table is printed.
+    pub(super) fn is_plain(&self) -> bool {
+        matches!(self.format.as_deref(), None | Some("" | "table"))
+    }
+
+    fn lines<const N: usize>(&self, columns: [Column; N], rows: &[[String; N]]) -> anyhow::Result<Vec<String>> {
+        let header = columns.map(|(heading, _)| heading);
+        let Some(format) = self.format.as_deref().filter(|_| !self.is_plain()) else { return Ok(table(header, rows)) };
+        let cells = format.strip_prefix("table");
+        let source = cells.unwrap_or(format).trim_matches(' ').replace("\\t", "\t").replace("\\n", "\n");
+        let template = parse(&source, MissingKey::Error)?;
+        let fields = columns.map(|(_, field)| field);
+        let fill = |row: [&str; N]| {
+            let filled = render(&template, &fields.into_iter().zip(row).collect::<BTreeMap<_, _>>());
+            filled.with_context(|| format!("the fields are .{}", fields.join(", .")))
+        };
+        let rows = rows.iter().map(|row| fill(row.each_ref().map(String::as_str)));
+        if cells.is_none() {
+            return rows.collect();
+        }
+        let header =
+            columns.map(|(heading, field)| if heading.is_empty() { field.to_uppercase() } else { heading.to_owned() });
+        let rows = std::iter::once(fill(header.each_ref().map(String::as_str))).chain(rows);
+        let rows = rows.map(|row| Ok(row?.split('\t').map(str::to_owned).collect()));
+        Ok(lines(&rows.collect::<anyhow::Result<Vec<_>>>()?))
+    }
+}
+
+impl InspectArgs {
+    /// Prints objects.
+    pub(super) fn print<T: Serialize>(&self, objects: &[T], output: &mut Output) -> anyhow::Result<()> {
+        match self.format.as_deref() {
+            None | Some("") => output.json(&objects),
+            Some("json") => Ok(output.line(&serde_json::to_string(objects)?)?),
+            Some(source) => each(source, objects, output),
+        }
+    }
+}
+
+/// Prints each object by a template.
+pub(super) fn each<T: Serialize>(source: &str, objects: &[T], output: &mut Output) -> anyhow::Result<()> {
+    let template = parse(source, MissingKey::default())?;
+    objects.iter().try_for_each(|object| Ok(output.line(&render(&template, object)?)?))
+}
+
+fn render(template: &Template, object: &impl Serialize) -> anyhow::Result<String> {
+    Ok(template.execute_to_string(&gotmpl::to_value(&serde_json::to_value(object)?)?)?)
+}
+
+/// Reads a template that may use Docker's functions.
+fn parse(source: &str, missing: MissingKey) -> anyhow::Result<Template> {
+    type Function = fn(&[Value]) -> Value;
+    fn text(arguments: &[Value], at: usize) -> String {
+        arguments.get(at).map(Value::to_string).unwrap_or_default()
+    }
+    fn number(arguments: &[Value], at: usize) -> usize {
+        text(arguments, at).parse::<u16>().unwrap_or_default().into()
+    }
+    let functions: [(&str, Function); 8] = [
+        ("json", |given| string(&given.first().map(json).unwrap_or_default().to_string())),
+        ("lower", |given| string(&text(given, 0).to_lowercase())),
+        ("upper", |given| string(&text(given, 0).to_uppercase())),
+        ("title", |given| string(&text(given, 0).split(' ').map(capitalised).collect::<Vec<_>>().join(" "))),
+        ("truncate", |given| string(&text(given, 0).chars().take(number(given, 1)).collect::<String>())),
+        ("pad", |given| string(&(" ".repeat(number(given, 1)) + &text(given, 0) + &" ".repeat(number(given, 2))))),
+        ("split", |given| Value::List(text(given, 0).split(&text(given, 1)).map(string).collect())),
+        ("join", |given| match given.first() {
+            Some(Value::List(items)) => {
+                string(&items.iter().map(Value::to_string).collect::<Vec<_>>().join(&text(given, 1)))
+            }
+            _ => string(""),
+        }),
+    ];
+    ensure!(!source.is_empty(), "--format needs a template, such as 'table {{{{.Name}}}}'");
+    let template = Template::new("--format").missing_key(missing);
+    let template = functions
+        .into_iter()
+        .fold(template, |template, (name, function)| template.func(name, move |given| Ok(function(given))));
+    Ok(template.parse(if source == "json" { "{{json .}}" } else { source })?)
+}
+
+fn string(text: &str) -> Value {
+    Value::String(text.into())
+}
+
+fn json(value: &Value) -> serde_json::Value {
+    match value {
+        Value::Bool(truth) => (*truth).into(),
+        Value::Int(number) => (*number).into(),
+        Value::Uint(number) => (*number).into(),
+        Value::Float(number) => (*number).into(),
+        Value::String(text) => (&**text).into(),
+        Value::List(items) => items.iter().map(json).collect(),
+        Value::Map(fields) => fields.iter().map(|(name, value)| (&**name, json(value))).collect(),
+        _ => serde_json::Value::Null,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shown(format: &str) -> anyhow::Result<Vec<String>> {
+        let rows = [["web", "3/3", "a=b"].map(str::to_owned)];
+        FormatArgs { format: Some(format.to_owned()) }
+            .lines([("NAME", "Name"), ("REPLICAS", "Replicas"), ("", "Labels")], &rows)
+    }
+
+    #[test]
+    fn lists_are_formatted_as_dockers_client_does() {
+        assert_eq!(shown(r"{{upper .Name}}\t{{index (split .Replicas `/`) 1}}").unwrap(), ["WEB\t3"]);
+        assert_eq!(shown(r"table {{.Name}}\t{{.Labels}}").unwrap(), ["NAME      LABELS", "web       a=b"]);
+        assert_eq!(shown("json").unwrap(), [r#"{"Labels":"a=b","Name":"web","Replicas":"3/3"}"#]);
+        assert_eq!(shown("table").unwrap(), ["NAME      REPLICAS", "web       3/3"]);
+        assert!(shown("{{.Nmae}}").unwrap_err().to_string().contains("the fields are .Name, .Replicas"));
+        assert!(shown("{{.Name").is_err());
+    }
+
+    #[test]
+    fn details_keep_their_types() {
+        let template = parse(
+            "{{range .Ports}}{{if gt .Port 80}}{{json .}}{{end}}{{end}} {{join .Env `,`}}",
+            MissingKey::default(),
+        );
+        let object = serde_json::json!({ "Ports": [{ "Port": 80 }, { "Port": 443 }], "Env": ["A", "B"] });
+        assert_eq!(render(&template.unwrap(), &object).unwrap(), r#"{"Port":443} A,B"#);
+    }
+}

@@ -1,0 +1,42 @@
+//! Text files as people save them: UTF-8 or UTF-16, with or without a byte-order mark, with any end of line.
+
+/// Returns the text of a file, with `\n` at the end of each line.
+///
+/// # Errors
+/// Why it is no text, as the end of a sentence about the file.
+pub fn decode(bytes: &[u8]) -> Result<String, String> {
+    let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let (pairs, rest) = bytes.as_chunks();
+        let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
+        String::from_utf16(&units).ok().filter(|_| rest.is_empty()).ok_or_else(|| "is damaged UTF-16".to_owned())
+    };
+    let text = match bytes {
+        [0xff, 0xfe, ..] | [1..=255, 0, ..] => wide(bytes, u16::from_le_bytes),
+        [0xfe, 0xff, ..] | [0, 1..=255, ..] => wide(bytes, u16::from_be_bytes),
+        _ => str::from_utf8(bytes).map(str::to_owned).map_err(|error| {
+            let line = bytes[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
+            format!("is not UTF-8 in line {line}")
+        }),
+    };
+    let text = text.map_err(|why| format!("{why}: save it as UTF-8"))?;
+    // Programs of DOS end a file with Ctrl-Z.
+    Ok(text.trim_start_matches('\u{feff}').trim_end_matches('\x1a').replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_windows_and_of_editors_read_as_clean_ones() {
+        let clean = "A=é\nB=2\n";
+        for saved in [clean, "A=é\r\nB=2\r\n", "A=é\rB=2\r", "\u{feff}A=é\r\nB=2\n\x1a"] {
+            let wide = |unit: fn(u16) -> [u8; 2]| saved.encode_utf16().flat_map(unit).collect();
+            for bytes in [saved.as_bytes().to_vec(), wide(u16::to_le_bytes), wide(u16::to_be_bytes)] {
+                assert_eq!(decode(&bytes).as_deref(), Ok(clean), "{bytes:?}");
+            }
+        }
+        assert_eq!(decode(b"A=1\nB=\xe9\n"), Err("is not UTF-8 in line 2: save it as UTF-8".to_owned()));
+        assert!(decode(b"\xff\xfeA").is_err());
+    }
+}

@@ -1,0 +1,394 @@
+//! What an operator meets in a year, on three hosts: nodes that cannot do their part, data that moves, people's files.
+//!
+//! Needs root, and says so when it is skipped; with `CI` set a skip is a failure. The tests share one shoal. A name
+//! given as argument runs only the tests that contain it.
+
+#![expect(clippy::print_stdout, reason = "these tests are their own harness")]
+
+#[path = "support/harness.rs"]
+mod harness;
+#[allow(dead_code, reason = "other tests use the rest of it")]
+#[path = "support/hosts.rs"]
+mod hosts;
+#[allow(dead_code, reason = "other tests use the rest of it")]
+mod support;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::{TcpListener, UdpSocket};
+use std::path::Path;
+use std::process::ExitCode;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+
+use hosts::{Host, Hosts};
+use support::named::named_by_function;
+use support::{PROGRAM, docker, has_docker, inside, skip, tools, until};
+
+const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
+    slots_leave_a_node_that_lacks_a_path_and_come_back,
+    slots_leave_a_node_whose_port_is_taken_and_come_back,
+    slots_leave_a_node_whose_disk_is_full_and_come_back,
+    a_clock_that_is_off_is_named_on_every_node,
+    tasks_have_names_though_a_process_has_port_53,
+    a_volume_is_backed_up_restored_and_moved_with_its_service,
+    a_share_that_was_created_on_one_node_is_mounted_on_all,
+    waiting_says_for_what_and_ends_in_time,
+    names_as_shown_can_be_typed_and_lists_are_formatted,
+    tasks_get_their_nodes_socket_in_place_of_dockers,
+    a_file_deployed_by_docker_and_shoal_in_turn_replaces_no_task,
+    a_stack_follows_its_tag,
+    all_that_is_wrong_with_a_stack_is_said_at_once,
+    a_terminal_is_asked_and_its_tables_fit,
+    a_machine_that_joins_again_uses_its_volumes,
+];
+
+/// An image and a command that waits, and ends at once when it is told to.
+const IDLE: &str = "--init --update-monitor 100ms box:1 sleep 10000";
+
+fn main() -> ExitCode {
+    harness::run(TESTS, || {
+        let mut hosts = Hosts::make(Path::new(PROGRAM))?;
+        hosts.hosts[2].disk(256)?;
+        hosts.found()?;
+        load_image(&hosts, "first")?;
+        Ok(hosts)
+    })
+}
+
+fn load_image(hosts: &Hosts, text: &str) -> Result<()> {
+    let programs = [&tools::TOOLS[..], &["busybox", "curl"]].concat();
+    let add = |root: &Path| Ok(fs::write(root.join("edition"), text)?);
+    let archive = tools::archive_with(&hosts.path(text), "box:1", &json!({}), &programs, add)?;
+    hosts.hosts[0].ok(&format!("image load {}", archive.display())).map(drop)
+}
+
+/// Runs a line of shell on a host, in which `shoal` asks its node, and returns what it printed on both streams.
+fn shell(host: &Host, line: &str) -> Result<String> {
+    let (folder, socket) = (Path::new(PROGRAM).parent().context("a folder")?, host.node.socket());
+    let directory = host.node.directory.display();
+    host.shell(&format!(
+        "exec 2>&1; export PATH={}:$PATH SHOAL_SOCKET={}; cd {directory}; {line}",
+        folder.display(),
+        socket.display()
+    ))
+}
+
+/// Waits until what a line prints has all these parts.
+fn says(host: &Host, line: &str, parts: &[&str]) -> Result<String> {
+    until(&format!("`{line}` says {parts:?}"), || {
+        let said = shell(host, &format!("{line}; echo status $?"))?;
+        ensure!(parts.iter().all(|part| said.contains(part)), "{said}");
+        Ok(said)
+    })
+}
+
+/// Waits until the three tasks of a service run on these nodes.
+fn runs_on(hosts: &Hosts, service: &str, nodes: &[&str]) -> Result<()> {
+    until(&format!("{service} runs on {nodes:?}"), || {
+        let said = hosts.hosts[0].ok(&format!("service ps --format {{{{.Node}}}},{{{{.CurrentState}}}} {service}"))?;
+        let running: Vec<&str> = said.lines().filter_map(|line| Some(line.split_once(",Running")?.0)).collect();
+        ensure!(running.len() == 3 && BTreeSet::from_iter(running) == nodes.iter().copied().collect(), "{said}");
+        Ok(())
+    })
+}
+
+fn leaves_node3_until(hosts: &Hosts, options: &str, why: &str, mend: impl FnOnce() -> Result<()>) -> Result<()> {
+    let first = &hosts.hosts[0];
+    first.ok(&format!("service create --detach --name web --replicas 3 --restart-delay 100ms {options} {IDLE}"))?;
+    for line in ["shoal status", "shoal node ls", "shoal why web.1", "shoal doctor"] {
+        says(first, line, &["node3", why])?;
+    }
+    if !options.contains("mode=host") {
+        runs_on(hosts, "web", &["node1", "node2"])?;
+    }
+    mend()?;
+    runs_on(hosts, "web", &["node1", "node2", "node3"])?;
+    until("nothing is wrong", || first.ok("doctor"))?;
+    first.ok("service rm web").map(drop)
+}
+
+/// All hosts have one file system, but for the third daemon's own.
+fn slots_leave_a_node_that_lacks_a_path_and_come_back(hosts: &mut Hosts) -> Result<()> {
+    let path = hosts.path("srv/www");
+    fs::create_dir_all(&path)?;
+    let hide = format!("mount -t tmpfs none {}", hosts.path("srv").display());
+    restart_with(hosts, &format!("exec unshare -m sh -c '{hide}; exec \"$@\"' sh {PROGRAM} \"$@\""))?;
+    let mend = || {
+        let daemon = hosts.hosts[2].node.pid()?;
+        hosts.hosts[2].shell(&format!("nsenter -m -t {daemon} mkdir {}", path.display())).map(drop)
+    };
+    leaves_node3_until(hosts, &format!("--mount type=bind,src={},dst=/www", path.display()), "www is missing", mend)?;
+    hosts.hosts[2].restart(Path::new(PROGRAM))
+}
+
+/// Starts the third daemon anew by a script, which gets its arguments.
+fn restart_with(hosts: &mut Hosts, script: &str) -> Result<()> {
+    let path = hosts.path("daemon.sh");
+    fs::write(&path, format!("#!/bin/sh\n{script}\n"))?;
+    hosts.hosts[2].shell(&format!("chmod +x {}", path.display()))?;
+    hosts.hosts[2].restart(&path)?;
+    hosts.hosts[2].program = PROGRAM.into();
+    hosts.agree()
+}
+
+fn slots_leave_a_node_whose_port_is_taken_and_come_back(hosts: &mut Hosts) -> Result<()> {
+    let holder = inside(&hosts.hosts[2].node.namespace, || TcpListener::bind("0.0.0.0:8080"))??;
+    leaves_node3_until(hosts, "-p published=8080,target=80,mode=host", "port 8080/tcp is taken", || {
+        drop(holder);
+        Ok(())
+    })
+}
+
+fn slots_leave_a_node_whose_disk_is_full_and_come_back(hosts: &mut Hosts) -> Result<()> {
+    let third = &hosts.hosts[2];
+    says(third, "cat /dev/zero > data/filler", &["No space left"])?;
+    says(&hosts.hosts[1], "shoal status", &["node3", "nearly full"])?;
+    leaves_node3_until(hosts, "", "its disk is full", || shell(third, "rm data/filler").map(drop))
+}
+
+fn a_clock_that_is_off_is_named_on_every_node(hosts: &mut Hosts) -> Result<()> {
+    let faketime = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+    if !Path::new(&faketime).exists() {
+        return skip("libfaketime is not installed, so no process can have another clock");
+    }
+    restart_with(
+        hosts,
+        &format!("LD_PRELOAD={faketime} FAKETIME=+10m FAKETIME_DONT_FAKE_MONOTONIC=1 exec {PROGRAM} \"$@\""),
+    )?;
+    let said = says(&hosts.hosts[0], "shoal node ls", &["node node3: its clock is more than a minute ahead"])?;
+    ensure!(said.matches("clock").count() == 1, "{said}");
+    hosts.hosts[2].restart(Path::new(PROGRAM))
+}
+
+fn tasks_have_names_though_a_process_has_port_53(hosts: &mut Hosts) -> Result<()> {
+    let second = &mut hosts.hosts[1];
+    second.signal(nix::sys::signal::Signal::SIGTERM)?;
+    second.ended()?;
+    let _holder = inside(&second.node.namespace, || UdpSocket::bind("0.0.0.0:53"))??;
+    second.up(&[])?;
+    hosts.agree()?;
+    let second = &hosts.hosts[1];
+    second.ok(&format!("service create --name asks --constraint node.hostname==node2 {IDLE}"))?;
+    for server in ["", "127.0.0.11"] {
+        says(
+            second,
+            &format!("shoal exec asks.1 busybox nslookup -type=a asks.shoal.internal {server}"),
+            &["Name:", "status 0"],
+        )?;
+    }
+    second.ok("service rm asks").map(drop)
+}
+
+fn a_volume_is_backed_up_restored_and_moved_with_its_service(hosts: &mut Hosts) -> Result<()> {
+    let [first, second, third] = &hosts.hosts[..] else { unreachable!("three") };
+    second.ok("volume create rows")?;
+    first.ok(&format!("service create --name db --mount source=rows,target=/rows {IDLE}"))?;
+    let fill = "head -c 3000000 /dev/urandom > a; ln a hard; ln -s /etc/passwd soft; chown 70:71 a; chmod 4750 a";
+    let listed = "shoal exec db.1 sh -c 'cd /rows; busybox stat -c \"%N %u %g %a %h\" *; busybox md5sum a'";
+    shell(second, &format!("cd data/volumes/rows/_data; {fill}"))?;
+    let before = shell(first, listed)?;
+    shell(first, "shoal volume export -o rows.tar rows; shoal volume export rows | cmp - rows.tar; gzip -k rows.tar")?;
+    says(first, "shoal volume import --force rows rows.tar", &["shoal service scale db=0", "status 1"])?;
+    shell(second, "echo later > data/volumes/rows/_data/a")?;
+    first.ok("service scale db=0")?;
+    says(first, "shoal volume import rows rows.tar", &["--force replaces", "status 1"])?;
+    for (bytes, why) in [(1536, "cut short"), (2_000_000, "tar")] {
+        says(first, &format!("head -c {bytes} rows.tar | shoal volume import -f rows -"), &[why, "status 1"])?;
+    }
+    ensure!(shell(second, "cat data/volumes/rows/_data/a")? == "later\n", "half an archive has changed it");
+    shell(first, "shoal volume import --force rows rows.tar.gz && shoal service scale db=1")?;
+    ensure!(shell(first, listed)? == before, "{before}");
+    says(first, "shoal volume move rows node3", &["rows lives on node3", "converged", "status 0"])?;
+    ensure!(shell(first, listed)? == before, "{before}");
+    says(third, "shoal service ps db", &["node3"])?;
+    ensure!(!second.node.directory.join("data/volumes/rows").exists(), "the old directory stays");
+    first.ok("service rm db")?;
+    until("it is not in use", || third.ok("volume rm rows")).map(drop)
+}
+
+fn a_share_that_was_created_on_one_node_is_mounted_on_all(hosts: &mut Hosts) -> Result<()> {
+    let (first, second, films) = (&hosts.hosts[0], &hosts.hosts[1], hosts.path("films"));
+    fs::create_dir(&films)?;
+    fs::write(films.join("title"), "Jaws")?;
+    first.ok(&format!("volume create -o type=none -o o=bind -o device={} films", films.display()))?;
+    says(second, "shoal volume inspect -f '{{.Options.o}} {{.Status.Node}}' films", &["bind any"])?;
+    second.ok(&format!("service create --name cinema --replicas 3 --mount source=films,target=/films {IDLE}"))?;
+    runs_on(hosts, "cinema", &["node1", "node2", "node3"])?;
+    says(first, "for n in 1 2 3; do shoal exec cinema.$n cat /films/title; done", &["JawsJawsJaws"])?;
+    first.ok("service rm cinema")?;
+    until("it is not in use", || first.ok("volume rm films"))?;
+    ensure!(films.join("title").exists() && !first.ok("volume ls")?.contains("films"));
+    Ok(())
+}
+
+fn waiting_says_for_what_and_ends_in_time(hosts: &mut Hosts) -> Result<()> {
+    let create = format!("shoal service create --timeout 3s --name lost --constraint node.labels.a==b {IDLE}");
+    let said = shell(&hosts.hosts[0], &format!("{create}; echo status $?"))?;
+    ensure!(said.contains("node.labels.a==b not satisfied on 3 nodes") && said.contains("status 1"), "{said}");
+    hosts.hosts[0].ok("service rm lost").map(drop)
+}
+
+fn names_as_shown_can_be_typed_and_lists_are_formatted(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    first.ok(&format!("service create --name agent --mode global {IDLE}"))?;
+    let each = "shoal exec $name sh -c 'echo in $SHOAL_NODE'; shoal logs $name; shoal why $name";
+    let said =
+        shell(first, &format!("for name in $(shoal service ps --format '{{{{.Name}}}}' agent); do {each}; done"))?;
+    ensure!(
+        (1..=3).all(|n| said.contains(&format!("in node{n}")) && said.contains(&format!("on node{n}: global"))),
+        "{said}"
+    );
+    for (line, shown) in [
+        ("service ls --format '{{.Name}} {{.Replicas}}'", "agent 3/3"),
+        ("node ls -f name=node2 --format '{{.Hostname}} {{.Self}}'", "node2 false"),
+        ("service inspect -f '{{json .Spec.Mode}}' agent", r#"{"Global":{}}"#),
+        ("node inspect --pretty node2", "Availability:"),
+        ("image ls -f reference=box --format '{{.Repository}}:{{.Tag}}'", "box:1"),
+    ] {
+        says(first, &format!("shoal {line}"), &[shown, "status 0"])?;
+    }
+    first.ok("service rm agent").map(drop)
+}
+
+fn tasks_get_their_nodes_socket_in_place_of_dockers(hosts: &mut Hosts) -> Result<()> {
+    // An engine of this machine is none of ours to ask.
+    if Path::new("/var/run/docker.sock").exists() {
+        println!("     (not tried: this machine has Docker's socket)");
+        return Ok(());
+    }
+    let (first, bind) = (&hosts.hosts[0], "type=bind,src=/var/run/docker.sock,dst=/var/run/docker.sock");
+    ensure!(
+        shell(first, &format!("shoal service create --name tool --mount {bind} {IDLE}"))?.contains("node's socket")
+    );
+    says(first, "shoal exec tool.1 curl -s --unix-socket /var/run/docker.sock http://x/services", &["\"tool\""])?;
+    first.ok("service rm tool").map(drop)
+}
+
+const SHOP: &str = r#"version: "3.9"
+services:
+  web:
+    image: box:1
+    init: true
+    command: sh -c "sleep \ 10000"
+    environment: { B: 2, A: 1 }
+    cap_add: [sys_time, NET_ADMIN]
+    cap_drop: [CHOWN]
+    extra_hosts: ["b:192.0.2.2", "a:192.0.2.1"]
+    ulimits: { nproc: 900, nofile: { soft: 100, hard: 200 } }
+    sysctls: { net.core.somaxconn: 99 }
+    healthcheck: { test: "true", interval: 1s }
+    logging: { driver: json-file, options: { max-size: 1m } }
+    configs: [small, large]
+    secrets: [two, one]
+    networks: [front, back]
+    ports: ["8091:81", "8090:80"]
+    volumes: ["shop:/data", "/etc/hostname:/host:ro"]
+    deploy:
+      update_config: { monitor: 100ms }
+      restart_policy: { condition: on-failure }
+      resources: { limits: { memory: 64M } }
+networks: { front: {}, back: {} }
+volumes: { shop: {} }
+configs: { small: { file: small }, large: { file: large }, unused: { file: small } }
+secrets: { one: { file: small }, two: { file: small } }
+"#;
+
+fn a_file_deployed_by_docker_and_shoal_in_turn_replaces_no_task(hosts: &mut Hosts) -> Result<()> {
+    if !has_docker() {
+        return skip("Docker's client is not installed");
+    }
+    let first = &hosts.hosts[0];
+    let file = first.node.directory.join("shop.yml");
+    fs::write(&file, SHOP)?;
+    shell(first, "echo x > small; head -c 1000000 /dev/zero > large")?;
+    shell(
+        first,
+        r"sed 's/$/\r/; $a ---' shop.yml | iconv -t UTF-16 > windows.yml; shoal stack deploy -c windows.yml shop",
+    )?;
+    let tasks = hosts.settle("shop_web", 1)?;
+    says(first, "shoal config ls; shoal exec shop_web.1 busybox wc -c /large", &["shop_unused", "1000000"])?;
+    let template = "shoal service inspect -f '{{json .Spec.TaskTemplate.ContainerSpec}}' shop_web";
+    let before = shell(first, template)?;
+    docker(&first.node, &["stack", "deploy", "-c", file.to_str().context("a path")?, "shop"])?;
+    let said = shell(first, "shoal stack deploy -c shop.yml shop")?;
+    ensure!(said.contains("0 to create, 0 to update"), "{said}");
+    ensure!(hosts.settle("shop_web", 1)? == tasks, "{before}{}", shell(first, template)?);
+    first.ok("stack rm shop").map(drop)
+}
+
+fn a_stack_follows_its_tag(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    let service = "image: box:1, init: true, command: sleep 10000, deploy: { update_config: { monitor: 100ms } }";
+    fs::write(first.node.directory.join("tag.yml"), format!("services: {{ a: {{ {service} }} }}"))?;
+    let deploy = "shoal stack deploy -c tag.yml tag && shoal exec tag_a.1 cat /edition";
+    ensure!(shell(first, deploy)?.ends_with("first"));
+    load_image(hosts, "second")?;
+    says(first, deploy, &["second"])?;
+    first.ok("stack rm tag").map(drop)
+}
+
+fn all_that_is_wrong_with_a_stack_is_said_at_once(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    let file = "services:
+      a: { image: box:1, priviledged: true, mem_limit: 1g, configs: [page] }
+      b: { image: box:1, logging: { driver: syslog } }
+      c: { image: box:1, networks: [outside] }\nnetworks: { outside: { external: true, name: host } }\n\
+      configs: { page: { content: x, template_driver: golang } }";
+    fs::write(first.node.directory.join("wrong.yml"), file)?;
+    let all = ["priviledged", "mem_limit", "services.b", "mode=host", "template_driver: golang", "status 1"];
+    for command in ["config", "deploy --dry-run", "deploy"] {
+        says(first, &format!("shoal stack {command} -c wrong.yml wrong"), &all)?;
+    }
+    let file = "services: { a: { image: box:1, ports: ['81:80'] }, b: { image: 127.0.0.1:9/none, ports: ['81:80'] } }";
+    fs::write(first.node.directory.join("wrong.yml"), file)?;
+    says(
+        first,
+        "shoal stack deploy --dry-run -c wrong.yml wrong",
+        &["wants port 81/tcp", "is on no node", "status 1"],
+    )?;
+    ensure!(!first.ok("network ls")?.contains("wrong"), "something was deployed");
+    Ok(())
+}
+
+fn a_terminal_is_asked_and_its_tables_fit(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    let typed = |answer: &str, line: &str| {
+        shell(first, &format!("echo {answer} | script -qc 'stty cols 80; {line}' /dev/null"))
+    };
+    first.ok("volume create spare")?;
+    for (answer, stays) in [("n", true), ("y", false)] {
+        ensure!(typed(answer, "shoal volume prune --all")?.contains("Are you sure"));
+        ensure!(first.ok("volume ls")?.contains("spare") == stays);
+    }
+    first.ok(&format!("service create --name storefront --replicas 2 {IDLE}"))?;
+    for line in
+        ["node ls", "service ls", "service ps storefront", "status", "stats --all", "service history storefront"]
+    {
+        let said = typed("", &format!("shoal {line} 2>/dev/null"))?;
+        ensure!(said.lines().all(|line| line.trim_end().chars().count() <= 80), "{said}");
+    }
+    first.ok("service rm storefront").map(drop)
+}
+
+fn a_machine_that_joins_again_uses_its_volumes(hosts: &mut Hosts) -> Result<()> {
+    let (first, second) = (&hosts.hosts[0], &hosts.hosts[1]);
+    shell(second, "shoal volume create diary; echo kept > data/volumes/diary/_data/page")?;
+    first.ok(&format!("service create --name db --mount source=diary,target=/diary {IDLE}"))?;
+    second.id()?;
+    let said = shell(second, "shoal leave")?;
+    ensure!(said.contains("diary") && said.contains("wait for them: db"), "{said}");
+    let (seed, token) = (format!("{}:7946", first.node.address), first.ok("join-token --quiet")?);
+    let second = &mut hosts.hosts[1];
+    second.ended()?;
+    let logged = second.said().len();
+    second.up(&["--seed", &seed, "--token", token.trim()])?;
+    let first = &hosts.hosts[0];
+    says(first, "shoal status", &["`shoal volume place diary node2`"])?;
+    first.ok("volume place diary node2")?;
+    says(first, "shoal exec db.1 cat /diary/page", &["kept"])?;
+    let said = hosts.hosts[1].said().split_off(logged);
+    ensure!(!said.contains("WARN"), "a healthy join warns: {said}");
+    Ok(())
+}
