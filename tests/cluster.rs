@@ -46,6 +46,7 @@ const ALONE: &[(&str, Alone)] = named_by_function![
     lone_days::a_question_that_comes_while_the_daemon_restarts_is_answered_by_the_next,
     lone_days::a_full_disk_ends_no_task,
     images::images_are_pulled_tagged_saved_removed_and_pruned,
+    images::a_login_counts_that_only_the_user_of_the_command_has,
     images::dockers_client_pulls_tags_saves_loads_and_removes_images,
     images::a_service_keeps_its_image_when_its_tag_moves_and_its_registry_stops,
     options::a_task_asks_the_dns_servers_that_its_service_names,

@@ -81,6 +81,20 @@ pub(crate) fn images_are_pulled_tagged_saved_removed_and_pruned() -> Result<()> 
     Ok(())
 }
 
+/// As where the node is a system service, and its operator is not root.
+pub(crate) fn a_login_counts_that_only_the_user_of_the_command_has() -> Result<()> {
+    let Some((node, _registry)) = start()? else { return Ok(()) };
+    log_in(&node)?;
+    fs::rename(node.path("docker"), node.path("mine"))?;
+    let create = format!("service create --name app --replicas 0 --detach {HOST}/app:1");
+    ensure!(node.fails(&create)?.contains("refuses access"));
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_shoal"));
+    command.env("DOCKER_CONFIG", node.path("mine")).arg("--socket").arg(node.path("sock"));
+    let output = command.args(create.split(' ')).output()?;
+    ensure!(output.status.success(), "{output:?}");
+    Ok(())
+}
+
 pub(crate) fn dockers_client_pulls_tags_saves_loads_and_removes_images() -> Result<()> {
     if !has_docker() {
         return skip("the docker client is not installed");

@@ -39,6 +39,7 @@ const TESTS: &[(&str, Test)] = named_by_function![
     only_services_that_ask_for_it_have_metadata,
     rules_that_somebody_flushed_come_back,
     a_firewall_that_drops_packets_of_tasks_is_named_with_what_to_type,
+    a_firewall_that_closes_a_published_port_is_named_with_what_to_type,
     a_task_sees_the_address_of_a_client_outside_whichever_node_that_reaches,
     one_address_stands_for_all_tasks_of_a_service,
     a_client_of_ipv6_is_seen_by_tasks_that_listen_there_and_served_by_others,
@@ -312,6 +313,25 @@ fn a_firewall_that_drops_packets_of_tasks_is_named_with_what_to_type(network: &m
         Ok(())
     })?;
     first.shell("nft delete table inet mine").map(drop)
+}
+
+fn a_firewall_that_closes_a_published_port_is_named_with_what_to_type(network: &mut Network) -> Result<()> {
+    network.serve("gated", "node2", "--publish 8070:80")?;
+    let first = &network.nodes.hosts[0];
+    let chain =
+        "type filter hook input priority 0; policy drop; th dport != 8070 accept; meta l4proto { icmp, icmpv6 } accept";
+    first.shell(&format!("nft 'add table inet mine; add chain inet mine strict {{ {chain}; }}'"))?;
+    let fetch = || network.stranger.shell(&format!("curl -sS --max-time 1 {}:8070/cgi-bin/who", first.node.address));
+    let warning = until("its status names the port", || {
+        ensure!(fetch().is_err(), "it is dropped");
+        let status = first.get("/shoal/status")?["warnings"].to_string();
+        status.contains("8070/tcp (chain strict of table inet mine)").then_some(status.clone()).context(status)
+    })?;
+    first.shell(warning.split('`').nth(1).context("a command")?)?;
+    until("clients get in", fetch)?;
+    until("all is well", || first.ok("doctor"))?;
+    first.shell("nft delete table inet mine")?;
+    first.ok("service rm gated").map(drop)
 }
 
 fn a_task_sees_the_address_of_a_client_outside_whichever_node_that_reaches(network: &mut Network) -> Result<()> {

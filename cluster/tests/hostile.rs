@@ -73,6 +73,10 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (Key::service(&web), value("service of format 2")),
         (Key::service(&web), value("service of format 3")),
         (Key::format_raised(), value("format")),
+        (Key::service(&web), value("service of format 4")),
+        (object(Kind::Network, "back"), value("network of format 4")),
+        (Key::settings(), value("settings")),
+        (Key { kind: Kind::Share.number(), name: "films".to_owned() }, value("share")),
     ]
 }
 
@@ -90,6 +94,11 @@ fn golden_messages() -> Vec<Vec<u8>> {
         "service of format 2",
         "service of format 3",
         "format",
+        "service of format 4",
+        "network of format 4",
+        "settings",
+        "troubles",
+        "share",
     ];
     let messages = golden().into_iter().filter(|(name, _)| !name.starts_with("record") && !values.contains(name));
     messages.map(|(_, bytes)| bytes).collect()

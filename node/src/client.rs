@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
+use hyper::header::HeaderValue;
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
@@ -21,6 +22,7 @@ use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;
 
 use crate::api::API_VERSION;
+use crate::logins;
 
 /// Longest answer in bytes that is taken in: a status of the largest shoal has a few megabytes.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
@@ -34,6 +36,8 @@ const CALL_TIMEOUT_SECONDS: u64 = 60 * 60;
 pub struct Client {
     docker: Docker,
     socket: PathBuf,
+    /// The user's login to a registry, as `X-Registry-Auth` has it.
+    login: Option<HeaderValue>,
 }
 
 /// Why a node did not do as asked.
@@ -92,7 +96,13 @@ impl Client {
         let version = ClientVersion { major_version: major as usize, minor_version: minor as usize };
         let docker = Docker::connect_with_unix(&socket.to_string_lossy(), CALL_TIMEOUT_SECONDS, &version);
         let docker = docker.map_err(|error| Self::error_at(socket, error))?;
-        Ok(Self { docker, socket: socket.to_owned() })
+        Ok(Self { docker, socket: socket.to_owned(), login: None })
+    }
+
+    /// Returns a client that shows the user's login to the registry of an image. Without one, the node uses its own.
+    pub async fn logged_in(&self, image: Option<&str>) -> Self {
+        let login = async { logins::header(image?).await }.await;
+        Self { docker: self.docker.clone(), socket: self.socket.clone(), login }
     }
 
     /// Returns what makes Docker's calls.
@@ -230,6 +240,9 @@ impl Client {
             .uri(path)
             .header(header::HOST, "shoal")
             .header(header::CONTENT_TYPE, "application/json");
+        if let Some(login) = &self.login {
+            request = request.header("X-Registry-Auth", login);
+        }
         if let Some(protocol) = upgrade {
             request = request.header(header::CONNECTION, "Upgrade").header(header::UPGRADE, protocol);
         }

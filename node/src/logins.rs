@@ -1,4 +1,4 @@
-//! Docker's file of registry logins: where it is, and how a login is added to it.
+//! Docker's file of registry logins: where it is, how a login is added to it, and how one is shown to a node.
 
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -6,12 +6,24 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE};
+use hyper::header::HeaderValue;
 use serde_json::{Value, json};
+use shoal_images::Reference;
+use shoal_images::registry::find_login;
 pub use shoal_images::registry::logins_file as file;
 
 /// Under this key Docker keeps the login to its hub.
 const HUB_KEY: &str = "https://index.docker.io/v1/";
+
+/// Returns this user's login to the registry of an image as `X-Registry-Auth` has it, if one can be found.
+pub async fn header(image: &str) -> Option<HeaderValue> {
+    let login = find_login(&file()?, image.parse::<Reference>().ok()?.domain()).await.ok()??;
+    let login = json!({ "username": login.username, "password": login.password });
+    let mut header = HeaderValue::try_from(URL_SAFE.encode(login.to_string())).ok()?;
+    header.set_sensitive(true);
+    Some(header)
+}
 
 /// Writes the login into the file, beside all else that is there, readable by its owner only.
 ///

@@ -56,8 +56,8 @@ pub trait Tasks: Send + Sync {
     /// Tries the ways from their node to all others, and returns what is wrong.
     fn examine(&self) -> BoxFuture<'static, Result<Vec<String>, TaskError>>;
 
-    /// Reads, writes or removes a volume of their node. Archives are the session's streams, and why it failed is on its
-    /// standard error.
+    /// Reads, writes or removes a volume of their node. Archives are the session's streams, and why it failed is on
+    /// its standard error.
     fn volume(&self, request: VolumeRequest) -> BoxFuture<'static, Result<Session, TaskError>>;
 
     /// Sends a request to one task.

@@ -44,7 +44,7 @@ pub fn notify(event: &Event, core: &Cluster) {
         Event::NodeDown(node) => tracing::warn!(name = name(node), %node, "node is down"),
         Event::NodeLeft(node) => tracing::info!(name = name(node), %node, "node has left"),
         Event::NodeRemoved { node, by } => {
-            tracing::warn!(name = name(node), %node, by = name(by), "node is out of the shoal for good");
+            tracing::info!(name = name(node), %node, by = name(by), "node is out of the shoal for good");
         }
         Event::Removed(by) => tracing::error!(by = name(by), "{}", CommandError::Removed),
         Event::Refuted(incarnation) => tracing::info!(incarnation, "refuted a suspicion against this node"),

@@ -2,7 +2,9 @@
 //!
 //! Input: what `nft --terse list ruleset` prints. Our table accepts nothing for good: a packet still passes the chains
 //! of all other tables. So it counts the first packets of connections before and after them. If many are missing,
-//! the chains that drop what they do not know are named.
+//! the chains that drop what they do not know are named. So they are if no client gets to a published port.
+
+use std::collections::BTreeSet;
 
 /// Our own table.
 const OURS: &str = "inet shoal";
@@ -10,6 +12,10 @@ const OURS: &str = "inet shoal";
 const HOOKS: [(&str, &str); 2] = [("forward", "packets of tasks"), ("input", "tasks' questions for names")];
 /// The first of them.
 const FORWARD: usize = 0;
+/// The second.
+const INPUT: usize = 1;
+/// Published ports that are named at most.
+const NAMED_MAX: usize = 8;
 /// Our counters: for each hook, of packets that came, and of those that passed all chains.
 const COUNTERS: [[&str; 2]; 2] = [["forward_before", "forward_after"], ["names_before", "names_after"]];
 
@@ -22,6 +28,8 @@ pub(crate) struct Listing {
     counts: [[u64; 2]; 2],
     /// The chains at each hook that drop what they do not know, and what to type for each.
     strict: [Vec<(String, String)>; 2],
+    /// The first such chain for what comes in, and what to type for a PORT of a PROTOCOL.
+    gate: Option<(String, String)>,
 }
 
 impl Listing {
@@ -47,13 +55,35 @@ impl Listing {
                     // The chains of firewalld end with a rule that rejects.
                     if line.ends_with("policy drop;") || table == "inet firewalld" {
                         let command = what_to_type(table, block, hook, pools, text);
-                        listing.strict[hook].push((format!("chain {block} of table {table}"), command));
+                        let chain = format!("chain {block} of table {table}");
+                        if hook == INPUT {
+                            listing.gate.get_or_insert_with(|| (chain.clone(), what_opens(table, block, text)));
+                        }
+                        listing.strict[hook].push((chain, command));
                     }
                 }
                 _ => {}
             }
         }
         listing
+    }
+
+    /// Names the published ports that a firewall keeps closed. `knocked` lists our sets of that name.
+    pub(crate) fn closed_ports(&self, knocked: impl FnOnce() -> String) -> Vec<String> {
+        let Some((chain, command)) = &self.gate else { return Vec::new() };
+        let knocked = knocked();
+        let words: Vec<&str> = knocked.split_whitespace().collect();
+        let ports = words.windows(3).filter_map(|words| match *words {
+            [protocol @ ("tcp" | "udp"), ".", port] => Some((port.parse::<u16>().ok()?, protocol)),
+            _ => None,
+        });
+        let warning = |(port, protocol): (u16, &str)| {
+            let command = command.replace("PORT", &port.to_string()).replace("PROTOCOL", protocol);
+            format!(
+                "another firewall of this host closes the published port {port}/{protocol} ({chain}): type `{command}`"
+            )
+        };
+        ports.collect::<BTreeSet<_>>().into_iter().take(NAMED_MAX).map(warning).collect()
     }
 }
 
@@ -112,6 +142,17 @@ fn what_to_type(table: &str, chain: &str, hook: usize, pools: &[String; 2], list
         true => format!("{} && {}", rule("-s", "saddr"), rule("-d", "daddr")),
         false if has("ufw-before-input") => format!("ufw allow proto udp from {pool} to any port 53"),
         false => rule("-s", "saddr"),
+    }
+}
+
+/// Returns the command that lets clients through a chain of another table to a PORT of a PROTOCOL.
+fn what_opens(table: &str, chain: &str, listing: &str) -> String {
+    match table {
+        "inet firewalld" => "firewall-cmd --permanent --add-port=PORT/PROTOCOL && firewall-cmd --reload".to_owned(),
+        _ if listing.contains("\tchain ufw-before-input {") => "ufw allow PORT/PROTOCOL".to_owned(),
+        "ip filter" => format!("iptables -I {chain} -p PROTOCOL --dport PORT -j ACCEPT"),
+        "ip6 filter" => format!("ip6tables -I {chain} -p PROTOCOL --dport PORT -j ACCEPT"),
+        _ => format!("nft insert rule {table} {chain} PROTOCOL dport PORT accept"),
     }
 }
 

@@ -30,6 +30,8 @@ const PAUSE: u32 = 4;
 
 /// Lists all tables without the elements of sets.
 const LIST: [&str; 3] = ["--terse", "list", "ruleset"];
+/// Lists the published ports at which clients were not let in.
+const KNOCKED: &str = "list set ip shoal knocked; list set ip6 shoal knocked";
 
 /// Why the rules could not be set. The table is as it was.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -183,7 +185,8 @@ impl Worker {
                 tracing::warn!("somebody has removed the packet rules of this node: setting them again");
                 self.loaded = None;
             }
-            warnings = Some(self.passage.look(&listing));
+            let closed = listing.closed_ports(|| nft(&[KNOCKED], "").unwrap_or_default());
+            warnings = Some([self.passage.look(&listing), closed].concat());
             self.looked = Some(Instant::now());
         }
         if self.loaded.as_ref().is_none_or(|(present, ..)| !Arc::ptr_eq(present, policy)) {

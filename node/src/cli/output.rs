@@ -8,7 +8,7 @@ use serde_json::ser::{PrettyFormatter, Serializer};
 
 use crate::api::status::Stored;
 
-/// Without a terminal, a line of progress follows the last after so long; if only figures differ, after five times that.
+/// Without a terminal, a line of progress follows the last after so long; if only figures differ, five times that.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The results of one command.

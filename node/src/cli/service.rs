@@ -112,7 +112,7 @@ impl WaitArgs {
 /// Flags of Docker's client that shoal does not need: nodes resolve images and use their logins by themselves.
 #[derive(Clone, Copy, Debug, Args)]
 struct ImageArgs {
-    /// Accepted for compatibility, has no effect: nodes use the logins kept by `shoal login`.
+    /// Accepted for compatibility, has no effect: your login is always shown to the node that is asked.
     #[arg(long)]
     with_registry_auth: bool,
     /// Accepted for compatibility, has no effect: the image's registry is asked first, and the shoal's nodes if it
@@ -168,6 +168,11 @@ pub(super) async fn ask<T: DeserializeOwned>(client: &Client, path: &str) -> any
     serde_json::from_value(value).context("the answer of the node is not understood: is it of another version?")
 }
 
+/// Returns the image that a service is to run.
+pub(super) fn image_of(spec: &ServiceSpec) -> Option<&str> {
+    spec.task_template.as_ref()?.container_spec.as_ref()?.image.as_deref()
+}
+
 /// Changes a service's spec, and once more from the start if somebody else has changed it in between.
 async fn change(
     client: &Client,
@@ -179,7 +184,9 @@ async fn change(
     for _ in 0..ATTEMPTS_MAX {
         let mut service = find(client, name).await?;
         let mut spec = service.spec.take().context("the node sent a service without a spec")?;
+        let before = image_of(&spec).map(str::to_owned);
         edit(&mut spec)?;
+        let client = client.logged_in(image_of(&spec).filter(|image| Some(*image) != before.as_deref())).await;
         let id = service.id.as_deref().unwrap_or(name);
         let version = service.version.as_ref().and_then(|version| version.index).unwrap_or_default();
         match client.post::<Stored>(&format!("/services/{id}/update?version={version}"), &spec).await {

@@ -88,7 +88,7 @@ pub struct DeployArgs {
     /// When to ask which image a name means.
     #[arg(long, value_enum, value_name = "WHEN", default_value_t = ResolveImage::Always)]
     resolve_image: ResolveImage,
-    /// Accepted for compatibility, has no effect: nodes use the logins kept by `shoal login`.
+    /// Accepted for compatibility, has no effect: your login is always shown to the node that is asked.
     #[arg(long)]
     with_registry_auth: bool,
     #[command(flatten)]

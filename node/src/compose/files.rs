@@ -152,7 +152,7 @@ impl Blobs {
         Ok(FileUse { id: None, name, target, uid: uid.unwrap_or_else(root), gid: gid.unwrap_or_else(root), mode })
     }
 
-    /// Returns the stack's own, which tools may look for by their labels, and those that services use, in order of name.
+    /// Returns the stack's own, which tools may look for by their labels, and those that services use, by name.
     pub(super) fn needed(self) -> Vec<SecretOrConfig> {
         let Self { declared, used, .. } = self;
         declared

@@ -51,7 +51,7 @@ pub(super) async fn run(args: ServiceCreateArgs, client: &Client, output: &mut O
     let (wait, uses) = (args.wait, args.uses.resolve(client).await?);
     let mut spec = spec(args)?;
     uses.apply(&mut spec);
-    let created: Created = client.post("/services/create", &spec).await?;
+    let created: Created = client.logged_in(super::image_of(&spec)).await.post("/services/create", &spec).await?;
     output.line(&created.id)?;
     output.stored(&created.stored);
     converge(wait, &created.id, client, output).await

@@ -13,7 +13,7 @@ use crate::cli::data;
 use crate::cli::network;
 use crate::cli::objects::{Failures, ObjectKind};
 use crate::cli::output::Output;
-use crate::cli::service::{self, WaitArgs};
+use crate::cli::service::{self, WaitArgs, image_of};
 use crate::client::{Client, encoded};
 use crate::compose::{Network, SecretOrConfig};
 
@@ -113,14 +113,16 @@ impl Run<'_> {
                 }
             }
             Change::CreateService(spec) => {
+                let client = self.client.logged_in(image_of(&spec)).await;
                 let created: Created =
-                    self.client.post("/services/create", &self.identified(*spec)).await.context(failed)?;
+                    client.post("/services/create", &self.identified(*spec)).await.context(failed)?;
                 self.output.stored(&created.stored);
                 self.services.push(created.id);
             }
             Change::UpdateService { id, version, spec } => {
                 let path = format!("/services/{}/update?version={version}", encoded(&id));
-                let stored: Stored = self.client.post(&path, &self.identified(*spec)).await.context(failed)?;
+                let client = self.client.logged_in(image_of(&spec)).await;
+                let stored: Stored = client.post(&path, &self.identified(*spec)).await.context(failed)?;
                 self.output.stored(&stored);
                 self.services.push(id);
             }

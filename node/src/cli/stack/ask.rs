@@ -53,6 +53,7 @@ pub(super) async fn images(stack: &Stack, client: &Client) -> BTreeMap<String, R
     let names: BTreeSet<&String> =
         stack.services.iter().filter_map(|spec| spec.labels.as_ref()?.get(IMAGE_LABEL)).collect();
     let asked = names.into_iter().map(async |name| {
+        let client = client.logged_in(Some(name)).await;
         let found = client.ask::<DistributionInspect>(&format!("/distribution/{}/json", encoded(name))).await;
         (name.clone(), found.map(|found| found.descriptor.digest.unwrap_or_default()).map_err(|why| why.to_string()))
     });

@@ -92,7 +92,14 @@ fn canonical(spec: &ServiceSpec) -> Value {
 
 /// Writes as a node does what may be written in several ways.
 fn in_same_words(mut spec: ServiceSpec) -> ServiceSpec {
+    if let Some(ports) = spec.endpoint_spec.as_mut().and_then(|endpoint| endpoint.ports.as_mut()) {
+        ports.sort_by_key(|port| (port.published_port, port.protocol, port.target_port));
+    }
     let Some(task) = &mut spec.task_template else { return spec };
+    if let Some(networks) = &mut task.networks {
+        networks.sort_by(|one, other| one.target.cmp(&other.target));
+        networks.iter_mut().flat_map(|network| &mut network.aliases).for_each(|aliases| aliases.sort());
+    }
     // The label `shoal.new-privileges` says it.
     if let Some(privileges) = task.container_spec.as_mut().and_then(|container| container.privileges.as_mut()) {
         privileges.no_new_privileges = None;
