@@ -30,8 +30,6 @@ const PAUSE: u32 = 4;
 
 /// Lists all tables without the elements of sets.
 const LIST: [&str; 3] = ["--terse", "list", "ruleset"];
-/// Lists the published ports at which clients were not let in.
-const KNOCKED: &str = "list set ip shoal knocked; list set ip6 shoal knocked";
 
 /// Why the rules could not be set. The table is as it was.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -185,7 +183,9 @@ impl Worker {
                 tracing::warn!("somebody has removed the packet rules of this node: setting them again");
                 self.loaded = None;
             }
-            let closed = listing.closed_ports(|| nft(&[KNOCKED], "").unwrap_or_default());
+            // One call for each: nft 1.0.6 finds only the last table that a call lists from.
+            let knocked = |family| nft(&["list", "set", family, "shoal", "knocked"], "").unwrap_or_default();
+            let closed = listing.closed_ports(|| ["ip", "ip6"].map(knocked).concat());
             warnings = Some([self.passage.look(&listing), closed].concat());
             self.looked = Some(Instant::now());
         }
