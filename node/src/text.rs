@@ -23,6 +23,16 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
     Ok(text.trim_start_matches('\u{feff}').trim_end_matches('\x1a').replace("\r\n", "\n").replace('\r', "\n"))
 }
 
+/// Returns what a parser said of a text, after what a copy from a web page or a chat has left in it.
+pub fn with_cause(text: &str, said: &str) -> String {
+    let cause = |(line, number): (&str, usize)| match line {
+        _ if line.starts_with("```") => Some(format!("line {number} is a fence of Markdown: remove it; ")),
+        _ if line.contains('\u{a0}') => Some(format!("line {number} has a no-break space: type a plain one; ")),
+        _ => None,
+    };
+    text.lines().zip(1..).find_map(cause).unwrap_or_default() + said.trim_end()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -38,5 +48,12 @@ mod tests {
         }
         assert_eq!(decode(b"A=1\nB=\xe9\n"), Err("is not UTF-8 in line 2: save it as UTF-8".to_owned()));
         assert!(decode(b"\xff\xfeA").is_err());
+    }
+
+    #[test]
+    fn what_came_with_a_copy_is_named() {
+        assert_eq!(with_cause("a:\n  b:\u{a0}1", "bad"), "line 2 has a no-break space: type a plain one; bad");
+        assert!(with_cause("```yaml\na: 1\n```", "bad").starts_with("line 1 is a fence"));
+        assert_eq!(with_cause("a: [", "bad\n"), "bad");
     }
 }

@@ -70,13 +70,14 @@ class Hosts(list):
             process.kill()
             process.wait()
         for number, name in enumerate(self.names):
-            self.kill(number)
+            if number < len(self):
+                self.kill(number)
             sh(f"ip netns del {name}")
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def kill(self, number):
         """Ends all that runs on a host; containers end with their shims."""
-        sh(f"ip netns pids {self.names[number]} | xargs -r kill -9 || true")
+        sh(f"ip netns pids {self.names[number]} | grep -vx {os.getpid()} | xargs -r kill -9 || true", self.switch)
 
     def start(self, line, inside, **streams):
         streams = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, **streams}

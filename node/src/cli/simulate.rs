@@ -62,7 +62,8 @@ pub fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn declared<T: serde::de::DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
-    Ok(drill::parse(path, &input::text(path, FILE_BYTES_MAX)?)?)
+    let text = input::text(path, FILE_BYTES_MAX)?;
+    drill::parse(path, &text).map_err(|said| anyhow::anyhow!(crate::text::with_cause(&text, &said.to_string())))
 }
 
 /// Reads the services, from a Compose file if it is called like one. Only how many they are, what they reserve, where

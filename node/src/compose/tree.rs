@@ -95,7 +95,10 @@ pub(super) fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Value, Com
         ));
         read(DuplicateKeyPolicy::LastWins)
     });
-    let mut documents = documents.map_err(ComposeError::Yaml)?.into_iter().filter(|document| !document.is_null());
+    let mut documents = documents
+        .map_err(|said| ComposeError::Yaml(crate::text::with_cause(text, &said)))?
+        .into_iter()
+        .filter(|document| !document.is_null());
     let first = documents.next().unwrap_or_else(|| Value::Object(Map::new()));
     warnings.extend(documents.next().map(|_| "what follows `---` is not read: give each file with -c".to_owned()));
     Ok(first)
