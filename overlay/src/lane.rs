@@ -83,6 +83,8 @@ pub(crate) struct Lane {
     pub(crate) id: LaneId,
     mtu: usize,
     way: Mutex<(Target, Path)>,
+    /// Where the connection had the peer at the last tick.
+    connected: Mutex<SocketAddr>,
     sealers: [Mutex<Sealer>; STRIPES],
     openers: [Mutex<(Opener, Pieces)>; STRIPES],
 }
@@ -99,6 +101,7 @@ impl Lane {
             peer,
             id: own.id,
             mtu: mtu.into(),
+            connected: Mutex::new(target.address),
             way: Mutex::new((target, Path::default())),
             sealers: array::from_fn(|stripe| Mutex::new(Sealer::new(&sending, stripe as u8, other.id))),
             openers: array::from_fn(|stripe| Mutex::new((Opener::new(&receiving, stripe as u8), Pieces::default()))),
@@ -177,9 +180,12 @@ impl Lane {
         Ok(packet.inspect(|_| way.1.carries(false)))
     }
 
-    /// Sends the probes that are due.
-    pub(crate) fn tick(&self, batch: &mut Batch) {
+    /// Sends the probes that are due. An idle lane hears of a move only from the connection, whose peer is at `remote`.
+    pub(crate) fn tick(&self, remote: SocketAddr, batch: &mut Batch) {
         let (target, path) = &mut *lock(&self.way);
+        if std::mem::replace(&mut *lock(&self.connected), remote) != remote {
+            target.address = remote;
+        }
         for (_, length) in path.tick().into_iter().zip([0, self.mtu]).filter(|(is_due, _)| *is_due) {
             self.signal(PROBE, length, *target, batch);
         }

@@ -73,12 +73,6 @@ struct Peer {
     up: Option<Arc<Tunnel>>,
 }
 
-impl Peer {
-    fn lane(&self) -> Option<Arc<Lane>> {
-        self.up.as_ref()?.lane.clone()
-    }
-}
-
 /// A connection after its hello.
 pub(crate) struct Tunnel {
     pub(crate) connection: Connection,
@@ -89,6 +83,10 @@ pub(crate) struct Tunnel {
 }
 
 impl Tunnel {
+    fn tick(&self, probes: &mut Batch) {
+        self.lane.iter().for_each(|lane| lane.tick(self.connection.remote_address(), probes));
+    }
+
     /// Returns where the lane hears the peer, if the connection will not follow it there.
     fn moved_to(&self) -> Option<SocketAddr> {
         Some(self.lane.as_ref()?.address()).filter(|address| self.is_dialled_elsewhere(*address))
@@ -164,8 +162,9 @@ impl Peers {
         let mut keyed = Instant::now();
         loop {
             sleep(lane::TICK).await;
-            let lanes: Vec<_> = self.state().peers.values().filter_map(Peer::lane).collect();
-            lanes.iter().for_each(|lane| lane.tick(&mut lock(&self.probes)));
+            let tunnels: Vec<_> = self.state().peers.values().filter_map(|peer| peer.up.clone()).collect();
+            let lanes: Vec<_> = tunnels.iter().filter_map(|tunnel| tunnel.lane.clone()).collect();
+            tunnels.iter().for_each(|tunnel| tunnel.tick(&mut lock(&self.probes)));
             if keyed.elapsed() + lane::TICK >= lane::EPOCH {
                 keyed = Instant::now();
                 lanes.iter().for_each(|lane| lane.end_epoch());
@@ -236,7 +235,7 @@ impl Peers {
         peer.changed.notify_one();
         self.counters.set_connected(id, true);
         if let Some(lane) = lane {
-            lane.tick(&mut lock(&self.probes));
+            lane.tick(connection.remote_address(), &mut lock(&self.probes));
             state.lanes.insert(lane.id, lane);
         }
         // Nobody listens once the node stops.

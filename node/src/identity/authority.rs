@@ -23,7 +23,7 @@ use crate::timestamp::since_1970;
 
 /// The DNS name in every leaf, and the server name that every client asks for.
 pub const SERVER_NAME: &str = "node.shoal.internal";
-/// How far certificates reach back, so that a node whose clock is a little behind takes them.
+/// How far the root reaches back, so that a tool whose clock is a little behind takes it.
 const BACKDATED: Duration = Duration::from_secs(3600);
 /// How long leaves and the root are valid; rotation comes before this matters.
 pub const LEAF_VALID: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -81,6 +81,9 @@ pub(super) fn issue_leaf(
     let raw = rcgen::PublicKeyData::der_bytes(&request.public_key);
     let node = NodeId(raw.try_into().map_err(|_| IdentityError::NotEd25519)?);
     let mut params = dated(LEAF_VALID);
+    // The issuer's clock may be wrong, and be set right later.
+    params.not_before = date_time_ymd(1970, 1, 1);
+    params.not_after = params.not_after.max(date_time_ymd(2036, 1, 1));
     params.distinguished_name = leaf_name(&node, role);
     params.subject_alt_names = vec![SanType::DnsName(Ia5String::try_from(SERVER_NAME)?)];
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

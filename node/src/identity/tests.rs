@@ -124,6 +124,12 @@ fn gossip_and_tunnel_take_members_of_this_shoal_only() {
 }
 
 #[test]
+fn a_clock_that_is_set_back_after_the_founding_finds_the_founder_valid() {
+    let (_directory, founder) = founded();
+    assert_eq!(authority::validity(&founder.leaf).map(|(from, _)| from), Some(0));
+}
+
+#[test]
 fn a_client_without_a_certificate_is_refused() {
     let (_data, ours) = founded();
     let config = ClientConfig::builder_with_provider(provider())

@@ -21,6 +21,8 @@ use crate::tunnel::{self, Close, HANDSHAKES_MAX, HelloError};
 const REDIAL_MIN: Duration = Duration::from_millis(200);
 /// Longest pause between dials.
 const REDIAL_MAX: Duration = Duration::from_secs(5);
+/// A failed dial is warned of once the pauses are so long.
+const WARN_AFTER: Duration = Duration::from_secs(1);
 /// How long the node with the higher id waits for the other to dial.
 const GRACE: Duration = Duration::from_millis(500);
 /// Longest time for a handshake with its hello.
@@ -89,7 +91,7 @@ impl Peers {
     /// Keeps a connection to `peer`: dials while there is none. Runs until the peer leaves the routes.
     pub(super) async fn keep_connected(self: Arc<Self>, peer: NodeId, changed: Arc<Notify>) {
         let mut pause = REDIAL_MIN;
-        let mut warned = false;
+        let (mut has_failed, mut warned) = (false, false);
         let grace = if self.identity.node > peer { GRACE } else { Duration::ZERO };
         while let Some(endpoint) = self.endpoint_of(&peer) {
             if let Some(tunnel) = self.tunnel(&peer) {
@@ -103,24 +105,26 @@ impl Peers {
                 if self.remove_connection(&peer, &tunnel.connection) {
                     tracing::info!(%peer, %reason, "lost the tunnel to a peer");
                 }
-                warned = false;
+                (has_failed, warned) = (false, false);
                 pause = if tunnel.since.elapsed() >= STABLE_AFTER { REDIAL_MIN } else { (pause * 2).min(REDIAL_MAX) };
                 self.wait(&peer, endpoint, pause + grace, &changed).await;
                 continue;
             }
-            if !warned {
+            if !has_failed {
                 self.wait(&peer, endpoint, grace, &changed).await;
             }
             if self.tunnel(&peer).is_some() || self.endpoint_of(&peer) != Some(endpoint) {
                 continue;
             }
             if let Err(error) = self.dial(peer, endpoint).await {
-                if warned {
+                // A node that has just joined is not in everybody's routes yet.
+                if warned || pause < WARN_AFTER {
                     tracing::debug!(%peer, %endpoint, %error, "no tunnel to a peer yet");
                 } else {
                     tracing::warn!(%peer, %endpoint, %error, "no tunnel to a peer; trying on");
                     warned = true;
                 }
+                has_failed = true;
                 self.wait(&peer, endpoint, pause, &changed).await;
                 pause = (pause * 2).min(REDIAL_MAX);
             }

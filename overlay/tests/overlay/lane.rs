@@ -149,6 +149,17 @@ fn the_lane_follows_either_end_to_another_address_before_quic_or_the_routes_do()
 }
 
 #[test]
+fn an_idle_lane_follows_the_end_that_dialled_to_another_address() {
+    let Some(open) = Open::new(1500) else { return };
+    let (from, to) = open.ways[0];
+    let echo = (from, open.near.echo_udp(from)).into();
+    // By then it sends no more probes.
+    std::thread::sleep(Duration::from_secs(6));
+    open.sh(0, "ip -4 address flush dev cable0; ip address add 192.0.2.33/24 dev cable0");
+    wait_until("the other end gets an answer", || open.far.ping_udp(to, echo, bytes(10)));
+}
+
+#[test]
 fn marks_of_congestion_arrive_and_each_node_is_one_hop() {
     let Some(open) = Open::new(1500) else { return };
     let (from, to) = open.ways[0];
