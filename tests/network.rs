@@ -306,8 +306,8 @@ fn a_firewall_that_drops_packets_of_tasks_is_named_with_what_to_type(network: &m
         Ok(warning.to_owned())
     })?;
     first.shell(warning.split('`').nth(1).context("a command")?)?;
-    ensure!(network.who("client.1", address)? == first.node.address);
     until("all is well", || {
+        ensure!(network.who("client.1", address)? == first.node.address);
         let status = first.get("/shoal/status")?;
         ensure!(status["warnings"] == json!([]), "{status}");
         Ok(())

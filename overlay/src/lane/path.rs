@@ -4,6 +4,8 @@
 
 /// For so many ticks after its last packet a lane tells the peer where it is: its address may be why none comes.
 const BUSY_TICKS: u8 = 20;
+/// So many ticks after that packet it begins to do so only once in as many.
+const CALM_TICKS: u8 = 4;
 /// After so many long probes without an answer, datagrams are short.
 const UNANSWERED_MAX: u8 = 2;
 
@@ -45,7 +47,8 @@ impl Path {
     /// Returns whether a short probe is due, and whether a long one.
     pub(super) fn tick(&mut self) -> [bool; 2] {
         let is_in_doubt = self.unanswered > 0 && self.is_wide();
-        let due = [self.busy > 0, std::mem::take(&mut self.wants_long) || is_in_doubt];
+        let is_due = self.busy > BUSY_TICKS - CALM_TICKS || (self.busy > 0 && self.busy.is_multiple_of(CALM_TICKS));
+        let due = [is_due, std::mem::take(&mut self.wants_long) || is_in_doubt];
         self.busy = self.busy.saturating_sub(1);
         self.unanswered = self.unanswered.saturating_add(due[1].into());
         due
@@ -61,7 +64,7 @@ mod tests {
         let mut path = Path::default();
         path.answered(true);
         assert_eq!([(); 3].map(|()| path.tick()[1] && path.is_wide()), [true, true, false]);
-        assert_eq!((0..100).filter(|_| path.tick() != [false; 2]).count(), usize::from(BUSY_TICKS) - 3);
+        assert_eq!((0..100).filter(|_| path.tick() != [false; 2]).count(), 5);
         path.carries(true);
         assert_eq!(path.tick(), [true; 2]);
         path.answered(false);
