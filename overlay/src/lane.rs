@@ -180,7 +180,7 @@ impl Lane {
         Ok(packet.inspect(|_| way.1.carries(false)))
     }
 
-    /// Sends the probes that are due. An idle lane hears of a move only from the connection, whose peer is at `remote`.
+    /// Sends the probes that are due. An idle lane hears of a move only by the `remote` end of the connection.
     pub(crate) fn tick(&self, remote: SocketAddr, batch: &mut Batch) {
         let (target, path) = &mut *lock(&self.way);
         if std::mem::replace(&mut *lock(&self.connected), remote) != remote {

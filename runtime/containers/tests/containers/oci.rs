@@ -260,7 +260,7 @@ fn is_null(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| (libc::major(metadata.rdev()), libc::minor(metadata.rdev())) == (1, 3))
 }
 
-/// Tells whether the kernel shows an option of a mount as in force, in its own spelling.
+/// Returns `true` if the kernel shows an option of a mount as in force, in its own spelling.
 fn is_held(option: &str, held: &[&str], line: &str) -> bool {
     let value = |name: &str| held.iter().find_map(|held| held.strip_prefix(name));
     let octal = |text: &str| u32::from_str_radix(text, 8).unwrap();
