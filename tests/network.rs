@@ -476,7 +476,9 @@ fn forwarding_that_somebody_switched_off_comes_back(network: &mut Network) -> Re
 
 fn rules_outlive_the_daemon_and_go_with_a_node_that_leaves(network: &mut Network) -> Result<()> {
     // Rules that nft refuses are made anew, so only the log shows it.
-    ensure!(!network.nodes.hosts.iter().any(|host| host.said().contains("nft refuses")));
+    for said in network.nodes.hosts.iter().map(|host| host.said()) {
+        ensure!(!said.contains("nft refuses"), "{}", &said[said.find("nft refuses").unwrap_or_default()..]);
+    }
     let last = &mut network.nodes.hosts[2];
     last.end()?;
     last.shell("nft list table inet shoal")?;

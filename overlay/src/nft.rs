@@ -28,6 +28,7 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(3);
 /// processor. Until the next change nothing is lost, since packets of tasks that the rules do not know yet pass.
 const PAUSE: u32 = 4;
 
+const REMOVED: &str = "somebody has removed the packet rules of this node: setting them again";
 /// Lists all tables without the elements of sets.
 const LIST: [&str; 3] = ["--terse", "list", "ruleset"];
 
@@ -180,7 +181,7 @@ impl Worker {
         if self.looked.is_none_or(|at| at.elapsed() >= LOOK_INTERVAL) {
             let listing = Listing::read(&nft(&LIST, "")?, &pools(self.pool, &policy.own));
             if self.loaded.is_some() && !listing.has_table {
-                tracing::warn!("somebody has removed the packet rules of this node: setting them again");
+                tracing::warn!("{REMOVED}");
                 self.loaded = None;
             }
             // One call for each: nft 1.0.6 finds only the last table that a call lists from.
@@ -200,8 +201,15 @@ impl Worker {
                 }
                 None => rules.load() + &services.load(&policy.own, self.pool, &self.tun),
             };
-            if !text.is_empty() {
-                nft(&["--file", "-"], &text)?;
+            if !text.is_empty()
+                && let Err(refused) = nft(&["--file", "-"], &text)
+            {
+                // The tables may have gone since the last look.
+                if Listing::read(&nft(&LIST, "")?, &Default::default()).has_table {
+                    return Err(refused);
+                }
+                nft(&["--file", "-"], &(rules.load() + &services.load(&policy.own, self.pool, &self.tun)))?;
+                tracing::warn!("{REMOVED}");
             }
             if let Err(error) = conntrack::forget(gone.iter().flat_map(Addresses::iter)) {
                 tracing::warn!(%error, "clients of UDP may go on asking tasks that have ended");
