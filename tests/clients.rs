@@ -124,7 +124,7 @@ fn all_nodes_name_one_leader_and_a_worker_says_that_it_is_one(shoal: &mut Hosts)
     ensure!(first.get("/nodes/node3")?["CreatedAt"].as_str() > Some("2020"));
     docker(second, "swarm update --dispatcher-heartbeat 7s")?;
     prints(second, "info --format {{.Swarm.Cluster.Spec.Dispatcher.HeartbeatPeriod}}", "7s")?;
-    refuses(first, "swarm update --autolock", "does not support --autolock")?;
+    refuses(first, "swarm update --external-ca protocol=cfssl,url=https://ca.invalid", "shoal ca request")?;
     refuses(first, "swarm init", "This node is already part of a swarm.")?;
     prints(worker, "info --format '{{.Swarm.LocalNodeState}} {{.Swarm.ControlAvailable}}'", "active false")?;
     refuses(worker, "swarm join-token worker", "This node is not a swarm manager.")?;

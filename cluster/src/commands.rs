@@ -2,6 +2,7 @@
 
 mod objects;
 mod ports;
+mod trust;
 
 use alloc::collections::BTreeMap;
 use alloc::string::ToString;
@@ -33,7 +34,7 @@ impl Cluster {
         if self.is_out() && !command.is_goodbye() {
             return Err(CommandError::Removed);
         }
-        if !self.config.signer.is_manager() && !command.is_for_workers() {
+        if self.intent.signatory().is_none() && !command.is_for_workers() {
             return Err(CommandError::NotManager);
         }
         match command {
@@ -49,7 +50,9 @@ impl Cluster {
             Command::WriteShare { name, options } => self.write_share(&name, options.as_ref()),
             Command::CreateNetwork { new, spec } => self.create_network(new, spec),
             Command::RemoveNetwork(id) => self.remove_network(&id),
-            Command::CreateData { kind, new, bytes, encrypted } => self.create_data(kind, new, bytes, &encrypted),
+            Command::CreateData { kind, new, plain } => self.create_data(kind, new, &plain),
+            Command::UpdateData { kind, id, plain } => self.update_data(kind, &id, &plain),
+            Command::Trust(command) => self.change_trust(command).map(|()| Receipt::Done),
             Command::LabelData { kind, id, version, labels } => self.label_data(kind, &id, version, labels),
             Command::RemoveData { kind, id } => self.remove_data(kind, &id),
             Command::UpdateSettings { version, verbatim } => self.update_settings(version, verbatim),
@@ -98,6 +101,7 @@ impl Cluster {
             rollout: None,
             history: Vec::new(),
             ports_ms: BTreeMap::new(),
+            contents: self.contents_of(&spec),
             spec,
         })
     }
@@ -182,6 +186,7 @@ impl Cluster {
             rollout: if begins { Some(rollout) } else { present.rollout },
             history,
             ports_ms: self.ports_since(present, &spec),
+            contents: self.contents_of(&spec),
             spec,
         }
     }
@@ -268,7 +273,7 @@ impl Cluster {
             return Err(CommandError::VolumeInUse { volume: name.clone(), service: service.spec.name.clone() });
         }
         let holder = self.intent.volumes().get(name);
-        if holder.is_some_and(|node| *node != self.own) && !self.config.signer.is_manager() {
+        if holder.is_some_and(|node| *node != self.own) && self.intent.signatory().is_none() {
             return Err(CommandError::NotManager);
         }
         if holder.is_some() {

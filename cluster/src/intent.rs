@@ -4,7 +4,9 @@
 //! digest that is alike on all nodes with the same entries. A pushed entry may come in any order; a range vouches for
 //! all writes in it, so that overwritten ones leave no holes. See `docs/protocol.md#intent`.
 
+mod aside;
 mod authority;
+pub mod charter;
 pub mod conflict;
 pub mod constraint;
 pub mod format;
@@ -12,23 +14,26 @@ pub mod history;
 pub mod index;
 pub mod job;
 pub mod key;
+pub mod keyring;
 pub mod node;
 pub mod object;
 pub mod range;
 pub mod removal;
 pub mod service;
 pub mod share;
+pub mod trust;
 pub mod update;
 pub mod verbatim;
 
 mod digest;
 mod entry;
+mod joining;
 mod served;
 mod tombstone;
 mod verdicts;
 mod volume;
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Bound;
@@ -36,9 +41,10 @@ use core::ops::Bound;
 pub use self::entry::Entry;
 pub use crate::name;
 
+use self::charter::Charter;
 use self::conflict::Conflicted;
 use self::digest::VersionSum;
-use self::key::{Key, Kind};
+use self::key::Key;
 use self::node::NodeIntent;
 use self::served::Served;
 use self::service::Service;
@@ -46,7 +52,7 @@ use self::tombstone::Tombstones;
 use crate::clock::Stamp;
 use crate::crdt::{Actor, Context, Dot, Register, Vector, Version};
 use crate::id::{NodeId, ServiceId};
-use crate::limits::{CLAIM_JUMP_MAX, INTENT_BYTES_MAX};
+use crate::limits::{CLAIM_JUMP_MAX, CONTEXT_ACTORS_MAX};
 use crate::mutation::{self, Mutation};
 use crate::name::Name;
 use crate::signer::{AuthorProof, Signer};
@@ -69,6 +75,15 @@ pub struct Intent {
     actor: Actor,
     signer: Arc<dyn Signer>,
     registers: BTreeMap<Key, Register>,
+    charter: Charter,
+    /// Whether a member is up that could not decode the proof of a seat, so that no such write may be passed on.
+    pub(crate) has_older_members: bool,
+    /// The writes that do not count, the latest first.
+    aside: BTreeMap<Key, Vec<Version>>,
+    /// The services that are served by such a write for a moment more.
+    held_over: BTreeSet<Key>,
+    /// Whose writes a revocation has set aside lately.
+    overruled: BTreeSet<NodeId>,
     /// Where each actor's surviving writes are, by counter.
     dots: BTreeMap<(Actor, u64), Key>,
     vector: Vector,
@@ -84,6 +99,7 @@ pub struct Intent {
     spec_changes: u64,
     block_changes: u64,
     verdict_changes: u64,
+    trust_changes: u64,
 }
 
 impl Intent {
@@ -93,6 +109,11 @@ impl Intent {
             actor,
             signer,
             registers: BTreeMap::new(),
+            charter: Charter::default(),
+            has_older_members: false,
+            aside: BTreeMap::new(),
+            held_over: BTreeSet::new(),
+            overruled: BTreeSet::new(),
             dots: BTreeMap::new(),
             vector: Vector::default(),
             served: Served::default(),
@@ -105,6 +126,7 @@ impl Intent {
             spec_changes: 0,
             block_changes: 0,
             verdict_changes: 0,
+            trust_changes: 0,
         }
     }
 
@@ -214,15 +236,19 @@ impl Intent {
     /// and to pass on.
     pub fn write(&mut self, wall_ms: u64, key: Key, value: Option<Vec<u8>>) -> Entry {
         let seen = self.versions(&key).first();
-        let context = self.registers.get(&key).map(Register::context).unwrap_or_default();
+        let mut context = self.registers.get(&key).map(Register::context).unwrap_or_default();
+        // Under the shared key any dot may be claimed, also one that is still to be used.
+        let aside = self.aside(&key).iter().filter(|version| matches!(version.proof, AuthorProof::Manager(..)));
+        aside.take(CONTEXT_ACTORS_MAX - context.len()).for_each(|version| context.add(version.dot));
+        let signatory = self.signatory();
         let version = Version {
             dot: self.next_dot(),
-            context: if self.signer.is_manager() { context } else { context.only(&self.actor.node) },
+            context: if signatory.is_some() { context } else { context.only(&self.actor.node) },
             stamp: seen.map_or(Stamp { wall_ms, logical: 0 }, |seen| seen.stamp.next(wall_ms)),
             value,
             proof: AuthorProof::default(),
         };
-        let entry = Entry { key, version }.signed(&*self.signer);
+        let entry = Entry { key, version }.signed_as(signatory, &*self.signer);
         self.join(entry.clone());
         self.vector.insert(entry.version.dot);
         entry
@@ -261,12 +287,13 @@ impl Intent {
         if let Err(reason) = self.admit(&entry) {
             return Learned::Refused(reason);
         }
+        let is_barred = self.is_barred(&entry);
         if !(mutation::on(Mutation::DroppedDelta) && dot.counter.is_multiple_of(5)) {
             self.join(entry);
         }
         self.vector.insert(dot);
         self.changes += 1;
-        Learned::New
+        if is_barred { Learned::Known } else { Learned::New }
     }
 
     /// Takes in an entry of a node that knows the same writes and yet has other versions: whoever of the two
@@ -282,10 +309,10 @@ impl Intent {
         if dot.actor == self.actor {
             self.advance_past(dot.counter);
         }
-        self.join(entry.clone());
+        let is_aside = self.join(entry.clone());
         self.vector.insert(dot);
         self.changes += 1;
-        if self.sum == digest { Learned::Known } else { Learned::New }
+        if self.sum == digest && !is_aside { Learned::Known } else { Learned::New }
     }
 
     /// Takes in an entry that this node made durable before: it was admitted then.
@@ -318,80 +345,5 @@ impl Intent {
     /// Returns the surviving versions of one key, latest stamp first.
     pub fn versions(&self, key: &Key) -> &[Version] {
         self.registers.get(key).map_or(&[], Register::versions)
-    }
-
-    /// Checks an entry from outside against every bound, and whether its author may write it. Its stamp may be any: no
-    /// clock keeps a write from the others.
-    fn admit(&self, entry: &Entry) -> Result<(), &'static str> {
-        if entry.version.check().is_err() || !entry.key.is_bounded() {
-            return Err("an entry breaks a bound");
-        }
-        if self.bytes.saturating_add(entry.weight()) > INTENT_BYTES_MAX {
-            return Err("the intent plane is full");
-        }
-        let forged = !mutation::on(Mutation::SignaturesIgnored) && !entry.is_vouched_for(&*self.signer);
-        if forged { Err("an entry is by somebody who may not write it") } else { Ok(()) }
-    }
-
-    /// Joins one version into its register and keeps every index in step.
-    fn join(&mut self, entry: Entry) {
-        if mutation::on(Mutation::UnknownDropped) && entry.key.kind().is_none() {
-            return;
-        }
-        let Entry { key, version } = entry;
-        let (dot, weight) = (version.dot, version.weight() + key.name.len());
-        let register = self.registers.entry(key.clone()).or_default();
-        let joined = register.join(version);
-        if joined.added {
-            self.sum.add(&key, register.versions().iter().find(|held| held.dot == dot));
-            self.dots.insert((dot.actor, dot.counter), key.clone());
-            self.bytes += weight;
-        }
-        for left in &joined.removed {
-            self.sum.remove(&key, left);
-            self.bytes -= left.weight() + key.name.len();
-            if left.dot != dot || !joined.added {
-                self.dots.remove(&(left.dot.actor, left.dot.counter));
-            }
-        }
-        if joined.added || !joined.removed.is_empty() {
-            self.refresh(&key);
-        }
-    }
-
-    /// Drops versions without joining others, and keeps every index in step.
-    fn forget(&mut self, key: &Key, versions: &[Version]) {
-        let Some(register) = self.registers.get_mut(key) else { return };
-        for version in versions {
-            register.forget(&version.dot);
-            self.sum.remove(key, version);
-            self.bytes -= version.weight() + key.name.len();
-            self.dots.remove(&(version.dot.actor, version.dot.counter));
-        }
-        self.refresh(key);
-        if self.versions(key).is_empty() {
-            self.registers.remove(key);
-        }
-    }
-
-    /// Updates what is derived from a register.
-    fn refresh(&mut self, key: &Key) {
-        let Some(register) = self.registers.get(key) else { return };
-        let own = |version: &Version| version.dot.actor.node == self.actor.node;
-        let unheard = mutation::on(Mutation::VerdictNotJoined) && key.kind() == Some(Kind::Verdict);
-        if !unheard || register.versions().iter().any(own) {
-            self.served.refresh(key, register);
-        }
-        self.conflicted.refresh(key, register);
-        self.tombstones.refresh(key, register);
-        self.changes += 1;
-        match key.kind() {
-            Some(Kind::Service | Kind::Node | Kind::Volume | Kind::Completions | Kind::Format) => {
-                self.spec_changes += 1
-            }
-            Some(Kind::Block) => self.block_changes += 1,
-            Some(Kind::Verdict) => self.verdict_changes += 1,
-            Some(Kind::Network | Kind::Secret | Kind::Config | Kind::Part | Kind::Settings | Kind::Share) | None => {}
-        }
     }
 }

@@ -1,6 +1,8 @@
 //! What goes into the core and what comes out of it: plain values that can be compared, recorded and replayed.
 
 mod command;
+mod error;
+mod trust;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -9,7 +11,9 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use command::{Command, CommandError, NewObject, Receipt};
+pub use command::{Command, NewObject, Receipt};
+pub use error::CommandError;
+pub use trust::{TrustCommand, TrustError};
 
 use crate::address::Addresses;
 use crate::id::{NodeId, ServiceId, TaskId};
@@ -148,6 +152,12 @@ pub enum Event {
     },
     /// This node was removed by that one.
     Removed(NodeId),
+    /// A node that was a manager is none any more.
+    Revoked(NodeId),
+    /// Writes of a node that is no manager any more came too late to count.
+    SetAside(NodeId),
+    /// Every node shows a certificate by the new root, and those before it are trusted no longer.
+    RootRotated,
     /// This node was suspected and has refuted with this incarnation.
     Refuted(u64),
     /// A peer's message was dropped, with the reason.

@@ -35,6 +35,7 @@ mod outbox;
 mod planning;
 mod removal;
 mod rollouts;
+mod steward;
 mod turn;
 mod upgrade;
 mod volumes;
@@ -63,7 +64,9 @@ use crate::wire::grown::FORMAT;
 pub use clock::{Instant, Now};
 pub use config::Config;
 pub use id::{NodeId, ObjectId, ServiceId, TaskId};
-pub use io::{Action, Command, CommandError, Event, Input, NewObject, Receipt, TaskCommand, TaskEvent, TaskOrder};
+pub use io::{
+    Action, Command, CommandError, Event, Input, NewObject, Receipt, TaskCommand, TaskEvent, TaskOrder, TrustCommand,
+};
 pub use view::Views;
 
 /// One node's core.
@@ -89,6 +92,7 @@ pub struct Cluster {
     planning: Planning,
     judges: Judges,
     ratchet: upgrade::Ratchet,
+    steward: steward::Steward,
     agent: Agent,
     /// Whether the agent must act though no plane changed.
     agent_due: bool,
@@ -175,6 +179,7 @@ impl Cluster {
             planning: Planning::new(now.mono),
             judges: Judges::default(),
             ratchet: upgrade::Ratchet::default(),
+            steward: steward::Steward::default(),
             agent: Agent::new(own, epoch),
             agent_due: alone,
             outbox: Outbox::default(),
@@ -184,6 +189,7 @@ impl Cluster {
         cluster.agent.shunned_blocks.clone_from(&cluster.config.shunned_blocks);
         cluster.outbox.persist(&Record::Start(epoch));
         cluster.recall_removals();
+        cluster.recall_roles();
         if alone {
             cluster.outbox.notify(Event::Settled);
         }

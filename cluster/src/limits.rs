@@ -100,6 +100,10 @@ pub const ERROR_BYTES_MAX: usize = 512;
 pub const CONTEXT_ACTORS_MAX: usize = 1_024;
 /// Writes of one actor that may be pending until those before them arrive.
 pub const PENDING_DOTS_MAX: usize = 256;
+/// Hashes of writes in one act of the charter. A manager that has made more managers than that cannot be revoked.
+pub const MARKS_MAX: usize = 3_900;
+/// Tokens with bounds that have not run out of time.
+pub const TOKENS_MAX: usize = 1_000;
 /// Bytes of the name of an intent key.
 pub const KEY_BYTES_MAX: usize = 255;
 /// Bytes that all intent entries may take together.

@@ -118,11 +118,17 @@ pub enum Mutation {
     RemovalIgnored,
     /// A client may write over what it has not read, if that was written as often.
     OverwrittenUnread,
+    /// What a manager writes after its revocation counts.
+    CutIgnored,
+    /// Workers get keys only for what they run now.
+    StandbyForgotten,
+    /// No certificate is issued twice.
+    NeverRenewed,
 }
 
 impl Mutation {
     /// All of them that must be caught.
-    pub const ALL: [Self; 55] = [
+    pub const ALL: [Self; 58] = [
         Self::DroppedDelta,
         Self::ReusedDot,
         Self::VectorOverHole,
@@ -178,6 +184,9 @@ impl Mutation {
         Self::FormatIgnored,
         Self::RemovalIgnored,
         Self::OverwrittenUnread,
+        Self::CutIgnored,
+        Self::StandbyForgotten,
+        Self::NeverRenewed,
     ];
 }
 

@@ -20,7 +20,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-pub(crate) use self::inputs::{capacity, reserved};
+pub(crate) use self::inputs::{capacity, manages, reserved};
 use self::names::{Homes, Names};
 use self::placement::{Assignments, Inputs, Placed, ServiceInput};
 use self::routes::{PeerRoute, Routes};
@@ -76,6 +76,14 @@ impl Plan {
     /// Returns what the assignments were computed from: all that a forecast needs.
     pub fn inputs(&self) -> &Arc<Inputs> {
         self.wanted.inputs()
+    }
+
+    /// Returns which node would run each slot if one node were lost.
+    pub(crate) fn without(&self, node: &NodeId) -> Assignments {
+        let (mut placement, mut inputs) = (self.wanted.placement().clone(), Inputs::clone(self.inputs()));
+        forecast::Change::Fail(*node).apply(&mut inputs);
+        placement.follow(inputs);
+        placement.assignments()
     }
 
     /// Returns `true` if a node meets a service's constraints; of those that are not known here it is assumed.

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use crate::RestoreError;
 use crate::crdt::{Actor, Context, Dot};
 use crate::id::NodeId;
-use crate::intent::key::Key;
+use crate::intent::key::{Key, Kind};
 use crate::intent::{Entry, Intent};
 use crate::limits::RECORD_BYTES_MAX;
 use crate::membership::member::Member;
@@ -157,6 +157,8 @@ impl Restored {
         for entry in core::mem::take(&mut self.entries) {
             intent.restore(entry);
         }
+        intent.end_holding_over();
+        intent.take_overruled();
         for (actor, counter) in core::mem::take(&mut self.vector) {
             intent.restore_vector(actor, counter);
         }
@@ -179,7 +181,12 @@ pub fn snapshot<'a>(
     let attempts = told.map(|(key, attempts)| Record::Attempts(*key, Some(attempts.clone())));
     let members = members.map(|member| Record::Member(member.clone()));
     let early = mutation::on(Mutation::TombstoneCollectedEarly);
-    let entries = intent.entries().filter(|entry| !early || entry.version.value.is_some()).map(Record::Entry);
+    // The charter comes first: it says what counts of the rest.
+    let is_act = |entry: &Entry| entry.key.kind() == Some(Kind::Charter);
+    let first = Key::of(Kind::Charter, "");
+    let acts = intent.entries_from(Some(&first)).take_while(is_act);
+    let entries = acts.chain(intent.entries().filter(|entry| !is_act(entry))).chain(intent.entries_aside());
+    let entries = entries.filter(|entry| !early || entry.version.value.is_some()).map(Record::Entry);
     let counters: Vec<(Actor, u64)> = intent.vector().iter().collect();
     let vector = counters.chunks(VECTOR_ACTORS_MAX).map(|chunk| Record::Vector(chunk.to_vec()));
     let forgotten: Vec<(Actor, u64)> = intent.collected().iter().collect();

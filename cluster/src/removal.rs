@@ -13,10 +13,14 @@ use crate::intent::key::Kind;
 use crate::intent::node::NodeIntent;
 use crate::intent::removal::REMOVAL_FORMAT;
 use crate::io::{CommandError, Event, Receipt};
+use crate::limits::BATCH_BYTES_MAX;
 use crate::membership::member::{Member, MemberState};
 use crate::mutation::{self, Mutation};
 use crate::sync::Gossip;
 use crate::sync::message::{Message, Push};
+
+/// Bytes that a removed manager is told at most.
+const TOLD_BYTES_MAX: usize = 8 * BATCH_BYTES_MAX;
 
 impl Cluster {
     /// Removes another node: it is out as soon as it, or any other, learns of that.
@@ -34,6 +38,7 @@ impl Cluster {
             // An older release would go on with it.
             self.check_format(REMOVAL_FORMAT)?;
         }
+        self.revoke(node, true)?;
         let entry = self.intent.remove_node(self.now.wall_ms, node);
         self.publish(entry);
         self.membership.remove(self.now.mono, node);
@@ -45,6 +50,8 @@ impl Cluster {
         if self.intent.format() >= REMOVAL_FORMAT && !self.is_out() {
             let entry = self.intent.remove_node(self.now.wall_ms, self.own);
             self.publish(entry);
+            // If it fails, another manager tries.
+            let _ = self.revoke(self.own, true);
             // Once it is out it has nobody to tell.
             self.gossip(Gossip::push);
         }
@@ -96,7 +103,7 @@ impl Cluster {
         let heard = match message {
             Message::Membership(_) => return self.tell_removals(from),
             Message::Push(Push { mut entries, .. }) => {
-                entries.retain(|entry| matches!(entry.key.kind(), Some(Kind::Node | Kind::Format)));
+                entries.retain(|entry| matches!(entry.key.kind(), Some(Kind::Node | Kind::Format | Kind::Charter)));
                 Message::Push(Push { hops: 0, entries, reports: Vec::new() })
             }
             // The last write of this node may have been that it leaves.
@@ -106,16 +113,21 @@ impl Cluster {
         self.gossip(|gossip, replica| gossip.receive(replica, from, heard));
     }
 
-    /// Sends a node the removals that are known here, as far as they fit into one message.
+    /// Sends a node the removals that are known here, as far as they fit into one message; into several if it was a
+    /// manager, which may have revoked others.
     pub(crate) fn tell_removals(&mut self, to: NodeId) {
-        let mut room = self.config.batch_bytes;
-        let entries = self.intent.removals(&to).take_while(|entry| {
-            let fits = entry.weight() <= room;
-            room = room.saturating_sub(entry.weight());
-            fits
-        });
-        let push = Push { hops: 0, entries: entries.collect(), reports: Vec::new() };
-        self.outbox.send(to, &Message::Push(push));
+        let was_manager = self.intent.charter().revoked().any(|seat| [Some(to), Some(self.own)].contains(&seat.node()));
+        let mut removals = self.intent.removals(&to).peekable();
+        let mut left = if was_manager { TOLD_BYTES_MAX } else { self.config.batch_bytes };
+        while let Some(first) = removals.next().filter(|_| left > 0) {
+            let (mut used, mut entries) = (first.weight(), Vec::from([first]));
+            while let Some(entry) = removals.next_if(|entry| used + entry.weight() <= BATCH_BYTES_MAX.min(left)) {
+                used += entry.weight();
+                entries.push(entry);
+            }
+            left = left.saturating_sub(used.max(BATCH_BYTES_MAX));
+            self.outbox.send(to, &Message::Push(Push { hops: 0, entries, reports: Vec::new() }));
+        }
     }
 
     /// Takes back the removal of nodes that have returned since, as older releases let them: from the next format on

@@ -11,8 +11,8 @@ use crate::hash;
 use crate::id::{NodeId, RolloutId};
 use crate::intent::service::Service;
 use crate::intent::update::Ruling;
-use crate::membership::member::{Member, Role};
-use crate::plan::rollout;
+use crate::membership::member::Member;
+use crate::plan::{self, rollout};
 
 /// The managers that write the verdicts on open rollouts, and the changes for which they hold.
 #[derive(Debug, Default)]
@@ -27,6 +27,7 @@ struct VerdictChanges {
     specs: u64,
     verdicts: u64,
     members: u64,
+    trust: u64,
     running: u64,
     rollouts: u64,
 }
@@ -40,6 +41,7 @@ impl Cluster {
             specs: intent.spec_changes(),
             verdicts: intent.verdict_changes(),
             members: membership.plan_changes(),
+            trust: intent.trust_changes(),
             running: reports.running_changes(),
             rollouts: reports.rollout_changes(),
         };
@@ -48,7 +50,7 @@ impl Cluster {
             return false;
         }
         let before = core::mem::replace(&mut self.judges.changes, changes);
-        self.find_judges(before.members == changes.members);
+        self.find_judges((before.members, before.trust) == (changes.members, changes.trust));
         let rulings: Vec<Ruling> = self.intent.rolling().filter_map(|service| self.ruling(service)).collect();
         for ruling in &rulings {
             let entry = self.intent.write_ruling(self.now.wall_ms, ruling);
@@ -61,7 +63,7 @@ impl Cluster {
     /// case: while that one is up, this node need not count anything. `are_same` says that the members have not
     /// changed since the last call.
     fn find_judges(&mut self, are_same: bool) {
-        let may = |node: &NodeId| self.membership.members().get(node).is_some_and(may_judge);
+        let may = |node: &NodeId| self.membership.members().get(node).is_some_and(|member| self.is_acting(member));
         let rollouts = self.intent.rolling().filter(|_| may(&self.own)).filter_map(|service| Some(service.rollout?.id));
         let judges = rollouts.filter_map(|rollout| {
             let known = self
@@ -89,12 +91,13 @@ impl Cluster {
     /// Returns the manager that is to do what any could do: of those that are up, the first by a hash with `matter`.
     pub(crate) fn first_manager(&self, matter: u64) -> Option<NodeId> {
         let members = self.membership.members().values();
-        let managers = members.filter(|member| may_judge(member));
+        let managers = members.filter(|member| self.is_acting(member));
         let rank = |node: &NodeId| (hash::rank64("judge", &[&matter.to_be_bytes(), &node.0]), *node);
         managers.map(|member| member.id).min_by_key(rank)
     }
-}
 
-fn may_judge(member: &Member) -> bool {
-    member.state.is_up() && member.meta.role == Role::Manager
+    /// Returns `true` if a member is a manager that is up.
+    pub(crate) fn is_acting(&self, member: &Member) -> bool {
+        member.state.is_up() && plan::manages(&self.intent, member)
+    }
 }

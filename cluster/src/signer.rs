@@ -1,14 +1,16 @@
 //! Signer: proof of who wrote an entry, and of who is a manager.
 //!
-//! Input: bytes. Output: signatures, and whether one is valid. The core holds no keys: its caller hands in a
+//! Input: bytes. Output: signatures, and whether one is valid. The core computes no cipher: its caller hands in a
 //! [`Signer`]. That of the binary signs with ed25519, that of simulations and tests with [`HashSigner`]. See
 //! `docs/protocol.md#authority`.
 
+pub mod vault;
+
 use alloc::sync::Arc;
-use core::fmt::Debug;
 
 use serde::{Deserialize, Serialize};
 
+use self::vault::Vault;
 use crate::hash;
 use crate::id::NodeId;
 
@@ -32,6 +34,8 @@ pub enum AuthorProof {
     Managers(Signature),
     /// Signed with the author's own key: a worker may write only what concerns itself.
     Author(Signature),
+    /// Signed with the author's own key as a manager, in one of its terms: since format 5.
+    Manager(u32, Signature),
 }
 
 impl Default for AuthorProof {
@@ -41,12 +45,12 @@ impl Default for AuthorProof {
 }
 
 /// Signs for one node, and checks what others signed. The same bytes always get the same signature.
-pub trait Signer: Debug + Send + Sync {
+pub trait Signer: Vault {
     /// Returns `true` if this node holds the managers' key.
     fn is_manager(&self) -> bool;
 
-    /// Signs with the managers' key if this node holds it, or else with the node's own.
-    fn sign(&self, statement: &[u8]) -> Signature;
+    /// Signs with the key of `holder` if this node holds it, or else with the node's own.
+    fn sign(&self, holder: &KeyHolder, statement: &[u8]) -> Signature;
 
     /// Returns `true` if `holder` signed this statement.
     fn verify(&self, holder: &KeyHolder, statement: &[u8], signature: &Signature) -> bool;
@@ -86,9 +90,9 @@ impl Signer for HashSigner {
         *self == Self::Manager
     }
 
-    fn sign(&self, statement: &[u8]) -> Signature {
+    fn sign(&self, holder: &KeyHolder, statement: &[u8]) -> Signature {
         match self {
-            Self::Manager => hashed(&KeyHolder::Managers, statement),
+            Self::Manager => hashed(holder, statement),
             Self::Worker(node) => hashed(&KeyHolder::Node(*node), statement),
         }
     }
@@ -120,7 +124,7 @@ mod tests {
     #[test]
     fn a_hash_stands_for_its_signer_and_all_of_the_statement() {
         let (one, other) = (NodeId([1; 32]), NodeId([2; 32]));
-        let signature = HashSigner::Worker(one).sign(b"a statement");
+        let signature = HashSigner::Worker(one).sign(&KeyHolder::Managers, b"a statement");
         let holds = |holder, statement: &[u8]| HashSigner::Manager.verify(&holder, statement, &signature);
         assert!(holds(KeyHolder::Node(one), b"a statement"));
         assert!(!holds(KeyHolder::Node(other), b"a statement") && !holds(KeyHolder::Managers, b"a statement"));

@@ -33,9 +33,8 @@ use crate::config::Config;
 use crate::id::NodeId;
 use crate::intent::Intent;
 use crate::membership::Membership;
-use crate::membership::member::Role;
 use crate::outbox::Outbox;
-use crate::plan::{Plan, Planes};
+use crate::plan::{self, Plan, Planes};
 use crate::reports::{Head, Reports};
 use crate::seed::Stream;
 
@@ -51,6 +50,8 @@ pub(crate) struct Gossip {
     /// The members that this node catches up from after its start, and how often it has asked each.
     catching_up: BTreeMap<NodeId, u32>,
     hashed: Option<Hashed>,
+    /// The digest of intent at the last summary of any peer, and since when it has been that.
+    unchanged: Option<([u8; 32], Instant)>,
     /// Up to where this node's own report has been pushed.
     pushed: Head,
     /// When operators may be warned again of clocks that differ.
@@ -88,7 +89,7 @@ impl Replica<'_> {
 
     /// Returns `true` if a node is a manager, as far as is known here.
     fn is_manager(&self, node: &NodeId) -> bool {
-        self.membership.members().get(node).is_some_and(|member| member.meta.role == Role::Manager)
+        self.membership.members().get(node).is_some_and(|member| plan::manages(self.intent, member))
     }
 }
 
@@ -106,6 +107,7 @@ impl Gossip {
             acknowledged: Acknowledged::default(),
             catching_up: BTreeMap::new(),
             hashed: None,
+            unchanged: None,
             pushed: Head::default(),
             warn_after: now,
             collect_at: now,
@@ -115,6 +117,13 @@ impl Gossip {
     /// Returns the rounds of anti-entropy, with the last state of each peer.
     pub(crate) fn rounds(&self) -> &Rounds {
         &self.rounds
+    }
+
+    /// Opens rounds with some of these members.
+    pub(crate) fn ask(&mut self, members: &[NodeId]) {
+        if !members.is_empty() {
+            self.rounds.sync_with_some_of(members);
+        }
     }
 
     /// Returns `true` if this node has caught up, or given up waiting, and so acts.

@@ -62,6 +62,7 @@ impl Cluster {
 
     /// Takes in a message, whatever its bytes.
     pub(crate) fn receive(&mut self, from: NodeId, bytes: &[u8]) {
+        self.meet(from);
         match Message::decode(bytes) {
             Ok(None) => {}
             Ok(Some(_)) if from == self.own => self.outbox.dropped(from, "a peer claims to be this node"),
@@ -137,11 +138,13 @@ impl Cluster {
     /// Brings everything that follows from the planes up to date, and sends what changed.
     pub(crate) fn turn(&mut self) {
         for _ in 0..STEPS_MAX {
+            self.follow_cuts();
             self.follow_removals();
             self.drain_membership();
             let changed = self.follow_planes();
             self.drain_agent();
-            let raised = self.raise_verdicts(changed) | self.raise_format() | self.confirm_volumes();
+            let raised =
+                self.raise_verdicts(changed) | self.raise_format() | self.confirm_volumes() | self.keep_trust();
             if !changed && !raised {
                 break;
             }
@@ -222,6 +225,6 @@ impl Cluster {
 
     pub(crate) fn compute_views(&mut self) -> Views {
         self.viewed = self.now.mono;
-        compute::views(self.planes(), self.gossip.rounds(), self.now.mono, self.conflicts())
+        compute::views(self.planes(), self.gossip.rounds(), self.now, self.conflicts())
     }
 }

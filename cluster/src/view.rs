@@ -11,12 +11,14 @@ use alloc::vec::Vec;
 pub use self::services::Services;
 use crate::address::Block;
 use crate::id::{NodeId, ServiceId, TaskId};
+use crate::intent::charter::Signatory;
 use crate::intent::conflict::Conflict;
 use crate::intent::format::Upgrade;
 use crate::intent::job::SlotSet;
 use crate::intent::node::{NodeIntent, NodeTimes};
 use crate::intent::object::{DataKind, DataSpec, Encrypted, NetworkSpec, Objects};
 use crate::intent::service::container::{VolumeName, VolumeOptions};
+use crate::intent::trust::Trust;
 use crate::intent::update::Verdict;
 use crate::intent::verbatim::Settings;
 use crate::membership::member::{Member, MemberState, Role};
@@ -38,7 +40,7 @@ pub struct Views {
     pub settled: bool,
     /// Whether this node sees the majority of the members, without which it runs no task of a fenced service.
     pub majority: bool,
-    /// Every known member, this node included, in order of id.
+    /// Every known member, this node included, in order of id, each with the role that it has now.
     pub members: Vec<Member>,
     /// Each member's block of the overlay, this node's included.
     pub blocks: BTreeMap<NodeId, Block>,
@@ -99,6 +101,12 @@ pub struct Views {
     pub agreement: Agreement,
     /// Objects that were written concurrently, until somebody writes them again.
     pub conflicts: Vec<Conflict>,
+    /// What operators wrote on managers after others had revoked these, in the last three days. It does not count.
+    pub set_aside: Vec<Conflict>,
+    /// The root, the certificates of nodes, and the tokens.
+    pub trust: Arc<Trust>,
+    /// Who was a manager and is none, or is one anew.
+    pub revoked: BTreeSet<Signatory>,
     /// How far an upgrade has come.
     pub upgrade: Upgrade,
 }

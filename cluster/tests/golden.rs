@@ -11,10 +11,12 @@ use shoal_cluster::clock::Stamp;
 use shoal_cluster::crdt::{Actor, Context, Dot, Version};
 use shoal_cluster::id::{RolloutDirection, RolloutId};
 use shoal_cluster::intent::Entry;
+use shoal_cluster::intent::charter::{Act, Signatory};
 use shoal_cluster::intent::constraint::{Constraint, Spread};
 use shoal_cluster::intent::history::{Ended, Kept};
 use shoal_cluster::intent::job::{Completions, SlotSet};
 use shoal_cluster::intent::key::Key;
+use shoal_cluster::intent::keyring::{Content, Handed, Purpose, Wrapped};
 use shoal_cluster::intent::name::Name;
 use shoal_cluster::intent::node::{Availability, NodeIntent, NodeSpec};
 use shoal_cluster::intent::object::{DataKind, DataSpec, NetworkSpec, Object, ObjectName, Part};
@@ -26,6 +28,7 @@ use shoal_cluster::intent::service::file::FileMount;
 use shoal_cluster::intent::service::health::{HealthCheck, HealthTest};
 use shoal_cluster::intent::service::network::{Attachment, Endpoint, EndpointMode, Port, Protocol, PublishMode};
 use shoal_cluster::intent::service::{ImageRef, PlacementSpec, Reserved, Service, ServiceSpec, TaskSpec};
+use shoal_cluster::intent::trust::{Certificate, Item as Shared, Root, Shown, Token};
 use shoal_cluster::intent::update::{FailureAction, Rollout, Ruling, UpdateConfig, UpdateOrder, Verdict};
 use shoal_cluster::intent::verbatim::{Settings, Verbatim};
 use shoal_cluster::membership::MembershipMessage;
@@ -159,6 +162,7 @@ impl IntoService for ServiceSpec {
                 spec: ServiceSpec::new(Name::new("Web").unwrap(), 1, self.task.clone()),
             }],
             ports_ms: BTreeMap::new(),
+            contents: BTreeMap::new(),
             spec: self,
         }
     }
@@ -281,7 +285,7 @@ fn ruling() -> Ruling {
 }
 
 fn vectors() -> Vec<(&'static str, Vec<u8>)> {
-    [messages(), records_and_values()].concat()
+    [messages(), records_and_values(), of_format_5()].concat()
 }
 
 fn messages() -> Vec<(&'static str, Vec<u8>)> {
@@ -367,6 +371,37 @@ fn records_and_values() -> Vec<(&'static str, Vec<u8>)> {
         ("settings", grown::encode(&Settings { version: 2, index: 0, updated_ms: 300, verbatim: verbatim() })),
         ("troubles", wire::encode(&vec![Trouble { text: "full".into(), blocks: [ServiceId([7; 16])].into() }])),
         ("share", grown::encode(&VolumeOptions { kind: "nfs".into(), device: ":/a".into(), options: "ro".into() })),
+    ]
+}
+
+fn of_format_5() -> Vec<(&'static str, Vec<u8>)> {
+    let (node, id, mark) = (NodeId([0x11; 32]), ObjectId([0x55; 16]), ObjectId([0x66; 16]));
+    let (seat, key) = (Signatory::Seat { node, term: 300 }, Wrapped { ring: id, encrypted: vec![0xaa, 0xbb] });
+    let mut signed = entry();
+    signed.version.proof = AuthorProof::Manager(300, [0x44; 64].into());
+    let revoke = Act::Revoke { of: seat, for_good: true, acts: vec![id], pages: vec![mark] };
+    let root = Root { generation: 1, certificate: vec![0x30], key: key.clone(), earlier: vec![vec![0x31]] };
+    let token = Token { manager: true, generation: 1, id, secret: Some(key.clone()), until_ms: Some(7), uses: Some(2) };
+    let items = [Shared::Request, Shared::Unlock, Shared::DataKey].map(|item| item(key.clone()));
+    let certificate =
+        Certificate { node, root: id, manager: true, issued_ms: 7, until_ms: 300, token: Some(mark), leaf: vec![0x30] };
+    let handed = |purpose, sealed| grown::encode(&Handed { node, purpose, sealed });
+    vec![
+        ("record of a seat", Record::Entry(signed).encode()),
+        ("value revocation", grown::encode(&revoke)),
+        ("value grant", grown::encode(&Act::Grant { node, term: 300 })),
+        ("value page", grown::encode(&Act::Page(vec![mark]))),
+        ("value close", grown::encode(&Act::Close(vec![Signatory::Shared, seat]))),
+        ("value root", grown::encode(&Shared::Root(root))),
+        ("value token", grown::encode(&Shared::Token(token))),
+        ("value lifetime", grown::encode(&Shared::Lifetime(300))),
+        ("value wrapped keys", wire::encode(&items)),
+        ("value certificate", grown::encode(&certificate)),
+        ("value shown", grown::encode(&Shown(id))),
+        ("value ring", handed(Purpose::Ring(mark), Some(vec![0xaa]))),
+        ("value key taken back", handed(Purpose::Content(mark), None)),
+        ("value content", grown::encode(&Content { revision: 1, parts: mark, ring: id, was_shared: true })),
+        ("value service of format 5", grown::encode(&Service { contents: [(id, 2)].into(), ..service() })),
     ]
 }
 

@@ -58,6 +58,7 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
     let part: (Key, Part) = wire::decode(&value("part")).unwrap();
     let volume: (Key, NodeId) = wire::decode(&value("volume claim")).unwrap();
     let completions: (Key, Completions) = wire::decode(&value("completions")).unwrap();
+    let id = shoal_cluster::ObjectId([0x55; 16]);
     let object = |kind, name| Key::object(kind, &ObjectName::new(name).unwrap());
     vec![
         (object(Kind::Network, "back"), value("network")),
@@ -77,6 +78,14 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (object(Kind::Network, "back"), value("network of format 4")),
         (Key::settings(), value("settings")),
         (Key { kind: Kind::Share.number(), name: "films".to_owned() }, value("share")),
+        (Key::service(&web), value("value service of format 5")),
+        (Key::of(Kind::Charter, id), value("value revocation")),
+        (Key::of(Kind::Trust, "root"), value("value root")),
+        (Key::of(Kind::Trust, "token.manager"), value("value token")),
+        (Key::of(Kind::Certificate, node), value("value certificate")),
+        (Key::of(Kind::Shown, node), value("value shown")),
+        (Key::handed(&id, &node), value("value ring")),
+        (Key::of(Kind::Content, id), value("value content")),
     ]
 }
 
@@ -100,7 +109,8 @@ fn golden_messages() -> Vec<Vec<u8>> {
         "troubles",
         "share",
     ];
-    let messages = golden().into_iter().filter(|(name, _)| !name.starts_with("record") && !values.contains(name));
+    let is_other = |name: &&str| name.starts_with("record") || name.starts_with("value") || values.contains(name);
+    let messages = golden().into_iter().filter(|(name, _)| !is_other(name));
     messages.map(|(_, bytes)| bytes).collect()
 }
 

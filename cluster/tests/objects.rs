@@ -16,8 +16,10 @@ use shoal_cluster::intent::service::network::Attachment;
 use shoal_cluster::intent::update::Verdict;
 use shoal_cluster::limits::{ENCRYPTION_BYTES_MAX, LABELS_BYTES_MAX, SECRET_BYTES_MAX};
 use shoal_cluster::name::Name;
+use shoal_cluster::signer::HashSigner;
+use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, CommandError, NewObject, ObjectId};
-use support::{World, spec};
+use support::{World, node_id, spec};
 
 fn name(text: &str) -> ObjectName {
     ObjectName::new(text).unwrap()
@@ -28,7 +30,7 @@ fn new(number: u8, called: &str) -> NewObject {
 }
 
 fn secret(number: u8, called: &str, encrypted: Vec<u8>) -> Command {
-    Command::CreateData { kind: DataKind::Secret, new: new(number, called), bytes: 5, encrypted }
+    Command::CreateData { kind: DataKind::Secret, new: new(number, called), plain: Plain(encrypted) }
 }
 
 fn network(number: u8, called: &str) -> Command {
@@ -55,7 +57,11 @@ fn settled() -> World {
 #[test]
 fn what_is_made_on_one_node_is_on_all_and_used_by_all() {
     let mut world = settled();
-    let encrypted: Vec<u8> = (0..SECRET_BYTES_MAX + ENCRYPTION_BYTES_MAX).map(|at| (at % 251) as u8).collect();
+    let bytes: Vec<u8> = (0..SECRET_BYTES_MAX).map(|at| (at % 251) as u8).collect();
+    let has_them = |world: &mut World, node| {
+        let opened = world.views(node).encrypted.open(&ObjectId([7; 16]), &node_id(node), &HashSigner::Manager);
+        opened.is_some_and(|opened| opened.0 == bytes)
+    };
     assert!(matches!(
         world.apply(0, Command::CreateService(using(7))),
         Err(CommandError::NoSuchObject { what: "network", .. })
@@ -64,10 +70,8 @@ fn what_is_made_on_one_node_is_on_all_and_used_by_all() {
     world.run_until("the network is known", |world| !world.views(0).networks.is_empty());
     let refused = world.apply(0, Command::CreateService(using(7))).unwrap_err();
     assert_eq!(refused, CommandError::NoSuchObject { what: "secret", name: "key".into() });
-    world.apply(1, secret(7, "key", encrypted.clone())).unwrap();
-    world.run_until("all have its bytes", |world| {
-        (0..3).all(|node| world.views(node).encrypted.get(&ObjectId([7; 16])).as_ref() == Some(&encrypted))
-    });
+    world.apply(1, secret(7, "key", bytes.clone())).unwrap();
+    world.run_until("all have its bytes", |world| (0..3).all(|node| has_them(world, node)));
     world.apply(0, Command::CreateService(using(7))).unwrap();
     world.run_until("names say which networks", |world| {
         let on = |world: &mut World, node| world.views(node).names.networks.get("web").cloned();
@@ -77,7 +81,7 @@ fn what_is_made_on_one_node_is_on_all_and_used_by_all() {
     // A restarted node has them from its disk.
     world.crash(2);
     world.start(2);
-    assert_eq!(world.views(2).encrypted.get(&ObjectId([7; 16])), Some(encrypted));
+    assert!(has_them(&mut world, 2));
 }
 
 #[test]

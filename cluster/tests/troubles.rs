@@ -63,7 +63,9 @@ fn what_runs_on_such_a_node_runs_on_while_no_other_has_room() {
     web.placement.replicas_per_node_max = 1;
     let web = create(&mut world, web);
     runs(&mut world, [1, 1, 1]);
-    world.input(1, blocked(web));
+    // The last slot is the one that waits.
+    let (_, last) = world.views(0).assignments.slots(&web).last().unwrap();
+    world.input((0..3).find(|number| node_id(*number) == last).unwrap(), blocked(web));
     world.run(Duration::from_secs(10));
     assert_eq!(world.views(0).assignments.slots(&web).count(), 2);
     runs(&mut world, [1, 1, 1]);

@@ -10,6 +10,7 @@ mod attach;
 mod attachments;
 mod attempts;
 mod body;
+pub mod ca;
 mod conflicts;
 mod connections;
 mod containers;
@@ -24,6 +25,7 @@ mod exec;
 mod filters;
 mod images;
 mod jobs;
+mod lock;
 pub mod logs;
 mod lookup;
 mod networks;
@@ -44,6 +46,7 @@ mod system;
 mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
+mod tokens;
 mod troubles;
 mod unsupported;
 mod virtual_addresses;
@@ -57,9 +60,12 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use futures::future::BoxFuture;
+use shoal_cluster::intent::keyring::Wrapped;
 use shoal_cluster::intent::name::Name;
 use shoal_cluster::membership::member::Role;
-use shoal_cluster::{Command, CommandError, NodeId, Views};
+use shoal_cluster::signer::Signer;
+use shoal_cluster::signer::vault::Plain;
+use shoal_cluster::{Command, CommandError, NodeId, TrustCommand, Views};
 use shoal_images::progress::Progress;
 use shoal_images::registry::Login;
 use shoal_images::{Digest, ImageStore, Reference};
@@ -68,7 +74,6 @@ use tokio::sync::{Notify, mpsc, watch};
 use crate::commands::{self, Applied, ApplyError, CommandRequest};
 use crate::copies::Copies;
 use crate::executor::health::HealthStates;
-use crate::identity::DataKey;
 use crate::ports::Ports;
 use crate::tasks::TaskRouter;
 use crate::volumes::Volumes;
@@ -77,6 +82,7 @@ use error::ApiError;
 pub use engine::{Endpoints, Enter, Standing};
 pub use events::{Events, watch as watch_events};
 pub use exec::Instances as Execs;
+pub use lock::Unlock;
 pub use server::Server;
 pub use socket::{ApiSocket, SocketError};
 pub use spec::{accept_outline, check_alone, of_models};
@@ -166,12 +172,10 @@ pub struct NodeInfo {
     pub id: NodeId,
     /// Its name.
     pub name: Name,
-    /// What its certificate lets it do.
-    pub role: Role,
-    /// Fingerprint of the shoal's CA.
+    /// Fingerprint of the shoal's first root.
     pub shoal: [u8; 32],
-    /// The CA's certificate in PEM.
-    pub ca_pem: String,
+    /// The certificate of that root, in DER.
+    pub first_root: Vec<u8>,
     /// Where its data is.
     pub data_dir: PathBuf,
     /// Where others reach it for gossip and admission, as `host:port`.
@@ -182,10 +186,12 @@ pub struct NodeInfo {
     pub founded_ms: u64,
     /// When it was started, in milliseconds since the Unix epoch.
     pub started_ms: u64,
-    /// The tokens that admit others, if this node may admit.
+    /// The tokens that admit others before format 5, if this node has them.
     pub tokens: Tokens,
-    /// Encrypts secrets and configs.
-    pub data_key: DataKey,
+    /// Opens configs, and what managers share.
+    pub vault: Arc<dyn Signer>,
+    /// Tells which members were read slowly of late.
+    pub throttled: Box<dyn Fn() -> Vec<NodeId> + Send + Sync>,
     /// Reads the counters of what it has sent and received.
     pub traffic: Box<dyn Fn() -> status::TrafficTotals + Send + Sync>,
 }
@@ -210,14 +216,35 @@ impl NodeHandle {
         self.views.borrow().removed.contains_key(&self.about.id)
     }
 
-    /// Returns `true` if this node is in no shoal yet.
+    /// Returns `true` if this node is in no shoal yet, or cannot tell since it is locked.
     fn waits(&self) -> bool {
-        matches!(self.standing, Standing::Waits(_))
+        !matches!(self.standing, Standing::Member(_))
+    }
+
+    /// Returns `true` if this node waits for the key that unlocks it.
+    fn is_locked(&self) -> bool {
+        matches!(self.standing, Standing::Locked(_))
+    }
+
+    /// Returns what this node may do now.
+    pub fn role(&self) -> Role {
+        let own = self.views.borrow().member(&self.about.id).map(|own| own.meta.role);
+        own.filter(|_| !self.waits()).unwrap_or(Role::Worker)
+    }
+
+    /// Returns what managers share, if this node has its key.
+    fn unwrap(&self, views: &Views, wrapped: &Wrapped) -> Option<Plain> {
+        views.encrypted.unwrap(wrapped, &self.about.id, &*self.about.vault)
+    }
+
+    /// Changes who is trusted.
+    pub async fn trust(&self, command: TrustCommand) -> Result<Applied, ApplyError> {
+        self.apply(Command::Trust(command)).await
     }
 
     /// Refuses on a worker.
     fn check_manager(&self) -> Result<(), ApiError> {
-        match self.about.role {
+        match self.role() {
             Role::Manager => Ok(()),
             Role::Worker => Err(ApplyError::from(CommandError::NotManager).into()),
         }

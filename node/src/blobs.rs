@@ -31,6 +31,8 @@ use crate::transport::{Transport, serve_streams};
 const DIGEST_BYTES_MAX: usize = 255;
 /// Blobs served at a time.
 const SERVES_MAX: usize = 16;
+/// Of those, for one peer.
+const SERVES_EACH_MAX: usize = 12;
 /// Requests that wait for one of those; more are turned away.
 const WAITING_MAX: usize = 64;
 /// Bytes read from disk at a time.
@@ -190,7 +192,7 @@ impl Transport {
     /// Serves blobs to peers until the transport ends.
     pub fn serve_blobs(&self, source: Arc<dyn BlobSource>) {
         let streams = self.accept_blob_streams(WAITING_MAX);
-        tokio::spawn(serve_streams(streams, SERVES_MAX, WAITING_MAX, move |_, stream, has_slot| {
+        tokio::spawn(serve_streams(streams, (SERVES_MAX, SERVES_EACH_MAX), WAITING_MAX, move |_, stream, has_slot| {
             serve(stream, Arc::clone(&source), has_slot)
         }));
     }
@@ -228,7 +230,7 @@ async fn serve(mut stream: Stream, source: Arc<dyn BlobSource>, has_slot: bool) 
     }
 }
 
-async fn read_request(stream: &mut Stream) -> io::Result<(String, u64)> {
+async fn read_request(stream: &mut (impl futures::AsyncRead + Unpin)) -> io::Result<(String, u64)> {
     let mut length = [0; 2];
     stream.read_exact(&mut length).await?;
     let length = usize::from(u16::from_be_bytes(length));
@@ -272,4 +274,19 @@ async fn copy(mut served: ServedBlob, mut offset: u64, stream: &mut Stream) -> i
         offset += read as u64;
     }
     timeout(STEP_TIMEOUT, stream.close()).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn harmed_requests_are_bounded_or_errors() {
+        let read = |mut bytes: &[u8]| futures::executor::block_on(read_request(&mut bytes)).ok();
+        let good = b"\0\x09sha256:00\0\0\0\0\0\0\0\x07";
+        assert_eq!(read(good), Some(("sha256:00".to_owned(), 7)));
+        for bytes in crate::harm::harmed(good) {
+            assert!(read(&bytes).is_none_or(|(digest, _)| digest.len() + 10 <= bytes.len()), "{bytes:?}");
+        }
+    }
 }

@@ -3,6 +3,7 @@
 //! `shoal up`, `shoal demo`, `shoal simulate` and `shoal stack config` run here and now; all other commands speak to a
 //! node's API over its socket, as Docker's client does, so they work on any node and see what every other client sees.
 
+mod ca;
 mod conflicts;
 mod data;
 mod doctor;
@@ -13,6 +14,7 @@ mod format;
 mod image;
 mod input;
 mod join_token;
+mod lock;
 mod login;
 mod logs;
 pub mod manual;
@@ -124,13 +126,13 @@ pub enum ClientCommand {
     /// Create, list, inspect and remove networks.
     #[command(subcommand)]
     Network(network::NetworkCommand),
-    /// Create, list, inspect and remove secrets: files for tasks whose contents are never shown.
+    /// Create, list, update and remove secrets: files for tasks whose contents are never shown.
     #[command(subcommand)]
     Secret(data::DataCommand),
-    /// Create, list, inspect and remove configs: files for tasks.
+    /// Create, list, update and remove configs: files for tasks.
     #[command(subcommand)]
     Config(data::DataCommand),
-    /// List, inspect and update nodes.
+    /// List, update, promote, demote and remove nodes.
     #[command(subcommand)]
     Node(node::NodeCommand),
     /// Show whether all nodes agree, and which are behind.
@@ -161,6 +163,15 @@ pub enum ClientCommand {
     },
     /// Print the command with which another node joins.
     JoinToken(join_token::JoinTokenArgs),
+    /// Show and rotate the root of the certificates.
+    #[command(subcommand)]
+    Ca(ca::CaCommand),
+    /// Change how long certificates are valid, and whether managers are locked.
+    Update(lock::UpdateArgs),
+    /// Unlock this manager with the key, which is asked for or read from standard input.
+    Unlock,
+    /// Print the key that unlocks managers.
+    UnlockKey(lock::UnlockKeyArgs),
 }
 
 impl Cli {
@@ -221,6 +232,10 @@ async fn carry_out(command: ClientCommand, socket: &Path) -> anyhow::Result<Exit
         ClientCommand::Login(args) => login::run(args, &client, &mut output).await,
         ClientCommand::Leave { force } => node::leave(force, &client, &mut output).await,
         ClientCommand::JoinToken(args) => join_token::run(&args, &client, &mut output).await,
+        ClientCommand::Ca(command) => ca::run(command, &client, &mut output).await,
+        ClientCommand::Update(args) => lock::update(&args, &client, &mut output).await,
+        ClientCommand::Unlock => lock::unlock(&client).await,
+        ClientCommand::UnlockKey(args) => lock::key(&args, &client, &mut output).await,
         ClientCommand::Version { .. } => Ok(ExitCode::SUCCESS),
     }
 }

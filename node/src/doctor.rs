@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, UdpSocket};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use shoal_overlay::{MTU, Overlay, ping};
 use tokio::sync::watch;
 
 use crate::executor::Executor;
+use crate::host;
 
 /// How a finding begins that names the nodes without a tunnel.
 pub const NO_TUNNEL: &str = "no tunnel to";
@@ -55,7 +57,8 @@ impl Doctor {
         let narrow = self.named(to_long.difference(&to_short).map(|one| nodes[one])).map(|nodes| {
             format!("only short packets get to {nodes} and back: the path must take 1200 bytes of UDP payload")
         });
-        Ok(self.findings(missed).into_iter().chain(mute).chain(narrow).collect())
+        let confined = [host::selinux_advice, host::apparmor_advice].map(|advice| advice(Path::new("/")));
+        Ok(self.findings(missed).into_iter().chain(mute).chain(narrow).chain(confined.into_iter().flatten()).collect())
     }
 
     fn findings(&self, without_tunnel: impl IntoIterator<Item = NodeId>) -> Vec<String> {

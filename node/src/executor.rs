@@ -21,6 +21,7 @@ use std::time::Duration;
 use oci_spec::image::ImageConfiguration;
 use shoal_cluster::io::DRAIN;
 use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::signer::Signer;
 use shoal_cluster::{NodeId, TaskCommand, TaskEvent, TaskId, TaskOrder, Views};
 use shoal_containers::{ContainerState, ContainerStatus, FailureKind, Runtime, RuntimeError, StartError};
 use shoal_dns::DnsServer;
@@ -36,7 +37,6 @@ pub use self::labels::{DEVICES, USERNS};
 pub use self::options::{check, host_paths, is_docker_socket};
 use self::retry::retry;
 use crate::error_chain::chain;
-use crate::identity::DataKey;
 use crate::images::Images;
 use crate::volumes::Volumes;
 
@@ -69,7 +69,7 @@ pub struct Executor {
     /// What is known of the tasks' health.
     pub health: Arc<HealthStates>,
     /// Opens secrets and configs.
-    pub data_key: DataKey,
+    pub vault: Arc<dyn Signer>,
     /// The file that tells the tasks of fenced services that this daemon lives.
     pub lease: PathBuf,
     /// Where secrets and configs are mounted from.
@@ -146,7 +146,6 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
 /// Finds the containers that outlived the node's last run: those that still run go on, the exits of
 /// those that ended meanwhile are reported, and the others are removed.
 async fn recover(executor: &Arc<Executor>) -> BTreeMap<TaskId, CancellationToken> {
-    files::clean(&executor.files);
     let (mut stops, mut asked_to_end) = (BTreeMap::new(), BTreeSet::new());
     let mut orders = Vec::new();
     for container in executor.runtime.list() {
@@ -170,6 +169,10 @@ async fn recover(executor: &Arc<Executor>) -> BTreeMap<TaskId, CancellationToken
     let ids: Vec<TaskId> = orders.iter().map(|(order, _)| order.id).collect();
     executor.volumes.retain_of_tasks(&ids);
     executor.health.retain(&ids);
+    files::clean(
+        &executor.files,
+        &orders.iter().filter(|(_, pid)| pid.is_some()).map(|(order, _)| order).collect::<Vec<_>>(),
+    );
     let keep: BTreeSet<String> = orders.iter().map(|(order, _)| order.id.to_string()).collect();
     if let Err(error) = executor.overlay.retain(keep).await {
         tracing::warn!(error = chain(&error), "cannot remove the links of old tasks");
@@ -312,6 +315,7 @@ async fn remove(executor: &Executor, id: TaskId) -> Result<(), RuntimeError> {
     }
     executor.runtime.remove(&key).await?;
     executor.health.forget(&id);
+    files::release(executor, &id);
     let volumes = Arc::clone(&executor.volumes);
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || volumes.remove_of_task(&id)).await {
         tracing::warn!(task = key, error = chain(&error), "cannot remove a task's own volumes");

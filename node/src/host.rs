@@ -139,6 +139,41 @@ fn domains_in(resolv_conf: &str) -> Vec<String> {
     domains.filter(|domain| *domain != ".").map(str::to_owned).collect()
 }
 
+/// Keeps the memory of this process, with its keys and secrets, out of core files.
+pub fn keep_out_of_core_files() -> std::io::Result<()> {
+    const SYS_PTRACE: u64 = 1 << 19;
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let held = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("CapEff:")?.trim(), 16).ok());
+    match held.is_some_and(|held| held & SYS_PTRACE != 0) {
+        true => Ok(nix::sys::prctl::set_dumpable(false)?),
+        // Shims could not find its program then. This is inherited: core files of tasks have no memory either.
+        false => std::fs::write("/proc/self/coredump_filter", "0"),
+    }
+}
+
+/// Says what to do on a host whose SELinux would keep tasks from their files.
+pub fn selinux_advice(root: &std::path::Path) -> Option<String> {
+    let read = |path| std::fs::read_to_string(root.join(path)).unwrap_or_default();
+    let domain = read("proc/self/attr/current").split(':').nth(2).map(str::to_owned)?;
+    let is_confined = read("sys/fs/selinux/enforce").trim() == "1" && !domain.starts_with("unconfined_");
+    is_confined.then(|| {
+        format!(
+            "SELinux confines shoal to {domain}, and its tasks with it: install the binary as /usr/bin/shoal and run \
+             `restorecon /usr/bin/shoal`, so that it runs as unconfined_service_t"
+        )
+    })
+}
+
+/// Says what to do on a host whose AppArmor confines this process.
+pub fn apparmor_advice(root: &std::path::Path) -> Option<String> {
+    let label = std::fs::read_to_string(root.join("proc/self/attr/apparmor/current")).ok()?;
+    let profile = label.trim().strip_suffix(" (enforce)")?;
+    Some(format!(
+        "AppArmor confines shoal by the profile {profile}, which must let it mount and make namespaces: start it outside \
+         that profile, or run `aa-complain {profile}`"
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -153,5 +188,24 @@ mod tests {
         allow_open_files().unwrap();
         let limit = getrlimit(Resource::Nofile);
         assert_eq!(limit.current, limit.maximum);
+    }
+
+    #[test]
+    fn only_security_modules_that_confine_this_process_are_named() {
+        let root = tempfile::tempdir().unwrap();
+        let advice = |files: &[(&str, &str)]| {
+            for (path, text) in files {
+                std::fs::create_dir_all(root.path().join(path).parent().unwrap()).unwrap();
+                std::fs::write(root.path().join(path), text).unwrap();
+            }
+            selinux_advice(root.path()).or(apparmor_advice(root.path())).unwrap_or_default()
+        };
+        let (label, profile) = ("proc/self/attr/current", "proc/self/attr/apparmor/current");
+        assert_eq!(advice(&[(profile, "unconfined\n"), (label, "system_u:system_r:init_t:s0")]), "");
+        assert!(advice(&[("sys/fs/selinux/enforce", "1")]).contains("confines shoal to init_t"));
+        assert_eq!(advice(&[(label, "system_u:system_r:unconfined_service_t:s0")]), "");
+        assert!(
+            advice(&[(profile, "lxc-container-default (enforce)\n")]).contains("aa-complain lxc-container-default")
+        );
     }
 }

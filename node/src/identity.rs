@@ -5,9 +5,13 @@
 
 pub mod admission;
 pub mod authority;
-mod data_key;
+mod cipher;
+mod credentials;
 mod files;
+pub mod follow;
 mod key;
+pub mod locked;
+pub mod root;
 mod signer;
 mod tls;
 mod token;
@@ -15,17 +19,20 @@ mod token;
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rcgen::{DistinguishedName, DnType, KeyPair};
 use rustls::pki_types::CertificateDer;
 use shoal_cluster::address::Pool;
 use shoal_cluster::id::NodeId;
-use shoal_cluster::membership::member;
+use shoal_cluster::signer::vault::SecretKey;
+
+use self::credentials::Credentials;
+use crate::random::random;
 
 pub use authority::{Role, SERVER_NAME, fingerprint, node_id_of};
-pub use data_key::DataKey;
 pub use key::{NodeKey, node_id_of_peer, peer_id_of};
-pub use tls::{ADMIT_ALPN, GOSSIP_ALPN, provider, server_name};
+pub use tls::{ADMIT_ALPN, GOSSIP_ALPN, UNLOCK_ALPN, provider, server_name};
 pub use token::{Secret, Token};
 
 /// Why there is no usable identity. Nothing on disk was changed.
@@ -91,12 +98,9 @@ pub enum IdentityError {
         /// What is wrong with it.
         what: &'static str,
     },
-    /// The node's certificate has run out.
-    #[error("the certificate of this node in {} has expired; move the folder `identity` and the state away and join again", path.display())]
-    Expired {
-        /// The file.
-        path: PathBuf,
-    },
+    /// The node's keys are encrypted.
+    #[error("the keys of this manager are locked")]
+    Locked,
     /// The node does not hold the CA's key.
     #[error("this node cannot admit others: it does not hold the key of the CA; ask a manager")]
     NoAuthority,
@@ -109,21 +113,22 @@ pub enum IdentityError {
     /// TLS refuses the certificate or key.
     #[error("tls: {0}")]
     Tls(#[from] rustls::Error),
-    /// TLS cannot verify others with our CA.
-    #[error("tls verifier: {0}")]
-    Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 
-/// A node's identity in one shoal. Every manager holds the CA's key, so there is no founder to lose.
+/// A node's identity in one shoal.
 pub struct Identity {
     name: String,
     key: NodeKey,
-    leaf: CertificateDer<'static>,
+    /// The first root, which names the shoal.
     ca: CertificateDer<'static>,
+    /// Those that came after it and issued a certificate of this node.
+    roots: Vec<CertificateDer<'static>>,
+    credentials: Arc<Credentials>,
+    contacts: Contacts,
+    /// What the founder makes, and nodes are given that join before format 5.
     authority: Option<KeyPair>,
     secrets: Option<Secrets>,
-    contacts: Contacts,
-    data_key: DataKey,
+    data_key: Option<SecretKey>,
 }
 
 /// Members and where they listen, as they were when a node was admitted.
@@ -163,39 +168,16 @@ impl Identity {
     pub fn found(data: &Path, name: &str, pool: Pool) -> Result<Self, IdentityError> {
         let key = NodeKey::generate();
         let (ca, ca_key) = authority::found_root(pool)?;
-        let (_, leaf) = authority::issue_leaf(&ca, &ca_key, &key.signing_request()?, Role::Manager)?;
+        let leaf = authority::issue_leaf(&ca, &ca_key, authority::lasting(key.node_id(), Role::Manager))?;
         let secrets = Secrets { manager: Secret::generate(), worker: Secret::generate() };
-        let identity = Self {
-            name: name.to_owned(),
-            key,
-            leaf,
-            ca,
-            authority: Some(ca_key),
-            secrets: Some(secrets),
-            contacts: Contacts::new(),
-            data_key: DataKey::generate(),
-        };
-        files::save(data, &identity)?;
-        Ok(identity)
+        let authority = Some(Authority { ca_key: ca_key.serialize_der(), secrets });
+        let (data_key, members) = (Some(SecretKey(random())), Contacts::new());
+        Self::adopt(data, name, key, &admission::Admitted { leaf, ca, roots: Vec::new(), authority, data_key, members })
     }
 
     /// Keeps what an admission gave to this node in `<data>/identity/`, after checking that the parts fit together.
     pub fn adopt(data: &Path, name: &str, key: NodeKey, admitted: &admission::Admitted) -> Result<Self, IdentityError> {
-        let authority = match &admitted.authority {
-            Some(authority) => Some(files::read_ca_key(&authority.ca_key)?),
-            None => None,
-        };
-        let identity = Self {
-            name: name.to_owned(),
-            key,
-            leaf: admitted.leaf.clone(),
-            ca: admitted.ca.clone(),
-            authority,
-            secrets: admitted.authority.as_ref().map(|authority| authority.secrets),
-            contacts: admitted.members.clone(),
-            data_key: admitted.data_key.clone(),
-        };
-        files::check(&files::folder(data), &identity)?;
+        let identity = files::assemble(&files::folder(data), name, key, admitted)?;
         files::save(data, &identity)?;
         Ok(identity)
     }
@@ -210,12 +192,12 @@ impl Identity {
 
     /// Reads the identity in `<data>/identity/`; [`IdentityError::Missing`] says that there is none yet.
     pub fn load(data: &Path) -> Result<Self, IdentityError> {
-        files::load(data)
+        files::load(data, &files::read_secrets(&files::folder(data))?)
     }
 
     /// Refuses a token of another shoal than the one that the data directory belongs to.
     pub fn check_token(&self, data: &Path, token: &Token) -> Result<(), IdentityError> {
-        if token.fingerprint == self.ca_fingerprint() {
+        if self.roots.iter().chain([&self.ca]).any(|root| fingerprint(root) == token.fingerprint) {
             return Ok(());
         }
         let (ours, theirs) = (short(&self.ca_fingerprint()), short(&token.fingerprint));
@@ -232,12 +214,9 @@ impl Identity {
         &self.name
     }
 
-    /// Returns what the node's certificate lets it do.
-    pub fn role(&self) -> member::Role {
-        match authority::role_of(&self.leaf) {
-            Some(Role::Manager) => member::Role::Manager,
-            Some(Role::Worker) | None => member::Role::Worker,
-        }
+    /// Returns `true` if the node's certificate calls it a manager. Whether it is one, intent says.
+    pub fn is_called_manager(&self) -> bool {
+        authority::role_of(&self.leaf()) == Some(Role::Manager)
     }
 
     /// Returns the members that the admitter named. Kept with the identity, so that a node that is killed before its
@@ -246,12 +225,12 @@ impl Identity {
         &self.contacts
     }
 
-    /// Returns SHA-256 of the CA's certificate, which names the shoal.
+    /// Returns SHA-256 of the first root's certificate, which names the shoal.
     pub fn ca_fingerprint(&self) -> [u8; 32] {
         fingerprint(&self.ca)
     }
 
-    /// Returns the token that admits a node with this role, if this node is a manager.
+    /// Returns the token that admits a node with this role, before format 5, if this node has it.
     pub fn token(&self, role: Role) -> Option<Token> {
         let secrets = self.secrets?;
         let secret = match role {
@@ -272,7 +251,8 @@ impl Identity {
     /// Issues a leaf for the key in a signing request (PKCS#10 in DER, self-signed by that key).
     pub fn issue(&self, request: &[u8], role: Role) -> Result<(NodeId, CertificateDer<'static>), IdentityError> {
         let authority = self.authority.as_ref().ok_or(IdentityError::NoAuthority)?;
-        authority::issue_leaf(&self.ca, authority, request, role)
+        let node = authority::requester(request)?;
+        Ok((node, authority::issue_leaf(&self.ca, authority, authority::lasting(node, role))?))
     }
 
     /// Returns what a new manager must be given, if this node holds it.
@@ -281,22 +261,18 @@ impl Identity {
         Some(Authority { ca_key, secrets: self.secrets? })
     }
 
-    /// Returns the key that encrypts secrets and configs.
-    pub fn data_key(&self) -> &DataKey {
-        &self.data_key
-    }
-
     /// Returns the node's key.
     pub fn key(&self) -> &NodeKey {
         &self.key
     }
 
     /// Returns the node's certificate.
-    pub fn leaf(&self) -> &CertificateDer<'static> {
-        &self.leaf
+    pub fn leaf(&self) -> CertificateDer<'static> {
+        let [leaf, _] = self.credentials.chain();
+        leaf
     }
 
-    /// Returns the CA's certificate.
+    /// Returns the certificate of the first root.
     pub fn ca(&self) -> &CertificateDer<'static> {
         &self.ca
     }

@@ -69,6 +69,7 @@ fn main() -> ExitCode {
 
 fn run_node(args: up::UpArgs) -> anyhow::Result<ExitCode> {
     up::hide_token(&args)?;
+    host::keep_out_of_core_files()?;
     // Within the hard limit this is never refused.
     let _ = host::allow_open_files();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
@@ -82,3 +83,6 @@ fn run_node(args: up::UpArgs) -> anyhow::Result<ExitCode> {
     runtime.shutdown_background();
     done
 }
+
+#[cfg(test)]
+mod harm;

@@ -43,6 +43,7 @@ pub struct Targets {
 /// Runs until the views' sender is gone.
 pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
     let (mut listening, mut policies, mut ipv6) = (Vec::new(), Policies::default(), Ipv6Listeners::default());
+    let mut trusted = Arc::clone(&views.borrow());
     let mut in_force = targets.overlay.virtual_addresses();
     loop {
         let present = views.borrow_and_update().clone();
@@ -50,6 +51,8 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
         let known = in_force.borrow_and_update().clone();
         targets.dns.set_details(fronts::details(&present, &known));
         follow_members(&targets.transport, &targets.own, &present);
+        distrusted(&trusted, &present, &targets).into_iter().for_each(|node| targets.transport.close(node));
+        trusted = Arc::clone(&present);
         let addresses = present.members.iter().filter(|member| member.id != targets.own);
         targets.transport.set_addresses(addresses.map(|member| (member.id, vec![member.meta.gossip])).collect());
         let open = targets.ports.follow(&targets.own, &present);
@@ -68,6 +71,19 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
             () = tokio::time::sleep(if done { REAPPLY } else { RETRY }) => {}
         }
     }
+}
+
+/// Returns whose connections must end, with all that was asked on them: who is no manager any more, or has come in by
+/// a root that is trusted no longer. Those of removed nodes end once they are told.
+fn distrusted(before: &Views, now: &Views, targets: &Targets) -> Vec<NodeId> {
+    let revoked = now.revoked.difference(&before.revoked).filter_map(|seat| seat.node());
+    let has_ended = now
+        .trust
+        .root()
+        .is_some_and(|root| root.earlier.is_empty() && root.generation > 0 && Some(root) != before.trust.root());
+    let peers = has_ended.then(|| targets.transport.peers()).into_iter().flat_map(|peers| peers.into_keys());
+    let strangers = peers.filter(|peer| now.trust.certificate(peer).is_none());
+    revoked.chain(strangers).filter(|node| !now.removed.contains_key(node)).collect()
 }
 
 /// Tells the transport who is a member, and closes it to all who are out of the shoal.

@@ -35,6 +35,14 @@ const _: () = assert!(RECORD_BYTES_MAX + SNAPSHOT_FRAME_BYTES + 4 <= log::FRAME_
 /// Why the store cannot be used. Unless said otherwise, nothing on disk was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
+    /// Others may read the data directory.
+    #[error("{} may be read by others (mode {mode:o}), and holds this node's keys; run: chmod 700 {}", path.display(), path.display())]
+    Exposed {
+        /// The directory.
+        path: PathBuf,
+        /// Its mode.
+        mode: u32,
+    },
     /// The data directory cannot be made or opened.
     #[error("cannot use the data directory {}: {source}; choose another with --data-dir or fix its owner and mode", path.display())]
     Directory {

@@ -47,8 +47,17 @@ pub fn notify(event: &Event, core: &Cluster) {
             tracing::info!(name = name(node), %node, by = name(by), "node is out of the shoal for good");
         }
         Event::Removed(by) => tracing::error!(by = name(by), "{}", CommandError::Removed),
+        Event::Revoked(node) => tracing::info!(name = name(node), %node, "node is no manager any more"),
+        Event::SetAside(node) => tracing::warn!(
+            name = name(node),
+            %node,
+            "what that node wrote as a manager after it was demoted or removed does not count: see `shoal conflicts`"
+        ),
+        Event::RootRotated => {
+            tracing::info!("every node has a certificate by the new root; the old one is trusted no more")
+        }
         Event::Refuted(incarnation) => tracing::info!(incarnation, "refuted a suspicion against this node"),
-        Event::MessageDropped { from, reason } => tracing::warn!(%from, reason, "dropped a message"),
+        Event::MessageDropped { from, reason } => tracing::warn!(name = name(from), %from, reason, "dropped a message"),
         Event::ClockAhead { node, ahead_ms } => tracing::warn!(
             name = name(node),
             %node,

@@ -33,6 +33,17 @@ pub fn with_cause(text: &str, said: &str) -> String {
     text.lines().zip(1..).find_map(cause).unwrap_or_default() + said.trim_end()
 }
 
+/// Reads a file with certificates or a key.
+pub fn read_pem(path: &std::path::Path) -> anyhow::Result<String> {
+    use std::io::Read;
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(1 << 20).read_to_end(&mut bytes));
+    read.map_err(|error| anyhow::anyhow!("cannot read {}: {error}", path.display()))?;
+    decode(&bytes).map_err(|why| {
+        anyhow::anyhow!("{} {why}; `openssl x509 -inform DER -in FILE` makes PEM of DER", path.display())
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

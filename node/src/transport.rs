@@ -4,6 +4,7 @@
 //! came and went. Strangers are refused inside TLS; joiners are handed to admission, on the same port. Delivery is
 //! best effort: the core repairs what is lost. Membership is not decided here: a connection is only evidence.
 
+mod bounds;
 mod counted;
 mod door;
 mod event_loop;
@@ -14,6 +15,7 @@ mod message;
 mod peer_state;
 mod serve;
 mod streams;
+mod throttle;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -143,6 +145,7 @@ struct Shared {
     blobs: Mutex<StreamAcceptor>,
     tasks: Mutex<StreamAcceptor>,
     counters: Arc<Counters>,
+    bounds: bounds::Bounds,
     door: Arc<Door>,
     copies: Arc<Copies>,
     handshake: Arc<Handshake>,
@@ -202,6 +205,7 @@ impl Transport {
             blobs: Mutex::default(),
             tasks: Mutex::default(),
             counters,
+            bounds: bounds::Bounds::default(),
             door,
             copies,
             handshake: handshake.clone(),
@@ -282,7 +286,6 @@ impl Transport {
     }
 
     /// Closes all connections to a member. It may come back.
-    #[cfg(test)]
     pub fn close(&self, node: NodeId) {
         self.command(TransportCommand::Close(node));
     }
@@ -290,6 +293,12 @@ impl Transport {
     /// Returns who is connected, and where they listen.
     pub fn peers(&self) -> BTreeMap<NodeId, SocketAddr> {
         lock(&self.shared.peers).clone()
+    }
+
+    /// Returns who was read slowly in the last minute.
+    pub fn throttled(&self) -> Vec<NodeId> {
+        let (queues, now) = (lock(&self.shared.queues), std::time::Instant::now());
+        queues.iter().filter(|(_, queue)| lock(&queue.throttle).is_held(now)).map(|(node, _)| *node).collect()
     }
 
     /// Returns what has been carried since the start.

@@ -17,6 +17,7 @@ mod restart;
 mod seeds;
 mod stop;
 mod token;
+mod unlock;
 
 use std::sync::Arc;
 
@@ -24,12 +25,14 @@ use anyhow::Context;
 
 pub use self::args::UpArgs;
 use self::copy::RunsElsewhere;
+use self::enter::Entered;
 pub use self::enter::check_port;
 use self::names::LastNames;
 use self::node::{End, Node};
 pub use self::token::{hide as hide_token, to_join as token_to_join};
+use self::unlock::Waited;
 use crate::api::{self, ApiSocket, Server};
-use crate::identity::Identity;
+use crate::identity::{Identity, IdentityError};
 use crate::ports::Ports;
 use crate::store::DataDirectory;
 use crate::{executor, telemetry};
@@ -71,27 +74,57 @@ async fn run_node(args: &mut UpArgs) -> anyhow::Result<()> {
     let server = Server::start(socket.clone());
     let ran = async {
         let stores = (parts::open_images(directory.path()).await?, parts::open_runtime(args, directory.path()).await?);
-        let (identity, is_new, asked) = match enter::by_flags(args).await? {
-            Some((identity, is_new)) => (identity, is_new, None),
-            None => match engine::wait(args, &stores, &server).await? {
-                Some((identity, asked)) => (identity, false, Some(asked)),
+        let (identity, entered) = match enter::by_flags(args).await {
+            Ok(Some(found)) => found,
+            Ok(None) => match engine::wait(args, &stores, &server).await? {
+                Some((identity, asked)) => (identity, Entered::Asked(asked.into())),
                 None => return Ok(false),
             },
+            Err(error) if matches!(error.downcast_ref(), Some(IdentityError::Locked)) => {
+                match unlock::wait(args, &stores, &server).await? {
+                    Waited::Unlocked(identity, asked) => (*identity, Entered::Unlocked(asked)),
+                    waited => return Ok(matches!(waited, Waited::Left)),
+                }
+            }
+            Err(error) => return Err(error),
         };
         engine::recall(args);
-        let identity = Arc::new(identity);
+        let (identity, is_new) = (Arc::new(identity), matches!(entered, Entered::Founded(_)));
         let node = Node::start(args, &directory, Arc::clone(&identity), stores, (dns, ports, last)).await;
-        node.iter().for_each(|node| server.answer_for(node.handle.clone()));
-        if let Some(asked) = asked {
-            engine::answer(asked, node.as_ref().map(|node| &node.handle)).await;
-        }
-        let node = node?;
-        about::announce(args, &identity, &node.handle.about, is_new);
+        let node = finish_entering(node, &identity, entered, &server).await?;
+        about::announce(args, &identity, &node.handle, is_new);
         run_member(args, &directory, &node, &server).await
     };
     let has_left = ran.await;
     server.finish().await;
     if has_left? && args.engine { Err(engine::start_anew(&socket)) } else { Ok(()) }
+}
+
+/// Does the rest of what was asked, lets the API answer for the node, and tells whoever waits.
+async fn finish_entering(
+    node: anyhow::Result<Node>,
+    identity: &Identity,
+    mut entered: Entered,
+    server: &Server,
+) -> anyhow::Result<Node> {
+    if let Ok(Node { handle, .. }) = &node {
+        enter::await_keys(handle, identity).await;
+        if let Entered::Founded(wishes) = &mut entered {
+            for wish in wishes.drain(..) {
+                handle.trust(wish).await?;
+            }
+        }
+        server.answer_for(handle.clone());
+    }
+    match entered {
+        Entered::Asked(asked) => engine::answer(*asked, node.as_ref().map(|node| &node.handle)).await,
+        // Whoever asked may have gone.
+        Entered::Unlocked(Some(asked)) => {
+            drop(asked.answer.send(node.as_ref().map(drop).map_err(|error| format!("{error:#}"))))
+        }
+        Entered::Quietly | Entered::Founded(_) | Entered::Unlocked(None) => {}
+    }
+    node
 }
 
 /// Runs a member to its end. Returns `true` if it has left for good.

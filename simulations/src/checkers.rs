@@ -27,6 +27,7 @@ pub(crate) mod rollouts;
 mod room;
 pub(crate) mod survivor;
 mod tombstones;
+mod trust;
 pub(crate) mod upgraded;
 pub(crate) mod volumes;
 pub(crate) mod watch;
@@ -42,10 +43,11 @@ pub(crate) use tombstones::kept;
 type Checker = (&'static str, fn(&mut World) -> Result<(), String>);
 
 /// Every checker of a healed world, the cheap ones first.
-const ALL: [Checker; 17] = [
+const ALL: [Checker; 18] = [
     ("agreement", agreement::check),
     ("followed", followed::check),
     ("forged", forged::check),
+    ("trust", trust::check),
     ("relay", relay::check),
     ("objects", objects::check),
     ("rollouts", rollouts::check),

@@ -68,8 +68,25 @@ pub(crate) struct Node {
     pub(crate) lost_us: u64,
     /// The greatest incarnation that it may have sent.
     pub(crate) told: u64,
+    /// The certificate that it shows, where that matters.
+    pub(crate) leaf: Option<Leaf>,
     contacts: Contacts,
     meta: NodeMeta,
+}
+
+/// What TLS reads of a certificate.
+#[derive(Debug)]
+pub(crate) struct Leaf {
+    pub(crate) root: Vec<u8>,
+    pub(crate) until_ms: u64,
+}
+
+impl Leaf {
+    /// Returns a node's certificate by the present root, as this core knows it.
+    pub(crate) fn of(core: &Cluster, node: &NodeId) -> Option<Self> {
+        let (root, own) = core.intent().trust().root().zip(core.intent().trust().certificate(node))?;
+        (own.root == root.id()).then(|| Self { root: root.certificate.clone(), until_ms: own.until_ms })
+    }
 }
 
 /// Why a daemon does not start.
@@ -86,7 +103,9 @@ impl Node {
     pub(crate) fn new(index: usize, options: &Options, disk: Disk) -> Self {
         let rival = index.checked_sub(1).and_then(|place| rivals().get(place)).filter(|_| options.same_blocks);
         let contacts = if index == 0 { Vec::new() } else { vec![(node_id(0), meta(0).gossip)] };
-        let role = if index < options.managers() { Role::Manager } else { Role::Worker };
+        // Who joins by a token is given no shared key.
+        let managers = if options.changes_trust() { 1 } else { options.managers() };
+        let role = if index < managers { Role::Manager } else { Role::Worker };
         let meta = NodeMeta { role, ..meta(index) };
         let mut node = Self::with(rival.copied().unwrap_or_else(|| node_id(index)), meta, contacts, disk);
         node.is_released = options.is_released(index);
@@ -130,6 +149,7 @@ impl Node {
             begun: 0,
             lost_us: 0,
             told: 0,
+            leaf: None,
             contacts,
             meta,
         }
@@ -216,7 +236,7 @@ impl Node {
         self.id = NodeId(hash::digest("simulated-node-anew", &[&self.id.0]));
         self.contacts = vec![contact];
         self.disk.lose();
-        self.told = 0;
+        (self.told, self.leaf) = (0, None);
     }
 
     /// Takes another name and other resources, before its first start.

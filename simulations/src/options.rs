@@ -90,6 +90,9 @@ pub enum Fault {
     NewAddress,
     /// Operators remove nodes, most of them up, and their machines join anew.
     Removal,
+    /// Operators promote and demote nodes, rotate the root and update secrets. Machines join by tokens, and hear only
+    /// whom TLS would let in. Not beside mixed versions.
+    Trust,
 }
 
 impl Fault {
@@ -203,10 +206,16 @@ impl Options {
         // Drawn apart, so that it shifts nothing, as are those below.
         let moves = Stream::new(&seed_bytes(seed), "addresses").below(100) < likely;
         let removes = Stream::new(&seed_bytes(seed), "removed nodes").below(100) < likely;
-        let drawn = Fault::all().iter().copied().filter(|fault| !matches!(fault, Fault::NewAddress | Fault::Removal));
+        let drawn = Fault::all()
+            .iter()
+            .copied()
+            .filter(|fault| !matches!(fault, Fault::NewAddress | Fault::Removal | Fault::Trust));
         let mut faults: BTreeSet<Fault> = drawn.filter(|_| random.below(100) < likely).collect();
         faults.extend(moves.then_some(Fault::NewAddress));
         faults.extend(removes.then_some(Fault::Removal));
+        let trusts =
+            Stream::new(&seed_bytes(seed), "trust").below(100) < likely && !faults.contains(&Fault::MixedVersions);
+        faults.extend(trusts.then_some(Fault::Trust));
         let safety_s = 20 + random.below(50);
         let survivor = random.below(4) == 0 && nodes <= SURVIVOR_NODES_MAX;
         let drain = random.below(4) == 0 && nodes >= 2;
@@ -250,6 +259,11 @@ impl Options {
     /// Returns `true` if this kind of fault is on.
     pub fn has(&self, fault: Fault) -> bool {
         self.faults.contains(&fault)
+    }
+
+    /// Returns `true` if operators change who is trusted, and machines join by tokens.
+    pub(crate) fn changes_trust(&self) -> bool {
+        self.has(Fault::Trust) && !self.has(Fault::MixedVersions)
     }
 
     /// Returns how many of the nodes are managers, at least one.

@@ -12,7 +12,7 @@ use crate::checkers::{self, forecast, kept, over, survivor};
 use crate::progress;
 use crate::report::{Moved, Outcome, Report};
 use crate::script::Script;
-use crate::workload::ZONE;
+use crate::workload::{ZONE, trust};
 use crate::world::{World, kept_out};
 
 /// How often the liveness phase looks whether all is right.
@@ -144,6 +144,9 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
         let violations = checkers::violations(world);
         if !world.ledger.violations.is_empty() {
             return Err(Outcome::Wrong(violations));
+        }
+        if world.revokes() && !violations.iter().any(|what| what.starts_with("agreement")) {
+            trust::mend(world);
         }
         if violations.is_empty() {
             let (since, before, over) =

@@ -78,6 +78,27 @@ pub enum Step {
         /// When its machine starts with an empty disk.
         back_ms: u64,
     },
+    /// An operator promotes a worker, or demotes a manager.
+    Role {
+        /// The node.
+        node: usize,
+        /// At which node.
+        at: usize,
+    },
+    /// An operator rotates the root.
+    Rotate {
+        /// At which node.
+        at: usize,
+        /// Whether the old one ends at once, if nothing keeps nodes apart.
+        distrust: bool,
+    },
+    /// An operator gives a secret or config other bytes.
+    Rewrite {
+        /// The object.
+        object: u64,
+        /// At which node.
+        at: usize,
+    },
     /// The network is split: these on one side, the others on the other.
     Split {
         /// One side.
@@ -257,6 +278,8 @@ impl Step {
     pub fn hides_news(&self) -> bool {
         match self {
             Self::Remove { .. }
+            | Self::Role { .. }
+            | Self::Rotate { .. }
             | Self::Split { .. }
             | Self::Halve
             | Self::Cut { .. }
@@ -277,6 +300,7 @@ impl Step {
             Self::Write { .. }
             | Self::Edit { .. }
             | Self::Object { .. }
+            | Self::Rewrite { .. }
             | Self::Release { .. }
             | Self::Want { .. }
             | Self::Leave { .. }

@@ -8,29 +8,28 @@
 
 pub(crate) mod edits;
 pub(crate) mod objects;
+mod specs;
+pub(crate) mod trust;
 pub(crate) mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_cluster::crdt::{Actor, Dot};
+use shoal_cluster::crdt::{Actor, Dot, Vector};
 use shoal_cluster::id::ObjectId;
 use shoal_cluster::intent::Entry;
-use shoal_cluster::intent::constraint::{Constraint, Spread};
+use shoal_cluster::intent::charter::Signatory;
 use shoal_cluster::intent::key::{Key, Kind};
 use shoal_cluster::intent::node::{Availability, NodeSpec};
-use shoal_cluster::intent::service::{
-    ImageRef, Mode, PARTITION_LABEL, PlacementSpec, REBALANCE_LABEL, Reserved, RestartCondition, RestartPolicy,
-    Service, ServiceSpec, TaskSpec,
-};
-use shoal_cluster::intent::update::{FailureAction, UpdateConfig, UpdateOrder};
+use shoal_cluster::intent::service::Service;
 use shoal_cluster::name::Name;
 use shoal_cluster::record::Record;
-use shoal_cluster::seed::Stream;
-use shoal_cluster::{Cluster, Command, CommandError, Receipt, TaskOrder};
+use shoal_cluster::{Cluster, Command, CommandError, Receipt};
 
+pub(crate) use self::specs::{BAD_EXIT, Flaw, flaw, is_flawed, is_of_job};
+use self::specs::{spec, update, zone};
 use crate::checkers::fronts::free_port;
 use crate::checkers::{overruled, watch};
-use crate::options::{Fault, seed_bytes};
+use crate::options::Fault;
 use crate::world::World;
 
 /// The label that carries the number of the write.
@@ -82,6 +81,12 @@ pub(crate) struct Ledger {
     pub(crate) edits: BTreeMap<(usize, u64), edits::Edit>,
     /// Forged writes of members that may not write them.
     pub(crate) forged: Vec<Entry>,
+    /// What was written by another than its operator, as a secret got other bytes.
+    pub(crate) rewritten: BTreeSet<Key>,
+    /// Where a write was set aside, since its author was revoked by one who had not heard of it.
+    pub(crate) set_aside: BTreeSet<Key>,
+    /// The seats that the first node has revoked, each with the writes that it knew then.
+    pub(crate) cuts: Vec<(Signatory, Vector)>,
     /// What was found wrong while the world ran.
     pub(crate) violations: Vec<String>,
 }
@@ -240,158 +245,4 @@ pub(crate) fn held(core: &Cluster, key: &Key) -> Wanted {
 
 fn at_write(service: &Service) -> Option<u64> {
     service.spec.labels.get(WRITE_LABEL)?.parse().ok()
-}
-
-fn update(core: &Cluster, service: Service, write: u64, roll: u64) -> Command {
-    let Service { id, index: version, mut spec, .. } = service;
-    spec.replicas = replicas(roll);
-    place(&mut spec, roll);
-    draw_rebalance(&mut spec, roll);
-    spec.labels.insert(WRITE_LABEL.to_owned(), write.to_string());
-    if (roll >> 16) % 100 < 30 {
-        spec.task.env.retain(|variable| variable == JOB);
-        spec.task.env.push(format!("WRITE={write}"));
-        let mut random = Stream::new(&seed_bytes(roll), "rollout");
-        if !spec.mode.is_job() {
-            let together = together(core, spec.mode);
-            (spec.update, spec.rollback) = (config(&mut random, true, together), config(&mut random, false, together));
-            spec.task.restart = restart(roll);
-        }
-        objects::draw(core, &mut spec, roll);
-        if random.below(100) < 25 {
-            spec.task.env.push(BAD_START.to_owned());
-        }
-    } else {
-        objects::drop_gone(core, &mut spec);
-    }
-    Command::UpdateService { id, version, spec }
-}
-
-/// Returns how many slots move where one would in a small shoal: a global service has one on each node.
-fn together(core: &Cluster, mode: Mode) -> u32 {
-    if mode.is_global() { (core.membership().members().len() as u32 / 50).max(1) } else { 1 }
-}
-
-/// Draws how slots move: quickly, since much is to happen in a minute.
-fn config(random: &mut Stream, there: bool, together: u32) -> UpdateConfig {
-    let actions = [FailureAction::Pause, FailureAction::Continue, FailureAction::Rollback];
-    UpdateConfig {
-        parallelism: random.below(4) as u32 * together,
-        delay_ms: [0, 0, 200, 1_000][random.below(4) as usize],
-        monitor_ms: [50, 300, 1_000, 3_000][random.below(4) as usize],
-        failure_action: actions[random.below(if there { 3 } else { 2 }) as usize],
-        failure_ratio_max_ppm: [0, 0, 200_000, 500_000][random.below(4) as usize],
-        order: [UpdateOrder::StopFirst, UpdateOrder::StartFirst][random.below(2) as usize],
-    }
-}
-
-/// Draws after which ends a task is followed by another; most services want one after each.
-fn restart(roll: u64) -> RestartPolicy {
-    use RestartCondition::{Any, None as Never, OnFailure};
-    // Apart, so that it shifts nothing.
-    let mut random = Stream::new(&seed_bytes(roll), "restart");
-    RestartPolicy {
-        condition: [Any, Any, Any, Any, OnFailure, OnFailure, Never][random.below(7) as usize],
-        delay_ms: [0, 200, 1_000, 5_000][random.below(4) as usize],
-        attempts_max: [None, None, None, Some(1), Some(3)][random.below(5) as usize],
-        window_ms: [None, Some(10_000)][random.below(2) as usize],
-    }
-}
-
-/// What is wrong with an image.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Flaw {
-    /// Its containers do not start.
-    Start,
-    /// Its containers exit soon.
-    Exit,
-}
-
-/// The variables by which an image is bad.
-pub(crate) const BAD_START: &str = "BAD=start";
-pub(crate) const BAD_EXIT: &str = "BAD=exit";
-
-/// Returns what is wrong with the image of a task.
-pub(crate) fn flaw(order: &TaskOrder) -> Option<Flaw> {
-    let env = |wanted: &str| order.spec.env.iter().any(|variable| variable == wanted);
-    if env(BAD_START) { Some(Flaw::Start) } else { env(BAD_EXIT).then_some(Flaw::Exit) }
-}
-
-/// The variable by which a task does its work and ends.
-const JOB: &str = "JOB=work";
-
-/// Returns `true` if a task ends by itself with exit code 0.
-pub(crate) fn is_of_job(order: &TaskOrder) -> bool {
-    order.spec.env.iter().any(|variable| variable == JOB)
-}
-
-/// Makes a service a job, of which so many tasks run at once.
-fn make_job(spec: &mut ServiceSpec, mode: Mode) {
-    spec.mode = mode;
-    spec.task.restart.condition = RestartCondition::OnFailure;
-    spec.task.env.push(JOB.to_owned());
-}
-
-/// Returns `true` if something is wrong with the image of a task, or bytes that it is to get are gone.
-pub(crate) fn is_flawed(core: &Cluster, task: &TaskSpec) -> bool {
-    task.env.iter().any(|variable| variable == BAD_START || variable == BAD_EXIT) || objects::lacks_files(core, task)
-}
-
-fn spec(core: &Cluster, name: &str, write: u64, roll: u64) -> ServiceSpec {
-    let image = ImageRef { reference: "whoami:latest".to_owned(), digest: Some(format!("sha256:{}", "0".repeat(64))) };
-    let mut spec = ServiceSpec::new(Name::new(name).expect("a plain name"), replicas(roll), TaskSpec::new(image));
-    spec.labels.insert(WRITE_LABEL.to_owned(), write.to_string());
-    if (roll >> 56) % FENCED_OF == 1 {
-        spec.labels.insert(PARTITION_LABEL.to_owned(), "fenced".to_owned());
-    }
-    match (roll >> 28) % 100 {
-        0..10 => spec.mode = Mode::Global,
-        10..20 => make_job(&mut spec, Mode::ReplicatedJob { concurrent: 1 + (roll >> 60) as u32 % 3 }),
-        20..23 => make_job(&mut spec, Mode::GlobalJob),
-        _ => {}
-    }
-    if !spec.mode.is_job() {
-        let mut random = Stream::new(&seed_bytes(roll), "created");
-        let together = together(core, spec.mode);
-        (spec.update, spec.rollback) = (config(&mut random, true, together), config(&mut random, false, together));
-        spec.task.restart = restart(roll);
-    }
-    place(&mut spec, roll);
-    draw_rebalance(&mut spec, roll);
-    spec
-}
-
-/// Draws whether what runs may move: a fifth of the services stay where they are. Apart, so that it shifts nothing.
-fn draw_rebalance(spec: &mut ServiceSpec, roll: u64) {
-    spec.labels.remove(REBALANCE_LABEL);
-    if Stream::new(&seed_bytes(roll), "rebalance").below(5) == 0 {
-        spec.labels.insert(REBALANCE_LABEL.to_owned(), "off".to_owned());
-    }
-}
-
-/// Draws constraints and reservations; half of the services have none.
-fn place(spec: &mut ServiceSpec, roll: u64) {
-    let constraint = |text: &str| vec![Constraint::parse(text).expect("a plain constraint")];
-    spec.placement = PlacementSpec::default();
-    match (roll >> 36) % 100 {
-        0..12 => spec.placement.constraints = constraint(&format!("node.labels.{ZONE}=={}", zone(roll >> 8))),
-        12..20 => spec.placement.constraints = constraint(&format!("node.hostname!=node{}", (roll >> 8) % 4)),
-        20..32 => {
-            spec.placement.spread = vec![Spread::parse(&format!("node.labels.{ZONE}")).expect("a plain preference")];
-        }
-        32..42 => spec.placement.replicas_per_node_max = 2,
-        _ => {}
-    }
-    spec.reserved = Reserved::default();
-    if (roll >> 44) % 100 < 30 {
-        spec.reserved = Reserved { nano_cpus: 250_000_000 << ((roll >> 52) % 3), memory_bytes: 256 << 20 };
-    }
-}
-
-fn zone(roll: u64) -> String {
-    ["a", "b", "c"][(roll % 3) as usize].to_owned()
-}
-
-fn replicas(roll: u64) -> u32 {
-    ((roll >> 24) % REPLICAS_MAX) as u32
 }

@@ -4,6 +4,7 @@
 //! out the steps of the schedule.
 
 mod binaries;
+mod doors;
 mod faults;
 mod forgery;
 mod tasks;
@@ -204,7 +205,8 @@ impl World {
         }
     }
 
-    /// Gives an operator's command to a node. `None`: the node is down or removed, or crashed before it could answer.
+    /// Gives an operator's command to a node. `None`: the node is down, removed or demoted, or crashed before it
+    /// could answer.
     pub(crate) fn command(&mut self, node: usize, command: Command) -> Option<Result<Receipt, CommandError>> {
         self.trace.record(self.at_us, node, "command", format!("{command:?}").as_bytes());
         self.count("commands");
@@ -213,7 +215,8 @@ impl World {
         let answer = self.nodes[node].daemon.as_mut()?.apply(now, command);
         self.drain(node);
         let survived = self.nodes[node].is_up() && self.nodes[node].run == run;
-        survived.then_some(answer).filter(|answer| *answer != Err(CommandError::Removed))
+        let has_no_seat = answer == Err(CommandError::NotManager) && self.revokes();
+        survived.then_some(answer).filter(|answer| *answer != Err(CommandError::Removed) && !has_no_seat)
     }
 
     /// Records an event of the rollout that is watched.
@@ -246,16 +249,6 @@ impl World {
     /// Returns the cores of today that are up, with their nodes' numbers. What others know is theirs, if all agree.
     pub(crate) fn up(&self) -> impl Iterator<Item = (usize, &Cluster)> {
         self.nodes.iter().enumerate().filter_map(|(index, node)| Some((index, node.core()?)))
-    }
-
-    /// Returns the manager with this number, counted round and round: operators turn to them.
-    pub(crate) fn manager(&self, number: usize) -> usize {
-        number % self.options.managers()
-    }
-
-    /// Returns `true` if a node is a manager.
-    fn is_manager(&self, node: usize) -> bool {
-        node < self.options.managers()
     }
 
     /// Returns `true` if this is the node that a deliberate bug sits in.
@@ -317,6 +310,9 @@ impl World {
         let machine = &self.nodes[node];
         if machine.is_up() || machine.unplugged || self.kept_out.contains(&node) {
             return;
+        }
+        if !self.let_in(node) {
+            return self.queue_at(RETRY, Event::Restart { node });
         }
         self.trace.record(self.at_us, node, "start", &[]);
         self.count("node starts");

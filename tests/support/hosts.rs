@@ -113,6 +113,15 @@ impl Hosts {
         ip(&format!("-n {} link set port{} {state}", self.switch, host + 1))
     }
 
+    /// Takes away the cable of a host that was removed, so that another can be added in its place.
+    pub(crate) fn unplug(&self, host: usize) -> Result<()> {
+        until("the port is gone with its namespace", || {
+            let _ = ip(&format!("-n {} link del port{}", self.switch, host + 1));
+            ensure!(ip(&format!("-n {} link show port{}", self.switch, host + 1)).is_err());
+            Ok(())
+        })
+    }
+
     /// Waits until every node sees so many tasks of a service running, one in each slot; returns their ids, in order.
     pub(crate) fn settle(&self, service: &str, replicas: usize) -> Result<Vec<String>> {
         until(&format!("{replicas} of {service} on every node"), || {
@@ -200,7 +209,23 @@ impl Host {
 
     /// Sends a signal to the daemon.
     pub(crate) fn signal(&self, which: Signal) -> Result<()> {
-        signal(i32::try_from(self.daemon.as_ref().context("it runs")?.id())?, which)
+        signal(self.pid()?, which)
+    }
+
+    /// Returns the process of the daemon.
+    pub(crate) fn pid(&self) -> Result<i32> {
+        Ok(i32::try_from(self.daemon.as_ref().context("it runs")?.id())?)
+    }
+
+    /// Ends the daemon as a failed assertion would. Returns `true` if the kernel wrote a core file.
+    pub(crate) fn abort(&mut self) -> Result<bool> {
+        self.signal(Signal::SIGABRT)?;
+        Ok(std::os::unix::process::ExitStatusExt::core_dumped(&self.daemon.take().context("it runs")?.wait()?))
+    }
+
+    /// Returns `true` if the daemon has ended by itself.
+    pub(crate) fn has_ended(&mut self) -> Result<bool> {
+        Ok(self.daemon.as_mut().context("it was started")?.try_wait()?.is_some())
     }
 
     /// Runs a line of shell on it, and returns what that printed if it succeeded.

@@ -7,19 +7,21 @@ use alloc::vec::Vec;
 use super::check_read;
 use crate::Cluster;
 use crate::id::ObjectId;
+use crate::intent::charter::CHARTER_FORMAT;
 use crate::intent::key::Key;
 use crate::intent::object::{
     BUILT_IN, Data, DataKind, DataSpec, Network, NetworkSpec, Object, ObjectName, Objects, labels_fit,
 };
 use crate::intent::service::container::{VolumeName, VolumeOptions};
-use crate::intent::service::file::FileMount;
+use crate::intent::service::file::{FileMount, RELOAD_LABEL};
 use crate::intent::service::{Service, ServiceSpec};
 use crate::intent::share::SHARES_FORMAT;
 use crate::intent::verbatim::{VERBATIM_FORMAT, Verbatim};
-use crate::io::{CommandError, NewObject, Receipt};
+use crate::io::{CommandError, NewObject, Receipt, TrustError};
 use crate::limits::{
     ALL_DATA_BYTES_MAX, ENCRYPTION_BYTES_MAX, OBJECTS_MAX, SECRET_BYTES_MAX, SHARES_MAX, VERBATIM_BYTES_MAX,
 };
+use crate::signer::vault::Plain;
 use crate::wire::grown::Grows;
 
 /// What error messages call a network.
@@ -78,27 +80,78 @@ impl Cluster {
         &mut self,
         kind: DataKind,
         new: NewObject,
-        bytes: u32,
-        encrypted: &[u8],
+        plain: &Plain,
     ) -> Result<Receipt, CommandError> {
-        let bytes_max = kind.bytes_max();
-        if bytes as usize > bytes_max || encrypted.len() > bytes_max + ENCRYPTION_BYTES_MAX {
-            return Err(CommandError::TooManyBytes { what: kind.word(), name: new.name, bytes_max });
-        }
-        // Earlier releases take no longer configs than secrets.
-        if bytes as usize > SECRET_BYTES_MAX {
-            self.check_format(4)?;
-        }
+        let bytes = self.check_bytes(kind, &new.name, plain)?;
         check_new(kind.word(), self.intent.data(kind), &new)?;
-        if self.intent.bytes() + encrypted.len() > ALL_DATA_BYTES_MAX {
-            return Err(CommandError::NoRoom { what: kind.word(), bytes_max: ALL_DATA_BYTES_MAX });
+        if self.intent.format() >= CHARTER_FORMAT {
+            self.encrypt(&new.id, 0, plain);
+        } else {
+            let key = self.config.signer.data_key().ok_or(TrustError::NoKeys)?;
+            let encrypted = self.config.signer.encrypt(&key, &new.id, &plain.0);
+            let parts = self.intent.write_parts(self.now.wall_ms, new.id, &encrypted);
+            parts.into_iter().for_each(|entry| self.publish(entry));
         }
-        let parts = self.intent.write_parts(self.now.wall_ms, new.id, encrypted);
-        parts.into_iter().for_each(|entry| self.publish(entry));
         let data: Data = self.object(new, DataSpec { bytes });
         let entry = self.intent.write_data(self.now.wall_ms, kind, &data);
         self.publish(entry);
         Ok(Receipt::Done)
+    }
+
+    pub(super) fn update_data(
+        &mut self,
+        kind: DataKind,
+        id: &ObjectId,
+        plain: &Plain,
+    ) -> Result<Receipt, CommandError> {
+        self.check_format(CHARTER_FORMAT)?;
+        let present = find(kind.word(), self.intent.data(kind), id)?.clone();
+        let spec = DataSpec { bytes: self.check_bytes(kind, &present.name, plain)? };
+        self.check_understood(&Key::object(kind.kind(), &present.name))?;
+        let rolls = |service: &&Service| {
+            let task = &service.spec.task;
+            // A job would run again.
+            let is_left = task.labels.contains_key(RELOAD_LABEL) || service.spec.mode.is_job();
+            task.container.files.iter().any(|file| file.id == *id) && !is_left
+        };
+        let users: Vec<Service> = self.intent.services().filter(rolls).cloned().collect();
+        users.iter().try_for_each(|service| self.check_understood(&Key::service(&service.spec.name)))?;
+        let revision = self.intent.encrypted().contents().get(id).map_or(0, |content| content.revision);
+        self.encrypt(id, revision.saturating_add(1), plain);
+        let (version, updated_ms) = (present.version.saturating_add(1), self.now.wall_ms);
+        let data = Data { version, updated_ms, author: self.own, spec, ..present };
+        let entry = self.intent.write_data(self.now.wall_ms, kind, &data);
+        self.publish(entry);
+        for service in users {
+            // What was rolled back is not to be tried again.
+            let mut spec = service.effective(self.intent.verdict(&service)).1.clone();
+            spec.force_update = spec.force_update.max(service.spec.task.force_update).saturating_add(1);
+            let spec = ServiceSpec { task: spec, ..service.spec.clone() };
+            self.write_service(self.successor(&service, spec, false))?;
+        }
+        Ok(Receipt::Done)
+    }
+
+    /// Returns which revisions of its secrets and configs the tasks of a spec are to get, of those that were updated.
+    pub(super) fn contents_of(&self, spec: &ServiceSpec) -> BTreeMap<ObjectId, u64> {
+        let revision = |file: &FileMount| Some((file.id, self.intent.encrypted().contents().get(&file.id)?.revision));
+        spec.task.container.files.iter().filter_map(revision).filter(|(_, revision)| *revision > 0).collect()
+    }
+
+    /// Returns how many bytes there are, unless they are too many.
+    fn check_bytes(&self, kind: DataKind, name: &ObjectName, Plain(bytes): &Plain) -> Result<u32, CommandError> {
+        let (what, bytes_max) = (kind.word(), kind.bytes_max());
+        if bytes.len() > bytes_max {
+            return Err(CommandError::TooManyBytes { what, name: name.clone(), bytes_max });
+        }
+        // Earlier releases take no longer configs than secrets.
+        if bytes.len() > SECRET_BYTES_MAX {
+            self.check_format(4)?;
+        }
+        if self.intent.bytes() + bytes.len() + ENCRYPTION_BYTES_MAX > ALL_DATA_BYTES_MAX {
+            return Err(CommandError::NoRoom { what, bytes_max: ALL_DATA_BYTES_MAX });
+        }
+        Ok(bytes.len() as u32)
     }
 
     pub(super) fn label_data(

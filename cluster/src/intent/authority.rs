@@ -4,14 +4,18 @@
 //! job, and says that it has left; it overwrites nothing but its own writes. So whoever relays an entry, nobody can
 //! change or invent it. See `docs/protocol.md#authority`.
 
+use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use serde::Serialize;
 
 use super::Entry;
+use super::charter::{Mark, Signatory};
 use super::key::{Key, Kind};
 use crate::clock::Stamp;
-use crate::crdt::{Context, Dot};
+use crate::crdt::{Context, Dot, Version};
+use crate::hash;
+use crate::id::ObjectId;
 use crate::signer::{AuthorProof, KeyHolder, Signer};
 use crate::wire;
 
@@ -29,33 +33,53 @@ struct Statement<'a> {
 }
 
 impl Entry {
-    /// Returns the entry as the node of this signer signs it.
-    pub fn signed(mut self, signer: &dyn Signer) -> Self {
-        let signature = signer.sign(&self.statement());
-        self.version.proof =
-            if signer.is_manager() { AuthorProof::Managers(signature) } else { AuthorProof::Author(signature) };
+    /// Returns the entry as the node of this signer signs it before format 5.
+    pub fn signed(self, signer: &dyn Signer) -> Self {
+        self.signed_as(signer.is_manager().then_some(Signatory::Shared), signer)
+    }
+
+    /// Returns the entry signed as a manager, or else as a worker. An act of the charter gets its name.
+    pub fn signed_as(mut self, signatory: Option<Signatory>, signer: &dyn Signer) -> Self {
+        if self.key.kind() == Some(Kind::Charter) {
+            self.key = Key::of(Kind::Charter, act_mark(signatory, &self.version));
+        }
+        let (own, statement) = (KeyHolder::Node(self.version.dot.actor.node), statement(&self.key, &self.version));
+        self.version.proof = match signatory {
+            Some(Signatory::Shared) => AuthorProof::Managers(signer.sign(&KeyHolder::Managers, &statement)),
+            Some(Signatory::Seat { term, .. }) => {
+                AuthorProof::Manager(term, signer.sign(&own, &in_term(statement, term)))
+            }
+            None => AuthorProof::Author(signer.sign(&own, &statement)),
+        };
         self
     }
 
-    /// Returns `true` if somebody who may write this entry did so.
+    /// Returns `true` if it is signed as it says, and a worker's write is one that workers may make. Whether a
+    /// manager's counts is for the charter to say.
     pub(super) fn is_vouched_for(&self, signer: &dyn Signer) -> bool {
-        let author = self.version.dot.actor.node;
+        let (own, statement) = (KeyHolder::Node(self.version.dot.actor.node), statement(&self.key, &self.version));
         match &self.version.proof {
-            AuthorProof::Managers(signature) => signer.verify(&KeyHolder::Managers, &self.statement(), signature),
-            AuthorProof::Author(signature) => {
-                self.is_of_its_author() && signer.verify(&KeyHolder::Node(author), &self.statement(), signature)
-            }
+            AuthorProof::Managers(signature) => signer.verify(&KeyHolder::Managers, &statement, signature),
+            AuthorProof::Manager(term, signature) => signer.verify(&own, &in_term(statement, *term), signature),
+            AuthorProof::Author(signature) => self.is_of_its_author() && signer.verify(&own, &statement, signature),
         }
+    }
+
+    /// Returns `true` unless this is an act of the charter that could replace another.
+    pub(super) fn stands_alone(&self) -> bool {
+        let Self { key, version } = self;
+        let is_named = || key.name == mark(key, version).to_string();
+        key.kind() != Some(Kind::Charter) || version.context.is_empty() && version.value.is_some() && is_named()
     }
 
     /// Returns `true` if the write is one that a worker may make: it speaks of its author, and overwrites nobody
     /// else's.
-    fn is_of_its_author(&self) -> bool {
+    pub(super) fn is_of_its_author(&self) -> bool {
         let author = self.version.dot.actor.node;
         let speaks_for_itself = match self.key.kind() {
             // What these claim for anybody but their author does not count.
             Some(Kind::Block | Kind::Volume | Kind::Completions) => true,
-            Some(Kind::Node) => self.key == Key::node(&author),
+            Some(kind @ (Kind::Node | Kind::Shown)) => self.key == Key::of(kind, author),
             Some(
                 Kind::Service
                 | Kind::Verdict
@@ -65,22 +89,47 @@ impl Entry {
                 | Kind::Part
                 | Kind::Format
                 | Kind::Settings
-                | Kind::Share,
+                | Kind::Share
+                | Kind::Charter
+                | Kind::Trust
+                | Kind::Certificate
+                | Kind::Handed
+                | Kind::Content,
             )
             | None => false,
         };
         speaks_for_itself && self.version.context.iter().all(|(actor, _)| actor.node == author)
     }
+}
 
-    fn statement(&self) -> Vec<u8> {
-        let version = &self.version;
-        wire::encode(&Statement {
-            purpose: "intent",
-            key: &self.key,
-            dot: &version.dot,
-            context: &version.context,
-            stamp: &version.stamp,
-            value: &version.value,
-        })
+/// Returns as whom the author of a write signed it; none if as a worker.
+pub(super) fn signatory(version: &Version) -> Option<Signatory> {
+    match version.proof {
+        AuthorProof::Managers(_) => Some(Signatory::Shared),
+        AuthorProof::Manager(term, _) => Some(Signatory::Seat { node: version.dot.actor.node, term }),
+        AuthorProof::Author(_) => None,
     }
+}
+
+/// Returns a hash that names a write, and no other.
+pub(super) fn mark(key: &Key, version: &Version) -> Mark {
+    match key.kind() {
+        Some(Kind::Charter) => act_mark(signatory(version), version),
+        _ => ObjectId(hash::id128("write", &[&statement(key, version)])),
+    }
+}
+
+fn act_mark(by: Option<Signatory>, version: &Version) -> Mark {
+    let (head, value) = (wire::encode(&(by, version.dot, version.stamp)), version.value.as_deref());
+    ObjectId(hash::id128("act", &[&head, value.unwrap_or_default()]))
+}
+
+fn statement(key: &Key, version: &Version) -> Vec<u8> {
+    let Version { dot, context, stamp, value, .. } = version;
+    wire::encode(&Statement { purpose: "intent", key, dot, context, stamp, value })
+}
+
+fn in_term(mut statement: Vec<u8>, term: u32) -> Vec<u8> {
+    statement.extend(term.to_be_bytes());
+    statement
 }

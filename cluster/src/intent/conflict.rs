@@ -70,16 +70,7 @@ impl Rival {
             Some(Kind::Volume) => wire::decode(value).map(Written::Volume).ok(),
             Some(Kind::Network) => read(value).map(Written::Network),
             Some(Kind::Secret | Kind::Config) => read(value).map(Written::Data),
-            Some(
-                Kind::Block
-                | Kind::Verdict
-                | Kind::Part
-                | Kind::Completions
-                | Kind::Format
-                | Kind::Settings
-                | Kind::Share,
-            )
-            | None => None,
+            _ => None,
         };
         written.unwrap_or(Written::Unknown)
     }
@@ -117,7 +108,7 @@ fn is_conflict(key: &Key, register: &Register) -> bool {
         register.versions().iter().map(|version| &version.value).filter(|value| value.is_some() || !follows);
     let differ = values.next().is_some_and(|first| values.any(|value| value != first));
     let settled = matches!(key.kind(), Some(Kind::Block | Kind::Verdict | Kind::Format));
-    differ && !settled && !removal::settles(key, register)
+    differ && !settled && !key.kind().is_some_and(Kind::is_of_trust) && !removal::settles(key, register)
 }
 
 /// Returns the versions of a register that whoever reads it is shown, the one that counts first. A removal that is

@@ -4,7 +4,6 @@
 //! the spec that followed it. See `docs/protocol.md#history`.
 
 use alloc::borrow::Cow;
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
@@ -189,6 +188,7 @@ impl Grows for Service {
             },
         },
         later!(2, since 3, ports_ms),
+        later!(3, since 5, contents),
     ];
 }
 
@@ -229,6 +229,7 @@ impl From<Service> for Packed {
             rollout,
             history,
             ports_ms: _,
+            contents: _,
             spec,
         } = service;
         let mut later = wire::encode(&spec);
@@ -260,8 +261,21 @@ impl TryFrom<Packed> for Service {
             Ok(Kept { version, revision, author, written_ms, ended, spec })
         };
         let history = history.into_iter().map(unpack).collect::<Result<_, HistoryError>>()?;
-        let ports_ms = BTreeMap::new();
-        Ok(Self { id, version, index: 0, revision, created_ms, updated_ms, author, rollout, history, ports_ms, spec })
+        let (ports_ms, contents) = Default::default();
+        Ok(Self {
+            id,
+            version,
+            index: 0,
+            revision,
+            created_ms,
+            updated_ms,
+            author,
+            rollout,
+            history,
+            ports_ms,
+            contents,
+            spec,
+        })
     }
 }
 

@@ -55,10 +55,22 @@ pub enum Kind {
     Settings,
     /// How a volume is mounted that is on no node; the name is the volume's, the value its options.
     Share,
+    /// An act that makes or unmakes a manager; the name is a hash of it, the value a [`super::charter::Act`].
+    Charter,
+    /// The root, tokens and what else managers share; the name says which, the value is a [`super::trust::Item`].
+    Trust,
+    /// A node's certificate; the name is the node's id, the value a [`super::trust::Certificate`].
+    Certificate,
+    /// By which root a node's certificate is, as it says; the name is the node's id, the value the node and the root.
+    Shown,
+    /// A key for one node; the name is the key's id and the node's, the value a [`super::keyring::Handed`].
+    Handed,
+    /// Where the bytes of a secret or config are; the name is its id, the value a [`super::keyring::Content`].
+    Content,
 }
 
 impl Kind {
-    const ALL: [Self; 13] = [
+    const ALL: [Self; 19] = [
         Self::Service,
         Self::Block,
         Self::Node,
@@ -72,7 +84,24 @@ impl Kind {
         Self::Format,
         Self::Settings,
         Self::Share,
+        Self::Charter,
+        Self::Trust,
+        Self::Certificate,
+        Self::Shown,
+        Self::Handed,
+        Self::Content,
     ];
+
+    /// Returns `true` if operators write registers of this kind, by their names.
+    pub fn is_written_by_operators(self) -> bool {
+        use Kind::{Config, Network, Node, Secret, Service, Settings, Share, Volume};
+        matches!(self, Service | Node | Volume | Network | Secret | Config | Settings | Share)
+    }
+
+    /// Returns `true` if registers of this kind say who is trusted, and who has which key.
+    pub fn is_of_trust(self) -> bool {
+        matches!(self, Self::Charter | Self::Trust | Self::Certificate | Self::Shown | Self::Handed | Self::Content)
+    }
 
     /// Returns the number of this kind on the wire.
     pub const fn number(self) -> u16 {
@@ -90,11 +119,22 @@ impl Kind {
             Self::Format => 11,
             Self::Settings => 12,
             Self::Share => 13,
+            Self::Charter => 14,
+            Self::Trust => 15,
+            Self::Certificate => 16,
+            Self::Shown => 17,
+            Self::Handed => 18,
+            Self::Content => 19,
         }
     }
 }
 
 impl Key {
+    /// Returns the key of this kind and name.
+    pub fn of(kind: Kind, name: impl ToString) -> Self {
+        Self { kind: kind.number(), name: name.to_string() }
+    }
+
     /// Returns the key of the service with this name.
     pub fn service(name: &Name) -> Self {
         Self { kind: Kind::Service.number(), name: name.folded().to_string() }

@@ -1,8 +1,7 @@
 //! Objects that services use: networks, secrets and configs.
 //!
 //! Input: writes of operators. Output: the objects that count, by name, and the encrypted bytes of secrets and
-//! configs, by id. This code neither has the key nor needs it. See
-//! `docs/design/0031-networks-secrets-configs-stacks.md`.
+//! configs, by id. See `docs/design/0031-networks-secrets-configs-stacks.md`.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -14,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::index::index;
 use super::key::{Key, Kind};
+pub use super::keyring::{Encrypted, Part};
 use super::verbatim::Verbatim;
 use super::{Entry, Intent};
 use crate::crdt::{Register, Version};
@@ -182,64 +182,6 @@ pub(crate) fn labels_fit(labels: &BTreeMap<String, String>) -> bool {
     labels.iter().map(|(key, value)| key.len() + value.len() + 16).sum::<usize>() <= LABELS_BYTES_MAX
 }
 
-/// One of the pieces that the encrypted bytes of a secret or config are kept in.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
-    /// The secret or config.
-    pub id: ObjectId,
-    /// The number of this part, from 0.
-    pub number: u8,
-    /// How many there are.
-    pub count: u8,
-    /// At most [`PART_BYTES_MAX`].
-    #[serde(with = "crate::bytes")]
-    pub encrypted: Vec<u8>,
-}
-
-impl Part {
-    /// Cuts encrypted bytes into parts; there is one at least.
-    ///
-    /// The caller has checked that they are at most [`CONFIG_BYTES_MAX`] and [`ENCRYPTION_BYTES_MAX`].
-    fn cut(id: ObjectId, encrypted: &[u8]) -> Vec<Self> {
-        let chunks: Vec<&[u8]> =
-            if encrypted.is_empty() { Vec::from([encrypted]) } else { encrypted.chunks(PART_BYTES_MAX).collect() };
-        let count = u8::try_from(chunks.len()).unwrap_or(u8::MAX);
-        (0..count).zip(chunks).map(|(number, chunk)| Self { id, number, count, encrypted: chunk.to_vec() }).collect()
-    }
-
-    /// Returns the part in a version; none if it is a tombstone, another than the key names, or out of bounds.
-    fn of(key: &Key, version: &Version) -> Option<Self> {
-        let part: Self = wire::decode(version.value.as_ref()?).ok()?;
-        let fits = part.number < part.count && part.encrypted.len() <= PART_BYTES_MAX;
-        (fits && Key::part(&part.id, part.number) == *key).then_some(part)
-    }
-}
-
-/// The encrypted bytes of secrets and configs, by id. Cheap to clone.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Encrypted(Arc<BTreeMap<(ObjectId, u8), Arc<Part>>>);
-
-impl Encrypted {
-    /// Returns the encrypted bytes of a secret or config, if all of them are here.
-    pub fn get(&self, id: &ObjectId) -> Option<Vec<u8>> {
-        let count = self.0.get(&(*id, 0))?.count;
-        let parts: Option<Vec<&Arc<Part>>> = (0..count).map(|number| self.0.get(&(*id, number))).collect();
-        let parts = parts.filter(|parts| parts.iter().all(|part| part.count == count))?;
-        Some(parts.into_iter().flat_map(|part| part.encrypted.iter().copied()).collect())
-    }
-
-    /// Returns `true` if all bytes of a secret or config are here.
-    pub fn has(&self, id: &ObjectId) -> bool {
-        let count = self.0.get(&(*id, 0)).map(|part| part.count);
-        count.is_some_and(|count| (0..count).all(|number| self.0.contains_key(&(*id, number))))
-    }
-
-    /// Returns which parts of a secret or config are here.
-    fn numbers(&self, id: &ObjectId) -> Vec<u8> {
-        self.0.range((*id, 0)..=(*id, u8::MAX)).map(|((_, number), _)| *number).collect()
-    }
-}
-
 /// The objects that count, by name. Cheap to clone.
 pub type Objects<T> = Arc<BTreeMap<ObjectName, Object<T>>>;
 
@@ -249,7 +191,7 @@ pub(super) struct ServedObjects {
     networks: Objects<NetworkSpec>,
     secrets: Objects<DataSpec>,
     configs: Objects<DataSpec>,
-    encrypted: Encrypted,
+    pub(super) encrypted: Encrypted,
 }
 
 impl ServedObjects {
@@ -261,31 +203,11 @@ impl ServedObjects {
             Some(Kind::Secret) => follow(&mut self.secrets, key, register, DataSpec::is_bounded),
             Some(Kind::Config) => follow(&mut self.configs, key, register, DataSpec::is_bounded),
             Some(Kind::Part) => {
-                self.follow_part(key, register);
+                self.encrypted.follow_part(key, register);
                 None
             }
-            Some(
-                Kind::Service
-                | Kind::Block
-                | Kind::Node
-                | Kind::Verdict
-                | Kind::Volume
-                | Kind::Completions
-                | Kind::Format
-                | Kind::Settings
-                | Kind::Share,
-            )
-            | None => None,
+            _ => None,
         }
-    }
-
-    fn follow_part(&mut self, key: &Key, register: &Register) {
-        let Some(place) = key.part_of() else { return };
-        let encrypted = Arc::make_mut(&mut self.encrypted.0);
-        match register.winner().and_then(|version| Part::of(key, version)) {
-            Some(part) => encrypted.insert(place, Arc::new(part)),
-            None => encrypted.remove(&place),
-        };
     }
 }
 
@@ -360,8 +282,8 @@ impl Intent {
         let key = Key::object(kind.kind(), name);
         let read = |version: &Version| Some(grown::decode::<Data>(version.value.as_ref()?).ok()?.0.id);
         let ids: Vec<ObjectId> = self.versions(&key).iter().filter_map(read).collect();
-        let of = |id: &ObjectId| self.encrypted().numbers(id).into_iter().map(|number| Key::part(id, number)).collect();
-        let parts: Vec<Key> = ids.iter().flat_map(|id| -> Vec<Key> { of(id) }).collect();
+        let contents = ids.iter().map(|id| Key::of(Kind::Content, id)).filter(|key| !self.versions(key).is_empty());
+        let parts: Vec<Key> = ids.iter().flat_map(|id| self.keys_of_parts(id)).chain(contents).collect();
         [key].into_iter().chain(parts).map(|key| self.write(wall_ms, key, None)).collect()
     }
 }

@@ -57,7 +57,7 @@ impl Intent {
                 continue;
             }
             let dot = Dot::new(actor, counter);
-            let version = self.versions(key).iter().find(|version| version.dot == dot);
+            let version = self.versions(key).iter().chain(self.aside(key)).find(|version| version.dot == dot);
             let Some(version) = version else { continue };
             let entry = Entry { key: key.clone(), version: version.clone() };
             used += entry.weight();
@@ -118,8 +118,9 @@ impl Intent {
         if let Err(reason) = self.admit(entry) {
             return Learned::Refused(reason);
         }
+        let is_barred = self.is_barred(entry);
         self.join(entry.clone());
         self.vector.insert(dot);
-        Learned::New
+        if is_barred { Learned::Known } else { Learned::New }
     }
 }

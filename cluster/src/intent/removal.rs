@@ -112,7 +112,7 @@ impl Intent {
         let key = |name: &String| Key { kind: Kind::Node.number(), name: name.clone() };
         let (own, written) = (Key::node(node), self.served.removals.written.keys().map(key));
         let others: Vec<Key> = written.filter(|key| *key != own).collect();
-        let keys = [Key::format_raised(), own].into_iter().chain(others);
+        let keys = [Key::format_raised(), own].into_iter().chain(others).chain(self.keys_of_acts());
         keys.flat_map(|key| {
             let versions = self.versions(&key).to_vec();
             versions.into_iter().map(move |version| Entry { key: key.clone(), version })

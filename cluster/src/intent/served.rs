@@ -13,6 +13,7 @@ use super::object::ServedObjects;
 use super::removal::Removals;
 use super::service::Service;
 use super::service::container::VolumeName;
+use super::trust::Trust;
 use super::update::{Rollout, Ruling, Verdict};
 use super::verbatim::Settings;
 use super::volume;
@@ -50,6 +51,7 @@ pub(super) struct Served {
     /// Those whose rollout was taken back.
     back: BTreeSet<ServiceId>,
     pub(super) formats: Formats,
+    pub(super) trust: Arc<Trust>,
 }
 
 /// Returns `true` if a number is that of a block that can be had.
@@ -135,7 +137,12 @@ impl Served {
             Some(Kind::Settings) => {
                 register.winner().and_then(|last| grown::decode::<Settings>(last.value.as_ref()?).ok()?.1)
             }
-            Some(Kind::Share) | None => return,
+            Some(Kind::Trust | Kind::Certificate | Kind::Shown) => {
+                return Arc::make_mut(&mut self.trust).refresh(key, register);
+            }
+            Some(Kind::Handed) => return self.objects.encrypted.follow_handed(key, register),
+            Some(Kind::Content) => return self.objects.encrypted.follow_content(key, register),
+            Some(Kind::Share | Kind::Charter) | None => return,
         };
         self.formats.note(key, needs);
     }

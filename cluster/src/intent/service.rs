@@ -11,7 +11,7 @@ use super::constraint::{Constraint, Spread};
 use super::history::{Kept, Packed};
 use super::update::{FailureAction, Rollout, UpdateConfig};
 use super::verbatim::Verbatim;
-use crate::id::{NodeId, ServiceId};
+use crate::id::{NodeId, ObjectId, ServiceId};
 use crate::limits::{CONSTRAINTS_MAX, REPLICAS_MAX, VALUE_BYTES_MAX};
 use crate::name::Name;
 use crate::wire::grown::{Field, Grows, later};
@@ -65,6 +65,8 @@ pub struct Service {
     /// Since when it has those published ports that it did not have from the first, in milliseconds since the Unix
     /// epoch by the clock of whoever wrote it.
     pub ports_ms: BTreeMap<Outside, u64>,
+    /// Which revision of its secrets and configs a task that starts now must have at least.
+    pub contents: BTreeMap<ObjectId, u64>,
     /// What the operator wrote.
     pub spec: ServiceSpec,
 }

@@ -41,6 +41,11 @@ impl Intent {
         self.tombstones.by_order.len()
     }
 
+    /// Returns `true` if a register holds nothing but tombstones.
+    pub(crate) fn is_removed(&self, key: &Key) -> bool {
+        self.tombstones.orders.contains_key(key)
+    }
+
     /// Returns the number of the last tombstone.
     pub fn last_tombstone(&self) -> u64 {
         self.tombstones.last
@@ -87,6 +92,7 @@ impl Intent {
         self.collected.covers(dot)
             && self.vector.knows(dot)
             && !self.versions(key).iter().any(|version| version.dot == *dot)
+            && !self.aside(key).iter().any(|version| version.dot == *dot || version.context.covers(dot))
     }
 
     /// Drops one version that others have removed and forgotten. Returns `true` if it was here.

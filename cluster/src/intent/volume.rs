@@ -21,7 +21,7 @@ pub(super) fn claims(register: &Register) -> impl Iterator<Item = (&Version, Nod
     };
     register.versions().iter().filter_map(move |version| {
         let node: NodeId = wire::decode(version.value.as_ref()?).ok()?;
-        let by_manager = matches!(version.proof, AuthorProof::Managers(_));
+        let by_manager = !matches!(version.proof, AuthorProof::Author(_));
         let counts = node == version.dot.actor.node || by_manager && !given_up(node, version);
         counts.then_some((version, node))
     })

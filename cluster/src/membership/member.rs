@@ -96,7 +96,7 @@ pub struct NodeMeta {
     pub gossip: SocketAddr,
     /// Where its tunnel listens (UDP).
     pub tunnel: SocketAddr,
-    /// Whether it is a manager or a worker.
+    /// Whether it holds the managers' key. From format 5 on the charter decides its role, and views show that.
     pub role: Role,
     /// Proof that it is a manager, signed with the managers' key. The core fills it in.
     pub proof: Option<Signature>,
@@ -150,7 +150,7 @@ impl NodeMeta {
 
     /// Adds the proof that node `id` is a manager, if it is one.
     pub fn prove(&mut self, id: &NodeId, signer: &dyn Signer) {
-        self.proof = (self.role == Role::Manager).then(|| signer.sign(&role_statement(id)));
+        self.proof = (self.role == Role::Manager).then(|| signer.sign(&KeyHolder::Managers, &role_statement(id)));
     }
 
     /// Returns all of it as a value with a total order; names are compared as they are written.
@@ -193,7 +193,7 @@ impl NodeMeta {
     }
 }
 
-/// A node's role, by its certificate.
+/// A node's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Role {
     /// May write intent and admit nodes; all managers are equals.

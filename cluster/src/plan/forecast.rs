@@ -87,7 +87,7 @@ impl Forecast {
 }
 
 impl Change {
-    fn apply(&self, inputs: &mut Inputs) {
+    pub(super) fn apply(&self, inputs: &mut Inputs) {
         if mutation::on(Mutation::ForecastOfNothing) {
             return;
         }

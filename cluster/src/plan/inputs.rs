@@ -113,7 +113,7 @@ fn node(member: &Member, intent: &Intent) -> NodeInput {
     NodeInput {
         id: member.id,
         hostname: meta.name.as_str().into(),
-        manager: meta.role == Role::Manager,
+        manager: manages(intent, member),
         os: meta.os.clone(),
         architecture: meta.architecture.clone(),
         labels: wanted.map(|spec| spec.labels.clone()).unwrap_or_default(),
@@ -121,6 +121,11 @@ fn node(member: &Member, intent: &Intent) -> NodeInput {
         capacity: capacity(meta),
         active: takes_tasks(availability(intent, member)) && !meta.leaving,
     }
+}
+
+/// Returns `true` if a member is a manager.
+pub(crate) fn manages(intent: &Intent, member: &Member) -> bool {
+    intent.charter().manages(member.id, member.meta.role == Role::Manager)
 }
 
 fn takes_tasks(availability: Availability) -> bool {

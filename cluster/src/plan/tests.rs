@@ -74,6 +74,7 @@ pub(crate) fn service(number: u8, name: &str, replicas: u32, revision: u64) -> S
         rollout: None,
         history: Vec::new(),
         ports_ms: BTreeMap::new(),
+        contents: BTreeMap::new(),
         spec,
     }
 }

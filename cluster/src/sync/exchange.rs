@@ -119,8 +119,9 @@ impl Gossip {
             self.has_same_writes(replica, from);
         }
         // Two nodes that know the same writes have different versions: one of them has a fault, or was away for so
-        // long that it has missed tombstones.
-        let differs = same && hashes.intent != summary.hashes.intent;
+        // long that it has missed tombstones, or has set aside a write and lacks the one before.
+        let is_stuck = self.is_stuck(replica, from, (hashes.intent, summary.hashes.intent));
+        let differs = (hashes.writes == summary.hashes.writes || is_stuck) && hashes.intent != summary.hashes.intent;
         if self.rounds.summary(replica.now.mono, from, summary.hashes, same && !differs) {
             replica.outbox.notify(Event::Settled);
         }
@@ -137,6 +138,17 @@ impl Gossip {
         } else {
             self.send_known(replica, from, Span::ALL, &Buckets::default(), true);
         }
+    }
+
+    /// Returns `true` if a round has passed that changed the intent neither of this node nor of a peer, in a shoal
+    /// that has revoked a manager: nobody may be left to vouch for the last writes of that one, so vectors stay apart.
+    fn is_stuck(&mut self, replica: &Replica<'_>, peer: NodeId, (own, theirs): ([u8; 32], [u8; 32])) -> bool {
+        let now = replica.now.mono;
+        let since = self.unchanged.filter(|(digest, _)| *digest == own).map_or(now, |(_, since)| since);
+        self.unchanged = Some((own, since));
+        let was_so =
+            |(id, state): (&NodeId, &PeerState)| *id == peer && state.hashes.intent == theirs && state.at > since;
+        own != theirs && replica.intent.charter().revoked().next().is_some() && self.rounds.peers().any(was_so)
     }
 
     fn receive_known(&mut self, replica: &mut Replica<'_>, from: NodeId, known: &Known) {

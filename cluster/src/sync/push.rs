@@ -150,12 +150,17 @@ impl Gossip {
     fn learn_writes(&mut self, replica: &mut Replica<'_>, from: NodeId, ranges: Vec<Range>) -> bool {
         let mut vector = Vec::new();
         let (mut news, mut collected) = (false, false);
-        // A worker cannot vouch that a range is complete.
+        // A worker cannot vouch that a range is complete, but one of its own writes.
         let vouches = replica.is_manager(&from);
         let mut unvouched = false;
         for range in ranges {
             let (actor, upto) = (range.actor, range.upto);
-            let learned = replica.intent.learn_range(if vouches { range } else { range.unvouched() });
+            let range = match (vouches, actor.node == from) {
+                (true, _) => range,
+                (false, true) => Range { collected: 0, ..range },
+                (false, false) => range.unvouched(),
+            };
+            let learned = replica.intent.learn_range(range);
             unvouched |= !vouches && replica.intent.vector().counter(&actor) < upto;
             if !learned.new.is_empty() || learned.upto.is_some() {
                 news = true;

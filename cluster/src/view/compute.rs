@@ -7,12 +7,14 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 
 use super::{Agreement, PeerAgreement, RolloutView, TaskView, Views};
-use crate::clock::{Instant, Stamp};
+use crate::clock::{Instant, Now, Stamp};
 use crate::crdt::{Dot, Version};
 use crate::id::{NodeId, RolloutId, ServiceId, TaskId};
 use crate::intent::conflict::Conflict;
 use crate::intent::key::Key;
 use crate::intent::object::DataKind;
+use crate::limits::TOMBSTONE_HORIZON;
+use crate::membership::member::{Member, Role};
 use crate::plan::rollout::{Goal, Progress};
 use crate::plan::{self, Planes};
 use crate::reports::attempts::{Attempts, AttemptsKey};
@@ -22,12 +24,12 @@ use crate::sync::rounds::{Rounds, Settling};
 use crate::upgrade;
 
 /// Returns the present views.
-pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Instant, conflicts: Vec<Conflict>) -> Views {
+pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Now, conflicts: Vec<Conflict>) -> Views {
     Views {
         pool: planes.plan.pool,
         settled: rounds.settling() == Settling::Settled,
         majority: planes.membership.has_majority(),
-        members: planes.membership.members().values().cloned().collect(),
+        members: planes.membership.members().values().map(|member| in_its_role(planes, member)).collect(),
         blocks: planes.plan.blocks.clone(),
         services: planes.intent.shared_services().cloned().collect(),
         rollouts: rollouts(planes),
@@ -54,10 +56,21 @@ pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Instant, conflicts
         names: planes.plan.names.clone(),
         ports: plan::ports::ports(planes.intent),
         routes: plan::routes(&planes.intent.actor().node, planes.plan, planes.membership),
-        agreement: agreement(planes, rounds, now),
+        agreement: agreement(planes, rounds, now.mono),
         upgrade: upgrade::upgrade(planes.intent, planes.membership),
         conflicts,
+        set_aside: planes.intent.set_aside(now.wall_ms.saturating_sub(TOMBSTONE_HORIZON.as_millis() as u64)),
+        trust: Arc::clone(planes.intent.trust()),
+        revoked: planes.intent.charter().revoked().collect(),
     }
+}
+
+fn in_its_role(planes: Planes<'_>, member: &Member) -> Member {
+    let (mut member, manages) = (member.clone(), plan::manages(planes.intent, member));
+    if manages != (member.meta.role == Role::Manager) {
+        Arc::make_mut(&mut member.meta).role = if manages { Role::Manager } else { Role::Worker };
+    }
+    member
 }
 
 fn tasks(planes: Planes<'_>) -> Vec<TaskView> {

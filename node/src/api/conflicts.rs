@@ -20,7 +20,8 @@ use crate::commands::Applied;
 pub(super) async fn list(State(node): State<NodeHandle>) -> Result<Json<Value>, ApiError> {
     let views = node.views();
     let written = views.conflicts.iter().map(|found| conflict(&views, found));
-    answer(&node, &written.chain(ports::conflicts(&views)).collect::<Vec<_>>())
+    let aside = views.set_aside.iter().map(|found| Conflict { set_aside: true, ..conflict(&views, found) });
+    answer(&node, &written.chain(aside).chain(ports::conflicts(&views)).collect::<Vec<_>>())
 }
 
 /// Returns the conflict about the service with this name, if there is one.
@@ -53,10 +54,10 @@ fn conflict(views: &Views, found: &Found) -> Conflict {
         Some(Kind::Completions) => "completions".to_owned(),
         Some(Kind::Settings) => "swarm".to_owned(),
         Some(Kind::Format) => "format".to_owned(),
-        None => found.key.kind.to_string(),
+        _ => found.key.kind.to_string(),
     };
     let versions = found.versions.iter().map(|version| rival(views, found, version)).collect();
-    Conflict { kind, name: found.key.name.clone(), versions }
+    Conflict { kind, name: found.key.name.clone(), versions, set_aside: false }
 }
 
 fn rival(views: &Views, found: &Found, version: &Version) -> ConcurrentWrite {

@@ -1,4 +1,4 @@
-//! `/secrets` and `/configs`: bytes that tasks get as files. They are encrypted here, before the core sees them.
+//! `/secrets` and `/configs`: bytes that tasks get as files.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,14 @@ use bollard::models::SecretSpec;
 use serde::Serialize;
 use shoal_cluster::intent::object::{Data, DataKind, ObjectName};
 use shoal_cluster::membership::member::Role;
+use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, NewObject, ObjectId, Views};
 
 use super::body::Parsed;
 use super::error::ApiError;
 use super::filters::{Filters, in_map};
 use super::params::{Params, Segment};
+use super::status::Stored;
 use super::{NodeHandle, lookup};
 use crate::random::random;
 use crate::timestamp::rfc3339;
@@ -108,9 +110,7 @@ async fn create(
     let bytes = decode(kind, &spec.data.unwrap_or_default())?;
     let id = ObjectId(random());
     let new = NewObject { id, name, labels: spec.labels.unwrap_or_default().into_iter().collect() };
-    let encrypted = node.about.data_key.encrypt(&id, &bytes);
-    let bytes = u32::try_from(bytes.len()).map_err(|error| ApiError::internal(&error))?;
-    node.apply(Command::CreateData { kind, new, bytes, encrypted }).await?;
+    node.apply(Command::CreateData { kind, new, plain: Plain(bytes) }).await?;
     Ok((StatusCode::CREATED, Json(DataCreated { id: id.to_string() })))
 }
 
@@ -148,7 +148,10 @@ async fn update(
             Some(text) => opened(&node, &views, data).as_ref() != Some(&decode(kind, text)?),
         };
         if other_name || other_bytes || spec.driver.is_some() || spec.templating.is_some() {
-            let text = format!("only updates to Labels are allowed: create another {}", kind.word());
+            let text = format!(
+                "only updates to Labels are allowed: create another {0}, or use `shoal {0} update`",
+                kind.word()
+            );
             return Err(ApiError::BadRequest(text));
         }
         data.id
@@ -156,6 +159,17 @@ async fn update(
     let labels = spec.labels.unwrap_or_default().into_iter().collect();
     node.apply(Command::LabelData { kind, id, version, labels }).await?;
     Ok(StatusCode::OK)
+}
+
+/// `POST /shoal/secrets/{id or name}`, and the same of configs: gives one the bytes in `Data`.
+pub(super) async fn replace(
+    kind: DataKind,
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+    Parsed(spec): Parsed<SecretSpec>,
+) -> Result<Json<Stored>, ApiError> {
+    let (id, plain) = (find(kind, &node.views(), &id)?.id, Plain(decode(kind, &spec.data.unwrap_or_default())?));
+    Ok(Json(node.apply(Command::UpdateData { kind, id, plain }).await?.into()))
 }
 
 async fn remove(kind: DataKind, State(node): State<NodeHandle>, Segment(id): Segment) -> Result<StatusCode, ApiError> {
@@ -171,7 +185,7 @@ fn find<'a>(kind: DataKind, views: &'a Views, text: &str) -> Result<&'a Data, Ap
 }
 
 fn show(kind: DataKind, node: &NodeHandle, views: &Views, data: &Data) -> Shown {
-    let is_hidden = node.about.role == Role::Worker;
+    let is_hidden = node.role() == Role::Worker;
     let bytes = (kind == DataKind::Config && !is_hidden).then(|| opened(node, views, data)).flatten();
     Shown {
         id: data.id.to_string(),
@@ -189,5 +203,5 @@ fn show(kind: DataKind, node: &NodeHandle, views: &Views, data: &Data) -> Shown 
 
 /// Returns the bytes, if all of them have arrived.
 fn opened(node: &NodeHandle, views: &Views, data: &Data) -> Option<Vec<u8>> {
-    node.about.data_key.decrypt(&data.id, &views.encrypted.get(&data.id)?)
+    views.encrypted.open(&data.id, &node.about.id, &*node.about.vault).map(|plain| plain.0)
 }

@@ -10,17 +10,17 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use bollard::models::{NodeSpecAvailabilityEnum, SwarmSpec};
 use serde::{Deserialize, Serialize};
-use shoal_cluster::NodeId;
 use shoal_cluster::intent::name::Name;
 use shoal_cluster::intent::node::Availability;
 use shoal_cluster::intent::verbatim::Verbatim;
 use shoal_cluster::plan::addresses::Pool;
+use shoal_cluster::{NodeId, TrustCommand};
 use tokio::sync::{mpsc, oneshot};
 
 use super::body::Parsed;
 use super::error::{ApiError, shown};
 use super::params::Params;
-use super::{NodeHandle, nodes, swarm};
+use super::{NodeHandle, Unlock, lock, nodes, swarm};
 use crate::commands::ApplyError;
 use crate::host;
 use crate::identity::Token;
@@ -34,6 +34,8 @@ const SWARM_PORT: u16 = 2377;
 pub enum Standing {
     /// It waits to be told to found one or to join one.
     Waits(mpsc::Sender<Enter>),
+    /// It is a manager that waits for the key which unlocks it.
+    Locked(mpsc::Sender<Unlock>),
     /// It is a member, and can be asked to leave for good; the answer comes once it has left.
     Member(mpsc::Sender<oneshot::Sender<()>>),
 }
@@ -53,6 +55,8 @@ pub struct Enter {
     pub pool: Option<Pool>,
     /// The settings of a new shoal.
     pub settings: Verbatim,
+    /// Its root, the lifetime of its certificates, and its lock, as far as they are not the usual.
+    pub trust: Vec<TrustCommand>,
     /// Takes the node's id once it acts, or why it does not.
     pub answer: oneshot::Sender<Result<NodeId, String>>,
 }
@@ -118,6 +122,7 @@ pub(super) async fn join(
 
 async fn enter(node: &NodeHandle, body: EnterBody, join: Option<(Vec<String>, Token)>) -> Result<NodeId, ApiError> {
     let Standing::Waits(daemon) = &node.standing else { return Err(ApiError::PartOfOne) };
+    let trust = if join.is_none() { swarm::changes(node, &body.spec, true)? } else { Vec::new() };
     let reachable = |field, text| match address(field, text)? {
         Some(address) if address.ip().is_unspecified() => Err(no_address(field, text)),
         address => Ok(address.map(|address| address.ip())),
@@ -135,7 +140,7 @@ async fn enter(node: &NodeHandle, body: EnterBody, join: Option<(Vec<String>, To
     };
     let (answer, entered) = oneshot::channel();
     // The daemon listens no more once it has entered for somebody else.
-    let request = Enter { join, name: body.node_name, endpoints, availability, pool, settings, answer };
+    let request = Enter { join, name: body.node_name, endpoints, availability, pool, settings, trust, answer };
     daemon.send(request).await.map_err(|_| ApiError::PartOfOne)?;
     entered.await.map_err(|_| ApiError::PartOfOne)?.map_err(ApiError::Unavailable)
 }
@@ -143,6 +148,10 @@ async fn enter(node: &NodeHandle, body: EnterBody, join: Option<(Vec<String>, To
 /// `POST /swarm/leave`: hands this node's tasks over, and leaves the shoal for good. Answered once it has left.
 pub(super) async fn leave(State(node): State<NodeHandle>, params: Params) -> Result<impl IntoResponse, ApiError> {
     let Standing::Member(daemon) = &node.standing else {
+        if node.is_locked() {
+            params.flag("force").then_some(()).ok_or(ApiError::Locked)?;
+            return lock::ask(&node, None).await.map(|()| [(header::CONNECTION, "close")]);
+        }
         return Err(ApiError::Unavailable("This node is not part of a swarm".to_owned()));
     };
     let others_are_up = node.views().members.iter().any(|member| member.id != node.about.id && member.state.is_up());

@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use bollard::models::ErrorResponse;
 use shoal_cluster::CommandError;
+use shoal_cluster::io::TrustError;
 
 use super::spec::AcceptError;
 use crate::commands::ApplyError;
@@ -56,6 +57,12 @@ pub enum ApiError {
          `shoal join-token` on a manager prints how to join one."
     )]
     InNoShoal,
+    /// The node waits for the key that unlocks it. The first sentence is Docker's.
+    #[error(
+        "Swarm is encrypted and needs to be unlocked before it can be used. Type `shoal unlock` or `docker swarm unlock`, \
+         or start another manager."
+    )]
+    Locked,
     /// Docker has it, shoal does not.
     #[error("shoal does not support {0} yet")]
     NotSupported(String),
@@ -97,9 +104,12 @@ impl ApiError {
             Self::Conflict(_) => StatusCode::CONFLICT,
             Self::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             Self::TooSlow(_) => StatusCode::REQUEST_TIMEOUT,
-            Self::Busy(_) | Self::PartOfOne | Self::InNoShoal | Self::NotManager(_) | Self::Unavailable(_) => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+            Self::Busy(_)
+            | Self::PartOfOne
+            | Self::InNoShoal
+            | Self::Locked
+            | Self::NotManager(_)
+            | Self::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::NotSupported(_) | Self::Otherwise(_) => StatusCode::NOT_IMPLEMENTED,
             Self::Spec(error) if error.is_unsupported() => StatusCode::NOT_IMPLEMENTED,
             Self::Spec(error) if error.is_missing() => StatusCode::NOT_FOUND,
@@ -115,6 +125,7 @@ fn apply_status(error: &ApplyError) -> StatusCode {
         ApplyError::Refused(refusal) => match refusal {
             CommandError::NotManager
             | CommandError::Removed
+            | CommandError::Trust(TrustError::NoKeys)
             | CommandError::FormatBehind { .. }
             | CommandError::FormatNewer { .. } => StatusCode::SERVICE_UNAVAILABLE,
             CommandError::NameTaken(_)
@@ -140,6 +151,7 @@ fn apply_status(error: &ApplyError) -> StatusCode {
             | CommandError::TooManyBytes { .. }
             | CommandError::NotKept { .. }
             | CommandError::Port(_)
+            | CommandError::Trust(_)
             | CommandError::Gone { .. }
             | CommandError::Spec(_)
             | CommandError::NodeSpec(_) => StatusCode::BAD_REQUEST,

@@ -4,37 +4,41 @@ use axum::Json;
 use axum::extract::State;
 use bollard::models::{
     EngineDescription, ManagerStatus, Node, NodeDescription, NodeSpec, NodeSpecAvailabilityEnum, NodeSpecRoleEnum,
-    NodeState, NodeStatus, ObjectVersion, Platform, Reachability, ResourceObject,
+    NodeState, NodeStatus, ObjectVersion, Platform, Reachability, ResourceObject, TlsInfo,
 };
 use shoal_cluster::intent::node::{Availability, NodeIntent, NodeSpec as IntendedSpec};
 use shoal_cluster::intent::service::Service;
 use shoal_cluster::membership::member::{Member, MemberState, Role};
-use shoal_cluster::{Command, NodeId, Views};
+use shoal_cluster::{Command, NodeId, TrustCommand, Views};
 
 use super::body::Parsed;
 use super::error::ApiError;
 use super::filters::Filters;
 use super::params::{Params, Segment};
 use super::status::Stored;
-use super::{NodeHandle, lookup, troubles};
+use super::{NodeHandle, ca, lookup, troubles};
 use crate::timestamp::rfc3339;
 
 const FILTERS: &[&str] = &["id", "name", "role", "membership", "label", "node.label", "engine.label"];
+
+/// What whoever demotes or removes a manager should know.
+const KNEW_KEYS: &str = "as a manager that node knew the root's key and the join tokens: if its disk may be in other \
+                         hands, type `shoal ca rotate --distrust-old`";
 
 /// `GET /nodes`
 pub(super) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<Node>>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let views = node.views();
-    let leader = leader(&views);
+    let (leader, root) = (leader(&views), ca::tls_info(&node, &views));
     let chosen = views.listed().filter(|member| matches(&filters, member, wanted(&views, member)));
-    Ok(Json(chosen.map(|member| show(&views, member, leader)).collect()))
+    Ok(Json(chosen.map(|member| show(&views, member, leader, &root)).collect()))
 }
 
 /// `GET /nodes/{id or name}`
 pub(super) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Node>, ApiError> {
     let views = node.views();
     let member = lookup::node(&views, node.about.id, &id)?;
-    Ok(Json(show(&views, member, leader(&views))))
+    Ok(Json(show(&views, member, leader(&views), &ca::tls_info(&node, &views))))
 }
 
 /// `POST /nodes/{id or name}/update?version=N`
@@ -50,18 +54,18 @@ pub(super) async fn update(
         let member = lookup::node(&views, node.about.id, &id)?;
         (member.id, member.meta.role)
     };
-    let same_role = match spec.role {
-        None | Some(NodeSpecRoleEnum::EMPTY) => true,
-        Some(NodeSpecRoleEnum::MANAGER) => role == Role::Manager,
-        Some(NodeSpecRoleEnum::WORKER) => role == Role::Worker,
+    let change = match (spec.role, role) {
+        (Some(NodeSpecRoleEnum::MANAGER), Role::Worker) => Some(TrustCommand::Promote(id)),
+        (Some(NodeSpecRoleEnum::WORKER), Role::Manager) => Some(TrustCommand::Demote(id)),
+        _ => None,
     };
-    if !same_role {
-        let what = "docker node promote and demote (a node has the role of the token that it joined with: let it leave, and join with the other)";
-        return Err(ApiError::NotSupported(what.to_owned()));
-    }
     let availability = accept_availability(spec.availability);
     let spec = IntendedSpec { availability, labels: spec.labels.unwrap_or_default().into_iter().collect() };
-    Ok(Json(node.apply(Command::UpdateNode { node: id, version, spec }).await?.into()))
+    // First: it checks the version, and a node that demotes itself could not write it afterwards.
+    let updated = node.apply(Command::UpdateNode { node: id, version, spec }).await?;
+    let Some(change) = change else { return Ok(Json(updated.into())) };
+    let stored: Stored = node.trust(change).await?.into();
+    Ok(Json(stored.and((role == Role::Manager).then(|| KNEW_KEYS.to_owned()))))
 }
 
 /// `DELETE /nodes/{id or name}?force=1`: for good; with `force` also of a node that is up.
@@ -73,7 +77,19 @@ pub(super) async fn remove(
     let views = node.views();
     let id = lookup::node(&views, node.about.id, &id)?.id;
     let stored: Stored = node.apply(Command::RemoveNode { node: id, force: params.flag("force") }).await?.into();
-    Ok(Json(stored.and(volumes_lost(&views, &id))))
+    let knew_keys = views.is_manager(&id).then(|| KNEW_KEYS.to_owned());
+    Ok(Json(stored.and(volumes_lost(&views, &id)).and(secrets_known(&views, &id)).and(knew_keys)))
+}
+
+/// Says which secrets a node could read.
+fn secrets_known(views: &Views, node: &NodeId) -> Option<String> {
+    // Who was admitted since format 5 has a certificate that names its token.
+    let had_data_key = views.trust.certificate(node).is_none_or(|own| own.token.is_none());
+    let known = views.secrets.values().filter(|secret| views.encrypted.was_open_to(&secret.id, node, had_data_key));
+    let names: Vec<&str> = known.map(|secret| secret.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!("that node could read these secrets: {}. `shoal secret update` gives one other bytes", names.join(", "))
+    })
 }
 
 /// `GET /shoal/nodes/{id or name}/data`: what would stay behind if it went, as a sentence, or `null`.
@@ -160,7 +176,7 @@ fn leader(views: &Views) -> Option<NodeId> {
     up.map(|member| member.id).min_by_key(|id| (came(id).unwrap_or(u64::MAX), *id))
 }
 
-fn show(views: &Views, member: &Member, leader: Option<NodeId>) -> Node {
+fn show(views: &Views, member: &Member, leader: Option<NodeId>, root: &TlsInfo) -> Node {
     let (wanted, times) = (wanted(views, member), views.node_times.get(&member.id).copied().unwrap_or_default());
     let meta = &member.meta;
     let amount = |amount: u64| Some(i64::try_from(amount).unwrap_or(i64::MAX));
@@ -192,7 +208,7 @@ fn show(views: &Views, member: &Member, leader: Option<NodeId>) -> Node {
                 labels: Some(meta.labels.clone().into_iter().collect()),
                 ..Default::default()
             }),
-            tls_info: None,
+            tls_info: ca::tls_info_of(root, views, &member.id),
         }),
         status: Some(status(views, member)),
         manager_status: (meta.role == Role::Manager).then(|| manager_status(member, leader)),

@@ -77,7 +77,12 @@ pub(super) fn conflicts(views: &Views) -> impl Iterator<Item = Conflict> {
                 service: Some(service.spec.name.to_string()),
             })
         };
-        Conflict { kind: "port".to_owned(), name: shown(*outside), versions: claims.iter().filter_map(write).collect() }
+        Conflict {
+            kind: "port".to_owned(),
+            name: shown(*outside),
+            versions: claims.iter().filter_map(write).collect(),
+            set_aside: false,
+        }
     })
 }
 

@@ -17,9 +17,9 @@ use super::body::drain;
 use super::error::{ApiError, shown};
 use super::system::version_text;
 use super::{
-    API_VERSION, API_VERSION_MIN, NodeHandle, attach, conflicts, containers, data, disk, distribution, doctor, engine,
-    events, exec, images, logs, networks, nodes, plan, ports, rollouts, services, shoal, swarm, system, tasks,
-    unsupported, volumes,
+    API_VERSION, API_VERSION_MIN, NodeHandle, attach, ca, conflicts, containers, data, disk, distribution, doctor,
+    engine, events, exec, images, lock, logs, networks, nodes, plan, ports, rollouts, services, shoal, swarm, system,
+    tasks, tokens, unsupported, volumes,
 };
 use crate::commands::ApplyError;
 
@@ -36,7 +36,7 @@ pub(super) fn router(node: NodeHandle) -> Router {
                 }
                 Ok(uri) if node.waits() && needs_a_shoal(request.method(), uri.path()) => {
                     drain(request.into_body()).await;
-                    ApiError::InNoShoal.into_response()
+                    if node.is_locked() { ApiError::Locked } else { ApiError::InNoShoal }.into_response()
                 }
                 Ok(uri) => {
                     *request.uri_mut() = uri;
@@ -81,7 +81,8 @@ fn of_the_shoal() -> Router<NodeHandle> {
         .route("/swarm/init", post(engine::init))
         .route("/swarm/join", post(engine::join))
         .route("/swarm/update", post(swarm::update))
-        .route("/swarm/unlockkey", get(swarm::unlock_key))
+        .route("/swarm/unlockkey", get(lock::key))
+        .route("/swarm/unlock", post(lock::unlock))
         .route("/swarm/leave", post(engine::leave))
         .route("/nodes", get(nodes::list))
         .route("/nodes/{id}", get(nodes::inspect).delete(nodes::remove))
@@ -101,7 +102,11 @@ fn of_the_shoal() -> Router<NodeHandle> {
         .nest("/secrets", data::routes(DataKind::Secret))
         .nest("/configs", data::routes(DataKind::Config))
         .route("/shoal/status", get(shoal::status))
-        .route("/shoal/join", get(shoal::join))
+        .route("/shoal/join", get(tokens::show).post(tokens::change))
+        .route("/shoal/ca", get(ca::show).post(ca::rotate))
+        .route("/shoal/ca/request", post(ca::request))
+        .route("/shoal/secrets/{id}", post(|node, id, spec| data::replace(DataKind::Secret, node, id, spec)))
+        .route("/shoal/configs/{id}", post(|node, id, spec| data::replace(DataKind::Config, node, id, spec)))
         .route("/shoal/upgrade", post(shoal::hold_format))
         .route("/shoal/volumes/{name}", post(volumes::place))
         .route("/shoal/volumes/{name}/archive", get(volumes::archive::export).put(volumes::archive::import))

@@ -21,10 +21,8 @@ use super::body::Parsed;
 use super::error::ApiError;
 use super::nodes::role_word;
 use super::services::{running, wanted};
-use super::status::{
-    HoldFormat, Join, MemberStatus, NodeBehind, NodeStatus, PlaneReport, Reserved, Status, UpgradeStatus,
-};
-use super::{NodeHandle, NodeInfo, ports, troubles};
+use super::status::{HoldFormat, MemberStatus, NodeBehind, NodeStatus, PlaneReport, Reserved, Status, UpgradeStatus};
+use super::{NodeHandle, NodeInfo, ca, lookup, ports, troubles};
 use crate::commands::CommandRequest;
 use crate::copies::WHAT_TO_TYPE;
 use crate::timestamp::now_ms;
@@ -43,7 +41,7 @@ pub(super) async fn status(State(node): State<NodeHandle>) -> Json<Status> {
         shoal: crate::identity::short(&about.shoal),
         agreed: agreed(&views, about),
         warnings: warnings(&views, &node),
-        node: own(&views, about),
+        node: own(&views, &node),
         intent: hex(&views.agreement.intent),
         plan: hex(&views.agreement.plan),
         members,
@@ -62,11 +60,16 @@ fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
         Some(format!("{} runs at {} and was started again at {there}: {WHAT_TO_TYPE}", meta.name, meta.gossip))
     });
     let own = ports::warnings(views, node).into_iter().chain(troubles::warnings(views));
+    let throttled = (node.about.throttled)().into_iter().map(|id| {
+        let name = lookup::node_name(views, &id);
+        format!("{name} sends or asks far more than any member needs, and is read slowly: `shoal node rm --force {name}` keeps it out")
+    });
+    let own = own.chain(throttled).chain(ca::warning(views));
     removed.into_iter().chain(copies).chain(unanswered(views, &node.about)).chain(own).collect()
 }
 
 /// Returns where others reach this node now.
-fn advertised(views: &Views, about: &NodeInfo) -> String {
+pub(super) fn advertised(views: &Views, about: &NodeInfo) -> String {
     views.member(&about.id).map_or_else(|| about.advertised.clone(), |own| own.meta.gossip.to_string())
 }
 
@@ -117,15 +120,6 @@ fn upgrade(views: &Views) -> UpgradeStatus {
     }
 }
 
-/// `GET /shoal/join`
-pub(super) async fn join(State(node): State<NodeHandle>) -> Result<Json<Join>, ApiError> {
-    let tokens = node.about.tokens.clone();
-    if tokens.manager.is_none() && tokens.worker.is_none() {
-        return Err(ApiError::NotFound("this node holds no join tokens: ask a manager".to_owned()));
-    }
-    Ok(Json(Join { seed: advertised(&node.views(), &node.about), manager: tokens.manager, worker: tokens.worker }))
-}
-
 /// `GET /shoal/usage`: what tasks use, by their ids, as their nodes told last.
 pub(super) async fn usage(State(node): State<NodeHandle>) -> Json<BTreeMap<String, Usage>> {
     Json(node.views().usage.iter().map(|(task, usage)| (task.to_string(), *usage)).collect())
@@ -156,11 +150,12 @@ fn agrees(views: &Views, peer: &PeerAgreement) -> bool {
     peer.intent == views.agreement.intent && peer.plan == views.agreement.plan
 }
 
-fn own(views: &Views, about: &NodeInfo) -> NodeStatus {
+fn own(views: &Views, node: &NodeHandle) -> NodeStatus {
+    let about = &node.about;
     NodeStatus {
         id: about.id.to_string(),
         name: about.name.to_string(),
-        role: role_word(about.role).to_owned(),
+        role: role_word(node.role()).to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         settled: views.settled,
         started_ms: about.started_ms,

@@ -216,6 +216,9 @@ pub struct Conflict {
     pub name: String,
     /// All writes, the one that counts first. Whoever writes again settles it.
     pub versions: Vec<ConcurrentWrite>,
+    /// Whether none of these counts: their author had been demoted or removed, and did not know.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub set_aside: bool,
 }
 
 /// One of several concurrent writes.
@@ -246,6 +249,20 @@ pub struct Join {
     pub manager: Option<String>,
     /// The token that admits workers, if this node has it.
     pub worker: Option<String>,
+}
+
+/// `POST /shoal/join`: another token for a role.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NewToken {
+    /// Whether for managers.
+    pub manager: bool,
+    /// Whether all that the role has so far end.
+    pub rotate: bool,
+    /// For how long it is valid, in milliseconds.
+    pub valid_ms: Option<u64>,
+    /// How many machines it admits.
+    pub uses: Option<u32>,
 }
 
 impl Join {

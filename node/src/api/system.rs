@@ -24,7 +24,8 @@ pub(super) fn version_text((major, minor): (u32, u32)) -> String {
 
 /// `GET /_ping`
 pub(super) async fn ping(State(node): State<NodeHandle>) -> Response {
-    let swarm = match node.about.role {
+    let swarm = match node.role() {
+        _ if node.is_locked() => "locked",
         _ if node.waits() => "inactive",
         Role::Manager => "active/manager",
         Role::Worker => "active/worker",
@@ -122,10 +123,11 @@ pub(super) async fn info(State(node): State<NodeHandle>) -> Json<SystemInfo> {
 fn swarm_block(views: &Views, node: &NodeHandle) -> SwarmInfo {
     if node.waits() {
         let [node_id, node_addr, error] = [(); 3].map(|()| Some(String::new()));
-        let (local_node_state, control_available) = (Some(LocalNodeState::INACTIVE), Some(false));
+        let state = if node.is_locked() { LocalNodeState::LOCKED } else { LocalNodeState::INACTIVE };
+        let (local_node_state, control_available) = (Some(state), Some(false));
         return SwarmInfo { node_id, node_addr, error, local_node_state, control_available, ..SwarmInfo::default() };
     }
-    let manages = node.about.role == Role::Manager;
+    let manages = node.role() == Role::Manager;
     let count = |count: usize| Some(i64::try_from(count).unwrap_or(i64::MAX));
     let managers = || views.listed().filter(|member| member.meta.role == Role::Manager);
     let peer =

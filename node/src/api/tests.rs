@@ -107,13 +107,9 @@ async fn unknown_paths_and_methods_are_refused() {
     refused(Method::PUT, "/services", "", StatusCode::METHOD_NOT_ALLOWED, "method not allowed").await;
     refused(Method::DELETE, "/services/create", "", StatusCode::METHOD_NOT_ALLOWED, "method not allowed").await;
     refused(Method::POST, "/v1.44/swarm/init", "{}", StatusCode::SERVICE_UNAVAILABLE, "already part of a swarm").await;
-    refused(Method::POST, "/swarm/update?rotateWorkerToken=1", "{}", StatusCode::NOT_IMPLEMENTED, "--rotate").await;
     refused(Method::POST, "/containers/create", "{}", StatusCode::NOT_IMPLEMENTED, "containers").await;
     refused(Method::GET, "/containers/x/attach/ws", "", StatusCode::NOT_IMPLEMENTED, "websocket").await;
     refused(Method::POST, "/nodes/a/update?version=0", "{}", StatusCode::NOT_FOUND, "node a not found").await;
-    let promote = r#"{"Role":"worker"}"#;
-    let path = "/nodes/self/update?version=0";
-    refused(Method::POST, path, promote, StatusCode::NOT_IMPLEMENTED, "docker node promote").await;
     refused(Method::GET, "/secrets/x", "", StatusCode::NOT_FOUND, "secret x not found").await;
     refused(Method::POST, "/images/web/push", "", StatusCode::NOT_IMPLEMENTED, "docker push").await;
 }

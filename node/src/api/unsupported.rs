@@ -15,7 +15,6 @@ const NETWORKS: &str =
 
 /// What shoal does not support, by the name that people know. The first match counts.
 const UNSUPPORTED: &[Entry] = &[
-    ("POST", "/swarm/unlock", "docker swarm unlock"),
     ("GET", "/images/search", "docker search"),
     ("POST", "/images/*", "docker push"),
     ("*", "/containers/?/attach/ws", "attach by websocket (POST /containers/ID/attach takes the connection over)"),

@@ -34,6 +34,9 @@ pub(super) async fn run(args: &ConflictsArgs, client: &Client, output: &mut Outp
              only one service publishes it",
         );
     }
+    if conflicts.iter().any(|conflict| conflict.set_aside) {
+        output.note("what is set aside was written on a manager after its demotion or removal; --json shows it, to write it anew");
+    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -49,7 +52,14 @@ fn rows(conflicts: &[Conflict]) -> Vec<[String; 6]> {
                     Some(service) => format!("service {service}"),
                     None => if rival.removed { "removed" } else { "written" }.to_owned(),
                 },
-                if number == 0 { "yes" } else { "no" }.to_owned(),
+                if conflict.set_aside {
+                    "set aside"
+                } else if number == 0 {
+                    "yes"
+                } else {
+                    "no"
+                }
+                .to_owned(),
             ]
         };
         conflict.versions.iter().enumerate().map(row).collect::<Vec<_>>()

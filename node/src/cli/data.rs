@@ -33,6 +33,15 @@ pub enum DataCommand {
         #[arg(value_name = "FILE|-")]
         file: PathBuf,
     },
+    /// Give one other bytes. Services that have it roll, or get the signal that their containers' label
+    /// shoal.reload-signal names.
+    Update {
+        /// The secret or config, by id or name.
+        name: String,
+        /// The file with its new contents, or `-` for standard input.
+        #[arg(value_name = "FILE|-")]
+        file: PathBuf,
+    },
     /// List all, or those that match a filter.
     #[command(visible_alias = "list")]
     Ls(ListArgs),
@@ -70,6 +79,13 @@ pub(super) async fn run(
             output.line(&create(kind, &spec, client).await?)?;
             Ok(ExitCode::SUCCESS)
         }
+        DataCommand::Update { name, file } => {
+            let stored =
+                client.post(&format!("/shoal{}", kind.path(&name)), &spec(name.clone(), &bytes(kind, &file)?)).await?;
+            output.line(&name)?;
+            output.stored(&stored);
+            Ok(ExitCode::SUCCESS)
+        }
         DataCommand::Ls(args) => list(kind, &args, client, output).await,
         DataCommand::Inspect { pretty: false, how, names } => {
             objects::inspect(kind.collection(), &names, &how, client, output).await
@@ -88,8 +104,12 @@ pub(super) async fn run(
 fn bytes(kind: ObjectKind, file: &Path) -> anyhow::Result<Vec<u8>> {
     let word = kind.word();
     let bytes_max = if kind == ObjectKind::Config { CONFIG_BYTES_MAX } else { SECRET_BYTES_MAX };
-    let bytes = input::read(file, bytes_max).with_context(|| format!("cannot create the {word}"))?;
-    ensure!(!bytes.is_empty(), "cannot create the {word}: {} is empty, and it needs at least one byte", file.display());
+    let bytes = input::read(file, bytes_max).with_context(|| format!("cannot take the bytes of the {word}"))?;
+    ensure!(
+        !bytes.is_empty(),
+        "cannot take the bytes of the {word}: {} is empty, and it needs at least one byte",
+        file.display()
+    );
     Ok(bytes)
 }
 

@@ -12,6 +12,7 @@ use shoal_overlay::HostNetworks;
 use super::output::Output;
 use crate::client::Client;
 use crate::demo::preflight;
+use crate::host;
 use crate::up::{UpArgs, check_port};
 
 /// What `shoal up` would be given by its defaults and variables.
@@ -34,6 +35,7 @@ pub(super) fn before_up(output: &mut Output) -> anyhow::Result<ExitCode> {
             missing.push(format!("{program}: without it {what}; install the package {package}"));
         }
     }
+    missing.extend([host::selinux_advice, host::apparmor_advice].iter().filter_map(|advice| advice(Path::new("/"))));
     missing.extend(check_port(&args).err().map(|why| format!("{why:#}")));
     let overlap = HostNetworks::read(args.address_pool.unwrap_or_default(), &args.interface).overlap();
     missing.extend(overlap.map(|overlap| format!("{overlap}: found the shoal with --address-pool CIDR")));

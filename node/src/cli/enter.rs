@@ -22,7 +22,11 @@ pub async fn run(args: &UpArgs) -> anyhow::Result<Option<ExitCode>> {
         return Ok(None);
     }
     let token = token_to_join(args)?.map(|token| token.to_string());
+    let [certificate, key] = args.ca()?.unwrap_or_default();
+    let valid_ns = args.cert_expiry.map(|valid| valid.as_nanos() as u64);
     let body = json!({
+        "AutoLockManagers": args.autolock,
+        "Spec": { "CAConfig": { "SigningCACert": certificate, "SigningCAKey": key, "NodeCertExpiry": valid_ns } },
         "NodeName": args.name, "ListenAddr": args.listen, "AdvertiseAddr": args.advertise_addr,
         "RemoteAddrs": args.seed, "JoinToken": token,
         "DefaultAddrPool": args.address_pool.map(|pool| [pool.to_string()]),

@@ -1,10 +1,16 @@
 //! What commands read: files, or standard input where the path is `-`, never more than a bound; and answers.
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::path::Path;
 
 use anyhow::Context;
+use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
+
+use super::words::capitalised;
+
+/// Longest password or key, in bytes.
+const HIDDEN_BYTES_MAX: u64 = 64 << 10;
 
 /// Reads a file, or standard input where the path is `-`.
 ///
@@ -40,6 +46,32 @@ pub(super) fn confirm(force: bool, warning: &str) -> anyhow::Result<()> {
     io::stdin().read_line(&mut answer)?;
     anyhow::ensure!(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"), "cancelled: nothing was changed");
     Ok(())
+}
+
+/// Reads one line that is secret. If it `asks`, that is on a terminal, which does not show it.
+///
+/// # Errors
+/// It cannot be read, or is empty.
+pub(super) fn hidden(what: &str, asks: bool) -> anyhow::Result<String> {
+    let stdin = io::stdin();
+    let shown = asks.then(|| tcgetattr(&stdin)).transpose()?;
+    if let Some(before) = &shown {
+        let mut silent = before.clone();
+        silent.local_flags.remove(LocalFlags::ECHO);
+        tcsetattr(&stdin, SetArg::TCSAFLUSH, &silent)?;
+        // Nobody can be told if standard error is gone.
+        let _ = write!(io::stderr(), "{}: ", capitalised(what)).and_then(|()| io::stderr().flush());
+    }
+    let mut line = String::new();
+    let read = stdin.lock().take(HIDDEN_BYTES_MAX).read_line(&mut line);
+    if let Some(before) = &shown {
+        tcsetattr(&stdin, SetArg::TCSAFLUSH, before)?;
+        let _ = writeln!(io::stderr());
+    }
+    read?;
+    let line = line.trim_end_matches(['\r', '\n']);
+    anyhow::ensure!(!line.is_empty(), "the {what} is empty");
+    Ok(line.to_owned())
 }
 
 /// Reads everything, unless it is more than so many bytes.

@@ -2,11 +2,12 @@
 
 use std::process::ExitCode;
 
-use bollard::models::{Node, NodeSpecAvailabilityEnum, NodeState, Reachability};
+use bollard::models::{Node, NodeSpecAvailabilityEnum, NodeSpecRoleEnum, NodeState, Reachability};
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::format::InspectArgs;
 use super::input::confirm;
+use super::join_token::Role;
 use super::objects::{self, ListArgs, remove_stored};
 use super::output::Output;
 use super::service::{HowArgs, all_services, tasks_where};
@@ -19,8 +20,20 @@ pub enum NodeCommand {
     /// List the nodes.
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Change a node's availability and labels.
+    /// Change a node's availability, labels and role.
     Update(NodeUpdateArgs),
+    /// Make nodes managers.
+    Promote {
+        /// Nodes, by id or name.
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+    },
+    /// Make managers workers. Their tasks run on, unless they are bound to managers.
+    Demote {
+        /// Nodes, by id or name, or `self`.
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+    },
     /// Remove nodes for good. Their machines can join again as new nodes, with a token.
     #[command(visible_alias = "remove")]
     Rm {
@@ -57,8 +70,11 @@ pub struct NodePsArgs {
 }
 
 /// What to change of a node.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct NodeUpdateArgs {
+    /// What the node may do.
+    #[arg(long, value_enum)]
+    role: Option<Role>,
     /// Whether the node takes tasks.
     #[arg(long, value_enum)]
     availability: Option<Availability>,
@@ -100,6 +116,8 @@ async fn update(args: &NodeUpdateArgs, client: &Client, output: &mut Output) -> 
             Some(Availability::Drain) => Some(NodeSpecAvailabilityEnum::DRAIN),
             None => spec.availability,
         };
+        let role = |role| if role == Role::Manager { NodeSpecRoleEnum::MANAGER } else { NodeSpecRoleEnum::WORKER };
+        spec.role = args.role.map(role);
         let id = node.id.as_deref().unwrap_or(&args.node);
         let version = node.version.and_then(|version| version.index).unwrap_or_default();
         match client.post::<Stored>(&format!("/nodes/{id}/update?version={version}"), &spec).await {
@@ -119,6 +137,8 @@ pub(super) async fn run(command: NodeCommand, client: &Client, output: &mut Outp
     match command {
         NodeCommand::Ls(args) => list(&args, client, output).await,
         NodeCommand::Update(args) => update(&args, client, output).await,
+        NodeCommand::Promote { nodes } => give_role(nodes, Role::Manager, client, output).await,
+        NodeCommand::Demote { nodes } => give_role(nodes, Role::Worker, client, output).await,
         NodeCommand::Rm { nodes, force } => {
             for node in &nodes {
                 data_of(node, client).await.map_or(Ok(()), |stays| confirm(force, &format!("{node}: {stays}")))?;
@@ -129,6 +149,13 @@ pub(super) async fn run(command: NodeCommand, client: &Client, output: &mut Outp
         NodeCommand::Inspect { pretty: true, nodes, .. } => objects::pretty("/nodes", &nodes, client, output).await,
         NodeCommand::Inspect { how, nodes, .. } => objects::inspect("/nodes", &nodes, &how, client, output).await,
     }
+}
+
+async fn give_role(nodes: Vec<String>, role: Role, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    for node in nodes {
+        update(&NodeUpdateArgs { role: Some(role), node, ..NodeUpdateArgs::default() }, client, output).await?;
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 async fn ps(args: &NodePsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {

@@ -11,7 +11,7 @@ use shoal_cluster::{TaskEvent, TaskId, TaskOrder, Views};
 use shoal_containers::Exit;
 use tokio_util::sync::CancellationToken;
 
-use super::{Executor, forget_dns_clients, health, retry, spec};
+use super::{Executor, files, forget_dns_clients, health, retry, spec};
 use crate::error_chain::chain;
 
 /// Docker's words for a task whose health check failed.
@@ -44,6 +44,7 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, stop: &Can
             acknowledged = true;
             end().await
         }
+        never = files::reload(executor, order) => match never {},
         () = health::watch(&executor.health, &executor.runtime, order, is_healthy) => {
             unhealthy = true;
             executor.emit(TaskEvent::Unhealthy(order.id));
@@ -54,6 +55,7 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, stop: &Can
         tracing::warn!(task = key, error = chain(&error), "cannot remove the link of a task");
     }
     forget_dns_clients(executor, order);
+    files::release(executor, &order.id);
     let is_kept = exit.as_ref().is_ok_and(|exit| !unhealthy && is_complete(order, exit));
     let (exit_code, error) = match exit {
         Ok(exit) if unhealthy => (Some(exit.code), UNHEALTHY.to_owned()),

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use shoal_cluster::hash::digest;
+use shoal_cluster::intent::service::file::RELOAD_LABEL;
 use shoal_containers::{ContainerSpec, Device};
 
 /// `private` gives a container users of its own, `host` those of the host.
@@ -24,6 +25,11 @@ pub(super) fn apply(labels: &BTreeMap<String, String>, spec: &mut ContainerSpec)
         Some("private") => Some(first_id(&spec.id)),
         Some(other) => return Err(format!("the label {USERNS}={other} is neither private nor host")),
     };
+    if let Some(name) =
+        labels.get(RELOAD_LABEL).filter(|name| super::spec::signal(name).is_none_or(|it| !(0..=64).contains(&it)))
+    {
+        return Err(format!("the label {RELOAD_LABEL}={name} names no signal: expected one like HUP, or 0 for none"));
+    }
     spec.devices = devices(labels).collect();
     Ok(())
 }

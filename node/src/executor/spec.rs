@@ -128,11 +128,13 @@ fn resolv_conf(server: Addresses, asked: &Dns) -> String {
 
 /// Returns the number of the signal that asks this task to end.
 pub(super) fn stop_signal(order: &TaskOrder) -> i32 {
-    let name = order.spec.stop_signal.as_deref().unwrap_or("SIGTERM");
+    order.spec.stop_signal.as_deref().and_then(signal).unwrap_or(nix::sys::signal::Signal::SIGTERM as i32)
+}
+
+/// Returns the number of a signal that is given by it, or by its name with or without `SIG`.
+pub(super) fn signal(name: &str) -> Option<i32> {
     let full = if name.starts_with("SIG") { name.to_owned() } else { format!("SIG{name}") };
-    let number =
-        name.parse().ok().or_else(|| full.parse::<nix::sys::signal::Signal>().ok().map(|signal| signal as i32));
-    number.unwrap_or(nix::sys::signal::Signal::SIGTERM as i32)
+    name.parse().ok().or_else(|| full.parse::<nix::sys::signal::Signal>().ok().map(|signal| signal as i32))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 mod join;
 mod serve;
+mod unlock;
 
 use std::fmt;
 use std::io;
@@ -16,17 +17,18 @@ use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+use shoal_cluster::signer::vault::SecretKey;
 use shoal_cluster::wire::grown::{FORMAT, FORMAT_FIRST};
 
-use super::data_key::DATA_KEY_BYTES;
 use super::token::SECRET_BYTES;
-use super::{Authority, Contacts, DataKey};
+use super::{Authority, Contacts};
 use crate::unfinished::Place;
 
 #[cfg(test)]
 pub(crate) use join::{AdmissionError, connect, join, join_at};
 pub use join::{DEFAULT_PORT, join_any};
-pub use serve::{MemberDirectory, channel, serve};
+pub use serve::{Admits, MemberDirectory, channel, serve};
+pub use unlock::ask_managers;
 
 /// Version of the request and the answer, sent before them: one more than the newest format that the sender reads.
 /// Later ones may be longer, never shorter.
@@ -66,6 +68,18 @@ struct AdmissionRequest {
 enum AdmissionResponse {
     Admitted(Box<Grant>),
     Refused(Refusal),
+    /// Since format 5, where all keys come by intent.
+    Certified(Box<Certified>),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Certified {
+    leaf: Vec<u8>,
+    /// The first root, which names the shoal.
+    ca: Vec<u8>,
+    /// The one that issued the leaf.
+    root: Vec<u8>,
+    members: Contacts,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -75,7 +89,7 @@ struct Grant {
     /// Managers only: the CA's key in PKCS#8, the secrets of the tokens for managers and workers.
     authority: Option<(Vec<u8>, [u8; SECRET_BYTES], [u8; SECRET_BYTES])>,
     /// The key that encrypts secrets and configs.
-    data_key: [u8; DATA_KEY_BYTES],
+    data_key: [u8; 32],
     members: Contacts,
     /// The admitter's wall clock, in milliseconds since 1970.
     wall_ms: u64,
@@ -85,7 +99,7 @@ struct Grant {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The secret in the token is none of this shoal's.
-    #[error("the token is wrong or was replaced; `shoal up` on a node of the shoal prints the one that is valid")]
+    #[error("the token is wrong, was rotated or has run out; `shoal join-token` on a manager prints one that is valid")]
     WrongToken,
     /// The joiner's clock is too far from the shoal's.
     #[error("the clock here is {} s {} the shoal's, {bound_s} s are allowed; set the clock and try again", ahead_ms.unsigned_abs() / 1000, if *ahead_ms < 0 { "behind" } else { "ahead of" })]
@@ -152,12 +166,14 @@ impl Refusal {
 pub struct Admitted {
     /// Its certificate.
     pub leaf: CertificateDer<'static>,
-    /// The CA's certificate; its fingerprint is the one in the token.
+    /// The first root, which names the shoal.
     pub ca: CertificateDer<'static>,
-    /// The CA's key and the secrets of the tokens, for managers.
+    /// Later ones; the last has issued the leaf.
+    pub roots: Vec<CertificateDer<'static>>,
+    /// The CA's key and the secrets of the tokens, for managers before format 5.
     pub authority: Option<Authority>,
-    /// Encrypts secrets and configs.
-    pub data_key: DataKey,
+    /// Encrypts secrets and configs before format 5.
+    pub data_key: Option<SecretKey>,
     /// Members that the admitter knows, itself among them: at most 256.
     pub members: Contacts,
 }
@@ -166,6 +182,8 @@ pub struct Admitted {
 pub struct Joiner {
     pub(crate) stream: Box<dyn Duplex>,
     pub(crate) address: SocketAddr,
+    /// Whether it is a locked manager that asks for its keys.
+    pub(crate) is_locked: bool,
     /// Lost if too many others come before it has sent its request.
     pub(crate) place: Place,
 }
@@ -227,4 +245,37 @@ async fn read_value<V: DeserializeOwned, const MAX: usize>(
 fn is_name(name: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(allowed)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::executor::block_on;
+
+    use super::*;
+    use crate::harm::harmed;
+
+    /// Reads a value, and what a peer could make of its bytes: none that lacks its end is taken.
+    fn harm<V: Serialize + DeserializeOwned>(value: &V) {
+        let mut good = Vec::new();
+        block_on(write_value(&mut good, VERSION, value)).expect("memory takes it");
+        let is_read = |mut bytes: &[u8]| block_on(read_value::<V, REQUEST_BYTES_MAX>(&mut bytes)).is_ok();
+        assert!(is_read(&good));
+        for bytes in harmed(&good) {
+            assert!(!is_read(&bytes) || !good.starts_with(&bytes), "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn harmed_requests_and_answers_are_values_or_errors() {
+        let members: Contacts = vec![(shoal_cluster::NodeId([1; 32]), vec![([192, 0, 2, 1], 7946).into()])];
+        let (leaf, ca, secret) = (vec![1; 9], vec![2; 9], [3; SECRET_BYTES]);
+        harm(&AdmissionRequest { secret, signing_request: leaf.clone(), name: "one".into(), wall_ms: 1 << 40 });
+        harm(&AdmissionResponse::Refused(Refusal::WrongToken));
+        let certified = Certified { leaf: leaf.clone(), ca: ca.clone(), root: ca.clone(), members: members.clone() };
+        harm(&AdmissionResponse::Certified(certified.into()));
+        let authority = Some((ca.clone(), secret, secret));
+        harm(&AdmissionResponse::Admitted(
+            Grant { leaf, ca, authority, data_key: [4; 32], members, wall_ms: 1 }.into(),
+        ));
+    }
 }

@@ -6,15 +6,19 @@
 
 use std::time::Duration;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use rcgen::string::Ia5String;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, SanType, date_time_ymd,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, PublicKeyData, SanType,
+    SerialNumber, SignatureAlgorithm, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use sha2::{Digest, Sha256};
 use shoal_cluster::address::Pool;
 use shoal_cluster::id::NodeId;
+use shoal_cluster::signer::vault::Subject;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::IdentityError;
@@ -25,8 +29,9 @@ use crate::timestamp::since_1970;
 pub const SERVER_NAME: &str = "node.shoal.internal";
 /// How far the root reaches back, so that a tool whose clock is a little behind takes it.
 const BACKDATED: Duration = Duration::from_secs(3600);
-/// How long leaves and the root are valid; rotation comes before this matters.
-pub const LEAF_VALID: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// How long a leaf is valid before format 5, where nothing renews it.
+const LEAF_VALID: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// How long a root is valid that is made here.
 const ROOT_VALID: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
 /// What a node may do.
@@ -55,43 +60,71 @@ impl Role {
 /// Makes a root CA: a new key and its self-signed certificate, which names the pool unless that is the default.
 pub(super) fn found_root(pool: Pool) -> Result<(CertificateDer<'static>, KeyPair), IdentityError> {
     let key = KeyPair::generate_for(&PKCS_ED25519)?;
-    let short = super::token::base32(&Sha256::digest(key.public_key_raw())[..5]);
-    let mut params = dated(ROOT_VALID);
-    params.distinguished_name = super::name_of(&format!("shoal {short}"));
+    let mut params = root_params(&key);
     if pool != Pool::default() {
         params.distinguished_name.push(DnType::LocalityName, pool.to_string());
     }
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    let now = date_time_ymd(1970, 1, 1) + Duration::from_secs(since_1970().as_secs());
+    (params.not_before, params.not_after, params.serial_number) = (now - BACKDATED, now + ROOT_VALID, Some(serial()));
     Ok((params.self_signed(&key)?.der().clone(), key))
 }
 
-/// Issues a leaf for the key in a signing request. Only the key is taken from the request, everything else is ours.
+/// Returns what a root with this key says of itself.
+pub(super) fn root_params(key: &KeyPair) -> CertificateParams {
+    let short = super::token::base32(&Sha256::digest(key.public_key_raw())[..5]);
+    let mut params = CertificateParams::default();
+    params.distinguished_name = super::name_of(&format!("shoal {short}"));
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+}
+
+/// Returns the node whose key has signed a request. Nothing else is taken from it.
+pub(super) fn requester(request: &[u8]) -> Result<NodeId, IdentityError> {
+    let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))?;
+    let key = Some(&request.public_key).filter(|key| key.algorithm() == &PKCS_ED25519);
+    key.and_then(|key| key.der_bytes().try_into().ok()).map(NodeId).ok_or(IdentityError::NotEd25519)
+}
+
+/// Returns what a leaf says that nothing will renew.
+pub(super) fn lasting(node: NodeId, role: Role) -> Subject {
+    // The issuer's clock may be wrong, and be set right later.
+    const YEAR_2036_MS: u64 = 2_082_758_400_000;
+    let until_ms = ((since_1970() + LEAF_VALID).as_millis() as u64).max(YEAR_2036_MS);
+    Subject { node, manager: role == Role::Manager, until_ms }
+}
+
+/// Issues a leaf. It counts for all time before, since clocks may be wrong.
 pub(super) fn issue_leaf(
     root: &CertificateDer<'_>,
     key: &KeyPair,
-    request: &[u8],
-    role: Role,
-) -> Result<(NodeId, CertificateDer<'static>), IdentityError> {
-    let request = CertificateSigningRequestDer::from(request);
-    let mut request = CertificateSigningRequestParams::from_der(&request)?;
-    if request.public_key.algorithm() != &PKCS_ED25519 {
-        return Err(IdentityError::NotEd25519);
-    }
-    let raw = rcgen::PublicKeyData::der_bytes(&request.public_key);
-    let node = NodeId(raw.try_into().map_err(|_| IdentityError::NotEd25519)?);
-    let mut params = dated(LEAF_VALID);
-    // The issuer's clock may be wrong, and be set right later.
+    Subject { node, manager, until_ms }: Subject,
+) -> Result<CertificateDer<'static>, IdentityError> {
+    /// The last second of the year 9999, where the dates of certificates end.
+    const LAST_S: u64 = 253_402_300_799;
+    let mut params = CertificateParams::default();
     params.not_before = date_time_ymd(1970, 1, 1);
-    params.not_after = params.not_after.max(date_time_ymd(2036, 1, 1));
-    params.distinguished_name = leaf_name(&node, role);
+    params.not_after = params.not_before + Duration::from_secs((until_ms / 1_000).min(LAST_S));
+    params.serial_number = Some(serial());
+    params.distinguished_name = leaf_name(&node, if manager { Role::Manager } else { Role::Worker });
     params.subject_alt_names = vec![SanType::DnsName(Ia5String::try_from(SERVER_NAME)?)];
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
-    request.params = params;
-    let issuer = Issuer::from_ca_cert_der(root, key)?;
-    Ok((node, request.signed_by(&issuer)?.der().clone()))
+    Ok(params.signed_by(&PublicKey(node), &Issuer::from_ca_cert_der(root, key)?)?.der().clone())
+}
+
+/// A node's id as the key that it is.
+struct PublicKey(NodeId);
+
+impl PublicKeyData for PublicKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ED25519
+    }
 }
 
 /// Returns the fingerprint of a certificate: SHA-256 of its DER.
@@ -140,7 +173,7 @@ pub fn role_of(leaf: &CertificateDer<'_>) -> Option<Role> {
 
 /// Returns a certificate as PEM (RFC 7468), for people and for the Docker API.
 pub fn pem(certificate: &CertificateDer<'_>) -> String {
-    let encoded = base64(certificate);
+    let encoded = BASE64_STANDARD.encode(certificate);
     let mut text = String::from("-----BEGIN CERTIFICATE-----\n");
     for line in encoded.as_bytes().chunks(64) {
         text.extend(line.iter().map(|&byte| char::from(byte)));
@@ -150,23 +183,8 @@ pub fn pem(certificate: &CertificateDer<'_>) -> String {
     text
 }
 
-/// Returns the bytes in base 64 (RFC 4648 §4) with padding.
-fn base64(bytes: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::new();
-    for group in bytes.chunks(3) {
-        let at = |index: usize| u32::from(group.get(index).copied().unwrap_or(0));
-        let bits = at(0) << 16 | at(1) << 8 | at(2);
-        for place in 0..4 {
-            let digit = char::from(ALPHABET[(bits >> (18 - 6 * place)) as usize & 63]);
-            text.push(if place <= group.len() { digit } else { '=' });
-        }
-    }
-    text
-}
-
 /// Returns from when and until when a certificate is valid, in seconds since 1970.
-pub(super) fn validity(certificate: &CertificateDer<'_>) -> Option<(i64, i64)> {
+pub fn validity(certificate: &CertificateDer<'_>) -> Option<(i64, i64)> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let validity = certificate.validity();
     Some((validity.not_before.timestamp(), validity.not_after.timestamp()))
@@ -178,17 +196,10 @@ pub fn issued_ms(certificate: &CertificateDer<'_>) -> u64 {
     from.map_or(0, |from| (from + BACKDATED.as_secs()) * 1_000)
 }
 
-/// Returns parameters that are valid from a little before now, with a serial number of their own.
-fn dated(valid: Duration) -> CertificateParams {
-    let now = Duration::from_secs(since_1970().as_secs());
-    let epoch = date_time_ymd(1970, 1, 1);
+fn serial() -> SerialNumber {
     let mut serial = random::<16>();
     serial[0] &= 0x7f;
-    let mut params = CertificateParams::default();
-    params.not_before = epoch + now.saturating_sub(BACKDATED);
-    params.not_after = epoch + now + valid;
-    params.serial_number = Some(serial.to_vec().into());
-    params
+    serial.to_vec().into()
 }
 
 fn leaf_name(node: &NodeId, role: Role) -> DistinguishedName {

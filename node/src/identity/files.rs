@@ -3,33 +3,42 @@
 //! | file | mode | holds |
 //! |---|---|---|
 //! | `node.key` | 0600 | the node key, PKCS#8 in PEM |
-//! | `node.crt`, `ca.crt` | 0644 | the leaf and the CA's certificate, DER |
-//! | `ca.key`, `tokens` | 0600 | managers only: the CA's key, the secrets of the tokens (two lines, base 32) |
-//! | `data.key` | 0600 | the key that encrypts secrets and configs, 32 bytes |
+//! | `node.crt`, `ca.crt` | 0644 | the leaf and the first root, DER |
+//! | `roots` | 0644 | later roots that have issued a leaf of this node, PEM |
+//! | `ca.key`, `tokens` | 0600 | the key of the first root, and the first tokens (two lines), until it is rotated |
+//! | `data.key` | 0600 | the key of secrets and configs before format 5, 32 bytes |
+//! | `locked`, `managers` | 0600 | in place of those four: see [`super::locked`] |
 //! | `name` | 0644 | the node's name |
 //! | `contacts` | 0644 | the members named at admission: a line each, key in hex and addresses |
 //! | `seeds` | 0644 | the seeds that the node was started with last, a line each; see `up/seeds.rs` |
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use rcgen::{KeyPair, PKCS_ED25519};
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, UnixTime};
-use rustls::server::ParsedCertificate;
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use shoal_cluster::id::NodeId;
+use shoal_cluster::signer::vault::SecretKey;
 
-use super::{Contacts, DataKey, Identity, IdentityError, NodeKey, Secret, Secrets, Token, authority, tls};
+use super::admission::Admitted;
+use super::credentials::Credentials;
+use super::root::holds_key_of;
+use super::{Authority, Contacts, Identity, IdentityError, NodeKey, Secret, Secrets, Token, authority, locked, tls};
 use crate::store::file;
-use crate::timestamp::since_1970;
 
-/// Name, bytes and mode of each file.
-type Files = Vec<(&'static str, Vec<u8>, u32)>;
+/// What `data.key` holds once the key was dropped.
+pub(super) const NO_DATA_KEY: [u8; 32] = [0; 32];
+
+/// The files that hold secrets. Where the last is, all are that should be.
+pub(super) const SECRET: [&str; 4] = ["ca.key", "tokens", "data.key", "node.key"];
+
+/// The bytes of those, by their names.
+pub(super) type SecretFiles = BTreeMap<String, Vec<u8>>;
 
 /// Returns the folder of the identity in a data directory.
 pub(super) fn folder(data: &Path) -> PathBuf {
@@ -61,11 +70,21 @@ pub(super) fn save(data: &Path, identity: &Identity) -> Result<(), IdentityError
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
         Ok(()) | Err(_) => {}
     }
-    let files = contents(identity)?;
+    let secrets = secret_files(identity)?;
+    let public = [
+        ("node.crt", identity.leaf().to_vec()),
+        ("ca.crt", identity.ca.to_vec()),
+        ("roots", identity.roots.iter().map(authority::pem).collect::<String>().into_bytes()),
+        ("name", format!("{}\n", identity.name).into_bytes()),
+        ("contacts", write_contacts(&identity.contacts).into_bytes()),
+    ];
     let write = || -> io::Result<()> {
         file::create_directory(&new)?;
-        for (name, bytes, mode) in &files {
-            file::write_durably(&new.join(name), bytes, *mode)?;
+        for (name, bytes) in &secrets {
+            file::write_durably(&new.join(name), bytes, file::SECRET_MODE)?;
+        }
+        for (name, bytes) in &public {
+            file::write_durably(&new.join(name), bytes, file::PUBLIC_MODE)?;
         }
         file::sync_directory(&new)?;
         fs::rename(&new, &target)?;
@@ -74,124 +93,109 @@ pub(super) fn save(data: &Path, identity: &Identity) -> Result<(), IdentityError
     write().map_err(failed)
 }
 
-/// Returns name, bytes and mode of each file.
-fn contents(identity: &Identity) -> Result<Files, IdentityError> {
-    let mut files = vec![
-        ("node.key", identity.key.to_pem()?.into_bytes(), file::SECRET_MODE),
-        ("node.crt", identity.leaf.to_vec(), file::PUBLIC_MODE),
-        ("ca.crt", identity.ca.to_vec(), file::PUBLIC_MODE),
-        ("data.key", identity.data_key.bytes().to_vec(), file::SECRET_MODE),
-        ("name", format!("{}\n", identity.name).into_bytes(), file::PUBLIC_MODE),
-        ("contacts", write_contacts(&identity.contacts).into_bytes(), file::PUBLIC_MODE),
+/// Returns the files that hold its secrets.
+pub(super) fn secret_files(identity: &Identity) -> Result<SecretFiles, IdentityError> {
+    let token = |secret| Token { fingerprint: identity.ca_fingerprint(), secret };
+    let bytes = [
+        identity.authority.as_ref().map(|key| key.serialize_pem().into_bytes()),
+        identity.secrets.map(|secrets| format!("{}\n{}\n", token(secrets.manager), token(secrets.worker)).into_bytes()),
+        identity.data_key.map(|key| key.0.to_vec()),
+        Some(identity.key.to_pem()?.into_bytes()),
     ];
-    if let Some(authority) = &identity.authority {
-        files.push(("ca.key", authority.serialize_pem().into_bytes(), file::SECRET_MODE));
-    }
-    if let Some(secrets) = identity.secrets {
-        let token = |secret| Token { fingerprint: identity.ca_fingerprint(), secret };
-        let text = format!("{}\n{}\n", token(secrets.manager), token(secrets.worker));
-        files.push(("tokens", text.into_bytes(), file::SECRET_MODE));
-    }
-    Ok(files)
+    Ok(SECRET.into_iter().zip(bytes).filter_map(|(name, bytes)| Some((name.to_owned(), bytes?))).collect())
 }
 
-/// Reads all files and checks that they fit together.
-pub(super) fn load(data: &Path) -> Result<Identity, IdentityError> {
-    let folder = folder(data);
-    match fs::symlink_metadata(&folder) {
+/// Reads the files that hold secrets; one that others may read is refused.
+pub(super) fn read_secrets(folder: &Path) -> Result<SecretFiles, IdentityError> {
+    match fs::symlink_metadata(folder) {
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Err(IdentityError::Missing { path: data.to_path_buf() });
+            return Err(IdentityError::Missing { path: file::parent(folder).to_path_buf() });
         }
-        Err(source) => return Err(IdentityError::Unreadable { path: folder, source }),
+        Err(source) => return Err(IdentityError::Unreadable { path: folder.to_path_buf(), source }),
     }
-    let key_path = folder.join("node.key");
-    let key = pkcs8(&read_secret(&key_path)?)
-        .and_then(|der| NodeKey::from_pkcs8(der.secret_pkcs8_der()))
-        .ok_or(IdentityError::Damaged { path: key_path, what: "is not an ed25519 key in PKCS#8" })?;
-    let authority = match optional(&folder.join("ca.key"))? {
-        Some(text) => Some(parse_ca_key(&folder.join("ca.key"), &text)?),
-        None => None,
-    };
-    let secrets = match optional(&folder.join("tokens"))? {
-        Some(text) => Some(parse_tokens(&folder.join("tokens"), &text)?),
-        None => None,
-    };
-    let data_path = folder.join("data.key");
-    let data_key = read_secret_bytes(&data_path)?
-        .try_into()
-        .map(DataKey::from_bytes)
-        .map_err(|_| IdentityError::Damaged { path: data_path, what: "is not a key of 32 bytes" })?;
-    let leaf = read_certificate(&folder.join("node.crt"))?;
-    let ca = read_certificate(&folder.join("ca.crt"))?;
-    let name = read(&folder.join("name"))?.trim().to_owned();
-    let contacts_path = folder.join("contacts");
-    let contacts = parse_contacts(&read(&contacts_path)?)
-        .ok_or(IdentityError::Damaged { path: contacts_path, what: "does not hold node keys and addresses" })?;
-    let identity = Identity { name, key, leaf, ca, authority, secrets, contacts, data_key };
-    check(&folder, &identity)?;
-    Ok(identity)
+    if !folder.join("node.key").exists() && folder.join(locked::FILE).exists() {
+        return Err(IdentityError::Locked);
+    }
+    let there = SECRET.into_iter().filter(|name| *name == "node.key" || folder.join(name).exists());
+    there
+        .map(|name| check_hidden(&folder.join(name)).and_then(|()| Ok((name.to_owned(), read(&folder.join(name))?))))
+        .collect()
 }
 
-/// Checks that key, leaf and CA belong together and that the leaf is still valid.
-pub(super) fn check(folder: &Path, identity: &Identity) -> Result<(), IdentityError> {
+/// Reads the other files, and checks that all fit together.
+pub(super) fn load(data: &Path, secret: &SecretFiles) -> Result<Identity, IdentityError> {
+    let folder = folder(data);
     let damaged = |file: &str, what| IdentityError::Damaged { path: folder.join(file), what };
-    if authority::node_id_of(std::slice::from_ref(&identity.leaf)) != Some(identity.node_id()) {
+    let pkcs8 = |name: &str| PrivatePkcs8KeyDer::from_pem_slice(secret.get(name)?).ok();
+    let key = pkcs8("node.key").and_then(|der| NodeKey::from_pkcs8(der.secret_pkcs8_der()));
+    let key = key.ok_or_else(|| damaged("node.key", NO_KEY))?;
+    let authority = match (secret.contains_key("ca.key"), secret.get("tokens")) {
+        (true, Some(tokens)) => Some(Authority {
+            ca_key: pkcs8("ca.key").ok_or_else(|| damaged("ca.key", NO_KEY))?.secret_pkcs8_der().to_vec(),
+            secrets: parse_tokens(tokens).ok_or_else(|| damaged("tokens", "does not hold two tokens"))?,
+        }),
+        _ => None,
+    };
+    let data_key = secret.get("data.key").filter(|bytes| **bytes != NO_DATA_KEY);
+    let data_key = data_key.map(|bytes| bytes[..].try_into().map(SecretKey)).transpose();
+    let roots = if folder.join("roots").exists() { read(&folder.join("roots"))? } else { Vec::new() };
+    let admitted = Admitted {
+        leaf: read_certificate(&folder.join("node.crt"))?,
+        ca: read_certificate(&folder.join("ca.crt"))?,
+        roots: CertificateDer::pem_slice_iter(&roots).map_while(Result::ok).collect(),
+        authority,
+        data_key: data_key.map_err(|_| damaged("data.key", "is not a key of 32 bytes"))?,
+        members: read_contacts(&folder.join("contacts"))?,
+    };
+    assemble(&folder, String::from_utf8_lossy(&read(&folder.join("name"))?).trim(), key, &admitted)
+}
+
+const NO_KEY: &str = "is not an ed25519 key in PKCS#8";
+
+/// Checks that key, leaf and roots belong together. That the leaf has expired is no matter: others know the key.
+pub(super) fn assemble(
+    folder: &Path,
+    name: &str,
+    key: NodeKey,
+    admitted: &Admitted,
+) -> Result<Identity, IdentityError> {
+    let damaged = |file: &str, what| IdentityError::Damaged { path: folder.join(file), what };
+    let Admitted { leaf, ca, roots, authority, data_key, members } = admitted;
+    if authority::node_id_of(std::slice::from_ref(leaf)) != Some(key.node_id()) {
         return Err(damaged("node.crt", "is not the certificate of the key in node.key"));
     }
-    let (_, until) = authority::validity(&identity.leaf).ok_or_else(|| damaged("node.crt", "is not a certificate"))?;
-    if until < i64::try_from(since_1970().as_secs()).unwrap_or(i64::MAX) {
-        return Err(IdentityError::Expired { path: folder.join("node.crt") });
-    }
-    if !signed_by(&identity.leaf, &identity.ca) {
-        return Err(damaged("node.crt", "was not issued by the CA in ca.crt"));
-    }
-    if let Some(authority) = &identity.authority
-        && !holds_key_of(authority, &identity.ca)
-    {
+    let issuer = roots.iter().rev().chain([ca]).find(|root| tls::check_issuer(leaf, root).is_ok());
+    let issuer =
+        issuer.ok_or_else(|| damaged("node.crt", "was not issued by the CA in ca.crt, nor by one in roots"))?;
+    let read = |it: &Authority| KeyPair::from_pkcs8_der_and_sign_algo(&it.ca_key[..].into(), &PKCS_ED25519);
+    let ca_key = authority.as_ref().map(read).transpose().map_err(|_| damaged("ca.key", NO_KEY))?;
+    if ca_key.as_ref().is_some_and(|key| !holds_key_of(key, ca)) {
         return Err(damaged("ca.key", "is not the key of the certificate in ca.crt"));
     }
-    Ok(())
+    // Since format 5 the certificates of members may have expired, or be by another root.
+    let known = members.iter().map(|(node, _)| *node).filter(|_| data_key.is_none()).collect();
+    Ok(Identity {
+        name: name.to_owned(),
+        credentials: Credentials::new(&key, [leaf.clone(), issuer.clone()], known)?.into(),
+        key,
+        ca: ca.clone(),
+        roots: roots.clone(),
+        contacts: members.clone(),
+        authority: ca_key,
+        secrets: authority.as_ref().map(|authority| authority.secrets),
+        data_key: *data_key,
+    })
 }
 
-/// Reads a CA's key from PKCS#8 in DER, as another manager hands it over.
-pub(super) fn read_ca_key(der: &[u8]) -> Result<KeyPair, IdentityError> {
-    Ok(KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(der), &PKCS_ED25519)?)
+fn parse_tokens(bytes: &[u8]) -> Option<Secrets> {
+    let mut lines = str::from_utf8(bytes).ok()?.lines();
+    let mut next = || -> Option<Secret> { Some(lines.next()?.parse::<Token>().ok()?.secret) };
+    Some(Secrets { manager: next()?, worker: next()? })
 }
 
-fn parse_ca_key(path: &Path, text: &str) -> Result<KeyPair, IdentityError> {
-    pkcs8(text)
-        .and_then(|der| KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ED25519).ok())
-        .ok_or(IdentityError::Damaged { path: path.to_path_buf(), what: "is not an ed25519 key in PKCS#8" })
-}
-
-fn parse_tokens(path: &Path, text: &str) -> Result<Secrets, IdentityError> {
-    let mut lines = text.lines().map(|line| line.parse::<Token>().ok().map(|token| token.secret));
-    let mut next = || -> Option<Secret> { lines.next().flatten() };
-    match (next(), next()) {
-        (Some(manager), Some(worker)) => Ok(Secrets { manager, worker }),
-        _ => Err(IdentityError::Damaged { path: path.to_path_buf(), what: "does not hold two tokens" }),
-    }
-}
-
-/// Returns `true` if a TLS client would take `leaf` for one that `ca` issued, at the time it was issued.
-fn signed_by(leaf: &CertificateDer<'_>, ca: &CertificateDer<'_>) -> bool {
-    let verify = || -> Option<()> {
-        let (from, _) = authority::validity(leaf)?;
-        let at = UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(from).ok()? + 1));
-        let leaf = ParsedCertificate::try_from(leaf).ok()?;
-        let algorithms = tls::provider().signature_verification_algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&leaf, &tls::roots(ca).ok()?, &[], at, algorithms).ok()
-    };
-    verify().is_some()
-}
-
-fn holds_key_of(key: &KeyPair, ca: &CertificateDer<'_>) -> bool {
-    x509_parser::parse_x509_certificate(ca)
-        .is_ok_and(|(_, parsed)| parsed.public_key().subject_public_key.data.as_ref() == key.public_key_raw())
-}
-
-fn write_contacts(contacts: &[(NodeId, Vec<SocketAddr>)]) -> String {
+/// Returns members and their addresses as lines.
+pub(super) fn write_contacts(contacts: &[(NodeId, Vec<SocketAddr>)]) -> String {
     let mut text = String::new();
     for (node, addresses) in contacts {
         text.extend(node.0.iter().map(|byte| format!("{byte:02x}")));
@@ -201,8 +205,10 @@ fn write_contacts(contacts: &[(NodeId, Vec<SocketAddr>)]) -> String {
     text
 }
 
-fn parse_contacts(text: &str) -> Option<Contacts> {
-    text.lines().map(parse_contact).collect()
+/// Reads such lines.
+pub(super) fn read_contacts(path: &Path) -> Result<Contacts, IdentityError> {
+    let contacts: Option<Contacts> = String::from_utf8_lossy(&read(path)?).lines().map(parse_contact).collect();
+    contacts.ok_or(IdentityError::Damaged { path: path.to_path_buf(), what: "does not hold node keys and addresses" })
 }
 
 fn parse_contact(line: &str) -> Option<(NodeId, Vec<SocketAddr>)> {
@@ -216,36 +222,13 @@ fn parse_contact(line: &str) -> Option<(NodeId, Vec<SocketAddr>)> {
     Some((node, addresses))
 }
 
-fn read_certificate(path: &Path) -> Result<CertificateDer<'static>, IdentityError> {
-    let der = fs::read(path).map_err(|source| IdentityError::Unreadable { path: path.to_path_buf(), source })?;
-    let certificate = CertificateDer::from(der);
+/// Reads a certificate in DER.
+pub(super) fn read_certificate(path: &Path) -> Result<CertificateDer<'static>, IdentityError> {
+    let certificate = CertificateDer::from(read(path)?);
     match authority::validity(&certificate) {
         Some(_) => Ok(certificate),
         None => Err(IdentityError::Damaged { path: path.to_path_buf(), what: "is not a certificate in DER" }),
     }
-}
-
-fn pkcs8(text: &str) -> Option<PrivatePkcs8KeyDer<'static>> {
-    PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes()).ok()
-}
-
-fn optional(path: &Path) -> Result<Option<String>, IdentityError> {
-    match read_secret(path) {
-        Ok(text) => Ok(Some(text)),
-        Err(IdentityError::Unreadable { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-/// Reads a file that holds a secret; one that others may read is refused.
-fn read_secret(path: &Path) -> Result<String, IdentityError> {
-    check_hidden(path)?;
-    read(path)
-}
-
-fn read_secret_bytes(path: &Path) -> Result<Vec<u8>, IdentityError> {
-    check_hidden(path)?;
-    fs::read(path).map_err(|source| IdentityError::Unreadable { path: path.to_path_buf(), source })
 }
 
 /// Refuses a file that others may read.
@@ -258,6 +241,7 @@ fn check_hidden(path: &Path) -> Result<(), IdentityError> {
     }
 }
 
-fn read(path: &Path) -> Result<String, IdentityError> {
-    fs::read_to_string(path).map_err(|source| IdentityError::Unreadable { path: path.to_path_buf(), source })
+/// Reads a file.
+pub(super) fn read(path: &Path) -> Result<Vec<u8>, IdentityError> {
+    fs::read(path).map_err(|source| IdentityError::Unreadable { path: path.to_path_buf(), source })
 }

@@ -50,6 +50,11 @@ impl NodeKey {
         Ok(params.serialize_request(&self.pair()?)?.der().to_vec())
     }
 
+    /// Returns the secret itself.
+    pub(super) fn secret(&self) -> &[u8; 32] {
+        &self.secret
+    }
+
     /// Returns the key as rustls and rcgen read it.
     pub(super) fn pkcs8(&self) -> PrivatePkcs8KeyDer<'static> {
         [PKCS8_PREFIX.as_slice(), &self.secret].concat().into()

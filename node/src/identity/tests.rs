@@ -33,7 +33,7 @@ fn admitted_as(role: Role, by: &Identity, name: &str) -> (tempfile::TempDir, Ide
     let authority = by.authority().filter(|_| role == Role::Manager);
     let members = vec![(by.node_id(), vec![([192, 0, 2, 1], 7946).into(), "[2001:db8::1]:7946".parse().expect("v6")])];
     let admitted =
-        admission::Admitted { leaf, ca: by.ca().clone(), authority, data_key: by.data_key().clone(), members };
+        admission::Admitted { leaf, ca: by.ca().clone(), roots: Vec::new(), authority, data_key: by.data_key, members };
     let identity = Identity::adopt(data.path(), name, key, &admitted).expect("adopts");
     (data, identity)
 }
@@ -69,7 +69,7 @@ fn a_founded_identity_is_the_same_after_loading() {
     assert_eq!(loaded.token(Role::Manager), founded.token(Role::Manager));
     assert_eq!(loaded.token(Role::Worker), founded.token(Role::Worker));
     assert_ne!(loaded.token(Role::Worker), founded.token(Role::Manager));
-    assert_eq!(role_of(loaded.leaf()), Some(Role::Manager));
+    assert_eq!(role_of(&loaded.leaf()), Some(Role::Manager));
     for (file, mode) in [("node.key", 0o600), ("ca.key", 0o600), ("tokens", 0o600), ("ca.crt", 0o644)] {
         let found = fs::metadata(data.path().join("identity").join(file)).expect("exists").mode() & 0o777;
         assert_eq!(found, mode, "{file}");
@@ -96,8 +96,8 @@ fn managers_sign_for_all_managers_and_a_worker_for_itself_alone() {
     let (_c, manager) = admitted(&founder, "manager");
     let (_d, worker) = admitted_as(Role::Worker, &founder, "worker");
     let signer = |identity: &Identity| identity.signer().expect("has keys");
-    let by_manager = signer(&manager).sign(b"a write");
-    let by_worker = signer(&worker).sign(b"a write");
+    let by_manager = signer(&manager).sign(&KeyHolder::Managers, b"a write");
+    let by_worker = signer(&worker).sign(&KeyHolder::Managers, b"a write");
     assert!(signer(&manager).is_manager() && !signer(&worker).is_manager());
     for reader in [&founder, &manager, &worker] {
         let reader = signer(reader);
@@ -126,7 +126,7 @@ fn gossip_and_tunnel_take_members_of_this_shoal_only() {
 #[test]
 fn a_clock_that_is_set_back_after_the_founding_finds_the_founder_valid() {
     let (_directory, founder) = founded();
-    assert_eq!(authority::validity(&founder.leaf).map(|(from, _)| from), Some(0));
+    assert_eq!(authority::validity(&founder.leaf()).map(|(from, _)| from), Some(0));
 }
 
 #[test]
@@ -270,8 +270,51 @@ fn a_certificate_in_pem_reads_as_the_same_certificate() {
     use rustls::pki_types::pem::PemObject;
 
     let (_data, ours) = founded();
-    for certificate in [ours.ca(), ours.leaf()] {
+    for certificate in [ours.ca(), &ours.leaf()] {
         let text = authority::pem(certificate);
         assert_eq!(CertificateDer::from_pem_slice(text.as_bytes()).expect("parses"), *certificate, "{text}");
     }
+}
+
+#[test]
+fn harmed_certificates_requests_and_tokens_get_nobody_in() {
+    use crate::harm::harmed;
+    let (_data, identity) = founded();
+    for bytes in harmed(&identity.leaf()).into_iter().chain(harmed(identity.ca())) {
+        let certificate = rustls::pki_types::CertificateDer::from(bytes);
+        let _ = (role_of(&certificate), authority::validity(&certificate), authority::pool_of(&certificate));
+        let _ = (root::subject_of(&certificate), node_id_of(&[certificate]));
+    }
+    let key = NodeKey::generate();
+    for bytes in harmed(&key.signing_request().expect("request")) {
+        assert!(authority::requester(&bytes).ok().is_none_or(|node| node == key.node_id()), "{bytes:?}");
+    }
+    let token = identity.token(Role::Worker).expect("a manager has it");
+    for bytes in harmed(token.to_string().as_bytes()) {
+        let read = String::from_utf8_lossy(&bytes).parse::<Token>();
+        assert!(read.ok().is_none_or(|read| read.to_string() == token.to_string()), "{bytes:?}");
+    }
+}
+
+/// Prints what signatures and handshakes cost.
+#[test]
+#[ignore = "a benchmark"]
+#[expect(clippy::print_stdout, reason = "it is run for its figures")]
+fn figures_of_keys() {
+    use shoal_cluster::signer::AuthorProof;
+    let (_data, one) = founded();
+    let ((_other, two), signer) = (admitted(&one, "two"), one.signer().expect("a signer"));
+    let per_second = |count: u32, work: &dyn Fn()| {
+        let begun = std::time::Instant::now();
+        (0..count).for_each(|_| work());
+        f64::from(count) / begun.elapsed().as_secs_f64()
+    };
+    let (holder, entry) = (KeyHolder::Node(one.node_id()), [7; 500]);
+    let signature = signer.sign(&holder, &entry);
+    let verified = per_second(20_000, &|| assert!(signer.verify(&holder, &entry, &signature)));
+    let added = shoal_cluster::wire::encode(&AuthorProof::Manager(u32::MAX, signature)).len();
+    let (server, client) = (one.gossip_server().expect("tls"), two.gossip_client().expect("tls"));
+    let shaken = per_second(1_000, &|| assert!(shake(server.clone(), client.clone()).1.is_ok()));
+    println!("{verified:.0} entries of 500 bytes verified a second, {added} bytes added to each");
+    println!("{shaken:.0} handshakes a second, one after another; one costs as {:.0} entries", verified / shaken);
 }

@@ -4,19 +4,23 @@
 //! the joiner has no certificate yet and knows the CA only by its fingerprint.
 
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
-use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::client::{Resumption, WantsClientCert, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::server::WebPkiClientVerifier;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore, ServerConfig};
 
-use super::{Identity, IdentityError, SERVER_NAME};
+use super::credentials::OfServers;
+use super::{Identity, IdentityError, SERVER_NAME, authority};
 
 /// ALPN of gossip between nodes, over TCP.
 pub const GOSSIP_ALPN: &[u8] = b"shoal-gossip/1";
 /// ALPN of admission, over TCP on the same port.
 pub const ADMIT_ALPN: &[u8] = b"shoal-admit/1";
+/// ALPN by which a locked manager asks another for its keys, over TCP on the same port.
+pub const UNLOCK_ALPN: &[u8] = b"shoal-unlock/1";
 /// ALPN of the tunnel between nodes, over QUIC.
 pub const TUNNEL_ALPN: &[u8] = b"shoal-tunnel/1";
 
@@ -60,39 +64,67 @@ impl Identity {
         self.mutual_client(TUNNEL_ALPN)
     }
 
-    /// Returns the configuration to accept joiners, who have no certificate. Shows the CA, for them to compare.
+    /// Returns the configuration to accept joiners and locked managers, who show no certificate.
     pub(crate) fn admit_server(&self) -> Result<Arc<ServerConfig>, IdentityError> {
         let builder =
             ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13])?;
-        let chain = vec![self.leaf().clone(), self.ca().clone()];
-        let config = builder.with_no_client_auth().with_single_cert(chain, self.private_key())?;
-        Ok(Arc::new(settled(config, ADMIT_ALPN)))
+        let config = builder.with_no_client_auth().with_cert_resolver(self.credentials.clone());
+        Ok(Arc::new(settled(config, &[ADMIT_ALPN, UNLOCK_ALPN])))
     }
 
     fn mutual_server(&self, alpn: &[u8]) -> Result<Arc<ServerConfig>, IdentityError> {
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(self.ca())?), provider()).build()?;
         let builder =
             ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13])?;
-        let config = builder
-            .with_client_cert_verifier(verifier)
-            .with_single_cert(vec![self.leaf().clone()], self.private_key())?;
-        Ok(Arc::new(settled(config, alpn)))
+        let config =
+            builder.with_client_cert_verifier(self.credentials.clone()).with_cert_resolver(self.credentials.clone());
+        Ok(Arc::new(settled(config, &[alpn])))
     }
 
     fn mutual_client(&self, alpn: &[u8]) -> Result<Arc<ClientConfig>, IdentityError> {
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots(self.ca())?), provider()).build()?;
-        let mut config = ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_webpki_verifier(verifier)
-            .with_client_auth_cert(vec![self.leaf().clone()], self.private_key())?;
-        config.alpn_protocols = vec![alpn.to_vec()];
-        config.resumption = Resumption::disabled();
-        Ok(Arc::new(config))
+        let config = client(self.credentials.clone())?.with_client_cert_resolver(self.credentials.clone());
+        Ok(asking(config, alpn))
     }
+}
 
-    fn private_key(&self) -> PrivateKeyDer<'static> {
-        self.key().pkcs8().into()
-    }
+/// Decides whether the other side's certificate will do. That it has the key is checked apart.
+pub(super) trait Verifier: std::fmt::Debug + Send + Sync {
+    /// Refuses a leaf, which came with these other certificates.
+    fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), rustls::Error>;
+}
+
+/// Returns the configuration of a client that shows no certificate.
+pub(super) fn nameless_client(verifier: Arc<dyn Verifier>, alpn: &[u8]) -> Result<Arc<ClientConfig>, IdentityError> {
+    Ok(asking(client(verifier)?.with_no_client_auth(), alpn))
+}
+
+fn client(verifier: Arc<dyn Verifier>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, IdentityError> {
+    let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13])?;
+    Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(OfServers(verifier))))
+}
+
+fn asking(mut config: ClientConfig, alpn: &[u8]) -> Arc<ClientConfig> {
+    config.alpn_protocols = vec![alpn.to_vec()];
+    config.resumption = Resumption::disabled();
+    Arc::new(config)
+}
+
+/// Refuses a leaf that TLS would not have taken for one of this root when it began to be valid.
+pub(super) fn check_issuer(leaf: &CertificateDer<'_>, root: &CertificateDer<'_>) -> Result<(), IdentityError> {
+    let from = authority::validity(leaf).and_then(|(from, _)| u64::try_from(from).ok()).unwrap_or_default();
+    let (at, algorithms) =
+        (UnixTime::since_unix_epoch(Duration::from_secs(from + 1)), provider().signature_verification_algorithms);
+    Ok(verify_server_cert_signed_by_trust_anchor(
+        &ParsedCertificate::try_from(leaf)?,
+        &roots(root)?,
+        &[],
+        at,
+        algorithms.all,
+    )?)
 }
 
 /// Returns a store that trusts this one CA.
@@ -104,8 +136,8 @@ pub(super) fn roots(ca: &CertificateDer<'_>) -> Result<RootCertStore, IdentityEr
 
 /// Sets what all servers share. No session tickets: every connection shows its certificate again, which a revocation
 /// needs, and nothing is sent to a client before its first message.
-fn settled(mut config: ServerConfig, alpn: &[u8]) -> ServerConfig {
-    config.alpn_protocols = vec![alpn.to_vec()];
+fn settled(mut config: ServerConfig, alpn: &[&[u8]]) -> ServerConfig {
+    config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
     config.send_tls13_tickets = 0;
     config
 }

@@ -7,7 +7,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,8 @@ use super::{StoreError, file};
 
 /// The file in it that its user has locked.
 pub const LOCK: &str = "lock";
+/// The file that says that it was closed to others.
+const PRIVATE: &str = "private";
 /// How long a process that was killed may take to end.
 const HOLDER_EXIT_MAX: Duration = Duration::from_secs(3);
 
@@ -32,11 +34,12 @@ impl DataDirectory {
     /// Creates the directory if it is missing (mode 0700) and locks it, waiting up to 3 s for its last holder to end.
     ///
     /// # Errors
-    /// It cannot be made, or another process holds it.
+    /// It cannot be made, others may read it, or another process holds it.
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, StoreError> {
         let path = path.into();
         let failed = |source: io::Error| StoreError::Directory { path: path.clone(), source };
         file::create_directory(&path).map_err(failed)?;
+        keep_private(&path)?;
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(file::SECRET_MODE);
         let mut file = options.open(path.join(LOCK)).map_err(failed)?;
@@ -60,6 +63,26 @@ impl DataDirectory {
     pub fn path(&self) -> &Path {
         &self.path
     }
+}
+
+/// Closes a directory that is still empty to all but its owner, and refuses one that was closed and is not any more.
+/// One that never was may hold what others need, and releases before format 5 ran in it.
+fn keep_private(path: &Path) -> Result<(), StoreError> {
+    let failed = |source| StoreError::Directory { path: path.to_path_buf(), source };
+    if fs::read_dir(path).map_err(failed)?.flatten().all(|entry| entry.file_name() == "lost+found") {
+        // A file system without modes says so below.
+        let _ = fs::set_permissions(path, fs::Permissions::from_mode(file::DIRECTORY_MODE));
+    }
+    let (mode, mark) = (fs::metadata(path).map_err(failed)?.permissions().mode() & 0o777, path.join(PRIVATE));
+    let exposed = StoreError::Exposed { path: path.to_path_buf(), mode };
+    match (mode & 0o066 == 0, mark.exists()) {
+        // On a full disk the next start tries again.
+        (true, false) => drop(File::create(mark)),
+        (true, true) => {}
+        (false, false) => tracing::warn!("{exposed}"),
+        (false, true) => return Err(exposed),
+    }
+    Ok(())
 }
 
 /// Writes into the lock who holds it.

@@ -22,8 +22,8 @@ use super::{
 use crate::timestamp::now_ms;
 use crate::transport::{Transport, serve_streams};
 
-/// Requests of all nodes at a time; followed logs and commands last.
-const SERVES_MAX: usize = 256;
+/// Requests of all nodes at a time, and of one; followed logs and commands last.
+const SERVES_MAX: (usize, usize) = (320, 256);
 /// Requests beyond that which are answered with [`TaskError::Busy`].
 const REFUSALS_MAX: usize = 64;
 /// Time for a request to come, and for a refusal to go.

@@ -355,8 +355,11 @@ impl EventLoop {
             return;
         }
         debug_assert_eq!(protocol, MESSAGES);
-        let Ok(slot) = self.readers.clone().try_acquire_owned() else { return };
         let queue: Arc<SendQueue> = self.shared.queue(node);
+        let slot = [&self.readers, &queue.readers].map(|readers| Arc::clone(readers).try_acquire_owned());
+        if slot.iter().any(Result::is_err) {
+            return self.shared.bounds.reached(node, "streams of messages");
+        }
         let (events, counters) = (self.events.clone(), self.shared.counters.clone());
         self.tasks.spawn(async move {
             read_messages(node, stream, queue, events, counters).await;

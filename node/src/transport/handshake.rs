@@ -32,7 +32,9 @@ use super::door::Door;
 use super::hello::{Hello, ask};
 use crate::copies::Copies;
 use crate::identity::admission::Joiner;
-use crate::identity::{ADMIT_ALPN, GOSSIP_ALPN, Identity, IdentityError, node_id_of, peer_id_of, server_name};
+use crate::identity::{
+    ADMIT_ALPN, GOSSIP_ALPN, Identity, IdentityError, UNLOCK_ALPN, node_id_of, peer_id_of, server_name,
+};
 use crate::lock::lock;
 use crate::unfinished::{Place, Unfinished};
 
@@ -155,10 +157,11 @@ impl Handshake {
         place: Place,
     ) -> Result<(PeerId, Connection), HandshakeError> {
         let start = LazyConfigAcceptor::new(Acceptor::default(), socket).await.map_err(tls_error)?;
-        let wants_admission = start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == ADMIT_ALPN));
-        if wants_admission {
+        let wants = |alpn| start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == alpn));
+        let is_locked = wants(UNLOCK_ALPN);
+        if is_locked || wants(ADMIT_ALPN) {
             let stream = start.into_stream(self.admit_server.clone()).await.map_err(tls_error)?;
-            if self.joiners.try_send(Joiner { stream: Box::new(stream), address, place }).is_err() {
+            if self.joiners.try_send(Joiner { stream: Box::new(stream), address, is_locked, place }).is_err() {
                 warn!(%address, "too many joiners at once; one was turned away");
             }
             return Err(HandshakeError::Joiner);

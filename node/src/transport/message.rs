@@ -13,12 +13,13 @@ use std::time::{Duration, Instant};
 use futures::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use libp2p::Stream;
 use shoal_cluster::id::NodeId;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use super::counted::Counters;
 use super::event_loop::TransportCommand;
+use super::throttle::Throttle;
 use super::{PAYLOAD_BYTES_MAX, TransportEvent, streams};
 use crate::lock::lock;
 
@@ -32,6 +33,9 @@ const WRITE_BYTES: usize = 64 << 10;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A stream on which nothing was sent for this long is closed; another is opened when needed.
 const STREAM_IDLE: Duration = Duration::from_secs(60);
+
+/// Message streams of one peer at a time: one for each of its two connections, and those that have just ended.
+const READERS_MAX: usize = 8;
 
 const _: () = assert!(PAYLOAD_BYTES_MAX + 4 <= QUEUE_BYTES_MAX);
 
@@ -48,6 +52,9 @@ pub(super) struct SendQueue {
     /// When a message last went either way, in milliseconds after `started`.
     used_ms: AtomicU64,
     started: Instant,
+    pub(super) throttle: Mutex<Throttle>,
+    /// The streams on which it may send at a time.
+    pub(super) readers: Arc<Semaphore>,
 }
 
 #[derive(Default)]
@@ -66,6 +73,8 @@ impl SendQueue {
             connection: AtomicU64::new(0),
             used_ms: AtomicU64::new(0),
             started: Instant::now(),
+            throttle: Mutex::default(),
+            readers: Arc::new(Semaphore::new(READERS_MAX)),
         }
     }
 
@@ -156,6 +165,7 @@ pub(super) async fn write_messages(
         match write_batch(to, &queue, &commands, &mut open, &bytes).await {
             Ok(()) => {
                 queue.record_use();
+                lock(&queue.throttle).sent(bytes.len(), Instant::now());
                 Counters::add(&counters.sent_messages, count);
             }
             Err(error) => {
@@ -227,6 +237,13 @@ pub(super) async fn read_messages(
         };
         queue.record_use();
         Counters::add(&counters.received_messages, 1);
+        let held = lock(&queue.throttle).read(bytes.len(), Instant::now());
+        if let Some((wait, is_news)) = held {
+            if is_news {
+                warn!(node = %from, "a member sends or asks far more than any needs; it is read slowly");
+            }
+            tokio::time::sleep(wait).await;
+        }
         if events.send(TransportEvent::Message { from, bytes }).await.is_err() {
             return;
         }
@@ -263,6 +280,9 @@ mod tests {
 
     #[test]
     fn hostile_lengths_and_cut_messages_are_errors() {
+        for bytes in crate::harm::harmed(b"\0\0\0\x05hello") {
+            assert!(read(&bytes).ok().flatten().is_none_or(|message| bytes[4..].starts_with(&message)), "{bytes:?}");
+        }
         assert_eq!(read(b"").expect("the end of a stream"), None);
         assert_eq!(read(b"\0\0\0\x02ab").expect("whole"), Some(b"ab".to_vec()));
         assert_eq!(read(b"\0\0\0\0").expect("empty"), Some(Vec::new()));

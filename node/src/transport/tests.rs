@@ -10,8 +10,13 @@ use tokio::time::{sleep, timeout};
 
 use shoal_cluster::wire::grown::FORMAT;
 
+use shoal_cluster::intent::trust::Trust;
+use shoal_cluster::signer::vault::Plain;
+
 use super::*;
+use crate::identity::admission::Admits;
 use crate::identity::admission::{self, AdmissionError, Admitted, MemberDirectory, Refusal};
+use crate::identity::locked::UnlockKey;
 use crate::identity::{NodeKey, Role, Secret, Token};
 
 /// Nothing below takes a fraction of this; it only bounds a hang.
@@ -44,6 +49,18 @@ impl MemberDirectory for OneName {
 
     fn members(&self) -> Vec<(NodeId, Vec<SocketAddr>)> {
         vec![(self.0, vec![self.1])]
+    }
+
+    fn admits(&self) -> Admits {
+        Admits::ByFiles
+    }
+
+    fn admit(&self, _: NodeId, _: Plain) -> futures::future::BoxFuture<'_, Result<Arc<Trust>, Refusal>> {
+        unreachable!("it admits by files")
+    }
+
+    fn unlock_keys(&self, _: &NodeId, _: std::net::IpAddr) -> Vec<UnlockKey> {
+        Vec::new()
     }
 }
 
@@ -160,6 +177,26 @@ async fn two_nodes_exchange_messages_in_order_over_one_connection() {
     let traffic = one.transport.traffic();
     assert!(traffic.received_bytes > PAYLOAD_BYTES_MAX as u64 && traffic.sent_bytes > 500 * 8, "{traffic:?}");
     assert_eq!((traffic.sent_messages, traffic.received_messages, traffic.dropped_messages), (500, 1, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_never_stops_talking_is_named_and_others_are_heard() {
+    let mut one = Node::founder();
+    let (loud, quiet) = (Node::joined(&one, "loud").await, Node::joined(&one, "quiet").await);
+    loud.knows(&[&one]);
+    quiet.knows(&[&one]);
+    for sent in 0.. {
+        (0..500).for_each(|_| loud.transport.send(one.id(), vec![0]));
+        for _ in 0..500 {
+            assert_eq!(one.message().await, (loud.id(), vec![0]), "nothing is dropped");
+        }
+        if !one.transport.throttled().is_empty() {
+            break;
+        }
+        assert!(sent < 1_000, "it is never held back");
+    }
+    talk(&quiet, &mut one, "still here").await;
+    assert_eq!(one.transport.throttled(), [loud.id()]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -357,7 +394,8 @@ async fn garbage_and_silence_on_the_port_do_not_keep_members_out() {
         leaf,
         ca: one.identity.ca().clone(),
         authority: None,
-        data_key: one.identity.data_key().clone(),
+        roots: Vec::new(),
+        data_key: None,
         members: Vec::new(),
     };
     let data = tempfile::tempdir().expect("tempdir");

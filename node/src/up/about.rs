@@ -2,11 +2,13 @@
 
 use std::io::IsTerminal;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use shoal_cluster::intent::name::Name;
+use shoal_cluster::signer::Signer;
 
 use super::UpArgs;
-use crate::api::{self, NodeInfo, Tokens};
+use crate::api::{self, NodeHandle, NodeInfo, Tokens};
 use crate::identity::Identity;
 use crate::identity::authority;
 use crate::timestamp::now_ms;
@@ -18,23 +20,23 @@ pub(super) fn about(
     identity: &Identity,
     advertised: SocketAddr,
     dns: Vec<SocketAddr>,
-    transport: &Transport,
+    (transport, vault): (&Transport, Arc<dyn Signer>),
 ) -> anyhow::Result<NodeInfo> {
-    let transport = transport.clone();
+    let (transport, watched) = (transport.clone(), transport.clone());
     let token = |role| identity.token(role).map(|token| token.to_string());
     Ok(NodeInfo {
         id: identity.node_id(),
         name: Name::new(identity.name())?,
-        role: identity.role(),
         shoal: identity.ca_fingerprint(),
-        ca_pem: authority::pem(identity.ca()),
+        first_root: identity.ca().to_vec(),
         data_dir: args.data_dir.clone(),
         advertised: advertised.to_string(),
         dns: dns.iter().map(ToString::to_string).collect(),
         founded_ms: authority::issued_ms(identity.ca()),
         started_ms: now_ms(),
         tokens: Tokens { manager: token(authority::Role::Manager), worker: token(authority::Role::Worker) },
-        data_key: identity.data_key().clone(),
+        vault,
+        throttled: Box::new(move || watched.throttled()),
         traffic: Box::new(move || traffic(&transport)),
     })
 }
@@ -46,7 +48,8 @@ fn traffic(transport: &Transport) -> api::status::TrafficTotals {
 
 /// Prints what the operator needs to know first; the token once, when the shoal `is_new`.
 #[expect(clippy::print_stdout, reason = "the command's output")]
-pub(super) fn announce(args: &UpArgs, identity: &Identity, about: &NodeInfo, is_new: bool) {
+pub(super) fn announce(args: &UpArgs, identity: &Identity, node: &NodeHandle, is_new: bool) {
+    let about = &node.about;
     if is_new {
         println!("Founded a new shoal. Other machines join it: they found none of their own.");
     }
@@ -54,13 +57,18 @@ pub(super) fn announce(args: &UpArgs, identity: &Identity, about: &NodeInfo, is_
     println!("shoal   {}", crate::identity::short(&identity.ca_fingerprint()));
     println!("socket  {}", args.socket.display());
     println!("dns     {}", about.dns.join(", "));
-    match &about.tokens.manager {
+    match node.tokens().manager {
         Some(token) if is_new && std::io::stdout().is_terminal() => {
             println!("join    shoal up --seed {} --token {token}", about.advertised);
         }
         // A journal is read by more people than may let machines in.
         Some(_) => println!("join    `shoal join-token` prints how"),
         None => {}
+    }
+    if is_new && args.autolock {
+        println!(
+            "unlock  `shoal unlock-key` prints the key: keep it elsewhere, this node cannot start alone without it"
+        );
     }
     println!("\nTry: docker -H unix://{} node ls", args.socket.display());
 }

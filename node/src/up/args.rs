@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use shoal_cluster::address::Pool;
@@ -11,7 +12,8 @@ use shoal_dns::Network;
 use shoal_images::registry::RegistryConfig;
 
 use crate::telemetry::LogFormat;
-use crate::{api, logins};
+use crate::units::parse_duration;
+use crate::{api, logins, text};
 
 /// How to run a node. The defaults suit one node per machine.
 #[derive(Clone, Debug, Args)]
@@ -47,6 +49,19 @@ pub struct UpArgs {
     /// IPv4 network for the tasks of all nodes, used when the shoal is founded [default: 10.64.0.0/10].
     #[arg(long, env = "SHOAL_ADDRESS_POOL", value_name = "CIDR")]
     pub address_pool: Option<Pool>,
+    /// Certificate in PEM of your own CA, root or intermediate, used when the shoal is founded [default: a new one].
+    #[arg(long, env = "SHOAL_CA_CERT", value_name = "FILE", requires = "ca_key")]
+    pub ca_cert: Option<PathBuf>,
+    /// Key of that CA in PEM; all managers get it.
+    #[arg(long, env = "SHOAL_CA_KEY", value_name = "FILE", requires = "ca_cert")]
+    pub ca_key: Option<PathBuf>,
+    /// How long certificates of nodes are valid, used when the shoal is founded [default: 2160h].
+    #[arg(long, env = "SHOAL_CERT_EXPIRY", value_name = "DURATION", value_parser = parse_duration)]
+    pub cert_expiry: Option<Duration>,
+    /// Lock the keys of managers on their disks, used when the shoal is founded. A manager then starts only with
+    /// `shoal unlock`, or beside another that runs.
+    #[arg(long, env = "SHOAL_AUTOLOCK")]
+    pub autolock: bool,
     /// Address for DNS queries of this host (repeat for several); port 0 takes a free one.
     #[arg(
         long,
@@ -108,6 +123,12 @@ fn label(text: &str) -> Result<(String, String), String> {
 }
 
 impl UpArgs {
+    /// Returns the certificate and the key of the operator's CA in PEM, if there is one.
+    pub fn ca(&self) -> anyhow::Result<Option<[String; 2]>> {
+        let Some((certificate, key)) = self.ca_cert.as_ref().zip(self.ca_key.as_ref()) else { return Ok(None) };
+        Ok(Some([text::read_pem(certificate)?, text::read_pem(key)?]))
+    }
+
     /// Returns how registries are reached.
     pub fn registries(&self) -> RegistryConfig {
         RegistryConfig {

@@ -20,7 +20,7 @@ use super::{UpArgs, enter, node, parts, restart, stop};
 use crate::api::{ApiSocket, Endpoints, Enter, NodeHandle, NodeInfo, Server, Standing};
 use crate::driver::Clock;
 use crate::executor::health::HealthStates;
-use crate::identity::{DataKey, Identity, NodeKey, admission};
+use crate::identity::{Identity, NodeKey, admission, authority};
 use crate::images::Images;
 use crate::random::random;
 use crate::store::file;
@@ -81,7 +81,8 @@ async fn identify(args: &UpArgs, asked: &Enter) -> anyhow::Result<Identity> {
             });
             let admitted = timeout(ENTER_MAX, joining).await.map_err(|_| anyhow!(telling.1))??;
             ensure!(
-                admitted.authority.is_some() || asked.availability == Availability::Active,
+                authority::role_of(&admitted.leaf) == Some(authority::Role::Manager)
+                    || asked.availability == Availability::Active,
                 "a worker cannot choose its availability: join without it, and run `docker node update` on a manager"
             );
             Identity::adopt(&args.data_dir, name.as_str(), key, &admitted)?
@@ -130,6 +131,9 @@ pub(super) async fn answer(asked: Enter, node: Result<&NodeHandle, &anyhow::Erro
             let version = views.borrow().settings.index;
             commands::apply(&node.commands, Command::UpdateSettings { version, verbatim: asked.settings }).await?;
         }
+        for command in asked.trust {
+            node.trust(command).await?;
+        }
         anyhow::Ok(id)
     };
     // Whoever asked may have gone.
@@ -147,7 +151,11 @@ pub(super) fn start_anew(socket: &ApiSocket) -> anyhow::Error {
 }
 
 /// Returns what the API needs of a node that waits. Its views are those of a core that knows nothing and never runs.
-fn handle(args: &UpArgs, (images, runtime): &parts::Stores, standing: Standing) -> anyhow::Result<NodeHandle> {
+pub(super) fn handle(
+    args: &UpArgs,
+    (images, runtime): &parts::Stores,
+    standing: Standing,
+) -> anyhow::Result<NodeHandle> {
     let (id, name, data) = (NodeId(random()), args.name.clone().unwrap_or_else(host::name), &args.data_dir);
     let meta = node::of_this_host(name.clone(), args.listen, Role::Manager);
     let config = Config::new([0; 32], 1, meta, Vec::new(), HashSigner::manager());
@@ -162,16 +170,16 @@ fn handle(args: &UpArgs, (images, runtime): &parts::Stores, standing: Standing) 
     let about = NodeInfo {
         id,
         name,
-        role: Role::Worker,
         shoal: [0; 32],
-        ca_pem: String::new(),
+        first_root: Vec::new(),
         data_dir: data.clone(),
         advertised: String::new(),
         dns: Vec::new(),
         founded_ms: 0,
         started_ms: now_ms(),
         tokens: Default::default(),
-        data_key: DataKey::generate(),
+        vault: HashSigner::manager(),
+        throttled: Box::new(Vec::new),
         traffic: Box::new(Default::default),
     };
     let shared = (health, volumes, Arc::default(), Arc::default());

@@ -27,6 +27,7 @@ use crate::doctor::Doctor;
 use crate::driver::{Clock, Driver, Inputs};
 use crate::executor::health::HealthStates;
 use crate::executor::{self, Executor};
+use crate::identity::follow::Follower;
 use crate::identity::{Identity, admission, authority};
 use crate::images::{self, ImageSources, Images};
 use crate::lease::Lease;
@@ -78,14 +79,16 @@ impl Node {
         let (copies, (listen, address)) = (Arc::new(Copies::default()), address::choose(args, &identity));
         let (transport, events) = Transport::start(&identity, listen, joiners, Arc::clone(&copies))?;
         let data = directory.path();
-        args.endpoints.listen.iter().filter(|_| identity.role() == Role::Manager).for_each(|at| transport.listen(*at));
+        args.endpoints.listen.iter().filter(|_| identity.is_called_manager()).for_each(|at| transport.listen(*at));
         let overlay = Arc::new(parts::start_overlay(args, &identity, transport.listen_address())?);
         restart::take_interface();
         let dns_addresses = listen_for_names(&dns, &args.dns_listen).await?;
 
         let advertised = SocketAddr::new(address, transport.listen_address().port());
         let (own, clock, config) = (identity.node_id(), Clock::start(), configure(args, &identity, epoch, advertised)?);
-        let core = Cluster::restore(own, config, random(), clock.now(), records.into_iter())?;
+        let vault = Arc::clone(&config.signer);
+        let mut core = Cluster::restore(own, config, random(), clock.now(), records.into_iter())?;
+        identity.follow(core.views());
 
         transport.set_listed([(own, advertised)].into());
         RunsElsewhere::check(data, &core, &transport).await?;
@@ -113,7 +116,7 @@ impl Node {
             dns: Arc::clone(&dns),
             volumes: Arc::clone(&volumes),
             health: Arc::clone(&health),
-            data_key: identity.data_key().clone(),
+            vault: Arc::clone(&vault),
             lease: data.join("lease"),
             files: args.data_dir.join("files"),
             socket: std::path::absolute(&args.socket)?,
@@ -124,8 +127,8 @@ impl Node {
         });
         serve_peers(&transport, &images);
         let task_router = serve_tasks(&executor, &transport);
-        let members = Arc::new(ViewsDirectory { own, views: views.clone() });
-        tokio::spawn(admission::serve(Arc::clone(&identity), members, admissions));
+        let members = ViewsDirectory { own, views: views.clone(), commands: commands.clone(), vault: vault.clone() };
+        serve_identity(data, &identity, members, admissions)?;
         tokio::spawn(executor::run(Arc::clone(&executor), commanded));
         let targets = Targets { own, transport: transport.clone(), overlay, dns, ports: Arc::clone(&ports) };
         tokio::spawn(reconcile::run(targets, last.fill(views.clone())));
@@ -134,7 +137,7 @@ impl Node {
         let (usage, troubles) = (usage::watch(&executor), troubles::watch(&executor, data, &transport, &ports));
         let inputs = Inputs { transport: events, tasks: happened, images: listed, usage, troubles, commands: requests };
         let driver = tokio::sync::Mutex::new(tokio::spawn(driver.run(inputs)));
-        let about = about::about(args, &identity, advertised, dns_addresses, &transport)?;
+        let about = about::about(args, &identity, advertised, dns_addresses, (&transport, vault))?;
         let ((leave, leaves), shared) = (mpsc::channel(1), (health, volumes, copies, ports));
         let handle = handle(views, (commands, Standing::Member(leave)), about, &images, shared, task_router);
         let events = Arc::clone(&handle.events);
@@ -174,10 +177,11 @@ fn describe(args: &UpArgs, identity: &Identity, address: SocketAddr) -> anyhow::
         "the engine labels have {label_bytes} bytes, at most {ENGINE_LABELS_BYTES_MAX} are allowed: every node keeps \
          them; use node labels (`shoal node update --label-add`) for the rest"
     );
+    let role = if identity.signer()?.is_manager() { Role::Manager } else { Role::Worker };
     Ok(NodeMeta {
         tunnel: SocketAddr::new(args.endpoints.data_path.unwrap_or(address.ip()), address.port()),
         labels: args.label.iter().cloned().collect(),
-        ..of_this_host(Name::new(identity.name())?, address, identity.role())
+        ..of_this_host(Name::new(identity.name())?, address, role)
     })
 }
 
@@ -200,6 +204,18 @@ async fn listen_for_names(dns: &DnsServer, wanted: &[SocketAddr]) -> anyhow::Res
         addresses.push(dns.listen(*address).await?);
     }
     Ok(addresses)
+}
+
+/// Keeps the identity up to date, and admits others.
+fn serve_identity(
+    data: &std::path::Path,
+    identity: &Arc<Identity>,
+    members: ViewsDirectory,
+    joiners: mpsc::Receiver<admission::Joiner>,
+) -> anyhow::Result<()> {
+    tokio::spawn(Follower::new(data, Arc::clone(identity), Arc::clone(&members.vault))?.run(members.views.clone()));
+    tokio::spawn(admission::serve(Arc::clone(identity), Arc::new(members), joiners));
+    Ok(())
 }
 
 /// Keeps room for images, and fetches them ahead.

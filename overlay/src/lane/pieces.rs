@@ -40,6 +40,10 @@ impl Pieces {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
 
     #[test]
@@ -51,6 +55,19 @@ mod tests {
         assert_eq!([2, 0, 1].map(|n| pieces.add(n as u64, &parts[n])), [Ok(None), Ok(None), Ok(Some(packet))]);
         for broken in [&[0][..], &[0, 0, 1], &[2, 2, 1], &[0, 200, 1]] {
             assert_eq!(pieces.add(0, broken), Err(Malformed));
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
+        #[test]
+        fn any_pieces_take_bounded_room(all in vec((0..40_u64, vec(0..10_u8, 0..6)), 0..200)) {
+            let mut pieces = Pieces::default();
+            for (number, piece) in all {
+                let packet = pieces.add(number.wrapping_sub(4), &piece).ok().flatten();
+                prop_assert!(packet.is_none_or(|packet| packet.len() <= 3 * usize::from(PIECES_MAX)));
+                prop_assert!(pieces.0.len() <= WAITING_MAX);
+            }
         }
     }
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use shoal_cluster::NodeId;
+use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::conflict::Conflict;
+use shoal_cluster::{Cluster, NodeId};
 
 use crate::daemon::Daemon;
 use crate::world::World;
@@ -54,9 +55,23 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         } else {
             continue;
         };
-        return Err(format!("nodes {other} and {index} {differ}"));
+        let which = world.nodes[*other].core().map(|first| apart(first, core)).unwrap_or_default();
+        return Err(format!("nodes {other} and {index} {differ}{which}"));
     }
     first.map_or(Ok(()), |first| released(world, &up, &first))
+}
+
+/// Names a value that one of two nodes holds and the other does not.
+fn apart(one: &Cluster, other: &Cluster) -> String {
+    let only = |one: &Cluster, other: &Cluster, who: &str| {
+        let lacks = |entry: &Entry| {
+            entry.version.value.is_some() && !other.intent().versions(&entry.key).contains(&entry.version)
+        };
+        let Entry { key, version } = one.intent().entries().find(lacks)?;
+        let known = if other.intent().vector().knows(&version.dot) { ", though it is known" } else { "" };
+        Some(format!(": only the {who} holds {:?} of {} (kind {}){known}", version.dot, key.name, key.kind))
+    };
+    only(one, other, "first").or_else(|| only(other, one, "second")).unwrap_or_default()
 }
 
 /// Compares what nodes of the last release know with what all others do: as long as their rules are in force they plan

@@ -17,7 +17,8 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         let held = workload::held(core, key);
         let last = history.acknowledged.unwrap_or(None);
         let concurrent = world.counts.contains_key("disks lost") && keeps(core, key, last);
-        if held != last && !history.unanswered.contains(&held) && !concurrent {
+        let is_overruled = world.ledger.set_aside.contains(key) || world.ledger.rewritten.contains(key);
+        if held != last && !is_overruled && !history.unanswered.contains(&held) && !concurrent {
             return Err(format!("{} is at write {held:?}, but {last:?} was acknowledged last", key.name));
         }
     }

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 
 use shoal_cluster::crdt::{Actor, Dot};
 use shoal_cluster::intent::conflict::Conflict;
-use shoal_cluster::intent::key::Key;
-use shoal_cluster::{Cluster, NodeId};
+use shoal_cluster::intent::key::{Key, Kind};
+use shoal_cluster::intent::node::NodeIntent;
+use shoal_cluster::{Cluster, NodeId, wire};
 
 use crate::world::World;
 
@@ -46,7 +47,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         for (key, dot) in &world.ledger.written {
             let versions = core.intent().versions(key);
             let there = versions.iter().any(|version| version.dot == *dot || version.context.covers(dot));
-            if !there {
+            if !there && !world.ledger.set_aside.contains(key) {
                 return Err(format!(
                     "node {index} has neither write {dot:?} of {} nor one by whoever saw it",
                     key.name
@@ -70,6 +71,7 @@ fn is_shown(core: &Cluster, conflicts: &[Conflict], key: &Key) -> bool {
     let differ = values.iter().any(|version| version.value != values[0].value);
     let shown = conflicts.iter().filter(|conflict| conflict.key == *key).flat_map(|conflict| &conflict.versions);
     let shown: BTreeSet<NodeId> = shown.map(|rival| rival.author).collect();
-    let removed = core.intent().out().keys().any(|node| Key::node(node) == *key);
+    let removes = |value: &Vec<u8>| wire::decode::<NodeIntent>(value).is_ok_and(|node| node.removed);
+    let removed = key.kind() == Some(Kind::Node) && values.iter().flat_map(|version| &version.value).any(removes);
     !differ || removed || values.iter().all(|version| shown.contains(&version.dot.actor.node))
 }

@@ -6,11 +6,18 @@ use crate::world::World;
 /// another checker's matter.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let (least, most) = world.ledger.future_entries;
-    if least == 0 || world.counts.contains_key("disks lost") {
+    if least == 0
+        || ["disks lost", "removed machines that joined anew"].iter().any(|gone| world.counts.contains_key(gone))
+    {
         return Ok(());
     }
     if let Some((index, core)) = world.up().next() {
-        let held = core.intent().entries().filter(|entry| entry.key.kind == crate::world::FUTURE_KIND).count() as u64;
+        let held = core
+            .intent()
+            .entries()
+            .chain(core.intent().entries_aside())
+            .filter(|entry| entry.key.kind == crate::world::FUTURE_KIND)
+            .count() as u64;
         if !(least..=most).contains(&held) {
             return Err(format!("node {index} holds {held} of {least} entries that only newer binaries can read"));
         }

@@ -73,7 +73,8 @@ impl Removed {
             let held = core.intent().versions(&key).iter().any(|held| held.dot == version.dot);
             let removes = |removal: &&Removal| {
                 let young = at_us - removal.at_us < horizon_us;
-                young && removal.heard.contains(&node) && removal.tombstone.context.covers(&version.dot)
+                let counts = core.intent().counts(&key, &removal.tombstone);
+                young && counts && removal.heard.contains(&node) && removal.tombstone.context.covers(&version.dot)
             };
             if let Some(removal) = self.0.get(&key).into_iter().flatten().find(removes).filter(|_| held) {
                 let ago_ms = (at_us - removal.at_us) / 1_000;

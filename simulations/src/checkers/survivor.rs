@@ -6,8 +6,10 @@ use shoal_cluster::intent::node::NodeSpec;
 use shoal_cluster::intent::object::{DataKind, NetworkSpec, ObjectName};
 use shoal_cluster::intent::service::{ImageRef, ServiceSpec, TaskSpec};
 use shoal_cluster::name::Name;
+use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Cluster, Command, NewObject, ObjectId, Receipt, ServiceId};
 
+use crate::workload::trust;
 use crate::world::World;
 
 /// The service that is created where one node is left, and how many replicas it has in the end.
@@ -29,7 +31,7 @@ pub(crate) fn creates(world: &mut World, last: usize) -> Result<ServiceId, Strin
         Command::UpdateService { id, version: 0, spec: spec(REPLICAS, "REVISION=1") },
         Command::CreateNetwork { new: new(network), spec: NetworkSpec::default() },
         Command::RemoveNetwork(network),
-        Command::CreateData { kind, new: new(secret), bytes: 1, encrypted: vec![1] },
+        Command::CreateData { kind, new: new(secret), plain: Plain(vec![1]) },
         Command::LabelData { kind, id: secret, version: 0, labels: BTreeMap::new() },
         Command::RemoveData { kind, id: secret },
     ];
@@ -85,6 +87,7 @@ pub(crate) fn serves(world: &mut World, last: usize, id: ServiceId) -> Result<()
         let (node, spec) = (world.nodes[gone].id, NodeSpec::default());
         commands.extend([Command::UpdateNode { node, version: 0, spec }, Command::RemoveNode { node, force: false }]);
     }
+    trust::note_cut(world, gone, last);
     takes(world, last, commands)?;
     world.nodes[gone].removed_at = Some((last, world.at_us)).filter(|_| gone != last);
     Ok(())

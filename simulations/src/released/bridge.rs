@@ -180,9 +180,12 @@ fn command_to(command: Command) -> old::Command {
             old::Command::CreateNetwork { new: new(object), spec: cross(&spec) }
         }
         Command::RemoveNetwork(id) => old::Command::RemoveNetwork(cross(&id)),
-        Command::CreateData { kind, new: object, bytes, encrypted } => {
-            old::Command::CreateData { kind: cross(&kind), new: new(object), bytes, sealed: encrypted }
-        }
+        Command::CreateData { kind, new: object, plain } => old::Command::CreateData {
+            kind: cross(&kind),
+            new: new(object),
+            bytes: plain.0.len() as u32,
+            sealed: plain.0,
+        },
         Command::RemoveData { kind, id } => old::Command::RemoveData { kind: cross(&kind), id: cross(&id) },
         Command::HandOver => old::Command::HandOver,
         Command::Leave => old::Command::Leave,

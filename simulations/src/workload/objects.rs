@@ -16,6 +16,7 @@ use shoal_cluster::intent::service::{ServiceSpec, TaskSpec};
 use shoal_cluster::io::NewObject;
 use shoal_cluster::name::Name;
 use shoal_cluster::seed::Stream;
+use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Cluster, Command, CommandError, wire};
 
 use super::{SHARED_OF, WRITE_LABEL, note};
@@ -55,6 +56,29 @@ pub(crate) fn write(world: &mut World, object: u64, node: usize, roll: u64) {
     }
 }
 
+/// Lets an operator give a secret or config other bytes. That writes the services which have it, wherever their
+/// operators are.
+pub(crate) fn rewrite(world: &mut World, object: u64, at: usize) {
+    let (kind, key) = match object % 3 {
+        1 => (DataKind::Secret, Key::object(Kind::Secret, &name(object))),
+        _ => (DataKind::Config, Key::object(Kind::Config, &name(object))),
+    };
+    let hears = world.nodes[at].hears(world.at_us);
+    let Some((core, (id, _))) = world.core(at).filter(|_| hears).and_then(|core| Some((core, find(core, &key)?)))
+    else {
+        return;
+    };
+    let users =
+        core.intent().services().filter(|service| service.spec.task.container.files.iter().any(|file| file.id == id));
+    let mut keys: Vec<Key> = users.map(|service| Key::service(&service.spec.name)).collect();
+    keys.push(key);
+    world.ledger.rewritten.extend(keys);
+    let plain = Plain(world.at_us.to_be_bytes().into());
+    if let Some(Ok(_)) = world.command(at, Command::UpdateData { kind, id, plain }) {
+        world.count("secrets and configs with other bytes");
+    }
+}
+
 fn name(object: u64) -> ObjectName {
     ObjectName::new(&format!("thing{object}")).expect("a plain name")
 }
@@ -72,11 +96,11 @@ fn create(kind: Kind, object: u64, write: u64, roll: u64) -> Command {
     let id = ObjectId((u128::from(random.next()) << 64 | u128::from(random.next())).to_be_bytes());
     let labels = BTreeMap::from([(WRITE_LABEL.to_owned(), write.to_string())]);
     let new = NewObject { id, name: name(object), labels };
-    let bytes = random.below(DATA_BYTES_MAX) as u32;
-    let encrypted = vec![random.next() as u8; bytes as usize];
+    let bytes = random.below(DATA_BYTES_MAX);
+    let plain = Plain(vec![random.next() as u8; bytes as usize]);
     match kind {
-        Kind::Secret => Command::CreateData { kind: DataKind::Secret, new, bytes, encrypted },
-        Kind::Config => Command::CreateData { kind: DataKind::Config, new, bytes, encrypted },
+        Kind::Secret => Command::CreateData { kind: DataKind::Secret, new, plain },
+        Kind::Config => Command::CreateData { kind: DataKind::Config, new, plain },
         _ => Command::CreateNetwork { new, spec: NetworkSpec::default() },
     }
 }

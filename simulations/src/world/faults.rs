@@ -17,7 +17,7 @@ use crate::checkers::fenced::LEASE;
 use crate::daemon::Daemon;
 use crate::node::Node;
 use crate::step::Step;
-use crate::workload;
+use crate::workload::{self, trust};
 
 /// The kind of the entries that only newer binaries know.
 pub(crate) const FUTURE_KIND: u16 = 900;
@@ -46,6 +46,9 @@ impl World {
             Step::Want { node, at, roll } => workload::want(self, wrap(node), wrap(at), roll),
             Step::Leave { node, back_ms } => self.leave(wrap(node), back_ms),
             Step::Remove { node, at, back_ms } => self.remove(wrap(node).max(wrap(1)), self.manager(at), back_ms),
+            Step::Role { node, at } => trust::change_role(self, wrap(node), self.manager(at)),
+            Step::Rotate { at, distrust } => trust::rotate(self, self.manager(at), distrust),
+            Step::Rewrite { object, at } => workload::objects::rewrite(self, object, self.manager(at)),
             Step::Split { ref side } => {
                 self.network.split(side.iter().copied().map(wrap).collect());
                 self.count("partitions");
@@ -136,6 +139,7 @@ impl World {
         let may = self.nodes[at].core().is_some_and(is_safe);
         if node != at && hears && may && self.nodes[node].removed_at.is_none() {
             let command = Command::RemoveNode { node: id, force: true };
+            trust::note_cut(self, node, at);
             if let Some(Ok(_)) = self.command(at, command) {
                 self.count("nodes removed");
                 self.nodes[node].removed_at = Some((at, self.at_us));

@@ -1,11 +1,15 @@
 //! Forgery: messages of a hostile member about intent that it may not write. It holds no key but its own.
 
+use shoal_cluster::NodeId;
 use shoal_cluster::clock::Stamp;
-use shoal_cluster::crdt::Dot;
+use shoal_cluster::crdt::{Actor, Context, Dot, Version};
 use shoal_cluster::intent::Entry;
+use shoal_cluster::intent::charter::{Act, CHARTER_FORMAT, Signatory};
+use shoal_cluster::intent::key::{Key, Kind};
 use shoal_cluster::intent::range::Range;
 use shoal_cluster::signer::{AuthorProof, HashSigner};
 use shoal_cluster::sync::message::{Buckets, Gone, Message, Push, Ranges, Repair, Span};
+use shoal_cluster::wire::grown;
 
 use super::World;
 
@@ -20,6 +24,11 @@ impl World {
         // A manager may send these.
         let kinds = if self.is_manager(from) { 3 } else { 5 };
         let message = match roll % kinds {
+            _ if (roll >> 32).is_multiple_of(4) && core.intent().format() >= CHARTER_FORMAT => {
+                let entries = usurped(entry, self.nodes[from].id, self.ledger.forged.len() as u64 + 1);
+                self.ledger.forged.extend(entries.last().cloned());
+                Message::Push(Push { hops: 3, entries, reports: Vec::new() })
+            }
             3 => Message::Gone(Gone { writes: vec![(entry.key, entry.version.dot)] }),
             4 => hidden(entry.version.dot),
             way => {
@@ -54,6 +63,28 @@ fn forged(mut entry: Entry, dot: Dot, own: &HashSigner, roll: u64) -> Entry {
         _ => {}
     }
     entry
+}
+
+/// Returns the writes of one who gives itself a seat, revokes the shared key from there, and removes what another
+/// wrote.
+fn usurped(mut entry: Entry, node: NodeId, epoch: u64) -> Vec<Entry> {
+    let (term, actor) = (u32::MAX, Actor { node, epoch });
+    let revoke = Act::Revoke { of: Signatory::Shared, for_good: true, acts: Vec::new(), pages: Vec::new() };
+    let act = |act: &Act| {
+        let (context, value) = (Context::default(), Some(grown::encode(act)));
+        Entry {
+            key: Key::of(Kind::Charter, ""),
+            version: Version { context, value, stamp: Stamp::default(), ..entry.version.clone() },
+        }
+    };
+    let acts = [act(&Act::Grant { node, term }), act(&revoke)];
+    entry.version.context.add(entry.version.dot);
+    (entry.version.value, entry.version.stamp.wall_ms) = (None, entry.version.stamp.wall_ms + 1);
+    let signed = acts.into_iter().chain([entry]).zip(1..).map(|(mut entry, counter)| {
+        entry.version.dot = Dot::new(actor, counter);
+        entry.signed_as(Some(Signatory::Seat { node, term }), &HashSigner::Worker(node))
+    });
+    signed.collect()
 }
 
 /// Returns the claim that there is nothing up to a write and some beyond, and that all of it was removed long ago.

@@ -21,7 +21,7 @@ const NEWER_OF: usize = 3;
 
 impl World {
     pub(super) fn deliver(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
-        if !self.nodes[to].is_up() || !self.network.passes(from, to) {
+        if !self.nodes[to].is_up() || !self.network.passes(from, to) || !self.shake_hands(from, to) {
             return;
         }
         self.trace.record(self.at_us, to, "deliver", &bytes);
@@ -84,6 +84,10 @@ impl World {
             let incarnation = daemon.incarnation();
             self.nodes[node].told = incarnation;
         }
+        if let Some(core) = self.nodes[node].core().filter(|core| core.intent().charter().revoked().next().is_some()) {
+            self.ledger.set_aside.extend(core.intent().keys_aside().cloned());
+        }
+        self.show_leaf(node);
         self.compact(node);
         self.queue_timer(node);
     }

@@ -15,6 +15,10 @@ use crate::limits::ATTACHMENTS_MAX;
 /// Where secrets are found whose target is no absolute path.
 const SECRETS_FOLDER: &str = "/run/secrets/";
 
+/// The label of containers that names the signal which they get, in place of being replaced, when a secret or config
+/// of theirs has other bytes.
+pub const RELOAD_LABEL: &str = "shoal.reload-signal";
+
 /// A secret or config as a file of a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileMount {

@@ -58,7 +58,7 @@ pub(in crate::api) fn check_whole(spec: &mut Value) -> Result<(), ApiError> {
 fn value_of<T: Serialize>(node: &NodeHandle, specs: &T) -> serde_json::Result<Value> {
     let mut value = serde_json::to_value(specs)?;
     of_docker(&mut value);
-    if node.about.role == Role::Worker {
+    if node.role() == Role::Worker {
         hide(&mut value, &node.about.id.to_string());
     }
     Ok(value)

@@ -301,7 +301,7 @@ async fn dockers_client_runs_a_services_life() {
             ("swarm init", "This node is already part of a swarm"),
             ("swarm join --token a 10.0.0.1:2377", "This node is already part of a swarm"),
             ("swarm unlock-key", "no unlock key is set"),
-            ("swarm update --autolock", "autolock"),
+            ("swarm update --external-ca protocol=cfssl,url=https://ca.invalid", "external-ca"),
             ("network connect shoal web.1", "docker service update"),
         ] {
             let error = docker.error(line).await;

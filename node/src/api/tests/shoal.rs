@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::commands::{Applied, ApplyError, CommandRequest};
-use crate::identity::DataKey;
 use futures::future::BoxFuture;
 use shoal_cluster::NewObject;
 use shoal_cluster::clock::Stamp;
@@ -199,6 +198,8 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
             Ok(Receipt::Done)
         }
         Command::UpdateSettings { .. }
+        | Command::UpdateData { .. }
+        | Command::Trust(_)
         | Command::HoldFormat(_)
         | Command::HandOver
         | Command::WriteShare { .. }
@@ -230,6 +231,7 @@ fn new_service(id: ServiceId, spec: ServiceSpec) -> Service {
         rollout: None,
         history: Vec::new(),
         ports_ms: BTreeMap::new(),
+        contents: BTreeMap::new(),
         spec,
     }
 }
@@ -274,8 +276,9 @@ fn write_object(intent: &mut Intent, command: Command) {
             let found = intent.networks().values().find(|network| network.id == id).map(|network| network.name.clone());
             intent.remove_network(NOW_MS, &found.unwrap());
         }
-        Command::CreateData { kind, new, bytes, encrypted } => {
-            intent.write_parts(NOW_MS, new.id, &encrypted);
+        Command::CreateData { kind, new, plain } => {
+            let bytes = plain.0.len() as u32;
+            intent.write_parts(NOW_MS, new.id, &plain.0);
             intent.write_data(NOW_MS, kind, &object(new, DataSpec { bytes }));
         }
         Command::LabelData { kind, id, version: _, labels } => {
@@ -295,15 +298,15 @@ fn about() -> NodeInfo {
         founded_ms: 0,
         id: node(1),
         name: Name::new("node-a").unwrap(),
-        role: Role::Manager,
         shoal: SHOAL,
-        ca_pem: "-----BEGIN CERTIFICATE-----\n".to_owned(),
+        first_root: Vec::new(),
         data_dir: PathBuf::from("/var/lib/shoal"),
         advertised: "192.0.2.1:7946".to_owned(),
         dns: vec!["127.0.0.1:7953".to_owned()],
         started_ms: NOW_MS,
         tokens: Tokens { manager: Some("SHOAL-1-secret".to_owned()), worker: None },
-        data_key: DataKey::generate(),
+        vault: HashSigner::manager(),
+        throttled: Box::new(Vec::new),
         traffic: Box::new(|| TrafficTotals { sent_bytes: 1, received_bytes: 2 }),
     }
 }
@@ -415,5 +418,8 @@ pub(crate) fn views() -> Views {
         encrypted: Encrypted::default(),
         agreement: Agreement { intent: [1; 32], plan: [1; 32], peers: BTreeMap::from([(node(2), peer)]) },
         conflicts: vec![conflict()],
+        set_aside: Vec::new(),
+        trust: Default::default(),
+        revoked: Default::default(),
     }
 }

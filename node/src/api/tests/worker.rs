@@ -26,10 +26,9 @@ async fn worker() -> Shoal {
     let mut views = views();
     Arc::make_mut(&mut views.members[0].meta).role = Role::Worker;
     views.services[1].spec.task.env = vec![format!("KEY={SECRET}")];
-    let mut shoal = Shoal::with(views);
+    let shoal = Shoal::with(views);
     let config = json!({ "Name": "conf", "Data": ENCODED }).to_string();
     assert_eq!(ask(&shoal, Method::POST, "/configs/create", config).await.0, StatusCode::CREATED);
-    Arc::get_mut(&mut shoal.handle.about).unwrap().role = Role::Worker;
     shoal
 }
 

@@ -12,20 +12,19 @@ use std::time::Duration;
 use futures_rustls::TlsConnector;
 use futures_rustls::client::TlsStream;
 use libp2p::tcp::tokio::TcpStream;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, WebPkiServerVerifier};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
+use rustls::CertificateError;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use shoal_cluster::signer::vault::SecretKey;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
 use super::{
-    ANSWER_BYTES_MAX, AdmissionRequest, AdmissionResponse, Admitted, Grant, ReadError, Refusal, STEP_TIMEOUT, VERSION,
-    VERSION_FIRST, read_value, write_value,
+    ANSWER_BYTES_MAX, AdmissionRequest, AdmissionResponse, Admitted, Certified, Grant, ReadError, Refusal,
+    STEP_TIMEOUT, VERSION, VERSION_FIRST, read_value, write_value,
 };
 use crate::identity::{
-    ADMIT_ALPN, Authority, DataKey, IdentityError, NodeKey, Secret, Secrets, Token, authority, fingerprint, node_id_of,
-    provider, server_name, short, tls,
+    ADMIT_ALPN, Authority, IdentityError, NodeKey, Secret, Secrets, Token, fingerprint, node_id_of, server_name, short,
+    tls,
 };
 use crate::timestamp::now_ms;
 
@@ -69,7 +68,7 @@ pub enum AdmissionError {
     },
     /// The seed belongs to another CA than the token.
     #[error(
-        "the seed {seed} belongs to another shoal (CA {found}; the token is for CA {expected}); check address and token"
+        "the seed {seed} belongs to another shoal (CA {found}; the token is for CA {expected}), or its CA was rotated since; check address and token"
     )]
     OtherShoal {
         /// The seed as it was given.
@@ -187,6 +186,12 @@ pub(crate) async fn join_at(
             info!(%address, node = %key.node_id(), clock_ahead_ms = %ahead_ms, "admitted to the shoal");
             Ok(admitted)
         }
+        Ok((AdmissionResponse::Certified(certified), _)) => {
+            let Certified { leaf, ca, root, members } = *certified;
+            info!(%address, node = %key.node_id(), "admitted to the shoal");
+            let roots = (root != ca).then(|| root.into()).into_iter().collect();
+            Ok(Admitted { leaf: leaf.into(), ca: ca.into(), roots, authority: None, data_key: None, members })
+        }
         Ok((AdmissionResponse::Refused(refusal), _)) => Err(AdmissionError::Refused { seed: seed.to_owned(), refusal }),
         Err(ReadError::Version(ours)) => {
             Err(AdmissionError::Refused { seed: seed.to_owned(), refusal: Refusal::Version { ours } })
@@ -209,8 +214,8 @@ fn accept(grant: Grant, token: &Token, key: &NodeKey) -> Result<Admitted, &'stat
         ca_key,
         secrets: Secrets { manager: Secret::from(manager), worker: Secret::from(worker) },
     });
-    let data_key = DataKey::from_bytes(grant.data_key);
-    Ok(Admitted { leaf, ca, authority, data_key, members: grant.members })
+    let data_key = Some(SecretKey(grant.data_key));
+    Ok(Admitted { leaf, ca, roots: Vec::new(), authority, data_key, members: grant.members })
 }
 
 /// Connects to the first address of the seed that answers, by TLS.
@@ -235,15 +240,8 @@ async fn handshake(
     socket: tokio::net::TcpStream,
 ) -> Result<TlsStream<TcpStream>, AdmissionError> {
     let pinned = Arc::new(PinnedCa { expected: token.fingerprint, found: Mutex::new(None) });
-    let mut config = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(IdentityError::from)?
-        .dangerous()
-        .with_custom_certificate_verifier(pinned.clone())
-        .with_no_client_auth();
-    config.alpn_protocols = vec![ADMIT_ALPN.to_vec()];
-    config.resumption = Resumption::disabled();
-    let connecting = TlsConnector::from(Arc::new(config)).connect(server_name(), TcpStream(socket));
+    let config = tls::nameless_client(pinned.clone(), ADMIT_ALPN)?;
+    let connecting = TlsConnector::from(config).connect(server_name(), TcpStream(socket));
     let error = match timeout(STEP_TIMEOUT, connecting).await {
         Ok(Ok(stream)) => return Ok(stream),
         Ok(Err(error)) => error,
@@ -281,52 +279,22 @@ struct PinnedCa {
     found: Mutex<Option<[u8; 32]>>,
 }
 
-impl ServerCertVerifier for PinnedCa {
-    fn verify_server_cert(
+impl tls::Verifier for PinnedCa {
+    /// Whatever the date: the shoal's answer says by how much a clock here is off.
+    fn verify(
         &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let Some(ca) = intermediates.iter().find(|ca| fingerprint(ca) == self.expected) else {
-            if let (Some(ca), Ok(mut found)) = (intermediates.last(), self.found.lock()) {
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<(), rustls::Error> {
+        let Some(ca) = others.iter().find(|ca| fingerprint(ca) == self.expected) else {
+            if let (Some(ca), Ok(mut found)) = (others.last(), self.found.lock()) {
                 *found = Some(fingerprint(ca));
             }
             return Err(CertificateError::UnknownIssuer.into());
         };
-        let other = |_| rustls::Error::from(CertificateError::BadEncoding);
-        let verifier =
-            WebPkiServerVerifier::builder_with_provider(Arc::new(tls::roots(ca).map_err(other)?), provider())
-                .build()
-                .map_err(|_| CertificateError::BadEncoding)?;
-        // A clock here that is behind must not end the handshake: the shoal's answer says by how much it is off.
-        let issued = authority::validity(end_entity).and_then(|(from, _)| u64::try_from(from).ok()).unwrap_or(0);
-        let now = UnixTime::since_unix_epoch(Duration::from_secs(now.as_secs().max(issued + 1)));
-        verifier.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls12_signature(message, cert, dss, &provider().signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        rustls::crypto::verify_tls13_signature(message, cert, dss, &provider().signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
+        let is_node = node_id_of(std::slice::from_ref(leaf)).is_some();
+        tls::check_issuer(leaf, ca).ok().filter(|()| is_node).ok_or(CertificateError::BadSignature.into())
     }
 }
 

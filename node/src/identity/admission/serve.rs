@@ -9,17 +9,22 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use futures::AsyncWriteExt;
+use futures::future::BoxFuture;
 use shoal_cluster::id::NodeId;
+use shoal_cluster::intent::trust::{Token, Trust};
+use shoal_cluster::signer::vault::Plain;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::{debug, error, info, warn};
 
 use super::{
-    ADDRESSES_MAX, AdmissionRequest, AdmissionResponse, CLOCK_BOUND, Grant, Joiner, MEMBERS_MAX, REQUEST_BYTES_MAX,
-    ReadError, Refusal, STEP_TIMEOUT, VERSION, VERSION_FIRST, is_name, read_value, write_value,
+    ADDRESSES_MAX, AdmissionRequest, AdmissionResponse, CLOCK_BOUND, Certified, Grant, Joiner, MEMBERS_MAX,
+    REQUEST_BYTES_MAX, ReadError, Refusal, STEP_TIMEOUT, VERSION, VERSION_FIRST, is_name, read_value, unlock,
+    write_value,
 };
-use crate::identity::{Identity, Secret};
+use crate::identity::locked::UnlockKey;
+use crate::identity::{Identity, Role, Secret, authority};
 use crate::lock::lock;
 use crate::timestamp::now_ms;
 
@@ -40,6 +45,23 @@ pub trait MemberDirectory: Send + Sync + 'static {
     fn members(&self) -> Vec<(NodeId, Vec<SocketAddr>)>;
     /// Returns the format that a new node must be able to read.
     fn format(&self) -> u16;
+    /// Returns by what this node admits others.
+    fn admits(&self) -> Admits;
+    /// Has the core admit a node, and returns trust as it is then.
+    fn admit(&self, node: NodeId, secret: Plain) -> BoxFuture<'_, Result<Arc<Trust>, Refusal>>;
+    /// Returns the keys that may have locked a node, if it is a manager and listed at this address.
+    fn unlock_keys(&self, node: &NodeId, address: IpAddr) -> Vec<UnlockKey>;
+}
+
+/// By what a node admits others.
+#[derive(Debug)]
+pub enum Admits {
+    /// By the files of its identity, before format 5.
+    ByFiles,
+    /// By what is in intent.
+    ByIntent(Arc<Trust>),
+    /// It is no manager.
+    Nobody,
 }
 
 /// Returns the queue between the transport's port and [`serve`].
@@ -66,6 +88,12 @@ async fn handle_joiner(
     attempts: &Mutex<Attempts>,
 ) {
     let address = joiner.address;
+    if joiner.is_locked {
+        let is_allowed = lock(attempts).allow(address.ip(), Instant::now());
+        return if is_allowed {
+            unlock::serve(directory, joiner).await
+        };
+    }
     let reading = timeout(STEP_TIMEOUT, read_value::<AdmissionRequest, REQUEST_BYTES_MAX>(&mut joiner.stream));
     let read = tokio::select! {
         read = reading => read,
@@ -75,7 +103,7 @@ async fn handle_joiner(
     let decision = match read {
         Ok(Ok(_)) if !lock(attempts).allow(address.ip(), Instant::now()) => Err(Refusal::TooMany),
         Ok(Ok(_)) if version <= directory.format() => Err(Refusal::Version { ours: directory.format() + 1 }),
-        Ok(Ok((request, _))) => decide(identity, directory, &request, address),
+        Ok(Ok((request, _))) => decide(identity, directory, &request, address).await,
         Ok(Err(ReadError::Version(_))) => Err(Refusal::Version { ours: VERSION }),
         Ok(Err(ReadError::Unreadable)) => Err(Refusal::BadRequest),
         Ok(Err(ReadError::Io(error))) => {
@@ -88,7 +116,7 @@ async fn handle_joiner(
         }
     };
     let answer = match decision {
-        Ok(grant) => AdmissionResponse::Admitted(Box::new(grant)),
+        Ok(answer) => answer,
         Err(refusal) => {
             warn!(%address, reason = %refusal, "refused to admit a node");
             AdmissionResponse::Refused(refusal)
@@ -104,45 +132,62 @@ async fn handle_joiner(
 }
 
 /// Admits or refuses. The secret is checked first: without it nothing else is revealed.
-fn decide(
+async fn decide(
     identity: &Identity,
     directory: &dyn MemberDirectory,
     request: &AdmissionRequest,
     address: SocketAddr,
-) -> Result<Grant, Refusal> {
-    if identity.token(crate::identity::Role::Manager).is_none() || directory.is_removed(&identity.node_id()) {
-        return Err(Refusal::NotManager);
-    }
-    let role = identity.role_for(&Secret::from(request.secret)).ok_or(Refusal::WrongToken)?;
-    let wall_ms = now_ms();
+) -> Result<AdmissionResponse, Refusal> {
+    let (admits, wall_ms) = (directory.admits(), now_ms());
+    let role = match &admits {
+        Admits::ByFiles if identity.authority.is_some() => identity.role_for(&Secret::from(request.secret)),
+        // A manager that has joined a moment ago.
+        Admits::ByIntent(trust) if trust.root().is_none() => return Err(Refusal::Internal),
+        Admits::ByIntent(trust) => {
+            let id = Token::id_of(&request.secret);
+            let token = trust.tokens().find(|token| token.id == id && trust.is_valid(token, wall_ms));
+            token.map(|token| if token.manager { Role::Manager } else { Role::Worker })
+        }
+        Admits::ByFiles | Admits::Nobody => return Err(Refusal::NotManager),
+    };
+    let role = role.ok_or(Refusal::WrongToken)?;
     check_clock(request.wall_ms, wall_ms)?;
     if !is_name(&request.name) {
         return Err(Refusal::BadName);
     }
-    let (node, leaf) = identity.issue(&request.signing_request, role).map_err(|error| {
-        error!(%address, %error, "cannot issue a certificate");
-        Refusal::Internal
-    })?;
+    let node = authority::requester(&request.signing_request).map_err(|_| Refusal::BadRequest)?;
     if directory.is_removed(&node) {
         return Err(Refusal::Removed);
     }
     if directory.name_taken(&request.name, &node) {
         return Err(Refusal::NameTaken { name: request.name.clone() });
     }
-    info!(%address, %node, name = request.name, role = role.as_str(), "admitted a node");
-    let authority = match role {
-        crate::identity::Role::Manager => identity.authority(),
-        crate::identity::Role::Worker => None,
+    let (ca, members) = (identity.ca().to_vec(), members_of(directory));
+    let answer = if matches!(admits, Admits::ByFiles) {
+        let (_, leaf) = identity.issue(&request.signing_request, role).map_err(|error| {
+            error!(%address, %error, "cannot issue a certificate");
+            Refusal::Internal
+        })?;
+        let authority = identity.authority().filter(|_| role == Role::Manager);
+        let authority = authority.map(|a| (a.ca_key, a.secrets.manager.bytes(), a.secrets.worker.bytes()));
+        let data_key = identity.data_key.ok_or(Refusal::Internal)?.0;
+        AdmissionResponse::Admitted(Box::new(Grant { leaf: leaf.to_vec(), ca, authority, data_key, members, wall_ms }))
+    } else {
+        let trust = directory.admit(node, Plain(request.secret.into())).await?;
+        let (own, root) = trust
+            .certificate(&node)
+            .zip(trust.root())
+            .filter(|(own, root)| own.root == root.id())
+            .ok_or(Refusal::Internal)?;
+        AdmissionResponse::Certified(Box::new(Certified {
+            leaf: own.leaf.clone(),
+            ca,
+            root: root.certificate.clone(),
+            members,
+        }))
     };
-    let authority = authority.map(|a| (a.ca_key, a.secrets.manager.bytes(), a.secrets.worker.bytes()));
-    Ok(Grant {
-        leaf: leaf.to_vec(),
-        ca: identity.ca().to_vec(),
-        authority,
-        data_key: *identity.data_key().bytes(),
-        members: members_of(directory),
-        wall_ms,
-    })
+    info!(%address, %node, name = request.name, role = role.as_str(), "admitted a node");
+    Ok(answer)
 }
 
 fn members_of(directory: &dyn MemberDirectory) -> Vec<(NodeId, Vec<SocketAddr>)> {

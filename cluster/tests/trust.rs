@@ -1,0 +1,146 @@
+//! Trust: who is a manager, whose writes count, and which node is handed which key.
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+
+mod support;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_cluster::intent::constraint::Constraint;
+use shoal_cluster::intent::object::{DataKind, ObjectName};
+use shoal_cluster::intent::service::file::FileMount;
+use shoal_cluster::io::TrustError;
+use shoal_cluster::membership::member::Role;
+use shoal_cluster::signer::HashSigner;
+use shoal_cluster::signer::vault::Plain;
+use shoal_cluster::wire::grown::FORMAT;
+use shoal_cluster::{Command, CommandError, Config, NewObject, ObjectId, TrustCommand};
+use support::{World, node_id, spec};
+
+const SECRET: ObjectId = ObjectId([1; 16]);
+
+/// The first three nodes are managers, all further ones workers.
+fn newest(config: &mut Config) {
+    config.meta.wire_version = FORMAT;
+    if let Some(number) = (3..9).find(|number| config.meta.name.as_str() == format!("node-{number}")) {
+        config.meta.role = Role::Worker;
+        config.signer = Arc::new(HashSigner::Worker(node_id(number)));
+    }
+}
+
+fn world(count: usize) -> World {
+    let mut world = World::tuned(count, newest);
+    world.run_until("all have certificates", |world| {
+        world.agreed() && world.views(0).trust.certificates().count() == count
+    });
+    world
+}
+
+fn trust(world: &mut World, at: usize, command: TrustCommand) -> Result<(), CommandError> {
+    world.apply(at, Command::Trust(command)).map(drop)
+}
+
+fn managers(world: &mut World, at: usize) -> Vec<usize> {
+    (0..world.nodes.len()).filter(|number| world.views(at).is_manager(&node_id(*number))).collect()
+}
+
+fn heal(world: &mut World) {
+    world.side.clear();
+    world.run(Duration::from_secs(30));
+    world.run_until("all agree", World::agreed);
+}
+
+fn create_secret(world: &mut World) {
+    let new = NewObject { id: SECRET, name: ObjectName::new("key").unwrap(), labels: BTreeMap::new() };
+    world.apply(0, Command::CreateData { kind: DataKind::Secret, new, plain: Plain(b"sesame".to_vec()) }).unwrap();
+}
+
+/// Returns who can open the secret by what it holds itself.
+fn readers(world: &mut World) -> Vec<usize> {
+    let opens = |number: &usize| {
+        world.views(*number).encrypted.open(&SECRET, &node_id(*number), &HashSigner::Worker(node_id(*number)))
+            == Some(Plain(b"sesame".to_vec()))
+    };
+    (0..6).filter(opens).collect()
+}
+
+#[test]
+fn of_two_managers_that_demote_each_other_in_a_split_the_first_stays_everywhere() {
+    for (first, second) in [(0, 1), (1, 0)] {
+        let mut world = world(2);
+        world.side = [0].into();
+        trust(&mut world, first, TrustCommand::Demote(node_id(second))).unwrap();
+        world.run(Duration::from_millis(10));
+        trust(&mut world, second, TrustCommand::Demote(node_id(first))).unwrap();
+        world.apply(second, Command::CreateService(spec("late", 1))).unwrap();
+        heal(&mut world);
+        for at in 0..2 {
+            assert_eq!((managers(&mut world, at), world.services(at)), (vec![first], vec![]));
+        }
+        assert!(world.apply(second, Command::CreateService(spec("later", 1))).is_err());
+        let last = trust(&mut world, first, TrustCommand::Demote(node_id(first)));
+        assert_eq!(last, Err(TrustError::LastManager.into()));
+    }
+}
+
+#[test]
+fn whom_a_demoted_manager_promotes_afterwards_is_no_manager() {
+    let mut world = world(4);
+    world.apply(2, Command::CreateService(spec("early", 1))).unwrap();
+    world.run_until("all agree", World::agreed);
+    world.side = [2, 3].into();
+    trust(&mut world, 0, TrustCommand::Demote(node_id(2))).unwrap();
+    trust(&mut world, 2, TrustCommand::Promote(node_id(3))).unwrap();
+    world.run_until("it believes so", |world| managers(world, 3).contains(&3));
+    world.apply(3, Command::CreateService(spec("late", 1))).unwrap();
+    heal(&mut world);
+    for at in 0..4 {
+        let names: Vec<String> = world.services(at).into_iter().map(|(name, ..)| name).collect();
+        assert_eq!((managers(&mut world, at), names), (vec![0, 1], vec!["early".to_owned()]));
+    }
+}
+
+#[test]
+fn a_secret_opens_where_it_runs_and_where_it_would_after_one_loss() {
+    let mut world = world(6);
+    create_secret(&mut world);
+    world.run(Duration::from_secs(5));
+    assert_eq!(readers(&mut world), [0, 1, 2]);
+
+    let (mut spec, name) = (spec("web", 1), ObjectName::new("key").unwrap());
+    spec.placement.constraints = vec![Constraint::parse("node.role==worker").unwrap()];
+    let file =
+        FileMount { kind: DataKind::Secret, id: SECRET, name, target: "key".into(), uid: 0, gid: 0, mode: 0o444 };
+    spec.task.container.files = vec![file];
+    let service = world.apply(0, Command::CreateService(spec));
+    world.run(Duration::from_secs(10));
+    let (before, runs) = (readers(&mut world), (3..6).find(|it| !world.nodes[*it].containers.is_empty()).unwrap());
+    assert!(service.is_ok() && before.len() == 5 && before.contains(&runs), "{before:?}");
+
+    [0, 1, 2, runs].into_iter().for_each(|number| world.crash(number));
+    let spare = *before[3..].iter().find(|number| **number != runs).unwrap();
+    world.run_until("the spare one runs it", |world| !world.nodes[spare].containers.is_empty());
+}
+
+#[test]
+fn a_secret_of_format_4_is_encrypted_anew_and_closed_to_workers() {
+    let mut world = World::tuned(6, |config| {
+        newest(config);
+        config.meta.wire_version = if config.epoch == 1 { 4 } else { FORMAT };
+    });
+    world.run_until("format 4 is in force", |world| world.agreed() && world.views(0).upgrade.in_force == 4);
+    create_secret(&mut world);
+    let early = trust(&mut world, 0, TrustCommand::Promote(node_id(3)));
+    assert!(matches!(early, Err(CommandError::FormatBehind { needs: 5, .. })), "{early:?}");
+    world.run(Duration::from_secs(5));
+    assert_eq!(readers(&mut world), [0, 1, 2, 3, 4, 5]);
+    for number in 0..6 {
+        world.crash(number);
+        world.start(number);
+        world.run(Duration::from_secs(5));
+    }
+    world.run(Duration::from_secs(10));
+    assert_eq!(readers(&mut world), [0, 1, 2]);
+}

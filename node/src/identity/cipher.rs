@@ -1,0 +1,101 @@
+//! Ciphers: bytes under a key, and keys that are sealed for one node. See `docs/protocol.md#encryption`.
+
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};
+use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
+use ed25519_dalek::{SigningKey, VerifyingKey};
+use shoal_cluster::NodeId;
+use shoal_cluster::signer::vault::SecretKey;
+
+use super::NodeKey;
+use crate::random::random;
+
+/// Encrypts with AES-256-GCM. A random nonce comes first; the bytes cannot be passed off as those of another `name`.
+pub(super) fn encrypt(key: &SecretKey, name: &[u8], bytes: &[u8]) -> Vec<u8> {
+    let (nonce, mut body) = (random::<NONCE_LEN>(), bytes.to_vec());
+    cipher(key)
+        .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut body)
+        .expect("a megabyte is far below the bound of the cipher");
+    [&nonce[..], &body].concat()
+}
+
+/// Returns what was encrypted, or nothing if these are other bytes, another name or another key.
+pub(super) fn decrypt(key: &SecretKey, name: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
+    let (nonce, body) = encrypted.split_first_chunk::<NONCE_LEN>()?;
+    let mut body = body.to_vec();
+    let length =
+        cipher(key).open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), &mut body).ok()?.len();
+    body.truncate(length);
+    Some(body)
+}
+
+/// Seals a key for a node: the public half of an X25519 key that is used once, then the key, encrypted.
+pub(super) fn seal(node: &NodeId, key: &SecretKey) -> Option<Vec<u8>> {
+    let theirs = VerifyingKey::from_bytes(&node.0).ok()?.to_montgomery().to_bytes();
+    let once = PrivateKey::generate(&X25519).ok()?;
+    let public = once.compute_public_key().ok()?;
+    let shared = agreed(&once, &theirs, [public.as_ref(), &node.0])?;
+    Some([public.as_ref(), &encrypt(&shared, &[], &key.0)].concat())
+}
+
+/// Opens what was sealed for the node with this key.
+pub(super) fn unseal(own: &NodeKey, sealed: &[u8]) -> Option<SecretKey> {
+    let (public, encrypted) = sealed.split_first_chunk::<32>()?;
+    let private =
+        PrivateKey::from_private_key(&X25519, &SigningKey::from_bytes(own.secret()).to_scalar_bytes()).ok()?;
+    let shared = agreed(&private, public, [public, &own.node_id().0])?;
+    decrypt(&shared, &[], encrypted)?.try_into().ok().map(SecretKey)
+}
+
+/// Returns the key that two sides arrive at, bound to the public halves of both.
+fn agreed(private: &PrivateKey, theirs: &[u8], both: [&[u8]; 2]) -> Option<SecretKey> {
+    let derive = |secret: &[u8]| {
+        let mut key = [0; 32];
+        let secret = Salt::new(HKDF_SHA256, b"shoal seal 1").extract(secret);
+        secret
+            .expand(&both, HKDF_SHA256)
+            .and_then(|derived| derived.fill(&mut key))
+            .map(|()| SecretKey(key))
+            .map_err(drop)
+    };
+    agree(private, UnparsedPublicKey::new(&X25519, theirs), (), derive).ok()
+}
+
+fn cipher(key: &SecretKey) -> LessSafeKey {
+    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key.0).expect("the key has as many bytes as the cipher takes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::limits::{CONFIG_BYTES_MAX, ENCRYPTION_BYTES_MAX};
+
+    use super::*;
+
+    #[test]
+    fn what_is_encrypted_is_decrypted_with_the_same_key_for_the_same_name_only() {
+        let key = SecretKey(random());
+        for bytes in [&b""[..], b"pass", &[3; CONFIG_BYTES_MAX]] {
+            let encrypted = encrypt(&key, b"one", bytes);
+            assert!(encrypted.len() <= bytes.len() + ENCRYPTION_BYTES_MAX);
+            assert_eq!(decrypt(&key, b"one", &encrypted).as_deref(), Some(bytes));
+            assert_ne!(encrypt(&key, b"one", bytes), encrypted, "a nonce is never used twice");
+            assert_eq!(decrypt(&key, b"other", &encrypted), None);
+            assert_eq!(decrypt(&SecretKey(random()), b"one", &encrypted), None);
+        }
+        assert_eq!(decrypt(&key, b"one", &[0; 5]), None);
+        assert!(!encrypt(&key, b"one", b"password").windows(8).any(|part| part == b"password"));
+    }
+
+    #[test]
+    fn a_sealed_key_opens_for_its_node_alone_and_only_unharmed() {
+        let (node, key) = (NodeKey::generate(), SecretKey(random()));
+        let sealed = seal(&node.node_id(), &key).unwrap();
+        assert_eq!(unseal(&node, &sealed), Some(key));
+        assert_eq!(unseal(&NodeKey::generate(), &sealed), None);
+        for at in 0..sealed.len() {
+            let mut harmed = sealed.clone();
+            harmed[at] ^= 1;
+            assert_eq!((unseal(&node, &harmed), unseal(&node, &sealed[..at])), (None, None), "at {at}");
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Promise 7, inside: all have their roles and certificates, nothing counts that came after a revocation, and workers
+//! have the keys that they need, also after one loss, and no others.
+
+use std::collections::BTreeSet;
+
+use shoal_cluster::intent::Intent;
+use shoal_cluster::intent::charter::{CHARTER_FORMAT, Signatory};
+use shoal_cluster::intent::key::Kind;
+use shoal_cluster::plan::forecast::{Change, Forecast};
+use shoal_cluster::plan::placement::{Assignments, Inputs};
+use shoal_cluster::signer::{AuthorProof, HashSigner};
+use shoal_cluster::{Cluster, NodeId, ObjectId};
+
+use crate::workload::trust::manages;
+use crate::world::World;
+
+/// Up to so many nodes every loss is foreseen, and every certificate is there soon.
+const NODES_MAX: usize = 30;
+
+/// Looks at the first node that is up; whether nodes agree is checked elsewhere.
+pub(super) fn check(world: &mut World) -> Result<(), String> {
+    let Some((_, core)) = world.up().next().filter(|(_, core)| core.intent().format() >= CHARTER_FORMAT) else {
+        return Ok(());
+    };
+    for member in core.membership().insiders() {
+        let index = world.nodes.iter().position(|machine| machine.id == member.id);
+        if index.map(|index| index < world.options.managers()) != Some(manages(core, &member.id)) {
+            return Err(format!("{} has not the role that operators gave it", member.meta.name));
+        }
+    }
+    cuts(world, core.intent())?;
+    let has_manager = world.up().any(|(index, _)| index < world.options.managers());
+    if world.nodes.len() <= NODES_MAX && has_manager {
+        certificates(world, core)?;
+    }
+    if world.nodes.len() <= NODES_MAX { keys(world, core, has_manager) } else { Ok(()) }
+}
+
+fn cuts(world: &World, intent: &Intent) -> Result<(), String> {
+    for (seat, known) in world.ledger.cuts.iter().filter(|(seat, _)| !intent.charter().is_live(seat)) {
+        let operators = intent.entries().filter(|entry| entry.key.kind().is_some_and(Kind::is_written_by_operators));
+        for entry in operators.filter(|entry| !known.knows(&entry.version.dot)) {
+            let node = entry.version.dot.actor.node;
+            if matches!(entry.version.proof, AuthorProof::Manager(term, _) if Signatory::Seat { node, term } == *seat) {
+                return Err(format!("a write of {} counts that came after its author was revoked", entry.key.name));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn certificates(world: &World, core: &Cluster) -> Result<(), String> {
+    let trust = core.intent().trust();
+    // It went with the only disk that had it.
+    let Some(root) = trust.root().filter(|root| core.intent().encrypted().rings().any(|(id, _)| id == root.key.ring))
+    else {
+        return Ok(());
+    };
+    for (index, machine) in world.nodes.iter().enumerate().filter(|(_, machine)| machine.is_up()) {
+        let own = trust.certificate(&machine.id).filter(|own| own.root == root.id() && trust.shows_root(&machine.id));
+        if own.is_none_or(|own| own.until_ms <= machine.now(world.at_us).wall_ms) {
+            return Err(format!("node {index} has no valid certificate by the present root"));
+        }
+    }
+    let has_ended = root.earlier.is_empty() || world.nodes.iter().any(|machine| !machine.is_up());
+    if has_ended { Ok(()) } else { Err("a rotation does not end".to_owned()) }
+}
+
+fn keys(world: &World, core: &Cluster, has_manager: bool) -> Result<(), String> {
+    let (intent, inputs) = (core.intent(), Inputs::clone(core.plan().inputs()));
+    let encrypted = intent.encrypted();
+    let is_kept = |id: &ObjectId| {
+        encrypted.contents().get(id).is_some_and(|it| encrypted.rings().any(|(ring, _)| ring == it.ring))
+    };
+    let needed = |assignments: &Assignments| -> BTreeSet<(ObjectId, NodeId)> {
+        let slots = assignments.iter().filter_map(|((service, _), node)| Some((intent.service(&service)?, node)));
+        let specs =
+            slots.flat_map(|(service, node)| service.in_use(intent.verdict(service)).map(move |spec| (spec, node)));
+        specs.flat_map(|(spec, node)| spec.task.container.files.iter().map(move |file| (file.id, node))).collect()
+    };
+    let mut wanted = needed(&core.plan().assignments);
+    if has_manager && !wanted.is_empty() && inputs.nodes.iter().any(|node| !node.manager) {
+        for lost in &inputs.nodes {
+            wanted.extend(needed(&Forecast::of(inputs.clone(), &[Change::Fail(lost.id)]).after.assignments()));
+        }
+    }
+    for (index, machine) in world.nodes.iter().enumerate().filter(|(_, machine)| machine.is_up()) {
+        for id in encrypted.contents().keys().filter(|id| is_kept(id) && encrypted.has(id)) {
+            let is_to = index < world.options.managers() || wanted.contains(&(*id, machine.id));
+            match (is_to, encrypted.opens(id, &machine.id)) {
+                (true, false) => return Err(format!("node {index} lacks the key of {id}")),
+                (false, true) if has_manager => return Err(format!("node {index} has the key of {id} for nothing")),
+                // One node stands for all: the bytes are many.
+                (true, true) if index == 0 && encrypted.open(id, &machine.id, &HashSigner::Manager).is_none() => {
+                    return Err(format!("the key of {id} does not open it"));
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
