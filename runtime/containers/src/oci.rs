@@ -29,7 +29,7 @@ const OPEN_FILES: (u64, u64) = (1024, 524_288);
 /// Length of one CPU scheduling period, in microseconds; the kernel's default.
 const CPU_PERIOD_US: u64 = 100_000;
 
-const MASKED_PATHS: [&str; 11] = [
+const MASKED_PATHS: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
     "/proc/interrupts",
@@ -40,10 +40,9 @@ const MASKED_PATHS: [&str; 11] = [
     "/proc/scsi",
     "/proc/timer_list",
     "/proc/timer_stats",
+    "/sys/devices/virtual/powercap",
     "/sys/firmware",
 ];
-
-const MASKED_DIRS: [&str; 1] = ["/sys/devices/virtual/powercap"];
 
 const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
@@ -85,6 +84,8 @@ pub(super) struct HostFacts {
     pub(super) device_list: bool,
     /// Whether the kernel limits a container's swap.
     pub(super) counts_swap: bool,
+    /// Where processors tell how often they were too hot, and so what other containers do.
+    pub(super) thermal_paths: Vec<String>,
 }
 
 /// A device of the host, as the shim found it.
@@ -120,7 +121,7 @@ pub(super) fn config(
         Some(path) => json!({ "type": "network", "path": path }),
         None => json!({ "type": "network" }),
     });
-    let masked = [&MASKED_PATHS[..], &MASKED_DIRS[..]].concat();
+    let masked: Vec<&str> = MASKED_PATHS.into_iter().chain(host.thermal_paths.iter().map(String::as_str)).collect();
     let mut read_only: Vec<String> = READONLY_PATHS.iter().map(|path| (*path).to_owned()).collect();
     if host.cgroup_view.is_none() {
         read_only.extend(host.cgroup_paths.iter().cloned());

@@ -341,7 +341,17 @@ mod tests {
                 "io_uring_setup",
                 "open_by_handle_at",
                 "pivot_root",
-            ] {
+            ]
+            .into_iter()
+            // The rest of what Docker's manual names as blocked, as far as it is so on today's kernels.
+            .chain(
+                "acct clock_settime create_module delete_module finit_module get_kernel_syms get_mempolicy io_uring_enter \
+                 io_uring_register ioperm iopl kcmp kexec_file_load lookup_dcookie mbind move_pages nfsservctl \
+                 query_module quotactl request_key set_mempolicy settimeofday stime swapon swapoff sysfs _sysctl umount \
+                 uselib ustat vm86 vm86old"
+                    .split(' ')
+                    .filter(|call| (architecture.call)(call).is_some()),
+            ) {
                 assert_eq!(decide(architecture, call, 0), DENY, "{}: {call}", architecture.name);
             }
             assert_eq!(decide(architecture, "clone", libc::SIGCHLD as u32), ALLOW);

@@ -282,7 +282,14 @@ fn host(cgroup: &Cgroup) -> io::Result<HostFacts> {
         network: None,
         device_list: cgroup.group_with("devices").is_some(),
         counts_swap: cgroup.counts_swap(),
+        thermal_paths: thermal_paths(),
     })
+}
+
+fn thermal_paths() -> Vec<String> {
+    let processors = std::fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
+    let paths = processors.map(|processor| processor.path().join("thermal_throttle"));
+    paths.filter(|path| path.exists()).map(|path| path.display().to_string()).collect()
 }
 
 #[expect(unsafe_code, reason = "nix names only some of the limits")]

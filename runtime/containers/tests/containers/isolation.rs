@@ -18,6 +18,7 @@ pub(crate) const CASES: &[Case] = &[
     ("a_container_sees_its_own_groups_where_programs_look", a_container_sees_its_own_groups_where_programs_look),
     ("a_container_gets_no_more_processor_than_its_limit", a_container_gets_no_more_processor_than_its_limit),
     ("privileges_are_dropped", privileges_are_dropped),
+    ("defaults_are_dockers_or_tighter", defaults_are_dockers_or_tighter),
     ("loopback_is_up_and_nothing_else_is_there", loopback_is_up_and_nothing_else_is_there),
     ("a_read_only_root_cannot_be_written", a_read_only_root_cannot_be_written),
     ("what_one_writes_no_other_sees", what_one_writes_no_other_sees),
@@ -149,6 +150,42 @@ fn privileges_are_dropped(lab: &Lab) {
     for expected in ["CapEff:\t0000000000000000", "CapPrm:\t0000000000000000", "CapAmb:\t0000000000000000"] {
         assert!(text.contains(expected), "{expected} in {text}");
     }
+}
+
+/// The lists are those of Docker 28 (`oci/defaults.go`, `oci/caps/defaults.go`). System calls are compared one by one
+/// beside the filter, in `src/seccomp.rs`.
+fn defaults_are_dockers_or_tighter(lab: &Lab) {
+    let (_, status) = lab.run(&lab.spec("status", "cat /proc/self/status"));
+    // CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID, SETPCAP, NET_BIND_SERVICE, NET_RAW, SYS_CHROOT,
+    // MKNOD, AUDIT_WRITE and SETFCAP; of these a task lacks MKNOD.
+    let dockers = [0, 1, 3, 4, 5, 6, 7, 8, 10, 13, 18, 27, 29, 31].iter().map(|bit| 1_u64 << bit).sum::<u64>();
+    for (set, expected) in [("Eff", dockers), ("Prm", dockers), ("Bnd", dockers), ("Inh", 0), ("Amb", 0)] {
+        assert!(status.contains(&format!("Cap{set}:\t{:016x}", expected & !(1 << 27))), "{set} in {status}");
+    }
+
+    let (_, mounts) = lab.run(&lab.spec("mounts", "cat /proc/self/mounts"));
+    let mount = |path: &str| {
+        let line = mounts.lines().rfind(|line| line.split(' ').nth(1) == Some(path));
+        line.unwrap_or_else(|| panic!("nothing is mounted on {path}: {mounts}")).split(' ').collect::<Vec<_>>()
+    };
+    let masked = "/proc/acpi /proc/asound /proc/interrupts /proc/kcore /proc/keys /proc/latency_stats /proc/sched_debug \
+        /proc/scsi /proc/timer_list /proc/timer_stats /sys/devices/virtual/powercap /sys/firmware \
+        /sys/devices/system/cpu/cpu0/thermal_throttle";
+    let on_this_host = |path: &&str| fs::metadata(path).is_ok();
+    for path in masked.split(' ').filter(on_this_host) {
+        assert!(mount(path)[2].ends_with("tmpfs"), "{:?}", mount(path));
+    }
+    for path in "/proc/bus /proc/fs /proc/irq /proc/sys /proc/sysrq-trigger /sys".split(' ').filter(on_this_host) {
+        assert!(mount(path)[3].starts_with("ro,"), "{:?}", mount(path));
+    }
+    for path in ["/proc", "/sys", "/dev/shm", "/dev/mqueue"] {
+        assert!(mount(path)[3].contains("nosuid,nodev,noexec"), "{:?}", mount(path));
+    }
+
+    let script = "for path in /dev/* /dev/*/*; do [ -L $path ] || [ ! -c $path -a ! -b $path ] || echo $path; done";
+    let (_, devices) = lab.run(&lab.spec("devices", script));
+    let devices: Vec<&str> = devices.lines().filter(|path| !path.starts_with("/dev/fd/")).collect();
+    assert_eq!(devices.join(" "), "/dev/full /dev/null /dev/random /dev/tty /dev/urandom /dev/zero /dev/pts/ptmx");
 }
 
 fn loopback_is_up_and_nothing_else_is_there(lab: &Lab) {
