@@ -136,17 +136,17 @@ impl Table {
 
     /// Returns the names that are new or differ, with what they answer from now on, and those that are gone.
     fn changed(&self, names: &Names) -> Vec<(String, Option<Arc<Service>>)> {
-        let services = read(&self.services);
-        let gone = services.keys().filter(|name| !names.services.contains_key(*name)).map(|name| (name.clone(), None));
-        let differs = |name: &String, addresses: &Vec<Addresses>| {
-            services.get(name).is_none_or(|service| service.addresses != *addresses)
-        };
-        let new = names
-            .services
-            .iter()
-            .filter(|(name, addresses)| differs(name, addresses))
-            .map(|(name, addresses)| (name.to_ascii_lowercase(), Some(Arc::new(Service::new(addresses.clone())))));
-        gone.chain(new).collect()
+        let (services, mut changed, mut staying) = (read(&self.services), Vec::new(), 0);
+        for (name, addresses) in &names.services {
+            let known = services.get(name);
+            staying += usize::from(known.is_some());
+            if known.is_none_or(|service| service.addresses != *addresses) {
+                changed.push((name.to_ascii_lowercase(), Some(Arc::new(Service::new(addresses.clone())))));
+            }
+        }
+        // Seldom is one gone, and looking for it takes longer than all of the above.
+        let gone = services.keys().filter(|name| staying < services.len() && !names.services.contains_key(*name));
+        gone.map(|name| (name.clone(), None)).chain(changed).collect()
     }
 }
 
