@@ -49,6 +49,8 @@ pub(crate) struct Gossip {
     acknowledged: Acknowledged,
     /// The members that this node catches up from after its start, and how often it has asked each.
     catching_up: BTreeMap<NodeId, u32>,
+    /// How far the repair with each peer has come.
+    repairing: BTreeMap<NodeId, message::Cursor>,
     hashed: Option<Hashed>,
     /// The digest of intent at the last summary of any peer, and since when it has been that.
     unchanged: Option<([u8; 32], Instant)>,
@@ -106,6 +108,7 @@ impl Gossip {
             copies: Copies::default(),
             acknowledged: Acknowledged::default(),
             catching_up: BTreeMap::new(),
+            repairing: BTreeMap::new(),
             hashed: None,
             unchanged: None,
             pushed: Head::default(),

@@ -126,6 +126,7 @@ impl Gossip {
             replica.outbox.notify(Event::Settled);
         }
         if differs {
+            self.repairing.remove(&from);
             replica.outbox.send(from, &Message::RepairAsk(RepairAsk { from: None }));
         }
         if !summary.asks {
@@ -215,8 +216,10 @@ impl Gossip {
         if !gone.is_empty() {
             replica.outbox.send(from, &Message::Gone(super::message::Gone { writes: gone }));
         }
-        if repair.next.is_some() {
-            replica.outbox.send(from, &Message::RepairAsk(RepairAsk { from: repair.next }));
+        // Else an answer that comes twice, or a round that begins another repair, would have all the rest sent twice.
+        if let Some(next) = repair.next.filter(|next| self.repairing.get(&from).is_none_or(|asked| asked < next)) {
+            self.repairing.insert(from, next.clone());
+            replica.outbox.send(from, &Message::RepairAsk(RepairAsk { from: Some(next) }));
         }
     }
 

@@ -189,7 +189,7 @@ pub struct Gone {
 }
 
 /// A place among all entries.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Cursor {
     /// The key of the next entry.
     pub key: Key,

@@ -299,7 +299,6 @@ fn harmed_certificates_requests_and_tokens_get_nobody_in() {
 /// Prints what signatures and handshakes cost.
 #[test]
 #[ignore = "a benchmark"]
-#[expect(clippy::print_stdout, reason = "it is run for its figures")]
 fn figures_of_keys() {
     use shoal_cluster::signer::AuthorProof;
     let (_data, one) = founded();
