@@ -93,7 +93,7 @@ pub struct Charter {
 struct Revoked {
     /// When the first was made.
     stamp: Stamp,
-    /// Its acts that stand.
+    /// Its acts that all of them list, whether these have come yet or not, and those that stand.
     acts: BTreeSet<Mark>,
     /// The writes that all of them list; none while each lacks pages.
     cut: Option<BTreeSet<Mark>>,
@@ -223,9 +223,11 @@ impl Charter {
         for Made { stamp, act, .. } in standing.iter().filter_map(|mark| self.acts.get(mark)) {
             match act {
                 &Act::Grant { node, term } => drop(self.granted.insert(Signatory::Seat { node, term })),
-                Act::Revoke { of, pages, .. } => {
-                    let new = Revoked { stamp: *stamp, acts: BTreeSet::new(), cut: None, is_closed: false };
+                Act::Revoke { of, acts, pages, .. } => {
+                    let acts: BTreeSet<Mark> = acts.iter().copied().collect();
+                    let new = Revoked { stamp: *stamp, acts: acts.clone(), cut: None, is_closed: false };
                     let revoked = self.revoked.entry(*of).or_insert(new);
+                    revoked.acts.retain(|mark| acts.contains(mark));
                     revoked.stamp = revoked.stamp.min(*stamp);
                     self.awaited.extend(pages.iter().filter(|page| !self.pages.contains_key(page)));
                     if let Some(pages) = pages.iter().map(|page| self.pages.get(page)).collect::<Option<Vec<_>>>() {

@@ -85,7 +85,8 @@ fn a_cut_holds_once_its_pages_are_there_and_a_closed_one_is_not_contested() {
     for number in 1..=2 {
         charter.add(mark(number), Signatory::Shared, at, grant(number));
     }
-    charter.add(mark(3), seat(1), at, Act::Revoke { of: seat(2), for_good: true, acts: vec![], pages: vec![mark(4)] });
+    let revocation = Act::Revoke { of: seat(2), for_good: true, acts: vec![mark(8)], pages: vec![mark(4)] };
+    charter.add(mark(3), seat(1), at, revocation);
     let counts = |charter: &Charter| [50, 51].map(|write| charter.counts(&seat(2), || mark(write)));
     assert_eq!(counts(&charter), [true, true]);
     assert_eq!(charter.add(mark(4), seat(1), at, Act::Page(vec![mark(50)])), Changed::Anyhow);
@@ -94,4 +95,5 @@ fn a_cut_holds_once_its_pages_are_there_and_a_closed_one_is_not_contested() {
     assert!(!charter.bars(&seat(2), &mark(9), &contest));
     charter.add(mark(5), seat(1), at, Act::Close(vec![seat(2)]));
     assert!(charter.bars(&seat(2), &mark(9), &contest));
+    assert!(!charter.bars(&seat(2), &mark(8), &grant(3)), "it was listed, and only comes late");
 }
