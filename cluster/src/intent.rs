@@ -312,7 +312,9 @@ impl Intent {
         let is_aside = self.join(entry.clone());
         self.vector.insert(dot);
         self.changes += 1;
-        if self.sum == digest && !is_aside { Learned::Known } else { Learned::New }
+        // A tombstone may change no digest, and must be durable all the same.
+        let is_kept = is_aside || self.versions(&entry.key).contains(&entry.version);
+        if self.sum == digest && !is_kept { Learned::Known } else { Learned::New }
     }
 
     /// Takes in an entry that this node made durable before: it was admitted then.
