@@ -44,6 +44,7 @@ fn shake(server: Arc<ServerConfig>, client: Arc<ClientConfig>) -> (Result<(), St
     let address = listener.local_addr().expect("address");
     let serving = std::thread::spawn(move || {
         let (mut socket, _) = listener.accept().expect("accepts");
+        socket.set_nodelay(true).expect("it is TCP");
         let mut session = ServerConnection::new(server).expect("session");
         let done = Stream::new(&mut session, &mut socket).read_exact(&mut [0]).map_err(|error| error.to_string());
         done.and_then(|()| {
@@ -52,6 +53,7 @@ fn shake(server: Arc<ServerConfig>, client: Arc<ClientConfig>) -> (Result<(), St
         })
     });
     let mut socket = TcpStream::connect(address).expect("connects");
+    socket.set_nodelay(true).expect("it is TCP");
     let mut session = ClientConnection::new(client, server_name()).expect("session");
     let mut stream = Stream::new(&mut session, &mut socket);
     let done = stream.write_all(b"a").and_then(|()| stream.read_exact(&mut [0])).map_err(|error| error.to_string());
