@@ -1,3 +1,5 @@
+//! The charter, from acts in any order: who is left a manager, and which writes count.
+
 use alloc::vec;
 
 use super::*;
