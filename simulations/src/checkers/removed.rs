@@ -36,9 +36,7 @@ pub(crate) fn entries(records: &[Vec<u8>]) -> Vec<Entry> {
 }
 
 /// Checks entries that a node has made durable: none may be one that it knew to be removed.
-pub(crate) fn stored(world: &mut World, node: usize, mut entries: Vec<Entry>) {
-    // What a write that was set aside had replaced comes back in any order: a value perhaps before its tombstone.
-    entries.retain(|entry| !world.ledger.set_aside.contains(&entry.key));
+pub(crate) fn stored(world: &mut World, node: usize, entries: Vec<Entry>) {
     let Some(core) = world.nodes[node].core().filter(|_| !entries.is_empty()) else { return };
     // Where tombstones last for seconds, a clock that is set makes them old.
     let horizon_us = match world.options.horizon_s {
