@@ -9,6 +9,8 @@ mod harness;
 #[path = "support/hosts.rs"]
 #[allow(dead_code, reason = "other tests use the rest of it")]
 mod hosts;
+#[path = "trust/secrets.rs"]
+mod secrets;
 #[allow(dead_code, reason = "other tests use the rest of it")]
 mod support;
 
@@ -21,6 +23,9 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
 use hosts::{Host, Hosts};
+use secrets::{
+    a_worker_gets_the_keys_that_it_may_need_and_no_other, other_bytes_of_a_secret_roll_one_service_and_signal_another,
+};
 use support::named::named_by_function;
 use support::{PROGRAM, docker, text, tools, until};
 
@@ -331,7 +336,9 @@ fn a_locked_manager_needs_another_one_or_the_key(_: &mut ()) -> Result<()> {
     hosts.hosts[0].shell(&format!("echo {} | docker -H unix://{} swarm unlock", key.trim(), socket.display()))?;
     hosts.ready()?;
 
-    ensure!(hosts.hosts[1].ok("unlock-key --rotate --quiet")? != key);
+    let second = hosts.hosts[1].ok("unlock-key --rotate --quiet")?;
+    let (said, third) = (hosts.hosts[1].ok("ca rotate --distrust-old")?, hosts.hosts[1].ok("unlock-key --quiet")?);
+    ensure!(key != second && second != third && said.contains(third.trim()), "{said}");
     hosts.hosts[1].ok("update --autolock=false")?;
     until("the keys lie open", || {
         ensure!(hosts.hosts[..2].iter().all(|host| !identity(host).join("locked").exists()));
@@ -340,52 +347,6 @@ fn a_locked_manager_needs_another_one_or_the_key(_: &mut ()) -> Result<()> {
     hosts.hosts.iter_mut().for_each(Host::die);
     hosts.hosts[0].up(&[])?;
     hosts.hosts[0].ok("service scale --detach web=1").map(drop)
-}
-
-fn a_worker_gets_the_keys_that_it_may_need_and_no_other(_: &mut ()) -> Result<()> {
-    let (mut hosts, _) = shoal(["worker"; 2])?;
-    for (name, place) in [("kept", "node.role==manager"), ("spare", "node.hostname!=node3")] {
-        hosts.hosts[0].by(Path::new(PROGRAM), &format!("secret create {name} -"), name)?;
-        let run = format!("--name {name} --secret {name} --constraint {place} {QUICK} sleep 1000");
-        hosts.hosts[0].ok(&format!("service create {run}"))?;
-    }
-    hosts.agree()?;
-    for host in &hosts.hosts {
-        ensure!(fs::read(identity(host).join("data.key")).unwrap_or_default().iter().all(|byte| *byte == 0));
-    }
-
-    let said = text(&hosts.hosts[0].node.command("node rm --force node3")?);
-    ensure!(!said.contains("secrets"), "{said}");
-    hosts.hosts[0].die();
-    until("the task reads it", || {
-        ensure!(hosts.hosts[1].ok("exec spare.1 cat /run/secrets/spare")? == "spare");
-        Ok(())
-    })?;
-    hosts.hosts[0].up(&[])?;
-    says(&hosts.hosts[0], "service ps kept", "unning")?;
-    let said = text(&hosts.hosts[0].node.command("node rm --force node2")?);
-    ensure!(said.contains("these secrets: spare."), "{said}");
-    Ok(())
-}
-
-fn other_bytes_of_a_secret_roll_one_service_and_signal_another(_: &mut ()) -> Result<()> {
-    let (hosts, _) = shoal(["manager", "worker"])?;
-    let manager = &hosts.hosts[0];
-    let script = "trap 'echo got $(cat /run/secrets/password)' HUP; echo up; while true; do sleep 0.1; done";
-    manager.by(Path::new(PROGRAM), "config create script -", script)?;
-    manager.by(Path::new(PROGRAM), "secret create password -", "first")?;
-    let run = format!("--secret password --config script --constraint node.role==worker {QUICK} sh /script");
-    manager.ok(&format!("service create --name rolled {run}"))?;
-    manager.ok(&format!("service create --name told --container-label shoal.reload-signal=HUP {run}"))?;
-    let (rolled, told) = (hosts.settle("rolled", 1)?, hosts.settle("told", 1)?);
-    says(manager, "service logs told", "up")?;
-
-    hosts.hosts[1].by(Path::new(PROGRAM), "secret update password -", "second")?;
-    says(manager, "service logs told", "got second")?;
-    says(manager, "exec rolled.1 cat /run/secrets/password", "second")?;
-    ensure!(hosts.settle("told", 1)? == told && hosts.settle("rolled", 1)? != rolled);
-    ensure!(docker(&manager.node, &["secret", "ls", "--quiet"])?.lines().count() == 1);
-    Ok(())
 }
 
 fn keys_are_neither_in_open_directories_nor_in_core_files(_: &mut ()) -> Result<()> {

@@ -29,6 +29,7 @@ mod digest;
 mod entry;
 mod joining;
 mod served;
+mod shadow;
 mod tombstone;
 mod verdicts;
 mod volume;
@@ -80,7 +81,9 @@ pub struct Intent {
     pub(crate) has_older_members: bool,
     /// The writes that do not count, the latest first.
     aside: BTreeMap<Key, Vec<Version>>,
-    /// The services that are served by such a write for a moment more.
+    /// The tombstones that are overwritten.
+    shadows: BTreeMap<Key, Register>,
+    /// The services that are served for a moment more by a write that does not count.
     held_over: BTreeSet<Key>,
     /// Whose writes a revocation has set aside lately.
     overruled: BTreeSet<NodeId>,
@@ -112,6 +115,7 @@ impl Intent {
             charter: Charter::default(),
             has_older_members: false,
             aside: BTreeMap::new(),
+            shadows: BTreeMap::new(),
             held_over: BTreeSet::new(),
             overruled: BTreeSet::new(),
             dots: BTreeMap::new(),

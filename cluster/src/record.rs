@@ -186,6 +186,7 @@ pub fn snapshot<'a>(
     let first = Key::of(Kind::Charter, "");
     let acts = intent.entries_from(Some(&first)).take_while(is_act);
     let entries = acts.chain(intent.entries().filter(|entry| !is_act(entry))).chain(intent.entries_aside());
+    let entries = entries.chain(intent.shadows());
     let entries = entries.filter(|entry| !early || entry.version.value.is_some()).map(Record::Entry);
     let counters: Vec<(Actor, u64)> = intent.vector().iter().collect();
     let vector = counters.chunks(VECTOR_ACTORS_MAX).map(|chunk| Record::Vector(chunk.to_vec()));

@@ -103,6 +103,24 @@ fn whom_a_demoted_manager_promotes_afterwards_is_no_manager() {
 }
 
 #[test]
+fn what_was_removed_stays_so_when_the_write_that_followed_is_set_aside() {
+    let mut world = world(3);
+    world.apply(0, Command::CreateService(spec("old", 1))).unwrap();
+    world.run_until("all agree", World::agreed);
+    world.side = [0].into();
+    let id = world.views(1).services[0].id;
+    world.apply(1, Command::RemoveService(id)).unwrap();
+    world.run_until("it is removed", |world| world.services(2).is_empty());
+    world.apply(2, Command::CreateService(spec("old", 2))).unwrap();
+    world.run_until("it is there again", |world| world.services(1).len() == 1);
+    trust(&mut world, 0, TrustCommand::Demote(node_id(2))).unwrap();
+    heal(&mut world);
+    for at in 0..3 {
+        assert_eq!(world.services(at), vec![]);
+    }
+}
+
+#[test]
 fn a_secret_opens_where_it_runs_and_where_it_would_after_one_loss() {
     let mut world = world(6);
     create_secret(&mut world);

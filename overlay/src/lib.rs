@@ -9,6 +9,7 @@ mod conntrack;
 mod data;
 mod firewalls;
 pub mod forward;
+mod hello;
 pub mod icmp;
 mod ingress;
 mod lane;

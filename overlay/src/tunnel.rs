@@ -1,7 +1,7 @@
 //! The tunnel's end: one UDP socket with QUIC on it, set up for carrying datagrams rather than streams.
 //!
-//! Input: addresses and the TLS configurations. Output: a quinn endpoint and the settings of its connections; and the
-//! hello, by which each side learns that the other has accepted it. See `docs/protocol.md#tunnel`.
+//! Input: addresses and the TLS configurations. Output: a quinn endpoint and the settings of its connections. See
+//! `docs/protocol.md#tunnel`.
 
 use std::any::Any;
 use std::io;
@@ -13,7 +13,6 @@ use quinn::congestion::{Controller, ControllerFactory};
 use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use quinn::{Connection, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
 
-use crate::lane::Offer;
 use crate::socket::{QuicSocket, Socket};
 
 /// What QUIC adds to an inner packet, in bytes, at most: flags 1, connection id 8, packet number 4, tag 16, and the
@@ -38,11 +37,6 @@ const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 const WINDOW_BYTES: u64 = 4 << 20;
 /// Handshakes at a time; beyond that the oldest make way.
 pub(crate) const HANDSHAKES_MAX: usize = 256;
-
-/// Length of a hello in bytes at most. What follows the known fields is of later releases.
-const HELLO_BYTES_MAX: usize = 1024;
-/// The first release insists on it, so it stays.
-const HELLO_VERSION: u8 = 1;
 
 /// Why the tunnel's socket could not be had.
 #[derive(Debug, thiserror::Error)]
@@ -207,44 +201,4 @@ impl Controller for FixedWindow {
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
         self
     }
-}
-
-/// The hello could not be exchanged; the connection is of no use.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum HelloError {
-    #[error("the connection was lost before the hello: {0}")]
-    Connection(#[from] quinn::ConnectionError),
-    #[error("the hello could not be sent: {0}")]
-    Write(#[from] quinn::WriteError),
-    #[error("the hello could not be read: {0}")]
-    Read(#[from] quinn::ReadToEndError),
-    #[error("the hello is too short")]
-    Short,
-}
-
-/// Sends our hello and waits for the peer's. Returns the peer's epoch, which differs after each of its restarts, and
-/// its lane, if its release has one.
-///
-/// Only after this is the connection up: a TLS 1.3 client that was refused learns of it here, not in its handshake.
-pub(crate) async fn exchange_hellos(
-    connection: &Connection,
-    epoch: u64,
-    lane: Offer,
-) -> Result<(u64, Option<Offer>), HelloError> {
-    let send = async {
-        let mut stream = connection.open_uni().await?;
-        stream
-            .write_all(&[&[HELLO_VERSION][..], &epoch.to_be_bytes(), &[lane.has_aes.into()], &lane.id].concat())
-            .await?;
-        // Finishing a stream twice is the only error, and it is finished once.
-        let _ = stream.finish();
-        Ok::<_, HelloError>(())
-    };
-    let receive = async {
-        let bytes = connection.accept_uni().await?.read_to_end(HELLO_BYTES_MAX).await?;
-        let (&[_, epoch @ ..], rest) = bytes.split_first_chunk::<9>().ok_or(HelloError::Short)?;
-        let lane = rest.first_chunk::<4>().map(|&[flags, id @ ..]| Offer { id, has_aes: flags & 1 != 0 });
-        Ok((u64::from_be_bytes(epoch), lane))
-    };
-    Ok(futures::try_join!(send, receive)?.1)
 }

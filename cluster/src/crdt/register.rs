@@ -72,7 +72,7 @@ impl Version {
 
     /// Returns `true` if its author had seen `other`. A write has a later stamp than all that its author had seen;
     /// otherwise it is not believed, or two versions could overwrite each other.
-    fn overwrites(&self, other: &Self) -> bool {
+    pub(crate) fn overwrites(&self, other: &Self) -> bool {
         self.context.covers(&other.dot) && self.order(other) == Ordering::Less
     }
 

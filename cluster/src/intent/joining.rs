@@ -1,5 +1,7 @@
 //! Joining: how a version gets into its register, or out of it, with every index in step.
 
+use alloc::vec::Vec;
+
 use super::key::{Key, Kind};
 use super::{Entry, Intent};
 use crate::crdt::{Register, Version};
@@ -31,8 +33,10 @@ impl Intent {
         if !self.counts(&key, &version) {
             return self.put_aside(key, version);
         }
+        let version = self.shadow_over(&key, &version).unwrap_or(version);
         self.take_aside(&key, |_, aside| aside.dot == version.dot || version.context.covers(&aside.dot));
         let act = (key.kind() == Some(Kind::Charter)).then(|| version.clone());
+        let tombstone = version.value.is_none().then(|| version.clone());
         let (dot, weight) = (version.dot, version.weight() + key.name.len());
         let register = self.registers.entry(key.clone()).or_default();
         let joined = register.join(version);
@@ -47,6 +51,10 @@ impl Intent {
             if left.dot != dot || !joined.added {
                 self.dots.remove(&(left.dot.actor, left.dot.counter));
             }
+        }
+        let overwritten = tombstone.iter().filter(|it| !self.versions(&key).contains(it)).chain(&joined.removed);
+        for tombstone in overwritten.filter(|it| it.value.is_none()).cloned().collect::<Vec<_>>() {
+            self.keep_shadow(&key, tombstone);
         }
         if joined.added || !joined.removed.is_empty() {
             self.held_over.remove(&key);

@@ -102,6 +102,7 @@ impl Intent {
         };
         self.collected.add(*dot);
         self.forget(key, &[version]);
+        self.forget_shadows(key);
         true
     }
 
@@ -112,5 +113,6 @@ impl Intent {
             self.collected.add(version.dot);
         }
         self.forget(key, &versions);
+        self.forget_shadows(key);
     }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 
+use super::lock::{self, UnlockKeyArgs};
 use super::output::Output;
 use super::table::table;
 use crate::api::ca::{Ca, Holder, Rotation};
@@ -68,6 +69,11 @@ async fn rotate(args: &RotateArgs, client: &Client, output: &mut Output) -> anyh
     let [certificate, key] = [&args.ca_cert, &args.ca_key].map(|path| path.as_deref().map(read_pem).transpose());
     let rotation = Rotation { certificate: certificate?, key: key?, distrust: args.distrust_old };
     output.stored(&client.post("/shoal/ca", &rotation).await?);
+    // Before the wait, which may fail: the key that the operator has kept opens nothing any more.
+    if args.distrust_old && client.ask::<Ca>("/shoal/ca").await?.autolock {
+        output.line("The unlock key has changed.")?;
+        lock::key(&UnlockKeyArgs::default(), client, output).await?;
+    }
     let until = Instant::now() + args.timeout;
     loop {
         let ca: Ca = client.ask("/shoal/ca").await?;

@@ -14,8 +14,9 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use super::{ConnectionOrigin, Peers, Tunnel};
+use crate::hello::{self, HelloError};
 use crate::lane::{Lane, Offer};
-use crate::tunnel::{self, Close, HANDSHAKES_MAX, HelloError};
+use crate::tunnel::{Close, HANDSHAKES_MAX};
 
 /// Pause after the first failed dial; doubled each time up to [`REDIAL_MAX`].
 const REDIAL_MIN: Duration = Duration::from_millis(200);
@@ -173,7 +174,7 @@ impl Peers {
         dialled_by_lower: bool,
     ) -> Result<(), DialError> {
         let own = Offer::new(self.lanes_made.fetch_add(1, Ordering::Relaxed));
-        let hello = tunnel::exchange_hellos(&connection, self.identity.epoch, own).await;
+        let hello = hello::exchange(&connection, self.identity.epoch, own).await;
         let (epoch, other) = hello.inspect_err(|_| Close::Hello.close(&connection))?;
         let lane = other.and_then(|other| Lane::new(peer, &connection, own, other, self.identity.mtu)).map(Arc::new);
         let origin = ConnectionOrigin { epoch, dialled_by_lower };

@@ -1,0 +1,46 @@
+//! Shadows: tombstones that were overwritten, kept for the day on which what overwrote them is set aside.
+//!
+//! Repair then brings back whichever earlier version it meets first, and that may be one which was removed. A shadow
+//! is neither served nor passed on until such a version comes. See `docs/protocol.md#the-charter`.
+
+use super::key::Key;
+use super::{Entry, Intent};
+use crate::crdt::Version;
+
+impl Intent {
+    /// Returns the shadows that count, in order of key.
+    pub(crate) fn shadows(&self) -> impl Iterator<Item = Entry> {
+        let all = self.shadows.iter().flat_map(|(key, held)| held.versions().iter().map(move |version| (key, version)));
+        let counting = all.filter(|(key, version)| self.counts(key, version));
+        counting.map(|(key, version)| Entry { key: key.clone(), version: version.clone() })
+    }
+
+    /// Keeps a tombstone that is overwritten, in place of those that it overwrites itself.
+    pub(super) fn keep_shadow(&mut self, key: &Key, tombstone: Version) {
+        let weight = tombstone.weight() + key.name.len();
+        let joined = self.shadows.entry(key.clone()).or_default().join(tombstone);
+        self.bytes += if joined.added { weight } else { 0 };
+        self.bytes -= weight_of(key, &joined.removed);
+    }
+
+    /// Returns the shadow that has removed a version, if nothing else here says that it is overwritten.
+    pub(super) fn shadow_over(&self, key: &Key, version: &Version) -> Option<Version> {
+        let shadows = self.shadows.get(key)?.versions();
+        let removes = |shadow: &&Version| shadow.overwrites(version) && self.counts(key, shadow);
+        let is_overwritten = self.versions(key).iter().any(|held| held.overwrites(version));
+        shadows.iter().find(removes).filter(|_| !is_overwritten).cloned()
+    }
+
+    /// Forgets the shadows of a key if its register is forgotten.
+    pub(super) fn forget_shadows(&mut self, key: &Key) {
+        if self.versions(key).is_empty()
+            && let Some(shadows) = self.shadows.remove(key)
+        {
+            self.bytes -= weight_of(key, shadows.versions());
+        }
+    }
+}
+
+fn weight_of(key: &Key, versions: &[Version]) -> usize {
+    versions.iter().map(|version| version.weight() + key.name.len()).sum()
+}
