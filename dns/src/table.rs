@@ -4,11 +4,12 @@
 //! for anything but a hash lookup. Only names that changed are replaced, so that a change of one service among
 //! thousands neither copies the others nor makes a question wait for it.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
+use itertools::{EitherOrBoth, Itertools};
 use shoal_cluster::plan::addresses::Addresses;
 use shoal_cluster::plan::names::Names;
 use smallvec::SmallVec;
@@ -50,6 +51,8 @@ pub(crate) struct Table {
     /// Which services a client can see.
     pub(crate) scopes: Scopes,
     services: RwLock<HashMap<String, Arc<Service>>>,
+    /// The same in order of name: compared side by side, thousands take a tenth of the time of looking each up.
+    ordered: Mutex<BTreeMap<String, Arc<Service>>>,
     pub(crate) details: RwLock<Details>,
     serial: AtomicU32,
 }
@@ -92,15 +95,22 @@ impl MatchedServices {
 impl Table {
     /// Makes the table say what `names` says, touching only the names that differ.
     pub(crate) fn replace(&self, names: &Names) {
-        let changed = self.changed(names);
+        let mut ordered = self.ordered.lock().unwrap_or_else(PoisonError::into_inner);
+        let changed = changed(&ordered, names);
         if !self.scopes.replace(names) && changed.is_empty() {
             return;
         }
         let mut services = write(&self.services);
         for (name, service) in changed {
             match service {
-                Some(service) => services.insert(name, service),
-                None => services.remove(&name),
+                Some(service) => {
+                    services.insert(name.to_ascii_lowercase(), Arc::clone(&service));
+                    ordered.insert(name, service)
+                }
+                None => {
+                    services.remove(&name.to_ascii_lowercase());
+                    ordered.remove(&name)
+                }
             };
         }
         drop(services);
@@ -133,21 +143,22 @@ impl Table {
     pub(crate) fn serial(&self) -> u32 {
         self.serial.load(Ordering::Relaxed).wrapping_add(1)
     }
+}
 
-    /// Returns the names that are new or differ, with what they answer from now on, and those that are gone.
-    fn changed(&self, names: &Names) -> Vec<(String, Option<Arc<Service>>)> {
-        let (services, mut changed, mut staying) = (read(&self.services), Vec::new(), 0);
-        for (name, addresses) in &names.services {
-            let known = services.get(name);
-            staying += usize::from(known.is_some());
-            if known.is_none_or(|service| service.addresses != *addresses) {
-                changed.push((name.to_ascii_lowercase(), Some(Arc::new(Service::new(addresses.clone())))));
+/// Returns the names that are gone, then those that are new or differ, with what they answer from now on.
+fn changed(known: &BTreeMap<String, Arc<Service>>, names: &Names) -> Vec<(String, Option<Arc<Service>>)> {
+    let (mut gone, mut new) = (Vec::new(), Vec::new());
+    for pair in known.iter().merge_join_by(&names.services, |(known, _), (name, _)| known.cmp(name)) {
+        match pair {
+            EitherOrBoth::Both((_, service), (_, addresses)) if service.addresses == *addresses => {}
+            EitherOrBoth::Both(_, (name, addresses)) | EitherOrBoth::Right((name, addresses)) => {
+                new.push((name.clone(), Some(Arc::new(Service::new(addresses.clone())))));
             }
+            EitherOrBoth::Left((name, _)) => gone.push((name.clone(), None)),
         }
-        // Seldom is one gone, and looking for it takes longer than all of the above.
-        let gone = services.keys().filter(|name| staying < services.len() && !names.services.contains_key(*name));
-        gone.map(|name| (name.clone(), None)).chain(changed).collect()
     }
+    gone.extend(new);
+    gone
 }
 
 #[cfg(test)]

@@ -165,7 +165,9 @@ async fn find(client: &Client, name: &str) -> anyhow::Result<Service> {
 pub(super) async fn ask<T: DeserializeOwned>(client: &Client, path: &str) -> anyhow::Result<T> {
     let mut value: Value = client.ask(path).await?;
     of_models(&mut value);
-    serde_json::from_value(value).context("the answer of the node is not understood: is it of another version?")
+    // By way of bytes, as all other answers: these types are large, and compiled once for each way of reading them.
+    serde_json::from_slice(&serde_json::to_vec(&value)?)
+        .context("the answer of the node is not understood: is it of another version?")
 }
 
 /// Returns the image that a service is to run.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use serde::de::value::{MapDeserializer, SeqDeserializer};
-use serde::de::{Deserializer, IntoDeserializer, Visitor};
+use serde::de::{Deserializer, Error as _, IntoDeserializer, Unexpected, Visitor};
 use serde_json::{Error, Value};
 
 /// A value that is read leniently.
@@ -20,6 +20,17 @@ fn among(names: Names, given: &str) -> Option<&'static str> {
     alike.max_by_key(|name| **name == given).copied()
 }
 
+fn unexpected(value: &Value) -> Unexpected<'_> {
+    match value {
+        Value::Null => Unexpected::Unit,
+        Value::Bool(value) => Unexpected::Bool(*value),
+        Value::Number(_) => Unexpected::Other("number"),
+        Value::String(text) => Unexpected::Str(text),
+        Value::Array(_) => Unexpected::Seq,
+        Value::Object(_) => Unexpected::Map,
+    }
+}
+
 impl<'de> Deserializer<'de> for Lenient {
     type Error = Error;
 
@@ -29,12 +40,16 @@ impl<'de> Deserializer<'de> for Lenient {
             Value::Object(map) => {
                 MapDeserializer::new(map.into_iter().map(|(key, value)| (key, Self(value)))).deserialize_any(visitor)
             }
-            plain => plain.deserialize_any(visitor),
+            // One by one: handed to `Value`, every type would be compiled a second time.
+            Value::Null => visitor.visit_unit(),
+            Value::Bool(value) => visitor.visit_bool(value),
+            Value::Number(number) => number.deserialize_any(visitor),
+            Value::String(text) => visitor.visit_string(text),
         }
     }
 
     fn deserialize_struct<V: Visitor<'de>>(self, _: &str, fields: Names, visitor: V) -> Result<V::Value, Error> {
-        let Value::Object(given) = self.0 else { return self.0.deserialize_map(visitor) };
+        let Value::Object(given) = self.0 else { return Err(Error::invalid_type(unexpected(&self.0), &visitor)) };
         let set = given.into_iter().filter(|(_, value)| !value.is_null());
         let known: BTreeMap<_, _> = set.filter_map(|(key, value)| Some((among(fields, &key)?, Self(value)))).collect();
         MapDeserializer::new(known.into_iter()).deserialize_any(visitor)
