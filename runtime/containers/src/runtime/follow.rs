@@ -10,7 +10,10 @@ use std::os::unix::net::UnixStream as StdUnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
+use std::time::Duration;
 
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
@@ -42,7 +45,7 @@ pub(super) async fn create(
     let bundle = directory.join(&spec.id);
     bundle::create_private_dir(&bundle).map_err(start_error("make", &bundle))?;
     let created = match bundle::write(&bundle, bundle::SPEC, spec) {
-        Ok(()) => start_shim(shim, &bundle).await,
+        Ok(()) => start_shim(shim, &bundle, ANSWER_TIMEOUT).await,
         Err(error) => Err(start_error("write to", &bundle)(error)),
     };
     match created {
@@ -56,15 +59,19 @@ pub(super) async fn create(
     }
 }
 
-async fn start_shim(shim: &ShimCommand, bundle: &Path) -> Result<(ShimConnection, Greeting, i32), StartError> {
+async fn start_shim(
+    shim: &ShimCommand,
+    bundle: &Path,
+    patience: Duration,
+) -> Result<(ShimConnection, Greeting, i32), StartError> {
     let (ours, theirs) = StdUnixStream::pair().map_err(start_error("open a socket to the shim of", bundle))?;
     let listener = connection::listen(bundle).map_err(start_error("open the socket of", bundle))?;
     let child = command(shim, bundle, Stdio::from(OwnedFd::from(theirs))).and_then(|mut command| {
         command.stdout(OwnedFd::from(listener)).arg("run").args(&shim.runtime);
         command.spawn()
     });
-    let mut child = child.map_err(start_error("start the shim", &shim.exe))?;
-    match timeout(ANSWER_TIMEOUT, ShimConnection::inherited(ours)).await {
+    let child = child.map_err(start_error("start the shim", &shim.exe))?;
+    match timeout(patience, ShimConnection::inherited(ours)).await {
         Ok(Ok((connection, greeting))) => match greeting {
             Greeting::Created { pid } | Greeting::Running { pid, .. } => {
                 // The connection tells when it ends, and tokio reaps it: to wait for it would take another descriptor.
@@ -82,9 +89,10 @@ async fn start_shim(shim: &ShimCommand, bundle: &Path) -> Result<(ShimConnection
             Err(StartError::Shim(format!("ended early ({status}): {}", shim_errors(bundle, &error))))
         }
         Err(_) => {
-            let _ = child.start_kill();
+            // With what it has forked: that is in no cgroup yet, and would wait for it for ever.
+            let _ = child.id().map(|group| killpg(Pid::from_raw(group.cast_signed()), Signal::SIGKILL));
             end(child).await;
-            Err(StartError::Shim(format!("did not answer within {} s", ANSWER_TIMEOUT.as_secs())))
+            Err(StartError::Shim(format!("did not answer within {} s", patience.as_secs())))
         }
     }
 }
@@ -199,4 +207,27 @@ pub(super) async fn discard(shim: &ShimCommand, bundle: &Path) -> io::Result<()>
     let remove = move || bundle::remove_tree(&bundle).or_else(|_| bundle::remove_tree(&bundle));
     let removed = tokio::task::spawn_blocking(remove).await;
     removed.unwrap_or_else(|error| Err(io::Error::other(error)))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_shim_that_does_not_answer_is_ended_with_all_that_it_has_forked() {
+        let bundle = tempfile::tempdir().unwrap();
+        let (script, pipe) = (bundle.path().join("hang"), bundle.path().join("pipe"));
+        nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        fs::write(&script, "#!/bin/sh\n(echo forked; exec sleep 30) > \"$2/pipe\" &\nwait\n").unwrap();
+        fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
+        let mut fork = tokio::net::unix::pipe::OpenOptions::new().open_receiver(&pipe).unwrap();
+        let shim = ShimCommand { exe: script, runtime: None };
+        let started = start_shim(&shim, bundle.path(), Duration::from_secs(3)).await;
+        assert!(matches!(started, Err(StartError::Shim(why)) if why.contains("did not answer")));
+        let mut said = String::new();
+        timeout(Duration::from_secs(10), fork.read_to_string(&mut said)).await.expect("it has ended").unwrap();
+        assert_eq!(said, "forked\n");
+    }
 }
