@@ -51,7 +51,7 @@ pub(crate) struct Table {
     /// Which services a client can see.
     pub(crate) scopes: Scopes,
     services: RwLock<HashMap<String, Arc<Service>>>,
-    /// The same in order of name: compared side by side, thousands take a tenth of the time of looking each up.
+    /// The same in order of name: to compare them side by side is quicker than to look each up.
     ordered: Mutex<BTreeMap<String, Arc<Service>>>,
     pub(crate) details: RwLock<Details>,
     serial: AtomicU32,
