@@ -17,7 +17,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::commands::{Applied, ApplyError, CommandRequest};
 use crate::lease::Lease;
-use crate::pace::Pace;
 use crate::store::{Store, StoreError};
 use crate::timestamp::now_ms;
 use crate::transport::{Transport, TransportEvent};
@@ -88,7 +87,6 @@ pub struct Driver {
     transport: Transport,
     tasks: mpsc::UnboundedSender<TaskCommand>,
     views: watch::Sender<Arc<Views>>,
-    pace: Pace,
     waiting: Vec<UnconfirmedCommand>,
     lease: Lease,
 }
@@ -104,10 +102,7 @@ impl Driver {
         lease: Lease,
     ) -> (Self, watch::Receiver<Arc<Views>>) {
         let (views, watched) = watch::channel(Arc::new(core.views().clone()));
-        (
-            Self { core, clock, store, transport, tasks, views, pace: Pace::default(), waiting: Vec::new(), lease },
-            watched,
-        )
+        (Self { core, clock, store, transport, tasks, views, waiting: Vec::new(), lease }, watched)
     }
 
     /// Runs until the commands' senders are gone; ends early only if the disk fails, since nothing may be promised
@@ -120,8 +115,7 @@ impl Driver {
         loop {
             self.lease.keep();
             let core = self.clock.deadline(self.core.poll_timeout());
-            let deadline =
-                self.waiting.iter().map(|waiting| waiting.until).chain(self.pace.due()).fold(core, std::cmp::Ord::min);
+            let deadline = self.waiting.iter().map(|waiting| waiting.until).fold(core, std::cmp::Ord::min);
             let answers = tokio::select! {
                 event = inputs.transport.recv() => {
                     let Some(event) = event else { return Ok(()) };
@@ -204,8 +198,6 @@ impl Driver {
                 other => others.push(other),
             }
         }
-        // Operators and the executor read the views at once.
-        let is_awaited = !answers.is_empty() || others.iter().any(|action| matches!(action, Action::Task(_)));
         let durable = self.persist(&records);
         if durable.is_ok() {
             others.into_iter().for_each(|action| self.execute(action));
@@ -228,9 +220,7 @@ impl Driver {
         }
         durable?;
         // Before the answers: an operator who has created a network creates a service in it at once.
-        if is_awaited || self.pace.allows(tokio::time::Instant::now()) {
-            self.publish();
-        }
+        self.publish();
         self.confirm();
         Ok(())
     }
@@ -278,7 +268,7 @@ impl Driver {
     }
 
     fn publish(&mut self) {
-        let (begun, present) = (tokio::time::Instant::now(), self.core.views());
+        let present = self.core.views();
         self.views.send_if_modified(|last| {
             let differ = **last != *present;
             if differ {
@@ -286,6 +276,5 @@ impl Driver {
             }
             differ
         });
-        self.pace.computed(begun, tokio::time::Instant::now());
     }
 }

@@ -22,7 +22,6 @@ mod images;
 mod lease;
 mod lock;
 mod logins;
-mod pace;
 mod policy;
 mod ports;
 mod random;
