@@ -1,6 +1,6 @@
 //! The hello: the first thing that each end of a tunnel says.
 //!
-//! A version, the sender's epoch, and its lane if its release has one. What follows is of later releases.
+//! Input: a connection, this node's epoch and its lane. Output: the peer's. What follows them is of later releases.
 
 use quinn::Connection;
 

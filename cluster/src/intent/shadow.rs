@@ -1,7 +1,7 @@
 //! Shadows: tombstones that were overwritten, kept for the day on which what overwrote them is set aside.
 //!
-//! Repair then brings back whichever earlier version it meets first, and that may be one which was removed. A shadow
-//! is neither served nor passed on until such a version comes. See `docs/protocol.md#the-charter`.
+//! Input: tombstones that leave their register. Output: the one to put back when repair brings a version that it had
+//! removed; until then it is neither served nor passed on. See `docs/protocol.md#the-charter`.
 
 use super::key::Key;
 use super::{Entry, Intent};
