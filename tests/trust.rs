@@ -200,10 +200,13 @@ fn a_rotation_of_the_root_waits_for_a_dead_node_and_restarts_nothing(_: &mut ())
 
     hosts.hosts[2].die();
     says(&hosts.hosts[0], "ca show", "down")?;
+    let leaf = identity(&hosts.hosts[0]).join("node.crt");
+    let before = fs::read(&leaf)?;
     let said = hosts.hosts[0].ok("ca rotate")?;
     ensure!(said.contains("2 of 3 nodes") && said.contains("the old root is trusted"), "{said}");
-    // Who began it need not see it through.
+    // Who began it need not see it through, nor live until its own new certificate is in the file.
     hosts.hosts[0].die();
+    fs::write(&leaf, before)?;
     hosts.hosts[2].up(&[])?;
     until("the old root has ended", || {
         let ca = hosts.hosts[1].get("/shoal/ca")?;

@@ -55,8 +55,10 @@ impl Identity {
 impl Follower {
     /// Makes that of the identity in this data directory.
     pub fn new(data: &Path, identity: Arc<Identity>, vault: Arc<dyn Signer>) -> Result<Self, super::IdentityError> {
-        let (secrets, leaf) = (files::secret_files(&identity)?, identity.leaf());
-        Ok(Self { identity, vault, folder: files::folder(data), secrets, leaf, written: None })
+        let (secrets, folder) = (files::secret_files(&identity)?, files::folder(data));
+        // Not the one that is shown: that is newer if the node died between storing intent and writing the file.
+        let leaf = files::read_certificate(&folder.join("node.crt"))?;
+        Ok(Self { identity, vault, folder, secrets, leaf, written: None })
     }
 
     /// Runs until the views' sender is gone.
