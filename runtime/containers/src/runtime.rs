@@ -24,6 +24,7 @@ mod check;
 mod connection;
 mod exec;
 mod follow;
+mod turns;
 
 use connection::ShimConnection;
 pub use exec::{Exec, ExecEnd, ExecExit, ExecOutput, ExecTerminal, LogStream};

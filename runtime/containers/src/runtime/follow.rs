@@ -22,6 +22,7 @@ use super::super::protocol::Greeting;
 use super::super::shim::now_ms;
 use super::super::{ContainerSpec, Exit, RuntimeError, StartError, bundle};
 use super::connection::{self, ShimConnection};
+use super::turns::in_turn;
 use super::{ANSWER_TIMEOUT, Handle, Phase, Runtime, ShimCommand, io_error, start_error};
 
 /// Limits how many sweeps run at once: after a reboot there may be a thousand to do, and each is a process.
@@ -45,7 +46,7 @@ pub(super) async fn create(
     let bundle = directory.join(&spec.id);
     bundle::create_private_dir(&bundle).map_err(start_error("make", &bundle))?;
     let created = match bundle::write(&bundle, bundle::SPEC, spec) {
-        Ok(()) => start_shim(shim, &bundle, ANSWER_TIMEOUT).await,
+        Ok(()) => in_turn(start_shim(shim, &bundle, ANSWER_TIMEOUT)).await,
         Err(error) => Err(start_error("write to", &bundle)(error)),
     };
     match created {
