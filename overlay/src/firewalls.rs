@@ -68,6 +68,11 @@ impl Listing {
         listing
     }
 
+    /// Returns `true` if a firewall may keep published ports closed, which no counter shows.
+    pub(crate) fn has_gate(&self) -> bool {
+        self.gate.is_some()
+    }
+
     /// Names the published ports that a firewall keeps closed. `knocked` lists our sets of that name.
     pub(crate) fn closed_ports(&self, knocked: impl FnOnce() -> String) -> Vec<String> {
         let Some((chain, command)) = &self.gate else { return Vec::new() };

@@ -5,7 +5,6 @@
 //! nothing of planes or images. See `docs/architecture.md#overlay` and `docs/protocol.md#tunnel`.
 
 mod clients;
-mod conntrack;
 mod data;
 mod firewalls;
 pub mod forward;
@@ -14,6 +13,7 @@ pub mod icmp;
 mod ingress;
 mod lane;
 mod links;
+mod netfilter;
 mod netlink;
 mod netns;
 mod nft;

@@ -15,14 +15,14 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::OverlayError;
-use crate::conntrack;
 use crate::firewalls::{Listing, Passage};
+use crate::netfilter;
 use crate::netlink::{POOL_PREFIX_V6, pool_v6};
 use crate::rules::{self, Policy, Rules};
 use crate::services::{self, Elements};
 use crate::thread::{self, JoinOnDrop, Ready};
 
-/// How often the table is looked at. A look costs some milliseconds.
+/// How often the table is looked at, if anything has changed. A look costs some milliseconds.
 const LOOK_INTERVAL: Duration = Duration::from_secs(3);
 /// After a change the thread pauses for so many times as long as that took: it never needs more than a fifth of a
 /// processor. Until the next change nothing is lost, since packets of tasks that the rules do not know yet pass.
@@ -132,6 +132,8 @@ struct Worker {
     in_force: watch::Sender<BTreeSet<Addresses>>,
     /// When all tables were last looked at.
     looked: Option<Instant>,
+    /// The fingerprint just before that, unless the next look may show more with the same one.
+    seen: Option<Vec<u8>>,
     passage: Passage,
     warnings: Warnings,
 }
@@ -178,7 +180,10 @@ impl Worker {
     /// Makes the table what the policy wants, and looks at it now and then. Returns what operators should know.
     fn apply(&mut self, policy: &Arc<Policy>) -> Result<Vec<String>, NftError> {
         let mut warnings = None;
-        if self.looked.is_none_or(|at| at.elapsed() >= LOOK_INTERVAL) {
+        let is_due = self.looked.is_none_or(|at| at.elapsed() >= LOOK_INTERVAL);
+        let present = is_due.then(netfilter::fingerprint).and_then(Result::ok);
+        // What is wrong may be mended where the fingerprint does not show it.
+        if is_due && (present.is_none() || present != self.seen || !self.warnings.get().is_empty()) {
             let listing = Listing::read(&nft(&LIST, "")?, &pools(self.pool, &policy.own));
             if self.loaded.is_some() && !listing.has_table {
                 tracing::warn!("{REMOVED}");
@@ -188,7 +193,7 @@ impl Worker {
             let knocked = |family| nft(&["list", "set", family, "shoal", "knocked"], "").unwrap_or_default();
             let closed = listing.closed_ports(|| ["ip", "ip6"].map(knocked).concat());
             warnings = Some([self.passage.look(&listing), closed].concat());
-            self.looked = Some(Instant::now());
+            (self.looked, self.seen) = (Some(Instant::now()), present.filter(|_| !listing.has_gate()));
         }
         if self.loaded.as_ref().is_none_or(|(present, ..)| !Arc::ptr_eq(present, policy)) {
             let (rules, services) = (Rules::new(policy), Elements::new(&policy.fronts, &policy.own));
@@ -211,7 +216,7 @@ impl Worker {
                 nft(&["--file", "-"], &(rules.load() + &services.load(&policy.own, self.pool, &self.tun)))?;
                 tracing::warn!("{REMOVED}");
             }
-            if let Err(error) = conntrack::forget(gone.iter().flat_map(Addresses::iter)) {
+            if let Err(error) = netfilter::forget(gone.iter().flat_map(Addresses::iter)) {
                 tracing::warn!(%error, "clients of UDP may go on asking tasks that have ended");
             }
             self.loaded = Some((Arc::clone(policy), rules, services));

@@ -1,18 +1,19 @@
-//! Connections that the kernel keeps: those of UDP to a task that answers no more are forgotten.
-//!
-//! A connection of TCP ends with its task. One of UDP has no end: as long as its client sends, the kernel would pass
-//! that on to where the task was.
+//! What netfilter is asked without the program `nft`: to forget connections, and whether anything has changed.
 
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 
-use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, sendto, socket};
+use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket};
 
 use crate::packet::UDP;
 
 /// `NFNL_SUBSYS_CTNETLINK`, `IPCTNL_MSG_CT_DELETE` of `linux/netfilter/nfnetlink_conntrack.h`.
 const DELETE: u16 = 1 << 8 | 2;
+/// `NFNL_SUBSYS_NFTABLES`, `NFT_MSG_GETOBJ` and `_NEWOBJ` of `linux/netfilter/nf_tables.h`, and `NFTA_OBJ_TABLE`.
+const GET_OBJECTS: u16 = 10 << 8 | 19;
+const OBJECT: u16 = 10 << 8 | 18;
+const OBJECT_TABLE: u16 = 1;
 /// Attributes that hold others.
 const NESTED: u16 = 1 << 15;
 /// `CTA_TUPLE_REPLY` with `CTA_TUPLE_IP` and `CTA_TUPLE_PROTO`, there.
@@ -29,13 +30,28 @@ const FILTER_ORIG_FLAGS: u16 = 1;
 const FILTER_REPLY_FLAGS: u16 = 2;
 const SOURCE_AND_PROTOCOL: u32 = 1 << 0 | 1 << 3;
 
-/// Forgets connections of UDP that these tasks answered.
+/// Returns bytes that differ whenever the counters of our table do, or any rules of the host: each counter comes with
+/// the number of the last change.
+pub(crate) fn fingerprint() -> io::Result<Vec<u8>> {
+    let (socket, mut answer) = (open()?, vec![0; 4096]);
+    let asked = message(GET_OBJECTS, libc::NLM_F_DUMP, libc::NFPROTO_INET, &[attribute(OBJECT_TABLE, b"shoal\0")]);
+    sendto(socket.as_raw_fd(), &asked, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
+    let length = recv(socket.as_raw_fd(), &mut answer, MsgFlags::MSG_DONTWAIT)?;
+    answer.truncate(length);
+    match answer.get(4..6) == Some(&OBJECT.to_ne_bytes()) {
+        true => Ok(answer),
+        false => Err(io::ErrorKind::NotFound.into()),
+    }
+}
+
+/// Forgets connections of UDP that these tasks answered. One of TCP ends with its task. One of UDP has no end: as long
+/// as its client sends, the kernel would pass that on to where the task was.
 pub(crate) fn forget(tasks: impl Iterator<Item = IpAddr>) -> io::Result<()> {
     let mut tasks = tasks.peekable();
     if tasks.peek().is_none() {
         return Ok(());
     }
-    let socket = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkNetFilter)?;
+    let socket = open()?;
     for task in tasks {
         sendto(socket.as_raw_fd(), &request(task), &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
     }
@@ -53,13 +69,20 @@ fn request(task: IpAddr) -> Vec<u8> {
         attribute(FILTER_ORIG_FLAGS, &0_u32.to_ne_bytes()),
         attribute(FILTER_REPLY_FLAGS, &SOURCE_AND_PROTOCOL.to_ne_bytes()),
     ];
+    message(DELETE, 0, family, &[attribute(TUPLE_REPLY, &tuple), attribute(FILTER, &flags.concat())])
+}
+
+fn open() -> nix::Result<OwnedFd> {
+    socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkNetFilter)
+}
+
+fn message(kind: u16, flags: libc::c_int, family: libc::c_int, attributes: &[Vec<u8>]) -> Vec<u8> {
     // `nfgenmsg`: the family, version 0, and no resource.
-    let body = [vec![family as u8, 0, 0, 0], attribute(TUPLE_REPLY, &tuple), attribute(FILTER, &flags.concat())];
-    let body = body.concat();
+    let body = [vec![family as u8, 0, 0, 0], attributes.concat()].concat();
     let mut message = Vec::with_capacity(16 + body.len());
     message.extend((16 + body.len() as u32).to_ne_bytes());
-    message.extend(DELETE.to_ne_bytes());
-    message.extend((libc::NLM_F_REQUEST as u16).to_ne_bytes());
+    message.extend(kind.to_ne_bytes());
+    message.extend(((libc::NLM_F_REQUEST | flags) as u16).to_ne_bytes());
     message.extend([0; 8]);
     message.extend(body);
     message
