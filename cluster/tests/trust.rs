@@ -104,6 +104,21 @@ fn whom_a_demoted_manager_promotes_afterwards_is_no_manager() {
 
 #[test]
 fn what_was_removed_stays_so_when_the_write_that_followed_is_set_aside() {
+    remove_write_and_revoke(|_| {});
+}
+
+#[test]
+fn it_stays_so_after_a_start_from_a_snapshot() {
+    remove_write_and_revoke(|world| {
+        for node in [1, 2] {
+            world.compact(node);
+            world.crash(node);
+            world.start(node);
+        }
+    });
+}
+
+fn remove_write_and_revoke(meanwhile: fn(&mut World)) {
     let mut world = world(3);
     world.apply(0, Command::CreateService(spec("old", 1))).unwrap();
     world.run_until("all agree", World::agreed);
@@ -113,6 +128,7 @@ fn what_was_removed_stays_so_when_the_write_that_followed_is_set_aside() {
     world.run_until("it is removed", |world| world.services(2).is_empty());
     world.apply(2, Command::CreateService(spec("old", 2))).unwrap();
     world.run_until("it is there again", |world| world.services(1).len() == 1);
+    meanwhile(&mut world);
     trust(&mut world, 0, TrustCommand::Demote(node_id(2))).unwrap();
     heal(&mut world);
     for at in 0..3 {
