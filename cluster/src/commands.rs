@@ -22,7 +22,6 @@ use crate::io::{Command, CommandError, Receipt};
 use crate::limits::SERVICES_MAX;
 use crate::mutation::{self, Mutation};
 use crate::plan::volumes;
-use crate::sync::Gossip;
 use crate::wire::grown::Grows;
 
 impl Cluster {
@@ -70,8 +69,8 @@ impl Cluster {
                 Ok(Receipt::Done)
             }
             Command::Retire => self.retire(),
-            Command::Compare => {
-                self.gossip(Gossip::compare);
+            Command::Compare { most } => {
+                self.gossip(|gossip, replica| gossip.compare(replica, most));
                 Ok(Receipt::Done)
             }
         }

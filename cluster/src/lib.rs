@@ -97,7 +97,7 @@ pub struct Cluster {
     /// Whether the agent must act though no plane changed.
     agent_due: bool,
     outbox: Outbox,
-    views: Option<Views>,
+    views: Option<Arc<Views>>,
     /// When the views were computed.
     viewed: Instant,
 }
@@ -242,11 +242,17 @@ impl Cluster {
 
     /// Returns the present views, and recomputes them if anything changed.
     pub fn views(&mut self) -> &Views {
-        let views = match self.views.take() {
-            Some(views) => views,
-            None => self.compute_views(),
-        };
-        self.views.insert(views)
+        self.present_views()
+    }
+
+    /// Returns the same, to keep.
+    pub fn shared_views(&mut self) -> Arc<Views> {
+        Arc::clone(self.present_views())
+    }
+
+    /// Returns `true` if the views that were returned last are still the present ones.
+    pub fn has_views(&self) -> bool {
+        self.views.is_some()
     }
 
     /// Returns where this node listened before this start, if elsewhere: if it was copied, the other one may still

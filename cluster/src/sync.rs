@@ -125,7 +125,7 @@ impl Gossip {
     /// Opens rounds with some of these members.
     pub(crate) fn ask(&mut self, members: &[NodeId]) {
         if !members.is_empty() {
-            self.rounds.sync_with_some_of(members);
+            self.rounds.sync_with_some_of(members, usize::MAX);
         }
     }
 

@@ -1,5 +1,6 @@
 //! A turn: after each input the plan follows the planes, the agent follows the plan, and changes go out.
 
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
@@ -223,8 +224,11 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn compute_views(&mut self) -> Views {
-        self.viewed = self.now.mono;
-        compute::views(self.planes(), self.gossip.rounds(), self.now, self.conflicts())
+    pub(crate) fn present_views(&mut self) -> &Arc<Views> {
+        let views = self.views.take().unwrap_or_else(|| {
+            self.viewed = self.now.mono;
+            Arc::new(compute::views(self.planes(), self.gossip.rounds(), self.now, self.conflicts()))
+        });
+        self.views.insert(views)
     }
 }

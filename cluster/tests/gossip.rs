@@ -212,8 +212,11 @@ fn who_asks_whether_all_agree_learns_what_all_know_now() {
             agreement.peers.values().filter(|peer| (peer.intent, peer.plan) == (agreement.intent, agreement.plan));
         same.count()
     };
-    assert!(agreed(&mut world, 0) < 19, "what the others said last is older than the service");
-    world.apply(0, Command::Compare).unwrap();
+    let before = agreed(&mut world, 0);
+    world.apply(0, Command::Compare { most: 3 }).unwrap();
+    world.run(Duration::from_millis(100));
+    assert!((before + 3..19).contains(&agreed(&mut world, 0)), "what the others said last is older than the service");
+    world.apply(0, Command::Compare { most: 19 }).unwrap();
     world.run(Duration::from_millis(100));
     assert_eq!(agreed(&mut world, 0), 19);
 }

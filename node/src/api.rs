@@ -74,6 +74,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use crate::commands::{self, Applied, ApplyError, CommandRequest};
 use crate::copies::Copies;
 use crate::executor::health::HealthStates;
+use crate::pace::Hurry;
 use crate::ports::Ports;
 use crate::tasks::TaskRouter;
 use crate::volumes::Volumes;
@@ -99,6 +100,8 @@ pub const API_VERSION_MIN: (u32, u32) = (1, 24);
 pub struct NodeHandle {
     /// The present views.
     pub views: watch::Receiver<Arc<Views>>,
+    /// Has them computed if they are late.
+    pub hurry: Hurry,
     /// Where commands for the core go.
     pub commands: mpsc::Sender<CommandRequest>,
     /// What does not change while the node runs.

@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::commands::{Applied, ApplyError, CommandRequest};
 use crate::lease::Lease;
+use crate::pace::{Hurry, Pace};
 use crate::store::{Store, StoreError};
 use crate::timestamp::now_ms;
 use crate::transport::{Transport, TransportEvent};
@@ -87,6 +88,7 @@ pub struct Driver {
     transport: Transport,
     tasks: mpsc::UnboundedSender<TaskCommand>,
     views: watch::Sender<Arc<Views>>,
+    pace: Pace,
     waiting: Vec<UnconfirmedCommand>,
     lease: Lease,
 }
@@ -101,8 +103,14 @@ impl Driver {
         tasks: mpsc::UnboundedSender<TaskCommand>,
         lease: Lease,
     ) -> (Self, watch::Receiver<Arc<Views>>) {
-        let (views, watched) = watch::channel(Arc::new(core.views().clone()));
-        (Self { core, clock, store, transport, tasks, views, waiting: Vec::new(), lease }, watched)
+        let (views, watched) = watch::channel(core.shared_views());
+        let (pace, waiting) = (Pace::default(), Vec::new());
+        (Self { core, clock, store, transport, tasks, views, pace, waiting, lease }, watched)
+    }
+
+    /// Returns the way to views that are not late.
+    pub fn hurry(&self) -> Hurry {
+        self.pace.hurry()
     }
 
     /// Runs until the commands' senders are gone; ends early only if the disk fails, since nothing may be promised
@@ -152,6 +160,10 @@ impl Driver {
                     let before = self.core.written();
                     vec![(answer, self.core.apply(self.clock.now(), command), before)]
                 }
+                () = self.pace.due() => {
+                    self.publish();
+                    continue;
+                }
                 () = tokio::time::sleep_until(deadline) => {
                     self.core.handle(self.clock.now(), Input::Timeout);
                     Vec::new()
@@ -198,6 +210,9 @@ impl Driver {
                 other => others.push(other),
             }
         }
+        // Operators and the executor read the views at once. That they are late is known before any peer hears more.
+        let is_awaited = !answers.is_empty() || others.iter().any(|action| matches!(action, Action::Task(_)));
+        let publishes = !self.core.has_views() && (is_awaited || self.pace.allows(tokio::time::Instant::now()));
         let durable = self.persist(&records);
         if durable.is_ok() {
             others.into_iter().for_each(|action| self.execute(action));
@@ -220,7 +235,9 @@ impl Driver {
         }
         durable?;
         // Before the answers: an operator who has created a network creates a service in it at once.
-        self.publish();
+        if publishes {
+            self.publish();
+        }
         self.confirm();
         Ok(())
     }
@@ -268,13 +285,10 @@ impl Driver {
     }
 
     fn publish(&mut self) {
-        let present = self.core.views();
-        self.views.send_if_modified(|last| {
-            let differ = **last != *present;
-            if differ {
-                *last = Arc::new(present.clone());
-            }
-            differ
-        });
+        let begun = tokio::time::Instant::now();
+        let views = self.core.shared_views();
+        let took = begun.elapsed();
+        self.views.send_replace(views);
+        self.pace.computed(begun, took);
     }
 }

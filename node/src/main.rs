@@ -22,6 +22,7 @@ mod images;
 mod lease;
 mod lock;
 mod logins;
+mod pace;
 mod policy;
 mod ports;
 mod random;

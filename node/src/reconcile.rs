@@ -4,10 +4,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ipnet::Ipv4Net;
 use shoal_cluster::address::BLOCK_PREFIX_V4;
+use shoal_cluster::plan::routes::Routes;
 use shoal_cluster::{NodeId, Views};
 use shoal_dns::DnsServer;
 use shoal_overlay::{Overlay, Policy, SPARE_DNS_PORT, has_ipv6};
@@ -44,6 +45,7 @@ pub struct Targets {
 pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
     let (mut listening, mut policies, mut ipv6) = (Vec::new(), Policies::default(), Ipv6Listeners::default());
     let mut trusted = Arc::clone(&views.borrow());
+    let mut applied: Option<(Routed, Instant)> = None;
     let mut in_force = targets.overlay.virtual_addresses();
     loop {
         let present = views.borrow_and_update().clone();
@@ -56,7 +58,12 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
         let addresses = present.members.iter().filter(|member| member.id != targets.own);
         targets.transport.set_addresses(addresses.map(|member| (member.id, vec![member.meta.gossip])).collect());
         let open = targets.ports.follow(&targets.own, &present);
-        let done = apply(&targets, &present, &mut listening).await && open;
+        // Routes wait behind the links of tasks that start, and the rules need not wait with them.
+        let wanted = routed(&present);
+        if applied.as_ref().is_none_or(|(last, at)| *last != wanted || at.elapsed() >= RETRY) {
+            applied = apply(&targets, &wanted, &mut listening).await.then(|| (wanted, Instant::now()));
+        }
+        let done = applied.is_some() && open;
         // Before, a daemon knows less than the rules that the last one has left.
         if present.settled {
             let (names, mut fronts) = fronts::of(&present, &targets.ports.open_to_all());
@@ -94,18 +101,24 @@ pub fn follow_members(transport: &Transport, own: &NodeId, views: &Views) {
     transport.set_removed(others.map(|node| (*node, name(node))).collect());
 }
 
-/// Sets the overlay's routes, then answers DNS on the overlay addresses that the node has now. Returns `true` if all
-/// went well.
-async fn apply(targets: &Targets, views: &Views, listening: &mut Vec<SocketAddr>) -> bool {
+/// The routes to nodes, and the further networks that lead into the tunnel.
+type Routed = (Routes, Vec<Ipv4Net>);
+
+fn routed(views: &Views) -> Routed {
     // Also the blocks of nodes that are down: what is meant for their tasks is refused here, and leaves for nowhere.
     let blocks = views.blocks.values().filter_map(|block| Ipv4Net::new(block.v4?, BLOCK_PREFIX_V4).ok());
-    let in_use: Vec<_> =
-        blocks.chain(views.virtual_addresses().values().filter_map(|one| Some(one.v4?.into()))).collect();
-    if let Err(error) = targets.overlay.set_routes(views.routes.clone(), &in_use).await {
+    let in_use = blocks.chain(views.virtual_addresses().into_values().filter_map(|one| Some(one.v4?.into())));
+    (views.routes.clone(), in_use.collect())
+}
+
+/// Sets the overlay's routes, then answers DNS on the overlay addresses that the node has now. Returns `true` if all
+/// went well.
+async fn apply(targets: &Targets, (routes, in_use): &Routed, listening: &mut Vec<SocketAddr>) -> bool {
+    if let Err(error) = targets.overlay.set_routes(routes.clone(), in_use).await {
         tracing::warn!(error = chain(&error), "cannot set the routes of the overlay; trying again");
         return false;
     }
-    let wanted: Vec<IpAddr> = views.routes.own.node().iter().filter(|ip| ip.is_ipv4() || has_ipv6()).collect();
+    let wanted: Vec<IpAddr> = routes.own.node().iter().filter(|ip| ip.is_ipv4() || has_ipv6()).collect();
     listening.extract_if(.., |address| !wanted.contains(&address.ip())).for_each(|old| targets.dns.unlisten(old));
     for ip in &wanted {
         if listening.iter().any(|address| address.ip() == *ip) {

@@ -137,7 +137,10 @@ pub enum Command {
     Retire,
     /// Ask members that last said otherwise than this node, or nothing, what they know now: whether all agree is seen
     /// in the views once they have answered.
-    Compare,
+    Compare {
+        /// So many of them at most, and never more than a hundred.
+        most: usize,
+    },
     /// Tell all that this node's host has another address.
     Move {
         /// The one that it has no more.
@@ -150,7 +153,7 @@ pub enum Command {
 impl Command {
     /// Returns `true` if workers accept it, too: it concerns that node alone.
     pub(crate) fn is_for_workers(&self) -> bool {
-        matches!(self, Self::ClaimVolume(_) | Self::ReleaseVolume(_) | Self::Compare | Self::Move { .. })
+        matches!(self, Self::ClaimVolume(_) | Self::ReleaseVolume(_) | Self::Compare { .. } | Self::Move { .. })
             || self.is_goodbye()
     }
 

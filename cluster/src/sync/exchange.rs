@@ -71,15 +71,15 @@ impl Gossip {
         }
     }
 
-    /// Opens rounds with members that last said otherwise than this node does now, or nothing.
-    pub(crate) fn compare(&mut self, replica: &mut Replica<'_>) {
+    /// Opens rounds with so many members that last said otherwise than this node does now, or nothing.
+    pub(crate) fn compare(&mut self, replica: &mut Replica<'_>, most: usize) {
         let own = self.hashes(replica);
         let agrees = |state: &PeerState| (state.hashes.intent, state.hashes.plan) == (own.intent, own.plan);
         let agreed: BTreeSet<&NodeId> =
             self.rounds.peers().filter(|(_, state)| agrees(state)).map(|(peer, _)| peer).collect();
         let others = replica.membership.others_up().iter();
         let differ: Vec<NodeId> = others.filter(|peer| !agreed.contains(peer)).copied().collect();
-        self.rounds.sync_with_some_of(&differ);
+        self.rounds.sync_with_some_of(&differ, most);
     }
 
     /// Opens the rounds that are due.

@@ -85,9 +85,9 @@ impl Rounds {
         }
     }
 
-    /// Opens rounds with these peers in the present turn, if there are many with some of them.
-    pub fn sync_with_some_of(&mut self, peers: &[NodeId]) {
-        self.due.extend(self.random.choose(peers, AT_ONCE_MAX));
+    /// Opens rounds with these peers in the present turn, if there are many with `most` of them.
+    pub fn sync_with_some_of(&mut self, peers: &[NodeId], most: usize) {
+        self.due.extend(self.random.choose(peers, most.min(AT_ONCE_MAX)));
     }
 
     /// Returns `true` if [`Self::ask`] has something to do.

@@ -82,7 +82,7 @@ fn tasks(planes: Planes<'_>) -> Vec<TaskView> {
             TaskView { node: *node, report: report.clone(), reachable, desired: assigned && !report.state.is_final() }
         }));
     }
-    tasks.sort_by_key(|task| {
+    tasks.sort_by_cached_key(|task| {
         let report = &task.report;
         (report.service, report.slot, report.state.is_final(), Reverse(report.since_ms), task.node, report.id)
     });

@@ -29,6 +29,7 @@ pub(super) fn router(node: NodeHandle) -> Router {
     let dispatch = move |mut request: Request| {
         let (paths, node) = (paths.clone(), node.clone());
         async move {
+            node.hurry.catch_up().await;
             match without_version(request.uri()) {
                 Ok(uri) if is_of_shoal(uri.path()) && node.is_removed() => {
                     drain(request.into_body()).await;

@@ -29,6 +29,8 @@ use crate::timestamp::now_ms;
 
 /// How long other members may take to answer whether they agree.
 const COMPARE_MAX: Duration = Duration::from_millis(500);
+/// So many are asked first. While plans change they hardly ever agree, and then it would be in vain to ask all.
+const SAMPLE: usize = 8;
 /// How long a node that has started looks for the others before it says that none answers.
 const SEARCH: Duration = Duration::from_secs(20);
 
@@ -128,13 +130,21 @@ pub(super) async fn usage(State(node): State<NodeHandle>) -> Json<BTreeMap<Strin
 /// Returns the views. What the others said last may be older than the last change: then they are asked first.
 async fn compared(node: &NodeHandle) -> Arc<Views> {
     let mut views = node.views.clone();
-    let agreed = |views: &Arc<Views>| agreed(views, &node.about);
-    if !agreed(&node.views()) {
-        let request = CommandRequest { command: Command::Compare, answer: oneshot::channel().0 };
-        // A driver with that many commands waiting has better things to do.
-        let _ = node.commands.try_send(request);
-        let _ = timeout(COMPARE_MAX, views.wait_for(agreed)).await;
-    }
+    let ask = async {
+        for (most, enough) in [(SAMPLE, SAMPLE / 2), (usize::MAX, usize::MAX)] {
+            let is_enough = |views: &Arc<Views>| {
+                let agreeing = views.agreement.peers.values().filter(|peer| agrees(views, peer));
+                agreeing.count() >= enough || agreed(views, &node.about)
+            };
+            if !is_enough(&node.views()) {
+                let request = CommandRequest { command: Command::Compare { most }, answer: oneshot::channel().0 };
+                // A driver with that many commands waiting has better things to do.
+                let _ = node.commands.try_send(request);
+                let _ = views.wait_for(is_enough).await;
+            }
+        }
+    };
+    let _ = timeout(COMPARE_MAX, ask).await;
     node.views()
 }
 

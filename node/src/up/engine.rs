@@ -22,6 +22,7 @@ use crate::driver::Clock;
 use crate::executor::health::HealthStates;
 use crate::identity::{Identity, NodeKey, admission, authority};
 use crate::images::Images;
+use crate::pace::Pace;
 use crate::random::random;
 use crate::store::file;
 use crate::tasks::{LocalTasks, Tasks};
@@ -160,7 +161,7 @@ pub(super) fn handle(
     let meta = node::of_this_host(name.clone(), args.listen, Role::Manager);
     let config = Config::new([0; 32], 1, meta, Vec::new(), HashSigner::manager());
     let mut core = Cluster::restore(id, config, random(), Clock::start().now(), std::iter::empty())?;
-    let views = watch::channel(Arc::new(core.views().clone())).1;
+    let views = watch::channel(core.shared_views()).1;
     let (registries, list) = (Registries::new(args.registries())?, watch::Sender::default());
     let images = Arc::new(Images::new(id, Arc::clone(images), None, registries, views.clone(), list));
     let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the notes on health")?);
@@ -184,7 +185,7 @@ pub(super) fn handle(
     };
     let shared = (health, volumes, Arc::default(), Arc::default());
     Ok(node::handle(
-        views,
+        (views, Pace::default().hurry()),
         (mpsc::channel(1).0, standing),
         about,
         &images,

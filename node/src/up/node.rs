@@ -31,6 +31,7 @@ use crate::identity::follow::Follower;
 use crate::identity::{Identity, admission, authority};
 use crate::images::{self, ImageSources, Images};
 use crate::lease::Lease;
+use crate::pace::Hurry;
 use crate::ports::Ports;
 use crate::random::random;
 use crate::reconcile::{self, Targets};
@@ -136,10 +137,10 @@ impl Node {
         tokio::spawn(address::follow(address, transport.clone(), commands.clone()));
         let (usage, troubles) = (usage::watch(&executor), troubles::watch(&executor, data, &transport, &ports));
         let inputs = Inputs { transport: events, tasks: happened, images: listed, usage, troubles, commands: requests };
-        let driver = tokio::sync::Mutex::new(tokio::spawn(driver.run(inputs)));
+        let (hurry, driver) = (driver.hurry(), tokio::sync::Mutex::new(tokio::spawn(driver.run(inputs))));
         let about = about::about(args, &identity, advertised, dns_addresses, (&transport, vault))?;
         let ((leave, leaves), shared) = (mpsc::channel(1), (health, volumes, copies, ports));
-        let handle = handle(views, (commands, Standing::Member(leave)), about, &images, shared, task_router);
+        let handle = handle((views, hurry), (commands, Standing::Member(leave)), about, &images, shared, task_router);
         let events = Arc::clone(&handle.events);
         tokio::spawn(api::watch_events(events, own, Arc::clone(&handle.task_router), handle.views.clone()));
         Ok(Self { handle, executor, driver, leaves: tokio::sync::Mutex::new(leaves), transport })
@@ -244,7 +245,7 @@ fn serve_peers(transport: &Transport, images: &Images) {
 }
 
 pub(super) fn handle(
-    views: watch::Receiver<Arc<Views>>,
+    (views, hurry): (watch::Receiver<Arc<Views>>, Hurry),
     (commands, standing): (mpsc::Sender<CommandRequest>, Standing),
     about: NodeInfo,
     images: &Arc<Images>,
@@ -261,6 +262,7 @@ pub(super) fn handle(
     });
     NodeHandle {
         views,
+        hurry,
         commands,
         about: Arc::new(about),
         volumes,

@@ -23,7 +23,9 @@ type Attributes = BTreeMap<String, String>;
 /// node's volumes and containers.
 pub(super) fn compare(before: &Views, after: &Views, own: NodeId) -> Vec<Event> {
     let mut events = Vec::new();
-    nodes(before, after, &mut events);
+    if (&before.members, &before.nodes) != (&after.members, &after.nodes) {
+        nodes(before, after, &mut events);
+    }
     objects(Kind::Network, &before.networks, &after.networks, &mut events);
     objects(Kind::Secret, &before.secrets, &after.secrets, &mut events);
     objects(Kind::Config, &before.configs, &after.configs, &mut events);

@@ -62,6 +62,7 @@ impl Shoal {
         let sources = Arc::new(Far(Arc::clone(&images)));
         let handle = NodeHandle {
             views,
+            hurry: crate::pace::Pace::default().hurry(),
             commands,
             about: Arc::new(about()),
             volumes: Arc::new(Volumes::open(directory.path().join("volumes")).unwrap()),
@@ -206,7 +207,7 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         | Command::Move { .. }
         | Command::Leave
         | Command::Retire
-        | Command::Compare => Ok(Receipt::Done),
+        | Command::Compare { .. } => Ok(Receipt::Done),
     }
 }
 
