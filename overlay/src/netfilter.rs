@@ -1,4 +1,6 @@
 //! What netfilter is asked without the program `nft`: to forget connections, and whether anything has changed.
+//!
+//! Input: tasks that answer no more. Output: messages to the kernel by netlink, and a fingerprint of the packet rules.
 
 use std::io;
 use std::net::IpAddr;
