@@ -200,18 +200,18 @@ impl Driver {
         self.core.handle(self.clock.now(), input);
     }
 
-    /// Carries out all that the core wants: first what must be durable, with one fsync, then the rest in order.
+    /// Carries out all that the core wants: first what must be durable, with one fsync, then the rest.
     fn turn(&mut self, answers: Vec<PendingAnswer>) -> Result<(), StoreError> {
-        let mut records = Vec::new();
-        let mut others = Vec::new();
+        let (mut records, mut orders, mut others) = (Vec::new(), Vec::new(), Vec::new());
         while let Some(action) = self.core.poll() {
             match action {
                 Action::Persist(record) => records.push(record),
+                Action::Task(order) => orders.push(order),
                 other => others.push(other),
             }
         }
         // Operators and the executor read the views at once. That they are late is known before any peer hears more.
-        let is_awaited = !answers.is_empty() || others.iter().any(|action| matches!(action, Action::Task(_)));
+        let is_awaited = !answers.is_empty() || !orders.is_empty();
         let publishes = !self.core.has_views() && (is_awaited || self.pace.allows(tokio::time::Instant::now()));
         let durable = self.persist(&records);
         if durable.is_ok() {
@@ -234,9 +234,14 @@ impl Driver {
             }
         }
         durable?;
-        // Before the answers: an operator who has created a network creates a service in it at once.
+        // Before orders and answers: the executor judges an order by the views, and an operator who has created a
+        // network creates a service in it at once.
         if publishes {
             self.publish();
+        }
+        for order in orders {
+            // The executor lives as long as the node; at the end its work is not needed.
+            let _ = self.tasks.send(order);
         }
         self.confirm();
         Ok(())
@@ -274,12 +279,8 @@ impl Driver {
 
     fn execute(&self, action: Action) {
         match action {
-            Action::Persist(_) => unreachable!("taken out above"),
+            Action::Persist(_) | Action::Task(_) => unreachable!("taken out above"),
             Action::Send { to, message } => self.transport.send(to, message),
-            Action::Task(command) => {
-                // The executor lives as long as the node; at the end its work is not needed.
-                let _ = self.tasks.send(command);
-            }
             Action::Notify(event) => crate::telemetry::notify(&event, &self.core),
         }
     }
@@ -290,5 +291,49 @@ impl Driver {
         let took = begun.elapsed();
         self.views.send_replace(views);
         self.pace.computed(begun, took);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::OnceLock;
+    use std::task::{Context, Wake, Waker};
+
+    use shoal_cluster::intent::service::{ImageRef, ServiceSpec, TaskSpec};
+    use shoal_cluster::membership::member::{NodeMeta, Role};
+    use shoal_cluster::name::Name;
+    use shoal_cluster::signer::HashSigner;
+    use shoal_cluster::{Command, Config, NodeId};
+
+    use super::*;
+    use crate::store::DataDirectory;
+    use crate::transport::tests::Node;
+
+    /// An executor that is quicker than the driver: it reads the views the moment that it is woken.
+    struct Quick(watch::Receiver<Arc<Views>>, OnceLock<usize>);
+
+    impl Wake for Quick {
+        fn wake(self: Arc<Self>) {
+            self.1.get_or_init(|| self.0.borrow().services.len());
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_order_is_never_ahead_of_the_views() {
+        let (folder, clock, name) = (tempfile::tempdir().unwrap(), Clock::start(), |text| Name::new(text).unwrap());
+        let (store, _) = Store::open(&DataDirectory::open(folder.path()).unwrap(), [3; 32]).unwrap();
+        let meta = NodeMeta::new(name("one"), ([127, 0, 0, 1], 7946).into(), Role::Manager);
+        let config = Config::new([3; 32], 1, meta, Vec::new(), HashSigner::manager());
+        let mut core = Cluster::restore(NodeId([1; 32]), config, [1; 32], clock.now(), std::iter::empty()).unwrap();
+        core.handle(clock.now(), Input::Task(TaskEvent::Recovered(Vec::new())));
+        let ((tasks, mut orders), lease) = (mpsc::unbounded_channel(), Lease::new(folder.path().join("lease")));
+        let (mut driver, views) = Driver::new(core, clock, store, Node::founder().transport, tasks, lease);
+
+        let executor = Arc::new(Quick(views, OnceLock::new()));
+        assert!(orders.poll_recv(&mut Context::from_waker(&Waker::from(Arc::clone(&executor)))).is_pending());
+        let task = TaskSpec::new(ImageRef { reference: "web".to_owned(), digest: None });
+        driver.core.apply(clock.now(), Command::CreateService(ServiceSpec::new(name("web"), 1, task))).unwrap();
+        driver.turn(Vec::new()).unwrap();
+        assert_eq!(executor.1.get(), Some(&1));
     }
 }
