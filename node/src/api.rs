@@ -80,6 +80,7 @@ use crate::tasks::TaskRouter;
 use crate::volumes::Volumes;
 use error::ApiError;
 
+pub use body::read_model;
 pub use engine::{Endpoints, Enter, Standing};
 pub use events::{Events, watch as watch_events};
 pub use exec::Instances as Execs;

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::error::{ApiError, shown};
 use super::spec::check_whole;
-use lenient::Lenient;
+pub use lenient::read_model;
 
 /// Longest JSON body in bytes. The longest is that of a config, in base64.
 pub(super) const JSON_BYTES_MAX: usize = 2 << 20;
@@ -73,7 +73,7 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let bytes = if matches!(bytes.trim_ascii(), b"" | b"null") { b"{}" } else { bytes };
     let mut given: Value = serde_json::from_slice(bytes).map_err(|error| malformed(error.to_string()))?;
     check_whole(&mut given)?;
-    serde_path_to_error::deserialize(Lenient(given)).map_err(|error| malformed(error.to_string()))
+    read_model(given).map_err(|error| malformed(error.to_string()))
 }
 
 #[cfg(test)]
@@ -90,7 +90,9 @@ mod tests {
     fn malformed_json_is_refused_with_its_position() {
         assert!(error("{\n  \"Name\": ]").contains("line 2 column 11"));
         assert!(error(r#"{"Mode":{"Replicated":{"Replicas":"three"}}}"#).contains("Mode.Replicated.Replicas"));
-        assert!(error("[]").contains("expected struct"));
+        let ports = error(r#"{"EndpointSpec":{"Ports":[{},{"Protocol":"ftp"}]}}"#);
+        assert!(ports.contains("JSON: EndpointSpec.Ports[1].Protocol: unknown variant `ftp`"), "{ports}");
+        assert!(error("[]").contains("JSON: invalid type: sequence, expected struct"));
     }
 
     #[test]

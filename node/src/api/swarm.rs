@@ -134,7 +134,7 @@ pub(super) fn cluster(node: &NodeHandle) -> ClusterInfo {
         version: Some(ObjectVersion { index: Some(views.settings.index) }),
         created_at: Some(rfc3339(about.founded_ms)),
         updated_at: Some(rfc3339(about.founded_ms.max(views.settings.updated_ms))),
-        spec: serde_json::from_value(spec).ok(),
+        spec: super::read_model(spec).ok(),
         tls_info: Some(ca::tls_info(node, &views)),
         root_rotation_in_progress: Some(ca::is_rotating(&views)),
         data_path_port: views.member(&about.id).map(|own| own.meta.tunnel.port().into()),

@@ -28,8 +28,8 @@ use super::format::InspectArgs;
 use super::objects::{self, ListArgs, remove_stored};
 use super::output::Output;
 use super::upgrade;
-use crate::api::of_models;
 use crate::api::status::Stored;
+use crate::api::{of_models, read_model};
 use crate::client::{Client, encoded};
 use crate::units::parse_duration;
 use converge::converge;
@@ -165,9 +165,7 @@ async fn find(client: &Client, name: &str) -> anyhow::Result<Service> {
 pub(super) async fn ask<T: DeserializeOwned>(client: &Client, path: &str) -> anyhow::Result<T> {
     let mut value: Value = client.ask(path).await?;
     of_models(&mut value);
-    // By way of bytes, as all other answers: these types are large, and compiled once for each way of reading them.
-    serde_json::from_slice(&serde_json::to_vec(&value)?)
-        .context("the answer of the node is not understood: is it of another version?")
+    read_model(value).context("the answer of the node is not understood: is it of another version?")
 }
 
 /// Returns the image that a service is to run.

@@ -1,16 +1,52 @@
 //! JSON as Docker's engine reads it: names of fields and of choices in any case, `null` for what was not set.
 //!
-//! Input: a JSON value and the type that it is to be. Keys of maps, such as labels, are users' text and stay as they
-//! are: only the type knows which keys are fields.
+//! Input: a JSON value and the type that it is to be. Output: that type, or the place that does not fit it. Keys of
+//! maps, such as labels, are users' text and stay as they are: only the type knows which keys are fields.
+//!
+//! Docker's models are large, and are compiled once for each way of reading them: all specs are read this way.
 
-use std::collections::BTreeMap;
+use std::fmt::{Arguments, Display};
 
-use serde::de::value::{MapDeserializer, SeqDeserializer};
-use serde::de::{Deserializer, Error as _, IntoDeserializer, Unexpected, Visitor};
-use serde_json::{Error, Value};
+use serde::de::value::StrDeserializer;
+use serde::de::{
+    DeserializeOwned, DeserializeSeed, Deserializer, Error, Expected, MapAccess, SeqAccess, Unexpected, Visitor,
+};
+use serde_json::{Map, Value};
 
-/// A value that is read leniently.
-pub(super) struct Lenient(pub(super) Value);
+/// Reads a model of Docker's.
+///
+/// # Errors
+/// What is not as the model has it, and where.
+pub fn read_model<T: DeserializeOwned>(value: Value) -> Result<T, Misfit> {
+    T::deserialize(Lenient(value))
+}
+
+/// What is not as a model has it.
+#[derive(Debug, thiserror::Error)]
+#[error("{}{}{what}", .place.strip_prefix('.').unwrap_or(.place), if .place.is_empty() { "" } else { ": " })]
+pub struct Misfit {
+    place: Box<str>,
+    what: Box<str>,
+}
+
+impl Misfit {
+    fn within(self, step: Arguments<'_>) -> Self {
+        Self { place: format!("{step}{}", self.place).into(), ..self }
+    }
+}
+
+impl Error for Misfit {
+    fn custom<T: Display>(what: T) -> Self {
+        Self { place: Box::default(), what: what.to_string().into() }
+    }
+}
+
+struct Lenient(Value);
+
+struct Items(std::iter::Enumerate<std::vec::IntoIter<Value>>);
+
+/// Those that are left, and the one whose key has been read.
+struct Entries(serde_json::map::IntoIter, (String, Value));
 
 type Names = &'static [&'static str];
 
@@ -20,51 +56,56 @@ fn among(names: Names, given: &str) -> Option<&'static str> {
     alike.max_by_key(|name| **name == given).copied()
 }
 
-fn unexpected(value: &Value) -> Unexpected<'_> {
-    match value {
+fn unexpected(value: &Value, expected: &dyn Expected) -> Misfit {
+    let found = match value {
         Value::Null => Unexpected::Unit,
         Value::Bool(value) => Unexpected::Bool(*value),
         Value::Number(_) => Unexpected::Other("number"),
         Value::String(text) => Unexpected::Str(text),
         Value::Array(_) => Unexpected::Seq,
         Value::Object(_) => Unexpected::Map,
-    }
+    };
+    Misfit::invalid_type(found, expected)
+}
+
+/// Returns the fields that are set and known, by their own names.
+fn fields(names: Names, given: Value, expected: &dyn Expected) -> Result<Entries, Misfit> {
+    let Value::Object(given) = given else { return Err(unexpected(&given, expected)) };
+    let set = given.into_iter().filter(|(_, value)| !value.is_null());
+    let known: Map<_, _> = set.filter_map(|(key, value)| Some((among(names, &key)?.to_owned(), value))).collect();
+    Ok(Entries(known.into_iter(), Default::default()))
 }
 
 impl<'de> Deserializer<'de> for Lenient {
-    type Error = Error;
+    type Error = Misfit;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
         match self.0 {
-            Value::Array(items) => SeqDeserializer::new(items.into_iter().map(Self)).deserialize_any(visitor),
-            Value::Object(map) => {
-                MapDeserializer::new(map.into_iter().map(|(key, value)| (key, Self(value)))).deserialize_any(visitor)
-            }
-            // One by one: handed to `Value`, every type would be compiled a second time.
+            Value::Array(items) => visitor.visit_seq(Items(items.into_iter().enumerate())),
+            Value::Object(map) => visitor.visit_map(Entries(map.into_iter(), Default::default())),
             Value::Null => visitor.visit_unit(),
             Value::Bool(value) => visitor.visit_bool(value),
-            Value::Number(number) => number.deserialize_any(visitor),
+            Value::Number(number) => number.deserialize_any(visitor).map_err(Misfit::custom),
             Value::String(text) => visitor.visit_string(text),
         }
     }
 
-    fn deserialize_struct<V: Visitor<'de>>(self, _: &str, fields: Names, visitor: V) -> Result<V::Value, Error> {
-        let Value::Object(given) = self.0 else { return Err(Error::invalid_type(unexpected(&self.0), &visitor)) };
-        let set = given.into_iter().filter(|(_, value)| !value.is_null());
-        let known: BTreeMap<_, _> = set.filter_map(|(key, value)| Some((among(fields, &key)?, Self(value)))).collect();
-        MapDeserializer::new(known.into_iter()).deserialize_any(visitor)
+    fn deserialize_struct<V: Visitor<'de>>(self, _: &str, names: Names, visitor: V) -> Result<V::Value, Misfit> {
+        let fields = fields(names, self.0, &visitor)?;
+        visitor.visit_map(fields)
     }
 
-    fn deserialize_enum<V: Visitor<'de>>(self, name: &'static str, all: Names, visitor: V) -> Result<V::Value, Error> {
-        let chosen = self.0.as_str().and_then(|given| among(all, given));
-        chosen.map_or(self.0, Value::from).deserialize_enum(name, all, visitor)
+    /// The choices of the models are words.
+    fn deserialize_enum<V: Visitor<'de>>(self, _: &str, all: Names, visitor: V) -> Result<V::Value, Misfit> {
+        let Value::String(given) = &self.0 else { return Err(unexpected(&self.0, &visitor)) };
+        visitor.visit_enum(StrDeserializer::new(among(all, given).unwrap_or(given)))
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
         if self.0.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
-    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Misfit> {
         if self.0.is_null() { visitor.visit_str("") } else { self.deserialize_any(visitor) }
     }
 
@@ -74,10 +115,26 @@ impl<'de> Deserializer<'de> for Lenient {
     }
 }
 
-impl IntoDeserializer<'_, Error> for Lenient {
-    type Deserializer = Self;
+impl<'de> SeqAccess<'de> for Items {
+    type Error = Misfit;
 
-    fn into_deserializer(self) -> Self {
-        self
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Misfit> {
+        let Some((index, item)) = self.0.next() else { return Ok(None) };
+        seed.deserialize(Lenient(item)).map(Some).map_err(|misfit| misfit.within(format_args!("[{index}]")))
+    }
+}
+
+impl<'de> MapAccess<'de> for Entries {
+    type Error = Misfit;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Misfit> {
+        let Some(entry) = self.0.next() else { return Ok(None) };
+        self.1 = entry;
+        seed.deserialize(StrDeserializer::new(&self.1.0)).map(Some)
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Misfit> {
+        let (key, value) = &mut self.1;
+        seed.deserialize(Lenient(value.take())).map_err(|misfit| misfit.within(format_args!(".{key}")))
     }
 }

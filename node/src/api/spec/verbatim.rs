@@ -52,5 +52,5 @@ pub(super) fn restore<T: Serialize + DeserializeOwned>(part: T, prefix: &str, ve
             parent.insert(name.to_owned(), given);
         }
     }
-    serde_json::from_value(value).unwrap_or(part)
+    crate::api::read_model(value).unwrap_or(part)
 }

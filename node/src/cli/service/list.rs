@@ -4,16 +4,16 @@ use std::collections::HashMap;
 use std::process::ExitCode;
 
 use bollard::models::{EndpointPortConfig, EndpointPortConfigPublishModeEnum as PublishMode, Service, Task, TaskState};
-use bollard::query_parameters::{ListServicesOptionsBuilder, ListTasksOptionsBuilder};
 use clap::Args;
+use serde_json::json;
 
-use super::{find, mode};
+use super::{ask, find, mode};
 use crate::cli::node;
 use crate::cli::objects::ListArgs;
 use crate::cli::output::Output;
 use crate::cli::table::terminal_chars;
 use crate::cli::words::{ago, capitalised, short_error, short_id};
-use crate::client::Client;
+use crate::client::{Client, encoded};
 
 /// What stands before the name of a task that is not the newest of its slot.
 const EARLIER: &str = " \\_ ";
@@ -53,8 +53,8 @@ pub(in crate::cli) async fn services(
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let options = ListServicesOptionsBuilder::default().status(true).filters(&args.filter.map()).build();
-    let mut services = client.docker().list_services(Some(options)).await.map_err(|error| client.error(error))?;
+    let filters = encoded(&json!(args.filter.map()).to_string());
+    let mut services: Vec<Service> = ask(client, &format!("/services?status=true&filters={filters}")).await?;
     services.sort_by_key(name);
     let rows: Vec<_> = services.iter().map(service_row).collect();
     let columns = [
@@ -126,7 +126,7 @@ pub(in crate::cli) async fn tasks_of(
 
 /// Returns the ids and names of all services.
 pub(in crate::cli) async fn all_services(client: &Client) -> anyhow::Result<HashMap<String, String>> {
-    let services = client.docker().list_services(None).await.map_err(|error| client.error(error))?;
+    let services: Vec<Service> = ask(client, "/services").await?;
     Ok(services.iter().map(|service| (service.id.clone().unwrap_or_default(), name(service))).collect())
 }
 
@@ -141,8 +141,7 @@ pub(in crate::cli) async fn tasks_where(
 ) -> anyhow::Result<ExitCode> {
     let mut filters = how.list.filter.map();
     filters.insert(filter.to_owned(), values);
-    let options = ListTasksOptionsBuilder::default().filters(&filters).build();
-    let tasks = client.docker().list_tasks(Some(options)).await.map_err(|error| client.error(error))?;
+    let tasks: Vec<Task> = ask(client, &format!("/tasks?filters={}", encoded(&json!(filters).to_string()))).await?;
     let nodes = node::all(client).await?;
     let nodes = nodes.iter().map(|node| (node.id.clone().unwrap_or_default(), node::hostname(node))).collect();
     let (nodes, services) = if how.no_resolve { Default::default() } else { (nodes, services) };
