@@ -10,7 +10,7 @@ mod whom;
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use shoal_cluster::intent::node::{Availability, NodeSpec};
@@ -24,8 +24,7 @@ pub use report::{Dip, Drill, Trial};
 pub use whom::Whom;
 
 use crate::options::Options;
-use crate::script::ScriptError;
-use crate::workers;
+use crate::parallel;
 use crate::world::World;
 
 /// How often replicas are counted.
@@ -50,9 +49,14 @@ pub enum Fault {
 /// A drill cannot be run.
 #[derive(Debug, thiserror::Error)]
 pub enum DrillError {
-    /// A file cannot be used.
-    #[error(transparent)]
-    File(#[from] ScriptError),
+    /// A file is no declaration.
+    #[error("{}: {reason}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong, and where.
+        reason: String,
+    },
     /// The declaration is not valid.
     #[error("{0}")]
     Declaration(String),
@@ -60,9 +64,7 @@ pub enum DrillError {
 
 /// Reads the text of a declaration; errors name its path.
 pub fn parse<T: serde::de::DeserializeOwned>(path: &Path, text: &str) -> Result<T, DrillError> {
-    let malformed =
-        |error: toml::de::Error| ScriptError::Malformed { path: path.to_path_buf(), reason: error.to_string() };
-    Ok(toml::from_str(text).map_err(malformed)?)
+    toml::from_str(text).map_err(|error| DrillError::File { path: path.to_path_buf(), reason: error.to_string() })
 }
 
 /// Runs the services on the nodes and lets a fault happen to each set of nodes, in a world of its own.
@@ -73,7 +75,7 @@ pub fn drill(
     seed: u64,
 ) -> Result<Drill, DrillError> {
     let (sets, sampled) = whom::sets(nodes, whom, seed)?;
-    let trials = workers::each(&sets, |set| try_one(specs, nodes, (fault, set), seed), Result::is_ok);
+    let trials = parallel::each(&sets, |set| try_one(specs, nodes, (fault, set), seed), Result::is_ok);
     Ok(Drill { fault, trials: trials.into_iter().collect::<Result<_, _>>()?, sampled })
 }
 

@@ -1,9 +1,9 @@
 //! Workers: runs many scripts on all processors, each world in one thread, and catches panics of the core.
 
 use std::panic;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
+use crate::parallel::each;
 use crate::report::{Outcome, Report};
 use crate::run::run;
 use crate::script::Script;
@@ -41,38 +41,6 @@ pub fn run_all(
         report
     };
     each(scripts, work, |report| !until_failure || report.outcome == Outcome::Right)
-}
-
-/// Maps the items on all processors, as long as `goes_on` returns `true` for every result. The results are in the
-/// order of the items.
-pub(crate) fn each<T: Sync, R: Send>(
-    items: &[T],
-    work: impl Fn(&T) -> R + Sync,
-    goes_on: impl Fn(&R) -> bool + Sync,
-) -> Vec<R> {
-    let next = AtomicUsize::new(0);
-    let workers = std::thread::available_parallelism().map_or(1, usize::from).min(items.len().max(1));
-    let take = || {
-        let place = next.fetch_add(1, Ordering::Relaxed);
-        Some((place, items.get(place)?))
-    };
-    let take_all = || {
-        let mut done = Vec::new();
-        while let Some((place, item)) = take() {
-            let result = work(item);
-            if !goes_on(&result) {
-                next.store(items.len(), Ordering::Relaxed);
-            }
-            done.push((place, result));
-        }
-        done
-    };
-    let mut results: Vec<(usize, R)> = std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..workers).map(|_| scope.spawn(take_all)).collect();
-        threads.into_iter().flat_map(|thread| thread.join().expect("work does not panic")).collect()
-    });
-    results.sort_by_key(|(place, _)| *place);
-    results.into_iter().map(|(_, result)| result).collect()
 }
 
 /// Runs scripts with a bug until one fails that comes right without it, and returns its report. `switch` turns the bug
