@@ -209,7 +209,7 @@ fn check_citation(source: &Path, cited: &str) {
 }
 
 /// What the command line is made of. All else in `node/src` is the daemon, or stands below both.
-const COMMAND_LINE: [&str; 5] = ["cli", "client", "compose", "demo", "main"];
+const COMMAND_LINE: [&str; 5] = ["cli", "client", "compose", "demo", "lib"];
 
 #[test]
 fn the_daemon_imports_nothing_from_the_command_line() {

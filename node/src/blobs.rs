@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::warn;
 
+use crate::spawn::spawn;
 use crate::transport::{Transport, serve_streams};
 
 /// Longest digest text, in bytes; `sha256:` and 64 digits are 71.
@@ -192,7 +193,7 @@ impl Transport {
     /// Serves blobs to peers until the transport ends.
     pub fn serve_blobs(&self, source: Arc<dyn BlobSource>) {
         let streams = self.accept_blob_streams(WAITING_MAX);
-        tokio::spawn(serve_streams(streams, (SERVES_MAX, SERVES_EACH_MAX), WAITING_MAX, move |_, stream, has_slot| {
+        spawn(serve_streams(streams, (SERVES_MAX, SERVES_EACH_MAX), WAITING_MAX, move |_, stream, has_slot| {
             serve(stream, Arc::clone(&source), has_slot)
         }));
     }

@@ -23,6 +23,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::api::API_VERSION;
 use crate::logins;
+use crate::spawn::spawn;
 
 /// Longest answer in bytes that is taken in: a status of the largest shoal has a few megabytes.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
@@ -140,6 +141,14 @@ impl Client {
         serde_json::from_slice(&bytes).map_err(|error| self.answer(error.into()))
     }
 
+    /// Returns `true` if the node is in no shoal, and waits for one.
+    ///
+    /// # Errors
+    /// As [`Client::ask`].
+    pub async fn is_waiting(&self) -> Result<bool, ClientError> {
+        Ok(self.ask::<serde_json::Value>("/info").await?["Swarm"]["LocalNodeState"] == "inactive")
+    }
+
     /// Posts JSON.
     ///
     /// # Errors
@@ -234,7 +243,7 @@ impl Client {
             UnixStream::connect(&self.socket).await.map_err(|error| refused_connection(&self.socket, error))?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
         // What ends it early is seen by the call as well.
-        tokio::spawn(connection.with_upgrades());
+        spawn(connection.with_upgrades());
         let mut request = Request::builder()
             .method(method)
             .uri(path)

@@ -13,7 +13,7 @@ mod spec;
 pub mod template;
 mod volumes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,12 +107,12 @@ pub(crate) fn stop_settings(container: &ContainerStatus) -> (i32, Duration) {
 
 /// Runs until the commands' sender is gone.
 pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<TaskCommand>) {
-    let mut stops: BTreeMap<TaskId, CancellationToken> = recover(&executor).await;
+    let mut stops: HashMap<TaskId, CancellationToken> = recover(&executor).await;
     while let Some(command) = commands.recv().await {
         match command {
             TaskCommand::Start(_) if executor.stopping.is_cancelled() => {}
             TaskCommand::Start(order) => {
-                if let std::collections::btree_map::Entry::Vacant(vacant) = stops.entry(order.id) {
+                if let std::collections::hash_map::Entry::Vacant(vacant) = stops.entry(order.id) {
                     let stop = vacant.insert(executor.stopping.child_token()).clone();
                     executor.supervisors.spawn(run_task(Arc::clone(&executor), order, stop));
                 }
@@ -145,8 +145,8 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
 
 /// Finds the containers that outlived the node's last run: those that still run go on, the exits of
 /// those that ended meanwhile are reported, and the others are removed.
-async fn recover(executor: &Arc<Executor>) -> BTreeMap<TaskId, CancellationToken> {
-    let (mut stops, mut asked_to_end) = (BTreeMap::new(), BTreeSet::new());
+async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken> {
+    let (mut stops, mut asked_to_end) = (HashMap::new(), BTreeSet::new());
     let mut orders = Vec::new();
     for container in executor.runtime.list() {
         match (&container.state, order_of(&container)) {

@@ -13,7 +13,7 @@ pub mod space;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
@@ -86,7 +86,7 @@ pub struct Images {
     registries: Registries,
     views: watch::Receiver<Arc<Views>>,
     list: watch::Sender<BTreeSet<String>>,
-    fetching: Mutex<BTreeMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
+    fetching: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
     partial_blobs: partial_blobs::PartialBlobs,
     registry_answers: Mutex<names::RegistryAnswers>,
 }

@@ -35,6 +35,7 @@ use crate::copies::Copies;
 use crate::identity::admission::Joiner;
 use crate::identity::{Identity, IdentityError};
 use crate::lock::lock;
+use crate::spawn::spawn;
 use crate::unfinished::ALL_MAX;
 use counted::Counters;
 pub use counted::Traffic;
@@ -211,7 +212,7 @@ impl Transport {
             handshake: handshake.clone(),
         });
         let (commands, requests) = mpsc::unbounded_channel();
-        tokio::spawn(EventLoop::new(swarm, handshake, shared.clone(), events, requests).run());
+        spawn(EventLoop::new(swarm, handshake, shared.clone(), events, requests).run());
         Ok((Self { commands, shared }, receiver))
     }
 

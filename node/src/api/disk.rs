@@ -2,7 +2,7 @@
 //!
 //! Images count as they are kept, which is packed; a layer that several have counts once in the sum.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::path::Path;
 
 use axum::Json;
@@ -48,9 +48,9 @@ fn of_images(node: &NodeHandle, shown: Vec<ImageSummary>, containers: &[Value]) 
     let images: Vec<(Image, ImageSummary)> =
         shown.into_iter().filter_map(|shown| Some((found(&shown)?, shown))).collect();
     // Of each layer its bytes, and how many images have it.
-    let mut layers: BTreeMap<Digest, (u64, usize)> = BTreeMap::new();
+    let mut layers: HashMap<Digest, (u64, usize)> = HashMap::new();
     for (image, _) in &images {
-        let own: BTreeMap<_, _> = image.layers.iter().map(|layer| (layer.blob.digest, layer.blob.size_bytes)).collect();
+        let own: HashMap<_, _> = image.layers.iter().map(|layer| (layer.blob.digest, layer.blob.size_bytes)).collect();
         own.into_iter().for_each(|(digest, bytes)| layers.entry(digest).or_insert((bytes, 0)).1 += 1);
     }
     let shared = |image: &Image| -> u64 {

@@ -14,6 +14,7 @@ use super::error::{ApiError, shown};
 use super::images::login;
 use super::params::Segment;
 use super::{Found, NodeHandle, PullError};
+use crate::spawn::spawn;
 
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
@@ -59,7 +60,7 @@ pub(super) async fn pin(
     if login.is_some() && !is_known(node, digest) {
         // The operator's login is good for this request only: this node fetches with it, the others from this node.
         let (sources, changed) = (Arc::clone(&node.sources), Arc::clone(&node.images_changed));
-        tokio::spawn(async move {
+        spawn(async move {
             match sources.pull(reference, login, Arc::new(|_| {})).await {
                 Ok(_) => changed.notify_one(),
                 Err(error) => tracing::warn!(%error, "cannot fetch the image of a service with its operator's login"),

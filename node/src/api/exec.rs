@@ -29,6 +29,7 @@ use super::error::ApiError;
 use super::logs::{STDERR, content_type, frame};
 use super::params::{Params, Segment};
 use super::{NodeHandle, containers};
+use crate::spawn::spawn;
 use crate::tasks::{ExecRequest, Session, SessionInput, SessionOutput, TaskError, check_access};
 pub use detach::Detach;
 use instances::Instance;
@@ -113,7 +114,7 @@ pub(super) async fn start(
     let begun = begin(node, id, instance);
     if start.detach {
         let mut session = begun.await?;
-        tokio::spawn(async move { ended.with(pump::discard(&mut session.output).await) });
+        spawn(async move { ended.with(pump::discard(&mut session.output).await) });
         return Ok(StatusCode::OK.into_response());
     }
     let failed = move |error| failed(&error, outputs[1]);
@@ -172,7 +173,7 @@ pub(super) async fn answer(
     let kind = [(header::CONTENT_TYPE, HeaderValue::from_static(content_type(manner.raw)))];
     match upgrade {
         Some(upgrade) => {
-            tokio::spawn(pump::upgraded(upgrade, session, manner, ended));
+            spawn(pump::upgraded(upgrade, session, manner, ended));
             let switch = [
                 (header::CONNECTION, HeaderValue::from_static("Upgrade")),
                 (header::UPGRADE, HeaderValue::from_static("tcp")),

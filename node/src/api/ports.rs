@@ -1,6 +1,6 @@
 //! Published ports, as clients see them: what is open, and what is not and why.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use axum::Json;
 use axum::extract::State;
@@ -62,7 +62,7 @@ pub(super) fn waits_for(views: &Views, service: &Service) -> Option<String> {
 
 /// Returns the ports that several services want, the one that has it first.
 pub(super) fn conflicts(views: &Views) -> impl Iterator<Item = Conflict> {
-    let services: BTreeMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
+    let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
     let wanted = views.ports.iter().filter(|(_, claims)| claims.len() > 1);
     wanted.map(move |(outside, claims)| {
         let write = |claim: &Claim| {

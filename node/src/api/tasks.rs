@@ -3,7 +3,7 @@
 //! A slot that no node reports for yet is shown as a pending task with an id derived from the slot, so that it stays
 //! the same between two looks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 
 use axum::Json;
 use axum::extract::State;
@@ -164,7 +164,7 @@ fn visit(views: &Views, wanted: &TaskFilter, show: &mut dyn FnMut(Attached)) {
 type Show<'a> = dyn FnMut(Option<&Service>, Task, Vec<Value>) + 'a;
 
 fn visit_reported(views: &Views, wanted: &TaskFilter, shown: &mut Show<'_>) {
-    let services: BTreeMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
+    let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
     // Clients show the tasks of a slot by the time of their creation, which nobody reports: it is made up here so
     // that the wanted ones come first and the others follow as the views have them, the newest first.
     let mut order: Vec<&TaskView> = views.tasks.iter().collect();
@@ -280,7 +280,7 @@ fn visit_pending(views: &Views, wanted: &TaskFilter, shown: &mut Show<'_>) {
         .filter(|task| task.desired && task.reachable)
         .map(|task| (task.report.service, task.report.slot))
         .collect();
-    let mut latest_ms: BTreeMap<(ServiceId, u32), u64> = BTreeMap::new();
+    let mut latest_ms: HashMap<(ServiceId, u32), u64> = HashMap::new();
     for TaskView { report, .. } in &views.tasks {
         let latest = latest_ms.entry((report.service, report.slot)).or_default();
         *latest = report.since_ms.max(*latest);
@@ -300,7 +300,7 @@ fn visit_pending(views: &Views, wanted: &TaskFilter, shown: &mut Show<'_>) {
     let free = free.filter(|(service, slot)| !attempts::ends_with_a_task(views, (service.id, *slot)));
     let (now_ms, full) = (now_ms(), waits::full_nodes(views));
     // The same for all slots of a service, of which there may be thousands.
-    let mut obstacles: BTreeMap<ServiceId, Option<String>> = BTreeMap::new();
+    let mut obstacles: HashMap<ServiceId, Option<String>> = HashMap::new();
     for (service, slot) in free.take(PENDING_MAX) {
         let past = attempts::words(views, service, slot, now_ms);
         let state = past.as_ref().and_then(|_| attempts::state(views, (service.id, slot)));

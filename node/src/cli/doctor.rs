@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
-use bollard::models::{LocalNodeState, SystemInfo};
 use clap::Parser;
 use shoal_overlay::HostNetworks;
 
@@ -47,8 +46,7 @@ pub(super) fn before_up(output: &mut Output) -> anyhow::Result<ExitCode> {
 }
 
 pub(super) async fn run(client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let info: SystemInfo = client.ask("/info").await?;
-    if info.swarm.and_then(|swarm| swarm.local_node_state) == Some(LocalNodeState::INACTIVE) {
+    if client.is_waiting().await? {
         return before_up(output);
     }
     let nodes: BTreeMap<String, Vec<String>> = client.ask("/shoal/doctor").await?;

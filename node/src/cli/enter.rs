@@ -2,7 +2,6 @@
 
 use std::process::ExitCode;
 
-use bollard::models::{LocalNodeState, SystemInfo};
 use serde_json::json;
 
 use super::output::Output;
@@ -16,9 +15,7 @@ pub async fn run(args: &UpArgs) -> anyhow::Result<Option<ExitCode>> {
     let Some(client) = Client::connect(&args.socket).await.ok().filter(|_| !args.engine && !is_member) else {
         return Ok(None);
     };
-    let info = tokio::time::timeout(std::time::Duration::from_secs(2), client.ask::<SystemInfo>("/info")).await;
-    let state = info.ok().and_then(|info| info.ok()?.swarm?.local_node_state);
-    if state != Some(LocalNodeState::INACTIVE) {
+    if !matches!(tokio::time::timeout(std::time::Duration::from_secs(2), client.is_waiting()).await, Ok(Ok(true))) {
         return Ok(None);
     }
     let token = token_to_join(args)?.map(|token| token.to_string());

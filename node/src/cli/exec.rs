@@ -12,6 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::logs::Frames;
 use crate::client::{Client, encoded};
+use crate::spawn::spawn;
 use terminal::Raw;
 
 /// Bytes read at once.
@@ -88,7 +89,7 @@ async fn carry(
     client: &Client,
 ) -> anyhow::Result<()> {
     let (reading, writing) = tokio::io::split(stream);
-    let sending = args.interactive.then(|| tokio::spawn(send(writing)));
+    let sending = args.interactive.then(|| spawn(send(writing)));
     let resizing = async {
         let Ok(mut changes) = signal(SignalKind::window_change()) else { return std::future::pending().await };
         loop {

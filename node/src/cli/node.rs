@@ -169,9 +169,9 @@ async fn ps(args: &NodePsArgs, client: &Client, output: &mut Output) -> anyhow::
 
 async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let mut nodes: Vec<Node> = client.ask(&format!("/nodes{}", args.filter.query())).await?;
-    let own = client.docker().info().await.map_err(|error| client.error(error))?.swarm.and_then(|swarm| swarm.node_id);
+    let info: serde_json::Value = client.ask("/info").await?;
     nodes.sort_by_key(|node| (hostname(node), node.id.clone()));
-    let rows: Vec<_> = nodes.iter().map(|node| row(node, own.as_deref(), args.is_plain())).collect();
+    let rows: Vec<_> = nodes.iter().map(|node| row(node, info["Swarm"]["NodeID"].as_str(), args.is_plain())).collect();
     let columns = [
         ("ID", "ID"),
         ("HOSTNAME", "Hostname"),

@@ -10,6 +10,7 @@ use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth};
 use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth};
 
 use super::namespace::Namespace;
+use crate::spawn::spawn;
 
 /// The name of a host's interface.
 const INTERFACE: &str = "eth0";
@@ -32,7 +33,7 @@ fn with_netlink(work: impl AsyncFnOnce(Handle) -> Result<(), rtnetlink::Error>) 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     runtime.block_on(async {
         let (connection, handle, _) = rtnetlink::new_connection()?;
-        let driver = tokio::spawn(connection);
+        let driver = spawn(connection);
         let done = work(handle).await;
         driver.abort();
         done.map_err(io::Error::other)

@@ -4,7 +4,7 @@
 //! them, what `inspect` shows. Tries begin at once and come quickly until the first that succeeds. Failures count once
 //! the start period, and at least one interval, are over, as if the first try had come when Docker's does.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -86,7 +86,7 @@ pub struct HealthStates {
     /// Keeps an empty file for each task that has been healthy, so that a restarted node knows that it counts as
     /// running.
     directory: PathBuf,
-    tasks: Mutex<BTreeMap<TaskId, Health>>,
+    tasks: Mutex<HashMap<TaskId, Health>>,
 }
 
 impl HealthStates {
@@ -149,7 +149,7 @@ impl HealthStates {
         Path::new(&self.directory).join(id.to_string())
     }
 
-    fn tasks(&self) -> MutexGuard<'_, BTreeMap<TaskId, Health>> {
+    fn tasks(&self) -> MutexGuard<'_, HashMap<TaskId, Health>> {
         lock(&self.tasks)
     }
 }

@@ -3,7 +3,7 @@
 //! Clients of the others are served by the daemon, which reaches tasks by IPv4. A port of TCP is found out by half a
 //! handshake with each task, which its program does not see.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
@@ -18,6 +18,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::spawn::spawn;
 use crate::{host, ports};
 
 /// How long a task has to answer; the pause before it is asked again, which doubles, and the longest.
@@ -33,7 +34,7 @@ type Finding = (Arc<OnceLock<bool>>, AbortOnDropHandle<()>);
 /// What is known of the ports of tasks.
 #[derive(Debug, Default)]
 pub struct Ipv6Listeners {
-    asked: BTreeMap<(Addresses, u16), Finding>,
+    asked: HashMap<(Addresses, u16), Finding>,
     open: BTreeSet<PublishedPort>,
     /// Is told of each finding.
     pub found: Arc<Notify>,
@@ -50,7 +51,7 @@ impl Ipv6Listeners {
             .services
             .iter()
             .filter_map(|one| Some((one.spec.name.folded(), ports::listens_on_ipv6(&one.spec.labels)?)));
-        let said: BTreeMap<&str, bool> = said.collect();
+        let said: HashMap<&str, bool> = said.collect();
         for (name, front) in names.iter().zip(&fronts.services) {
             for (port, target) in front.ports.iter().filter(|(port, _)| fronts.open.contains(port)) {
                 let found = front.tasks.iter().filter(|_| port.0 == packet::TCP).filter_map(|(_, task)| {
@@ -70,7 +71,7 @@ impl Ipv6Listeners {
 fn find((task, port): (Addresses, u16), found: Arc<Notify>) -> Finding {
     let finding = Arc::new(OnceLock::new());
     let result = Arc::clone(&finding);
-    let asking = tokio::spawn(async move {
+    let asking = spawn(async move {
         let (mut pause, mut has_v4) = (PAUSE_MIN, false);
         let listens = loop {
             match knock(task.v6.into(), port).await {

@@ -1,6 +1,6 @@
 //! Resolves image names: by their registry or, if that does not answer, by what this shoal has under the name.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
@@ -26,9 +26,9 @@ const NAMED_MAX: usize = 3;
 #[derive(Default)]
 pub(super) struct RegistryAnswers {
     /// Registries that did not answer in time, and when.
-    unresponsive: BTreeMap<String, Instant>,
+    unresponsive: HashMap<String, Instant>,
     /// What a name meant in this shoal, and what it meant at its registry then.
-    answers: BTreeMap<Reference, (Digest, Digest)>,
+    answers: HashMap<Reference, (Digest, Digest)>,
 }
 
 impl Images {

@@ -4,7 +4,7 @@
 //! verified; the whole blob is at its end, like every other. Few are kept, for a while, and none while the disk is
 //! full.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,7 @@ pub(super) struct PartialBlob {
 
 /// All partial blobs, with the time since when each is kept.
 #[derive(Default)]
-pub(super) struct PartialBlobs(Mutex<BTreeMap<Digest, (Instant, PartialBlob)>>);
+pub(super) struct PartialBlobs(Mutex<HashMap<Digest, (Instant, PartialBlob)>>);
 
 impl PartialBlobs {
     /// Keeps a partial blob, and drops the oldest if there are too many.
@@ -54,7 +54,7 @@ impl PartialBlobs {
         self.lock().retain(|_, (since, _)| !everything && since.elapsed() < KEPT_MAX);
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Digest, (Instant, PartialBlob)>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<Digest, (Instant, PartialBlob)>> {
         lock(&self.0)
     }
 }

@@ -1,6 +1,6 @@
 //! Says in the log that a member has reached a bound, once a minute for each.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ const PAUSE: Duration = Duration::from_secs(60);
 
 /// Who was named lately, and when.
 #[derive(Debug, Default)]
-pub(super) struct Bounds(Mutex<BTreeMap<NodeId, Instant>>);
+pub(super) struct Bounds(Mutex<HashMap<NodeId, Instant>>);
 
 impl Bounds {
     /// Notes that a member is refused more of something.

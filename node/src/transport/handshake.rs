@@ -5,7 +5,7 @@
 //! inside TLS are a hello in both directions, because a TLS 1.3 client learns of its rejection only at its first read:
 //! a peer counts as connected after that. See `docs/protocol.md#transport`.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -93,9 +93,9 @@ pub(super) struct Handshake {
     /// The port on which this node listens, sent to peers.
     port: u16,
     unfinished: Unfinished,
-    reported: Mutex<BTreeMap<IpAddr, Instant>>,
+    reported: Mutex<HashMap<IpAddr, Instant>>,
     /// The port that each peer said it listens on, until its connection is reported.
-    ports: Mutex<BTreeMap<PeerId, u16>>,
+    ports: Mutex<HashMap<PeerId, u16>>,
 }
 
 impl Handshake {

@@ -1,6 +1,6 @@
 //! Serving the streams that peers open, a bounded number at a time.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub(crate) async fn serve_streams<F>(
 {
     let slots = Arc::new(Semaphore::new(serves_max));
     let (mut serves, bounds) = (JoinSet::new(), Bounds::default());
-    let mut shares: BTreeMap<NodeId, Arc<Semaphore>> = BTreeMap::new();
+    let mut shares: HashMap<NodeId, Arc<Semaphore>> = HashMap::new();
     while let Some((node, stream)) = streams.recv().await {
         while serves.try_join_next().is_some() {}
         shares.retain(|_, share| share.available_permits() < each_max);

@@ -1,6 +1,6 @@
 //! Commands that were announced: what they are, whether they run, how they ended.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -22,7 +22,7 @@ const KEPT: Duration = Duration::from_secs(5 * 60);
 
 /// All commands that this node was asked for and has not forgotten.
 #[derive(Debug, Default)]
-pub struct Instances(Mutex<BTreeMap<String, Kept>>);
+pub struct Instances(Mutex<HashMap<String, Kept>>);
 
 /// One command.
 #[derive(Clone, Debug)]
@@ -155,7 +155,7 @@ impl Instances {
         }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Kept>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Kept>> {
         // Every change is one call; a panic elsewhere leaves the map whole.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,6 +1,6 @@
 //! `POST /images/create`: an image from its registry, or from the nodes that have it, told as it comes.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -23,6 +23,7 @@ use crate::api::body::Parsed;
 use crate::api::error::{ApiError, shown};
 use crate::api::params::Params;
 use crate::api::{NodeHandle, PullError};
+use crate::spawn::spawn;
 use crate::units::progress_bar;
 
 /// Longest header with a login, in bytes.
@@ -110,7 +111,7 @@ pub(in crate::api) async fn create(
     }
     let login = login(&headers)?;
     let (sender, lines) = mpsc::unbounded_channel();
-    tokio::spawn(pull(node, reference, login, sender));
+    spawn(pull(node, reference, login, sender));
     answer(lines).await
 }
 
@@ -176,7 +177,7 @@ impl From<PullError> for ApiError {
 
 /// When progress of each blob was last reported.
 #[derive(Default)]
-struct ReportTimes(BTreeMap<Digest, Instant>);
+struct ReportTimes(HashMap<Digest, Instant>);
 
 impl ReportTimes {
     /// Returns Docker's words for what happened, unless the last ones are too recent.

@@ -1,6 +1,6 @@
 //! `shoal image pull`: one bar for all layers.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
@@ -46,7 +46,7 @@ pub(super) async fn pull(image: &str, client: &Client, output: &mut Output) -> a
 
 /// How far each layer is: bytes here, bytes in all.
 #[derive(Default)]
-struct LayerProgress(BTreeMap<String, (u64, u64)>);
+struct LayerProgress(HashMap<String, (u64, u64)>);
 
 impl LayerProgress {
     /// Takes one message; returns a line of results, if it is one.

@@ -3,7 +3,7 @@
 //! Input: TLS streams from the transport. Output: a certificate and the way into the shoal, or a reason, and a log
 //! line.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -210,7 +210,7 @@ fn check_clock(theirs_ms: u64, ours_ms: u64) -> Result<(), Refusal> {
 
 /// Counts attempts by address and second, so that a secret cannot be guessed by trying.
 #[derive(Default)]
-struct Attempts(BTreeMap<IpAddr, (Instant, u32)>);
+struct Attempts(HashMap<IpAddr, (Instant, u32)>);
 
 impl Attempts {
     fn allow(&mut self, address: IpAddr, now: Instant) -> bool {

@@ -16,6 +16,7 @@ use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
+use crate::spawn::spawn;
 use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, TaskError, VolumeRequest, WAITING_MAX};
 use crate::volumes::Volumes;
 
@@ -39,7 +40,7 @@ pub(super) fn open(volumes: Arc<Volumes>, request: VolumeRequest) -> Result<Sess
         VolumeRequest::Export(_) | VolumeRequest::Import { .. } | VolumeRequest::Remove(_) => {}
     }
     let ((input, received), (sender, output)) = (mpsc::channel(WAITING_MAX), mpsc::channel(WAITING_MAX));
-    tokio::spawn(async move {
+    spawn(async move {
         let done = match request {
             VolumeRequest::Export(name) => export(&volumes.path(name.as_str()), &sender).await,
             VolumeRequest::Import { name, .. } => import(volumes, name, received).await,
@@ -56,7 +57,7 @@ pub(super) fn open(volumes: Arc<Volumes>, request: VolumeRequest) -> Result<Sess
 
 async fn export(data: &Path, sender: &mpsc::Sender<SessionOutput>) -> anyhow::Result<()> {
     let mut tar = tar(data, &["-cf", "-", "."]).await?;
-    let (mut archive, complaint) = (tar.stdout.take().context("piped")?, tokio::spawn(complaint(tar.stderr.take())));
+    let (mut archive, complaint) = (tar.stdout.take().context("piped")?, spawn(complaint(tar.stderr.take())));
     loop {
         let mut piece = BytesMut::with_capacity(PIECE_BYTES_MAX);
         if archive.read_buf(&mut piece).await? == 0 {
@@ -87,7 +88,7 @@ async fn unpack(into: &Path, mut archive: mpsc::Receiver<SessionInput>) -> anyho
     let Some(SessionInput::Data(mut piece)) = archive.recv().await else { anyhow::bail!("the archive is empty") };
     let is_gzip = piece.starts_with(&GZIP);
     let mut tar = tar(into, &[if is_gzip { "-xpzf" } else { "-xpf" }, "-"]).await?;
-    let (mut input, complaint) = (tar.stdin.take().context("piped")?, tokio::spawn(complaint(tar.stderr.take())));
+    let (mut input, complaint) = (tar.stdin.take().context("piped")?, spawn(complaint(tar.stderr.take())));
     let mut zeros = 0;
     loop {
         let last = piece.iter().rev().take_while(|byte| **byte == 0).count();
