@@ -4,7 +4,7 @@
 //! process has to stand aside. Of two that run at once the one that started first counts: its tasks and volumes are
 //! those that are in use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -33,7 +33,7 @@ pub struct Copies {
     listed: Mutex<BTreeMap<NodeId, SocketAddr>>,
     /// Where this very process was listed before its host got another address.
     left: Mutex<Option<SocketAddr>>,
-    met: Mutex<BTreeMap<NodeId, (SocketAddr, Instant)>>,
+    met: Mutex<HashMap<NodeId, (SocketAddr, Instant)>>,
     first: watch::Sender<Option<SocketAddr>>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Input: services and tasks. Output: a [`Policy`] for the overlay. See `docs/networking.md`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use shoal_cluster::intent::object::{BUILT_IN, ObjectName};
 use shoal_cluster::intent::service::ServiceSpec;
@@ -29,7 +29,7 @@ pub fn check(labels: &BTreeMap<String, String>) -> Result<(), String> {
 #[derive(Debug, Default)]
 pub struct Policies {
     /// The services with tasks, without their addresses.
-    known: BTreeMap<ServiceId, ServicePolicy>,
+    known: HashMap<ServiceId, ServicePolicy>,
 }
 
 impl Policies {

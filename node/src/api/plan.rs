@@ -1,6 +1,6 @@
 //! `/shoal/plan` and `/shoal/why`: what placement decided, what it would decide, and why.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use axum::Json;
 use axum::extract::State;
@@ -122,7 +122,7 @@ fn change(views: &Views, own: NodeId, text: &str) -> Result<Change, ApiError> {
 fn answer(views: &Views, forecast: &Forecast) -> PlanAnswer {
     let (before, after) = (forecast.before.assignments(), forecast.after.assignments());
     let moves = forecast.moves();
-    let there: BTreeMap<NodeId, &String> =
+    let there: HashMap<NodeId, &String> =
         forecast.after.inputs().nodes.iter().map(|input| (input.id, &input.hostname)).collect();
     let named = |node: &NodeId| there.get(node).map_or_else(|| lookup::node_name(views, node), |name| (*name).clone());
     let shown = moves.iter().take(MOVES_MAX).map(|one| Moved {

@@ -1,6 +1,6 @@
 //! Waits: in words, why the slots of a service wait for a volume, or for a majority of the members.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 
 use shoal_cluster::address::TASK_HOSTS_COUNT;
 use shoal_cluster::intent::node::Availability;
@@ -66,7 +66,7 @@ pub(super) fn alone(service: &Service) -> &'static str {
 /// Returns the nodes that run as many tasks as one may.
 pub(super) fn full_nodes(views: &Views) -> BTreeSet<NodeId> {
     let most = tasks_max(views);
-    let mut tasks: BTreeMap<NodeId, usize> = BTreeMap::new();
+    let mut tasks: HashMap<NodeId, usize> = HashMap::new();
     for task in views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final()) {
         *tasks.entry(task.node).or_default() += 1;
     }

@@ -25,7 +25,7 @@ use super::input::confirm;
 use super::objects::{self, FilterArgs, ListArgs};
 use super::output::Output;
 use crate::cli::words::{ago, short_id};
-use crate::client::Client;
+use crate::client::{Client, encoded};
 use crate::timestamp::rfc3339;
 use crate::units::{progress_bar, size};
 
@@ -225,7 +225,7 @@ async fn inspect(
 ) -> anyhow::Result<ExitCode> {
     let mut images = Vec::new();
     for name in names {
-        images.push(client.docker().inspect_image(name).await.map_err(|error| client.error(error))?);
+        images.push(client.ask::<serde_json::Value>(&format!("/images/{}/json", encoded(name))).await?);
     }
     how.print(&images, output)?;
     Ok(ExitCode::SUCCESS)

@@ -3,7 +3,7 @@
 //! Input: the present views. Output: for each port the tasks that it leads to, those of its service that are healthy,
 //! and who may come.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
@@ -99,7 +99,7 @@ pub(super) fn wanted(views: &Views) -> BTreeMap<Outside, Backends> {
     let holders: BTreeSet<ServiceId> =
         views.ports.values().flat_map(|claims| claims.first()).map(|one| one.service).collect();
     let services = views.services.iter().filter(|service| holders.contains(&service.id));
-    let services: BTreeMap<ServiceId, &Service> = services.map(|service| (service.id, service)).collect();
+    let services: HashMap<ServiceId, &Service> = services.map(|service| (service.id, service)).collect();
     let ports = views.ports.iter().filter_map(|(outside, claims)| {
         let claim = claims.first()?;
         let service = *services.get(&claim.service)?;

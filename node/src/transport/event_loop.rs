@@ -3,7 +3,7 @@
 //! Input: commands of the driver and of the tasks that write, events of the swarm. Output: [`TransportEvent`]s, and
 //! streams for who asked. Messages do not pass through it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ pub(super) struct EventLoop {
     internal: (mpsc::UnboundedSender<TransportCommand>, mpsc::UnboundedReceiver<TransportCommand>),
     peers: BTreeMap<NodeId, PeerState>,
     addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
-    seeds: BTreeMap<ConnectionId, SocketAddr>,
+    seeds: HashMap<ConnectionId, SocketAddr>,
     readers: Arc<Semaphore>,
     tasks: JoinSet<()>,
 }
@@ -94,7 +94,7 @@ impl EventLoop {
             internal: mpsc::unbounded_channel(),
             peers: BTreeMap::new(),
             addresses: BTreeMap::new(),
-            seeds: BTreeMap::new(),
+            seeds: HashMap::new(),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             tasks: JoinSet::new(),
         }

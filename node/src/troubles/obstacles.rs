@@ -3,7 +3,7 @@
 //! Input: the views, and the host. Output: for each such service, why. A service is looked at once its tasks have
 //! failed here a few times in a row, and from then on until the obstacle is gone.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,13 +32,13 @@ pub(super) struct Obstacles {
     /// Those of the last look.
     known: BTreeSet<ServiceId>,
     /// Those that run elsewhere and did not start here: the revision, the error, and since when.
-    unexplained: BTreeMap<ServiceId, (u64, String, Instant)>,
+    unexplained: HashMap<ServiceId, (u64, String, Instant)>,
 }
 
 impl Obstacles {
     pub(super) fn new(own: NodeId, data: &Path, ports: Arc<Ports>, noted: &[Trouble]) -> Self {
         let known = noted.iter().flat_map(|trouble| trouble.blocks.iter().copied()).collect();
-        Self { own, data: data.to_owned(), ports, known, unexplained: BTreeMap::new() }
+        Self { own, data: data.to_owned(), ports, known, unexplained: HashMap::new() }
     }
 
     /// Returns why each of them cannot start now.
@@ -46,7 +46,7 @@ impl Obstacles {
         let failing = views.attempts.iter().filter(|(slot, past)| {
             past.in_a_row >= FAILURES && !past.is_over() && views.assignments.get(slot) == Some(&self.own)
         });
-        let failed: BTreeMap<ServiceId, &TaskReport> =
+        let failed: HashMap<ServiceId, &TaskReport> =
             failing.filter_map(|(slot, _)| Some((slot.0, last_failure(views, self.own, *slot)?))).collect();
         let closed = self.ports.closed();
         let mut found = BTreeMap::new();

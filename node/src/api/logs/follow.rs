@@ -4,7 +4,7 @@
 //! them, and a node that was lost is asked again when it is back, from the last line on that it said.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ struct Gathering {
     /// What each source of the feed is.
     sources: BTreeMap<u64, (NodeId, Vec<TaskId>)>,
     /// Nodes that failed, and when they may be asked again.
-    failed: BTreeMap<NodeId, Instant>,
+    failed: HashMap<NodeId, Instant>,
     /// Nodes that were said to be missing.
     noted: BTreeSet<NodeId>,
     out: BytesMut,
@@ -116,7 +116,7 @@ pub(super) async fn follow(node: NodeHandle, scope: Scope, options: Options, tty
         merger: LogMerger::new(order),
         tasks: BTreeMap::new(),
         sources: BTreeMap::new(),
-        failed: BTreeMap::new(),
+        failed: HashMap::new(),
         noted: BTreeSet::new(),
         out: BytesMut::new(),
     };

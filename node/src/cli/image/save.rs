@@ -12,7 +12,7 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::super::output::Output;
 use super::{BAR_CHARS, PROGRESS_INTERVAL};
-use crate::client::Client;
+use crate::client::{Client, encoded};
 use crate::units::progress_bar;
 
 pub(super) async fn save(
@@ -27,8 +27,8 @@ pub(super) async fn save(
     // Nobody says how long the archive will be; it is little more than what is in it.
     let mut total_bytes = 0;
     for name in images {
-        let image = client.docker().inspect_image(name).await.map_err(|error| client.error(error))?;
-        total_bytes += u64::try_from(image.size.unwrap_or_default()).unwrap_or_default();
+        let image: serde_json::Value = client.ask(&format!("/images/{}/json", encoded(name))).await?;
+        total_bytes += image["Size"].as_u64().unwrap_or_default();
     }
     let cannot_write = |file: &Path| format!("cannot write {}", file.display());
     let (mut writer, partial): (Box<dyn AsyncWrite + Send + Unpin>, _) = match file {
