@@ -1,4 +1,6 @@
 //! Tokio's tasks, in a box: the machinery around a task is compiled once for each type of future.
+//!
+//! Input: a future. Output: the handle of its task.
 
 use futures::FutureExt;
 use tokio::task::JoinHandle;

@@ -1,4 +1,6 @@
 //! Work on all processors.
+//!
+//! Input: items, and what to do with each. Output: the results, in the order of the items.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
