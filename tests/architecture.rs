@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 const FILE_LINES_MAX: usize = 400;
 
 /// Folder of each crate, and the folders whose crates it may depend on.
-const EDGES: [(&str, &[&str]); 7] = [
+const EDGES: [(&str, &[&str]); 8] = [
     ("cluster", &[]),
     ("dns", &["cluster"]),
     ("overlay", &["cluster"]),
     ("runtime/images", &[]),
     ("runtime/containers", &[]),
-    ("node", &["cluster", "dns", "overlay", "images", "containers", "simulations"]),
+    ("node", &["cluster", "dns", "overlay", "images", "containers"]),
+    ("cli", &["cluster", "overlay", "images", "containers", "node", "simulations"]),
     ("simulations", &["cluster"]),
 ];
 
@@ -206,25 +207,4 @@ fn check_citation(source: &Path, cited: &str) {
     let found =
         text.lines().filter(|line| line.starts_with('#')).any(|line| slug(line.trim_start_matches('#')) == section);
     assert!(found, "{}: {file} has no section #{section}", source.display());
-}
-
-/// What the command line is made of. All else in `node/src` is the daemon, or stands below both.
-const COMMAND_LINE: [&str; 5] = ["cli", "client", "compose", "demo", "lib"];
-
-#[test]
-fn the_daemon_imports_nothing_from_the_command_line() {
-    let source = root().join("node/src");
-    let mut broken = Vec::new();
-    for path in sources(&source).iter().filter(|path| !is_test(path)) {
-        let inside = path.strip_prefix(&source).expect("it was found there");
-        let module = inside.iter().next().and_then(|name| Path::new(name).file_stem()?.to_str()).unwrap_or_default();
-        if COMMAND_LINE.contains(&module) {
-            continue;
-        }
-        let imports = |line: &String| line.split("//").next().is_some_and(|code| code.contains("crate::cli"));
-        broken.extend(production(path).iter().filter(|line| imports(line)).map(|line| {
-            format!("{}: move what both need to a module of its own in node/src: {}", path.display(), line.trim())
-        }));
-    }
-    assert!(broken.is_empty(), "the daemon must not import from the command line:\n{}", broken.join("\n"));
 }

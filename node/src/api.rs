@@ -28,6 +28,7 @@ mod jobs;
 mod lock;
 pub mod logs;
 mod lookup;
+mod methods;
 mod networks;
 mod nodes;
 mod params;

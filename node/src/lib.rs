@@ -1,15 +1,14 @@
-//! The program `shoal`: decides what this process is, before any thread, runtime or logger exists.
+//! The daemon: one node of a shoal, and all of it that touches the world.
+//!
+//! Input: the flags of `shoal up`. Output: a node that runs until it is stopped. What else is public is what the
+//! command line shares with it: the answers of the API, its checks, and how numbers, times and files are read.
 
 #![allow(unreachable_pub, reason = "in a program, `pub` marks what a module offers to the others")]
 
 mod api;
 mod blobs;
-mod cli;
-mod client;
 mod commands;
-mod compose;
 mod copies;
-mod demo;
 mod doctor;
 mod driver;
 mod error_chain;
@@ -21,7 +20,6 @@ mod identity;
 mod images;
 mod lease;
 mod lock;
-mod logins;
 mod pace;
 mod policy;
 mod ports;
@@ -31,61 +29,26 @@ mod spawn;
 mod store;
 mod tasks;
 mod telemetry;
-mod text;
-mod timestamp;
+pub mod text;
+pub mod timestamp;
 mod transport;
 mod troubles;
 mod unfinished;
-mod units;
+pub mod units;
 mod up;
 mod usage;
 mod volumes;
-mod whoami;
 
-use std::process::ExitCode;
-
-use cli::{Cli, Command};
-
-/// The first argument with which a node starts a container's shim.
-const SHIM: &str = "shim";
-
-/// Does what the arguments say.
-pub fn main() -> ExitCode {
-    if std::env::args_os().nth(1).is_some_and(|word| word == SHIM) {
-        return shoal_containers::shim_main(std::env::args_os().skip(2));
-    }
-    if let Some(arguments) = whoami::arguments(std::env::args_os()) {
-        return whoami::run(&arguments);
-    }
-    let Cli { socket, command } = Cli::read();
-    let done = match command {
-        Command::Up(args) => run_node(*args),
-        Command::Demo(args) => demo::run(&args),
-        Command::Simulate(args) => cli::simulate::run(&args),
-        Command::Stack(command) => cli::stack::run(command, &socket),
-        Command::Completion { shell } => cli::manual::completion(shell),
-        Command::Manual { directory } => cli::manual::pages(&directory),
-        Command::Client(command) => cli::run(command, &socket),
-    };
-    done.unwrap_or_else(|error| cli::report(&error))
-}
-
-fn run_node(args: up::UpArgs) -> anyhow::Result<ExitCode> {
-    up::hide_token(&args)?;
-    host::keep_out_of_core_files()?;
-    // Within the hard limit this is never refused.
-    let _ = host::allow_open_files();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let done = runtime.block_on(async {
-        match cli::enter::run(&args).await? {
-            Some(status) => Ok(status),
-            None => up::run(args).await.map(|()| ExitCode::SUCCESS),
-        }
-    });
-    // Nothing that still waits for a peer or a file may hold up the exit.
-    runtime.shutdown_background();
-    done
-}
+pub use api::ca::{Ca, Holder, Rotation};
+pub use api::logs::NOTE_LABEL;
+pub use api::rollouts::ServiceVersion;
+pub use api::volumes::{PlaceVolume, ShownVolume, VolumeList};
+pub use api::{API_VERSION, SOCKET, accept_outline, check_alone, of_models, read_model, status};
+pub use executor::{DEVICES, USERNS};
+pub use extra_hosts::parse_address;
+pub use host::{apparmor_advice, selinux_advice};
+pub use spawn::spawn;
+pub use up::{UpArgs, check_port, prepare, run, token_to_join};
 
 #[cfg(test)]
 mod harm;

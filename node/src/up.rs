@@ -29,16 +29,33 @@ use self::enter::Entered;
 pub use self::enter::check_port;
 use self::names::LastNames;
 use self::node::{End, Node};
-pub use self::token::{hide as hide_token, to_join as token_to_join};
+pub use self::token::to_join as token_to_join;
 use self::unlock::Waited;
 use crate::api::{self, ApiSocket, Server};
 use crate::identity::{Identity, IdentityError};
 use crate::ports::Ports;
 use crate::store::DataDirectory;
-use crate::{executor, telemetry};
+use crate::{executor, host, telemetry};
+
+/// Readies this process to be a node, before it has a second thread. It starts anew if it shows a token.
+pub fn prepare(args: &UpArgs) -> anyhow::Result<()> {
+    token::hide(args)?;
+    host::keep_out_of_core_files()?;
+    // Within the hard limit this is never refused.
+    let _ = host::allow_open_files();
+    Ok(())
+}
 
 /// Runs a node until it is told to stop, or until it cannot go on.
-pub async fn run(mut args: UpArgs) -> anyhow::Result<()> {
+pub fn run(args: UpArgs) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let done = runtime.block_on(run_here(args));
+    // Nothing that still waits for a peer or a file may hold up the exit.
+    runtime.shutdown_background();
+    done
+}
+
+async fn run_here(mut args: UpArgs) -> anyhow::Result<()> {
     telemetry::start(args.log_format, &args.log)?;
     if let Some(kept) = restart::keep(&args.socket, &args.data_dir) {
         return kept;

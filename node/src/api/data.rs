@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::routing::{get, post};
 use axum::{Json, Router};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -18,6 +17,7 @@ use shoal_cluster::{Command, NewObject, ObjectId, Views};
 use super::body::Parsed;
 use super::error::ApiError;
 use super::filters::{Filters, in_map};
+use super::methods::{delete, get, post};
 use super::params::{Params, Segment};
 use super::status::Stored;
 use super::{NodeHandle, lookup};
@@ -68,7 +68,10 @@ pub(super) fn routes(kind: DataKind) -> Router<NodeHandle> {
     Router::new()
         .route("/", get(move |node, params| list(kind, node, params)))
         .route("/create", post(move |node, spec| create(kind, node, spec)))
-        .route("/{id}", get(move |node, id| inspect(kind, node, id)).delete(move |node, id| remove(kind, node, id)))
+        .route(
+            "/{id}",
+            get(move |node, id| inspect(kind, node, id)).merge(delete(move |node, id| remove(kind, node, id))),
+        )
         .route("/{id}/update", post(move |node, id, params, spec| update(kind, node, id, params, spec)))
 }
 

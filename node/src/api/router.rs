@@ -6,7 +6,7 @@ use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderValue, Method, Uri, header};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{any, delete, get, post};
+use axum::routing::any;
 use axum::{Json, Router};
 use serde_json::json;
 use shoal_cluster::CommandError;
@@ -15,6 +15,7 @@ use tower::ServiceExt;
 
 use super::body::drain;
 use super::error::{ApiError, shown};
+use super::methods::{delete, get, post, put};
 use super::system::version_text;
 use super::{
     API_VERSION, API_VERSION_MIN, NodeHandle, attach, ca, conflicts, containers, data, disk, distribution, doctor,
@@ -86,7 +87,7 @@ fn of_the_shoal() -> Router<NodeHandle> {
         .route("/swarm/unlock", post(lock::unlock))
         .route("/swarm/leave", post(engine::leave))
         .route("/nodes", get(nodes::list))
-        .route("/nodes/{id}", get(nodes::inspect).delete(nodes::remove))
+        .route("/nodes/{id}", get(nodes::inspect).merge(delete(nodes::remove)))
         .route("/nodes/{id}/update", post(nodes::update))
         .route("/services", get(services::list))
         .route("/services/create", post(services::create))
@@ -103,14 +104,14 @@ fn of_the_shoal() -> Router<NodeHandle> {
         .nest("/secrets", data::routes(DataKind::Secret))
         .nest("/configs", data::routes(DataKind::Config))
         .route("/shoal/status", get(shoal::status))
-        .route("/shoal/join", get(tokens::show).post(tokens::change))
-        .route("/shoal/ca", get(ca::show).post(ca::rotate))
+        .route("/shoal/join", get(tokens::show).merge(post(tokens::change)))
+        .route("/shoal/ca", get(ca::show).merge(post(ca::rotate)))
         .route("/shoal/ca/request", post(ca::request))
         .route("/shoal/secrets/{id}", post(|node, id, spec| data::replace(DataKind::Secret, node, id, spec)))
         .route("/shoal/configs/{id}", post(|node, id, spec| data::replace(DataKind::Config, node, id, spec)))
         .route("/shoal/upgrade", post(shoal::hold_format))
         .route("/shoal/volumes/{name}", post(volumes::place))
-        .route("/shoal/volumes/{name}/archive", get(volumes::archive::export).put(volumes::archive::import))
+        .route("/shoal/volumes/{name}/archive", get(volumes::archive::export).merge(put(volumes::archive::import)))
         .route("/shoal/volumes/{name}/move", post(volumes::archive::relocate))
         .route("/shoal/nodes/{id}/data", get(nodes::data))
         .route("/shoal/usage", get(shoal::usage))

@@ -383,7 +383,7 @@ async fn a_live_socket_is_not_taken_over_but_a_stale_one_is() {
 
 #[tokio::test]
 async fn the_client_speaks_to_a_served_socket_until_it_stops() {
-    use crate::client::{Client, ClientError};
+    use shoal_cli::client::{Client, ClientError};
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("shoal.sock");
     assert!(matches!(Client::connect(&path).await, Err(ClientError::NotRunning(_))));

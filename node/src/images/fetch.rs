@@ -21,6 +21,7 @@ use super::partial_blobs::PartialBlob;
 use super::source_order::{SourceOrder, source_order};
 use crate::blobs::BlobFetchError;
 use crate::error_chain::chain;
+use crate::spawn::spawn_blocking;
 
 /// Blobs of one image that are fetched side by side.
 const BLOBS_AT_ONCE: usize = 4;
@@ -75,7 +76,7 @@ impl Images {
         let _held = ImageHold::new(&self.store, image);
         loop {
             let store = Arc::clone(&self.store);
-            let missing = tokio::task::spawn_blocking(move || store.missing(&image)).await;
+            let missing = spawn_blocking(move || store.missing(&image)).await;
             let missing = missing.map_err(|error| error.to_string())?.map_err(|error| chain(&error))?;
             if missing.is_empty() {
                 return Ok(());
@@ -208,7 +209,7 @@ impl Fetch<'_> {
         }
         let bytes = std::mem::replace(batch, Vec::with_capacity(BATCH_BYTES));
         let Some(mut writer) = self.writer.take() else { return Ok(()) };
-        let written = tokio::task::spawn_blocking(move || writer.write_all(&bytes).map(|()| writer)).await;
+        let written = spawn_blocking(move || writer.write_all(&bytes).map(|()| writer)).await;
         let writer = written.map_err(|error| error.to_string())?.map_err(|error| match error.kind() {
             // It has more than the one who began.
             io::ErrorKind::FileTooLarge => FetchError::Peer(error.to_string()),
@@ -224,7 +225,7 @@ impl Fetch<'_> {
     /// Checks what came. Wrong bytes are thrown away, and their senders are asked less.
     async fn commit(&mut self) -> Result<bool, String> {
         let Some(writer) = self.writer.take() else { return Ok(false) };
-        let committed = tokio::task::spawn_blocking(move || writer.commit()).await;
+        let committed = spawn_blocking(move || writer.commit()).await;
         match committed.map_err(|error| error.to_string())? {
             Ok(()) => Ok(true),
             Err(error @ shoal_images::BlobError::Digest { .. }) => {

@@ -4,19 +4,19 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Args;
+use clap::Parser;
 use shoal_cluster::address::Pool;
 use shoal_cluster::intent::name::Name;
 use shoal_cluster::limits::LABEL_BYTES_MAX;
 use shoal_dns::Network;
-use shoal_images::registry::RegistryConfig;
+use shoal_images::registry::{RegistryConfig, logins_file};
 
 use crate::telemetry::LogFormat;
 use crate::units::parse_duration;
-use crate::{api, logins, text};
+use crate::{api, text};
 
 /// How to run a node. The defaults suit one node per machine.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Parser)]
 pub struct UpArgs {
     /// Address of any node of the shoal to join (repeat for several). Needed once: a node remembers its members, and
     /// these names.
@@ -134,7 +134,7 @@ impl UpArgs {
         RegistryConfig {
             mirrors: self.registry_mirror.clone(),
             insecure: self.insecure_registry.clone(),
-            logins: self.registry_logins.clone().or_else(logins::file),
+            logins: self.registry_logins.clone().or_else(logins_file),
         }
     }
 }
@@ -158,18 +158,10 @@ fn interface(text: &str) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
-    use crate::cli::{Cli, Command};
 
-    fn up(line: &str) -> Result<UpArgs, String> {
-        let cli =
-            Cli::try_parse_from(format!("shoal up {line}").split_whitespace()).map_err(|error| error.to_string())?;
-        match cli.command {
-            Command::Up(args) => Ok(*args),
-            other => panic!("{other:?}"),
-        }
+    fn up(line: &str) -> Result<UpArgs, clap::Error> {
+        UpArgs::try_parse_from(format!("up {line}").split_whitespace())
     }
 
     #[test]

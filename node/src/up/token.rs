@@ -25,7 +25,7 @@ const STDIN: &str = "-";
 const OTHERS: u32 = 0o077;
 
 /// Starts this program anew if its command line or environment shows the token. Returns only if they do not.
-pub fn hide(args: &UpArgs) -> anyhow::Result<()> {
+pub(super) fn hide(args: &UpArgs) -> anyhow::Result<()> {
     let Some(text) = args.token.as_deref() else { return Ok(()) };
     text.parse::<Token>()?;
     let (reader, mut writer) = io::pipe()?;
@@ -85,14 +85,10 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::cli::{Cli, Command};
     use crate::identity::Secret;
 
     fn read_from(file: &Path) -> anyhow::Result<Option<Token>> {
-        match Cli::try_parse_from(["shoal", "up", "--token-file", file.to_str().unwrap()])?.command {
-            Command::Up(args) => read(&args),
-            other => panic!("{other:?}"),
-        }
+        read(&UpArgs::try_parse_from(["up", "--token-file", file.to_str().unwrap()])?)
     }
 
     #[test]

@@ -14,6 +14,7 @@ use tokio_util::io::{ReaderStream, SyncIoBridge};
 
 use crate::api::NodeHandle;
 use crate::api::error::{ApiError, with_causes};
+use crate::spawn::spawn_blocking;
 
 /// Bytes that wait for the client.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -46,7 +47,7 @@ pub(super) async fn answer(node: &NodeHandle, names: Vec<String>) -> Result<Resp
     let images = Arc::clone(&node.images);
     let (archive, sender) = tokio::io::duplex(BUFFER_BYTES);
     let (done, end) = oneshot::channel();
-    tokio::task::spawn_blocking(move || {
+    drop(spawn_blocking(move || {
         // Whoever removes or prunes them meanwhile.
         let _held: Vec<ImageHold> = chosen.iter().map(|(digest, _)| ImageHold::new(&images, *digest)).collect();
         let mut writer = io::BufWriter::with_capacity(BUFFER_BYTES, SyncIoBridge::new(sender));
@@ -56,7 +57,7 @@ pub(super) async fn answer(node: &NodeHandle, names: Vec<String>) -> Result<Resp
         }
         // A client that went away need not be told.
         let _ = done.send(saved.map_err(io::Error::other));
-    });
+    }));
     // An error in place of the end breaks the transfer: what came until then must not pass for the whole.
     let end = futures::stream::once(end).filter_map(|end| {
         let failure = end.unwrap_or_else(|gone| Err(io::Error::other(gone))).err();

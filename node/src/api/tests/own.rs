@@ -4,13 +4,11 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use axum::http::Method;
-use clap::Parser;
 use serde_json::Value;
 
 use super::shoal::Shoal;
 use super::{ask, names};
 use crate::api;
-use crate::cli::{self, Cli, Command};
 
 const SHOP: &str = r#"
 services:
@@ -59,14 +57,9 @@ impl Own {
     /// Runs a command line, in which `DIR` is the folder.
     async fn run(&self, line: &str) -> anyhow::Result<ExitCode> {
         let folder = self.folder.path().to_str().unwrap();
-        let words: Vec<String> = line.split_whitespace().map(|word| word.replace("DIR", folder)).collect();
-        let socket = self.folder.path().join("shoal.sock");
-        let run = move || match Cli::try_parse_from(words)?.command {
-            Command::Client(command) => cli::run(command, &socket),
-            Command::Stack(command) => cli::stack::run(command, &socket),
-            other => panic!("{other:?}"),
-        };
-        tokio::task::spawn_blocking(run).await.unwrap()
+        let line = line.replacen("shoal", "shoal --socket DIR/shoal.sock", 1);
+        let words = line.split_whitespace().map(|word| word.replace("DIR", folder)).collect();
+        tokio::task::spawn_blocking(|| shoal_cli::run(words)).await.unwrap()
     }
 
     async fn does(&self, line: &str) {

@@ -14,9 +14,8 @@ use shoal_cluster::intent::service::container::VolumeName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 
-use crate::spawn::spawn;
+use crate::spawn::{spawn, spawn_blocking};
 use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, TaskError, VolumeRequest, WAITING_MAX};
 use crate::volumes::Volumes;
 

@@ -1,0 +1,243 @@
+//! `shoal image`: this node's images, from which the other nodes take theirs.
+
+mod pull;
+mod save;
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use bollard::models::{ImageDeleteResponseItem, ImageSummary};
+use bollard::query_parameters::{
+    ImportImageOptionsBuilder, PruneImagesOptionsBuilder, RemoveImageOptionsBuilder, TagImageOptionsBuilder,
+};
+use clap::Subcommand;
+use futures::TryStreamExt;
+use shoal_images::Reference;
+use shoal_node::timestamp::rfc3339;
+use shoal_node::units::{progress_bar, size};
+use tokio::io::AsyncRead;
+use tokio_util::io::ReaderStream;
+
+use super::format::InspectArgs;
+use super::input::confirm;
+use super::objects::{self, FilterArgs, ListArgs};
+use super::output::Output;
+use crate::client::{Client, encoded};
+use crate::commands::words::{ago, short_id};
+
+/// Bytes read at once from an archive.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// Time between two looks at how far a load or save is.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// Width of a progress bar, in characters.
+const BAR_CHARS: u64 = 30;
+
+/// What to do with images.
+#[derive(Debug, Subcommand)]
+pub enum ImageCommand {
+    /// Load images from an archive of `docker save` or a tar of an OCI layout, optionally gzipped.
+    Load {
+        /// The archive, or `-` for standard input.
+        #[arg(value_name = "FILE|-")]
+        file: PathBuf,
+    },
+    /// Pull an image from its registry, or from nodes that have it.
+    Pull {
+        /// The image, by name with a tag or digest.
+        image: String,
+    },
+    /// List the images of this node.
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Do not truncate ids.
+        #[arg(long)]
+        no_trunc: bool,
+        #[command(flatten)]
+        args: ListArgs,
+    },
+    /// Show details of images, as JSON.
+    Inspect {
+        #[command(flatten)]
+        how: InspectArgs,
+        /// Images, by name or id.
+        #[arg(required = true, value_name = "IMAGE")]
+        images: Vec<String>,
+    },
+    /// Add a name to an image.
+    Tag {
+        /// The image, by name or id.
+        image: String,
+        /// The new name.
+        name: String,
+    },
+    /// Write images to an archive, as `docker save` does.
+    Save {
+        /// Write to this file [default: standard output].
+        #[arg(short, long, value_name = "FILE")]
+        output: Option<PathBuf>,
+        /// Images, by name or id.
+        #[arg(required = true, value_name = "IMAGE")]
+        images: Vec<String>,
+    },
+    /// Remove untagged images, and data that no image needs.
+    Prune {
+        /// Remove all images that no service uses.
+        #[arg(short, long)]
+        all: bool,
+        /// Do not ask.
+        #[arg(short, long)]
+        force: bool,
+        /// Remove only what matches, such as label=tier=web (repeat for several).
+        #[arg(long, value_name = "KEY=VALUE", value_parser = objects::filter)]
+        filter: Vec<(String, String)>,
+    },
+    /// Remove names of images; an image is deleted from this node with its last name.
+    Rm {
+        /// Remove an image even if a task on this node runs it.
+        #[arg(short, long)]
+        force: bool,
+        /// Images, by name or id.
+        #[arg(required = true, value_name = "IMAGE")]
+        images: Vec<String>,
+    },
+}
+
+pub(super) async fn run(command: ImageCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    match command {
+        ImageCommand::Load { file } => load(&file, client, output).await,
+        ImageCommand::Pull { image } => pull::pull(&image, client, output).await,
+        ImageCommand::Tag { image, name } => tag(&image, &name, client).await,
+        ImageCommand::Save { output: file, images } => save::save(file.as_deref(), &images, client, output).await,
+        ImageCommand::Prune { all, force, filter } => {
+            let which = if all { "that no service uses, also where no other node has them" } else { "without a name" };
+            confirm(force, &format!("This will remove the images of this node {which}"))?;
+            prune(all, FilterArgs { filters: filter }, client, output).await
+        }
+        ImageCommand::Ls { no_trunc, args } => list(no_trunc, &args, client, output).await,
+        ImageCommand::Inspect { how, images } => inspect(&images, &how, client, output).await,
+        ImageCommand::Rm { force, images } => remove(&images, force, client, output).await,
+    }
+}
+
+async fn load(file: &Path, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let archive: Box<dyn AsyncRead + Send + Unpin> = if file == Path::new("-") {
+        Box::new(tokio::io::stdin())
+    } else {
+        let opened = tokio::fs::File::open(file).await.with_context(|| format!("cannot open {}", file.display()))?;
+        if opened.metadata().await.is_ok_and(|metadata| metadata.is_dir()) {
+            bail!("{} is a directory: pack it with `tar -C {0} -cf layout.tar .` and load that", file.display());
+        }
+        Box::new(opened)
+    };
+    let total_bytes = std::fs::metadata(file).ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len());
+    let sent_bytes = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&sent_bytes);
+    let stream = ReaderStream::with_capacity(archive, CHUNK_BYTES).inspect_ok(move |chunk| {
+        counter.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+    });
+    let options = ImportImageOptionsBuilder::default().quiet(true).build();
+    let mut answers = std::pin::pin!(client.docker().import_image_stream(options, stream, None));
+    let mut tick = tokio::time::interval(PROGRESS_INTERVAL);
+    loop {
+        let answer = tokio::select! {
+            answer = answers.try_next() => answer.map_err(|error| client.error(error))?,
+            _ = tick.tick() => {
+                let sent = sent_bytes.load(Ordering::Relaxed);
+                let sent = total_bytes.map_or_else(|| size(sent), |total| progress_bar(sent, total, BAR_CHARS));
+                output.progress(&format!("loading {}… {sent}", file.display()));
+                continue;
+            }
+        };
+        match answer {
+            Some(answer) => answer.stream.map_or(Ok(()), |text| output.line(text.trim_end()))?,
+            None => return Ok(ExitCode::SUCCESS),
+        }
+    }
+}
+
+async fn tag(image: &str, name: &str, client: &Client) -> anyhow::Result<ExitCode> {
+    let reference: Reference = name.parse().with_context(|| format!("cannot name an image {name:?}"))?;
+    let (repository, tag) = (reference.familiar_name(), reference.tag().unwrap_or_default());
+    let options = TagImageOptionsBuilder::default().repo(&repository).tag(tag).build();
+    client.docker().tag_image(image, Some(options)).await.map_err(|error| client.error(error))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn prune(all: bool, mut filter: FilterArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    filter.add("dangling", &(!all).to_string());
+    let options = PruneImagesOptionsBuilder::default().filters(&filter.map()).build();
+    let pruned = client.docker().prune_images(Some(options)).await.map_err(|error| client.error(error))?;
+    for item in pruned.images_deleted.into_iter().flatten() {
+        show_removed(item, output)?;
+    }
+    let bytes = u64::try_from(pruned.space_reclaimed.unwrap_or_default()).unwrap_or_default();
+    output.line(&format!("Total reclaimed space: {}", size(bytes)))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn show_removed(item: ImageDeleteResponseItem, output: &mut Output) -> std::io::Result<()> {
+    if let Some(name) = item.untagged {
+        output.line(&format!("Untagged: {name}"))?;
+    }
+    item.deleted.map_or(Ok(()), |digest| output.line(&format!("Deleted: {digest}")))
+}
+
+async fn list(no_trunc: bool, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let images: Vec<ImageSummary> = client.ask(&format!("/images/json{}", args.filter.query())).await?;
+    let rows: Vec<_> = images.iter().flat_map(|image| rows(image, no_trunc)).collect();
+    let columns = [
+        ("REPOSITORY", "Repository"),
+        ("TAG", "Tag"),
+        ("IMAGE ID", "ID"),
+        ("CREATED", "CreatedSince"),
+        ("SIZE", "Size"),
+    ];
+    args.print(columns, 2, &rows, output)
+}
+
+/// Returns a row for each name, or one for an image without any.
+fn rows(image: &ImageSummary, no_trunc: bool) -> Vec<[String; 5]> {
+    let created = u64::try_from(image.created).ok().filter(|seconds| *seconds > 0);
+    let created =
+        created.map_or_else(|| "N/A".to_owned(), |seconds| ago(Some(&rfc3339(seconds.saturating_mul(1_000)))));
+    let bytes = size(u64::try_from(image.size).unwrap_or_default());
+    let id = if no_trunc { image.id.clone() } else { short_id(&image.id) };
+    let row = |repository: &str, tag: &str| {
+        [repository.to_owned(), tag.to_owned(), id.clone(), created.clone(), bytes.clone()]
+    };
+    if image.repo_tags.is_empty() {
+        let repository = image.repo_digests.first().and_then(|name| Some(name.split_once('@')?.0));
+        return vec![row(repository.unwrap_or("<none>"), "<none>")];
+    }
+    let tags = image.repo_tags.iter().map(|name| name.rsplit_once(':').unwrap_or((name, "<none>")));
+    tags.map(|(repository, tag)| row(repository, tag)).collect()
+}
+
+async fn inspect(
+    names: &[String],
+    how: &InspectArgs,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<ExitCode> {
+    let mut images = Vec::new();
+    for name in names {
+        images.push(client.ask::<serde_json::Value>(&format!("/images/{}/json", encoded(name))).await?);
+    }
+    how.print(&images, output)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn remove(names: &[String], force: bool, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    for name in names {
+        let options = RemoveImageOptionsBuilder::default().force(force).build();
+        let removed = client.docker().remove_image(name, Some(options), None).await;
+        for item in removed.map_err(|error| client.error(error))? {
+            show_removed(item, output)?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,127 @@
+//! `shoal image save`: an archive that takes the place of an older one only once it is whole.
+
+use std::fs;
+use std::io::{self, IsTerminal};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Instant;
+
+use anyhow::{Context, bail};
+use futures::TryStreamExt;
+use shoal_node::units::progress_bar;
+use tokio::io::{AsyncWrite, AsyncWriteExt};
+
+use super::super::output::Output;
+use super::{BAR_CHARS, PROGRESS_INTERVAL};
+use crate::client::{Client, encoded};
+
+pub(super) async fn save(
+    file: Option<&Path>,
+    images: &[String],
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<ExitCode> {
+    if file.is_none() && io::stdout().is_terminal() {
+        bail!("an archive is no text: name a file with --output, or pipe it");
+    }
+    // Nobody says how long the archive will be; it is little more than what is in it.
+    let mut total_bytes = 0;
+    for name in images {
+        let image: serde_json::Value = client.ask(&format!("/images/{}/json", encoded(name))).await?;
+        total_bytes += image["Size"].as_u64().unwrap_or_default();
+    }
+    let cannot_write = |file: &Path| format!("cannot write {}", file.display());
+    let (mut writer, partial): (Box<dyn AsyncWrite + Send + Unpin>, _) = match file {
+        Some(file) => {
+            let (opened, partial) = create(file).with_context(|| cannot_write(file))?;
+            (Box::new(tokio::fs::File::from_std(opened)), partial)
+        }
+        None => (Box::new(tokio::io::stdout()), None),
+    };
+    let names: Vec<&str> = images.iter().map(String::as_str).collect();
+    let mut archive = std::pin::pin!(client.docker().export_images(&names));
+    let (mut done_bytes, mut shown) = (0, Instant::now());
+    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+    loop {
+        // So that what is there in part is removed.
+        let chunk = tokio::select! {
+            chunk = archive.try_next() => chunk.map_err(|error| client.error(error))?,
+            _ = &mut interrupt => bail!("interrupted"),
+        };
+        let Some(chunk) = chunk else { break };
+        writer.write_all(&chunk).await?;
+        done_bytes += chunk.len() as u64;
+        if shown.elapsed() >= PROGRESS_INTERVAL {
+            shown = Instant::now();
+            output.progress(&format!("saving… {}", progress_bar(done_bytes, total_bytes.max(done_bytes), BAR_CHARS)));
+        }
+    }
+    writer.flush().await?;
+    if let Some(partial) = partial {
+        partial.keep().with_context(|| cannot_write(partial.place))?;
+    }
+    output.clear_progress();
+    Ok(ExitCode::SUCCESS)
+}
+
+/// A file beside the one whose place it is to take. It is removed when dropped, unless it was [kept](Partial::keep).
+struct Partial<'a> {
+    path: PathBuf,
+    place: &'a Path,
+}
+
+/// Makes an ordinary file beside its place. What is there and is none, such as a device, a pipe or a link, is written
+/// itself.
+fn create(place: &Path) -> io::Result<(fs::File, Option<Partial<'_>>)> {
+    if fs::symlink_metadata(place).is_ok_and(|there| !there.is_file()) {
+        return Ok((fs::File::create(place)?, None));
+    }
+    let mut path = place.as_os_str().to_owned();
+    path.push(format!(".{}.partial", std::process::id()));
+    let partial = Partial { path: path.into(), place };
+    let opened = fs::File::options().write(true).create_new(true).open(&partial.path)?;
+    Ok((opened, Some(partial)))
+}
+
+impl Partial<'_> {
+    fn keep(&self) -> io::Result<()> {
+        fs::File::open(&self.path)?.sync_all()?;
+        fs::rename(&self.path, self.place)
+    }
+}
+
+impl Drop for Partial<'_> {
+    fn drop(&mut self) {
+        // Gone if it was kept.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn an_archive_is_replaced_by_a_whole_one_only() {
+        let folder = tempfile::tempdir().unwrap();
+        let (file, link) = (folder.path().join("saved.tar"), folder.path().join("link"));
+        fs::write(&file, "old").unwrap();
+        let (mut opened, partial) = create(&file).unwrap();
+        opened.write_all(b"ne").unwrap();
+        drop(partial);
+        assert_eq!(fs::read_to_string(&file).unwrap(), "old");
+        let (mut opened, partial) = create(&file).unwrap();
+        opened.write_all(b"new").unwrap();
+        partial.unwrap().keep().unwrap();
+        assert_eq!(fs::read_to_string(&file).unwrap(), "new");
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "nothing is left beside it");
+        // As /dev/stdout is one.
+        std::os::unix::fs::symlink(&file, &link).unwrap();
+        let (mut opened, partial) = create(&link).unwrap();
+        opened.write_all(b"by a link").unwrap();
+        assert!(partial.is_none());
+        assert_eq!(fs::read_to_string(&file).unwrap(), "by a link");
+    }
+}

@@ -1,0 +1,177 @@
+//! `shoal network`: names that only the services on one network see of each other.
+
+use std::collections::HashMap;
+use std::process::ExitCode;
+
+use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse};
+use clap::{Args, Subcommand};
+
+use super::format::InspectArgs;
+use super::objects::{self, ListArgs, ObjectKind};
+use super::output::Output;
+use super::service::labels;
+use crate::client::Client;
+use crate::commands::words::{joined, short_id};
+
+/// The only driver there is.
+pub(super) const DRIVER: &str = "overlay";
+
+/// What to do with networks.
+#[derive(Debug, Subcommand)]
+pub enum NetworkCommand {
+    /// Create a network; services join it with `service create --network`.
+    Create(NetworkCreateArgs),
+    /// List the networks.
+    #[command(visible_alias = "list")]
+    Ls {
+        /// Do not truncate ids.
+        #[arg(long)]
+        no_trunc: bool,
+        #[command(flatten)]
+        args: ListArgs,
+    },
+    /// Show details of networks, as JSON.
+    Inspect {
+        #[command(flatten)]
+        how: InspectArgs,
+        /// Networks, by id or name.
+        #[arg(required = true, value_name = "NETWORK")]
+        networks: Vec<String>,
+    },
+    /// Remove networks that no service uses.
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Networks, by id or name.
+        #[arg(required = true, value_name = "NETWORK")]
+        networks: Vec<String>,
+    },
+}
+
+/// The network to create.
+#[derive(Debug, Args)]
+pub struct NetworkCreateArgs {
+    /// The driver: overlay.
+    #[arg(short, long, default_value = DRIVER)]
+    driver: String,
+    /// Allow containers without a service to be attached.
+    #[arg(long)]
+    attachable: bool,
+    /// Cut the network off from the outside.
+    #[arg(long)]
+    internal: bool,
+    /// Add a label (repeat for several).
+    #[arg(long, value_name = "KEY=VALUE")]
+    label: Vec<String>,
+    /// Set an option of the driver (repeat for several).
+    #[arg(short, long, value_name = "OPTION=VALUE")]
+    opt: Vec<String>,
+    /// Subnet (repeat for several): kept and shown, has no effect.
+    #[arg(long, value_name = "CIDR")]
+    subnet: Vec<String>,
+    /// The name of the network.
+    #[arg(value_name = "NETWORK")]
+    name: String,
+}
+
+pub(super) async fn run(command: NetworkCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    match command {
+        NetworkCommand::Create(args) => {
+            let id = create(&request(args), client, output).await?;
+            output.line(&id)?;
+            Ok(ExitCode::SUCCESS)
+        }
+        NetworkCommand::Ls { no_trunc, args } => list(no_trunc, &args, client, output).await,
+        NetworkCommand::Inspect { how, networks } => {
+            objects::inspect("/networks", &networks, &how, client, output).await
+        }
+        NetworkCommand::Rm { networks } => objects::remove(ObjectKind::Network, &networks, client, output).await,
+    }
+}
+
+fn request(args: NetworkCreateArgs) -> NetworkCreateRequest {
+    NetworkCreateRequest {
+        name: args.name,
+        ipam: ipam(args.subnet),
+        driver: Some(args.driver),
+        attachable: Some(args.attachable),
+        internal: Some(args.internal),
+        labels: Some(labels(&args.label)),
+        options: Some(labels(&args.opt)).filter(|options: &HashMap<_, _>| !options.is_empty()),
+        ..NetworkCreateRequest::default()
+    }
+}
+
+/// Returns subnets as Docker has them.
+pub(super) fn ipam(subnets: Vec<String>) -> Option<Ipam> {
+    let config = |subnet| IpamConfig { subnet: Some(subnet), ..IpamConfig::default() };
+    (!subnets.is_empty()).then(|| Ipam { config: Some(subnets.into_iter().map(config).collect()), ..Ipam::default() })
+}
+
+/// Makes a network and returns its id; what the node warns of is noted.
+pub(super) async fn create(
+    request: &NetworkCreateRequest,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<String> {
+    let made: NetworkCreateResponse = client.post("/networks/create", request).await?;
+    if !made.warning.is_empty() {
+        output.note(&format!("warning: {}", made.warning));
+    }
+    Ok(made.id)
+}
+
+async fn list(no_trunc: bool, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let mut networks: Vec<Network> = client.ask(&args.filter.path(ObjectKind::Network)).await?;
+    networks.sort_by(|one, other| one.name.cmp(&other.name));
+    let id = |network: &Network| {
+        let id = network.id.clone().unwrap_or_default();
+        if no_trunc { id } else { short_id(&id) }
+    };
+    let row = |network: &Network| {
+        let text = |text: &Option<String>| text.clone().unwrap_or_default();
+        let (internal, labels) =
+            (network.internal.unwrap_or_default().to_string(), joined(network.labels.iter().flatten()));
+        [
+            id(network),
+            text(&network.name),
+            text(&network.driver),
+            text(&network.scope),
+            internal,
+            labels,
+            text(&network.created),
+        ]
+    };
+    let columns = [
+        ("NETWORK ID", "ID"),
+        ("NAME", "Name"),
+        ("DRIVER", "Driver"),
+        ("SCOPE", "Scope"),
+        ("", "Internal"),
+        ("", "Labels"),
+        ("", "CreatedAt"),
+    ];
+    args.print(columns, 0, &networks.iter().map(row).collect::<Vec<_>>(), output)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: NetworkCreateArgs,
+    }
+
+    #[test]
+    fn a_network_is_asked_for_as_docker_asks() {
+        let line = ["x", "--attachable", "--label", "a=b", "-d", "overlay", "--opt", "encrypted", "back"];
+        let request = request(Line::parse_from(line).args);
+        assert_eq!((request.name.as_str(), request.driver.as_deref()), ("back", Some("overlay")));
+        assert_eq!((request.attachable, request.internal), (Some(true), Some(false)));
+        assert_eq!(request.labels.unwrap()["a"], "b");
+        assert_eq!(request.options.unwrap()["encrypted"], "");
+    }
+}

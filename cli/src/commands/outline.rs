@@ -1,0 +1,75 @@
+//! `inspect --pretty` of services and nodes: their JSON as an outline for people.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use shoal_node::units::size;
+
+/// Levels that only the API needs: what is in them moves up.
+const FLAT: [&str; 4] = ["Spec", "TaskTemplate", "Description", "Engine"];
+/// Fields that repeat others.
+const LEFT_OUT: [&str; 3] = ["PreviousSpec", "Version", "Runtime"];
+/// Fields in nanoseconds.
+const DURATIONS: [&str; 8] =
+    ["Delay", "Monitor", "Window", "StopGracePeriod", "Interval", "Timeout", "StartPeriod", "StartInterval"];
+
+/// Returns a line for each field that says something, id and name first.
+pub(super) fn outline(object: &Value) -> String {
+    let mut lines = Vec::new();
+    fields(object, 0, &mut lines);
+    lines.sort_by_key(|line| !["ID:", "Name:", "Hostname:"].iter().any(|first| line.starts_with(first)));
+    lines.join("\n")
+}
+
+fn fields(object: &Value, depth: usize, lines: &mut Vec<String>) {
+    for (name, value) in object.as_object().into_iter().flatten() {
+        let heading = format!("{:depth$}{name}:", "");
+        let items = match value {
+            _ if depth == 0 && LEFT_OUT.contains(&name.as_str()) => continue,
+            Value::Object(_) if depth == 0 && FLAT.contains(&name.as_str()) => {
+                fields(value, depth, lines);
+                continue;
+            }
+            Value::Object(mode) if name == "Mode" && mode.contains_key("Global") => vec!["Global".to_owned()],
+            Value::Object(_) => {
+                let mut inner = Vec::new();
+                fields(value, depth + 1, &mut inner);
+                lines.extend((!inner.is_empty()).then_some(heading).into_iter().chain(inner));
+                continue;
+            }
+            Value::Array(items) => items.iter().map(|item| text(name, item)).collect(),
+            _ => vec![text(name, value)],
+        };
+        let headings = std::iter::once(heading.as_str()).chain(std::iter::repeat(""));
+        let said = items.iter().filter(|item| !item.is_empty());
+        lines.extend(headings.zip(said).map(|(heading, item)| format!("{heading:21} {item}")));
+    }
+}
+
+fn text(name: &str, value: &Value) -> String {
+    match (value, value.as_u64()) {
+        (Value::Null, _) => String::new(),
+        (Value::String(text), _) => text.clone(),
+        (Value::Object(fields), _) => {
+            fields.iter().map(|(name, value)| format!("{name}={}", text(name, value))).collect::<Vec<_>>().join(" ")
+        }
+        (_, Some(ns)) if DURATIONS.contains(&name) => format!("{:?}", Duration::from_nanos(ns)),
+        (_, Some(bytes)) if name.ends_with("Bytes") => size(bytes),
+        _ => value.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_outline_has_what_says_something_in_units_for_people() {
+        let task =
+            serde_json::json!({ "ContainerSpec": { "Env": ["A=1", "B=2"], "StopGracePeriod": 10_000_000_000_u64 } });
+        let spec = serde_json::json!({ "Name": "web", "Labels": {}, "Mode": { "Global": {} }, "TaskTemplate": task });
+        let shown = outline(&serde_json::json!({ "ID": "x7", "Version": { "Index": 3 }, "Spec": spec }));
+        let words: Vec<&str> = shown.split_whitespace().collect();
+        assert_eq!(words.join(" "), "ID: x7 Name: web Mode: Global ContainerSpec: Env: A=1 B=2 StopGracePeriod: 10s");
+    }
+}

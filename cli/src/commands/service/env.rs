@@ -1,0 +1,35 @@
+//! Environment variables from files, as `--env-file` names them.
+
+use std::path::Path;
+
+use crate::commands::input;
+use crate::compose::{ENV_FILE_BYTES_MAX, env_file};
+
+/// Returns the variables of a file as `NAME=value`. As in Docker a name alone takes its value from this process, and
+/// is left out if it has none.
+pub(super) fn of_file(path: &Path) -> anyhow::Result<Vec<String>> {
+    let text = input::text(path, ENV_FILE_BYTES_MAX)?;
+    let variables = env_file(&text);
+    let variables = variables.map_err(|line| anyhow::anyhow!("{}: line {line} is not NAME=VALUE", path.display()))?;
+    let entry = |(name, value): (String, Option<String>)| {
+        let value = value.or_else(|| std::env::var(&name).ok())?;
+        Some(format!("{name}={value}"))
+    };
+    Ok(variables.into_iter().filter_map(entry).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_alone_take_their_values_from_here() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("web.env");
+        std::fs::write(&file, "# what it needs\nA=1\nB=\"two words\"\nPATH\nSHOAL_NO_SUCH_VARIABLE\n").unwrap();
+        let path = format!("PATH={}", std::env::var("PATH").unwrap());
+        assert_eq!(of_file(&file).unwrap(), ["A=1", "B=\"two words\"", path.as_str()]);
+        std::fs::write(&file, "A=1\ntwo words\n").unwrap();
+        assert!(of_file(&file).unwrap_err().to_string().contains("line 2 is not NAME=VALUE"));
+    }
+}

@@ -1,0 +1,129 @@
+//! `shoal service update`: changes what was given, and leaves the rest as it is.
+
+use std::process::ExitCode;
+
+use anyhow::Context;
+use bollard::models::ServiceSpec;
+use clap::Args;
+
+use super::flags::SharedArgs;
+use super::mode::{set_concurrent, set_replicas};
+use super::options::{EditArgs, PolicyArgs, labels, split_command};
+use super::rolling::RollingArgs;
+use super::uses::{UseEditArgs, Uses};
+use super::{ImageArgs, WaitArgs, change, converge_all};
+use crate::client::Client;
+use crate::commands::output::Output;
+
+/// What to change in a service.
+#[derive(Debug, Args)]
+pub struct ServiceUpdateArgs {
+    /// Image to run.
+    #[arg(long)]
+    image: Option<String>,
+    /// Arguments, split as by a shell; an empty text removes them.
+    #[arg(long, value_name = "ARGUMENTS", allow_hyphen_values = true)]
+    args: Option<String>,
+    /// Add or change a service label (repeat for several).
+    #[arg(long, value_name = "KEY=VALUE")]
+    label_add: Vec<String>,
+    /// Remove a service label (repeat for several).
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
+    #[command(flatten)]
+    policy: PolicyArgs,
+    /// Number of tasks.
+    #[arg(long)]
+    replicas: Option<u32>,
+    /// Number of tasks of a replicated job that may run at once.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    max_concurrent: Option<u32>,
+    #[command(flatten)]
+    lists: EditArgs,
+    #[command(flatten)]
+    uses: UseEditArgs,
+    #[command(flatten)]
+    shared: SharedArgs,
+    #[command(flatten)]
+    rolling: RollingArgs,
+    /// Replace the tasks even if nothing has changed.
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    found: ImageArgs,
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// The service, by id or name.
+    service: String,
+}
+
+pub(super) async fn run(args: ServiceUpdateArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let uses = args.uses.resolve(client).await?;
+    let service = change(client, output, &args.service, |spec| edit(spec, &args, &uses)).await?;
+    output.line(&args.service)?;
+    let id = service.id.as_deref().unwrap_or(&args.service);
+    converge_all(args.wait, &[id.to_owned()], client, output).await
+}
+
+fn edit(spec: &mut ServiceSpec, args: &ServiceUpdateArgs, uses: &Uses) -> anyhow::Result<()> {
+    let map = spec.labels.get_or_insert_default();
+    map.extend(labels(&args.label_add));
+    map.retain(|key, _| !args.label_rm.contains(key));
+    args.policy.apply(spec);
+    if let Some(replicas) = args.replicas {
+        set_replicas(spec, replicas)?;
+    }
+    if let Some(concurrent) = args.max_concurrent {
+        set_concurrent(spec, concurrent)?;
+    }
+    args.rolling.edit(spec);
+    let task = spec.task_template.get_or_insert_default();
+    if args.force {
+        task.force_update = Some(task.force_update.unwrap_or_default().wrapping_add(1));
+    }
+    let container = task.container_spec.as_mut().context("the service runs no container")?;
+    if let Some(image) = &args.image {
+        container.image = Some(image.clone());
+    }
+    if let Some(text) = &args.args {
+        container.args = Some(split_command(text)?);
+    }
+    args.shared.apply(spec)?;
+    args.lists.apply(spec)?;
+    uses.apply(spec);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use bollard::models::{TaskSpec, TaskSpecContainerSpec};
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        args: ServiceUpdateArgs,
+    }
+
+    #[test]
+    fn only_what_was_given_changes() {
+        let container = TaskSpecContainerSpec {
+            image: Some("web:1".to_owned()),
+            env: Some(vec!["A=1".to_owned(), "B=2".to_owned()]),
+            user: Some("www".to_owned()),
+            ..TaskSpecContainerSpec::default()
+        };
+        let task = TaskSpec { container_spec: Some(container), ..TaskSpec::default() };
+        let mut spec = ServiceSpec { task_template: Some(task), ..ServiceSpec::default() };
+        let line = ["x", "--image", "web:2", "--env-add", "A=3", "--env-rm", "B", "--args", "-p 80", "--force", "web"];
+        edit(&mut spec, &Line::parse_from(line).args, &Uses::default()).unwrap();
+        let task = spec.task_template.unwrap();
+        let container = task.container_spec.unwrap();
+        assert_eq!(container.image.as_deref(), Some("web:2"));
+        assert_eq!(container.env.unwrap(), ["A=3"]);
+        assert_eq!(container.args.unwrap(), ["-p", "80"]);
+        assert_eq!((container.user.as_deref(), task.force_update), (Some("www"), Some(1)));
+    }
+}

@@ -1,0 +1,184 @@
+//! `shoal stats`: what tasks use, asked of the nodes that run them.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use futures::StreamExt;
+use serde_json::Value;
+use shoal_cluster::reports::usage::Usage;
+use shoal_node::units::size;
+
+use super::format::FormatArgs;
+use super::output::Output;
+use crate::client::{Client, ClientError, encoded};
+
+/// Tasks that are asked at once.
+const ASKED_AT_ONCE: usize = 32;
+/// Time between the two samples of which the difference is shown.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The HTTP status if the task's node did not answer, and on a worker if the task is another node's.
+const NO_ANSWER: [u16; 2] = [500, 503];
+
+/// Which tasks to show.
+#[derive(Debug, Args)]
+pub struct StatsArgs {
+    /// Show the tasks of all nodes [default: those of this node].
+    #[arg(short, long)]
+    all: bool,
+    /// Show only the tasks of this service, on all nodes.
+    #[arg(long, value_name = "SERVICE")]
+    service: Option<String>,
+    /// Accepted for compatibility, has no effect: one sample is printed.
+    #[arg(long)]
+    no_stream: bool,
+    #[command(flatten)]
+    format: FormatArgs,
+}
+
+/// One task.
+struct Row {
+    id: String,
+    name: String,
+    node: String,
+}
+
+pub(super) async fn run(args: &StatsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let rows = tasks(args, client).await?;
+    output.progress(&format!("measuring {} tasks for a second…", rows.len()));
+    let told = &client.ask::<BTreeMap<String, Usage>>("/shoal/usage").await?;
+    let first = samples(&rows, client).await;
+    tokio::time::sleep(INTERVAL).await;
+    let both = first.into_iter().zip(samples(&rows, client).await);
+    let shown = rows.into_iter().zip(both).map(|(row, (first, second))| {
+        let cells = match first.and_then(|first| Ok((first, second?))) {
+            Ok((first, second)) => cells(&first, &second),
+            Err(error) if told.contains_key(&row.id) && NO_ANSWER.iter().any(|status| error.is_status(*status)) => {
+                last_told(&told[&row.id])
+            }
+            Err(error) => [error.to_string(), String::new(), String::new(), String::new(), String::new()],
+        };
+        let [cpu, memory, net, block, pids] = cells;
+        [row.name, row.node, cpu, memory, net, block, pids]
+    });
+    let shown: Vec<[String; 7]> = shown.collect();
+    let columns = [
+        ("NAME", "Name"),
+        ("NODE", "Node"),
+        ("CPU %", "CPUPerc"),
+        ("MEM USAGE / LIMIT", "MemUsage"),
+        ("NET I/O", "NetIO"),
+        ("BLOCK I/O", "BlockIO"),
+        ("PIDS", "PIDs"),
+    ];
+    args.format.table(columns, &shown, output)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns what each task has used so far.
+async fn samples(rows: &[Row], client: &Client) -> Vec<Result<Value, ClientError>> {
+    let asked = rows.iter().map(|row| async move {
+        client.ask::<Value>(&format!("/containers/{}/stats?stream=0&one-shot=1", encoded(&row.id))).await
+    });
+    futures::stream::iter(asked).buffered(ASKED_AT_ONCE).collect().await
+}
+
+async fn tasks(args: &StatsArgs, client: &Client) -> anyhow::Result<Vec<Row>> {
+    let mut filters = BTreeMap::from([("desired-state", vec!["running".to_owned()])]);
+    if let Some(service) = &args.service {
+        filters.insert("service", vec![service.clone()]);
+    } else if !args.all {
+        filters.insert("node", vec!["self".to_owned()]);
+    }
+    let filters = encoded(&serde_json::to_string(&filters)?);
+    let tasks: Vec<Value> = client.ask(&format!("/tasks?filters={filters}")).await?;
+    let named = async |path: &str, pointer: &'static str| -> anyhow::Result<BTreeMap<String, String>> {
+        let all: Vec<Value> = client.ask(path).await?;
+        let text = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().to_owned();
+        Ok(all.iter().map(|item| (text(item.get("ID")), text(item.pointer(pointer)))).collect())
+    };
+    let services = named("/services", "/Spec/Name").await?;
+    let nodes = named("/nodes", "/Description/Hostname").await?;
+    let running = tasks.iter().filter(|task| task["Status"]["State"] == "running");
+    let mut rows: Vec<Row> = running
+        .map(|task| {
+            let name_in = |names: &BTreeMap<String, String>, key: &str| {
+                let id = task[key].as_str().unwrap_or_default();
+                names.get(id).cloned().unwrap_or_else(|| id.to_owned())
+            };
+            let node = name_in(&nodes, "NodeID");
+            let slot = task["Slot"].as_u64().map_or_else(|| node.clone(), |slot| slot.to_string());
+            let name = format!("{}.{slot}", name_in(&services, "ServiceID"));
+            Row { id: task["ID"].as_str().unwrap_or_default().to_owned(), name, node }
+        })
+        .collect();
+    rows.sort_by(|one, two| (&one.name, &one.node).cmp(&(&two.name, &two.node)));
+    Ok(rows)
+}
+
+/// Returns what a task's node told all others last, marked as such.
+fn last_told(usage: &Usage) -> [String; 5] {
+    let cpu = format!("~{}.{}%", usage.millicpus / 10, usage.millicpus % 10);
+    [cpu, format!("~{}", size(u64::from(usage.memory_mib) << 20)), String::new(), String::new(), String::new()]
+}
+
+/// Returns processor, memory, network, block devices and processes, as Docker's client computes and writes them.
+fn cells(before: &Value, sample: &Value) -> [String; 5] {
+    let number = |pointer: &str| sample.pointer(pointer).and_then(Value::as_u64).unwrap_or_default();
+    let grown = |name: &str| {
+        let pointer = format!("/cpu_stats/{name}");
+        number(&pointer).saturating_sub(before.pointer(&pointer).and_then(Value::as_u64).unwrap_or_default())
+    };
+    let machine = grown("system_cpu_usage").max(1);
+    let hundredths = u128::from(grown("cpu_usage/total_usage")) * u128::from(number("/cpu_stats/online_cpus")) * 10_000
+        / u128::from(machine);
+    let used = number("/memory_stats/usage").saturating_sub(number("/memory_stats/stats/inactive_file"));
+    let networks = sample["networks"].as_object().into_iter().flatten();
+    let (received, sent) = networks.fold((0, 0), |(received, sent), (_, network)| {
+        let bytes = |name: &str| network[name].as_u64().unwrap_or_default();
+        (received + bytes("rx_bytes"), sent + bytes("tx_bytes"))
+    });
+    let blocks = |op: &str| -> u64 {
+        let all = sample["blkio_stats"]["io_service_bytes_recursive"].as_array().into_iter().flatten();
+        all.filter(|block| block["op"] == op).filter_map(|block| block["value"].as_u64()).sum()
+    };
+    [
+        format!("{}.{:02}%", hundredths / 100, hundredths % 100),
+        format!("{} / {}", size(used), size(number("/memory_stats/limit"))),
+        format!("{} / {}", size(received), size(sent)),
+        format!("{} / {}", size(blocks("read")), size(blocks("write"))),
+        number("/pids_stats/current").to_string(),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn what_was_told_last_is_marked() {
+        let cells = last_told(&Usage { millicpus: 1_255, memory_mib: 100 });
+        assert_eq!(cells[..2], ["~125.5%", "~105MB"]);
+    }
+
+    #[test]
+    fn shares_are_of_one_processor_as_dockers() {
+        let sample = json!({
+            "cpu_stats": { "cpu_usage": { "total_usage": 600 }, "system_cpu_usage": 4_000, "online_cpus": 2 },
+            "memory_stats": { "usage": 5_000_000, "stats": { "inactive_file": 1_000_000 }, "limit": 64_000_000 },
+            "networks": { "eth0": { "rx_bytes": 1_000, "tx_bytes": 2_000 } },
+            "blkio_stats": { "io_service_bytes_recursive": [
+                { "major": 8, "minor": 0, "op": "read", "value": 3_000 },
+                { "major": 8, "minor": 16, "op": "read", "value": 1_000 },
+                { "major": 8, "minor": 0, "op": "write", "value": 7_000 },
+            ] },
+            "pids_stats": { "current": 3 },
+        });
+        let before = json!({ "cpu_stats": { "cpu_usage": { "total_usage": 100 }, "system_cpu_usage": 2_000 } });
+        assert_eq!(cells(&before, &sample), ["50.00%", "4MB / 64MB", "1kB / 2kB", "4kB / 7kB", "3"]);
+        assert_eq!(cells(&json!({}), &json!({}))[0], "0.00%");
+    }
+}

@@ -1,0 +1,60 @@
+//! Ids, errors and times as tables show them.
+
+use std::time::Duration;
+
+use shoal_node::timestamp::{now_ms, parse_rfc3339};
+use shoal_node::units::duration;
+
+/// Characters of an id that are shown where a table has no room for all.
+const ID_CHARS: usize = 12;
+/// Longest error in a table, in characters, as in Docker's.
+const ERROR_CHARS_MAX: usize = 30;
+
+/// Returns the beginning of an id.
+pub(super) fn short_id(id: &str) -> String {
+    id.strip_prefix("sha256:").unwrap_or(id).chars().take(ID_CHARS).collect()
+}
+
+/// Returns an error as a table shows it: quoted, and cut.
+pub(super) fn short_error(error: &str) -> String {
+    match error.chars().count() {
+        0 => String::new(),
+        count if count > ERROR_CHARS_MAX => {
+            format!("\"{}…\"", error.chars().take(ERROR_CHARS_MAX - 1).collect::<String>())
+        }
+        _ => format!("\"{error}\""),
+    }
+}
+
+/// Returns labels as one text, in order.
+pub(super) fn joined<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> String {
+    let mut pairs: Vec<String> = labels.into_iter().map(|(key, value)| format!("{key}={value}")).collect();
+    pairs.sort_unstable();
+    pairs.join(",")
+}
+
+/// Returns a word with a capital, as in `Running`.
+pub(super) fn capitalised(word: &str) -> String {
+    let mut characters = word.chars();
+    characters.next().map_or_else(String::new, |first| first.to_uppercase().chain(characters).collect())
+}
+
+/// Returns how long ago a time was, as in `5 seconds ago`; empty if there is no such time.
+pub(super) fn ago(rfc3339: Option<&str>) -> String {
+    let then_ms = rfc3339.and_then(parse_rfc3339);
+    then_ms.map_or_else(String::new, |then_ms| {
+        format!("{} ago", duration(Duration::from_millis(now_ms().saturating_sub(then_ms))).to_lowercase())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn errors_are_quoted_and_cut() {
+        assert_eq!(short_error(""), "");
+        assert_eq!(short_error("task: non-zero exit (1)"), "\"task: non-zero exit (1)\"");
+        assert_eq!(short_error(&"é".repeat(31)), format!("\"{}…\"", "é".repeat(29)));
+    }
+}
