@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::handover::Decision;
-use super::restart::Restart;
+use super::restart::{Restart, STABLE};
 use super::rolling::{Goals, wake};
 use super::room::is_crowded;
 use super::task::{Task, Trial};
@@ -331,7 +331,8 @@ impl Agent {
                 || planes.intent.is_frozen(&slot.0);
             tasks.sort_unstable();
             let surplus = if wanted { tasks.len().saturating_sub(TASK_HISTORY_PER_SLOT) } else { tasks.len() };
-            for (_, id) in &tasks[..surplus] {
+            let spared = usize::from(wanted && surplus > 0 && self.first_must_hold(&tasks));
+            for (_, id) in &tasks[spared..][..surplus] {
                 self.forget_task(*id);
             }
         }
@@ -343,6 +344,14 @@ impl Agent {
             task.report.held = false;
             self.actions.push_back(AgentAction::Report(task.report.clone()));
         }
+    }
+
+    /// Returns `true` if the first of a slot's ended tasks pins it, and the others end in such quick turns that
+    /// another node might hear of none of them before it is forgotten.
+    fn first_must_hold(&self, history: &[(u64, TaskId)]) -> bool {
+        let [first, second, .., last] = history else { return false };
+        let [first, second, last] = [first, second, last].map(|(_, id)| &self.tasks[id].report);
+        first.held && u128::from(last.since_ms.saturating_sub(second.since_ms)) < STABLE.as_millis()
     }
 
     /// Forgets the oldest final task. Returns `true` if there was one.

@@ -164,3 +164,21 @@ fn a_slot_that_stays_is_held_between_two_tasks_until_it_is_given_away() {
     world.settle();
     assert_eq!(held(&world), [(TaskState::Failed, false), (TaskState::Shutdown, false)]);
 }
+
+/// Found by a simulation: the oldest task counts, and that of each node was soon younger than what it knew of another.
+#[test]
+fn a_slot_that_stays_is_held_by_the_same_task_while_others_fail_in_quick_turns() {
+    let mut web = with_policy(service(1, "web", 1, 1), RestartCondition::Any, None);
+    web.spec.labels.insert("shoal.rebalance".into(), "off".into());
+    web.spec.task.restart.delay_ms = 0;
+    let mut world = World::new(&[web]).recovered(Vec::new());
+    let first = world.the_running();
+    for (each, is_kept) in [(Duration::from_millis(100), true), (Duration::from_secs(20), false)] {
+        for _ in 0..3 * TASK_HISTORY_PER_SLOT {
+            world.end(world.the_running(), 1);
+            world.pass(each);
+        }
+        assert_eq!(world.in_state(TaskState::Failed).len(), TASK_HISTORY_PER_SLOT);
+        assert_eq!(world.own().iter().any(|task| task.id == first && task.pins_slot()), is_kept, "{each:?}");
+    }
+}
