@@ -354,10 +354,14 @@ impl Agent {
         first.held && u128::from(last.since_ms.saturating_sub(second.since_ms)) < STABLE.as_millis()
     }
 
-    /// Forgets the oldest final task. Returns `true` if there was one.
+    /// Forgets the oldest final task; the first that pins a slot only if there is no other. Returns `true` if there
+    /// was one.
     fn forget_oldest(&mut self) -> bool {
-        let finals = self.tasks.values().filter(|task| task.report.state.is_final());
-        let oldest = finals.min_by_key(|task| task.number).map(|task| task.report.id);
+        let mut finals: Vec<&Task> = self.tasks.values().filter(|task| task.report.state.is_final()).collect();
+        finals.sort_unstable_by_key(|task| task.number);
+        let mut pinned = BTreeSet::new();
+        let spare = finals.iter().find(|task| !(task.report.held && pinned.insert(task.slot())));
+        let oldest = spare.or(finals.first()).map(|task| task.report.id);
         oldest.inspect(|id| self.forget_task(*id)).is_some()
     }
 

@@ -182,3 +182,23 @@ fn a_slot_that_stays_is_held_by_the_same_task_while_others_fail_in_quick_turns()
         assert_eq!(world.own().iter().any(|task| task.id == first && task.pins_slot()), is_kept, "{each:?}");
     }
 }
+
+#[test]
+fn a_slot_that_stays_is_still_held_when_its_node_has_to_make_room_for_tasks() {
+    let mut db = with_policy(service(1, "db", 1, 1), RestartCondition::Any, None);
+    db.spec.labels.insert("shoal.rebalance".into(), "off".into());
+    let mut world = World::new(&[db]).recovered(Vec::new());
+    let first = world.the_running();
+    world.end(first, 1);
+    let slots = crate::limits::TASKS_PER_NODE_MAX as u32;
+    world.intent.write_service(2, &with_policy(service(2, "batch", slots, 1), RestartCondition::None, None));
+    world.settle();
+    while world.removed.is_empty() {
+        assert!(!world.containers.is_empty());
+        for id in core::mem::take(&mut world.containers).into_keys() {
+            world.agent.handle(world.now, TaskEvent::Ended { id, exit_code: Some(0), error: String::new() });
+        }
+        world.settle();
+    }
+    assert!(world.own().iter().any(|task| task.id == first && task.pins_slot()));
+}
