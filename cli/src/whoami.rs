@@ -204,9 +204,10 @@ fn read_head(mut stream: &TcpStream) -> io::Result<Option<String>> {
             return Err(io::ErrorKind::TimedOut.into());
         }
         stream.set_read_timeout(Some(left))?;
-        match stream.read(&mut chunk)? {
-            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            count => head.extend_from_slice(&chunk[..count]),
+        match stream.read(&mut chunk) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            count => head.extend_from_slice(&chunk[..count?]),
         }
         if head.len() > HEAD_BYTES_MAX {
             return Ok(None);

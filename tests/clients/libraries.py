@@ -16,7 +16,8 @@ def docker_py():
     (web,) = client.containers.list(filters={"name": "^web"})
     assert web.image.tags == ["web:1"]
     for number in range(200):
-        assert web.exec_run(["sh", "-c", f"printf {number}"]) == (0, b"%d" % number)
+        result = web.exec_run(["sh", "-c", f"printf {number}"])
+        assert result == (0, b"%d" % number), (number, result)
     both = ["sh", "-c", "echo out; echo err >&2; exit 3"]
     assert web.exec_run(both, demux=True) == (3, (b"out\n", b"err\n"))
     assert web.exec_run(both, stdout=False) == (3, b"err\n")

@@ -39,7 +39,12 @@ fn ask(name: &str) -> io::Result<Resolved> {
     let begun = Instant::now();
     socket.send(&question.to_vec().map_err(io::Error::other)?)?;
     let mut buffer = [0; 4096];
-    let length = socket.recv(&mut buffer)?;
+    let length = loop {
+        match socket.recv(&mut buffer) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted && begun.elapsed() < PATIENCE => {}
+            received => break received?,
+        }
+    };
     let took = begun.elapsed();
     let answer = Message::from_vec(&buffer[..length]).map_err(io::Error::other)?;
     let address = |data: &RData| if let RData::A(address) = data { Some(address.0) } else { None };

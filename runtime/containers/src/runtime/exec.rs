@@ -9,7 +9,7 @@ use std::os::unix::net::UnixStream as StdUnixStream;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::unix::pipe;
@@ -305,8 +305,16 @@ pub(super) fn read_reply(stream: &StdUnixStream) -> io::Result<(Reply, Option<Ow
 fn read_line(stream: &StdUnixStream) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
     let (mut text, mut descriptor) = (Vec::new(), None);
     let mut byte = [0];
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
     while text.last() != Some(&b'\n') {
-        let (length, mut descriptors) = console::receive(stream, &mut byte)?;
+        let (length, mut descriptors) = match console::receive(stream, &mut byte) {
+            // The kernel does not resume a read that has a timeout after a signal, such as that of a child's end.
+            Err(error) if error.kind() == io::ErrorKind::Interrupted && Instant::now() < deadline => continue,
+            Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock) => {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "its shim does not answer"));
+            }
+            received => received?,
+        };
         if length == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use shoal_containers::log::LogQuery;
 use shoal_containers::{
     ContainerProcess, ContainerSpec, Exec, ExecSpec, Limits, LogLimits, Runtime, StartError, WindowSize,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::Case;
 use super::lab::{Lab, processes_with, until_output, within};
@@ -17,6 +20,7 @@ pub(crate) const CASES: &[Case] = &[
     ("a_further_command_gets_a_terminal", a_further_command_gets_a_terminal),
     ("a_further_command_ends_with_its_container", a_further_command_ends_with_its_container),
     ("many_commands_leave_nothing_behind", many_commands_leave_nothing_behind),
+    ("signals_to_the_daemon_break_no_command", signals_to_the_daemon_break_no_command),
     ("usage_and_processes_are_told", usage_and_processes_are_told),
     ("a_log_is_followed_to_the_end", a_log_is_followed_to_the_end),
 ];
@@ -140,6 +144,32 @@ fn many_commands_leave_nothing_behind(lab: &Lab) {
         execs.join_all().await;
         assert_eq!(files(), before);
         runtime.remove("host").await.unwrap();
+    });
+}
+
+/// A daemon gets SIGCHLD whenever another task ends, in whichever thread.
+fn signals_to_the_daemon_break_no_command(lab: &Lab) {
+    lab.block_on(async {
+        let _handled = signal(SignalKind::child()).unwrap();
+        let signals = tokio::spawn(async {
+            loop {
+                for thread in std::fs::read_dir("/proc/self/task").unwrap().flatten() {
+                    // Given the number of a thread, the kernel prefers that one. It may have ended.
+                    let _ = kill(Pid::from_raw(thread.file_name().to_str().unwrap().parse().unwrap()), Signal::SIGCHLD);
+                }
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        });
+        let runtime = lab.open().await;
+        waiting(lab, &runtime, "host").await;
+        for number in 0..10 {
+            let exec = runtime.exec("host", &shell(&format!("printf {number}")), None).await.unwrap();
+            assert_eq!(outcome(exec).await, (0, number.to_string(), String::new()));
+            runtime.tap("host", false).await.unwrap();
+        }
+        runtime.remove("host").await.unwrap();
+        signals.abort();
+        assert!(signals.await.unwrap_err().is_cancelled());
     });
 }
 
