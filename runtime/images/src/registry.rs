@@ -20,7 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{sync::Semaphore, task::JoinSet, time::timeout};
+use tokio::{sync::Semaphore, task::JoinSet, time::timeout_at};
 
 pub use credentials::{CredentialsError, Login, logins_file};
 pub use error::RegistryError;
@@ -107,8 +107,7 @@ impl Registries {
     /// As [`Registries::pull`].
     pub async fn resolve(&self, reference: &Reference, login: Option<&Login>) -> Result<Resolved, RegistryError> {
         let resolve = |session: Arc<Session>| async move { session.resolve(&tag_or_digest(reference)).await };
-        let resolved = timeout(RESOLVE_TIME_MAX, self.ask(reference, login, resolve)).await;
-        resolved.unwrap_or_else(|_| Err(RegistryError::slow(reference, RESOLVE_TIME_MAX)))
+        self.ask(reference, login, RESOLVE_TIME_MAX, resolve).await
     }
 
     /// Fetches the blobs of an image that are not here, and registers it under the reference.
@@ -124,8 +123,7 @@ impl Registries {
         progress: &Arc<Progress>,
     ) -> Result<Pulled, RegistryError> {
         let pull = |session| pull_from(session, store, reference, progress);
-        let pulled = timeout(PULL_TIME_MAX, self.ask(reference, login, pull)).await;
-        pulled.unwrap_or_else(|_| Err(RegistryError::slow(reference, PULL_TIME_MAX)))
+        self.ask(reference, login, PULL_TIME_MAX, pull).await
     }
 
     /// Asks mirrors and the registry for an image, one after the other, until one of them has it.
@@ -136,8 +134,10 @@ impl Registries {
         &self,
         reference: &Reference,
         login: Option<&Login>,
+        time_max: Duration,
         request: impl Fn(Arc<Session>) -> F,
     ) -> Result<T, RegistryError> {
+        let deadline = tokio::time::Instant::now() + time_max;
         let mut failures = Failures::default();
         let (last, first): (Vec<_>, Vec<_>) =
             Endpoint::of(reference, &self.config).into_iter().partition(|endpoint| self.is_silent(endpoint));
@@ -145,12 +145,18 @@ impl Registries {
         let mut next: Vec<_> = first.into_iter().map(|endpoint| (endpoint, false)).collect();
         while !next.is_empty() {
             for (endpoint, is_last) in next {
-                let session = self.session(&endpoint, reference, login).await?;
-                let session = match endpoint.is_origin || is_last {
-                    true => session,
-                    false => session.with_answer_time_max(MIRROR_ANSWER_TIME_MAX),
+                let asked = async {
+                    let session = self.session(&endpoint, reference, login).await?;
+                    let session = match endpoint.is_origin || is_last {
+                        true => session,
+                        false => session.with_answer_time_max(MIRROR_ANSWER_TIME_MAX),
+                    };
+                    request(Arc::new(session)).await
                 };
-                match request(Arc::new(session)).await {
+                let Ok(answer) = timeout_at(deadline, asked).await else {
+                    return Err(failures.into_slow(reference, &endpoint, time_max));
+                };
+                match answer {
                     Err(error) if error.may_be_elsewhere() => {
                         if matches!(error, RegistryError::Unreachable { .. }) && !endpoint.is_origin && !is_last {
                             self.silent_mirrors().insert(endpoint.base(), Instant::now());
@@ -216,6 +222,13 @@ impl Failures {
             // A registry may be asked with TLS and without. That one of them fails says less than any answer.
             self.origin = Some(error);
         }
+    }
+
+    /// Returns the error for a time that ran out while `endpoint` was asked, with what was said before.
+    fn into_slow(self, reference: &Reference, endpoint: &Endpoint, time: Duration) -> RegistryError {
+        let mirrors = self.mirrors.values().map(|error| format!("; mirror: {error}"));
+        let before = self.origin.iter().map(|error| format!("; {error}")).chain(mirrors).collect();
+        RegistryError::Slow { what: reference.to_string(), host: endpoint.host.clone(), time, before }
     }
 
     /// Returns the error of the registry itself. If that could not be reached, the message has those of the mirrors
@@ -336,5 +349,26 @@ mod tests {
         };
         assert_eq!(error(unreachable()), "cannot reach registry hub: no route; mirror: registry mirror has no web");
         assert_eq!(error(missing("hub")), "registry hub has no web");
+    }
+
+    /// No request is sent: the mirror fails, Docker Hub fails, and the mirror's second try never ends.
+    #[tokio::test]
+    async fn time_that_runs_out_at_a_mirror_does_not_hide_what_the_registry_said() {
+        let mirrors = vec!["http://mirror:5000".to_owned()];
+        let registries = Registries::new(RegistryConfig { mirrors, ..RegistryConfig::default() }).unwrap();
+        let causes = Mutex::new(vec!["no route", "silence"]);
+        let request = |session: Arc<Session>| {
+            let cause = causes.lock().unwrap().pop();
+            async move {
+                let Some(cause) = cause else { return std::future::pending().await };
+                Err::<(), _>(RegistryError::Unreachable { host: session.host().to_owned(), cause: cause.to_owned() })
+            }
+        };
+        let error = registries.ask(&"web:1".parse().unwrap(), None, Duration::ZERO, request).await.unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "web:1 did not arrive from mirror:5000 within 0 s; cannot reach registry registry-1.docker.io: no route; \
+             mirror: cannot reach registry mirror:5000: silence"
+        );
     }
 }

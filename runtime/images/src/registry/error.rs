@@ -6,7 +6,6 @@ use super::credentials::CredentialsError;
 use crate::{
     digest::Digest,
     document::DocumentError,
-    reference::Reference,
     store::{BlobError, StoreError},
 };
 
@@ -108,12 +107,16 @@ pub enum RegistryError {
     #[error("cannot write the image to disk")]
     Io(#[source] io::Error),
     /// It took longer than it may.
-    #[error("{what} did not arrive within {} s", time.as_secs())]
+    #[error("{what} did not arrive from {host} within {} s{before}", time.as_secs())]
     Slow {
         /// The image.
         what: String,
+        /// Who was asked last.
+        host: String,
         /// The bound.
         time: Duration,
+        /// What others said before, each after a semicolon.
+        before: String,
     },
 }
 
@@ -166,10 +169,6 @@ impl RegistryError {
     /// Returns the error for a name that is no host.
     pub(super) fn no_such(registry: &str) -> Self {
         Self::Unreachable { host: registry.chars().take(255).collect(), cause: "it is not a host name".to_owned() }
-    }
-
-    pub(super) fn slow(reference: &Reference, time: Duration) -> Self {
-        Self::Slow { what: reference.to_string(), time }
     }
 
     /// A part of the work panicked or was ended.
