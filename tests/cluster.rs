@@ -92,6 +92,7 @@ const IN_LAB: &[(&str, InLab)] = named_by_function![
     options::a_volume_keeps_its_data_and_its_tasks_wait_for_its_node,
     options::a_volume_on_a_dead_node_is_given_up_by_force,
     options::dockers_client_manages_the_volumes_of_the_node_it_asks,
+    images::no_task_fails_while_its_image_is_fetched_with_the_login_of_a_command,
     images::the_heir_of_a_slot_fetches_nothing_when_it_is_needed,
     jobs::a_job_runs_each_of_its_tasks_once,
     jobs::dockers_client_runs_jobs_and_waits_for_them,

@@ -26,8 +26,8 @@ fn start() -> Result<Option<(Lone, Registry)>> {
         return skip("docker-registry and skopeo are not installed").map(|()| None);
     }
     let node = Lone::start()?;
-    let registry = Registry::start(&node)?;
-    registry.push(&node, &archive(&node.path("archives"), "1")?, "app:1")?;
+    let registry = Registry::start(&node.namespace, node.path("registry"))?;
+    registry.push(&archive(&node.path("archives"), "1")?, "app:1")?;
     Ok(Some((node, registry)))
 }
 
@@ -95,6 +95,26 @@ pub(crate) fn a_login_counts_that_only_the_user_of_the_command_has() -> Result<(
     Ok(())
 }
 
+/// Only node1 reaches the registry, and no node has a login: a task that asks it fails, and pauses the update.
+pub(crate) fn no_task_fails_while_its_image_is_fetched_with_the_login_of_a_command(lab: &mut Lab) -> Result<()> {
+    if !Registry::is_installed() {
+        return skip("docker-registry and skopeo are not installed");
+    }
+    let node = &lab.nodes[0];
+    let registry = Registry::start(&node.namespace, node.directory.with_file_name("registry"))?;
+    let create = "create --timeout 60s --name private --replicas 3 --replicas-max-per-node 1";
+    for (version, change) in [("1", create), ("2", "update private --timeout 60s --update-parallelism 0 --image")] {
+        registry.push(&archive(&registry.directory, version)?, &format!("private:{version}"))?;
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_shoal"));
+        command.env("DOCKER_CONFIG", &registry.directory).arg("--socket").arg(node.socket()).arg("service");
+        let output = command.args(format!("{change} {HOST}/private:{version}").split(' ')).output()?;
+        let tasks = text(&node.command("service ps --no-trunc private")?);
+        ensure!(output.status.success() && !tasks.contains("registry"), "{}{tasks}", text(&output));
+        lab.settle("private", 3)?;
+    }
+    lab.ok("service rm private").map(drop)
+}
+
 pub(crate) fn dockers_client_pulls_tags_saves_loads_and_removes_images() -> Result<()> {
     if !has_docker() {
         return skip("the docker client is not installed");
@@ -129,7 +149,7 @@ pub(crate) fn a_service_keeps_its_image_when_its_tag_moves_and_its_registry_stop
     node.ok(&format!("service create --detach --name web {app}"))?;
     let first = node.settle(1)?;
 
-    registry.push(&node, &archive(&node.path("archives"), "2")?, "app:1")?;
+    registry.push(&archive(&node.path("archives"), "2")?, "app:1")?;
     node.ok("service scale --detach web=2")?;
     let two = node.settle(2)?;
     // Who names the image now gets what was pushed.

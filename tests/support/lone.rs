@@ -15,7 +15,7 @@ use super::{PROGRAM, http, inside, signal, text, traces, until};
 /// The node. Dropped, it is killed with all that it runs.
 pub(crate) struct Lone {
     directory: tempfile::TempDir,
-    namespace: String,
+    pub(crate) namespace: String,
     id: String,
     daemon: Option<Child>,
     /// The words that run the program, for the next start.

@@ -1,14 +1,13 @@
-//! The registry of the package `docker-registry` on the loopback of a lone node, filled by `skopeo`.
+//! The registry of the package `docker-registry` on the loopback of a node, filled by `skopeo`.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
 
-use super::lone::Lone;
-use super::until;
+use super::{inside, until};
 
 /// Where it listens.
 pub(crate) const HOST: &str = "127.0.0.1:5000";
@@ -16,7 +15,12 @@ pub(crate) const HOST: &str = "127.0.0.1:5000";
 const USERS: &str = "anna:$2y$05$u9A.GGjzSldhHLNRZjAEEeJO4ZmfD6h40huU1jReOirK0vCE3pLxW\n";
 
 /// The registry. Dropped, it ends.
-pub(crate) struct Registry(Child);
+pub(crate) struct Registry {
+    process: Child,
+    namespace: String,
+    /// Its files. As `DOCKER_CONFIG`, that of a user who has logged in.
+    pub(crate) directory: PathBuf,
+}
 
 impl Registry {
     /// Returns `true` if its programs are installed.
@@ -25,44 +29,46 @@ impl Registry {
     }
 
     /// Starts it, with what it held before.
-    pub(crate) fn start(node: &Lone) -> Result<Self> {
-        let (users, configuration) = (node.path("users"), node.path("registry.yml"));
+    pub(crate) fn start(namespace: &str, directory: PathBuf) -> Result<Self> {
+        fs::create_dir_all(&directory)?;
+        let (users, configuration) = (directory.join("users"), directory.join("registry.yml"));
         fs::write(&users, USERS)?;
         let document = json!({
             "version": 0.1, "log": { "level": "error" },
-            "storage": { "filesystem": { "rootdirectory": node.path("registry") } },
+            "storage": { "filesystem": { "rootdirectory": directory.join("data") } },
             "http": { "addr": HOST }, "auth": { "htpasswd": { "realm": "here", "path": users } },
         });
         // JSON is YAML.
         fs::write(&configuration, document.to_string())?;
-        let log = fs::File::options().create(true).append(true).open(node.path("registry.log"))?;
+        let log = fs::File::options().create(true).append(true).open(directory.join("log"))?;
         let mut command = Command::new("docker-registry");
         command.arg("serve").arg(configuration).stdout(log.try_clone()?).stderr(log);
-        let registry = Self(node.spawn(command)?);
+        let process = inside(namespace, move || command.spawn())??;
+        let registry = Self { process, namespace: namespace.to_owned(), directory };
         until("the registry answers", || {
             let mut command = Command::new("skopeo");
             command.args(["login", "--tls-verify=false", "--username=anna", "--password=geheim", "--authfile"]);
-            command.arg(node.path("skopeo.json")).arg(HOST).stdout(Stdio::null()).stderr(Stdio::null());
-            ensure!(node.spawn(command)?.wait()?.success(), "not yet");
+            command.arg(registry.directory.join("config.json")).arg(HOST).stdout(Stdio::null()).stderr(Stdio::null());
+            ensure!(inside(namespace, move || command.status())??.success(), "not yet");
             Ok(())
         })?;
         Ok(registry)
     }
 
     /// Puts an image there, under a name that it may take from another.
-    pub(crate) fn push(&self, node: &Lone, archive: &Path, name: &str) -> Result<()> {
+    pub(crate) fn push(&self, archive: &Path, name: &str) -> Result<()> {
         let mut command = Command::new("skopeo");
         command.args(["--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false", "--authfile"]);
-        command.arg(node.path("skopeo.json")).arg(format!("docker-archive:{}", archive.display()));
+        command.arg(self.directory.join("config.json")).arg(format!("docker-archive:{}", archive.display()));
         command.arg(format!("docker://{HOST}/{name}"));
-        ensure!(node.spawn(command)?.wait()?.success(), "cannot push {name}");
+        ensure!(inside(&self.namespace, move || command.status())??.success(), "cannot push {name}");
         Ok(())
     }
 }
 
 impl Drop for Registry {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.process.kill();
+        let _ = self.process.wait();
     }
 }

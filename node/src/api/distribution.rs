@@ -1,6 +1,7 @@
 //! Which image a name means: at its registry, or else at the nodes, so that none must be up.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
@@ -9,6 +10,8 @@ use bollard::models::{DistributionInspect, OciDescriptor};
 use shoal_cluster::intent::service::ImageRef;
 use shoal_images::registry::Login;
 use shoal_images::{Digest, Reference};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use super::error::{ApiError, shown};
 use super::images::login;
@@ -17,6 +20,8 @@ use super::{Found, NodeHandle, PullError};
 use crate::spawn::spawn;
 
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
+/// How long a command waits for the pull with its login to begin.
+const BEGIN_MAX: Duration = Duration::from_secs(15);
 
 /// `GET /distribution/{name}/json`: Docker's client asks so to pin an image before it creates a service.
 pub(super) async fn inspect(
@@ -58,16 +63,23 @@ pub(super) async fn pin(
     let reference: Reference = text.parse().map_err(|error| invalid(&text, &error))?;
     let (digest, warning) = find(node, &text, reference.clone(), login.clone()).await?;
     if login.is_some() && !is_known(node, digest) {
-        // The operator's login is good for this request only: this node fetches with it, the others from this node.
-        let (sources, changed) = (Arc::clone(&node.sources), Arc::clone(&node.images_changed));
-        spawn(async move {
-            match sources.pull(reference, login, Arc::new(|_| {})).await {
-                Ok(_) => changed.notify_one(),
-                Err(error) => tracing::warn!(%error, "cannot fetch the image of a service with its operator's login"),
-            }
-        });
+        begin_pull(node, reference, login).await;
     }
     Ok((ImageRef { digest: Some(digest.to_string()), ..image }, warning))
+}
+
+/// The operator's login is good for this request only: this node fetches with it, the others from this node. Returns
+/// once it has the manifest and is at the layers. A task that began before would ask the registry without, and fail.
+async fn begin_pull(node: &NodeHandle, reference: Reference, login: Option<Login>) {
+    let (sources, changed) = (Arc::clone(&node.sources), Arc::clone(&node.images_changed));
+    let (progress, mut begun) = mpsc::channel(1);
+    spawn(async move {
+        match sources.pull(reference, login, Arc::new(move |_| _ = progress.try_send(()))).await {
+            Ok(_) => changed.notify_one(),
+            Err(error) => tracing::warn!(%error, "cannot fetch the image of a service with its operator's login"),
+        }
+    });
+    let _ = timeout(BEGIN_MAX, begun.recv()).await;
 }
 
 /// Finds the manifest or index that a name means.

@@ -64,6 +64,8 @@ struct Fetch<'a> {
     /// Who sent bytes of the present try.
     senders: Vec<NodeId>,
     reason: String,
+    /// Whether the document that names this blob came from a peer that still fetches, and so is about to have it.
+    is_expected: bool,
 }
 
 impl Images {
@@ -74,6 +76,7 @@ impl Images {
         progress: &Arc<Progress>,
     ) -> Result<(), String> {
         let _held = ImageHold::new(&self.store, image);
+        let mut is_expected = false;
         loop {
             let store = Arc::clone(&self.store);
             let missing = spawn_blocking(move || store.missing(&image)).await;
@@ -89,23 +92,30 @@ impl Images {
                 fetches.spawn(async move {
                     // Never closed.
                     let _slot = slots.acquire().await;
-                    images.fetch_blob(image, wanted, &progress).await
+                    images.fetch_blob(image, wanted, is_expected, &progress).await
                 });
             }
             while let Some(fetched) = fetches.join_next().await {
                 fetched.map_err(|error| error.to_string())??;
             }
+            is_expected = !self.is_held(&image);
         }
     }
 
-    async fn fetch_blob(&self, image: Digest, wanted: Descriptor, progress: &Arc<Progress>) -> Result<(), String> {
+    async fn fetch_blob(
+        &self,
+        image: Digest,
+        wanted: Descriptor,
+        is_expected: bool,
+        progress: &Arc<Progress>,
+    ) -> Result<(), String> {
         let (writer, senders) = match self.partial_blobs.take(&wanted.digest) {
             Some(PartialBlob { writer, senders }) => (Some(writer), senders),
             None => (None, Vec::new()),
         };
         let reason = "no node that is up has it".to_owned();
         let (last, bad) = (Instant::now(), Vec::new());
-        Fetch { images: self, image, wanted, progress, writer, last, bad, senders, reason }.run().await?;
+        Fetch { images: self, image, wanted, progress, writer, last, bad, senders, reason, is_expected }.run().await?;
         progress(Step::Complete(wanted.digest));
         Ok(())
     }
@@ -120,7 +130,7 @@ impl Fetch<'_> {
             };
             let waited = self.last.elapsed();
             let line_wait = if source_order.holders.is_empty() { REGISTRY_WAIT } else { LINE_WAIT };
-            let is_alone = source_order.holders.is_empty() && source_order.ahead.is_empty();
+            let is_alone = !self.is_expected && source_order.holders.is_empty() && source_order.ahead.is_empty();
             if self.try_all(&source_order, waited >= line_wait || source_order.ahead.is_empty()).await? {
                 return Ok(());
             }

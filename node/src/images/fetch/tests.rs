@@ -33,11 +33,16 @@ struct Lab {
 
 impl Lab {
     async fn start() -> Self {
+        Self::with(|_| None).await
+    }
+
+    /// What `source` has is served instead.
+    async fn with(source: impl Fn(&str) -> Option<ServedBlob> + Send + Sync + 'static) -> Self {
         let (one, folder) = (Node::founder(), tempfile::tempdir().unwrap());
         let two = Node::joined(&one, "two").await;
         let served: Arc<Mutex<Vec<ServedBlob>>> = Arc::default();
         let serving = Arc::clone(&served);
-        one.transport.serve_blobs(Arc::new(move |_: &str| serving.lock().unwrap().pop()));
+        one.transport.serve_blobs(Arc::new(move |blob: &str| source(blob).or_else(|| serving.lock().unwrap().pop())));
         two.knows(&[&one]);
         // So that they are connected.
         two.transport.fetch_blob(one.id(), "sha256:nothing", 0).await.unwrap_err();
@@ -60,7 +65,7 @@ impl Lab {
     }
 
     async fn fetch(&self) -> Result<(), String> {
-        self.images.fetch_blob(image(), self.wanted, &(Arc::new(|_| {}) as Arc<Progress>)).await
+        self.images.fetch_blob(image(), self.wanted, false, &(Arc::new(|_| {}) as Arc<Progress>)).await
     }
 
     fn is_here(&self) -> bool {
@@ -136,4 +141,20 @@ async fn an_image_whose_fetch_ended_after_its_last_blob_is_here_all_the_same() {
     assert!(images.store.remove(&digest).unwrap());
     images.fetch(&digest, "app:1", &(Arc::new(|_| {}) as Arc<Progress>)).await.unwrap();
     assert_eq!(images.store.resolve("app:1"), Some(digest));
+}
+
+/// It pulls with a login that this node lacks, a few layers at a time, and is no holder before it has all.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_that_gave_the_manifest_is_waited_for_until_it_has_begun_the_layers() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = Arc::new(ImageStore::open(folder.path()).unwrap());
+    let digest = store.load(&named("app:1")[..]).unwrap()[0].digest;
+    let asked = Mutex::new(std::collections::HashSet::from([digest.to_string()]));
+    let lab = Lab::with(move |blob| {
+        let has_begun = !asked.lock().unwrap().insert(blob.to_owned());
+        store.open_blob(&blob.parse().ok()?).filter(|_| has_begun).map(ServedBlob::from)
+    })
+    .await;
+    lab.images.fetch_from_peers(digest, &(Arc::new(|_| {}) as Arc<Progress>)).await.unwrap();
+    assert!(lab.images.store.image(&digest).is_ok());
 }
