@@ -18,7 +18,6 @@ use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use shoal_node::API_VERSION;
-use shoal_node::spawn;
 use tokio::io::AsyncRead;
 use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;
@@ -243,7 +242,7 @@ impl Client {
             UnixStream::connect(&self.socket).await.map_err(|error| refused_connection(&self.socket, error))?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
         // What ends it early is seen by the call as well.
-        spawn(connection.with_upgrades());
+        tokio::spawn(connection.with_upgrades());
         let mut request = Request::builder()
             .method(method)
             .uri(path)

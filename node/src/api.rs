@@ -28,7 +28,6 @@ mod jobs;
 mod lock;
 pub mod logs;
 mod lookup;
-mod methods;
 mod networks;
 mod nodes;
 mod params;

@@ -25,7 +25,6 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::spawn::{spawn, spawn_blocking};
 use crate::transport::{Transport, serve_streams};
 
 /// Longest digest text, in bytes; `sha256:` and 64 digits are 71.
@@ -193,7 +192,7 @@ impl Transport {
     /// Serves blobs to peers until the transport ends.
     pub fn serve_blobs(&self, source: Arc<dyn BlobSource>) {
         let streams = self.accept_blob_streams(WAITING_MAX);
-        spawn(serve_streams(streams, (SERVES_MAX, SERVES_EACH_MAX), WAITING_MAX, move |_, stream, has_slot| {
+        tokio::spawn(serve_streams(streams, (SERVES_MAX, SERVES_EACH_MAX), WAITING_MAX, move |_, stream, has_slot| {
             serve(stream, Arc::clone(&source), has_slot)
         }));
     }
@@ -214,7 +213,7 @@ async fn serve(mut stream: Stream, source: Arc<dyn BlobSource>, has_slot: bool) 
     if !has_slot {
         return answer(&mut stream, BUSY, 0).await;
     }
-    let opened = spawn_blocking(move || {
+    let opened = tokio::task::spawn_blocking(move || {
         let Some(served) = source.open(&digest) else { return Ok(None) };
         if offset > served.bytes { Err(io::Error::from(io::ErrorKind::InvalidInput)) } else { Ok(Some(served)) }
     });
@@ -261,7 +260,7 @@ async fn copy(mut served: ServedBlob, mut offset: u64, stream: &mut Stream) -> i
         let there = served.wait_for(offset).await?.min(served.bytes) - offset;
         let wanted = usize::try_from(there).unwrap_or(usize::MAX).min(CHUNK_BYTES);
         let file = Arc::clone(&served.file);
-        let read = spawn_blocking(move || {
+        let read = tokio::task::spawn_blocking(move || {
             let read = file.read_at(&mut chunk[..wanted], offset);
             (chunk, read)
         });

@@ -38,7 +38,6 @@ pub use self::options::{check, host_paths, is_docker_socket};
 use self::retry::retry;
 use crate::error_chain::chain;
 use crate::images::Images;
-use crate::spawn::{spawn, spawn_blocking};
 use crate::volumes::Volumes;
 
 /// The label under which a container keeps the [`TaskOrder`] that it was made for.
@@ -115,13 +114,13 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
             TaskCommand::Start(order) => {
                 if let std::collections::hash_map::Entry::Vacant(vacant) = stops.entry(order.id) {
                     let stop = vacant.insert(executor.stopping.child_token()).clone();
-                    spawn(executor.supervisors.track_future(run_task(Arc::clone(&executor), order, stop)));
+                    tokio::spawn(executor.supervisors.track_future(run_task(Arc::clone(&executor), order, stop)));
                 }
             }
             TaskCommand::Drain(id) if stops.contains_key(&id) => {
                 let stop = stops[&id].clone();
                 // A supervisor that ends before then does not listen any more.
-                spawn(executor.supervisors.track_future(async move {
+                tokio::spawn(executor.supervisors.track_future(async move {
                     tokio::select! {
                         () = tokio::time::sleep(DRAIN) => stop.cancel(),
                         () = stop.cancelled() => {}
@@ -135,7 +134,7 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
             TaskCommand::Remove(id) => {
                 stops.remove(&id);
                 let removing = Arc::clone(&executor);
-                spawn(executor.supervisors.track_future(async move {
+                tokio::spawn(executor.supervisors.track_future(async move {
                     // It has told why not.
                     let _ = retry("remove", &id.to_string(), &removing.stopping, || remove(&removing, id)).await;
                 }));
@@ -160,7 +159,7 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
             }
             _ => {
                 let removing = Arc::clone(executor);
-                spawn(executor.supervisors.track_future(async move {
+                tokio::spawn(executor.supervisors.track_future(async move {
                     let (id, runtime) = (&container.id, &removing.runtime);
                     let _ = retry("remove", id, &removing.stopping, || runtime.remove(id)).await;
                 }));
@@ -201,7 +200,7 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
         }
         stops.insert(order.id, stop.clone());
         let adopting = Arc::clone(executor);
-        spawn(executor.supervisors.track_future(async move {
+        tokio::spawn(executor.supervisors.track_future(async move {
             let _held = adopting.images.hold(&order.spec.image);
             supervise(&adopting, &order, &stop).await;
         }));
@@ -318,7 +317,7 @@ async fn remove(executor: &Executor, id: TaskId) -> Result<(), RuntimeError> {
     executor.health.forget(&id);
     files::release(executor, &id);
     let volumes = Arc::clone(&executor.volumes);
-    if let Ok(Err(error)) = spawn_blocking(move || volumes.remove_of_task(&id)).await {
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || volumes.remove_of_task(&id)).await {
         tracing::warn!(task = key, error = chain(&error), "cannot remove a task's own volumes");
     }
     Ok(())

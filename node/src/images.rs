@@ -28,7 +28,6 @@ pub use sources::ImageSources;
 
 use crate::error_chain::chain;
 use crate::lock::lock;
-use crate::spawn::spawn_blocking;
 use crate::transport::Transport;
 
 /// Why an image cannot be used here. The text is shown in `service ps`.
@@ -259,7 +258,7 @@ where
     T: Send + 'static,
     E: std::error::Error + Send + 'static,
 {
-    let done = spawn_blocking(call).await;
+    let done = tokio::task::spawn_blocking(call).await;
     done.map_err(|error| ImageError::Store(error.to_string()))?.map_err(|error| ImageError::Store(chain(&error)))
 }
 

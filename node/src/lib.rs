@@ -25,7 +25,6 @@ mod policy;
 mod ports;
 mod random;
 mod reconcile;
-mod spawn;
 mod store;
 mod tasks;
 mod telemetry;
@@ -47,7 +46,6 @@ pub use api::{API_VERSION, SOCKET, accept_outline, check_alone, of_models, read_
 pub use executor::{DEVICES, USERNS};
 pub use extra_hosts::parse_address;
 pub use host::{apparmor_advice, selinux_advice};
-pub use spawn::spawn;
 pub use up::{UpArgs, check_port, prepare, run, token_to_join};
 
 #[cfg(test)]

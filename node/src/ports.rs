@@ -32,7 +32,6 @@ use self::places::Places;
 use self::wanted::{Backends, wanted};
 use crate::error_chain::chain;
 use crate::lock::lock;
-use crate::spawn::spawn;
 
 pub use self::wanted::{check_labels, has_sessions, listens_on_ipv6, prefers_local, tasks_of};
 
@@ -135,8 +134,13 @@ impl Ports {
         let (sender, receiver) = watch::channel(Arc::new(backends));
         let places = self.places.of_port();
         let listens = match outside.0 {
-            Protocol::Udp => spawn(udp::serve(Datagrams::new(socket.into())?, receiver, places)),
-            _ => spawn(tcp::serve(TcpListener::from_std(socket.into())?, receiver, places, self.connections.clone())),
+            Protocol::Udp => tokio::spawn(udp::serve(Datagrams::new(socket.into())?, receiver, places)),
+            _ => tokio::spawn(tcp::serve(
+                TcpListener::from_std(socket.into())?,
+                receiver,
+                places,
+                self.connections.clone(),
+            )),
         };
         Ok(Open { address, backends: sender, _listens: AbortOnDropHandle::new(listens) })
     }

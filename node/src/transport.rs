@@ -35,7 +35,6 @@ use crate::copies::Copies;
 use crate::identity::admission::Joiner;
 use crate::identity::{Identity, IdentityError};
 use crate::lock::lock;
-use crate::spawn::spawn;
 use crate::unfinished::ALL_MAX;
 use counted::Counters;
 pub use counted::Traffic;
@@ -212,7 +211,7 @@ impl Transport {
             handshake: handshake.clone(),
         });
         let (commands, requests) = mpsc::unbounded_channel();
-        spawn(EventLoop::new(swarm, handshake, shared.clone(), events, requests).run());
+        tokio::spawn(EventLoop::new(swarm, handshake, shared.clone(), events, requests).run());
         Ok((Self { commands, shared }, receiver))
     }
 

@@ -14,7 +14,6 @@ use shoal_containers::Stats;
 use tokio::sync::watch;
 
 use crate::executor::Executor;
-use crate::spawn::spawn;
 
 /// Time between two samples, in milliseconds.
 const INTERVAL_MS: u64 = 30_000;
@@ -26,7 +25,7 @@ const SAME_MEMORY_MIB: u32 = 4;
 pub fn watch(executor: &Executor) -> watch::Receiver<BTreeMap<TaskId, Usage>> {
     let (own, runtime, views) = (executor.node, executor.runtime.clone(), executor.views.clone());
     let (sender, receiver) = watch::channel(BTreeMap::new());
-    spawn(async move {
+    tokio::spawn(async move {
         let mut last: BTreeMap<TaskId, Stats> = BTreeMap::new();
         while !sender.is_closed() {
             tokio::time::sleep(Duration::from_millis(INTERVAL_MS)).await;

@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use anyhow::{Context, ensure};
 use clap::Args;
 use serde_json::{Value, json};
-use shoal_node::spawn;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -89,7 +88,7 @@ async fn carry(
     client: &Client,
 ) -> anyhow::Result<()> {
     let (reading, writing) = tokio::io::split(stream);
-    let sending = args.interactive.then(|| spawn(send(writing)));
+    let sending = args.interactive.then(|| tokio::spawn(send(writing)));
     let resizing = async {
         let Ok(mut changes) = signal(SignalKind::window_change()) else { return std::future::pending().await };
         loop {

@@ -8,7 +8,6 @@ use std::os::fd::AsRawFd;
 use futures::TryStreamExt;
 use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth};
 use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth};
-use shoal_node::spawn;
 
 use super::namespace::Namespace;
 
@@ -33,7 +32,7 @@ fn with_netlink(work: impl AsyncFnOnce(Handle) -> Result<(), rtnetlink::Error>) 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     runtime.block_on(async {
         let (connection, handle, _) = rtnetlink::new_connection()?;
-        let driver = spawn(connection);
+        let driver = tokio::spawn(connection);
         let done = work(handle).await;
         driver.abort();
         done.map_err(io::Error::other)

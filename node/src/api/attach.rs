@@ -11,7 +11,6 @@ use super::error::ApiError;
 use super::exec::{self, Detach, Manner};
 use super::params::{Params, Segment};
 use super::{NodeHandle, containers};
-use crate::spawn::spawn;
 use crate::tasks::{
     AttachRequest, LogEvent, LogRequest, Session, SessionInput, SessionOutput, TaskRequest, TaskResponse,
 };
@@ -71,7 +70,7 @@ fn shown(logs: Option<mpsc::Receiver<LogEvent>>, session: Option<Session>, wante
         Some(Session { pid, input, output }) => (pid, input, Some(output)),
         None => (0, mpsc::channel(1).0, None),
     };
-    spawn(async move {
+    tokio::spawn(async move {
         // An error means that nobody listens any more.
         if let Some(logs) = logs {
             tell_logs(logs, &sender).await?;

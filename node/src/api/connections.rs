@@ -31,7 +31,6 @@ use tower::ServiceExt;
 use super::ApiSocket;
 use super::error::ApiError;
 use crate::lock::lock;
-use crate::spawn::boxed;
 
 /// How long a client waits for a place before it is told that there is none.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -81,7 +80,7 @@ pub(super) async fn serve(socket: ApiSocket, router: Router, limits: Limits, sto
                 continue;
             };
             let connection = Connection { stream, _place: place, long: Arc::default() };
-            open.spawn(boxed(answer(connection, router.clone(), Arc::clone(&streams), limits, stopping.clone())));
+            open.spawn(answer(connection, router.clone(), Arc::clone(&streams), limits, stopping.clone()));
         }
     };
     tokio::select! {

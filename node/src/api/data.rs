@@ -17,12 +17,12 @@ use shoal_cluster::{Command, NewObject, ObjectId, Views};
 use super::body::Parsed;
 use super::error::ApiError;
 use super::filters::{Filters, in_map};
-use super::methods::{delete, get, post};
 use super::params::{Params, Segment};
 use super::status::Stored;
 use super::{NodeHandle, lookup};
 use crate::random::random;
 use crate::timestamp::rfc3339;
+use axum::routing::{delete, get, post};
 
 const FILTERS: &[&str] = &["id", "name", "names", "label"];
 

@@ -17,7 +17,6 @@ use super::error::ApiError;
 use super::params::Params;
 use super::volumes::ShownVolume;
 use super::{NodeHandle, containers, images, volumes};
-use crate::spawn::spawn_blocking;
 
 /// `GET /system/df?type=KIND`
 pub(super) async fn usage(State(node): State<NodeHandle>, params: Params) -> Result<Json<Value>, ApiError> {
@@ -30,7 +29,7 @@ pub(super) async fn usage(State(node): State<NodeHandle>, params: Params) -> Res
     let Json(images) = images::list(State(node.clone()), Params::default()).await?;
     let containers = containers::summaries(&node, &Params::with("all", "1"), container).await?;
     let Json(volumes) = volumes::list(State(node.clone()), Params::default()).await?;
-    let counted = spawn_blocking(move || {
+    let counted = tokio::task::spawn_blocking(move || {
         let (layers_bytes, images) = image.then(|| of_images(&node, images, &containers)).unzip();
         json!({
             "LayersSize": layers_bytes.unwrap_or_default(),

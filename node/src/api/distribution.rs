@@ -17,7 +17,6 @@ use super::error::{ApiError, shown};
 use super::images::login;
 use super::params::Segment;
 use super::{Found, NodeHandle, PullError};
-use crate::spawn::spawn;
 
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 /// How long a command waits for the pull with its login to begin.
@@ -73,7 +72,7 @@ pub(super) async fn pin(
 async fn begin_pull(node: &NodeHandle, reference: Reference, login: Option<Login>) {
     let (sources, changed) = (Arc::clone(&node.sources), Arc::clone(&node.images_changed));
     let (progress, mut begun) = mpsc::channel(1);
-    spawn(async move {
+    tokio::spawn(async move {
         match sources.pull(reference, login, Arc::new(move |_| _ = progress.try_send(()))).await {
             Ok(_) => changed.notify_one(),
             Err(error) => tracing::warn!(%error, "cannot fetch the image of a service with its operator's login"),

@@ -25,7 +25,6 @@ use super::NodeHandle;
 use super::error::ApiError;
 use super::filters::Filters;
 use super::params::Params;
-use crate::spawn::spawn;
 use crate::tasks::{TaskRequest, TaskResponse, TaskRouter};
 use crate::timestamp::since_1970;
 use compare::compare;
@@ -216,7 +215,7 @@ pub(super) async fn events(State(node): State<NodeHandle>, params: Params) -> Re
     let (since, until) = (params.time("since")?, params.time("until")?);
     let (past, present) = node.events.listen(since);
     let (sender, lines) = mpsc::channel(1);
-    spawn(send(past, present, until, filters, sender));
+    tokio::spawn(send(past, present, until, filters, sender));
     let stream = futures::stream::unfold(lines, |mut lines| async move {
         let line: Bytes = lines.recv().await?;
         Some((Ok::<_, Infallible>(line), lines))

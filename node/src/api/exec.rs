@@ -29,7 +29,6 @@ use super::error::ApiError;
 use super::logs::{STDERR, content_type, frame};
 use super::params::{Params, Segment};
 use super::{NodeHandle, containers};
-use crate::spawn::spawn;
 use crate::tasks::{ExecRequest, Session, SessionInput, SessionOutput, TaskError, check_access};
 pub use detach::Detach;
 use instances::Instance;
@@ -114,7 +113,7 @@ pub(super) async fn start(
     let begun = begin(node, id, instance);
     if start.detach {
         let mut session = begun.await?;
-        spawn(async move { ended.with(pump::discard(&mut session.output).await) });
+        tokio::spawn(async move { ended.with(pump::discard(&mut session.output).await) });
         return Ok(StatusCode::OK.into_response());
     }
     let failed = move |error| failed(&error, outputs[1]);
@@ -173,7 +172,7 @@ pub(super) async fn answer(
     let kind = [(header::CONTENT_TYPE, HeaderValue::from_static(content_type(manner.raw)))];
     match upgrade {
         Some(upgrade) => {
-            spawn(pump::upgraded(upgrade, session, manner, ended));
+            tokio::spawn(pump::upgraded(upgrade, session, manner, ended));
             let switch = [
                 (header::CONNECTION, HeaderValue::from_static("Upgrade")),
                 (header::UPGRADE, HeaderValue::from_static("tcp")),

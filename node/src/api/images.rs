@@ -25,7 +25,6 @@ use super::NodeHandle;
 use super::error::{ApiError, shown};
 use super::params::{Params, Segment};
 use crate::images::space;
-use crate::spawn::spawn_blocking;
 
 pub(super) use list::list;
 pub(super) use load::load;
@@ -40,7 +39,7 @@ where
     F: FnOnce(&ImageStore) -> Result<T, ApiError> + Send + 'static,
 {
     let images = std::sync::Arc::clone(&node.images);
-    let done = spawn_blocking(move || call(&images)).await;
+    let done = tokio::task::spawn_blocking(move || call(&images)).await;
     done.map_err(|error| ApiError::internal(&error))?
 }
 

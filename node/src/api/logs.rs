@@ -22,7 +22,6 @@ use tokio::sync::mpsc;
 use super::error::ApiError;
 use super::params::{Params, Segment};
 use super::{NodeHandle, containers, lookup};
-use crate::spawn::spawn;
 use follow::{Scope, follow};
 use options::Options;
 
@@ -78,7 +77,7 @@ async fn of_task(node: NodeHandle, task: &TaskView, options: Options) -> Result<
 
 fn answer(node: NodeHandle, scope: Scope, options: Options, tty: bool) -> Response {
     let (sender, frames) = mpsc::channel(WAITING_MAX);
-    spawn(follow(node, scope, options, tty, sender));
+    tokio::spawn(follow(node, scope, options, tty, sender));
     let stream = futures::stream::unfold(frames, |mut frames| async move {
         let frame: Bytes = frames.recv().await?;
         Some((Ok::<_, Infallible>(frame), frames))

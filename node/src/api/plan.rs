@@ -12,7 +12,6 @@ use super::error::{ApiError, shown};
 use super::params::Params;
 use super::status::{Assigned, Moved, NodePlan, PlanAnswer, Reserved, WhyAnswer};
 use super::{NodeHandle, attempts, lookup, ports, troubles, waits};
-use crate::spawn::spawn_blocking;
 use crate::timestamp::now_ms;
 
 /// Most changes that one forecast may name, and most nodes that may join in it.
@@ -32,7 +31,7 @@ pub(super) async fn plan(State(node): State<NodeHandle>, params: Params) -> Resu
         texts.take(CHANGES_MAX).map(|text| change(&views, node.about.id, text)).collect::<Result<_, _>>()?;
     let inputs = Inputs::clone(&views.inputs);
     // The largest shoals take a second.
-    let computed = spawn_blocking(move || Forecast::of(inputs, &changes)).await;
+    let computed = tokio::task::spawn_blocking(move || Forecast::of(inputs, &changes)).await;
     let forecast = computed.map_err(|error| ApiError::internal(&error))?;
     Ok(Json(answer(&views, &forecast)))
 }
@@ -52,7 +51,7 @@ pub(super) async fn why(State(node): State<NodeHandle>, params: Params) -> Resul
     let (fence, alone) = (waits::fence_of(&views, service), waits::alone(service));
     let (waits, has_slot) = (waits::waits_for(&views, service, slot), service.spec.has_slot(slot));
     let inputs = Inputs::clone(&views.inputs);
-    let computed = spawn_blocking(move || Placement::of(inputs)).await;
+    let computed = tokio::task::spawn_blocking(move || Placement::of(inputs)).await;
     let placement = computed.map_err(|error| ApiError::internal(&error))?;
     let why = placement.why(&id, slot);
     let waits = waits.filter(|_| !matches!(&why, Some(why) if !matches!(why, Why::Pending(_))) && has_slot);

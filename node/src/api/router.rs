@@ -15,7 +15,6 @@ use tower::ServiceExt;
 
 use super::body::drain;
 use super::error::{ApiError, shown};
-use super::methods::{delete, get, post, put};
 use super::system::version_text;
 use super::{
     API_VERSION, API_VERSION_MIN, NodeHandle, attach, ca, conflicts, containers, data, disk, distribution, doctor,
@@ -23,6 +22,7 @@ use super::{
     tasks, tokens, unsupported, volumes,
 };
 use crate::commands::ApplyError;
+use axum::routing::{delete, get, post, put};
 
 /// Returns what answers all requests: the paths of [`paths`], with or without a version in front.
 pub(super) fn router(node: NodeHandle) -> Router {

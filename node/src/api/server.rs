@@ -9,7 +9,6 @@ use tower::ServiceExt;
 
 use super::router::router;
 use super::{ApiSocket, NodeHandle, connections};
-use crate::spawn::spawn;
 
 /// The server of the API.
 #[derive(Debug)]
@@ -34,7 +33,7 @@ impl Server {
         let (stopping, limits) = (CancellationToken::new(), connections::Limits::default());
         let serving =
             connections::serve(socket, Router::new().fallback(dispatch), limits, stopping.clone().cancelled_owned());
-        Self { router, stopping, serving: spawn(serving) }
+        Self { router, stopping, serving: tokio::spawn(serving) }
     }
 
     /// Answers for this node from now on, on open connections too.

@@ -20,7 +20,6 @@ use super::filters::{Filters, in_map};
 use super::params::{Params, Segment};
 use super::{NodeHandle, containers, lookup, spec, waits};
 use crate::random::random;
-use crate::spawn::spawn_blocking;
 use crate::timestamp::rfc3339;
 use crate::volumes::{About, Volume, VolumeError, Volumes};
 
@@ -282,7 +281,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&NodeHandle) -> Result<T, VolumeError> + Send + 'static,
 ) -> Result<T, ApiError> {
     let node = node.clone();
-    let done = spawn_blocking(move || work(&node)).await;
+    let done = tokio::task::spawn_blocking(move || work(&node)).await;
     done.map_err(|error| ApiError::internal(&error))?.map_err(|error| match error {
         VolumeError::Io { .. } => ApiError::internal(&error),
         VolumeError::TooMany => ApiError::Conflict(error.to_string()),

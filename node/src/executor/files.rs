@@ -19,7 +19,6 @@ use shoal_cluster::{TaskId, TaskOrder, Views};
 use shoal_containers::{Mount, MountSource};
 
 use super::{Executor, spec};
-use crate::spawn::spawn_blocking;
 
 /// How long a task waits for the bytes of its secrets and configs: gossip takes less than a second, a node that was
 /// away for long some seconds.
@@ -53,7 +52,7 @@ impl TaskFiles {
         let opened = mounts.into_iter().map(|file| open(executor, &views, &file).map(|bytes| (file, bytes)));
         let (opened, stays) = (opened.collect::<Result<Vec<_>, _>>()?, reload_signal(order).is_some());
         let directory = Self::directory(executor, order);
-        let written = spawn_blocking(move || Self::write(Self { directory, stays }, &opened)).await;
+        let written = tokio::task::spawn_blocking(move || Self::write(Self { directory, stays }, &opened)).await;
         let files = written.map_err(|error| error.to_string())?;
         files.map(Some).map_err(|error| format!("cannot write the secrets and configs of the task: {error}"))
     }

@@ -7,7 +7,6 @@ use shoal_cluster::{NodeId, TaskOrder, Views};
 
 use super::Executor;
 use crate::error_chain::chain;
-use crate::spawn::spawn_blocking;
 
 /// Makes the volumes that a task mounts and that are not there yet.
 ///
@@ -16,7 +15,7 @@ use crate::spawn::spawn_blocking;
 pub(super) async fn make(executor: &Executor, order: &TaskOrder) -> Result<(), String> {
     check(&executor.views.borrow(), executor.node, order)?;
     let (volumes, id, container) = (Arc::clone(&executor.volumes), order.id, order.spec.container.clone());
-    let made = spawn_blocking(move || {
+    let made = tokio::task::spawn_blocking(move || {
         container.mounts.iter().enumerate().try_for_each(|(number, mount)| match &mount.source {
             MountSource::Volume { name: Some(name), .. } if container.volume_options.contains_key(name) => Ok(()),
             MountSource::Volume { name: Some(name), labels, .. } => volumes.ensure(name, labels).map(drop),

@@ -18,7 +18,6 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::spawn::spawn;
 use crate::{host, ports};
 
 /// How long a task has to answer; the pause before it is asked again, which doubles, and the longest.
@@ -71,7 +70,7 @@ impl Ipv6Listeners {
 fn find((task, port): (Addresses, u16), found: Arc<Notify>) -> Finding {
     let finding = Arc::new(OnceLock::new());
     let result = Arc::clone(&finding);
-    let asking = spawn(async move {
+    let asking = tokio::spawn(async move {
         let (mut pause, mut has_v4) = (PAUSE_MIN, false);
         let listens = loop {
             match knock(task.v6.into(), port).await {

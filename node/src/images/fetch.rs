@@ -21,7 +21,6 @@ use super::partial_blobs::PartialBlob;
 use super::source_order::{SourceOrder, source_order};
 use crate::blobs::BlobFetchError;
 use crate::error_chain::chain;
-use crate::spawn::spawn_blocking;
 
 /// Blobs of one image that are fetched side by side.
 const BLOBS_AT_ONCE: usize = 4;
@@ -79,7 +78,7 @@ impl Images {
         let mut is_expected = false;
         loop {
             let store = Arc::clone(&self.store);
-            let missing = spawn_blocking(move || store.missing(&image)).await;
+            let missing = tokio::task::spawn_blocking(move || store.missing(&image)).await;
             let missing = missing.map_err(|error| error.to_string())?.map_err(|error| chain(&error))?;
             if missing.is_empty() {
                 return Ok(());
@@ -219,7 +218,7 @@ impl Fetch<'_> {
         }
         let bytes = std::mem::replace(batch, Vec::with_capacity(BATCH_BYTES));
         let Some(mut writer) = self.writer.take() else { return Ok(()) };
-        let written = spawn_blocking(move || writer.write_all(&bytes).map(|()| writer)).await;
+        let written = tokio::task::spawn_blocking(move || writer.write_all(&bytes).map(|()| writer)).await;
         let writer = written.map_err(|error| error.to_string())?.map_err(|error| match error.kind() {
             // It has more than the one who began.
             io::ErrorKind::FileTooLarge => FetchError::Peer(error.to_string()),
@@ -235,7 +234,7 @@ impl Fetch<'_> {
     /// Checks what came. Wrong bytes are thrown away, and their senders are asked less.
     async fn commit(&mut self) -> Result<bool, String> {
         let Some(writer) = self.writer.take() else { return Ok(false) };
-        let committed = spawn_blocking(move || writer.commit()).await;
+        let committed = tokio::task::spawn_blocking(move || writer.commit()).await;
         match committed.map_err(|error| error.to_string())? {
             Ok(()) => Ok(true),
             Err(error @ shoal_images::BlobError::Digest { .. }) => {

@@ -13,7 +13,6 @@ use shoal_images::Digest;
 
 use super::{Images, space};
 use crate::error_chain::chain;
-use crate::spawn::spawn_blocking;
 
 /// How long the plan must stand still before it is looked at: a plan that still changes may need other images.
 const CALM: Duration = Duration::from_secs(2);
@@ -35,7 +34,7 @@ pub async fn run(images: Arc<Images>, high_water_percent: u8) {
             Err(_) => {}
         }
         let (own, looked) = (images.own, Arc::clone(&present));
-        let upcoming = spawn_blocking(move || failover_images(&looked, own)).await.unwrap_or_default();
+        let upcoming = tokio::task::spawn_blocking(move || failover_images(&looked, own)).await.unwrap_or_default();
         let mut is_done = true;
         for (digest, reference) in upcoming {
             is_done &= fetch(&images, &digest, &reference, high_water_percent).await;
@@ -57,7 +56,7 @@ fn planned(views: &Views) -> ([u8; 32], [u8; 32]) {
 /// Fetches and unpacks one image. Returns `true` if it need not be tried again soon.
 async fn fetch(images: &Arc<Images>, digest: &Digest, reference: &str, high_water_percent: u8) -> bool {
     let (store, image) = (Arc::clone(&images.store), *digest);
-    let looked = spawn_blocking(move || (store.image(&image).is_ok(), store.is_unpacked(&image))).await;
+    let looked = tokio::task::spawn_blocking(move || (store.image(&image).is_ok(), store.is_unpacked(&image))).await;
     // Loaded here, or left so by a restart of the machine, it may be whole but not unpacked.
     let (is_here, is_ready) = looked.unwrap_or_default();
     if is_ready {

@@ -13,7 +13,6 @@ use shoal_images::{Digest, ImageStore, Pruned, StoreError};
 
 use super::{Images, source_order};
 use crate::error_chain::chain;
-use crate::spawn::spawn_blocking;
 
 /// Time between two looks at the disk.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
@@ -23,7 +22,7 @@ pub async fn watch(images: Arc<Images>, high_water_percent: u8) {
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
         let (images_then, views) = (Arc::clone(&images), images.views.borrow().clone());
-        let looked = spawn_blocking(move || {
+        let looked = tokio::task::spawn_blocking(move || {
             let store = images_then.store();
             let is_full = is_full(store.root(), high_water_percent);
             images_then.partial_blobs.forget(is_full);

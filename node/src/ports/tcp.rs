@@ -18,7 +18,6 @@ use tokio_util::task::TaskTracker;
 use super::places::{FULL, NOT_ALLOWED, PortPlaces};
 use super::wanted::Backends;
 use crate::random::random;
-use crate::spawn::boxed;
 
 /// How long a task may take to answer before the next one is asked, the first time.
 const ANSWER_MAX: Duration = Duration::from_millis(250);
@@ -64,13 +63,13 @@ pub(super) async fn serve(
         };
         turn = present.turn(from.ip(), turn.wrapping_add(1));
         let backends = backends.clone();
-        connections.spawn(boxed(async move {
+        connections.spawn(async move {
             if let Ok((address, task)) = timeout(PATIENCE, connect(&backends, turn)).await {
                 // Either side may break off, which the other one is told.
                 let _ = pass(client, task, is_gone(backends, address)).await;
             }
             drop(place);
-        }));
+        });
     }
 }
 

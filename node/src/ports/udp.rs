@@ -16,7 +16,6 @@ use super::places::{FULL, NOT_ALLOWED, Place, PortPlaces};
 use super::wanted::Backends;
 use crate::lock::lock;
 use crate::random::random;
-use crate::spawn::spawn;
 
 /// A client of which nothing was heard for so long, and to which nothing was said, is forgotten.
 const SILENT_MAX: Duration = Duration::from_secs(60);
@@ -120,7 +119,7 @@ impl Flow {
         let socket = Arc::new(UdpSocket::bind((any, 0)).await?);
         socket.connect(task).await?;
         let heard = Arc::new(Mutex::new(Instant::now()));
-        let answers = spawn(answer(Arc::clone(&socket), to, way, Arc::clone(&heard)));
+        let answers = tokio::spawn(answer(Arc::clone(&socket), to, way, Arc::clone(&heard)));
         Ok(Self { socket, task, heard, answers: AbortOnDropHandle::new(answers), _place: place })
     }
 }

@@ -22,7 +22,6 @@ use crate::error_chain::chain;
 use crate::executor::health::HealthStates;
 use crate::executor::{self, ORDER_LABEL};
 use crate::host;
-use crate::spawn::spawn_blocking;
 use crate::volumes::Volumes;
 
 /// Nanoseconds in one tick of `/proc/stat`: `USER_HZ` is 100 on all Linux platforms.
@@ -132,7 +131,7 @@ impl LocalTasks {
 impl Tasks for LocalTasks {
     fn examine(&self) -> BoxFuture<'static, Result<Vec<String>, TaskError>> {
         let doctor = self.doctor.clone();
-        let examined = spawn_blocking(move || doctor.map_or(Ok(Vec::new()), |doctor| doctor.examine()));
+        let examined = tokio::task::spawn_blocking(move || doctor.map_or(Ok(Vec::new()), |doctor| doctor.examine()));
         Box::pin(async {
             async { examined.await? }.await.map_err(|why| TaskError::Refused(format!("cannot ping: {why}")))
         })

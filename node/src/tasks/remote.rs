@@ -17,7 +17,6 @@ use super::{
     AttachRequest, ExecRequest, LogEvent, LogRequest, Session, SessionInput, SessionOutput, TaskError, TaskRequest,
     TaskResponse, TaskRouter, Tasks, VolumeRequest, WAITING_MAX, check_access,
 };
-use crate::spawn::spawn;
 use crate::transport::Transport;
 
 /// Time for a connection and a stream to come up and the request to go.
@@ -137,7 +136,7 @@ impl RemoteTasks {
         };
         let (input, received) = mpsc::channel(WAITING_MAX);
         let (sender, output) = mpsc::channel(WAITING_MAX);
-        spawn(async move {
+        tokio::spawn(async move {
             // Both halves are gone at the end, and with them the stream.
             tokio::select! {
                 () = forward_output(reading, &sender) => {}
@@ -188,7 +187,7 @@ impl Tasks for RemoteTasks {
     fn logs(&self, request: LogRequest) -> mpsc::Receiver<LogEvent> {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);
         let remote = self.clone();
-        spawn(async move {
+        tokio::spawn(async move {
             if let Err(error) = remote.follow(request, &sender).await {
                 // The receiver may be gone.
                 let _ = sender.send(LogEvent::Failed(error)).await;

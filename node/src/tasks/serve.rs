@@ -19,7 +19,6 @@ use super::{
     LOG_TASKS_MAX, LogEvent, LogRequest, Session, SessionInput, SessionOutput, TaskError, TaskRequest, Tasks,
     check_access,
 };
-use crate::spawn::spawn;
 use crate::timestamp::now_ms;
 use crate::transport::{Transport, serve_streams};
 
@@ -36,7 +35,7 @@ type Writing = WriteHalf<Stream>;
 /// Serves the tasks of this node, `own`, to the managers until the transport ends.
 pub fn serve(own: NodeId, transport: &Transport, tasks: Arc<dyn Tasks>, views: watch::Receiver<Arc<Views>>) {
     let streams = transport.accept_task_streams(REFUSALS_MAX);
-    spawn(serve_streams(streams, SERVES_MAX, REFUSALS_MAX, move |asker, stream, has_slot| {
+    tokio::spawn(serve_streams(streams, SERVES_MAX, REFUSALS_MAX, move |asker, stream, has_slot| {
         let (tasks, mut views) = (Arc::clone(&tasks), views.clone());
         async move {
             let refusal = if has_slot { refusal(&mut views, asker, own).await } else { Some(TaskError::Busy) };

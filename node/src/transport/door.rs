@@ -14,7 +14,6 @@ use tracing::warn;
 
 use super::event_loop::TransportCommand;
 use crate::lock::lock;
-use crate::spawn::spawn;
 
 /// How often one removed node is let in, and how often its tries are logged.
 const PAUSE: Duration = Duration::from_secs(60);
@@ -66,7 +65,7 @@ impl Door {
 
 /// Closes all connections to a removed node once it has been told.
 pub(super) fn dismiss(node: NodeId, commands: mpsc::UnboundedSender<TransportCommand>) {
-    spawn(async move {
+    tokio::spawn(async move {
         tokio::time::sleep(TOLD_WITHIN).await;
         // Fails only if the transport has ended.
         let _ = commands.send(TransportCommand::Close(node));

@@ -30,7 +30,6 @@ use super::streams::{BLOBS, InboundStream, MESSAGES, OpenReply, Streams, TASKS};
 use super::{Behaviour, BehaviourEvent, Shared, TransportEvent};
 use crate::identity::{node_id_of_peer, peer_id_of};
 use crate::lock::lock;
-use crate::spawn::boxed;
 
 /// A connection without streams is closed after this time.
 pub(super) const CONNECTION_IDLE: Duration = Duration::from_secs(120);
@@ -164,7 +163,7 @@ impl EventLoop {
     fn start_writer(&mut self, node: NodeId) {
         let Some(state) = self.peers.get_mut(&node) else { return };
         let writing = write_messages(node, state.queue.clone(), self.internal.0.clone(), self.shared.counters.clone());
-        state.writer.replace(self.tasks.spawn(boxed(writing))).inspect(|before| before.abort());
+        state.writer.replace(self.tasks.spawn(writing)).inspect(|before| before.abort());
     }
 
     fn dial_seed(&mut self, address: SocketAddr) {
@@ -362,10 +361,10 @@ impl EventLoop {
             return self.shared.bounds.reached(node, "streams of messages");
         }
         let (events, counters) = (self.events.clone(), self.shared.counters.clone());
-        self.tasks.spawn(boxed(async move {
+        self.tasks.spawn(async move {
             read_messages(node, stream, queue, events, counters).await;
             drop(slot);
-        }));
+        });
     }
 
     /// Sends an event to the driver, which may be gone.

@@ -11,7 +11,6 @@ use tokio::task::JoinSet;
 use tracing::debug;
 
 use super::bounds::Bounds;
-use crate::spawn::boxed;
 
 /// Serves `streams` until the transport ends, `serves_max` at a time, of which one peer has `each_max`. Up to
 /// `refusals_max` streams beyond that are passed to `serve` with `false`, only to be answered that this node is busy;
@@ -38,11 +37,11 @@ pub(crate) async fn serve_streams<F>(
             continue;
         }
         let served = serve(node, stream, slot.is_some());
-        serves.spawn(boxed(async move {
+        serves.spawn(async move {
             if let Err(error) = served.await {
                 debug!(%node, %error, "a request of a peer was not served to its end");
             }
             drop(slot);
-        }));
+        });
     }
 }

@@ -9,7 +9,6 @@ use shoal_cluster::limits::SKEW_MAX_MS;
 use shoal_cluster::{NodeId, Views};
 use tokio::sync::watch;
 
-use crate::spawn::spawn;
 use crate::tasks::clock_of;
 use crate::timestamp::now_ms;
 use crate::transport::Transport;
@@ -28,7 +27,7 @@ pub(super) fn watch(
     views: watch::Receiver<Arc<Views>>,
 ) -> watch::Receiver<Option<String>> {
     let (sender, receiver) = watch::channel(None);
-    spawn(async move {
+    tokio::spawn(async move {
         while !sender.is_closed() {
             tokio::time::sleep(INTERVAL).await;
             let (views, connected) = (Arc::clone(&views.borrow()), transport.peers());

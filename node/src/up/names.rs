@@ -23,7 +23,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::restart;
 use crate::api::NodeHandle;
-use crate::spawn::spawn;
 
 /// The file in the data directory.
 const FILE: &str = "names";
@@ -124,7 +123,7 @@ impl LastNames {
             Arc::new(views)
         };
         let (sender, receiver) = watch::channel(filled(&views.borrow_and_update()));
-        spawn(async move {
+        tokio::spawn(async move {
             while let Ok(Ok(())) = timeout_at(end, views.changed()).await {
                 let _ = sender.send(filled(&views.borrow_and_update()));
             }

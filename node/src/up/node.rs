@@ -35,7 +35,6 @@ use crate::pace::Hurry;
 use crate::ports::Ports;
 use crate::random::random;
 use crate::reconcile::{self, Targets};
-use crate::spawn::spawn;
 use crate::store::{DataDirectory, Store};
 use crate::tasks::{self, TaskRouter, Tasks};
 use crate::transport::Transport;
@@ -131,19 +130,19 @@ impl Node {
         let task_router = serve_tasks(&executor, &transport);
         let members = ViewsDirectory { own, views: views.clone(), commands: commands.clone(), vault: vault.clone() };
         serve_identity(data, &identity, members, admissions)?;
-        spawn(executor::run(Arc::clone(&executor), commanded));
+        tokio::spawn(executor::run(Arc::clone(&executor), commanded));
         let targets = Targets { own, transport: transport.clone(), overlay, dns, ports: Arc::clone(&ports) };
-        spawn(reconcile::run(targets, last.fill(views.clone())));
-        spawn(Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
-        spawn(address::follow(address, transport.clone(), commands.clone()));
+        tokio::spawn(reconcile::run(targets, last.fill(views.clone())));
+        tokio::spawn(Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
+        tokio::spawn(address::follow(address, transport.clone(), commands.clone()));
         let (usage, troubles) = (usage::watch(&executor), troubles::watch(&executor, data, &transport, &ports));
         let inputs = Inputs { transport: events, tasks: happened, images: listed, usage, troubles, commands: requests };
-        let (hurry, driver) = (driver.hurry(), tokio::sync::Mutex::new(spawn(driver.run(inputs))));
+        let (hurry, driver) = (driver.hurry(), tokio::sync::Mutex::new(tokio::spawn(driver.run(inputs))));
         let about = about::about(args, &identity, advertised, dns_addresses, (&transport, vault))?;
         let ((leave, leaves), shared) = (mpsc::channel(1), (health, volumes, copies, ports));
         let handle = handle((views, hurry), (commands, Standing::Member(leave)), about, &images, shared, task_router);
         let events = Arc::clone(&handle.events);
-        spawn(api::watch_events(events, own, Arc::clone(&handle.task_router), handle.views.clone()));
+        tokio::spawn(api::watch_events(events, own, Arc::clone(&handle.task_router), handle.views.clone()));
         Ok(Self { handle, executor, driver, leaves: tokio::sync::Mutex::new(leaves), transport })
     }
 
@@ -215,15 +214,15 @@ fn serve_identity(
     members: ViewsDirectory,
     joiners: mpsc::Receiver<admission::Joiner>,
 ) -> anyhow::Result<()> {
-    spawn(Follower::new(data, Arc::clone(identity), Arc::clone(&members.vault))?.run(members.views.clone()));
-    spawn(admission::serve(Arc::clone(identity), Arc::new(members), joiners));
+    tokio::spawn(Follower::new(data, Arc::clone(identity), Arc::clone(&members.vault))?.run(members.views.clone()));
+    tokio::spawn(admission::serve(Arc::clone(identity), Arc::new(members), joiners));
     Ok(())
 }
 
 /// Keeps room for images, and fetches them ahead.
 fn run_images(images: &Arc<Images>, high_water: u8) {
-    spawn(images::space::watch(Arc::clone(images), high_water));
-    spawn(images::prefetch::run(Arc::clone(images), high_water));
+    tokio::spawn(images::space::watch(Arc::clone(images), high_water));
+    tokio::spawn(images::prefetch::run(Arc::clone(images), high_water));
 }
 
 /// Lets managers ask for this node's tasks, and returns the way to those of all nodes.
@@ -255,7 +254,7 @@ pub(super) fn handle(
 ) -> NodeHandle {
     let images_changed = Arc::new(Notify::new());
     let (changed, publishing) = (Arc::clone(&images_changed), Arc::clone(images));
-    spawn(async move {
+    tokio::spawn(async move {
         loop {
             changed.notified().await;
             publishing.changed();

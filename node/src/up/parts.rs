@@ -13,14 +13,13 @@ use super::UpArgs;
 use crate::executor;
 use crate::identity::authority::{node_id_of, pool_of};
 use crate::identity::{self, Identity};
-use crate::spawn::spawn_blocking;
 
 /// What a node has with and without a shoal.
 pub(super) type Stores = (Arc<ImageStore>, Runtime);
 
 pub(super) async fn open_images(data: &std::path::Path) -> anyhow::Result<Arc<ImageStore>> {
     let path = data.join("images");
-    let opened = spawn_blocking(move || ImageStore::open(&path)).await?;
+    let opened = tokio::task::spawn_blocking(move || ImageStore::open(&path)).await?;
     Ok(Arc::new(opened?))
 }
 

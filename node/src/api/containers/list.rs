@@ -25,7 +25,6 @@ use crate::api::params::Params;
 use crate::api::spec::image_text;
 use crate::api::{NodeHandle, attachments, lookup, ports};
 use crate::executor::CONTAINERS;
-use crate::spawn::spawn_blocking;
 use crate::tasks::Details;
 use crate::timestamp::now_ms;
 use crate::units::duration;
@@ -148,7 +147,7 @@ impl Container<'_> {
     /// Returns how much it has written beside its image.
     pub(super) async fn written_bytes(&self, node: &NodeHandle) -> u64 {
         let written = Runtime::written(&node.about.data_dir.join(CONTAINERS), &self.id());
-        spawn_blocking(move || tree_bytes(&written)).await.unwrap_or_default()
+        tokio::task::spawn_blocking(move || tree_bytes(&written)).await.unwrap_or_default()
     }
 
     fn status(&self) -> String {

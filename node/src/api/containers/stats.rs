@@ -18,7 +18,6 @@ use super::{ask, find, unexpected};
 use crate::api::error::ApiError;
 use crate::api::params::{Params, Segment};
 use crate::api::{NodeHandle, lookup};
-use crate::spawn::spawn;
 use crate::tasks::{Sample, TaskRequest, TaskResponse};
 use crate::timestamp::rfc3339;
 
@@ -46,7 +45,7 @@ pub(in crate::api) async fn stats(
         return Ok(Json(show(&task, &name, &second, Some(&first))).into_response());
     }
     let (sender, lines) = mpsc::channel(1);
-    spawn(follow(node, task, name, first, sender));
+    tokio::spawn(follow(node, task, name, first, sender));
     let stream = futures::stream::unfold(lines, |mut lines| async move {
         let line: Bytes = lines.recv().await?;
         Some((Ok::<_, Infallible>(line), lines))

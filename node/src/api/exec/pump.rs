@@ -13,7 +13,6 @@ use tokio::sync::mpsc;
 use super::{Detach, said};
 use crate::api::connections::take_over;
 use crate::api::logs::{STDERR, STDOUT, frame};
-use crate::spawn::spawn;
 use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput};
 
 /// The exit status of a command whose node was lost, as with `ssh`.
@@ -83,7 +82,7 @@ pub(super) async fn upgraded(
     let Session { input, mut output, .. } = session.await;
     // A terminal whose operator is gone is hung up; a pipe that has ended still wants the answer.
     let hangs_up = tty && has_input;
-    let mut hearing = spawn(hear(reading, input, has_input, tty.then_some(detach)));
+    let mut hearing = tokio::spawn(hear(reading, input, has_input, tty.then_some(detach)));
     let code = loop {
         let received = tokio::select! {
             received = output.recv() => received,

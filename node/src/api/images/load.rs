@@ -17,7 +17,6 @@ use super::progress::{LINE_INTERVAL, ProgressMessage, answer};
 use crate::api::NodeHandle;
 use crate::api::error::{ApiError, with_causes};
 use crate::api::params::Params;
-use crate::spawn::spawn_blocking;
 
 /// Longest archive in bytes as it is sent, which is the longest single blob that the store takes by default.
 const ARCHIVE_BYTES_MAX: u64 = 16 << 30;
@@ -35,7 +34,7 @@ pub(in crate::api) async fn load(
     let (sender, lines) = mpsc::unbounded_channel();
     let archive = SyncIoBridge::new(StreamReader::new(bounded(request.into_body())));
     let watcher = (!params.flag("quiet")).then(|| sender.clone());
-    drop(spawn_blocking(move || {
+    drop(tokio::task::spawn_blocking(move || {
         let mut archive = Watched { archive, read_bytes: 0, total_bytes: length, last: None, watcher };
         let loaded = node.images.load(&mut archive);
         // The client reads the end of the answer once it has sent all; a broken archive may be refused at its first

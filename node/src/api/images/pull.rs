@@ -23,7 +23,6 @@ use crate::api::body::Parsed;
 use crate::api::error::{ApiError, shown};
 use crate::api::params::Params;
 use crate::api::{NodeHandle, PullError};
-use crate::spawn::spawn;
 use crate::units::progress_bar;
 
 /// Longest header with a login, in bytes.
@@ -111,7 +110,7 @@ pub(in crate::api) async fn create(
     }
     let login = login(&headers)?;
     let (sender, lines) = mpsc::unbounded_channel();
-    spawn(pull(node, reference, login, sender));
+    tokio::spawn(pull(node, reference, login, sender));
     answer(lines).await
 }
 

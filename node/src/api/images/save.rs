@@ -14,7 +14,6 @@ use tokio_util::io::{ReaderStream, SyncIoBridge};
 
 use crate::api::NodeHandle;
 use crate::api::error::{ApiError, with_causes};
-use crate::spawn::spawn_blocking;
 
 /// Bytes that wait for the client.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -47,7 +46,7 @@ pub(super) async fn answer(node: &NodeHandle, names: Vec<String>) -> Result<Resp
     let images = Arc::clone(&node.images);
     let (archive, sender) = tokio::io::duplex(BUFFER_BYTES);
     let (done, end) = oneshot::channel();
-    drop(spawn_blocking(move || {
+    drop(tokio::task::spawn_blocking(move || {
         // Whoever removes or prunes them meanwhile.
         let _held: Vec<ImageHold> = chosen.iter().map(|(digest, _)| ImageHold::new(&images, *digest)).collect();
         let mut writer = io::BufWriter::with_capacity(BUFFER_BYTES, SyncIoBridge::new(sender));

@@ -26,7 +26,6 @@ use super::{
 use crate::identity::locked::UnlockKey;
 use crate::identity::{Identity, Role, Secret, authority};
 use crate::lock::lock;
-use crate::spawn::boxed;
 use crate::timestamp::now_ms;
 
 /// Joiners that may wait; more are turned away. They do not wait for each other.
@@ -77,7 +76,7 @@ pub async fn serve(identity: Arc<Identity>, directory: Arc<dyn MemberDirectory>,
     while let Some(joiner) = joiners.recv().await {
         while handlers.try_join_next().is_some() {}
         let (identity, directory, attempts) = (identity.clone(), directory.clone(), attempts.clone());
-        handlers.spawn(boxed(async move { handle_joiner(&identity, &*directory, joiner, &attempts).await }));
+        handlers.spawn(async move { handle_joiner(&identity, &*directory, joiner, &attempts).await });
     }
 }
 

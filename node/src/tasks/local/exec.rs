@@ -11,7 +11,6 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::super::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, WAITING_MAX};
-use crate::spawn::spawn;
 
 /// The exit status of a task that ended without telling how, as if it was killed.
 pub(super) const KILLED: i32 = 137;
@@ -56,8 +55,8 @@ impl ProcessStreams {
         let (sender, output) = mpsc::channel(WAITING_MAX);
         let Self { stdin, stdout, stderr, terminal } = self;
         let is_attached = terminal.is_none();
-        let forwarding = spawn(forward_input(stdin, terminal, received));
-        spawn(async move {
+        let forwarding = tokio::spawn(forward_input(stdin, terminal, received));
+        tokio::spawn(async move {
             tokio::select! {
                 () = forward_output(stdout, stderr, end, is_attached, &sender) => {}
                 () = sender.closed() => {}

@@ -10,7 +10,6 @@ use tokio::sync::mpsc;
 use super::super::merge::{LogMerger, MergeOrder, Merged};
 use super::super::{LogEvent, LogRequest, TaskError, TaskLine, WAITING_MAX};
 use super::refusal;
-use crate::spawn::spawn;
 use crate::timestamp::{now_ms, parse_rfc3339};
 
 /// A log without a new line for this long is complete for now.
@@ -28,7 +27,7 @@ pub(super) fn read(runtime: &Runtime, request: LogRequest) -> mpsc::Receiver<Log
         merger.add(number, one(runtime.clone(), *task, &request), true);
     }
     let (sender, receiver) = mpsc::channel(WAITING_MAX);
-    spawn(async move {
+    tokio::spawn(async move {
         while let Some(merged) = next(&mut merger, &sender).await {
             let event = match merged {
                 Merged::Lines(lines) => LogEvent::Lines(lines),
@@ -68,7 +67,7 @@ fn one(runtime: Runtime, task: TaskId, request: &LogRequest) -> mpsc::Receiver<L
     };
     let left = request.until.as_deref().and_then(parse_rfc3339).map(|until| until.saturating_sub(now_ms()));
     let left = left.filter(|_| request.follow).map(Duration::from_millis);
-    spawn(async move {
+    tokio::spawn(async move {
         let event = match runtime.logs(&task.to_string(), query).await {
             Ok(stream) => tokio::select! {
                 failed = follow(task, stream, &sender) => failed,

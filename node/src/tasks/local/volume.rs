@@ -15,7 +15,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::mpsc;
 
-use crate::spawn::{spawn, spawn_blocking};
 use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, TaskError, VolumeRequest, WAITING_MAX};
 use crate::volumes::Volumes;
 
@@ -39,11 +38,13 @@ pub(super) fn open(volumes: Arc<Volumes>, request: VolumeRequest) -> Result<Sess
         VolumeRequest::Export(_) | VolumeRequest::Import { .. } | VolumeRequest::Remove(_) => {}
     }
     let ((input, received), (sender, output)) = (mpsc::channel(WAITING_MAX), mpsc::channel(WAITING_MAX));
-    spawn(async move {
+    tokio::spawn(async move {
         let done = match request {
             VolumeRequest::Export(name) => export(&volumes.path(name.as_str()), &sender).await,
             VolumeRequest::Import { name, .. } => import(volumes, name, received).await,
-            VolumeRequest::Remove(name) => async { Ok(spawn_blocking(move || volumes.remove(&name)).await??) }.await,
+            VolumeRequest::Remove(name) => {
+                async { Ok(tokio::task::spawn_blocking(move || volumes.remove(&name)).await??) }.await
+            }
         };
         // Whoever asked may have gone.
         if let Err(why) = &done {
@@ -56,7 +57,7 @@ pub(super) fn open(volumes: Arc<Volumes>, request: VolumeRequest) -> Result<Sess
 
 async fn export(data: &Path, sender: &mpsc::Sender<SessionOutput>) -> anyhow::Result<()> {
     let mut tar = tar(data, &["-cf", "-", "."]).await?;
-    let (mut archive, complaint) = (tar.stdout.take().context("piped")?, spawn(complaint(tar.stderr.take())));
+    let (mut archive, complaint) = (tar.stdout.take().context("piped")?, tokio::spawn(complaint(tar.stderr.take())));
     loop {
         let mut piece = BytesMut::with_capacity(PIECE_BYTES_MAX);
         if archive.read_buf(&mut piece).await? == 0 {
@@ -80,14 +81,14 @@ async fn import(volumes: Arc<Volumes>, name: VolumeName, archive: mpsc::Receiver
         let _ = shoal_containers::remove_tree(&incoming);
         done
     };
-    spawn_blocking(settle).await?
+    tokio::task::spawn_blocking(settle).await?
 }
 
 async fn unpack(into: &Path, mut archive: mpsc::Receiver<SessionInput>) -> anyhow::Result<()> {
     let Some(SessionInput::Data(mut piece)) = archive.recv().await else { anyhow::bail!("the archive is empty") };
     let is_gzip = piece.starts_with(&GZIP);
     let mut tar = tar(into, &[if is_gzip { "-xpzf" } else { "-xpf" }, "-"]).await?;
-    let (mut input, complaint) = (tar.stdin.take().context("piped")?, spawn(complaint(tar.stderr.take())));
+    let (mut input, complaint) = (tar.stdin.take().context("piped")?, tokio::spawn(complaint(tar.stderr.take())));
     let mut zeros = 0;
     loop {
         let last = piece.iter().rev().take_while(|byte| **byte == 0).count();
