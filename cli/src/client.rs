@@ -17,7 +17,7 @@ use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
-use shoal_node::API_VERSION;
+use shoal_api::API_VERSION;
 use tokio::io::AsyncRead;
 use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;

@@ -39,7 +39,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
-use shoal_node::SOCKET;
+use shoal_api::SOCKET;
 use shoal_node::UpArgs;
 
 use crate::client::{Client, ClientError};

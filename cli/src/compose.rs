@@ -26,7 +26,7 @@ use std::path::Path;
 
 use bollard::models::ServiceSpec;
 use serde_json::Value;
-use shoal_cluster::intent::object::DataKind;
+use shoal_cluster::intent::model::object::DataKind;
 
 pub use environment::{ENV_FILE_BYTES_MAX, env_file};
 pub use files::{FileUse, SecretOrConfig};

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use shoal_cluster::intent::constraint::{Constraint, Spread};
+use shoal_cluster::intent::model::constraint::{Constraint, Spread};
 use shoal_cluster::plan::placement::{Amounts, Inputs, NodeInput, Placement, ServiceInput};
 use shoal_cluster::{NodeId, ServiceId, hash};
 

@@ -25,7 +25,7 @@ use alloc::vec::Vec;
 
 use crate::clock::{Instant, Now};
 use crate::id::{NodeId, RolloutDirection, ServiceId, TaskId};
-use crate::intent::service::container::VolumeName;
+use crate::intent::model::service::container::VolumeName;
 use crate::io::{Event, TaskCommand, TaskEvent, TaskOrder};
 use crate::plan::Planes;
 use crate::reports::attempts::{Attempts, AttemptsKey};

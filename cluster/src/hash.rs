@@ -36,8 +36,8 @@ impl Sum {
     }
 
     fn change(&mut self, element: &[u8; 32], with: fn(u64, u64) -> u64) {
-        for (lane, bytes) in self.0.iter_mut().zip(element.as_chunks::<8>().0) {
-            *lane = with(*lane, u64::from_be_bytes(*bytes));
+        for (runner, bytes) in self.0.iter_mut().zip(element.as_chunks::<8>().0) {
+            *runner = with(*runner, u64::from_be_bytes(*bytes));
         }
     }
 }

@@ -4,35 +4,20 @@
 //! digest that is alike on all nodes with the same entries. A pushed entry may come in any order; a range vouches for
 //! all writes in it, so that overwritten ones leave no holes. See `docs/protocol.md#intent`.
 
-mod aside;
-mod authority;
-pub mod charter;
 pub mod conflict;
-pub mod constraint;
 pub mod format;
-pub mod history;
 pub mod index;
-pub mod job;
 pub mod key;
-pub mod keyring;
-pub mod node;
-pub mod object;
+pub mod model;
 pub mod range;
-pub mod removal;
-pub mod service;
-pub mod share;
 pub mod trust;
-pub mod update;
-pub mod verbatim;
 
 mod digest;
 mod entry;
-mod joining;
+mod merge;
 mod served;
-mod shadow;
+mod superseded;
 mod tombstone;
-mod verdicts;
-mod volume;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -40,16 +25,15 @@ use alloc::vec::Vec;
 use core::ops::Bound;
 
 pub use self::entry::Entry;
-pub use crate::name;
 
-use self::charter::Charter;
 use self::conflict::Conflicted;
 use self::digest::VersionSum;
 use self::key::Key;
-use self::node::NodeIntent;
+use self::model::node::NodeIntent;
+use self::model::service::Service;
 use self::served::Served;
-use self::service::Service;
 use self::tombstone::Tombstones;
+use self::trust::role_log::RoleLog;
 use crate::clock::Stamp;
 use crate::crdt::{Actor, Context, Dot, Register, Vector, Version};
 use crate::id::{NodeId, ServiceId};
@@ -57,7 +41,7 @@ use crate::limits::{CLAIM_JUMP_MAX, CONTEXT_ACTORS_MAX};
 use crate::mutation::{self, Mutation};
 use crate::name::Name;
 use crate::signer::{AuthorProof, Signer};
-use crate::wire::{self, grown};
+use crate::wire::{self, extension};
 
 /// What became of an entry from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,13 +60,13 @@ pub struct Intent {
     actor: Actor,
     signer: Arc<dyn Signer>,
     registers: BTreeMap<Key, Register>,
-    charter: Charter,
+    role_log: RoleLog,
     /// Whether a member is up that could not decode the proof of a seat, so that no such write may be passed on.
     pub(crate) has_older_members: bool,
     /// The writes that do not count, the latest first.
     aside: BTreeMap<Key, Vec<Version>>,
     /// The tombstones that are overwritten.
-    shadows: BTreeMap<Key, Register>,
+    superseded: BTreeMap<Key, Register>,
     /// The services that are served for a moment more by a write that does not count.
     held_over: BTreeSet<Key>,
     /// Whose writes a revocation has set aside lately.
@@ -112,10 +96,10 @@ impl Intent {
             actor,
             signer,
             registers: BTreeMap::new(),
-            charter: Charter::default(),
+            role_log: RoleLog::default(),
             has_older_members: false,
             aside: BTreeMap::new(),
-            shadows: BTreeMap::new(),
+            superseded: BTreeMap::new(),
             held_over: BTreeSet::new(),
             overruled: BTreeSet::new(),
             dots: BTreeMap::new(),
@@ -260,7 +244,7 @@ impl Intent {
 
     /// Writes a service under its name.
     pub fn write_service(&mut self, wall_ms: u64, service: &Service) -> Entry {
-        self.write(wall_ms, Key::service(&service.spec.name), Some(grown::encode(service)))
+        self.write(wall_ms, Key::service(&service.spec.name), Some(extension::encode(service)))
     }
 
     /// Writes a tombstone over the service with this name.
@@ -313,11 +297,11 @@ impl Intent {
         if dot.actor == self.actor {
             self.advance_past(dot.counter);
         }
-        let is_aside = self.join(entry.clone());
+        let is_revoked_write = self.join(entry.clone());
         self.vector.insert(dot);
         self.changes += 1;
         // A tombstone may change no digest, and must be durable all the same.
-        let is_kept = is_aside || self.versions(&entry.key).contains(&entry.version);
+        let is_kept = is_revoked_write || self.versions(&entry.key).contains(&entry.version);
         if self.sum == digest && !is_kept { Learned::Known } else { Learned::New }
     }
 

@@ -17,10 +17,10 @@ pub use trust::{TrustCommand, TrustError};
 
 use crate::address::Addresses;
 use crate::id::{NodeId, ServiceId, TaskId};
-use crate::intent::service::TaskSpec;
+use crate::intent::model::service::TaskSpec;
 use crate::name::Name;
+use crate::reports::condition::NodeCondition;
 use crate::reports::task::TaskState;
-use crate::reports::trouble::Trouble;
 use crate::reports::usage::Usage;
 
 /// What happened.
@@ -44,7 +44,7 @@ pub enum Input {
     /// What this node's tasks use, complete. Each change is sent to all nodes: changes should be rare.
     Usage(BTreeMap<TaskId, Usage>),
     /// What is wrong with this node's host, complete. Each change is sent to all nodes, too.
-    Troubles(Vec<Trouble>),
+    Conditions(Vec<NodeCondition>),
     /// A deadline passed (see [`crate::Cluster::poll_timeout`]); early or twice is harmless.
     Timeout,
 }
@@ -155,7 +155,7 @@ pub enum Event {
     /// A node that was a manager is none any more.
     Revoked(NodeId),
     /// Writes of a node that is no manager any more came too late to count.
-    SetAside(NodeId),
+    WritesRevoked(NodeId),
     /// Every node shows a certificate by the new root, and those before it are trusted no longer.
     RootRotated,
     /// This node was suspected and has refuted with this incarnation.

@@ -12,7 +12,9 @@ pub mod agent;
 pub mod bytes;
 pub mod clock;
 pub mod config;
+mod control;
 pub mod crdt;
+pub mod gossip;
 pub mod hash;
 pub mod id;
 pub mod intent;
@@ -26,26 +28,20 @@ pub mod record;
 pub mod reports;
 pub mod seed;
 pub mod signer;
-pub mod sync;
 pub mod view;
 pub mod wire;
 
-mod commands;
 mod outbox;
-mod planning;
-mod removal;
-mod rollouts;
-mod steward;
-mod turn;
-mod upgrade;
-mod volumes;
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 
 use crate::agent::Agent;
+use crate::control::planning::Planning;
+use crate::control::rollouts::RolloutController;
 use crate::crdt::Actor;
+use crate::gossip::Gossip;
 use crate::intent::Intent;
 use crate::intent::conflict::Conflict;
 use crate::membership::Membership;
@@ -53,13 +49,10 @@ use crate::membership::member::{Member, MemberState};
 use crate::mutation::Mutation;
 use crate::outbox::Outbox;
 use crate::plan::{Plan, Planes};
-use crate::planning::Planning;
 use crate::record::{Record, Restored};
 use crate::reports::Reports;
-use crate::rollouts::Judges;
 use crate::seed::Stream;
-use crate::sync::Gossip;
-use crate::wire::grown::FORMAT;
+use crate::wire::extension::FORMAT;
 
 pub use clock::{Instant, Now};
 pub use config::Config;
@@ -90,9 +83,9 @@ pub struct Cluster {
     gossip: Gossip,
     plan: Plan,
     planning: Planning,
-    judges: Judges,
-    ratchet: upgrade::Ratchet,
-    steward: steward::Steward,
+    rollout_controller: RolloutController,
+    ratchet: control::upgrade::Ratchet,
+    trust_controller: control::trust::TrustController,
     agent: Agent,
     /// Whether the agent must act though no plane changed.
     agent_due: bool,
@@ -156,7 +149,7 @@ impl Cluster {
         let before = restored.members.get(&own).map(|member| member.meta.gossip);
         let moved_from = before.filter(|address| *address != config.meta.gossip);
         let membership =
-            turn::membership(Actor { node: own, epoch }, &config, stream("membership"), now.mono, restored);
+            control::turn::membership(Actor { node: own, epoch }, &config, stream("membership"), now.mono, restored);
         let others = membership.members().keys().chain(config.contacts.iter().map(|(id, _)| id));
         let alone = others.into_iter().all(|other| *other == own);
         let gossip = Gossip::new(&config, alone, now.mono, stream);
@@ -177,9 +170,9 @@ impl Cluster {
             gossip,
             plan,
             planning: Planning::new(now.mono),
-            judges: Judges::default(),
-            ratchet: upgrade::Ratchet::default(),
-            steward: steward::Steward::default(),
+            rollout_controller: RolloutController::default(),
+            ratchet: control::upgrade::Ratchet::default(),
+            trust_controller: control::trust::TrustController::default(),
             agent: Agent::new(own, epoch),
             agent_due: alone,
             outbox: Outbox::default(),
@@ -214,7 +207,7 @@ impl Cluster {
             Input::Task(event) => self.task_event(event),
             Input::Images(images) => self.reports.report_images(&images),
             Input::Usage(usage) => self.reports.report_usage(usage),
-            Input::Troubles(troubles) => self.reports.report_troubles(troubles),
+            Input::Conditions(conditions) => self.reports.report_conditions(conditions),
             Input::Timeout => self.timeout(),
         }
         self.turn();

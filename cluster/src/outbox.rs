@@ -2,11 +2,11 @@
 
 use alloc::collections::VecDeque;
 
+use crate::gossip::message::Message;
 use crate::id::NodeId;
 use crate::intent::Entry;
 use crate::io::{Action, Event};
 use crate::record::{self, Record};
-use crate::sync::message::Message;
 
 /// The actions that the caller has not taken yet.
 #[derive(Debug, Default)]

@@ -24,7 +24,6 @@ pub(crate) use self::inputs::{capacity, manages, reserved};
 use self::names::{Homes, Names};
 use self::placement::{Assignments, Inputs, Placed, ServiceInput};
 use self::routes::{PeerRoute, Routes};
-pub use crate::address as addresses;
 use crate::address::{Block, Overlay, Pool};
 use crate::hash::{self, Sum};
 use crate::id::{NodeId, ServiceId};
@@ -33,7 +32,8 @@ use crate::membership::Membership;
 use crate::membership::member::Member;
 use crate::mutation::{self, Mutation};
 use crate::reports::Reports;
-use crate::wire::{self, grown::FORMAT};
+use crate::wire;
+use crate::wire::extension::FORMAT;
 
 /// The three planes and the plan that follows from them, to read.
 #[derive(Clone, Copy, Debug)]

@@ -16,7 +16,7 @@ use crate::membership::member::Member;
 use crate::mutation::{self, Mutation};
 use crate::reports::attempts::{Attempts, AttemptsKey};
 use crate::reports::{NodeReport, Reports};
-use crate::wire::grown::FORMAT;
+use crate::wire::extension::FORMAT;
 use crate::wire::{self, WireError};
 
 /// One durable record.
@@ -182,11 +182,11 @@ pub fn snapshot<'a>(
     let members = members.map(|member| Record::Member(member.clone()));
     let early = mutation::on(Mutation::TombstoneCollectedEarly);
     // The charter comes first: it says what counts of the rest.
-    let is_act = |entry: &Entry| entry.key.kind() == Some(Kind::Charter);
-    let first = Key::of(Kind::Charter, "");
+    let is_act = |entry: &Entry| entry.key.kind() == Some(Kind::RoleLog);
+    let first = Key::of(Kind::RoleLog, "");
     let acts = intent.entries_from(Some(&first)).take_while(is_act);
-    let entries = acts.chain(intent.entries().filter(|entry| !is_act(entry))).chain(intent.entries_aside());
-    let entries = entries.chain(intent.shadows());
+    let entries = acts.chain(intent.entries().filter(|entry| !is_act(entry))).chain(intent.revoked_entries());
+    let entries = entries.chain(intent.superseded());
     let entries = entries.filter(|entry| !early || entry.version.value.is_some()).map(Record::Entry);
     let counters: Vec<(Actor, u64)> = intent.vector().iter().collect();
     let vector = counters.chunks(VECTOR_ACTORS_MAX).map(|chunk| Record::Vector(chunk.to_vec()));

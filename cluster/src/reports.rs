@@ -6,12 +6,12 @@
 //! `docs/protocol.md#reports`.
 
 pub mod attempts;
+pub mod condition;
 pub mod effect;
 mod heads;
 pub mod item;
 pub mod node;
 pub mod task;
-pub mod trouble;
 pub mod usage;
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,7 @@ pub use self::task::Running;
 use self::task::TaskReport;
 use crate::id::{NodeId, RolloutDirection, ServiceId, TaskId};
 use crate::limits::{CLAIM_JUMP_MAX, ERROR_BYTES_MAX, NODES_MAX, TASKS_PER_NODE_MAX};
-use crate::wire::grown;
+use crate::wire::extension;
 
 /// How far a node's report goes, here or on a peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -268,7 +268,7 @@ impl Reports {
     pub fn report_failures(&mut self, service: ServiceId, direction: RolloutDirection, failures: Option<&Failures>) {
         let key = ItemKey::Failures(service, direction);
         let effect = match failures {
-            Some(failures) => Some(self.own().put(&Item::make(0, &key, Some(grown::encode(failures))))),
+            Some(failures) => Some(self.own().put(&Item::make(0, &key, Some(extension::encode(failures))))),
             None => self.own().withdraw(&key),
         };
         if let Some(effect) = effect {

@@ -11,16 +11,16 @@ use alloc::vec::Vec;
 pub use self::services::Services;
 use crate::address::Block;
 use crate::id::{NodeId, ServiceId, TaskId};
-use crate::intent::charter::Signatory;
 use crate::intent::conflict::Conflict;
 use crate::intent::format::Upgrade;
-use crate::intent::job::SlotSet;
-use crate::intent::node::{NodeIntent, NodeTimes};
-use crate::intent::object::{DataKind, DataSpec, Encrypted, NetworkSpec, Objects};
-use crate::intent::service::container::{VolumeName, VolumeOptions};
-use crate::intent::trust::Trust;
-use crate::intent::update::Verdict;
-use crate::intent::verbatim::Settings;
+use crate::intent::model::job::SlotSet;
+use crate::intent::model::node::{NodeIntent, NodeTimes};
+use crate::intent::model::object::{DataKind, DataSpec, Encrypted, NetworkSpec, Objects};
+use crate::intent::model::service::container::{VolumeName, VolumeOptions};
+use crate::intent::model::update::Verdict;
+use crate::intent::model::verbatim::Settings;
+use crate::intent::trust::credentials::Trust;
+use crate::intent::trust::role_log::Signatory;
 use crate::membership::member::{Member, MemberState, Role};
 use crate::name::Name;
 use crate::plan::names::Names;
@@ -29,8 +29,8 @@ use crate::plan::ports::Ports;
 use crate::plan::routes::Routes;
 use crate::plan::volumes::VolumeAffinity;
 use crate::reports::attempts::Attempts;
+use crate::reports::condition::NodeCondition;
 use crate::reports::task::TaskReport;
-use crate::reports::trouble::Trouble;
 use crate::reports::usage::Usage;
 
 /// The present state, as the edge reads it.
@@ -90,7 +90,7 @@ pub struct Views {
     /// What tasks use, by the last report of their node, whether it is up or not.
     pub usage: BTreeMap<TaskId, Usage>,
     /// What is wrong with the hosts of nodes that are up; those that are well are left out.
-    pub troubles: BTreeMap<NodeId, Vec<Trouble>>,
+    pub conditions: BTreeMap<NodeId, Vec<NodeCondition>>,
     /// What DNS answers with.
     pub names: Names,
     /// Who wants each published port; the first has it.

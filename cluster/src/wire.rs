@@ -3,7 +3,7 @@
 //! Input and output: bytes. Messages and durable records share the envelope; see `docs/protocol.md#wire`.
 //! A kind that is not known here is no error: the caller ignores it.
 
-pub mod grown;
+pub mod extension;
 
 use alloc::vec::Vec;
 

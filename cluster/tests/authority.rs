@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use shoal_cluster::clock::Stamp;
 use shoal_cluster::crdt::{Context, Dot, Version};
+use shoal_cluster::gossip::message::{Buckets, Gone, Message, Push, Ranges, Repair, Span};
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Key;
+use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
 use shoal_cluster::intent::range::Range;
-use shoal_cluster::intent::service::container::{Mount, VolumeName};
 use shoal_cluster::membership::MembershipMessage;
 use shoal_cluster::membership::member::Role;
 use shoal_cluster::membership::message::{Body, Update};
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::{AuthorProof, HashSigner};
-use shoal_cluster::sync::message::{Buckets, Gone, Message, Push, Ranges, Repair, Span};
-use shoal_cluster::wire::grown::FORMAT;
+use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, CommandError, Config, Event, Input, wire};
 use support::{World, node_id, spec};
 

@@ -8,11 +8,11 @@ mod support;
 use std::time::Duration;
 
 use shoal_cluster::crdt::{Actor, Context, Dot, Version};
+use shoal_cluster::gossip::message::{Message, Push};
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::record::Record;
 use shoal_cluster::signer::{AuthorProof, HashSigner};
-use shoal_cluster::sync::message::{Message, Push};
 use shoal_cluster::{Command, Config, Event, Input, NodeId, Receipt, ServiceId};
 use support::{World, node_id, spec};
 
@@ -183,7 +183,7 @@ fn a_worker_cannot_make_others_forget() {
     let mut world = with_tombstones(0);
     let entry = world.core(1).intent().entries().find(|entry| entry.key.kind == 1).unwrap();
     let stranger = NodeId([99; 32]);
-    let gone = shoal_cluster::sync::message::Gone { writes: vec![(entry.key.clone(), entry.version.dot)] };
+    let gone = shoal_cluster::gossip::message::Gone { writes: vec![(entry.key.clone(), entry.version.dot)] };
     world.input(1, Input::Received { from: stranger, message: Message::Gone(gone).encode() });
     assert_eq!(names(&mut world, 1), ["stays"]);
     let reason = "only a manager may say what was removed";

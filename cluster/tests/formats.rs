@@ -6,13 +6,13 @@ mod support;
 
 use std::time::Duration;
 
-use shoal_cluster::intent::constraint::Spread;
 use shoal_cluster::intent::key::Key;
-use shoal_cluster::intent::name::Name;
-use shoal_cluster::intent::service::container::{Mount, VolumeName, VolumeOptions};
-use shoal_cluster::intent::service::{Service, ServiceSpec};
+use shoal_cluster::intent::model::constraint::Spread;
+use shoal_cluster::intent::model::service::container::{Mount, VolumeName, VolumeOptions};
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
-use shoal_cluster::wire::grown::{FORMAT, FORMAT_FIRST};
+use shoal_cluster::wire::extension::{FORMAT, FORMAT_FIRST};
 use shoal_cluster::{Cluster, Command, CommandError, Config, Event, RestoreError, wire};
 use support::{World, meta, node_id, spec};
 
@@ -123,9 +123,9 @@ fn the_tasks_of_a_service_that_a_later_release_wrote_run_on_as_they_are() {
     service.spec.task.args = vec!["something else".into()];
     let mut intent = world.core(0).intent().clone();
     let entry = intent.write(2_000_000_000_000, Key::service(&service.spec.name), Some(of_a_later_release(&service)));
-    let push = shoal_cluster::sync::message::Push { hops: 1, entries: vec![entry], reports: Vec::new() };
+    let push = shoal_cluster::gossip::message::Push { hops: 1, entries: vec![entry], reports: Vec::new() };
     // As if another node had written it.
-    let message = shoal_cluster::sync::message::Message::Push(push).encode();
+    let message = shoal_cluster::gossip::message::Message::Push(push).encode();
     world.input(1, shoal_cluster::Input::Received { from: node_id(0), message });
     world.run(Duration::from_secs(30));
     let id = service.id;
@@ -150,8 +150,8 @@ fn a_service_of_which_nothing_can_be_read_ends_no_task() {
         other.learn(entry);
     }
     let entry = other.write(2_000_000_000_000, Key::service(&Name::new("web").unwrap()), Some(vec![0xff; 9]));
-    let push = shoal_cluster::sync::message::Push { hops: 1, entries: vec![entry], reports: Vec::new() };
-    let message = shoal_cluster::sync::message::Message::Push(push).encode();
+    let push = shoal_cluster::gossip::message::Push { hops: 1, entries: vec![entry], reports: Vec::new() };
+    let message = shoal_cluster::gossip::message::Message::Push(push).encode();
     world.input(0, shoal_cluster::Input::Received { from: node_id(7), message });
     world.run(Duration::from_secs(30));
     assert!(world.views(0).services.is_empty());

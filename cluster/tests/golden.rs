@@ -7,48 +7,48 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use shoal_cluster::address::Addresses;
 use shoal_cluster::clock::Stamp;
 use shoal_cluster::crdt::{Actor, Context, Dot, Version};
-use shoal_cluster::id::{RolloutDirection, RolloutId};
-use shoal_cluster::intent::Entry;
-use shoal_cluster::intent::charter::{Act, Signatory};
-use shoal_cluster::intent::constraint::{Constraint, Spread};
-use shoal_cluster::intent::history::{Ended, Kept};
-use shoal_cluster::intent::job::{Completions, SlotSet};
-use shoal_cluster::intent::key::Key;
-use shoal_cluster::intent::keyring::{Content, Handed, Purpose, Wrapped};
-use shoal_cluster::intent::name::Name;
-use shoal_cluster::intent::node::{Availability, NodeIntent, NodeSpec};
-use shoal_cluster::intent::object::{DataKind, DataSpec, NetworkSpec, Object, ObjectName, Part};
-use shoal_cluster::intent::range::Range;
-use shoal_cluster::intent::service::container::{
-    ExtraHost, Log, Mount, MountSource, Ulimit, VolumeName, VolumeOptions,
-};
-use shoal_cluster::intent::service::file::FileMount;
-use shoal_cluster::intent::service::health::{HealthCheck, HealthTest};
-use shoal_cluster::intent::service::network::{Attachment, Endpoint, EndpointMode, Port, Protocol, PublishMode};
-use shoal_cluster::intent::service::{ImageRef, PlacementSpec, Reserved, Service, ServiceSpec, TaskSpec};
-use shoal_cluster::intent::trust::{Certificate, Item as Shared, Root, Shown, Token};
-use shoal_cluster::intent::update::{FailureAction, Rollout, Ruling, UpdateConfig, UpdateOrder, Verdict};
-use shoal_cluster::intent::verbatim::{Settings, Verbatim};
-use shoal_cluster::membership::MembershipMessage;
-use shoal_cluster::membership::member::{Member, MemberState, NodeMeta, Role};
-use shoal_cluster::membership::message::{Body, Update};
-use shoal_cluster::plan::addresses::Addresses;
-use shoal_cluster::record::Record;
-use shoal_cluster::reports::attempts::{Attempts, AttemptsKey, Next};
-use shoal_cluster::reports::item::{Failures, Item};
-use shoal_cluster::reports::task::{TaskReport, TaskState};
-use shoal_cluster::reports::trouble::Trouble;
-use shoal_cluster::reports::usage::Usage;
-use shoal_cluster::reports::{Head, ReportRange};
-use shoal_cluster::signer::AuthorProof;
-use shoal_cluster::sync::digest::{Digest, NodePrefix, Request};
-use shoal_cluster::sync::message::{
+use shoal_cluster::gossip::digest::{Digest, NodePrefix, Request};
+use shoal_cluster::gossip::message::{
     ActorKnown, BucketHashes, Buckets, Cursor, Delta, Gone, Known, Message, PlaneHashes, Push, Ranges, Repair,
     RepairAsk, Span, Summary,
 };
-use shoal_cluster::wire::grown;
+use shoal_cluster::id::{RolloutDirection, RolloutId};
+use shoal_cluster::intent::Entry;
+use shoal_cluster::intent::key::Key;
+use shoal_cluster::intent::model::constraint::{Constraint, Spread};
+use shoal_cluster::intent::model::history::{Ended, Kept};
+use shoal_cluster::intent::model::job::{Completions, SlotSet};
+use shoal_cluster::intent::model::node::{Availability, NodeIntent, NodeSpec};
+use shoal_cluster::intent::model::object::{DataKind, DataSpec, NetworkSpec, Object, ObjectName, Part};
+use shoal_cluster::intent::model::service::container::{
+    ExtraHost, Log, Mount, MountSource, Ulimit, VolumeName, VolumeOptions,
+};
+use shoal_cluster::intent::model::service::file::FileMount;
+use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
+use shoal_cluster::intent::model::service::network::{Attachment, Endpoint, EndpointMode, Port, Protocol, PublishMode};
+use shoal_cluster::intent::model::service::{ImageRef, PlacementSpec, Reserved, Service, ServiceSpec, TaskSpec};
+use shoal_cluster::intent::model::update::{FailureAction, Rollout, Ruling, UpdateConfig, UpdateOrder, Verdict};
+use shoal_cluster::intent::model::verbatim::{Settings, Verbatim};
+use shoal_cluster::intent::range::Range;
+use shoal_cluster::intent::trust::credentials::{Certificate, Item as Shared, Root, Shown, Token};
+use shoal_cluster::intent::trust::keyring::{Content, Handed, Purpose, Wrapped};
+use shoal_cluster::intent::trust::role_log::{RoleChange, Signatory};
+use shoal_cluster::membership::MembershipMessage;
+use shoal_cluster::membership::member::{Member, MemberState, NodeMeta, Role};
+use shoal_cluster::membership::message::{Body, Update};
+use shoal_cluster::name::Name;
+use shoal_cluster::record::Record;
+use shoal_cluster::reports::attempts::{Attempts, AttemptsKey, Next};
+use shoal_cluster::reports::condition::NodeCondition;
+use shoal_cluster::reports::item::{Failures, Item};
+use shoal_cluster::reports::task::{TaskReport, TaskState};
+use shoal_cluster::reports::usage::Usage;
+use shoal_cluster::reports::{Head, ReportRange};
+use shoal_cluster::signer::AuthorProof;
+use shoal_cluster::wire::extension;
 use shoal_cluster::{NodeId, ObjectId, ServiceId, TaskId, wire};
 
 fn hex(bytes: &[u8]) -> String {
@@ -359,49 +359,49 @@ fn records_and_values() -> Vec<(&'static str, Vec<u8>)> {
         ("completions", wire::encode(&completions())),
         ("volume claim", wire::encode(&(Key::volume(&VolumeName::new("Data").unwrap()), NodeId([0x11; 32])))),
         ("block claim", wire::encode(&NodeId([0x11; 32]))),
-        ("service of format 2", grown::encode(&service_of_format_2())),
+        ("service of format 2", extension::encode(&service_of_format_2())),
         ("format", wire::encode(&2_u16)),
         ("record raised", Record::Entry(raised()).encode()),
-        ("service of format 3", grown::encode(&service_of_format_3())),
-        ("service of format 4", grown::encode(&service_of_format_4())),
+        ("service of format 3", extension::encode(&service_of_format_3())),
+        ("service of format 4", extension::encode(&service_of_format_4())),
         (
             "network of format 4",
-            grown::encode(&object("back", NetworkSpec { verbatim: verbatim(), ..Default::default() })),
+            extension::encode(&object("back", NetworkSpec { verbatim: verbatim(), ..Default::default() })),
         ),
-        ("settings", grown::encode(&Settings { version: 2, index: 0, updated_ms: 300, verbatim: verbatim() })),
-        ("troubles", wire::encode(&vec![Trouble { text: "full".into(), blocks: [ServiceId([7; 16])].into() }])),
-        ("share", grown::encode(&VolumeOptions { kind: "nfs".into(), device: ":/a".into(), options: "ro".into() })),
+        ("settings", extension::encode(&Settings { version: 2, index: 0, updated_ms: 300, verbatim: verbatim() })),
+        ("troubles", wire::encode(&vec![NodeCondition { text: "full".into(), blocks: [ServiceId([7; 16])].into() }])),
+        ("share", extension::encode(&VolumeOptions { kind: "nfs".into(), device: ":/a".into(), options: "ro".into() })),
     ]
 }
 
 fn of_format_5() -> Vec<(&'static str, Vec<u8>)> {
     let (node, id, mark) = (NodeId([0x11; 32]), ObjectId([0x55; 16]), ObjectId([0x66; 16]));
-    let (seat, key) = (Signatory::Seat { node, term: 300 }, Wrapped { ring: id, encrypted: vec![0xaa, 0xbb] });
+    let (term, key) = (Signatory::ManagerTerm { node, term: 300 }, Wrapped { ring: id, encrypted: vec![0xaa, 0xbb] });
     let mut signed = entry();
     signed.version.proof = AuthorProof::Manager(300, [0x44; 64].into());
-    let revoke = Act::Revoke { of: seat, for_good: true, acts: vec![id], pages: vec![mark] };
+    let revoke = RoleChange::Revoke { of: term, for_good: true, acts: vec![id], pages: vec![mark] };
     let root = Root { generation: 1, certificate: vec![0x30], key: key.clone(), earlier: vec![vec![0x31]] };
     let token = Token { manager: true, generation: 1, id, secret: Some(key.clone()), until_ms: Some(7), uses: Some(2) };
     let items = [Shared::Request, Shared::Unlock, Shared::DataKey].map(|item| item(key.clone()));
     let certificate =
         Certificate { node, root: id, manager: true, issued_ms: 7, until_ms: 300, token: Some(mark), leaf: vec![0x30] };
-    let handed = |purpose, sealed| grown::encode(&Handed { node, purpose, sealed });
+    let handed = |purpose, sealed| extension::encode(&Handed { node, purpose, sealed });
     vec![
         ("record of a seat", Record::Entry(signed).encode()),
-        ("value revocation", grown::encode(&revoke)),
-        ("value grant", grown::encode(&Act::Grant { node, term: 300 })),
-        ("value page", grown::encode(&Act::Page(vec![mark]))),
-        ("value close", grown::encode(&Act::Close(vec![Signatory::Shared, seat]))),
-        ("value root", grown::encode(&Shared::Root(root))),
-        ("value token", grown::encode(&Shared::Token(token))),
-        ("value lifetime", grown::encode(&Shared::Lifetime(300))),
+        ("value revocation", extension::encode(&revoke)),
+        ("value grant", extension::encode(&RoleChange::Grant { node, term: 300 })),
+        ("value page", extension::encode(&RoleChange::Page(vec![mark]))),
+        ("value close", extension::encode(&RoleChange::Close(vec![Signatory::Shared, term]))),
+        ("value root", extension::encode(&Shared::Root(root))),
+        ("value token", extension::encode(&Shared::Token(token))),
+        ("value lifetime", extension::encode(&Shared::Lifetime(300))),
         ("value wrapped keys", wire::encode(&items)),
-        ("value certificate", grown::encode(&certificate)),
-        ("value shown", grown::encode(&Shown(id))),
+        ("value certificate", extension::encode(&certificate)),
+        ("value shown", extension::encode(&Shown(id))),
         ("value ring", handed(Purpose::Ring(mark), Some(vec![0xaa]))),
         ("value key taken back", handed(Purpose::Content(mark), None)),
-        ("value content", grown::encode(&Content { revision: 1, parts: mark, ring: id, was_shared: true })),
-        ("value service of format 5", grown::encode(&Service { contents: [(id, 2)].into(), ..service() })),
+        ("value content", extension::encode(&Content { revision: 1, parts: mark, ring: id, was_shared: true })),
+        ("value service of format 5", extension::encode(&Service { contents: [(id, 2)].into(), ..service() })),
     ]
 }
 
@@ -425,6 +425,6 @@ fn every_encoding_reads_back_as_itself() {
         assert_eq!(Record::decode(&bytes).map(|record| record.encode()), Ok(bytes));
     }
     for service in [service(), service_of_format_2(), service_of_format_3(), service_of_format_4()] {
-        assert_eq!(grown::decode(&grown::encode(&service)), Ok((service, None)));
+        assert_eq!(extension::decode(&extension::encode(&service)), Ok((service, None)));
     }
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use shoal_cluster::clock::Stamp;
 use shoal_cluster::crdt::{Actor, Context, Dot, Version};
+use shoal_cluster::gossip::digest::{DIGESTS_MAX, Digest, NodePrefix, Request};
+use shoal_cluster::gossip::message::{Message, Push};
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Key;
-use shoal_cluster::intent::service::PARTITION_LABEL;
+use shoal_cluster::intent::model::service::PARTITION_LABEL;
 use shoal_cluster::limits::MESSAGE_BYTES_MAX;
 use shoal_cluster::reports::Head;
 use shoal_cluster::signer::{AuthorProof, HashSigner};
-use shoal_cluster::sync::digest::{DIGESTS_MAX, Digest, NodePrefix, Request};
-use shoal_cluster::sync::message::{Message, Push};
 use shoal_cluster::{Command, Config, Input, NodeId, wire};
 use support::{World, node_id, spec};
 

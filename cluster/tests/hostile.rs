@@ -11,16 +11,16 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use shoal_cluster::clock::Stamp;
 use shoal_cluster::crdt::{Actor, Context, Dot, Version};
+use shoal_cluster::gossip::message::{Message, Push};
 use shoal_cluster::id::RolloutId;
 use shoal_cluster::intent::Entry;
-use shoal_cluster::intent::job::Completions;
 use shoal_cluster::intent::key::{Key, Kind};
-use shoal_cluster::intent::object::{ObjectName, Part};
+use shoal_cluster::intent::model::job::Completions;
+use shoal_cluster::intent::model::object::{ObjectName, Part};
 use shoal_cluster::limits::{MESSAGE_BYTES_MAX, RECORD_BYTES_MAX};
 use shoal_cluster::name::Name;
 use shoal_cluster::record::Record;
 use shoal_cluster::signer::{AuthorProof, HashSigner};
-use shoal_cluster::sync::message::{Message, Push};
 use shoal_cluster::wire;
 use shoal_cluster::{Command, Event, Input, NodeId, ServiceId};
 use support::{World, node_id, spec};
@@ -79,7 +79,7 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (Key::settings(), value("settings")),
         (Key { kind: Kind::Share.number(), name: "films".to_owned() }, value("share")),
         (Key::service(&web), value("value service of format 5")),
-        (Key::of(Kind::Charter, id), value("value revocation")),
+        (Key::of(Kind::RoleLog, id), value("value revocation")),
         (Key::of(Kind::Trust, "root"), value("value root")),
         (Key::of(Kind::Trust, "token.manager"), value("value token")),
         (Key::of(Kind::Certificate, node), value("value certificate")),
@@ -116,37 +116,37 @@ fn golden_messages() -> Vec<Vec<u8>> {
 
 /// What to do to a message: set a byte, cut it, or append to it.
 #[derive(Clone, Debug)]
-enum Harm {
+enum Corruption {
     Set(prop::sample::Index, u8),
     Cut(prop::sample::Index),
     Append(Vec<u8>),
 }
 
-fn harm() -> impl Strategy<Value = Vec<Harm>> {
-    let set = (any::<prop::sample::Index>(), any::<u8>()).prop_map(|(at, byte)| Harm::Set(at, byte));
-    let cut = any::<prop::sample::Index>().prop_map(Harm::Cut);
-    let append = proptest::collection::vec(any::<u8>(), 0..40).prop_map(Harm::Append);
+fn harm() -> impl Strategy<Value = Vec<Corruption>> {
+    let set = (any::<prop::sample::Index>(), any::<u8>()).prop_map(|(at, byte)| Corruption::Set(at, byte));
+    let cut = any::<prop::sample::Index>().prop_map(Corruption::Cut);
+    let append = proptest::collection::vec(any::<u8>(), 0..40).prop_map(Corruption::Append);
     proptest::collection::vec(prop_oneof![6 => set, 1 => cut, 1 => append], 1..6)
 }
 
-fn harmed(message: &[u8], harms: &[Harm]) -> Vec<u8> {
+fn harmed(message: &[u8], harms: &[Corruption]) -> Vec<u8> {
     let mut bytes = message.to_vec();
     for harm in harms {
         match harm {
-            Harm::Set(at, byte) if !bytes.is_empty() => {
+            Corruption::Set(at, byte) if !bytes.is_empty() => {
                 let at = at.index(bytes.len());
                 bytes[at] = *byte;
             }
-            Harm::Cut(at) if !bytes.is_empty() => bytes.truncate(at.index(bytes.len())),
-            Harm::Set(..) | Harm::Cut(_) => {}
-            Harm::Append(more) => bytes.extend(more),
+            Corruption::Cut(at) if !bytes.is_empty() => bytes.truncate(at.index(bytes.len())),
+            Corruption::Set(..) | Corruption::Cut(_) => {}
+            Corruption::Append(more) => bytes.extend(more),
         }
     }
     bytes
 }
 
 /// Hands `count` harmed messages to the nodes in turn, always the same ones.
-fn harm_world(world: &mut World, corpus: &[Vec<u8>], count: usize) {
+fn corrupt_world(world: &mut World, corpus: &[Vec<u8>], count: usize) {
     let mut runner = proptest::test_runner::TestRunner::new_with_rng(
         ProptestConfig::default(),
         proptest::test_runner::TestRng::deterministic_rng(proptest::test_runner::RngAlgorithm::ChaCha),
@@ -170,7 +170,7 @@ fn harmed_messages_of_every_kind_never_panic() {
     assert_eq!(kinds, (1..=MESSAGE_KINDS).collect());
     let mut world = World::new(3);
     world.run(Duration::from_secs(5));
-    harm_world(&mut world, &corpus, 4_000);
+    corrupt_world(&mut world, &corpus, 4_000);
 }
 
 /// What a member says of intent and reports is believed, so the planes hold nonsense afterwards; but all hold the
@@ -180,7 +180,7 @@ fn after_harmed_messages_the_nodes_agree_and_work() {
     let corpus: Vec<Vec<u8>> = corpus().into_iter().filter(|message| kind(message) != 1).collect();
     let mut world = World::new(3);
     world.run(Duration::from_secs(5));
-    harm_world(&mut world, &corpus, 2_000);
+    corrupt_world(&mut world, &corpus, 2_000);
     world.apply(0, Command::CreateService(spec("after", 1))).unwrap();
     world.run_until("all have the new service", |world| {
         (0..3).all(|number| world.services(number).iter().any(|(name, ..)| name == "after"))

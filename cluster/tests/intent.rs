@@ -14,8 +14,8 @@ use proptest::prelude::*;
 use shoal_cluster::NodeId;
 use shoal_cluster::crdt::{Actor, Dot, Version};
 use shoal_cluster::intent::key::Key;
+use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::range::Range;
-use shoal_cluster::intent::service::container::VolumeName;
 use shoal_cluster::intent::{Entry, Intent, Learned};
 use shoal_cluster::signer::HashSigner;
 

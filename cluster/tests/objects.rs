@@ -8,12 +8,12 @@ mod support;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_cluster::intent::object::{BUILT_IN, DataKind, NetworkSpec, ObjectName};
-use shoal_cluster::intent::service::ServiceSpec;
-use shoal_cluster::intent::service::container::{Mount, MountSource, VolumeName};
-use shoal_cluster::intent::service::file::FileMount;
-use shoal_cluster::intent::service::network::Attachment;
-use shoal_cluster::intent::update::Verdict;
+use shoal_cluster::intent::model::object::{BUILT_IN, DataKind, NetworkSpec, ObjectName};
+use shoal_cluster::intent::model::service::ServiceSpec;
+use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
+use shoal_cluster::intent::model::service::file::FileMount;
+use shoal_cluster::intent::model::service::network::Attachment;
+use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::limits::{ENCRYPTION_BYTES_MAX, LABELS_BYTES_MAX, SECRET_BYTES_MAX};
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;

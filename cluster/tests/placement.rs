@@ -7,9 +7,9 @@ mod support;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use shoal_cluster::intent::constraint::Constraint;
-use shoal_cluster::intent::node::{Availability, NodeSpec};
-use shoal_cluster::intent::service::{Mode, Reserved, ServiceSpec};
+use shoal_cluster::intent::model::constraint::Constraint;
+use shoal_cluster::intent::model::node::{Availability, NodeSpec};
+use shoal_cluster::intent::model::service::{Mode, Reserved, ServiceSpec};
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::{Assignments, Inputs, Placement};
 use shoal_cluster::{Command, CommandError, NodeId, Receipt, ServiceId};

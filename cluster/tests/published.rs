@@ -7,10 +7,10 @@ mod support;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use shoal_cluster::intent::service::ServiceSpec;
-use shoal_cluster::intent::service::network::{Outside, Port, Protocol, PublishMode};
+use shoal_cluster::intent::model::service::ServiceSpec;
+use shoal_cluster::intent::model::service::network::{Outside, Port, Protocol, PublishMode};
 use shoal_cluster::plan::ports::{PortError, is_chosen};
-use shoal_cluster::wire::grown::FORMAT;
+use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, CommandError, Config, Receipt, ServiceId};
 use support::{World, spec};
 

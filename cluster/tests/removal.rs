@@ -7,10 +7,10 @@ mod support;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_cluster::intent::node::{NodeIntent, NodeSpec};
+use shoal_cluster::intent::model::node::{NodeIntent, NodeSpec};
 use shoal_cluster::membership::member::{MemberState, Role};
 use shoal_cluster::signer::HashSigner;
-use shoal_cluster::wire::grown::FORMAT;
+use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, CommandError, Config, Event};
 use support::{World, node_id, spec};
 

@@ -7,11 +7,11 @@ mod support;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use shoal_cluster::intent::constraint::Constraint;
-use shoal_cluster::intent::object::{NetworkSpec, ObjectName};
-use shoal_cluster::intent::service::network::Attachment;
-use shoal_cluster::intent::service::{Service, ServiceSpec};
-use shoal_cluster::intent::update::{FailureAction, Verdict};
+use shoal_cluster::intent::model::constraint::Constraint;
+use shoal_cluster::intent::model::object::{NetworkSpec, ObjectName};
+use shoal_cluster::intent::model::service::network::Attachment;
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::intent::model::update::{FailureAction, Verdict};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::RolloutView;
 use shoal_cluster::{Command, Input, NewObject, ObjectId, TaskEvent};

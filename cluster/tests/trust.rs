@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_cluster::intent::constraint::Constraint;
-use shoal_cluster::intent::object::{DataKind, ObjectName};
-use shoal_cluster::intent::service::file::FileMount;
+use shoal_cluster::intent::model::constraint::Constraint;
+use shoal_cluster::intent::model::object::{DataKind, ObjectName};
+use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::io::TrustError;
 use shoal_cluster::membership::member::Role;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::signer::vault::Plain;
-use shoal_cluster::wire::grown::FORMAT;
+use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Command, CommandError, Config, NewObject, ObjectId, TrustCommand};
 use support::{World, node_id, spec};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use shoal_cluster::plan::addresses::Addresses;
+use shoal_cluster::address::Addresses;
 use shoal_cluster::plan::names::Names;
 use shoal_dns::{DnsConfig, DnsServer};
 

@@ -136,8 +136,8 @@ mod tests {
     use hickory_proto::op::ResponseCode::{NXDomain, NoError, Refused};
     use proptest::prelude::*;
     use shoal_cluster::TaskId;
-    use shoal_cluster::intent::service::network::{Port, Protocol, PublishMode};
-    use shoal_cluster::plan::addresses::{Addresses, Block};
+    use shoal_cluster::address::{Addresses, Block};
+    use shoal_cluster::intent::model::service::network::{Port, Protocol, PublishMode};
     use shoal_cluster::plan::names::Names;
 
     use super::*;
@@ -163,7 +163,7 @@ mod tests {
         let web = ServiceDetails { virtual_address: Some(task(200)), tasks, ports: vec![port] };
         let idle = ServiceDetails { virtual_address: Some(task(201)), ..ServiceDetails::default() };
         let services = [("web".to_owned(), web), ("idle".to_owned(), idle)].into();
-        *crate::lock::write(&table.details) = Details::new(services, vec![Block { v4: task(0).v4, v6: task(0).v6 }]);
+        *table.details.write() = Details::new(services, vec![Block { v4: task(0).v4, v6: task(0).v6 }]);
         table
     }
 

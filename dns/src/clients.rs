@@ -7,12 +7,10 @@
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::SockaddrStorage;
-
-use crate::lock::lock;
+use parking_lot::Mutex;
 
 /// How long the host's networks are taken to be as they were; an address that is in none makes them be read sooner.
 const READ_AGAIN: Duration = Duration::from_secs(10);
@@ -84,7 +82,7 @@ impl Clients {
         let source = source.to_canonical();
         let allowed = source.is_loopback()
             || self.named.iter().any(|network| network.contains(source))
-            || self.named.is_empty() && lock(&self.attached).contain(source);
+            || self.named.is_empty() && self.attached.lock().contain(source);
         if !allowed {
             self.warn(source);
         }
@@ -92,7 +90,7 @@ impl Clients {
     }
 
     fn warn(&self, source: IpAddr) {
-        let mut warned = lock(&self.warned);
+        let mut warned = self.warned.lock();
         if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
             *warned = Some(Instant::now());
             tracing::warn!(%source, "refused a DNS question; `--dns-allow` names the networks that are answered");

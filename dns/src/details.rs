@@ -7,8 +7,8 @@ use std::net::IpAddr;
 use std::sync::OnceLock;
 
 use shoal_cluster::TaskId;
-use shoal_cluster::intent::service::network::Port;
-use shoal_cluster::plan::addresses::{Addresses, Block};
+use shoal_cluster::address::{Addresses, Block};
+use shoal_cluster::intent::model::service::network::Port;
 
 /// The details of a shoal.
 #[derive(Debug, Default)]

@@ -9,18 +9,18 @@ use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use hickory_proto::op::{Edns, Header, Message, OpCode, Query, ResponseCode};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 use crate::Upstreams;
-use crate::lock::lock;
 
 /// How many resolvers of the host's list are used, as in glibc.
 const UPSTREAMS_MAX: usize = 3;
@@ -104,7 +104,7 @@ impl Forwarder {
 
     /// Puts the questions of this client to these upstreams; to those of all if there are none.
     pub(crate) fn set_client(&self, client: IpAddr, upstreams: &[IpAddr]) {
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         match upstreams {
             [] => clients.remove(&client),
             upstreams => clients.insert(client, upstreams.iter().map(|ip| SocketAddr::new(*ip, DNS_PORT)).collect()),
@@ -113,7 +113,8 @@ impl Forwarder {
 
     /// Returns the upstreams of a client that has its own.
     pub(crate) fn resolvers_of(&self, client: IpAddr) -> Vec<IpAddr> {
-        lock(&self.clients)
+        self.clients
+            .lock()
             .get(&client)
             .into_iter()
             .flat_map(|upstreams| upstreams.iter().map(SocketAddr::ip))
@@ -122,7 +123,7 @@ impl Forwarder {
 
     /// Forgets what was read of the host's list, so that the next question reads it again.
     pub(crate) fn reload(&self) {
-        *lock(&self.read) = None;
+        *self.read.lock() = None;
     }
 
     /// Returns the answer of the first upstream that has one. `own` are our own addresses, which are never asked.
@@ -131,7 +132,7 @@ impl Forwarder {
         let listed = self.upstreams(question.client);
         let mut upstreams: Vec<_> =
             listed.iter().filter(|one| !own.contains(one)).take(UPSTREAMS_MAX).copied().collect();
-        let last = lock(&self.answered).get(&listed).copied().filter(|(_, since)| since.elapsed() < PREFERRED_FOR);
+        let last = self.answered.lock().get(&listed).copied().filter(|(_, since)| since.elapsed() < PREFERRED_FOR);
         let last = last.map(|(upstream, _)| upstream);
         upstreams.sort_by_key(|upstream| Some(*upstream) != last);
         let (mut waiting, mut asked, mut second_best) = (upstreams.into_iter(), FuturesUnordered::new(), None);
@@ -146,7 +147,7 @@ impl Forwarder {
                 }
                 Ok(Some((upstream, Some(reply)))) => {
                     if last != Some(upstream) {
-                        let mut answered = lock(&self.answered);
+                        let mut answered = self.answered.lock();
                         answered.retain(|_, (_, since)| since.elapsed() < PREFERRED_FOR);
                         answered.insert(listed, (upstream, Instant::now()));
                     }
@@ -180,13 +181,13 @@ impl Forwarder {
 
     /// Returns the upstreams in force for a client, reading the host's list again when the last reading is old.
     fn upstreams(&self, client: IpAddr) -> List {
-        if let Some(own) = lock(&self.clients).get(&client) {
+        if let Some(own) = self.clients.lock().get(&client) {
             return own.clone();
         }
         match &self.upstreams {
             Upstreams::List(list) => list.as_slice().into(),
             Upstreams::System => {
-                let mut read = lock(&self.read);
+                let mut read = self.read.lock();
                 match read.as_ref() {
                     Some((at, list)) if at.elapsed() < RELOAD_INTERVAL => list.clone(),
                     _ => {

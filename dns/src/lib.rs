@@ -9,7 +9,6 @@ mod clients;
 mod details;
 mod forward;
 mod handler;
-mod lock;
 mod lookup;
 mod scopes;
 mod server;
@@ -21,9 +20,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use shoal_cluster::plan::names::Names;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
@@ -32,7 +32,6 @@ use tokio_util::task::TaskTracker;
 
 use crate::clients::Clients;
 use crate::forward::Forwarder;
-use crate::lock::lock;
 use crate::server::Shared;
 
 pub use crate::clients::Network;
@@ -118,7 +117,7 @@ impl DnsServer {
     /// the address bound: the port is chosen by the kernel if it was 0. Does nothing if it listens there already.
     /// Must be called within a tokio runtime, which then runs the listener.
     pub async fn listen(&self, address: SocketAddr) -> Result<SocketAddr, DnsError> {
-        if lock(&self.listeners).contains_key(&address) {
+        if self.listeners.lock().contains_key(&address) {
             return Ok(address);
         }
         bind(address).and_then(|(udp, tcp)| self.serve(udp, tcp)).map_err(|source| DnsError::Bind { address, source })
@@ -127,10 +126,10 @@ impl DnsServer {
     fn serve(&self, udp: Socket, tcp: Socket) -> io::Result<SocketAddr> {
         let (udp, tcp) = (UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?);
         let bound = udp.local_addr()?;
-        lock(&self.shared.own).push(bound);
+        self.shared.own.lock().push(bound);
         let udp = self.reading.spawn(server::udp::serve(udp, self.shared.clone())).abort_handle();
         let tcp = tokio::spawn(server::tcp::serve(tcp, self.shared.clone())).abort_handle();
-        lock(&self.listeners).insert(bound, [udp, tcp]);
+        self.listeners.lock().insert(bound, [udp, tcp]);
         tracing::debug!(address = %bound, "DNS server listens");
         Ok(bound)
     }
@@ -167,16 +166,16 @@ impl DnsServer {
     /// Stops to listen on an address that [`Self::listen`] returned; connections from it end too. Does nothing if it
     /// does not listen there.
     pub fn unlisten(&self, address: SocketAddr) {
-        let listener = lock(&self.listeners).remove(&address);
+        let listener = self.listeners.lock().remove(&address);
         for task in listener.into_iter().flatten() {
             task.abort();
         }
-        lock(&self.shared.own).retain(|own| *own != address);
+        self.shared.own.lock().retain(|own| *own != address);
     }
 
     /// Returns the addresses on which it listens, in order.
     pub fn listening(&self) -> Vec<SocketAddr> {
-        let mut addresses: Vec<_> = lock(&self.listeners).keys().copied().collect();
+        let mut addresses: Vec<_> = self.listeners.lock().keys().copied().collect();
         addresses.sort_unstable();
         addresses
     }
@@ -208,7 +207,7 @@ impl DnsServer {
     /// Makes the server answer by these details from the next question on.
     pub fn set_details(&self, details: Details) {
         // No question waits while the old ones are freed.
-        let _old = std::mem::replace(&mut *lock::write(&self.shared.handler.table.details), details);
+        let _old = std::mem::replace(&mut *self.shared.handler.table.details.write(), details);
     }
 
     /// Reads the host's list of resolvers again at the next question that needs it.

@@ -9,12 +9,11 @@ use std::net::IpAddr;
 use hickory_proto::rr::rdata::{PTR, SRV};
 use hickory_proto::rr::{Name, RData, RecordType};
 use shoal_cluster::TaskId;
-use shoal_cluster::intent::service::network::{Port, Protocol};
+use shoal_cluster::intent::model::service::network::{Port, Protocol};
 use shoal_cluster::plan::names::ZONE;
 
 use crate::answer::ANSWER_ADDRESSES_MAX;
 use crate::details::ServiceDetails;
-use crate::lock::read;
 use crate::table::{Family, Table};
 
 /// One question.
@@ -66,7 +65,7 @@ impl Lookup<'_> {
     fn of_each(&self, name: &str, of: impl Fn(&str, &ServiceDetails) -> Vec<RData>) -> Option<Vec<RData>> {
         self.table.find(self.client, name, true)?;
         let names = self.table.scopes.services(self.client, name);
-        let details = read(&self.table.details);
+        let details = self.table.details.read();
         Some(names.iter().filter_map(|name| Some(of(name, details.services.get(name)?))).flatten().collect())
     }
 
@@ -93,7 +92,7 @@ impl Lookup<'_> {
     }
 
     fn owner(&self, address: IpAddr) -> Option<Vec<RData>> {
-        let (service, slot) = read(&self.table.details).owner(address)?.clone();
+        let (service, slot) = self.table.details.read().owner(address)?.clone();
         let is_seen = self.table.scopes.services(self.client, &service).contains(&service);
         let name = name_of(&service, slot).filter(|_| is_seen && self.kind == RecordType::PTR);
         Some(name.map(|name| RData::PTR(PTR(name))).into_iter().collect())

@@ -6,13 +6,12 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
-use shoal_cluster::intent::object::BUILT_IN;
+use parking_lot::RwLock;
+use shoal_cluster::intent::model::object::BUILT_IN;
 use shoal_cluster::plan::names::Names;
 use smallvec::SmallVec;
-
-use crate::lock::{read, write};
 
 /// Which services each client can see.
 #[derive(Debug, Default)]
@@ -34,7 +33,7 @@ struct Index {
 impl Scopes {
     /// Records which service an address belongs to; `None` forgets the address.
     pub(crate) fn set_client(&self, address: IpAddr, service: Option<&str>) {
-        let mut clients = write(&self.clients);
+        let mut clients = self.clients.write();
         match service {
             Some(service) => clients.insert(address, service.to_ascii_lowercase()),
             None => clients.remove(&address),
@@ -43,13 +42,13 @@ impl Scopes {
 
     /// Returns all that is recorded.
     pub(crate) fn clients(&self) -> Vec<(IpAddr, String)> {
-        read(&self.clients).iter().map(|(address, service)| (*address, service.clone())).collect()
+        self.clients.read().iter().map(|(address, service)| (*address, service.clone())).collect()
     }
 
     /// Takes in the networks of all services. Returns `true` if anything changed.
     pub(crate) fn replace(&self, names: &Names) -> bool {
         let index = Index::new(names);
-        let mut present = write(&self.index);
+        let mut present = self.index.write();
         let differ = **present != index;
         if differ {
             *present = Arc::new(index);
@@ -64,15 +63,15 @@ impl Scopes {
 
     /// Shows the same to `look` without copying it, and whether `client` is a task.
     pub(crate) fn matching<T>(&self, client: IpAddr, name: &str, look: impl FnOnce(&[&str], bool) -> T) -> T {
-        match read(&self.clients).get(&client) {
-            Some(asking) => look(&read(&self.index).services(asking, name), true),
+        match self.clients.read().get(&client) {
+            Some(asking) => look(&self.index.read().services(asking, name), true),
             None => look(&[name], false),
         }
     }
 
     /// Returns `true` if a task of this node has the address.
     pub(crate) fn is_task(&self, address: IpAddr) -> bool {
-        read(&self.clients).contains_key(&address)
+        self.clients.read().contains_key(&address)
     }
 }
 

@@ -9,12 +9,13 @@ pub(crate) mod tcp;
 pub(crate) mod udp;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use hickory_proto::op::{Header, HeaderCounts, Metadata, OpCode, ResponseCode};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder, BinEncodable};
 use hickory_server::net::xfer::Protocol;
 use hickory_server::server::Request;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
@@ -22,7 +23,6 @@ use crate::answer::{Answer, Decision};
 use crate::clients::Clients;
 use crate::forward::{Forwarder, Question};
 use crate::handler::{ZoneHandler, bytes_max, encode, udp_bytes_max};
-use crate::lock::lock;
 use crate::short;
 
 /// Bytes of a question at most; longer datagrams are cut by the kernel and then malformed.
@@ -111,7 +111,7 @@ impl Shared {
     /// Asks the host's resolvers and returns what is to be sent to the client: SERVFAIL if none answered.
     async fn forward(&self, forward: Forward) -> Vec<u8> {
         let Forward { question, bytes_max, permit } = forward;
-        let own = lock(&self.own).clone();
+        let own = self.own.lock().clone();
         let answer = self.forwarder.forward(&question, &own).await;
         drop(permit);
         match answer {

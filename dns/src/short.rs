@@ -100,7 +100,7 @@ mod tests {
     use hickory_server::server::Request;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
-    use shoal_cluster::plan::addresses::Addresses;
+    use shoal_cluster::address::Addresses;
     use shoal_cluster::plan::names::Names;
 
     use super::*;

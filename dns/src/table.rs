@@ -6,17 +6,17 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use itertools::{EitherOrBoth, Itertools};
-use shoal_cluster::plan::addresses::Addresses;
+use parking_lot::{Mutex, RwLock};
+use shoal_cluster::address::Addresses;
 use shoal_cluster::plan::names::Names;
 use smallvec::SmallVec;
 
 use crate::answer::ANSWER_ADDRESSES_MAX;
 use crate::details::Details;
-use crate::lock::{read, write};
 use crate::scopes::Scopes;
 
 /// What one service answers with. Never changed once made: a change puts another in its place.
@@ -95,12 +95,12 @@ impl MatchedServices {
 impl Table {
     /// Makes the table say what `names` says, touching only the names that differ.
     pub(crate) fn replace(&self, names: &Names) {
-        let mut ordered = self.ordered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ordered = self.ordered.lock();
         let changed = changed(&ordered, names);
         if !self.scopes.replace(names) && changed.is_empty() {
             return;
         }
-        let mut services = write(&self.services);
+        let mut services = self.services.write();
         for (name, service) in changed {
             match service {
                 Some(service) => {
@@ -121,12 +121,12 @@ impl Table {
     /// virtual address of a single service whose tasks run, unless it asks for the `tasks`.
     pub(crate) fn find(&self, client: IpAddr, name: &str, tasks: bool) -> Option<MatchedServices> {
         self.scopes.matching(client, name, |names, is_task| {
-            let known = read(&self.services);
+            let known = self.services.read();
             let found: SmallVec<[_; 2]> = names.iter().filter_map(|name| Some((*name, known.get(*name)?))).collect();
             let stands = match found[..] {
                 [] => return None,
                 [(name, only)] if is_task && !tasks && !only.addresses.is_empty() => {
-                    read(&self.details).services.get(name).and_then(|details| details.virtual_address)
+                    self.details.read().services.get(name).and_then(|details| details.virtual_address)
                 }
                 _ => None,
             };
@@ -136,7 +136,7 @@ impl Table {
 
     /// Returns `true` if this is the address of a task or a node.
     pub(crate) fn is_of_overlay(&self, address: IpAddr) -> bool {
-        self.scopes.is_task(address) || read(&self.details).is_of_node(address)
+        self.scopes.is_task(address) || self.details.read().is_of_node(address)
     }
 
     /// Returns a number that grows with each change: the serial of the zone.

@@ -9,7 +9,7 @@ use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode}
 use hickory_proto::rr::rdata::A;
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
-use shoal_cluster::plan::addresses::Addresses;
+use shoal_cluster::address::Addresses;
 use shoal_cluster::plan::names::Names;
 use shoal_dns::{DnsConfig, DnsServer, Upstreams};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

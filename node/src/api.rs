@@ -6,52 +6,14 @@
 //! Knows nothing of transport, of the disk only how much is taken, and of
 //! containers only whether one could be made as a spec says.
 
-mod attach;
-mod attachments;
-mod attempts;
-mod body;
-pub mod ca;
-mod conflicts;
-mod connections;
-mod containers;
-mod data;
-mod disk;
-mod distribution;
-mod doctor;
 mod engine;
-mod error;
-mod events;
-mod exec;
-mod filters;
-mod images;
-mod jobs;
-mod lock;
-pub mod logs;
+mod http;
 mod lookup;
-mod networks;
-mod nodes;
-mod params;
-mod plan;
-mod ports;
-pub mod rollouts;
 mod router;
-mod server;
-mod services;
-mod shoal;
-mod socket;
-mod spec;
-pub mod status;
+pub mod shoal;
 mod swarm;
-mod system;
-mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
-mod tokens;
-mod troubles;
-mod unsupported;
-mod virtual_addresses;
-pub mod volumes;
-mod waits;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -59,42 +21,32 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
-use futures::future::BoxFuture;
-use shoal_cluster::intent::keyring::Wrapped;
-use shoal_cluster::intent::name::Name;
+use shoal_cluster::intent::trust::keyring::Wrapped;
 use shoal_cluster::membership::member::Role;
+use shoal_cluster::name::Name;
 use shoal_cluster::signer::Signer;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Command, CommandError, NodeId, TrustCommand, Views};
-use shoal_images::progress::Progress;
-use shoal_images::registry::Login;
-use shoal_images::{Digest, ImageStore, Reference};
+use shoal_images::ImageStore;
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::commands::{self, Applied, ApplyError, CommandRequest};
-use crate::copies::Copies;
+use crate::driver::commands::{self, Applied, ApplyError, CommandRequest};
+use crate::driver::view_throttle::ViewRefresh;
 use crate::executor::health::HealthStates;
-use crate::pace::Hurry;
-use crate::ports::Ports;
+use crate::images::sources::Sources;
+use crate::network::ports::Ports;
 use crate::tasks::TaskRouter;
+use crate::transport::duplicates::DuplicateNodes;
 use crate::volumes::Volumes;
-use error::ApiError;
+use http::error::ApiError;
 
-pub use body::read_model;
-pub use engine::{Endpoints, Enter, Standing};
-pub use events::{Events, watch as watch_events};
-pub use exec::Instances as Execs;
-pub use lock::Unlock;
-pub use server::Server;
-pub use socket::{ApiSocket, SocketError};
-pub use spec::{accept_outline, check_alone, of_models};
-
-/// Where a node's API is unless told otherwise.
-pub const SOCKET: &str = "/run/shoal/shoal.sock";
-/// The newest version of the Docker Engine API that is spoken.
-pub const API_VERSION: (u32, u32) = (1, 44);
-/// The oldest one that is accepted, which is what Docker's own engine accepts.
-pub const API_VERSION_MIN: (u32, u32) = (1, 24);
+pub use engine::events::{Events, watch as watch_events};
+pub use engine::exec::Instances as Execs;
+pub use http::server::Server;
+pub use http::socket::{ApiSocket, SocketError};
+pub use swarm::lock::Unlock;
+pub use swarm::membership::{Endpoints, Enter, Standing};
+pub use swarm::spec::{accept_outline, check_alone, of_models};
 
 /// All that the API needs of the node. Cheap to clone.
 #[derive(Clone)]
@@ -102,7 +54,7 @@ pub struct NodeHandle {
     /// The present views.
     pub views: watch::Receiver<Arc<Views>>,
     /// Has them computed if they are late.
-    pub hurry: Hurry,
+    pub view_refresh: ViewRefresh,
     /// Where commands for the core go.
     pub commands: mpsc::Sender<CommandRequest>,
     /// What does not change while the node runs.
@@ -126,48 +78,9 @@ pub struct NodeHandle {
     /// Whether it is in a shoal.
     pub standing: Standing,
     /// Which nodes run on two machines.
-    pub copies: Arc<Copies>,
+    pub copies: Arc<DuplicateNodes>,
     /// The published ports of this node.
     pub ports: Arc<Ports>,
-}
-
-/// What a name stands for, and what the operator should know of that.
-pub type Found = (Digest, Option<String>);
-
-/// Where images come from that this node does not have: other nodes, and registries. Bounded in time by whoever
-/// provides it.
-pub trait Sources: Send + Sync {
-    /// Returns the digest that a name stands for at its registry, or else at the managers; then with a warning if that
-    /// may be old.
-    fn find(&self, reference: Reference, login: Option<Login>) -> BoxFuture<'static, Result<Found, PullError>>;
-
-    /// Fetches what a name means now. Returns the digest, and whether anything had to be fetched.
-    fn pull(
-        &self,
-        reference: Reference,
-        login: Option<Login>,
-        progress: Arc<Progress>,
-    ) -> BoxFuture<'static, Result<(Digest, bool), PullError>>;
-
-    /// Shows a login to a registry.
-    fn check_login(&self, registry: String, login: Login) -> BoxFuture<'static, Result<(), PullError>>;
-}
-
-/// Why an image did not come. Nothing half is registered. The texts are for operators, causes included.
-#[derive(Debug, thiserror::Error)]
-pub enum PullError {
-    /// Nobody has it, or not for this machine.
-    #[error("{0}")]
-    NotFound(String),
-    /// Only workers have it, whose word on names does not count.
-    #[error("{0}")]
-    AtWorkers(String),
-    /// The registry wants a login, or another one.
-    #[error("{0}")]
-    Denied(String),
-    /// Anything else.
-    #[error("{0}")]
-    Failed(String),
 }
 
 /// What the API says of its node.
@@ -197,7 +110,7 @@ pub struct NodeInfo {
     /// Tells which members were read slowly of late.
     pub throttled: Box<dyn Fn() -> Vec<NodeId> + Send + Sync>,
     /// Reads the counters of what it has sent and received.
-    pub traffic: Box<dyn Fn() -> status::TrafficTotals + Send + Sync>,
+    pub traffic: Box<dyn Fn() -> shoal_api::status::TrafficTotals + Send + Sync>,
 }
 
 /// Join tokens; absent where this node does not hold them.
@@ -285,9 +198,9 @@ pub async fn bind(path: &Path) -> Result<ApiSocket, SocketError> {
 /// Refuses all requests with this message.
 pub async fn refuse(socket: ApiSocket, message: String) {
     let refuse = move |body: Body| async move {
-        body::drain(body).await;
+        http::body::drain(body).await;
         ApiError::Unavailable(message)
     };
     let router = Router::new().fallback(refuse);
-    connections::serve(socket, router, connections::Limits::default(), std::future::pending()).await;
+    http::connections::serve(socket, router, http::connections::Limits::default(), std::future::pending()).await;
 }

@@ -3,24 +3,28 @@
 //! Input: transport events, task events, image lists, operators' commands, time. Output: durable records, messages,
 //! task commands, and the present [`Views`] in a watch channel, on which the rest of the node depends.
 
+pub(crate) mod commands;
+pub(crate) mod lease;
+pub(crate) mod view_throttle;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_cluster::reports::trouble::Trouble;
+use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::{
     Action, Cluster, CommandError, Input, Instant, Now, Receipt, TaskCommand, TaskEvent, TaskId, Views,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::commands::{Applied, ApplyError, CommandRequest};
-use crate::lease::Lease;
-use crate::pace::{Hurry, Pace};
+use crate::driver::commands::{Applied, ApplyError, CommandRequest};
+use crate::driver::lease::Lease;
+use crate::driver::view_throttle::{ViewRefresh, ViewThrottle};
 use crate::store::{Store, StoreError};
-use crate::timestamp::now_ms;
 use crate::transport::{Transport, TransportEvent};
+use shoal_api::timestamp::now_ms;
 
 /// Inputs that share one turn, and so one fsync.
 const INPUTS_PER_TURN: usize = 64;
@@ -75,7 +79,7 @@ pub struct Inputs {
     /// What this node's tasks use, complete.
     pub usage: watch::Receiver<BTreeMap<TaskId, Usage>>,
     /// What is wrong with this node's host, complete.
-    pub troubles: watch::Receiver<Vec<Trouble>>,
+    pub conditions: watch::Receiver<Vec<NodeCondition>>,
     /// Commands of operators.
     pub commands: mpsc::Receiver<CommandRequest>,
 }
@@ -88,7 +92,7 @@ pub struct Driver {
     transport: Transport,
     tasks: mpsc::UnboundedSender<TaskCommand>,
     views: watch::Sender<Arc<Views>>,
-    pace: Pace,
+    pace: ViewThrottle,
     waiting: Vec<UnconfirmedCommand>,
     lease: Lease,
 }
@@ -104,13 +108,13 @@ impl Driver {
         lease: Lease,
     ) -> (Self, watch::Receiver<Arc<Views>>) {
         let (views, watched) = watch::channel(core.shared_views());
-        let (pace, waiting) = (Pace::default(), Vec::new());
+        let (pace, waiting) = (ViewThrottle::default(), Vec::new());
         (Self { core, clock, store, transport, tasks, views, pace, waiting, lease }, watched)
     }
 
     /// Returns the way to views that are not late.
-    pub fn hurry(&self) -> Hurry {
-        self.pace.hurry()
+    pub fn view_refresh(&self) -> ViewRefresh {
+        self.pace.view_refresh()
     }
 
     /// Runs until the commands' senders are gone; ends early only if the disk fails, since nothing may be promised
@@ -118,7 +122,7 @@ impl Driver {
     pub async fn run(mut self, mut inputs: Inputs) -> Result<(), StoreError> {
         // The core has not heard what these began with.
         inputs.images.mark_changed();
-        inputs.troubles.mark_changed();
+        inputs.conditions.mark_changed();
         self.turn(Vec::new())?;
         loop {
             self.lease.keep();
@@ -150,9 +154,9 @@ impl Driver {
                     self.core.handle(self.clock.now(), Input::Usage(usage));
                     Vec::new()
                 }
-                Ok(()) = inputs.troubles.changed() => {
-                    let troubles = inputs.troubles.borrow_and_update().clone();
-                    self.core.handle(self.clock.now(), Input::Troubles(troubles));
+                Ok(()) = inputs.conditions.changed() => {
+                    let conditions = inputs.conditions.borrow_and_update().clone();
+                    self.core.handle(self.clock.now(), Input::Conditions(conditions));
                     Vec::new()
                 }
                 request = inputs.commands.recv() => {
@@ -299,7 +303,7 @@ mod tests {
     use std::sync::OnceLock;
     use std::task::{Context, Wake, Waker};
 
-    use shoal_cluster::intent::service::{ImageRef, ServiceSpec, TaskSpec};
+    use shoal_cluster::intent::model::service::{ImageRef, ServiceSpec, TaskSpec};
     use shoal_cluster::membership::member::{NodeMeta, Role};
     use shoal_cluster::name::Name;
     use shoal_cluster::signer::HashSigner;

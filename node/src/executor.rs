@@ -11,6 +11,7 @@ mod options;
 mod retry;
 mod spec;
 pub mod template;
+pub(crate) mod usage;
 mod volumes;
 
 use std::collections::{BTreeSet, HashMap};
@@ -36,8 +37,8 @@ use self::health::HealthStates;
 pub use self::labels::{DEVICES, USERNS};
 pub use self::options::{check, host_paths, is_docker_socket};
 use self::retry::retry;
-use crate::error_chain::chain;
 use crate::images::Images;
+use crate::sys::error_chain::chain;
 use crate::volumes::Volumes;
 
 /// The label under which a container keeps the [`TaskOrder`] that it was made for.
@@ -289,7 +290,7 @@ fn forget_dns_clients(executor: &Executor, order: &TaskOrder) {
 /// Returns the likely reason for a command that cannot be executed: the image is for another processor. Only then, as
 /// the kernel may know how to run programs of others (binfmt_misc).
 fn platform_hint(error: &StartError, image: &ImageConfiguration) -> String {
-    let (theirs, ours) = (image.architecture().to_string(), crate::host::architecture());
+    let (theirs, ours) = (image.architecture().to_string(), crate::sys::host::architecture());
     match error {
         StartError::Failed { kind: FailureKind::CommandNotExecutable, .. } if theirs != ours => {
             format!(
@@ -345,7 +346,7 @@ mod tests {
 
     #[test]
     fn an_image_for_another_processor_is_named_when_its_command_cannot_be_executed() {
-        let other = if crate::host::architecture() == "arm64" { "amd64" } else { "arm64" };
+        let other = if crate::sys::host::architecture() == "arm64" { "amd64" } else { "arm64" };
         let image = |architecture: &str| -> ImageConfiguration {
             let rootfs = serde_json::json!({ "type": "layers", "diff_ids": [] });
             let config = serde_json::json!({ "architecture": architecture, "os": "linux", "rootfs": rootfs });
@@ -355,6 +356,9 @@ mod tests {
         let told = platform_hint(&failed(FailureKind::CommandNotExecutable), &image(other));
         assert!(told.contains(&format!("the image is for {other}")), "{told}");
         assert_eq!(platform_hint(&failed(FailureKind::CommandNotFound), &image(other)), "");
-        assert_eq!(platform_hint(&failed(FailureKind::CommandNotExecutable), &image(crate::host::architecture())), "");
+        assert_eq!(
+            platform_hint(&failed(FailureKind::CommandNotExecutable), &image(crate::sys::host::architecture())),
+            ""
+        );
     }
 }

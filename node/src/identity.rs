@@ -11,6 +11,7 @@ mod files;
 pub mod follow;
 mod key;
 pub mod locked;
+pub(crate) mod pending_connections;
 pub mod root;
 mod signer;
 mod tls;
@@ -28,7 +29,7 @@ use shoal_cluster::id::NodeId;
 use shoal_cluster::signer::vault::SecretKey;
 
 use self::credentials::Credentials;
-use crate::random::random;
+use crate::sys::random::random;
 
 pub use authority::{Role, SERVER_NAME, fingerprint, node_id_of};
 pub use key::{NodeKey, node_id_of_peer, peer_id_of};

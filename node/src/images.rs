@@ -8,16 +8,17 @@ mod names;
 mod partial_blobs;
 pub mod prefetch;
 mod source_order;
-mod sources;
+pub mod sources;
 pub mod space;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use shoal_cluster::intent::service::ImageRef;
+use parking_lot::Mutex;
+use shoal_cluster::intent::model::service::ImageRef;
 use shoal_cluster::{NodeId, Views};
 use shoal_images::progress::Progress;
 use shoal_images::registry::{Login, Registries, RegistryError};
@@ -26,8 +27,7 @@ use tokio::sync::watch;
 
 pub use sources::ImageSources;
 
-use crate::error_chain::chain;
-use crate::lock::lock;
+use crate::sys::error_chain::chain;
 use crate::transport::Transport;
 
 /// Why an image cannot be used here. The text is shown in `service ps`.
@@ -194,14 +194,14 @@ impl Images {
 
     /// Returns the lock that lets one task at a time fetch and unpack this image.
     fn fetch_lock(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
-        let mut fetching = lock(&self.fetching);
+        let mut fetching = self.fetching.lock();
         fetching.retain(|_, fetch_lock| Arc::strong_count(fetch_lock) > 1);
         fetching.entry(digest).or_default().clone()
     }
 
     /// Returns `true` if a task or an operator waits for an image.
     fn is_busy(&self) -> bool {
-        let fetching = lock(&self.fetching);
+        let fetching = self.fetching.lock();
         fetching.values().any(|fetch_lock| Arc::strong_count(fetch_lock) > 1)
     }
 

@@ -342,7 +342,7 @@ fn read_epoch(path: &Path) -> Result<u64, StoreError> {
 
 /// Returns a fresh salt.
 fn salt() -> [u8; log::SALT_BYTES] {
-    crate::random::random()
+    crate::sys::random::random()
 }
 
 #[cfg(test)]

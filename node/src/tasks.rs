@@ -19,7 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use shoal_cluster::intent::service::container::VolumeName;
+use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{NodeId, TaskId};
 use shoal_containers::log::LogLine;
 use shoal_containers::{ContainerProcess, ContainerSpec, ExecSpec, Exit, Stats, WindowSize};

@@ -48,7 +48,7 @@ pub fn notify(event: &Event, core: &Cluster) {
         }
         Event::Removed(by) => tracing::error!(by = name(by), "{}", CommandError::Removed),
         Event::Revoked(node) => tracing::info!(name = name(node), %node, "node is no manager any more"),
-        Event::SetAside(node) => tracing::warn!(
+        Event::WritesRevoked(node) => tracing::warn!(
             name = name(node),
             %node,
             "what that node wrote as a manager after it was demoted or removed does not count: see `shoal conflicts`"
@@ -89,7 +89,7 @@ fn failure(core: &Cluster, task: &TaskId) -> Option<(String, String)> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_cluster::intent::service::{ImageRef, ServiceSpec, TaskSpec};
+    use shoal_cluster::intent::model::service::{ImageRef, ServiceSpec, TaskSpec};
     use shoal_cluster::membership::member::{NodeMeta, Role};
     use shoal_cluster::name::Name;
     use shoal_cluster::signer::HashSigner;

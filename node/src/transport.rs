@@ -4,15 +4,17 @@
 //! came and went. Strangers are refused inside TLS; joiners are handed to admission, on the same port. Delivery is
 //! best effort: the core repairs what is lost. Membership is not decided here: a connection is only evidence.
 
+pub(crate) mod blobs;
 mod bounds;
 mod counted;
-mod door;
+pub(crate) mod duplicates;
 mod event_loop;
 mod failure;
 mod handshake;
 pub mod hello;
 mod message;
 mod peer_state;
+mod removed_peers;
 mod serve;
 mod streams;
 mod throttle;
@@ -21,27 +23,27 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use libp2p::core::transport::timeout::TransportTimeout;
 use libp2p::swarm::NetworkBehaviour;
 use libp2p::{Stream, StreamProtocol, Swarm, Transport as _, connection_limits, tcp};
+use parking_lot::Mutex;
 use shoal_cluster::id::NodeId;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::copies::Copies;
 use crate::identity::admission::Joiner;
+use crate::identity::pending_connections::ALL_MAX;
 use crate::identity::{Identity, IdentityError};
-use crate::lock::lock;
-use crate::unfinished::ALL_MAX;
+use crate::transport::duplicates::DuplicateNodes;
 use counted::Counters;
 pub use counted::Traffic;
-use door::Door;
 use event_loop::{CONNECTION_IDLE, EventLoop, TransportCommand};
 use handshake::{Handshake, HandshakeError, multiaddress};
 use message::SendQueue;
+use removed_peers::RemovedPeers;
 pub(crate) use serve::serve_streams;
 
 /// Longest message, in bytes.
@@ -146,15 +148,15 @@ struct Shared {
     tasks: Mutex<StreamAcceptor>,
     counters: Arc<Counters>,
     bounds: bounds::Bounds,
-    door: Arc<Door>,
-    copies: Arc<Copies>,
+    removed_peers: Arc<RemovedPeers>,
+    copies: Arc<DuplicateNodes>,
     handshake: Arc<Handshake>,
 }
 
 impl Shared {
     /// Returns the send queue of a peer, made on first use.
     fn queue(&self, node: NodeId) -> Arc<SendQueue> {
-        lock(&self.queues).entry(node).or_insert_with(|| Arc::new(SendQueue::new())).clone()
+        self.queues.lock().entry(node).or_insert_with(|| Arc::new(SendQueue::new())).clone()
     }
 }
 
@@ -183,12 +185,12 @@ impl Transport {
         identity: &Identity,
         listen: SocketAddr,
         admissions: mpsc::Sender<Joiner>,
-        copies: Arc<Copies>,
+        copies: Arc<DuplicateNodes>,
     ) -> Result<(Self, mpsc::Receiver<TransportEvent>), TransportError> {
         let listen = find_port(listen)?;
         let (events, receiver) = mpsc::channel(EVENTS_WAITING_MAX);
-        let (counters, door) = (Arc::new(Counters::default()), Arc::new(Door::default()));
-        let shared_parts = (counters.clone(), door.clone(), copies.clone());
+        let (counters, removed_peers) = (Arc::new(Counters::default()), Arc::new(RemovedPeers::default()));
+        let shared_parts = (counters.clone(), removed_peers.clone(), copies.clone());
         let handshake = Arc::new(Handshake::new(identity, listen.port(), admissions, events.clone(), shared_parts)?);
         let mut swarm = new_swarm(identity, handshake.clone());
         swarm
@@ -206,7 +208,7 @@ impl Transport {
             tasks: Mutex::default(),
             counters,
             bounds: bounds::Bounds::default(),
-            door,
+            removed_peers,
             copies,
             handshake: handshake.clone(),
         });
@@ -256,8 +258,8 @@ impl Transport {
     /// Sets which nodes are out of the shoal, complete, with their names. Their connections close within a second, and
     /// new ones carry nothing but what the core has to tell them.
     pub fn set_removed(&self, names: BTreeMap<NodeId, String>) {
-        for node in self.shared.door.set_removed(names) {
-            door::dismiss(node, self.commands.clone());
+        for node in self.shared.removed_peers.set_removed(names) {
+            removed_peers::dismiss(node, self.commands.clone());
         }
     }
 
@@ -292,13 +294,13 @@ impl Transport {
 
     /// Returns who is connected, and where they listen.
     pub fn peers(&self) -> BTreeMap<NodeId, SocketAddr> {
-        lock(&self.shared.peers).clone()
+        self.shared.peers.lock().clone()
     }
 
     /// Returns who was read slowly in the last minute.
     pub fn throttled(&self) -> Vec<NodeId> {
-        let (queues, now) = (lock(&self.shared.queues), std::time::Instant::now());
-        queues.iter().filter(|(_, queue)| lock(&queue.throttle).is_held(now)).map(|(node, _)| *node).collect()
+        let (queues, now) = (self.shared.queues.lock(), std::time::Instant::now());
+        queues.iter().filter(|(_, queue)| queue.throttle.lock().is_held(now)).map(|(node, _)| *node).collect()
     }
 
     /// Returns what has been carried since the start.
@@ -340,7 +342,7 @@ impl Transport {
 
 fn accept(acceptor: &Mutex<StreamAcceptor>, waiting_max: usize) -> mpsc::Receiver<(NodeId, Stream)> {
     let (sender, receiver) = mpsc::channel(waiting_max);
-    *lock(acceptor) = Some(sender);
+    *acceptor.lock() = Some(sender);
     receiver
 }
 

@@ -8,16 +8,16 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 use serde::{Deserialize, Serialize};
 use shoal_cluster::TaskId;
-use shoal_cluster::intent::service::container::VolumeName;
+use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_containers::remove_tree;
 
-use crate::random::random;
-use crate::timestamp::now_ms;
+use crate::sys::random::random;
+use shoal_api::timestamp::now_ms;
 
 /// Where a volume's contents are.
 const DATA: &str = "_data";
@@ -102,7 +102,7 @@ impl Volumes {
 
     /// Makes a volume with these labels unless there is one. Returns it as it is.
     pub fn ensure(&self, name: &VolumeName, labels: &BTreeMap<String, String>) -> Result<Volume, VolumeError> {
-        let _one_at_a_time = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.changes.lock();
         if let Some(volume) = self.find(name) {
             return Ok(volume);
         }
@@ -137,7 +137,7 @@ impl Volumes {
 
     /// Removes a volume with all that is in it; nothing happens if there is none.
     pub fn remove(&self, name: &VolumeName) -> Result<(), VolumeError> {
-        let _one_at_a_time = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one_at_a_time = self.changes.lock();
         remove(&self.directory.join(name.as_str()), name.as_str())
     }
 

@@ -6,15 +6,18 @@
 //! its address moves to another node: without a note of a connection all nodes choose alike. See
 //! `docs/design/0048-client-addresses.md`.
 
+pub(crate) mod raw_sockets;
+pub(crate) mod return_path;
+
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
+use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::id::NodeId;
-use shoal_cluster::plan::addresses::{Addresses, Block};
 
-use crate::forward::DropReason;
+use crate::firewall::load_balancer::VirtualServices;
 use crate::packet::Flow;
-use crate::services::Fronts;
+use crate::packet::forward::DropReason;
 
 /// How many connections are noted before the oldest are forgotten: about 30 MB.
 const FLOWS_MAX: usize = 1 << 18;
@@ -27,14 +30,16 @@ pub type PublishedPort = (u8, u16);
 pub(crate) type Published = BTreeMap<PublishedPort, (Vec<NodeId>, bool)>;
 
 /// Returns the nodes behind each published port.
-pub(crate) fn published(fronts: &Fronts, own: &Block) -> Published {
+pub(crate) fn published(virtual_services: &VirtualServices, own: &Block) -> Published {
     let mut published = Published::new();
-    for front in fronts.services.iter().filter(|front| !front.tasks.is_empty()) {
+    for virtual_service in virtual_services.services.iter().filter(|virtual_service| !virtual_service.tasks.is_empty())
+    {
         let is_near = |(_, task): &&(NodeId, Addresses)| own.contains(task.v6.into());
-        let prefers_near = front.prefers_local && front.tasks.iter().any(|task| is_near(&task));
-        let tasks = front.tasks.iter().filter(|task| !prefers_near || is_near(task));
+        let prefers_near = virtual_service.prefers_local && virtual_service.tasks.iter().any(|task| is_near(&task));
+        let tasks = virtual_service.tasks.iter().filter(|task| !prefers_near || is_near(task));
         let nodes: Vec<NodeId> = tasks.map(|(node, _)| *node).collect();
-        published.extend(front.ports.keys().map(|port| (*port, (nodes.clone(), front.has_sessions))));
+        published
+            .extend(virtual_service.ports.keys().map(|port| (*port, (nodes.clone(), virtual_service.has_sessions))));
     }
     published
 }

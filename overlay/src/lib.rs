@@ -4,34 +4,12 @@
 //! rules, and one QUIC connection per peer, under mutual TLS, with a lane for packets beside it. Knows
 //! nothing of planes or images. See `docs/architecture.md#overlay` and `docs/protocol.md#tunnel`.
 
-mod clients;
-mod data;
-mod firewalls;
-pub mod forward;
-mod hello;
-pub mod icmp;
+mod firewall;
 mod ingress;
-mod lane;
-mod links;
-mod netfilter;
-mod netlink;
-mod netns;
-mod nft;
-mod offload;
+mod link;
 pub mod packet;
-mod peers;
-pub mod ping;
-mod routing;
-mod rules;
-mod services;
-mod socket;
-mod stats;
-mod sysctl;
 mod thread;
-mod tun;
-mod tunnel;
-mod veth;
-mod way_back;
+pub mod tunnel;
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -41,31 +19,31 @@ use std::sync::Arc;
 
 use ipnet::Ipv4Net;
 use rustls::pki_types::CertificateDer;
+use shoal_cluster::address::{Addresses, BLOCK_PREFIX_V4, Pool};
 use shoal_cluster::id::NodeId;
-use shoal_cluster::plan::addresses::{Addresses, BLOCK_PREFIX_V4, Pool};
 use shoal_cluster::plan::routes::Routes;
 use tokio::sync::watch;
 
-use crate::data::{Parts, Ways};
+use crate::firewall::nft::Table;
 use crate::ingress::Published;
-use crate::links::Links;
-use crate::nft::Table;
-use crate::peers::Identity;
-use crate::stats::Counters;
+use crate::link::tun::Tun;
+use crate::link::worker::Links;
 use crate::thread::JoinOnDrop;
-use crate::tun::Tun;
-use crate::tunnel::Configs;
+use crate::tunnel::data::{Parts, Ways};
+use crate::tunnel::endpoint::Configs;
+use crate::tunnel::peers::Identity;
+use crate::tunnel::stats::Counters;
 
-pub use crate::forward::DropReason;
+pub use crate::firewall::load_balancer::{SPARE_DNS_PORT, VirtualService, VirtualServices};
+pub use crate::firewall::rules::{Policy, ServicePolicy};
 pub use crate::ingress::{PublishedPort, session_rank};
-pub use crate::netlink::LinkError;
-pub use crate::routing::HostNetworks;
-pub use crate::rules::{Policy, ServicePolicy};
-pub use crate::services::{Front, Fronts, SPARE_DNS_PORT};
-pub use crate::stats::Stats;
-pub use crate::sysctl::has_ipv6;
-pub use crate::tun::TunError;
-pub use crate::tunnel::{MTU_MAX, MTU_MIN, TunnelError};
+pub use crate::link::netlink::LinkError;
+pub use crate::link::routing::HostNetworks;
+pub use crate::link::sysctl::has_ipv6;
+pub use crate::link::tun::TunError;
+pub use crate::packet::forward::DropReason;
+pub use crate::tunnel::endpoint::{MTU_MAX, MTU_MIN, TunnelError};
+pub use crate::tunnel::stats::Stats;
 
 /// Returns the node that a verified certificate chain, leaf first, belongs to.
 pub type Identify = dyn Fn(&[CertificateDer<'_>]) -> Option<NodeId> + Send + Sync;
@@ -147,8 +125,8 @@ impl Overlay {
             return Err(OverlayError::Mtu { mtu: config.mtu });
         }
         let configs = Configs::new(Arc::clone(&config.client), Arc::clone(&config.server), config.mtu)?;
-        let stripes = config.threads.clamp(1, lane::STRIPES);
-        let sockets = tunnel::bind(config.listen, stripes)?;
+        let shards = config.threads.clamp(1, tunnel::channel::SHARDS);
+        let sockets = tunnel::endpoint::bind(config.listen, shards)?;
         let listen =
             sockets[0].udp.local_addr().map_err(|source| TunnelError::Io { address: config.listen, source })?;
         let tun = Tun::open(&config.interface)?;
@@ -202,7 +180,7 @@ impl Overlay {
 
     /// Makes the packet rules of this host follow `policy`, soon. What others remove of them is set again.
     pub fn set_policy(&self, policy: Policy) {
-        self.data.set_published(ingress::published(&policy.fronts, &policy.own));
+        self.data.set_published(ingress::published(&policy.virtual_services, &policy.own));
         self.table.set(policy);
     }
 
@@ -238,7 +216,7 @@ struct DataThread {
 impl DataThread {
     fn start(parts: Parts) -> Result<Self, OverlayError> {
         let (ways, wanted) = watch::channel(Ways::default());
-        let thread = thread::start("shoal-overlay", move |ready| data::run(parts, wanted, ready))?;
+        let thread = thread::start("shoal-overlay", move |ready| tunnel::data::run(parts, wanted, ready))?;
         Ok(Self { ways: Some(ways), _thread: thread })
     }
 

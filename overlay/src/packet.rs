@@ -3,6 +3,10 @@
 //! Input: bytes from the TUN or from a peer, hostile in both cases. Output: source and destination, or
 //! [`Malformed`]. Only the bounds of the fixed header are looked at; what is inside is the business of its reader.
 
+pub mod forward;
+pub mod icmp;
+pub(crate) mod offload;
+
 use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

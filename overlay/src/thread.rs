@@ -5,7 +5,7 @@
 use std::future::Future;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 
 use tokio::io::Interest;
@@ -55,11 +55,6 @@ where
     let ended = || OverlayError::Thread(io::Error::other("the thread ended before it was ready"));
     started.recv().unwrap_or_else(|_| Err(ended()))?;
     Ok(handle)
-}
-
-/// Locks what threads share. A panic elsewhere leaves whole values behind.
-pub(crate) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns what tells the runtime of this thread that there is something to read.

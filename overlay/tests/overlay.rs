@@ -4,8 +4,8 @@
 
 #[path = "overlay/balancing.rs"]
 mod balancing;
-#[path = "overlay/lane.rs"]
-mod lane;
+#[path = "overlay/channel.rs"]
+mod channel;
 mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +14,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::id::NodeId;
-use shoal_cluster::plan::addresses::{Addresses, Block};
 use shoal_cluster::plan::routes::{PeerRoute, Routes};
 use shoal_overlay::{
     DropReason, INTERFACE, LinkError, MTU, Overlay, OverlayConfig, OverlayError, TunError, TunnelError,

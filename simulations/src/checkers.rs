@@ -12,7 +12,6 @@ pub(crate) mod fenced;
 mod followed;
 pub(crate) mod forecast;
 mod forged;
-pub(crate) mod fronts;
 pub(crate) mod jobs;
 pub(crate) mod kept;
 mod names;
@@ -29,6 +28,7 @@ pub(crate) mod survivor;
 mod tombstones;
 mod trust;
 pub(crate) mod upgraded;
+pub(crate) mod virtual_services;
 pub(crate) mod volumes;
 pub(crate) mod watch;
 
@@ -59,7 +59,7 @@ const ALL: [Checker; 18] = [
     ("volumes", volumes::check),
     ("names", names::check),
     ("addresses", addresses::check),
-    ("fronts", fronts::check),
+    ("fronts", virtual_services::check),
     ("durability", durability::check),
     ("overruled", overruled::check),
 ];

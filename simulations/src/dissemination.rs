@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use shoal_cluster::clock::Now;
 use shoal_cluster::crdt::Dot;
-use shoal_cluster::intent::service::{ImageRef, ServiceSpec, TaskSpec};
+use shoal_cluster::intent::model::service::{ImageRef, ServiceSpec, TaskSpec};
 use shoal_cluster::limits::MESSAGE_BYTES_MAX;
 use shoal_cluster::membership::member::{Member, MemberState};
 use shoal_cluster::name::Name;

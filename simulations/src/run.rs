@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_cluster::Command;
-use shoal_cluster::intent::node::{Availability, NodeSpec};
+use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::plan::forecast::Change;
 
 use crate::checkers::available::Available;

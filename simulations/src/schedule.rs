@@ -189,7 +189,7 @@ fn removal(options: &Options, steps: &mut Vec<Timed>) {
 mod tests {
     use std::collections::BTreeSet;
 
-    use shoal_cluster::intent::object::DataKind;
+    use shoal_cluster::intent::model::object::DataKind;
 
     use super::*;
     use crate::workload::objects::SHARED_DATA;

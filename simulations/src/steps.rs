@@ -10,8 +10,8 @@ use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use shoal_cluster::intent::service::{ImageRef, ServiceSpec, TaskSpec};
-use shoal_cluster::intent::update::{FailureAction, UpdateConfig, UpdateOrder, Verdict};
+use shoal_cluster::intent::model::service::{ImageRef, ServiceSpec, TaskSpec};
+use shoal_cluster::intent::model::update::{FailureAction, UpdateConfig, UpdateOrder, Verdict};
 use shoal_cluster::name::Name;
 use shoal_cluster::{Command, NodeId, Receipt, ServiceId};
 

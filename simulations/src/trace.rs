@@ -6,7 +6,7 @@
 /// A hash over events.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Trace {
-    lanes: [u64; 2],
+    runners: [u64; 2],
     events: u64,
 }
 
@@ -32,8 +32,8 @@ impl Trace {
     pub(crate) fn hash(&self) -> String {
         let mut end = *self;
         end.word(self.events);
-        end.word(self.lanes[1]);
-        format!("{:016x}", end.lanes[0])
+        end.word(self.runners[1]);
+        format!("{:016x}", end.runners[0])
     }
 
     fn bytes(&mut self, bytes: &[u8]) {
@@ -48,9 +48,9 @@ impl Trace {
     }
 
     fn word(&mut self, word: u64) {
-        for (lane, mix) in self.lanes.iter_mut().zip(MIX) {
-            let wide = u128::from(*lane ^ word ^ mix) * u128::from(mix | 1);
-            *lane = (wide as u64) ^ ((wide >> 64) as u64).wrapping_add(*lane);
+        for (runner, mix) in self.runners.iter_mut().zip(MIX) {
+            let wide = u128::from(*runner ^ word ^ mix) * u128::from(mix | 1);
+            *runner = (wide as u64) ^ ((wide >> 64) as u64).wrapping_add(*runner);
         }
     }
 }

@@ -4,9 +4,9 @@
 //! out the steps of the schedule.
 
 mod binaries;
-mod doors;
 mod faults;
 mod forgery;
+mod removed_peers;
 mod tasks;
 mod turns;
 
@@ -215,8 +215,8 @@ impl World {
         let answer = self.nodes[node].daemon.as_mut()?.apply(now, command);
         self.drain(node);
         let survived = self.nodes[node].is_up() && self.nodes[node].run == run;
-        let has_no_seat = answer == Err(CommandError::NotManager) && self.revokes();
-        survived.then_some(answer).filter(|answer| *answer != Err(CommandError::Removed) && !has_no_seat)
+        let has_no_term = answer == Err(CommandError::NotManager) && self.revokes();
+        survived.then_some(answer).filter(|answer| *answer != Err(CommandError::Removed) && !has_no_term)
     }
 
     /// Records an event of the rollout that is watched.

@@ -1,6 +1,6 @@
 //! Rollouts whose nodes die: what `shoal-simulations steps` does at every event, here at some of them.
 
-use shoal_cluster::intent::update::UpdateOrder;
+use shoal_cluster::intent::model::update::UpdateOrder;
 use shoal_simulations::steps::{Ending, run_kind};
 
 /// Every so many events; the command takes all of them.

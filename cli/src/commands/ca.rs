@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use shoal_node::text::read_pem;
-use shoal_node::timestamp::rfc3339;
-use shoal_node::units::{duration, parse_duration};
-use shoal_node::{Ca, Holder, Rotation};
+use shoal_api::ca::{Ca, Holder, Rotation};
+use shoal_api::text::read_pem;
+use shoal_api::timestamp::rfc3339;
+use shoal_api::units::{duration, parse_duration};
 
 use super::lock::{self, UnlockKeyArgs};
 use super::output::Output;

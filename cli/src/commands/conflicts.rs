@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use shoal_node::status::{ConcurrentWrite, Conflict};
-use shoal_node::timestamp::rfc3339;
+use shoal_api::status::{ConcurrentWrite, Conflict};
+use shoal_api::timestamp::rfc3339;
 
 use super::output::Output;
 use super::table::table;

@@ -8,7 +8,7 @@ use clap::Args;
 use futures::StreamExt;
 use http_body_util::BodyExt;
 use serde_json::Value;
-use shoal_node::timestamp::rfc3339;
+use shoal_api::timestamp::rfc3339;
 
 use super::logs::time;
 use super::objects::filter;

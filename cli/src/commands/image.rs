@@ -16,9 +16,9 @@ use bollard::query_parameters::{
 };
 use clap::Subcommand;
 use futures::TryStreamExt;
+use shoal_api::timestamp::rfc3339;
+use shoal_api::units::{progress_bar, size};
 use shoal_images::Reference;
-use shoal_node::timestamp::rfc3339;
-use shoal_node::units::{progress_bar, size};
 use tokio::io::AsyncRead;
 use tokio_util::io::ReaderStream;
 

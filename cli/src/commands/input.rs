@@ -30,7 +30,7 @@ pub(super) fn read(path: &Path, bytes_max: usize) -> anyhow::Result<Vec<u8>> {
 /// # Errors
 /// As [`read`], or it is no text.
 pub(super) fn text(path: &Path, bytes_max: usize) -> anyhow::Result<String> {
-    shoal_node::text::decode(&read(path, bytes_max)?).map_err(|why| anyhow::anyhow!("{} {why}", path.display()))
+    shoal_api::text::decode(&read(path, bytes_max)?).map_err(|why| anyhow::anyhow!("{} {why}", path.display()))
 }
 
 /// Asks before something is lost, if a person is there to answer and has not said `--force`.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Args, ValueEnum};
-use shoal_node::status::{Join, NewToken};
-use shoal_node::units::parse_duration;
+use shoal_api::status::{Join, NewToken};
+use shoal_api::units::parse_duration;
 
 use super::output::Output;
 use crate::client::Client;

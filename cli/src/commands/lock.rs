@@ -8,7 +8,7 @@ use anyhow::ensure;
 use bollard::models::UnlockKeyResponse;
 use clap::Args;
 use serde_json::{Value, json};
-use shoal_node::units::parse_duration;
+use shoal_api::units::parse_duration;
 
 use super::input;
 use super::output::Output;

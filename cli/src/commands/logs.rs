@@ -10,9 +10,9 @@ use futures::StreamExt;
 use http_body_util::BodyExt;
 use hyper::header;
 use serde_json::Value;
-use shoal_node::NOTE_LABEL;
-use shoal_node::timestamp::{parse_rfc3339, rfc3339, since_1970};
-use shoal_node::units::parse_duration;
+use shoal_api::services::NOTE_LABEL;
+use shoal_api::timestamp::{parse_rfc3339, rfc3339, since_1970};
+use shoal_api::units::parse_duration;
 
 use super::output::Output;
 use crate::client::{Client, encoded};

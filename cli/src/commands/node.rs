@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use bollard::models::{Node, NodeSpecAvailabilityEnum, NodeSpecRoleEnum, NodeState, Reachability};
 use clap::{Args, Subcommand, ValueEnum};
-use shoal_node::status::{Status, Stored};
+use shoal_api::status::{Status, Stored};
 
 use super::format::InspectArgs;
 use super::input::confirm;

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::Value;
-use shoal_node::status::Stored;
+use shoal_api::status::Stored;
 
 use super::format::{Column, FormatArgs, InspectArgs};
 use super::outline::outline;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use shoal_node::units::size;
+use shoal_api::units::size;
 
 /// Levels that only the API needs: what is in them moves up.
 const FLAT: [&str; 4] = ["Spec", "TaskTemplate", "Description", "Engine"];

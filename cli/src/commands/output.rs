@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde_json::ser::{PrettyFormatter, Serializer};
-use shoal_node::status::Stored;
+use shoal_api::status::Stored;
 
 /// Without a terminal, a line of progress follows the last after so long; if only figures differ, five times that.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use shoal_node::status::{PlanAnswer, WhyAnswer};
+use shoal_api::status::{PlanAnswer, WhyAnswer};
 
 use super::output::Output;
 use super::table::table;
@@ -101,7 +101,7 @@ fn lines(answer: &PlanAnswer, changed: bool, tasks: bool) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_node::status::{Assigned, NodePlan, Reserved};
+    use shoal_api::status::{Assigned, NodePlan, Reserved};
 
     use super::*;
 

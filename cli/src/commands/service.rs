@@ -23,9 +23,10 @@ use bollard::models::{Service, ServiceSpec, ServiceUpdateStatusStateEnum as Upda
 use clap::{Args, Subcommand};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use shoal_node::status::Stored;
-use shoal_node::units::parse_duration;
-use shoal_node::{of_models, read_model};
+use shoal_api::lenient::read_model;
+use shoal_api::status::Stored;
+use shoal_api::units::parse_duration;
+use shoal_node::of_models;
 
 use super::format::InspectArgs;
 use super::objects::{self, ListArgs, remove_stored};

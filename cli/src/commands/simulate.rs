@@ -6,9 +6,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use shoal_cluster::intent::service::ServiceSpec;
+use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_node::accept_outline;
-use shoal_simulations::drill::{self, Fault, Services, Whom};
+use shoal_simulations::what_if::{self, Fault, NodeSelector, Services};
 
 use super::{input, stack};
 use crate::compose::FILE_BYTES_MAX;
@@ -25,13 +25,13 @@ pub struct SimulateArgs {
     /// Nodes to lose: any:2 for every pair of nodes, each:zone for all nodes that share a value of the label `zone`,
     /// or names separated by commas [default: any:1].
     #[arg(long, value_name = "WHOM")]
-    kill: Option<Whom>,
+    kill: Option<NodeSelector>,
     /// Nodes to separate from the others by a network partition.
     #[arg(long, value_name = "WHOM", conflicts_with = "kill")]
-    cut: Option<Whom>,
+    cut: Option<NodeSelector>,
     /// Nodes to drain, as before maintenance.
     #[arg(long, value_name = "WHOM", conflicts_with_all = ["kill", "cut"])]
-    drain: Option<Whom>,
+    drain: Option<NodeSelector>,
     /// Fail if a service is without any replica for longer than this many seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 15)]
     down_max: u64,
@@ -42,10 +42,10 @@ pub struct SimulateArgs {
 
 impl SimulateArgs {
     /// Returns what happens, and to whom.
-    fn fault(&self) -> (Fault, Whom) {
+    fn fault(&self) -> (Fault, NodeSelector) {
         let chosen = [(Fault::Kill, &self.kill), (Fault::Cut, &self.cut), (Fault::Drain, &self.drain)];
         let chosen = chosen.into_iter().find_map(|(fault, whom)| Some((fault, whom.clone()?)));
-        chosen.unwrap_or((Fault::Kill, Whom::Any(1)))
+        chosen.unwrap_or((Fault::Kill, NodeSelector::Any(1)))
     }
 }
 
@@ -54,16 +54,16 @@ impl SimulateArgs {
 pub fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
     let (services, nodes) = (services(&args.stack)?, declared(&args.nodes)?);
     let (fault, whom) = args.fault();
-    let drill = drill::drill(&services, &nodes, (fault, &whom), args.seed)?;
-    print!("{drill}");
-    let holds = drill.holds(Duration::from_secs(args.down_max));
+    let what_if = what_if::what_if(&services, &nodes, (fault, &whom), args.seed)?;
+    print!("{what_if}");
+    let holds = what_if.holds(Duration::from_secs(args.down_max));
     println!("{}", if holds { "every service holds" } else { "some services do not hold" });
     Ok(if holds { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
 fn declared<T: serde::de::DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
     let text = input::text(path, FILE_BYTES_MAX)?;
-    drill::parse(path, &text).map_err(|said| anyhow::anyhow!(shoal_node::text::with_cause(&text, &said.to_string())))
+    what_if::parse(path, &text).map_err(|said| anyhow::anyhow!(shoal_api::text::with_cause(&text, &said.to_string())))
 }
 
 /// Reads the services, from a Compose file if it is called like one. Only how many they are, what they reserve, where
@@ -85,7 +85,7 @@ fn services(path: &Path) -> anyhow::Result<Vec<ServiceSpec>> {
 
 #[cfg(test)]
 mod tests {
-    use shoal_cluster::intent::service::Mode;
+    use shoal_cluster::intent::model::service::Mode;
 
     use super::*;
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use clap::Args;
 use futures::StreamExt;
 use serde_json::Value;
+use shoal_api::units::size;
 use shoal_cluster::reports::usage::Usage;
-use shoal_node::units::size;
 
 use super::format::FormatArgs;
 use super::output::Output;

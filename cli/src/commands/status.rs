@@ -4,9 +4,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use shoal_node::status::{MemberStatus, Status, UpgradeStatus};
-use shoal_node::timestamp::now_ms;
-use shoal_node::units::{duration, size};
+use shoal_api::status::{MemberStatus, Status, UpgradeStatus};
+use shoal_api::timestamp::now_ms;
+use shoal_api::units::{duration, size};
 
 use super::output::Output;
 use super::table::table;
@@ -128,7 +128,7 @@ fn short(digest: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use shoal_node::status::{NodeStatus, PlaneReport, Reserved, TrafficTotals};
+    use shoal_api::status::{NodeStatus, PlaneReport, Reserved, TrafficTotals};
 
     use super::*;
 

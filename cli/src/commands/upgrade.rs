@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Args;
-use shoal_node::status::{HoldFormat, NodeBehind, Status, UpgradeStatus};
+use shoal_api::status::{HoldFormat, NodeBehind, Status, UpgradeStatus};
 
 use super::output::Output;
 use super::table::table;

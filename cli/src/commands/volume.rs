@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use bollard::models::{VolumeCreateRequest, VolumePruneResponse};
 use clap::Subcommand;
 use serde_json::json;
-use shoal_node::{PlaceVolume, ShownVolume, VolumeList};
+use shoal_api::volumes::{PlaceVolume, ShownVolume, VolumeList};
 
 use super::format::InspectArgs;
 use super::input::confirm;

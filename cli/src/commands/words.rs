@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use shoal_node::timestamp::{now_ms, parse_rfc3339};
-use shoal_node::units::duration;
+use shoal_api::timestamp::{now_ms, parse_rfc3339};
+use shoal_api::units::duration;
 
 /// Characters of an id that are shown where a table has no room for all.
 const ID_CHARS: usize = 12;

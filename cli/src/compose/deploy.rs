@@ -11,7 +11,7 @@ use bollard::models::{
     TaskSpecPlacement, TaskSpecPlacementPreferences, TaskSpecPlacementSpread, TaskSpecRestartPolicy,
     TaskSpecRestartPolicyConditionEnum as Condition,
 };
-use shoal_node::units::parse_cpus;
+use shoal_api::units::parse_cpus;
 
 use super::tree::{self, At, ComposeError, wrong};
 

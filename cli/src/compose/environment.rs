@@ -31,7 +31,7 @@ pub(super) fn env_files(
         let path = path.ok_or_else(|| wrong(&at, "expected a key `path`"))?;
         match (surroundings.read)(Path::new(&path), ENV_FILE_BYTES_MAX) {
             Ok(bytes) => {
-                let text = shoal_node::text::decode(&bytes).map_err(|why| wrong(&at, format!("{path} {why}")))?;
+                let text = shoal_api::text::decode(&bytes).map_err(|why| wrong(&at, format!("{path} {why}")))?;
                 let read = env_file(&text);
                 let read = read.map_err(|line| wrong(&at, format!("{path}: line {line} is not NAME=VALUE")))?;
                 let plain = |value: String| unquoted(&value).to_owned();

@@ -7,7 +7,7 @@ use bollard::models::{
     TaskSpecContainerSpecConfigs, TaskSpecContainerSpecFile, TaskSpecContainerSpecFile1, TaskSpecContainerSpecSecrets,
 };
 
-use shoal_cluster::intent::object::DataKind;
+use shoal_cluster::intent::model::object::DataKind;
 
 use super::Surroundings;
 use super::external::Naming;

@@ -111,7 +111,7 @@ pub(super) fn tmpfs(at: &At<'_>) -> Result<Mount, ComposeError> {
             None if ["rw", "noexec", "nosuid", "nodev"].contains(&option) => {}
             None if option == "ro" => read_only = Some(true),
             Some(("size", size)) => {
-                let bytes = shoal_node::units::parse_memory(size).map_err(|reason| wrong(at, reason))?;
+                let bytes = shoal_api::units::parse_memory(size).map_err(|reason| wrong(at, reason))?;
                 tmpfs.size_bytes = Some(bytes);
             }
             Some(("mode", mode)) => {

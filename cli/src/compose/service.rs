@@ -7,7 +7,7 @@ use bollard::models::{
     TaskSpecContainerSpecPrivilegesSeccomp, TaskSpecContainerSpecPrivilegesSeccompModeEnum as Seccomp,
     TaskSpecLogDriver, TaskSpecResources, TaskSpecRestartPolicy, TaskSpecRestartPolicyConditionEnum as Condition,
 };
-use shoal_node::parse_address;
+use shoal_api::extra_hosts::parse_address;
 use shoal_node::{DEVICES, USERNS};
 
 use super::deploy::{self, Deploy};

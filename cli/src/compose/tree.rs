@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 use serde_saphyr::DuplicateKeyPolicy;
-use shoal_node::units::{parse_duration, parse_memory, parse_mode};
+use shoal_api::units::{parse_duration, parse_memory, parse_mode};
 
 use super::FILE_BYTES_MAX;
 
@@ -96,7 +96,7 @@ pub(super) fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Value, Com
         read(DuplicateKeyPolicy::LastWins)
     });
     let mut documents = documents
-        .map_err(|said| ComposeError::Yaml(shoal_node::text::with_cause(text, &said)))?
+        .map_err(|said| ComposeError::Yaml(shoal_api::text::with_cause(text, &said)))?
         .into_iter()
         .filter(|document| !document.is_null());
     let first = documents.next().unwrap_or_else(|| Value::Object(Map::new()));

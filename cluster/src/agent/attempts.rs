@@ -11,7 +11,7 @@ use super::rolling::Goals;
 use super::task::Task;
 use super::{Agent, AgentAction, Slot};
 use crate::clock::Now;
-use crate::intent::service::Service;
+use crate::intent::model::service::Service;
 use crate::io::Event;
 use crate::mutation::{self, Mutation};
 use crate::plan::Planes;

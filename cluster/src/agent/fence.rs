@@ -11,7 +11,7 @@ use core::time::Duration;
 use super::{Agent, Slot};
 use crate::clock::{Instant, Now};
 use crate::id::NodeId;
-use crate::intent::service::Service;
+use crate::intent::model::service::Service;
 use crate::limits::FENCE;
 use crate::membership::member::{Member, MemberState};
 use crate::mutation::{self, Mutation};

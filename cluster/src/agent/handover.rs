@@ -10,7 +10,7 @@ use super::rolling::{Goals, wake};
 use super::task::Task;
 use crate::clock::Now;
 use crate::id::{NodeId, TaskId};
-use crate::intent::service::Service;
+use crate::intent::model::service::Service;
 use crate::mutation::{self, Mutation};
 use crate::plan::Planes;
 use crate::reports::attempts::Next;

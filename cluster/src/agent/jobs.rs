@@ -5,7 +5,7 @@
 //! says that it runs. See `docs/scheduling.md#jobs`.
 
 use super::{Agent, AgentAction, Slot};
-use crate::intent::service::Service;
+use crate::intent::model::service::Service;
 use crate::mutation::{self, Mutation};
 use crate::plan::Planes;
 use crate::reports::task::TaskState;

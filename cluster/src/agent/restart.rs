@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use crate::clock::{Instant, Now};
-use crate::intent::service::{RestartCondition, RestartPolicy};
+use crate::intent::model::service::{RestartCondition, RestartPolicy};
 use crate::limits::ATTEMPTS_COUNTED_MAX;
 use crate::reports::attempts::{Attempts, Next};
 
@@ -134,7 +134,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::intent::service::RESTART_DELAY_MAX;
+    use crate::intent::model::service::RESTART_DELAY_MAX;
 
     fn policy(condition: RestartCondition, attempts_max: Option<u64>) -> RestartPolicy {
         RestartPolicy { condition, delay_ms: 1_000, attempts_max, window_ms: None }

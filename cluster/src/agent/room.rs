@@ -11,7 +11,7 @@ use super::Agent;
 use super::task::Task;
 use crate::clock::Now;
 use crate::id::{NodeId, ServiceId};
-use crate::intent::service::Service;
+use crate::intent::model::service::Service;
 use crate::plan::Planes;
 use crate::plan::placement::{Amounts, Room};
 use crate::plan::{capacity, reserved};

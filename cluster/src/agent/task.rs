@@ -7,7 +7,7 @@ use core::time::Duration;
 use super::Slot;
 use crate::clock::{Instant, Now};
 use crate::id::RolloutDirection;
-use crate::intent::service::RestartPolicy;
+use crate::intent::model::service::RestartPolicy;
 use crate::io::TaskOrder;
 use crate::limits::ERROR_BYTES_MAX;
 use crate::reports::task::{TaskReport, TaskState};

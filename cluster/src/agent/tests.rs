@@ -9,7 +9,7 @@ use super::*;
 use crate::address::Addresses;
 use crate::crdt::Actor;
 use crate::intent::Intent;
-use crate::intent::service::{RestartCondition, RestartPolicy, Service};
+use crate::intent::model::service::{RestartCondition, RestartPolicy, Service};
 use crate::limits::{ERROR_BYTES_MAX, TASK_HISTORY_PER_SLOT};
 use crate::membership::Membership;
 use crate::membership::member::MemberState;

@@ -8,16 +8,18 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use super::Intent;
 use super::key::{Key, Kind};
-use super::node::NodeIntent;
-use super::object::{Data, Network};
-use super::service::Service;
-use super::{Intent, removal, volume};
+use super::model::node::NodeIntent;
+use super::model::object::{Data, Network};
+use super::model::service::Service;
+use super::model::volume;
+use super::trust::removal;
 use crate::clock::Stamp;
 use crate::crdt::{Dot, Register, Version};
 use crate::id::NodeId;
-use crate::wire::grown::Grows;
-use crate::wire::{self, grown};
+use crate::wire::extension::Extensible;
+use crate::wire::{self, extension};
 
 /// One object that was written concurrently.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,8 +78,8 @@ impl Rival {
     }
 }
 
-fn read<T: Grows>(value: &[u8]) -> Option<T> {
-    grown::decode(value).map(|(value, _)| value).ok()
+fn read<T: Extensible>(value: &[u8]) -> Option<T> {
+    extension::decode(value).map(|(value, _)| value).ok()
 }
 
 /// The keys of the registers in conflict.

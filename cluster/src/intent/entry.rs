@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::key::{Key, Kind};
-use super::service::Service;
+use super::model::service::Service;
 use crate::crdt::Version;
-use crate::wire::grown;
+use crate::wire::extension;
 
 /// One version of one register: what nodes send each other and make durable. Relays need not understand it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +25,6 @@ impl Entry {
     /// Returns the service in it, if it is one that this code understands.
     pub fn service(&self) -> Option<Service> {
         let value = self.version.value.as_ref().filter(|_| self.key.kind == Kind::Service.number())?;
-        grown::decode(value).ok().map(|(service, _)| service)
+        extension::decode(value).ok().map(|(service, _)| service)
     }
 }

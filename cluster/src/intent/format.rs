@@ -11,7 +11,7 @@ use super::{Entry, Intent};
 use crate::crdt::Register;
 use crate::id::{NodeId, ServiceId};
 use crate::wire;
-use crate::wire::grown::FORMAT_FIRST;
+use crate::wire::extension::FORMAT_FIRST;
 
 /// What this node knows of formats.
 #[derive(Clone, Debug, Default)]

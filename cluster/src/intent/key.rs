@@ -5,8 +5,8 @@ use alloc::string::{String, ToString};
 
 use serde::{Deserialize, Serialize};
 
-use super::object::ObjectName;
-use super::service::container::VolumeName;
+use super::model::object::ObjectName;
+use super::model::service::container::VolumeName;
 use crate::address::BLOCK_COUNT;
 use crate::id::{self, NodeId, ObjectId, RolloutId, ServiceId};
 use crate::limits::KEY_BYTES_MAX;
@@ -55,8 +55,8 @@ pub enum Kind {
     Settings,
     /// How a volume is mounted that is on no node; the name is the volume's, the value its options.
     Share,
-    /// An act that makes or unmakes a manager; the name is a hash of it, the value a [`super::charter::Act`].
-    Charter,
+    /// An act that makes or unmakes a manager; the name is a hash of it, the value a [`super::role_log::RoleChange`].
+    RoleLog,
     /// The root, tokens and what else managers share; the name says which, the value is a [`super::trust::Item`].
     Trust,
     /// A node's certificate; the name is the node's id, the value a [`super::trust::Certificate`].
@@ -84,7 +84,7 @@ impl Kind {
         Self::Format,
         Self::Settings,
         Self::Share,
-        Self::Charter,
+        Self::RoleLog,
         Self::Trust,
         Self::Certificate,
         Self::Shown,
@@ -100,7 +100,7 @@ impl Kind {
 
     /// Returns `true` if registers of this kind say who is trusted, and who has which key.
     pub fn is_of_trust(self) -> bool {
-        matches!(self, Self::Charter | Self::Trust | Self::Certificate | Self::Shown | Self::Handed | Self::Content)
+        matches!(self, Self::RoleLog | Self::Trust | Self::Certificate | Self::Shown | Self::Handed | Self::Content)
     }
 
     /// Returns the number of this kind on the wire.
@@ -119,7 +119,7 @@ impl Kind {
             Self::Format => 11,
             Self::Settings => 12,
             Self::Share => 13,
-            Self::Charter => 14,
+            Self::RoleLog => 14,
             Self::Trust => 15,
             Self::Certificate => 16,
             Self::Shown => 17,

@@ -6,25 +6,25 @@ use alloc::sync::Arc;
 
 use super::format::Formats;
 use super::index::index;
-use super::job::Completions;
 use super::key::{Key, Kind};
-use super::node::{NodeIntent, NodeTimes};
-use super::object::ServedObjects;
-use super::removal::Removals;
-use super::service::Service;
-use super::service::container::VolumeName;
-use super::trust::Trust;
-use super::update::{Rollout, Ruling, Verdict};
-use super::verbatim::Settings;
-use super::volume;
+use super::model::job::Completions;
+use super::model::node::{NodeIntent, NodeTimes};
+use super::model::object::ServedObjects;
+use super::model::service::Service;
+use super::model::service::container::VolumeName;
+use super::model::update::{Rollout, Ruling, Verdict};
+use super::model::verbatim::Settings;
+use super::model::volume;
+use super::trust::credentials::Trust;
+use super::trust::removal::Removals;
 use crate::address::BLOCK_COUNT;
 use crate::clock::Stamp;
 use crate::crdt::{Register, Version};
 use crate::hash;
 use crate::id::{NodeId, RolloutId, ServiceId};
 use crate::signer::AuthorProof;
-use crate::wire::grown::FORMAT;
-use crate::wire::{self, grown};
+use crate::wire::extension::FORMAT;
+use crate::wire::{self, extension};
 
 /// Services by name and id, and blocks by number.
 #[derive(Clone, Debug, Default)]
@@ -135,14 +135,14 @@ impl Served {
             Some(Kind::Completions) => return self.refresh_completions(key, register),
             Some(Kind::Format) => return self.formats.refresh(key, register),
             Some(Kind::Settings) => {
-                register.winner().and_then(|last| grown::decode::<Settings>(last.value.as_ref()?).ok()?.1)
+                register.winner().and_then(|last| extension::decode::<Settings>(last.value.as_ref()?).ok()?.1)
             }
             Some(Kind::Trust | Kind::Certificate | Kind::Shown) => {
                 return Arc::make_mut(&mut self.trust).refresh(key, register);
             }
             Some(Kind::Handed) => return self.objects.encrypted.follow_handed(key, register),
             Some(Kind::Content) => return self.objects.encrypted.follow_content(key, register),
-            Some(Kind::Share | Kind::Charter) | None => return,
+            Some(Kind::Share | Kind::RoleLog) | None => return,
         };
         self.formats.note(key, needs);
     }
@@ -292,21 +292,21 @@ impl Served {
 /// Returns what a version wants of a node; none if it is a tombstone, of another node than the key's, or nothing that
 /// an operator could have declared.
 pub(super) fn node_of(key: &Key, version: &Version) -> Option<(NodeIntent, Option<u16>)> {
-    let read = grown::decode::<NodeIntent>(version.value.as_ref()?).ok()?;
+    let read = extension::decode::<NodeIntent>(version.value.as_ref()?).ok()?;
     (Key::node(&read.0.node) == *key && read.0.spec.check().is_ok()).then_some(read)
 }
 
 /// Returns a service as far as this code understands it; none if it cannot be read, or is one that no operator of this
 /// release could have declared.
 fn service_of(value: &[u8]) -> Option<(Service, Option<u16>)> {
-    let read = grown::decode::<Service>(value).ok()?;
+    let read = extension::decode::<Service>(value).ok()?;
     let history = read.0.history.iter().all(|kept| kept.spec.check().is_ok());
     (read.0.spec.check().is_ok() && history).then_some(read)
 }
 
 /// Returns the verdict in a version; none if it is a tombstone or on another rollout than the key's.
 fn ruling_of(key: &Key, version: &Version) -> Option<Ruling> {
-    let (ruling, _): (Ruling, _) = grown::decode(version.value.as_ref()?).ok()?;
+    let (ruling, _): (Ruling, _) = extension::decode(version.value.as_ref()?).ok()?;
     (Key::verdict(&ruling.service, ruling.rollout) == *key).then_some(ruling)
 }
 

@@ -102,7 +102,7 @@ impl Intent {
         };
         self.collected.add(*dot);
         self.forget(key, &[version]);
-        self.forget_shadows(key);
+        self.forget_superseded(key);
         true
     }
 
@@ -113,6 +113,6 @@ impl Intent {
             self.collected.add(version.dot);
         }
         self.forget(key, &versions);
-        self.forget_shadows(key);
+        self.forget_superseded(key);
     }
 }

@@ -5,11 +5,11 @@ use alloc::string::String;
 
 use super::TrustCommand;
 use crate::id::{NodeId, ObjectId, ServiceId};
-use crate::intent::node::NodeSpec;
-use crate::intent::object::{DataKind, NetworkSpec, ObjectName};
-use crate::intent::service::ServiceSpec;
-use crate::intent::service::container::VolumeName;
-use crate::intent::verbatim::Verbatim;
+use crate::intent::model::node::NodeSpec;
+use crate::intent::model::object::{DataKind, NetworkSpec, ObjectName};
+use crate::intent::model::service::ServiceSpec;
+use crate::intent::model::service::container::VolumeName;
+use crate::intent::model::verbatim::Verbatim;
 use crate::signer::vault::Plain;
 
 /// A command of an operator.
@@ -116,7 +116,7 @@ pub enum Command {
         /// The volume.
         name: VolumeName,
         /// Its options; none to forget it.
-        options: Option<crate::intent::service::container::VolumeOptions>,
+        options: Option<crate::intent::model::service::container::VolumeOptions>,
     },
     /// Replace what operators wrote on the shoal as a whole.
     UpdateSettings {

@@ -4,10 +4,10 @@ use alloc::string::String;
 
 use super::TrustError;
 use crate::id::{NodeId, ServiceId};
-use crate::intent::node::NodeSpecError;
-use crate::intent::object::ObjectName;
-use crate::intent::service::SpecError;
-use crate::intent::service::container::VolumeName;
+use crate::intent::model::node::NodeSpecError;
+use crate::intent::model::object::ObjectName;
+use crate::intent::model::service::SpecError;
+use crate::intent::model::service::container::VolumeName;
 use crate::name::Name;
 use crate::plan::ports::PortError;
 

@@ -12,7 +12,7 @@ use crate::id::NodeId;
 use crate::name::Name;
 use crate::signer::{KeyHolder, Signature, Signer};
 use crate::wire;
-use crate::wire::grown::FORMAT;
+use crate::wire::extension::FORMAT;
 
 /// One member as this node sees it: a join semilattice over `(incarnation, state)`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@
 
 use super::rollout::Goal;
 use crate::intent::Intent;
-use crate::intent::service::Service;
+use crate::intent::model::service::Service;
 use crate::reports::Reports;
 use crate::reports::attempts::{Attempts, Next};
 

@@ -8,8 +8,8 @@ use super::placement::{Amounts, Job, NodeInput, ServiceInput};
 use super::volumes::{self, VolumeAffinity};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
-use crate::intent::node::Availability;
-use crate::intent::service::{Service, ServiceSpec};
+use crate::intent::model::node::Availability;
+use crate::intent::model::service::{Service, ServiceSpec};
 use crate::limits::PLACED_PER_NODE_MAX;
 use crate::membership::Membership;
 use crate::membership::member::{Member, NodeMeta, Role};
@@ -87,7 +87,7 @@ fn service(service: &Service, intent: &Intent, affinity: Option<&VolumeAffinity>
     let alone = super::version(intent) >= 3 && spec.endpoint.is_on_hosts();
     let mut input = ServiceInput {
         id: service.id,
-        replicas: if intent.is_done(service) { 0 } else { spec.lanes() },
+        replicas: if intent.is_done(service) { 0 } else { spec.runners() },
         job: spec.mode.is_job().then(|| Job { slots: spec.replicas, done: intent.completed(service) }),
         global: spec.mode.is_global(),
         reserved: reserved(&spec),
@@ -125,7 +125,7 @@ fn node(member: &Member, intent: &Intent) -> NodeInput {
 
 /// Returns `true` if a member is a manager.
 pub(crate) fn manages(intent: &Intent, member: &Member) -> bool {
-    intent.charter().manages(member.id, member.meta.role == Role::Manager)
+    intent.role_log().manages(member.id, member.meta.role == Role::Manager)
 }
 
 fn takes_tasks(availability: Availability) -> bool {

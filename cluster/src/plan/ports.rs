@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 
 use crate::id::ServiceId;
 use crate::intent::Intent;
-use crate::intent::service::network::{Outside, PublishMode};
+use crate::intent::model::service::network::{Outside, PublishMode};
 use crate::mutation::{self, Mutation};
 use crate::name::Name;
 
@@ -94,8 +94,8 @@ mod tests {
 
     use super::*;
     use crate::crdt::Actor;
-    use crate::intent::service::Service;
-    use crate::intent::service::network::{Port, Protocol};
+    use crate::intent::model::service::Service;
+    use crate::intent::model::service::network::{Port, Protocol};
     use crate::plan::tests::{id, intent, service};
     use crate::signer::HashSigner;
 
@@ -163,15 +163,17 @@ mod tests {
     #[test]
     fn a_port_that_was_given_up_is_not_taken_back_by_a_rollback() {
         let mut back = publishing(1, 1, &[(8080, None)]);
-        let kept = back.history_with(crate::intent::history::Ended::Completed, &back.spec);
+        let kept = back.history_with(crate::intent::model::history::Ended::Completed, &back.spec);
         back.spec.endpoint.ports.clear();
         back.history = kept;
         back.revision = 2;
-        let rollout = crate::intent::update::Rollout { id: crate::id::RolloutId(7), started_ms: 2, backward: false };
+        let rollout =
+            crate::intent::model::update::Rollout { id: crate::id::RolloutId(7), started_ms: 2, backward: false };
         back.rollout = Some(rollout);
         let mut planes = intent(&[back.clone()], &[]);
-        let verdict = crate::intent::update::Verdict::RolledBack;
-        let ruling = crate::intent::update::Ruling { service: back.id, rollout: rollout.id, verdict, task: None };
+        let verdict = crate::intent::model::update::Verdict::RolledBack;
+        let ruling =
+            crate::intent::model::update::Ruling { service: back.id, rollout: rollout.id, verdict, task: None };
         planes.write_ruling(3, &ruling);
         assert_eq!(first(&ports(&planes)), [(8080, 1)].into());
         planes.write_service(4, &publishing(2, 4, &[(8080, None)]));

@@ -9,8 +9,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 
 use super::Planes;
 use crate::id::{NodeId, RolloutDirection, TaskId};
-use crate::intent::service::{Mode, Service, TaskSpec};
-use crate::intent::update::{FailureAction, Ruling, UpdateConfig, Verdict};
+use crate::intent::model::service::{Mode, Service, TaskSpec};
+use crate::intent::model::update::{FailureAction, Ruling, UpdateConfig, Verdict};
 use crate::mutation::{self, Mutation};
 use crate::reports::attempts::Attempts;
 use crate::reports::task::{TaskReport, TaskState};

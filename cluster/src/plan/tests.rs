@@ -14,8 +14,8 @@ use crate::clock::Instant;
 use crate::config::MembershipConfig;
 use crate::crdt::Actor;
 use crate::id::{ServiceId, TaskId};
-use crate::intent::node::{Availability, NodeIntent, NodeSpec};
-use crate::intent::service::{ImageRef, Service, ServiceSpec, TaskSpec};
+use crate::intent::model::node::{Availability, NodeIntent, NodeSpec};
+use crate::intent::model::service::{ImageRef, Service, ServiceSpec, TaskSpec};
 use crate::membership::member::{Member, MemberState, NodeMeta, Role};
 use crate::name::Name;
 use crate::plan::placement::Obstacles;
@@ -24,7 +24,7 @@ use crate::reports::attempts::Attempts;
 use crate::reports::task::{TaskReport, TaskState};
 use crate::seed::Stream;
 use crate::signer::HashSigner;
-use crate::wire::grown::FORMAT_FIRST;
+use crate::wire::extension::FORMAT_FIRST;
 
 pub(crate) const SHOAL: [u8; 32] = [9; 32];
 

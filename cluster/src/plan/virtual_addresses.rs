@@ -8,8 +8,8 @@ use core::net::{Ipv4Addr, Ipv6Addr};
 
 use crate::address::{Addresses, BLOCK_PREFIX_V4, BLOCK_PREFIX_V6, Block, Pool};
 use crate::id::{NodeId, ServiceId};
-use crate::intent::service::Service;
-use crate::intent::service::network::EndpointMode;
+use crate::intent::model::service::Service;
+use crate::intent::model::service::network::EndpointMode;
 
 /// Returns the virtual addresses of all services but those that are to answer with their tasks; `own` is the block of
 /// any node.

@@ -11,9 +11,9 @@ use alloc::sync::Arc;
 use super::placement::{NodeInput, ServiceInput};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
-use crate::intent::constraint::Constraint;
-use crate::intent::service::container::{ContainerOptions, VolumeName};
-use crate::intent::service::{Mode, Service};
+use crate::intent::model::constraint::Constraint;
+use crate::intent::model::service::container::{ContainerOptions, VolumeName};
+use crate::intent::model::service::{Mode, Service};
 use crate::mutation::{self, Mutation};
 
 /// How a service is bound by the volumes that it mounts.
@@ -162,10 +162,10 @@ mod tests {
     use super::*;
     use crate::crdt::Actor;
     use crate::id::RolloutId;
-    use crate::intent::history::{Ended, Kept};
-    use crate::intent::node::{Availability, NodeIntent, NodeSpec};
-    use crate::intent::service::container::Mount;
-    use crate::intent::update::{Rollout, Ruling, Verdict};
+    use crate::intent::model::history::{Ended, Kept};
+    use crate::intent::model::node::{Availability, NodeIntent, NodeSpec};
+    use crate::intent::model::service::container::Mount;
+    use crate::intent::model::update::{Rollout, Ruling, Verdict};
     use crate::membership::member::MemberState;
     use crate::plan::tests::{SHOAL, id, membership, service};
     use crate::plan::{self, Plan, plan};
@@ -335,7 +335,7 @@ mod tests {
     #[test]
     fn global_services_use_the_volumes_of_each_node() {
         let mut global = mounting(1, 1, &["data"]);
-        global.spec.mode = crate::intent::service::Mode::Global;
+        global.spec.mode = crate::intent::model::service::Mode::Global;
         let intent = intent(&[global], &[(1, "data")]);
         assert!(affinities(&intent).is_empty());
         assert_eq!(nodes_of(&planned(&intent, &THREE), 1).len(), 3);

@@ -12,7 +12,7 @@ use super::Reports;
 use super::item::{Item, ItemKey};
 use crate::id::ServiceId;
 use crate::limits::{ATTEMPTS_COUNTED_MAX, ATTEMPTS_PER_NODE_MAX};
-use crate::wire::grown;
+use crate::wire::extension;
 
 /// Whose attempts: a service, a slot of it, and the revision of the tasks.
 pub type AttemptsKey = (ServiceId, u32, u64);
@@ -67,7 +67,7 @@ impl Reports {
         }
         let item = ItemKey::Attempts(key);
         let effect = match attempts {
-            Some(attempts) => Some(self.own().put(&Item::make(0, &item, Some(grown::encode(attempts))))),
+            Some(attempts) => Some(self.own().put(&Item::make(0, &item, Some(extension::encode(attempts))))),
             None => self.own().withdraw(&item),
         };
         if let Some(effect) = effect {

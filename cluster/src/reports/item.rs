@@ -7,14 +7,14 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::attempts::{Attempts, AttemptsKey};
+use super::condition::NodeCondition;
 use super::task::TaskReport;
-use super::trouble::Trouble;
 use super::usage::Usage;
 use crate::id::{RolloutDirection, ServiceId, TaskId};
 use crate::limits::{
     ATTEMPTS_COUNTED_MAX, ERROR_BYTES_MAX, FAILED_SLOTS_MAX, IMAGE_BYTES_MAX, ITEM_BYTES_MAX, USAGES_PER_NODE_MAX,
 };
-use crate::wire::grown::{self, Grows};
+use crate::wire::extension::{self, Extensible};
 use crate::wire::{self, WireError};
 
 /// One part of a report as it travels.
@@ -45,8 +45,8 @@ pub enum ItemKey {
     Attempts(AttemptsKey),
     /// What the node's tasks use; kind 5, key empty, value a map of [`Usage`] by task.
     Usage,
-    /// What is wrong with the node's host; kind 6, key empty, value a list of [`Trouble`].
-    Troubles,
+    /// What is wrong with the node's host; kind 6, key empty, value a list of [`NodeCondition`].
+    Conditions,
     /// A kind that this code does not know.
     Other(u16, Vec<u8>),
 }
@@ -68,7 +68,7 @@ pub(super) enum ItemBody {
     Failures(Failures),
     Attempts(Attempts),
     Usage(BTreeMap<TaskId, Usage>),
-    Troubles(Vec<Trouble>),
+    Conditions(Vec<NodeCondition>),
     Other(Vec<u8>),
     Withdrawn,
 }
@@ -78,11 +78,11 @@ const IMAGE: u16 = 2;
 const FAILURES: u16 = 3;
 const ATTEMPTS: u16 = 4;
 const USAGE: u16 = 5;
-const TROUBLES: u16 = 6;
+const CONDITIONS: u16 = 6;
 
-impl Grows for TaskReport {}
-impl Grows for Failures {}
-impl Grows for Attempts {}
+impl Extensible for TaskReport {}
+impl Extensible for Failures {}
+impl Extensible for Attempts {}
 
 impl ItemKey {
     /// Returns the kind's number and the encoded key.
@@ -93,7 +93,7 @@ impl ItemKey {
             Self::Failures(service, direction) => (FAILURES, wire::encode(&(service, direction))),
             Self::Attempts(key) => (ATTEMPTS, wire::encode(key)),
             Self::Usage => (USAGE, Vec::new()),
-            Self::Troubles => (TROUBLES, Vec::new()),
+            Self::Conditions => (CONDITIONS, Vec::new()),
             Self::Other(kind, key) => (*kind, key.clone()),
         }
     }
@@ -106,7 +106,7 @@ impl ItemKey {
             FAILURES => wire::decode(key).map(|(service, direction)| Self::Failures(service, direction)).ok(),
             ATTEMPTS => wire::decode(key).map(Self::Attempts).ok(),
             USAGE if key.is_empty() => Some(Self::Usage),
-            TROUBLES if key.is_empty() => Some(Self::Troubles),
+            CONDITIONS if key.is_empty() => Some(Self::Conditions),
             _ => None,
         };
         known.unwrap_or_else(|| Self::Other(kind, key.to_vec()))
@@ -116,7 +116,7 @@ impl ItemKey {
 impl Item {
     /// Returns the item of a task.
     pub fn task(seq: u64, report: TaskReport) -> Self {
-        Self::make(seq, &ItemKey::Task(report.id), Some(grown::encode(&report)))
+        Self::make(seq, &ItemKey::Task(report.id), Some(extension::encode(&report)))
     }
 
     /// Returns an item from its parts.
@@ -159,12 +159,12 @@ impl ItemBody {
     /// this code's.
     fn decode(key: &ItemKey, value: &[u8]) -> Result<(Self, Option<u16>), WireError> {
         Ok(match key {
-            ItemKey::Task(_) => of(grown::decode(value)?, Self::Task),
+            ItemKey::Task(_) => of(extension::decode(value)?, Self::Task),
             ItemKey::Image(_) => (Self::Image, None),
-            ItemKey::Failures(..) => of(grown::decode(value)?, Self::Failures),
-            ItemKey::Attempts(_) => of(grown::decode(value)?, Self::Attempts),
+            ItemKey::Failures(..) => of(extension::decode(value)?, Self::Failures),
+            ItemKey::Attempts(_) => of(extension::decode(value)?, Self::Attempts),
             ItemKey::Usage => (Self::Usage(wire::decode(value)?), None),
-            ItemKey::Troubles => (Self::Troubles(wire::decode(value)?), None),
+            ItemKey::Conditions => (Self::Conditions(wire::decode(value)?), None),
             ItemKey::Other(..) => (Self::Other(value.to_vec()), None),
         })
     }

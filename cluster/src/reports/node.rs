@@ -9,17 +9,17 @@ use itertools::Itertools;
 use litemap::LiteMap;
 
 use super::attempts::{Attempts, AttemptsKey};
+use super::condition::NodeCondition;
 use super::effect::{Effect, Proof, Touched, proof};
 use super::item::{Failures, Item, ItemBody, ItemKey, Read};
 use super::task::{PinnedTask, TaskReport, pinned_task, running};
-use super::trouble::Trouble;
 use super::usage::Usage;
 use super::{Followed, Head, ReportRange, Running};
 use crate::id::{NodeId, RolloutDirection, ServiceId, TaskId};
 use crate::limits::{
     ATTEMPTS_PER_NODE_MAX, CLAIM_JUMP_MAX, IMAGE_BYTES_MAX, IMAGES_PER_NODE_MAX, ITEMS_PER_NODE_MAX, TASKS_PER_NODE_MAX,
 };
-use crate::wire::{self, grown};
+use crate::wire::{self, extension};
 
 /// What one node says of itself. Every node keeps that of all others, most of them short: so its maps are sorted
 /// lists.
@@ -36,7 +36,7 @@ pub struct NodeReport {
     /// What its tasks use, as it reported last.
     pub usage: BTreeMap<TaskId, Usage>,
     /// What is wrong with its host.
-    pub troubles: Vec<Trouble>,
+    pub conditions: Vec<NodeCondition>,
     /// Items of kinds that this code does not know.
     others: BTreeMap<(u16, Vec<u8>), Vec<u8>>,
     /// The values of items of which this code does not understand all, as they came.
@@ -60,7 +60,7 @@ impl NodeReport {
             failures: LiteMap::new(),
             attempts: LiteMap::new(),
             usage: BTreeMap::new(),
-            troubles: Vec::new(),
+            conditions: Vec::new(),
             others: BTreeMap::new(),
             unread: BTreeMap::new(),
             places: LiteMap::new(),
@@ -204,7 +204,7 @@ impl NodeReport {
             ItemKey::Failures(service, direction) => self.failures.contains_key(&(*service, *direction)),
             ItemKey::Attempts(key) => self.attempts.contains_key(key),
             ItemKey::Usage => !self.usage.is_empty(),
-            ItemKey::Troubles => !self.troubles.is_empty(),
+            ItemKey::Conditions => !self.conditions.is_empty(),
             ItemKey::Other(kind, key) => self.others.contains_key(&(*kind, key.clone())),
         }
     }
@@ -220,7 +220,7 @@ impl NodeReport {
                 ItemBody::Failures(_) => self.failures.len() < IMAGES_PER_NODE_MAX,
                 ItemBody::Attempts(_) => self.attempts.len() < ATTEMPTS_PER_NODE_MAX,
                 ItemBody::Other(_) => self.others.len() < IMAGES_PER_NODE_MAX,
-                ItemBody::Usage(_) | ItemBody::Troubles(_) | ItemBody::Withdrawn => true,
+                ItemBody::Usage(_) | ItemBody::Conditions(_) | ItemBody::Withdrawn => true,
             }
     }
 
@@ -230,12 +230,12 @@ impl NodeReport {
             return Some(bytes.clone());
         }
         match key {
-            ItemKey::Task(id) => self.tasks.get(id).map(grown::encode),
+            ItemKey::Task(id) => self.tasks.get(id).map(extension::encode),
             ItemKey::Image(image) => self.images.contains(image).then(Vec::new),
-            ItemKey::Failures(service, direction) => self.failures.get(&(*service, *direction)).map(grown::encode),
-            ItemKey::Attempts(key) => self.attempts.get(key).map(grown::encode),
+            ItemKey::Failures(service, direction) => self.failures.get(&(*service, *direction)).map(extension::encode),
+            ItemKey::Attempts(key) => self.attempts.get(key).map(extension::encode),
             ItemKey::Usage => (!self.usage.is_empty()).then(|| wire::encode(&self.usage)),
-            ItemKey::Troubles => (!self.troubles.is_empty()).then(|| wire::encode(&self.troubles)),
+            ItemKey::Conditions => (!self.conditions.is_empty()).then(|| wire::encode(&self.conditions)),
             ItemKey::Other(kind, key) => self.others.get(&(*kind, key.clone())).cloned(),
         }
     }
@@ -270,8 +270,8 @@ impl NodeReport {
             (ItemKey::Attempts(key), ItemBody::Withdrawn) => drop(self.attempts.remove(key)),
             (ItemKey::Usage, ItemBody::Usage(usage)) => self.usage = usage,
             (ItemKey::Usage, ItemBody::Withdrawn) => self.usage.clear(),
-            (ItemKey::Troubles, ItemBody::Troubles(troubles)) => self.troubles = troubles,
-            (ItemKey::Troubles, ItemBody::Withdrawn) => self.troubles.clear(),
+            (ItemKey::Conditions, ItemBody::Conditions(conditions)) => self.conditions = conditions,
+            (ItemKey::Conditions, ItemBody::Withdrawn) => self.conditions.clear(),
             (ItemKey::Other(kind, name), ItemBody::Other(value)) => {
                 self.others.insert((*kind, name.clone()), value);
             }
@@ -282,7 +282,7 @@ impl NodeReport {
                 | ItemKey::Failures(..)
                 | ItemKey::Attempts(_)
                 | ItemKey::Usage
-                | ItemKey::Troubles
+                | ItemKey::Conditions
                 | ItemKey::Other(..),
                 _,
             ) => {
@@ -293,7 +293,7 @@ impl NodeReport {
         let (answers, pins) = (answer != before.0, pin != before.2);
         let answered = [before.0, answer].into_iter().flatten().map(|task| task.service).filter(|_| answers);
         let repinned = [before.2, pin].into_iter().flatten().map(|task| task.service).filter(|_| pins);
-        let blocked = key == ItemKey::Troubles;
+        let blocked = key == ItemKey::Conditions;
         let services = Touched { answers: answered.collect(), pinned: repinned.collect(), blocked };
         if pins {
             self.pinned = self.tasks.values().filter_map(pinned_task).collect();
@@ -329,7 +329,7 @@ impl NodeReport {
 
     /// Returns the services that it cannot start.
     pub(super) fn blocked(&self) -> impl Iterator<Item = ServiceId> {
-        self.troubles.iter().flat_map(|trouble| trouble.blocks.iter().copied())
+        self.conditions.iter().flat_map(|condition| condition.blocks.iter().copied())
     }
 
     /// Returns its tasks that run.
@@ -350,7 +350,7 @@ impl NodeReport {
                 self.failures.get(&(*service, *direction)).map(|failures| Proof::Failed(failures.slots.len()))
             }
             ItemKey::Attempts(key) => self.attempts.get(key).filter(|attempts| attempts.is_over()).map(|_| Proof::Over),
-            ItemKey::Image(_) | ItemKey::Usage | ItemKey::Troubles | ItemKey::Other(..) => None,
+            ItemKey::Image(_) | ItemKey::Usage | ItemKey::Conditions | ItemKey::Other(..) => None,
         }
     }
 

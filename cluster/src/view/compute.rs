@@ -8,20 +8,20 @@ use core::cmp::Reverse;
 
 use super::{Agreement, PeerAgreement, RolloutView, TaskView, Views};
 use crate::clock::{Instant, Now, Stamp};
+use crate::control::upgrade;
 use crate::crdt::{Dot, Version};
+use crate::gossip::rounds::{Rounds, Settling};
 use crate::id::{NodeId, RolloutId, ServiceId, TaskId};
 use crate::intent::conflict::Conflict;
 use crate::intent::key::Key;
-use crate::intent::object::DataKind;
+use crate::intent::model::object::DataKind;
 use crate::limits::TOMBSTONE_HORIZON;
 use crate::membership::member::{Member, Role};
 use crate::plan::rollout::{Goal, Progress};
 use crate::plan::{self, Planes};
 use crate::reports::attempts::{Attempts, AttemptsKey};
-use crate::reports::trouble::Trouble;
+use crate::reports::condition::NodeCondition;
 use crate::reports::usage::Usage;
-use crate::sync::rounds::{Rounds, Settling};
-use crate::upgrade;
 
 /// Returns the present views.
 pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Now, conflicts: Vec<Conflict>) -> Views {
@@ -52,7 +52,7 @@ pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Now, conflicts: Ve
         images: images(planes, true),
         images_away: images(planes, false),
         usage: usage(planes),
-        troubles: troubles(planes),
+        conditions: conditions(planes),
         names: planes.plan.names.clone(),
         ports: plan::ports::ports(planes.intent),
         routes: plan::routes(&planes.intent.actor().node, planes.plan, planes.membership),
@@ -61,7 +61,7 @@ pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Now, conflicts: Ve
         conflicts,
         set_aside: planes.intent.set_aside(now.wall_ms.saturating_sub(TOMBSTONE_HORIZON.as_millis() as u64)),
         trust: Arc::clone(planes.intent.trust()),
-        revoked: planes.intent.charter().revoked().collect(),
+        revoked: planes.intent.role_log().revoked().collect(),
     }
 }
 
@@ -147,9 +147,9 @@ fn usage(planes: Planes<'_>) -> BTreeMap<TaskId, Usage> {
     told.map(|(task, usage)| (*task, *usage)).collect()
 }
 
-fn troubles(planes: Planes<'_>) -> BTreeMap<NodeId, Vec<Trouble>> {
-    let told = planes.reports.iter().filter(|(node, it)| !it.troubles.is_empty() && planes.membership.is_up(node));
-    told.map(|(node, report)| (*node, report.troubles.clone())).collect()
+fn conditions(planes: Planes<'_>) -> BTreeMap<NodeId, Vec<NodeCondition>> {
+    let told = planes.reports.iter().filter(|(node, it)| !it.conditions.is_empty() && planes.membership.is_up(node));
+    told.map(|(node, report)| (*node, report.conditions.clone())).collect()
 }
 
 fn agreement(planes: Planes<'_>, rounds: &Rounds, now: Instant) -> Agreement {

@@ -4,7 +4,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::{Index, IndexMut};
 
-use crate::intent::service::Service;
+use crate::intent::model::service::Service;
 
 /// A list of services. Who changes one changes it in this list only.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

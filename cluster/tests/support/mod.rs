@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use shoal_cluster::intent::service::{ImageRef, ServiceSpec, TaskSpec};
+use shoal_cluster::intent::model::service::{ImageRef, ServiceSpec, TaskSpec};
 use shoal_cluster::limits::MESSAGE_BYTES_MAX;
 use shoal_cluster::membership::member::{NodeMeta, Role};
 use shoal_cluster::name::Name;
@@ -317,7 +317,7 @@ impl World {
     }
 
     pub fn services(&mut self, number: usize) -> Vec<(String, u64, u32)> {
-        let service = |service: &shoal_cluster::intent::service::Service| {
+        let service = |service: &shoal_cluster::intent::model::service::Service| {
             (service.spec.name.to_string(), service.version, service.spec.replicas)
         };
         self.views(number).services.iter().map(service).collect()

@@ -1,10 +1,11 @@
 //! Questions over TCP: all that have come are answered with one write, and idle connections make way for new ones.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hickory_server::net::xfer::Protocol;
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -12,7 +13,6 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{Outcome, QUESTION_BYTES_MAX, Shared};
-use crate::lock::lock;
 
 /// Connections of one listener at once, of all clients and of one.
 const CONNECTIONS_MAX: usize = 128;
@@ -41,7 +41,7 @@ pub(crate) async fn serve(listener: TcpListener, shared: Arc<Shared>) {
         let has_its_share = open.iter().filter(|one| one.client == from.ip()).count() >= CONNECTIONS_PER_CLIENT_MAX;
         let may_go =
             |at: &usize| if has_its_share { open[*at].client == from.ip() } else { open.len() >= CONNECTIONS_MAX };
-        if let Some(idlest) = (0..open.len()).filter(may_go).min_by_key(|at| *lock(&open[*at].asked)) {
+        if let Some(idlest) = (0..open.len()).filter(may_go).min_by_key(|at| *open[*at].asked.lock()) {
             open.remove(idlest);
         }
         let asked = Arc::new(Mutex::new(Instant::now()));
@@ -78,7 +78,7 @@ async fn converse(
         }
         if rest.len() < came.len() {
             came.drain(..came.len() - rest.len());
-            *lock(&asked) = Instant::now();
+            *asked.lock() = Instant::now();
         }
         if !out.is_empty() {
             timeout(IDLE, stream.write_all(&out)).await.ok()?.ok()?;

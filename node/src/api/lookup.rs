@@ -2,13 +2,13 @@
 
 use std::cmp::Reverse;
 
-use shoal_cluster::intent::service::Service;
+use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::membership::member::Member;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, Views};
 
-use super::error::{ApiError, shown};
+use super::http::error::{ApiError, shown};
 
 /// Characters of an id that tables show.
 const SHORT_ID_CHARS: usize = 12;

@@ -10,19 +10,20 @@ use axum::routing::any;
 use axum::{Json, Router};
 use serde_json::json;
 use shoal_cluster::CommandError;
-use shoal_cluster::intent::object::DataKind;
+use shoal_cluster::intent::model::object::DataKind;
 use tower::ServiceExt;
 
-use super::body::drain;
-use super::error::{ApiError, shown};
-use super::system::version_text;
-use super::{
-    API_VERSION, API_VERSION_MIN, NodeHandle, attach, ca, conflicts, containers, data, disk, distribution, doctor,
-    engine, events, exec, images, lock, logs, networks, nodes, plan, ports, rollouts, services, shoal, swarm, system,
-    tasks, tokens, unsupported, volumes,
-};
-use crate::commands::ApplyError;
+use super::NodeHandle;
+use super::engine::system::version_text;
+use super::engine::{attach, containers, disk, distribution, events, exec, images, logs, networks, system, volumes};
+use super::http::body::drain;
+use super::http::error::{ApiError, shown};
+use super::http::unsupported;
+use super::shoal::{ca, conflicts, doctor, plan, status, tokens};
+use super::swarm::{data, lock, membership, nodes, ports, rollouts, services, settings, tasks};
+use crate::driver::commands::ApplyError;
 use axum::routing::{delete, get, post, put};
+use shoal_api::{API_VERSION, API_VERSION_MIN};
 
 /// Returns what answers all requests: the paths of [`paths`], with or without a version in front.
 pub(super) fn router(node: NodeHandle) -> Router {
@@ -30,7 +31,7 @@ pub(super) fn router(node: NodeHandle) -> Router {
     let dispatch = move |mut request: Request| {
         let (paths, node) = (paths.clone(), node.clone());
         async move {
-            node.hurry.catch_up().await;
+            node.view_refresh.catch_up().await;
             match without_version(request.uri()) {
                 Ok(uri) if is_of_shoal(uri.path()) && node.is_removed() => {
                     drain(request.into_body()).await;
@@ -79,13 +80,13 @@ fn paths(node: NodeHandle) -> Router {
 
 fn of_the_shoal() -> Router<NodeHandle> {
     Router::new()
-        .route("/swarm", get(swarm::inspect))
-        .route("/swarm/init", post(engine::init))
-        .route("/swarm/join", post(engine::join))
-        .route("/swarm/update", post(swarm::update))
+        .route("/swarm", get(settings::inspect))
+        .route("/swarm/init", post(membership::init))
+        .route("/swarm/join", post(membership::join))
+        .route("/swarm/update", post(settings::update))
         .route("/swarm/unlockkey", get(lock::key))
         .route("/swarm/unlock", post(lock::unlock))
-        .route("/swarm/leave", post(engine::leave))
+        .route("/swarm/leave", post(membership::leave))
         .route("/nodes", get(nodes::list))
         .route("/nodes/{id}", get(nodes::inspect).merge(delete(nodes::remove)))
         .route("/nodes/{id}/update", post(nodes::update))
@@ -103,22 +104,22 @@ fn of_the_shoal() -> Router<NodeHandle> {
         .route("/networks/{id}", get(networks::inspect).merge(delete(networks::remove)))
         .nest("/secrets", data::routes(DataKind::Secret))
         .nest("/configs", data::routes(DataKind::Config))
-        .route("/shoal/status", get(shoal::status))
+        .route("/shoal/status", get(status::status))
         .route("/shoal/join", get(tokens::show).merge(post(tokens::change)))
         .route("/shoal/ca", get(ca::show).merge(post(ca::rotate)))
         .route("/shoal/ca/request", post(ca::request))
         .route("/shoal/secrets/{id}", post(|node, id, spec| data::replace(DataKind::Secret, node, id, spec)))
         .route("/shoal/configs/{id}", post(|node, id, spec| data::replace(DataKind::Config, node, id, spec)))
-        .route("/shoal/upgrade", post(shoal::hold_format))
+        .route("/shoal/upgrade", post(status::hold_format))
         .route("/shoal/volumes/{name}", post(volumes::place))
         .route("/shoal/volumes/{name}/archive", get(volumes::archive::export).merge(put(volumes::archive::import)))
         .route("/shoal/volumes/{name}/move", post(volumes::archive::relocate))
         .route("/shoal/nodes/{id}/data", get(nodes::data))
-        .route("/shoal/usage", get(shoal::usage))
+        .route("/shoal/usage", get(status::usage))
         .route("/shoal/doctor", get(doctor::examine))
         .route("/shoal/conflicts", get(conflicts::list))
         .route("/shoal/plan", get(plan::plan))
-        .route("/shoal/ports", get(ports::troubles))
+        .route("/shoal/ports", get(ports::conditions))
         .route("/shoal/services/{id}/history", get(rollouts::history))
         .route("/shoal/why", get(plan::why))
 }

@@ -1,6 +1,7 @@
 //! The API as clients see it: the real router, over a shoal of three nodes that stands still.
 
 pub(crate) mod archive;
+mod cluster;
 mod connections;
 mod disk;
 mod docker;
@@ -10,7 +11,6 @@ mod older;
 mod own;
 mod ports;
 mod reach;
-mod shoal;
 mod waiting;
 mod worker;
 
@@ -22,8 +22,8 @@ use shoal_cluster::reports::attempts::{Attempts, Next};
 use tower::ServiceExt;
 
 use super::router::router;
-use shoal::Shoal;
-pub(crate) use shoal::views;
+use cluster::Shoal;
+pub(crate) use cluster::views;
 
 /// Sends a request to a new shoal's node, and returns status and body.
 async fn send(method: Method, path: &str, body: impl Into<Body>) -> (StatusCode, Value) {
@@ -44,7 +44,7 @@ async fn ask(shoal: &Shoal, method: Method, path: &str, body: impl Into<Body>) -
 
 /// Answers at a socket for as long as it is polled.
 async fn serve(socket: super::ApiSocket, node: super::NodeHandle) {
-    super::connections::serve(socket, router(node), Default::default(), std::future::pending()).await;
+    super::http::connections::serve(socket, router(node), Default::default(), std::future::pending()).await;
 }
 
 async fn get(path: &str) -> Value {
@@ -201,7 +201,7 @@ async fn what_came_of_a_slot_is_said_instead_of_that_it_waits() {
         (Next::Done, "complete", "shutdown", "has done its work"),
     ] {
         let mut views = views();
-        let since_ms = crate::timestamp::now_ms();
+        let since_ms = shoal_api::timestamp::now_ms();
         let past = Attempts { ended: 9, next, in_a_row: 4, since_ms, ..Attempts::default() };
         views.attempts.insert((ServiceId([21; 16]), 3), past.clone());
         // Its last task is shown, and no other follows.
@@ -227,7 +227,7 @@ async fn a_service_lives_from_create_to_remove() {
     assert_eq!(status, StatusCode::CREATED, "{created}");
     let id = created["ID"].as_str().unwrap().to_owned();
     let (_, service) = ask(&shoal, Method::GET, &format!("/services/{id}"), "").await;
-    let image = format!("far:1@{}", shoal::FAR_DIGEST);
+    let image = format!("far:1@{}", cluster::FAR_DIGEST);
     assert_eq!(service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"], image, "the image is pinned");
 
     let (status, again) = ask(&shoal, Method::POST, "/services/create", spec.to_string()).await;
@@ -323,12 +323,12 @@ async fn images_that_are_damaged_or_unknown_are_refused() {
     refused(Method::GET, "/distribution/nowhere/json", "", StatusCode::NOT_FOUND, "on no node").await;
     refused(Method::GET, "/distribution/A/json", "", StatusCode::BAD_REQUEST, "lower case").await;
     let known = get("/distribution/far:1/json").await;
-    assert_eq!(known["Descriptor"]["digest"], shoal::FAR_DIGEST);
+    assert_eq!(known["Descriptor"]["digest"], cluster::FAR_DIGEST);
 }
 
 #[tokio::test]
 async fn the_status_tells_who_differs() {
-    let status: super::status::Status = serde_json::from_value(get("/shoal/status").await).unwrap();
+    let status: shoal_api::status::Status = serde_json::from_value(get("/shoal/status").await).unwrap();
     assert!(!status.agreed);
     assert_eq!((status.tasks_running, status.tasks_wanted), (2, 4));
     let said = status.members.iter().map(|member| member.said.as_ref().map(|said| (said.agrees, said.behind)));
@@ -390,13 +390,17 @@ async fn the_client_speaks_to_a_served_socket_until_it_stops() {
     let shoal = Shoal::new();
     let socket = super::bind(&path).await.unwrap();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let serving =
-        tokio::spawn(super::connections::serve(socket, router(shoal.handle.clone()), Default::default(), async move {
+    let serving = tokio::spawn(super::http::connections::serve(
+        socket,
+        router(shoal.handle.clone()),
+        Default::default(),
+        async move {
             let _ = stopped.await;
-        }));
+        },
+    ));
     let client = Client::connect(&path).await.unwrap();
     assert_eq!(client.docker().list_services(None).await.unwrap().len(), 2);
-    let status: super::status::Status = client.ask("/shoal/status").await.unwrap();
+    let status: shoal_api::status::Status = client.ask("/shoal/status").await.unwrap();
     assert_eq!(status.node.name, "node-a");
     let missing = client.docker().inspect_service("nope", None).await.map_err(|error| client.error(error));
     let missing = missing.unwrap_err();

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_cluster::intent::service::RestartCondition;
+use shoal_cluster::intent::model::service::RestartCondition;
 use shoal_cluster::{TaskEvent, TaskId, TaskOrder, Views};
 use shoal_containers::Exit;
 use tokio_util::sync::CancellationToken;
 
 use super::{Executor, files, forget_dns_clients, health, retry, spec};
-use crate::error_chain::chain;
+use crate::sys::error_chain::chain;
 
 /// Docker's words for a task whose health check failed.
 const UNHEALTHY: &str = "task: unhealthy container";

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use shoal_cluster::intent::service::file::{FileMount, RELOAD_LABEL};
+use shoal_cluster::intent::model::service::file::{FileMount, RELOAD_LABEL};
 use shoal_cluster::{TaskId, TaskOrder, Views};
 use shoal_containers::{Mount, MountSource};
 

@@ -6,17 +6,15 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use shoal_cluster::intent::service::health::{HealthCheck, HealthTest};
+use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 use shoal_cluster::{TaskId, TaskOrder};
 use shoal_containers::Runtime;
 use shoal_images::DockerConfig;
 use tokio::time::Instant;
-
-use crate::lock::lock;
 
 mod probe;
 
@@ -150,7 +148,7 @@ impl HealthStates {
     }
 
     fn tasks(&self) -> MutexGuard<'_, HashMap<TaskId, Health>> {
-        lock(&self.tasks)
+        self.tasks.lock()
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use shoal_cluster::hash::digest;
-use shoal_cluster::intent::service::file::RELOAD_LABEL;
+use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
 use shoal_containers::{ContainerSpec, Device};
 
 /// `private` gives a container users of its own, `host` those of the host.

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use shoal_cluster::intent::service::TaskSpec;
-use shoal_cluster::intent::service::container::{
+use shoal_cluster::intent::model::service::TaskSpec;
+use shoal_cluster::intent::model::service::container::{
     ContainerOptions, ExtraHost, Log, Mount, MountSource, Ulimit, VolumeOptions,
 };
 use shoal_containers::{self as runtime, ContainerSpec, Limits, LogLimits, Privileges};
@@ -138,8 +138,8 @@ fn log(log: &Log) -> LogLimits {
 
 #[cfg(test)]
 mod tests {
-    use shoal_cluster::intent::service::ImageRef;
-    use shoal_cluster::intent::service::container::VolumeName;
+    use shoal_cluster::intent::model::service::ImageRef;
+    use shoal_cluster::intent::model::service::container::VolumeName;
 
     use super::*;
 

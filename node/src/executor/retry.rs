@@ -9,7 +9,7 @@ use std::time::Duration;
 use shoal_containers::RuntimeError;
 use tokio_util::sync::CancellationToken;
 
-use crate::error_chain::chain;
+use crate::sys::error_chain::chain;
 
 /// Time before the second attempt; each further one waits twice as long as the one before.
 const DELAY_MIN: Duration = Duration::from_secs(1);

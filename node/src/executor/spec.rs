@@ -5,15 +5,15 @@ use std::path::PathBuf;
 
 use oci_spec::image::ImageConfiguration;
 use shoal_cluster::TaskOrder;
-use shoal_cluster::intent::service::container::Dns;
-use shoal_cluster::plan::addresses::Addresses;
+use shoal_cluster::address::Addresses;
+use shoal_cluster::intent::model::service::container::Dns;
 use shoal_cluster::plan::names::ZONE;
 use shoal_containers::{ContainerSpec, Lease};
 use shoal_images::Image;
 
 use super::files::TaskFiles;
 use super::{Executor, health, options};
-use crate::extra_hosts::HOST_GATEWAY;
+use shoal_api::extra_hosts::HOST_GATEWAY;
 
 /// The options of the resolver unless the service has others: short names are looked for in the zone first.
 const OPTIONS: &str = "ndots:1 timeout:2 attempts:3";
@@ -120,7 +120,7 @@ fn command(order: &TaskOrder, entrypoint: Option<&[String]>, cmd: Option<&[Strin
 /// asks; the host's domains unless it names its own.
 fn resolv_conf(server: Addresses, asked: &Dns) -> String {
     let server = server.iter().next().map_or_else(String::new, |address| format!("nameserver {address}\n"));
-    let domains = if asked.search.is_empty() { crate::host::search_domains() } else { asked.search.clone() };
+    let domains = if asked.search.is_empty() { crate::sys::host::search_domains() } else { asked.search.clone() };
     let search = [&[ZONE.to_owned()][..], &domains].concat().join(" ");
     let options = if asked.options.is_empty() { OPTIONS.to_owned() } else { asked.options.join(" ") };
     format!("{server}search {search}\noptions {options}\n")

@@ -4,8 +4,8 @@
 //! Input: what the operator wrote, and a task with its service and node. Output: the text, or which field does not
 //! exist. Of Go's templates only fields are known, and `index` for labels whose names have dots.
 
-use shoal_cluster::intent::service::container::MountSource;
-use shoal_cluster::intent::service::{Service, TaskSpec};
+use shoal_cluster::intent::model::service::container::MountSource;
+use shoal_cluster::intent::model::service::{Service, TaskSpec};
 use shoal_cluster::{NodeId, TaskOrder};
 
 /// The kernel's bound.
@@ -60,7 +60,7 @@ pub(super) fn expand(order: &mut TaskOrder, context: Context<'_>) -> Result<(), 
         }
         TemplateField::NodeId => context.node.to_string(),
         TemplateField::NodeHostname => context.node_name.to_owned(),
-        TemplateField::NodeArchitecture => crate::host::architecture().to_owned(),
+        TemplateField::NodeArchitecture => crate::sys::host::architecture().to_owned(),
         TemplateField::NodeOs => "linux".to_owned(),
         TemplateField::TaskId => id.to_string(),
         TemplateField::TaskName => format!("{service_name}.{slot}.{id}"),
@@ -136,8 +136,8 @@ fn unknown(inside: &str) -> String {
 #[cfg(test)]
 mod tests {
     use shoal_cluster::TaskId;
-    use shoal_cluster::intent::service::{ImageRef, Mode};
-    use shoal_cluster::plan::addresses::Addresses;
+    use shoal_cluster::address::Addresses;
+    use shoal_cluster::intent::model::service::{ImageRef, Mode};
 
     use super::*;
 

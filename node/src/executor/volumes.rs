@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use shoal_cluster::intent::service::container::MountSource;
+use shoal_cluster::intent::model::service::container::MountSource;
 use shoal_cluster::{NodeId, TaskOrder, Views};
 
 use super::Executor;
-use crate::error_chain::chain;
+use crate::sys::error_chain::chain;
 
 /// Makes the volumes that a task mounts and that are not there yet.
 ///
@@ -46,9 +46,9 @@ mod tests {
     use std::net::Ipv6Addr;
 
     use shoal_cluster::TaskId;
-    use shoal_cluster::intent::service::Mode;
-    use shoal_cluster::intent::service::container::{Mount, VolumeName};
-    use shoal_cluster::plan::addresses::Addresses;
+    use shoal_cluster::address::Addresses;
+    use shoal_cluster::intent::model::service::Mode;
+    use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
 
     use super::*;
 

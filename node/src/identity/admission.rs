@@ -18,11 +18,11 @@ use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use shoal_cluster::signer::vault::SecretKey;
-use shoal_cluster::wire::grown::{FORMAT, FORMAT_FIRST};
+use shoal_cluster::wire::extension::{FORMAT, FORMAT_FIRST};
 
 use super::token::SECRET_BYTES;
 use super::{Authority, Contacts};
-use crate::unfinished::Place;
+use crate::identity::pending_connections::Permit;
 
 #[cfg(test)]
 pub(crate) use join::{AdmissionError, connect, join, join_at};
@@ -185,7 +185,7 @@ pub struct Joiner {
     /// Whether it is a locked manager that asks for its keys.
     pub(crate) is_locked: bool,
     /// Lost if too many others come before it has sent its request.
-    pub(crate) place: Place,
+    pub(crate) place: Permit,
 }
 
 impl fmt::Debug for Joiner {
@@ -252,7 +252,7 @@ mod tests {
     use futures::executor::block_on;
 
     use super::*;
-    use crate::harm::harmed;
+    use crate::testing::corrupt::harmed;
 
     /// Reads a value, and what a peer could make of its bytes: none that lacks its end is taken.
     fn harm<V: Serialize + DeserializeOwned>(value: &V) {

@@ -22,8 +22,8 @@ use shoal_cluster::signer::vault::Subject;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::IdentityError;
-use crate::random::random;
-use crate::timestamp::since_1970;
+use crate::sys::random::random;
+use shoal_api::timestamp::since_1970;
 
 /// The DNS name in every leaf, and the server name that every client asks for.
 pub const SERVER_NAME: &str = "node.shoal.internal";

@@ -8,7 +8,7 @@ use shoal_cluster::NodeId;
 use shoal_cluster::signer::vault::SecretKey;
 
 use super::NodeKey;
-use crate::random::random;
+use crate::sys::random::random;
 
 /// Encrypts with AES-256-GCM. A random nonce comes first; the bytes cannot be passed off as those of another `name`.
 pub(super) fn encrypt(key: &SecretKey, name: &[u8], bytes: &[u8]) -> Vec<u8> {

@@ -4,8 +4,9 @@
 //! that is valid now, by a root that is trusted. See `docs/protocol.md#certificates`.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::verify_tls13_signature;
@@ -15,10 +16,9 @@ use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SigningKey};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, PeerIncompatible, RootCertStore, SignatureScheme};
 use shoal_cluster::NodeId;
-use shoal_cluster::intent::trust::Trust;
+use shoal_cluster::intent::trust::credentials::Trust;
 
 use super::{IdentityError, NodeKey, node_id_of, provider, tls};
-use crate::lock::lock;
 
 /// What TLS asks for in every handshake.
 #[derive(Debug)]
@@ -51,12 +51,12 @@ impl Credentials {
 
     /// Returns the certificate that is shown, and its root.
     pub(super) fn chain(&self) -> [CertificateDer<'static>; 2] {
-        lock(&self.present).chain.clone()
+        self.present.lock().chain.clone()
     }
 
     /// Shows another certificate from the next handshake on.
     pub(super) fn show(&self, chain: [CertificateDer<'static>; 2]) {
-        lock(&self.present).chain = chain;
+        self.present.lock().chain = chain;
     }
 
     /// Takes whom intent trusts, once it has a root.
@@ -64,12 +64,12 @@ impl Credentials {
         let Some(root) = trust.root() else { return };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(root.earlier.iter().chain([&root.certificate]).map(|root| root[..].into()));
-        let mut present = lock(&self.present);
+        let mut present = self.present.lock();
         (present.roots, present.trust, present.contacts) = (roots.into(), Arc::clone(trust), Arc::default());
     }
 
     fn check(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
-        let Present { roots, trust, contacts, .. } = lock(&self.present).clone();
+        let Present { roots, trust, contacts, .. } = self.present.lock().clone();
         let node = node_id_of(std::slice::from_ref(leaf));
         if node.is_some_and(|node| trust.certificate(&node).is_some() || contacts.contains(&node)) {
             return Ok(());

@@ -9,7 +9,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use shoal_cluster::id::NodeId;
 
 use super::IdentityError;
-use crate::random::random;
+use crate::sys::random::random;
 
 /// What comes before the 32 secret bytes in PKCS#8 version 1 of an ed25519 key: RFC 8410 §7.
 const PKCS8_PREFIX: [u8; 16] =

@@ -13,7 +13,7 @@ use shoal_cluster::signer::{KeyHolder, Signature, Signer};
 use shoal_cluster::{NodeId, ObjectId};
 
 use super::{Identity, IdentityError, NodeKey, authority, cipher};
-use crate::random::random;
+use crate::sys::random::random;
 
 /// What every signed statement begins with, before the fingerprint of the shoal's first root.
 const DOMAIN: &[u8] = b"shoal statement 1";

@@ -280,7 +280,7 @@ fn a_certificate_in_pem_reads_as_the_same_certificate() {
 
 #[test]
 fn harmed_certificates_requests_and_tokens_get_nobody_in() {
-    use crate::harm::harmed;
+    use crate::testing::corrupt::harmed;
     let (_data, identity) = founded();
     for bytes in harmed(&identity.leaf()).into_iter().chain(harmed(identity.ca())) {
         let certificate = rustls::pki_types::CertificateDer::from(bytes);

@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use sha2::{Digest, Sha256};
 
-use crate::random::random;
+use crate::sys::random::random;
 
 /// Length in bytes of a secret.
 pub const SECRET_BYTES: usize = 16;

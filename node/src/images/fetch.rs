@@ -19,8 +19,8 @@ use tokio::time::{Instant, timeout};
 use super::Images;
 use super::partial_blobs::PartialBlob;
 use super::source_order::{SourceOrder, source_order};
-use crate::blobs::BlobFetchError;
-use crate::error_chain::chain;
+use crate::sys::error_chain::chain;
+use crate::transport::blobs::BlobFetchError;
 
 /// Blobs of one image that are fetched side by side.
 const BLOBS_AT_ONCE: usize = 4;

@@ -1,10 +1,10 @@
 //! Resolves image names: by their registry or, if that does not answer, by what this shoal has under the name.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
-use shoal_cluster::intent::service::ImageRef;
+use parking_lot::MutexGuard;
+use shoal_cluster::intent::model::service::ImageRef;
 use shoal_cluster::{NodeId, Views};
 use shoal_images::registry::{Login, RegistryError};
 use shoal_images::{Digest, Reference};
@@ -12,8 +12,7 @@ use tokio::time::timeout;
 
 use super::source_order::{Holders, holders};
 use super::{ImageError, Images};
-use crate::error_chain::chain;
-use crate::lock::lock;
+use crate::sys::error_chain::chain;
 
 /// How long a registry may take to resolve a name that this shoal has, too.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
@@ -148,7 +147,7 @@ impl Images {
     }
 
     fn registry_answers(&self) -> MutexGuard<'_, RegistryAnswers> {
-        lock(&self.registry_answers)
+        self.registry_answers.lock()
     }
 }
 

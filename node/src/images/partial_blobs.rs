@@ -5,13 +5,11 @@
 //! full.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use shoal_cluster::NodeId;
 use shoal_images::{BlobWriter, Digest};
-
-use crate::lock::lock;
 
 /// Blobs that are kept; the layers of some images.
 const PARTIAL_BLOBS_MAX: usize = 64;
@@ -55,6 +53,6 @@ impl PartialBlobs {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Digest, (Instant, PartialBlob)>> {
-        lock(&self.0)
+        self.0.lock()
     }
 }

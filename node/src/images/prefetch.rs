@@ -12,7 +12,7 @@ use shoal_cluster::{NodeId, Views};
 use shoal_images::Digest;
 
 use super::{Images, space};
-use crate::error_chain::chain;
+use crate::sys::error_chain::chain;
 
 /// How long the plan must stand still before it is looked at: a plan that still changes may need other images.
 const CALM: Duration = Duration::from_secs(2);

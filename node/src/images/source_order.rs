@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_cluster::hash::rank64;
-use shoal_cluster::intent::service::Service;
-use shoal_cluster::intent::update::Verdict;
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::reports::task::TaskReport;
 use shoal_cluster::{NodeId, Views};
 use shoal_images::Digest;
@@ -48,7 +48,7 @@ pub(super) fn holders(images: &Holders, image: &Digest) -> BTreeSet<NodeId> {
 
 /// Returns those of the nodes that have an image which keep it when all of them want to be rid of it: one of them all,
 /// and one of the managers, because only these say what its name means.
-pub(super) fn keepers(views: &Views, image: &Digest) -> BTreeSet<NodeId> {
+pub(super) fn socket_holders(views: &Views, image: &Digest) -> BTreeSet<NodeId> {
     let rank = |node: &&NodeId| (rank64("image keeper", &[image.as_bytes(), &node.0]), **node);
     let holders = holders(&views.images, image);
     let managers = holders.iter().filter(|node| views.is_manager(node));

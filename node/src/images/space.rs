@@ -12,7 +12,7 @@ use shoal_cluster::{NodeId, Views};
 use shoal_images::{Digest, ImageStore, Pruned, StoreError};
 
 use super::{Images, source_order};
-use crate::error_chain::chain;
+use crate::sys::error_chain::chain;
 
 /// Time between two looks at the disk.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
@@ -51,8 +51,8 @@ pub(super) fn prune_unneeded(store: &ImageStore, views: &Views, own: NodeId) -> 
     let wanted = wanted(views);
     for image in store.list() {
         let is_wanted = std::iter::once(&image.digest).chain(&image.indexes).any(|digest| wanted.contains(digest));
-        let keepers = source_order::keepers(views, &image.digest);
-        if !is_wanted && !keepers.is_empty() && !keepers.contains(&own) {
+        let socket_holders = source_order::socket_holders(views, &image.digest);
+        if !is_wanted && !socket_holders.is_empty() && !socket_holders.contains(&own) {
             store.remove(&image.digest)?;
         }
     }
@@ -68,5 +68,5 @@ pub(super) fn is_full(path: &Path, high_water_percent: u8) -> bool {
 
 /// Returns how full the file system at `path` is; 0 if that cannot be found out.
 pub(super) fn used_percent(path: &Path) -> u8 {
-    crate::host::DiskSpace::of(path).map_or(0, |space| space.used_percent)
+    crate::sys::host::DiskSpace::of(path).map_or(0, |space| space.used_percent)
 }

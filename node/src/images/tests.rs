@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 
-use shoal_cluster::intent::history::{Ended, Kept};
-use shoal_cluster::intent::name::Name;
-use shoal_cluster::intent::object::Encrypted;
-use shoal_cluster::intent::service::{ImageRef, Service, ServiceSpec, TaskSpec};
-use shoal_cluster::intent::update::Verdict;
+use shoal_cluster::address::{Addresses, Block};
+use shoal_cluster::intent::model::history::{Ended, Kept};
+use shoal_cluster::intent::model::object::Encrypted;
+use shoal_cluster::intent::model::service::{ImageRef, Service, ServiceSpec, TaskSpec};
+use shoal_cluster::intent::model::update::Verdict;
 use shoal_cluster::membership::member::{Member, MemberState, NodeMeta, Role};
-use shoal_cluster::plan::addresses::{Addresses, Block};
+use shoal_cluster::name::Name;
 use shoal_cluster::plan::names::Names;
 use shoal_cluster::plan::placement::{Amounts, Inputs, NodeInput, Placement, ServiceInput};
 use shoal_cluster::plan::routes::Routes;
@@ -120,7 +120,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         tasks: placed.iter().map(|((_, slot), on)| accepted(id, slot, on)).collect(),
         images,
         images_away: Default::default(),
-        troubles: BTreeMap::new(),
+        conditions: BTreeMap::new(),
         shares: BTreeMap::new(),
         usage: BTreeMap::new(),
         names: Names::default(),
@@ -188,9 +188,9 @@ fn of_several_holders_not_all_ask_the_same() {
     let views = views(10, &[1, 2, 3]);
     let first = |own| source_order::source_order(&views, node(own), &image(), &image()).holders[0];
     assert!((4..=10).map(first).collect::<BTreeSet<_>>().len() > 1);
-    let keepers = source_order::keepers(&views, &image());
-    assert!(keepers.len() == 1 && keepers.is_subset(&[1, 2, 3].map(node).into()));
-    assert_eq!(source_order::keepers(&views, &Digest::of(b"other")), BTreeSet::new());
+    let socket_holders = source_order::socket_holders(&views, &image());
+    assert!(socket_holders.len() == 1 && socket_holders.is_subset(&[1, 2, 3].map(node).into()));
+    assert_eq!(source_order::socket_holders(&views, &Digest::of(b"other")), BTreeSet::new());
     assert_eq!(space::wanted(&views), BTreeSet::from([image()]));
 }
 
@@ -245,11 +245,11 @@ fn a_disk_that_fills_up_loses_only_what_nobody_here_needs_and_another_node_keeps
     views.services[0].spec.task.image.digest = Some(wanted.to_string());
     let both = BTreeSet::from([node(1), node(2)]);
     views.images = [shared, wanted, runs].map(|image| (image.to_string(), both.clone())).into();
-    let keeper = source_order::keepers(&views, &shared).pop_first().unwrap();
-    views.images.insert(alone.to_string(), BTreeSet::from([keeper]));
-    space::prune_unneeded(&store, &views, keeper).unwrap();
+    let socket_holder = source_order::socket_holders(&views, &shared).pop_first().unwrap();
+    views.images.insert(alone.to_string(), BTreeSet::from([socket_holder]));
+    space::prune_unneeded(&store, &views, socket_holder).unwrap();
     assert!([alone, shared, wanted, runs].iter().all(|image| store.image(image).is_ok()));
-    let other = if keeper == node(1) { node(2) } else { node(1) };
+    let other = if socket_holder == node(1) { node(2) } else { node(1) };
     views.images.insert(alone.to_string(), BTreeSet::from([other]));
     let pruned = space::prune_unneeded(&store, &views, other).unwrap();
     assert!([alone, wanted, runs].iter().all(|image| store.image(image).is_ok()));

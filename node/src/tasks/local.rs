@@ -18,10 +18,10 @@ use super::{
     AttachRequest, Details, ExecRequest, LogEvent, LogRequest, Sample, Session, TaskError, TaskRequest, TaskResponse,
     Tasks, VolumeRequest,
 };
-use crate::error_chain::chain;
 use crate::executor::health::HealthStates;
 use crate::executor::{self, ORDER_LABEL};
-use crate::host;
+use crate::sys::error_chain::chain;
+use crate::sys::host;
 use crate::volumes::Volumes;
 
 /// Nanoseconds in one tick of `/proc/stat`: `USER_HZ` is 100 on all Linux platforms.
@@ -38,7 +38,7 @@ pub struct LocalTasks {
     health: Arc<HealthStates>,
     volumes: Arc<Volumes>,
     /// None while the node is in no shoal.
-    doctor: Option<crate::doctor::Doctor>,
+    doctor: Option<crate::diagnostics::doctor::Doctor>,
 }
 
 impl LocalTasks {
@@ -47,7 +47,7 @@ impl LocalTasks {
         runtime: Runtime,
         health: Arc<HealthStates>,
         volumes: Arc<Volumes>,
-        doctor: Option<crate::doctor::Doctor>,
+        doctor: Option<crate::diagnostics::doctor::Doctor>,
     ) -> Self {
         Self { runtime, health, volumes, doctor }
     }

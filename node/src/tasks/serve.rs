@@ -19,8 +19,8 @@ use super::{
     LOG_TASKS_MAX, LogEvent, LogRequest, Session, SessionInput, SessionOutput, TaskError, TaskRequest, Tasks,
     check_access,
 };
-use crate::timestamp::now_ms;
 use crate::transport::{Transport, serve_streams};
+use shoal_api::timestamp::now_ms;
 
 /// Requests of all nodes at a time, and of one; followed logs and commands last.
 const SERVES_MAX: (usize, usize) = (320, 256);

@@ -21,15 +21,14 @@ use tokio::task::JoinSet;
 use tracing::{debug, error, info};
 
 use super::counted::Counters;
-use super::door;
 use super::failure::{is_refusal, reason_of};
 use super::handshake::{Handshake, multiaddress};
 use super::message::{SendQueue, read_messages, write_messages};
 use super::peer_state::PeerState;
+use super::removed_peers;
 use super::streams::{BLOBS, InboundStream, MESSAGES, OpenReply, Streams, TASKS};
 use super::{Behaviour, BehaviourEvent, Shared, TransportEvent};
 use crate::identity::{node_id_of_peer, peer_id_of};
-use crate::lock::lock;
 
 /// A connection without streams is closed after this time.
 pub(super) const CONNECTION_IDLE: Duration = Duration::from_secs(120);
@@ -140,7 +139,7 @@ impl EventLoop {
         self.peers.retain(|node, state| {
             let keep = known.contains_key(node) || !state.is_idle(now);
             if !keep {
-                lock(&shared.queues).remove(node);
+                shared.queues.lock().remove(node);
             }
             keep
         });
@@ -270,9 +269,9 @@ impl EventLoop {
         for (protocol, reply) in state.take_waiting() {
             self.swarm.behaviour_mut().streams.open(peer, connection, protocol, reply);
         }
-        lock(&self.shared.peers).insert(node, address);
-        if self.shared.door.is_removed(&node) {
-            door::dismiss(node, self.internal.0.clone());
+        self.shared.peers.lock().insert(node, address);
+        if self.shared.removed_peers.is_removed(&node) {
+            removed_peers::dismiss(node, self.internal.0.clone());
         }
         if first {
             self.start_writer(node);
@@ -302,7 +301,7 @@ impl EventLoop {
             writer.abort();
         }
         state.queue.connected.store(false, Ordering::Release);
-        lock(&self.shared.peers).remove(&node);
+        self.shared.peers.lock().remove(&node);
         let dial = !state.dialling && state.may_dial(Instant::now()) && self.addresses.contains_key(&node);
         if planned {
             self.emit(TransportEvent::Closed(node)).await;
@@ -349,7 +348,7 @@ impl EventLoop {
         if protocol == BLOBS || protocol == TASKS {
             let server = if protocol == BLOBS { &self.shared.blobs } else { &self.shared.tasks };
             // Without a server, with too many waiting, or from a removed node, the stream closes by being dropped.
-            if let Some(server) = lock(server).as_ref().filter(|_| !self.shared.door.is_removed(&node)) {
+            if let Some(server) = server.lock().as_ref().filter(|_| !self.shared.removed_peers.is_removed(&node)) {
                 let _ = server.try_send((node, stream));
             }
             return;

@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::{AsyncRead, AsyncWrite};
@@ -19,6 +19,7 @@ use libp2p::core::{ConnectedPoint, Multiaddr};
 use libp2p::multiaddr::Protocol;
 use libp2p::tcp::tokio::TcpStream;
 use libp2p::yamux;
+use parking_lot::Mutex;
 use rustls::server::Acceptor;
 use rustls::{AlertDescription, CertificateError, ClientConfig, ServerConfig};
 use shoal_cluster::NodeId;
@@ -28,15 +29,14 @@ use tracing::{debug, warn};
 
 use super::TransportEvent;
 use super::counted::{CountedStream, Counters};
-use super::door::Door;
 use super::hello::{Hello, ask};
-use crate::copies::Copies;
+use super::removed_peers::RemovedPeers;
 use crate::identity::admission::Joiner;
+use crate::identity::pending_connections::{PendingConnections, Permit};
 use crate::identity::{
     ADMIT_ALPN, GOSSIP_ALPN, Identity, IdentityError, UNLOCK_ALPN, node_id_of, peer_id_of, server_name,
 };
-use crate::lock::lock;
-use crate::unfinished::{Place, Unfinished};
+use crate::transport::duplicates::DuplicateNodes;
 
 /// Time for TLS and hello, on both sides.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,12 +87,12 @@ pub(super) struct Handshake {
     joiners: mpsc::Sender<Joiner>,
     events: mpsc::Sender<TransportEvent>,
     counters: Arc<Counters>,
-    door: Arc<Door>,
-    copies: Arc<Copies>,
+    removed_peers: Arc<RemovedPeers>,
+    copies: Arc<DuplicateNodes>,
     node: NodeId,
     /// The port on which this node listens, sent to peers.
     port: u16,
-    unfinished: Unfinished,
+    unfinished: PendingConnections,
     reported: Mutex<HashMap<IpAddr, Instant>>,
     /// The port that each peer said it listens on, until its connection is reported.
     ports: Mutex<HashMap<PeerId, u16>>,
@@ -104,7 +104,7 @@ impl Handshake {
         port: u16,
         joiners: mpsc::Sender<Joiner>,
         events: mpsc::Sender<TransportEvent>,
-        (counters, door, copies): (Arc<Counters>, Arc<Door>, Arc<Copies>),
+        (counters, removed_peers, copies): (Arc<Counters>, Arc<RemovedPeers>, Arc<DuplicateNodes>),
     ) -> Result<Self, IdentityError> {
         Ok(Self {
             gossip_server: identity.gossip_server()?,
@@ -113,11 +113,11 @@ impl Handshake {
             joiners,
             events,
             counters,
-            door,
+            removed_peers,
             copies,
             node: identity.node_id(),
             port,
-            unfinished: Unfinished::default(),
+            unfinished: PendingConnections::default(),
             reported: Mutex::default(),
             ports: Mutex::default(),
         })
@@ -154,7 +154,7 @@ impl Handshake {
         &self,
         socket: CountedStream<TcpStream>,
         address: SocketAddr,
-        place: Place,
+        place: Permit,
     ) -> Result<(PeerId, Connection), HandshakeError> {
         let start = LazyConfigAcceptor::new(Acceptor::default(), socket).await.map_err(tls_error)?;
         let wants = |alpn| start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == alpn));
@@ -197,7 +197,7 @@ impl Handshake {
             return Err(HandshakeError::Tls("it did not ask for gossip".to_owned()));
         }
         let node = session.peer_certificates().and_then(node_id_of).ok_or(HandshakeError::NotANode)?;
-        if comes && !self.door.opens(&node, address, Instant::now()) {
+        if comes && !self.removed_peers.opens(&node, address, Instant::now()) {
             return Err(HandshakeError::Removed);
         }
         let peer = peer_id_of(&node);
@@ -216,7 +216,7 @@ impl Handshake {
         if self.runs_elsewhere(theirs.listed).await {
             return Err(HandshakeError::Copy);
         }
-        let mut ports = lock(&self.ports);
+        let mut ports = self.ports.lock();
         if ports.len() >= REPORTED_MAX {
             ports.clear();
         }
@@ -242,7 +242,7 @@ impl Handshake {
 
     /// Returns where a peer listens, as far as its hello and the source address of its connection tell.
     pub(super) fn listen_address(&self, peer: &PeerId, point: &ConnectedPoint) -> Option<SocketAddr> {
-        let port = lock(&self.ports).remove(peer);
+        let port = self.ports.lock().remove(peer);
         match point {
             ConnectedPoint::Dialer { address, .. } => socket_address(address),
             ConnectedPoint::Listener { send_back_addr, .. } => {
@@ -284,7 +284,7 @@ impl Handshake {
 
     fn may_report(&self, address: IpAddr) -> bool {
         let now = Instant::now();
-        let mut reported = lock(&self.reported);
+        let mut reported = self.reported.lock();
         reported.retain(|_, at| now.duration_since(*at) < REPORT_INTERVAL);
         if reported.contains_key(&address) || reported.len() >= REPORTED_MAX {
             return false;

@@ -111,7 +111,7 @@ mod tests {
         assert_eq!(read(&[3, 0, 1, 0x1f]).expect("whole"), None);
         let later = [&[bytes[0] + 2], &bytes[1..], &[7, 7]].concat();
         assert_eq!(read(&later).expect("whole"), Some(hello), "a later release may say more");
-        for bytes in crate::harm::harmed(&bytes) {
+        for bytes in crate::testing::corrupt::harmed(&bytes) {
             let is_whole = bytes.first().is_some_and(|length| usize::from(*length) < bytes.len());
             assert_eq!(read(&bytes).is_ok(), is_whole, "{bytes:?}");
         }

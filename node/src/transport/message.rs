@@ -6,12 +6,13 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use libp2p::Stream;
+use parking_lot::Mutex;
 use shoal_cluster::id::NodeId;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
@@ -21,7 +22,6 @@ use super::counted::Counters;
 use super::event_loop::TransportCommand;
 use super::throttle::Throttle;
 use super::{PAYLOAD_BYTES_MAX, TransportEvent, streams};
-use crate::lock::lock;
 
 /// Messages that wait for one peer.
 const QUEUE_MESSAGES_MAX: usize = 1024;
@@ -80,7 +80,7 @@ impl SendQueue {
 
     /// Puts a message last; if the queue is full, the oldest go. Returns how many went.
     pub(super) fn push(&self, message: Vec<u8>) -> usize {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         let mut dropped = 0;
         while queue.messages.len() >= QUEUE_MESSAGES_MAX || queue.bytes + message.len() > QUEUE_BYTES_MAX {
             let Some(oldest) = queue.messages.pop_front() else { break };
@@ -96,14 +96,14 @@ impl SendQueue {
 
     /// Forgets all messages and returns how many there were.
     pub(super) fn clear(&self) -> usize {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         queue.bytes = 0;
         std::mem::take(&mut queue.messages).len()
     }
 
     /// Takes what one write carries, with lengths in front, and how many messages that are.
     fn take(&self) -> Option<(Vec<u8>, usize)> {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         let (mut bytes, mut count) = (Vec::new(), 0);
         while let Some(message) = queue.messages.front() {
             if count > 0 && bytes.len() + message.len() > WRITE_BYTES {
@@ -165,7 +165,7 @@ pub(super) async fn write_messages(
         match write_batch(to, &queue, &commands, &mut open, &bytes).await {
             Ok(()) => {
                 queue.record_use();
-                lock(&queue.throttle).sent(bytes.len(), Instant::now());
+                queue.throttle.lock().sent(bytes.len(), Instant::now());
                 Counters::add(&counters.sent_messages, count);
             }
             Err(error) => {
@@ -237,7 +237,7 @@ pub(super) async fn read_messages(
         };
         queue.record_use();
         Counters::add(&counters.received_messages, 1);
-        let held = lock(&queue.throttle).read(bytes.len(), Instant::now());
+        let held = queue.throttle.lock().read(bytes.len(), Instant::now());
         if let Some((wait, is_news)) = held {
             if is_news {
                 warn!(node = %from, "a member sends or asks far more than any needs; it is read slowly");
@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn hostile_lengths_and_cut_messages_are_errors() {
-        for bytes in crate::harm::harmed(b"\0\0\0\x05hello") {
+        for bytes in crate::testing::corrupt::harmed(b"\0\0\0\x05hello") {
             assert!(read(&bytes).ok().flatten().is_none_or(|message| bytes[4..].starts_with(&message)), "{bytes:?}");
         }
         assert_eq!(read(b"").expect("the end of a stream"), None);
@@ -305,7 +305,7 @@ mod tests {
         for _ in 0..20 {
             queue.push(vec![0; PAYLOAD_BYTES_MAX]);
         }
-        assert!(lock(&queue.queue).bytes <= QUEUE_BYTES_MAX);
+        assert!(queue.queue.lock().bytes <= QUEUE_BYTES_MAX);
         assert!(queue.clear() <= QUEUE_BYTES_MAX / PAYLOAD_BYTES_MAX);
         assert!(queue.take().is_none());
     }

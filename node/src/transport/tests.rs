@@ -8,9 +8,9 @@ use sha2::{Digest, Sha256};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{sleep, timeout};
 
-use shoal_cluster::wire::grown::FORMAT;
+use shoal_cluster::wire::extension::FORMAT;
 
-use shoal_cluster::intent::trust::Trust;
+use shoal_cluster::intent::trust::credentials::Trust;
 use shoal_cluster::signer::vault::Plain;
 
 use super::*;
@@ -28,7 +28,7 @@ pub(crate) struct Node {
     identity: Arc<Identity>,
     pub(crate) transport: Transport,
     events: mpsc::Receiver<TransportEvent>,
-    copies: Arc<Copies>,
+    copies: Arc<DuplicateNodes>,
     _data: tempfile::TempDir,
 }
 
@@ -71,7 +71,7 @@ impl Node {
 
     fn start_on(identity: Arc<Identity>, data: tempfile::TempDir, listen: SocketAddr) -> Self {
         let (joiners, queue) = admission::channel();
-        let copies = Arc::new(Copies::default());
+        let copies = Arc::new(DuplicateNodes::default());
         let (transport, events) = Transport::start(&identity, listen, joiners, copies.clone()).expect("starts");
         let directory = Arc::new(OneName(identity.node_id(), transport.listen_address()));
         tokio::spawn(admission::serve(identity.clone(), directory, queue));
@@ -296,7 +296,10 @@ async fn a_removed_node_is_told_so_and_gets_nothing_else() {
     timeout(Duration::from_secs(3), one.until(closed)).await.expect("it is closed within seconds");
     // It may come once more, in case it has not heard, and then not for a minute.
     let blob = timeout(PATIENCE, two.transport.fetch_blob(one.id(), "sha256:abc", 0)).await.expect("in time");
-    assert!(blob.is_err_and(|error| !matches!(error, crate::blobs::BlobFetchError::NotFound { .. })), "it is answered");
+    assert!(
+        blob.is_err_and(|error| !matches!(error, crate::transport::blobs::BlobFetchError::NotFound { .. })),
+        "it is answered"
+    );
     let (deadline, mut alone, mut returned) = (Instant::now() + PATIENCE, 0, 0);
     while alone < 20 {
         assert!(Instant::now() < deadline, "it stays connected");
@@ -546,9 +549,9 @@ async fn a_large_blob_arrives_whole_from_any_offset_and_a_missing_one_is_said_to
         assert_eq!(Sha256::digest(&received), Sha256::digest(&bytes[offset as usize..]), "from {offset}");
     }
     let missing = two.transport.fetch_blob(one.id(), "../../etc/passwd", 0).await.expect_err("missing");
-    assert!(matches!(missing, crate::blobs::BlobFetchError::NotFound { .. }), "{missing}");
+    assert!(matches!(missing, crate::transport::blobs::BlobFetchError::NotFound { .. }), "{missing}");
     let behind = two.transport.fetch_blob(one.id(), "sha256:abc", length + 1).await.expect_err("behind the end");
-    assert!(matches!(behind, crate::blobs::BlobFetchError::Failed { .. }), "{behind}");
+    assert!(matches!(behind, crate::transport::blobs::BlobFetchError::Failed { .. }), "{behind}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,27 +3,28 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
-use shoal_overlay::{Front, Fronts, Policy};
+use shoal_overlay::{Policy, VirtualService, VirtualServices};
 
 use super::*;
 
 const TIMES: u32 = 3000;
 
-fn front(number: u32, tasks: Vec<(NodeId, Addresses)>) -> Front {
+fn virtual_service(number: u32, tasks: Vec<(NodeId, Addresses)>) -> VirtualService {
     let stands = Addresses { v4: Some((0x0a70_0000 + number).into()), v6: (0xfd << 120 | u128::from(number)).into() };
-    Front {
+    VirtualService {
         virtual_address: Some(stands),
         ports: [((6, 10_000 + number as u16), 80)].into(),
         tasks,
-        ..Front::default()
+        ..VirtualService::default()
     }
 }
 
 /// Returns how long it takes until the rules have these services.
-fn set(overlay: &Overlay, services: &[Front]) -> Duration {
-    let open = services.iter().flat_map(|front| front.ports.keys().copied()).collect();
-    let (fronts, begun) = (Fronts { services: services.to_vec(), open, ..Fronts::default() }, Instant::now());
-    overlay.set_policy(Policy { own: block(0), services: Vec::new(), fronts });
+fn set(overlay: &Overlay, services: &[VirtualService]) -> Duration {
+    let open = services.iter().flat_map(|virtual_service| virtual_service.ports.keys().copied()).collect();
+    let (virtual_services, begun) =
+        (VirtualServices { services: services.to_vec(), open, ..VirtualServices::default() }, Instant::now());
+    overlay.set_policy(Policy { own: block(0), services: Vec::new(), virtual_services });
     block_on(overlay.virtual_addresses().wait_for(|all| all.len() == services.len())).unwrap();
     begun.elapsed()
 }
@@ -54,11 +55,12 @@ fn services_of_ten_tasks() {
         let pair = Pair::new();
         let ((client, _), (server, at)) = (pair.task(0, 2), pair.task(0, 3));
         let task = |number: u32| (node(1), block(1 + (number / 250) as u8).host(2 + (number % 250) as u8));
-        let mut all: Vec<_> = (1..count).map(|one| front(one, (one * 10..one * 10 + 10).map(task).collect())).collect();
+        let mut all: Vec<_> =
+            (1..count).map(|one| virtual_service(one, (one * 10..one * 10 + 10).map(task).collect())).collect();
         std::thread::sleep(Duration::from_secs(3));
         let (before, load) = (kernel_kibibytes(), set(pair.node(0), &all));
         std::thread::sleep(load * 5 + Duration::from_secs(1));
-        all.push(front(0, vec![(node(0), at)]));
+        all.push(virtual_service(0, vec![(node(0), at)]));
         let (memory, change) = ((kernel_kibibytes() - before) / 1024, set(pair.node(0), &all));
         println!("{count} services: load {load:.2?}, one change {change:.0?}, {memory} MiB of the kernel");
         let (task, server) = (at.v4.unwrap(), Arc::new(server.run(|| TcpListener::bind("0.0.0.0:80").unwrap())));

@@ -16,10 +16,11 @@ use std::{
     collections::BTreeMap,
     future::Future,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tokio::{sync::Semaphore, task::JoinSet, time::timeout_at};
 
 pub use credentials::{CredentialsError, Login, logins_file};
@@ -172,8 +173,8 @@ impl Registries {
         Err(failures.into_error(reference.domain()))
     }
 
-    fn silent_mirrors(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Instant>> {
-        self.silent_mirrors.lock().unwrap_or_else(PoisonError::into_inner)
+    fn silent_mirrors(&self) -> parking_lot::MutexGuard<'_, BTreeMap<String, Instant>> {
+        self.silent_mirrors.lock()
     }
 
     fn is_silent(&self, endpoint: &Endpoint) -> bool {
@@ -358,7 +359,7 @@ mod tests {
         let registries = Registries::new(RegistryConfig { mirrors, ..RegistryConfig::default() }).unwrap();
         let causes = Mutex::new(vec!["no route", "silence"]);
         let request = |session: Arc<Session>| {
-            let cause = causes.lock().unwrap().pop();
+            let cause = causes.lock().pop();
             async move {
                 let Some(cause) = cause else { return std::future::pending().await };
                 Err::<(), _>(RegistryError::Unreachable { host: session.host().to_owned(), cause: cause.to_owned() })

@@ -20,10 +20,11 @@ use std::{
     io::{self, Read},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use oci_spec::image::ImageConfiguration;
+use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 
 pub use blob::{BlobError, BlobWriter};
@@ -154,11 +155,6 @@ fn io_error<'a>(what: &'static str, path: &'a Path) -> impl FnOnce(io::Error) ->
     move |source| StoreError::Io { what, path: path.to_owned(), source }
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic elsewhere leaves the index unchanged: changes are made to a copy.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl ImageStore {
     /// Opens the store at `root` with default limits, and makes it if it is not there.
     ///
@@ -213,7 +209,7 @@ impl ImageStore {
     /// [`LoadError`] says what is wrong with the archive. The store is unchanged then.
     pub fn load(&self, archive: impl Read) -> Result<Vec<Loaded>, LoadError> {
         let spool = archive::Spool::read(archive, &self.temp, &self.limits)?;
-        let _activity = self.blobs.activity.read().unwrap_or_else(PoisonError::into_inner);
+        let _activity = self.blobs.activity.read();
         let images = archive::take_over(spool, &self.blobs, &self.temp, &self.limits)?;
         self.change(|index| {
             for image in &images {
@@ -226,7 +222,7 @@ impl ImageStore {
     /// Returns all images, in the order of their digests. Images whose documents have become unreadable are left out,
     /// with a warning.
     pub fn list(&self) -> Vec<ImageSummary> {
-        let digests: Vec<Digest> = locked(&self.index).images.keys().copied().collect();
+        let digests: Vec<Digest> = self.index.lock().images.keys().copied().collect();
         let images = digests.iter().filter_map(|digest| match self.image(digest) {
             Ok(image) => Some(image),
             Err(error) => {
@@ -240,13 +236,13 @@ impl ImageStore {
     /// Finds the image that `text` names: a reference, a digest of a manifest or configuration with or without
     /// `sha256:`, or at least four digits of one that no other image shares. Returns the digest of its manifest.
     pub fn resolve(&self, text: &str) -> Option<Digest> {
-        locked(&self.index).resolve(text)
+        self.index.lock().resolve(text)
     }
 
     /// Returns the digest of the index through which the image with this manifest was fetched, or else of the
     /// manifest.
     pub fn index_of(&self, digest: &Digest) -> Digest {
-        let index = locked(&self.index);
+        let index = self.index.lock();
         index.images.get(digest).and_then(|record| record.indexes.last().copied()).unwrap_or(*digest)
     }
 
@@ -273,7 +269,7 @@ impl ImageStore {
     pub fn tag(&self, digest: &Digest, reference: Reference) -> Result<(), StoreError> {
         let reference = pinned(reference, *digest)?;
         let known = {
-            let index = locked(&self.index);
+            let index = self.index.lock();
             let manifest = index.by_digest(digest);
             manifest.and_then(|manifest| Some((manifest, index.images.get(&manifest)?.config)))
         };
@@ -321,7 +317,7 @@ impl ImageStore {
 
     /// Applies a change to a copy of the index, which replaces the index once it is on disk.
     fn change<T>(&self, apply: impl FnOnce(&mut Index) -> T) -> Result<T, StoreError> {
-        let mut index = locked(&self.index);
+        let mut index = self.index.lock();
         let mut changed = index.clone();
         let result = apply(&mut changed);
         if changed != *index {

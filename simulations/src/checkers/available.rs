@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_cluster::intent::service::Mode;
+use shoal_cluster::intent::model::service::Mode;
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
 use super::replicas;

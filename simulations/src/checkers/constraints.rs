@@ -2,8 +2,8 @@
 //!
 //! Evaluates the constraints that the workload draws without the code of the core.
 
-use shoal_cluster::intent::constraint::Attribute;
-use shoal_cluster::intent::node::Availability;
+use shoal_cluster::intent::model::constraint::Attribute;
+use shoal_cluster::intent::model::node::Availability;
 
 use super::replicas;
 use crate::world::World;

@@ -1,6 +1,6 @@
 //! A drained node runs nothing.
 
-use shoal_cluster::intent::node::Availability;
+use shoal_cluster::intent::model::node::Availability;
 
 use super::replicas;
 use crate::world::World;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_cluster::intent::node::Availability;
+use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::{NodeId, ServiceId};
 
 use crate::world::World;

@@ -3,13 +3,13 @@
 
 use shoal_cluster::Cluster;
 use shoal_cluster::intent::key::Kind;
-use shoal_cluster::intent::object::DataKind;
+use shoal_cluster::intent::model::object::DataKind;
 
 use crate::world::World;
 
 /// Returns `true` if a revocation has come between the writes that make one secret or config.
 fn is_cut(core: &Cluster) -> bool {
-    core.intent().keys_aside().any(|key| matches!(key.kind(), Some(Kind::Part | Kind::Content)))
+    core.intent().revoked_keys().any(|key| matches!(key.kind(), Some(Kind::Part | Kind::Content)))
 }
 
 /// Looks for secrets and configs that count and whose bytes a node lacks.

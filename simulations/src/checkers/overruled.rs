@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use shoal_cluster::crdt::{Actor, Dot};
 use shoal_cluster::intent::conflict::Conflict;
 use shoal_cluster::intent::key::{Key, Kind};
-use shoal_cluster::intent::node::NodeIntent;
+use shoal_cluster::intent::model::node::NodeIntent;
 use shoal_cluster::{Cluster, NodeId, wire};
 
 use crate::world::World;

@@ -15,7 +15,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         let held = core
             .intent()
             .entries()
-            .chain(core.intent().entries_aside())
+            .chain(core.intent().revoked_entries())
             .filter(|entry| entry.key.kind == crate::world::FUTURE_KIND)
             .count() as u64;
         if !(least..=most).contains(&held) {

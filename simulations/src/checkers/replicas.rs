@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_cluster::intent::service::{Mode, RestartCondition, Service};
-use shoal_cluster::intent::update::{UpdateOrder, Verdict};
+use shoal_cluster::intent::model::service::{Mode, RestartCondition, Service};
+use shoal_cluster::intent::model::update::{UpdateOrder, Verdict};
 use shoal_cluster::plan::rollout::Goal;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 

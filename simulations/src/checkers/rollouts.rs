@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_cluster::id::RolloutDirection;
-use shoal_cluster::intent::service::Service;
-use shoal_cluster::intent::update::{UpdateConfig, UpdateOrder};
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::update::{UpdateConfig, UpdateOrder};
 use shoal_cluster::plan::rollout::{self, Goal, Progress};
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 

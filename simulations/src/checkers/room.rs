@@ -1,6 +1,6 @@
 //! No node is overcommitted: the tasks that the plan puts there reserve no more than it has.
 
-use shoal_cluster::intent::node::Availability;
+use shoal_cluster::intent::model::node::Availability;
 
 use crate::world::World;
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use shoal_cluster::intent::node::NodeSpec;
-use shoal_cluster::intent::object::{DataKind, NetworkSpec, ObjectName};
-use shoal_cluster::intent::service::{ImageRef, ServiceSpec, TaskSpec};
+use shoal_cluster::intent::model::node::NodeSpec;
+use shoal_cluster::intent::model::object::{DataKind, NetworkSpec, ObjectName};
+use shoal_cluster::intent::model::service::{ImageRef, ServiceSpec, TaskSpec};
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::vault::Plain;
 use shoal_cluster::{Cluster, Command, NewObject, ObjectId, Receipt, ServiceId};

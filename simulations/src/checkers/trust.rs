@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use shoal_cluster::intent::Intent;
-use shoal_cluster::intent::charter::{CHARTER_FORMAT, Signatory};
 use shoal_cluster::intent::key::Kind;
+use shoal_cluster::intent::trust::role_log::{ROLE_LOG_FORMAT, Signatory};
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::{Assignments, Inputs};
 use shoal_cluster::signer::{AuthorProof, HashSigner};
@@ -19,7 +19,7 @@ const NODES_MAX: usize = 30;
 
 /// Looks at the first node that is up; whether nodes agree is checked elsewhere.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
-    let Some((_, core)) = world.up().next().filter(|(_, core)| core.intent().format() >= CHARTER_FORMAT) else {
+    let Some((_, core)) = world.up().next().filter(|(_, core)| core.intent().format() >= ROLE_LOG_FORMAT) else {
         return Ok(());
     };
     for member in core.membership().insiders() {
@@ -37,11 +37,12 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 }
 
 fn cuts(world: &World, intent: &Intent) -> Result<(), String> {
-    for (seat, known) in world.ledger.cuts.iter().filter(|(seat, _)| !intent.charter().is_live(seat)) {
+    for (term, known) in world.ledger.cuts.iter().filter(|(term, _)| !intent.role_log().is_live(term)) {
         let operators = intent.entries().filter(|entry| entry.key.kind().is_some_and(Kind::is_written_by_operators));
         for entry in operators.filter(|entry| !known.knows(&entry.version.dot)) {
             let node = entry.version.dot.actor.node;
-            if matches!(entry.version.proof, AuthorProof::Manager(term, _) if Signatory::Seat { node, term } == *seat) {
+            if matches!(entry.version.proof, AuthorProof::Manager(number, _) if Signatory::ManagerTerm { node, term: number } == *term)
+            {
                 return Err(format!("a write of {} counts that came after its author was revoked", entry.key.name));
             }
         }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_cluster::wire::grown::FORMAT;
+use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{ServiceId, TaskId, TaskOrder};
 
 use crate::workload;

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use shoal_cluster::crdt::Actor;
 use shoal_cluster::intent::key::Key;
-use shoal_cluster::intent::node::Availability;
-use shoal_cluster::intent::service::{Mode, PlacementSpec, Reserved, Service};
+use shoal_cluster::intent::model::node::Availability;
+use shoal_cluster::intent::model::service::{Mode, PlacementSpec, Reserved, Service};
 use shoal_cluster::{Cluster, NodeId, TaskOrder};
 
 use super::{replicas, watch};

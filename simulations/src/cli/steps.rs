@@ -5,7 +5,7 @@
 use std::process::ExitCode;
 use std::time::Instant;
 
-use shoal_cluster::intent::update::UpdateOrder;
+use shoal_cluster::intent::model::update::UpdateOrder;
 use shoal_simulations::steps::{self, Ending};
 
 /// What to run.

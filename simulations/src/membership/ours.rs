@@ -1,11 +1,11 @@
 //! Our own membership plane behind the harness's [`Protocol`].
 
 use shoal_cluster::config::MembershipConfig;
+use shoal_cluster::gossip::message::Message;
 use shoal_cluster::membership::member::{Contacts, Member, MemberState, NodeMeta, Role};
 use shoal_cluster::membership::{Membership, MembershipAction, MembershipMessage};
 use shoal_cluster::name::Name;
 use shoal_cluster::seed::Stream;
-use shoal_cluster::sync::message::Message;
 use shoal_cluster::{Event, Instant, NodeId};
 
 use super::{Output, Place, Protocol};

@@ -1,11 +1,11 @@
 //! What operators write: the specs of services, drawn from a roll.
 
-use shoal_cluster::intent::constraint::{Constraint, Spread};
-use shoal_cluster::intent::service::{
+use shoal_cluster::intent::model::constraint::{Constraint, Spread};
+use shoal_cluster::intent::model::service::{
     ImageRef, Mode, PARTITION_LABEL, PlacementSpec, REBALANCE_LABEL, Reserved, RestartCondition, RestartPolicy,
     Service, ServiceSpec, TaskSpec,
 };
-use shoal_cluster::intent::update::{FailureAction, UpdateConfig, UpdateOrder};
+use shoal_cluster::intent::model::update::{FailureAction, UpdateConfig, UpdateOrder};
 use shoal_cluster::name::Name;
 use shoal_cluster::seed::Stream;
 use shoal_cluster::{Cluster, Command, TaskOrder};

@@ -29,7 +29,7 @@ pub(crate) fn draw(options: &Options, steps: &mut Vec<Timed>) {
 /// Returns `true` if a node is a manager, as this core sees it.
 pub(crate) fn manages(core: &Cluster, node: &NodeId) -> bool {
     let has_shared_key = core.membership().members().get(node).is_some_and(|member| member.meta.role == Role::Manager);
-    core.intent().charter().manages(*node, has_shared_key)
+    core.intent().role_log().manages(*node, has_shared_key)
 }
 
 /// Promotes a worker, or demotes a manager. Of those that begin as workers only the first is ever promoted: the others
@@ -54,7 +54,7 @@ pub(crate) fn note_cut(world: &mut World, node: usize, at: usize) {
     let is_sure = at == 0 && world.options.faults.iter().all(|fault| !UNSURE.contains(fault));
     if let Some(intent) = world.nodes[at].core().map(Cluster::intent).filter(|_| is_sure) {
         let cuts: Vec<_> =
-            intent.charter().seats(world.nodes[node].id).map(|seat| (seat, intent.vector().clone())).collect();
+            intent.role_log().terms(world.nodes[node].id).map(|term| (term, intent.vector().clone())).collect();
         world.ledger.cuts.extend(cuts);
     }
 }

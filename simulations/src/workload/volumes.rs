@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use shoal_cluster::intent::key::Key;
-use shoal_cluster::intent::service::ServiceSpec;
-use shoal_cluster::intent::service::container::{Mount, VolumeName, VolumeOptions};
+use shoal_cluster::intent::model::service::ServiceSpec;
+use shoal_cluster::intent::model::service::container::{Mount, VolumeName, VolumeOptions};
 use shoal_cluster::seed::Stream;
 use shoal_cluster::{Command, CommandError};
 

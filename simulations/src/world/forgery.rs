@@ -3,13 +3,13 @@
 use shoal_cluster::NodeId;
 use shoal_cluster::clock::Stamp;
 use shoal_cluster::crdt::{Actor, Context, Dot, Version};
+use shoal_cluster::gossip::message::{Buckets, Gone, Message, Push, Ranges, Repair, Span};
 use shoal_cluster::intent::Entry;
-use shoal_cluster::intent::charter::{Act, CHARTER_FORMAT, Signatory};
 use shoal_cluster::intent::key::{Key, Kind};
 use shoal_cluster::intent::range::Range;
+use shoal_cluster::intent::trust::role_log::{ROLE_LOG_FORMAT, RoleChange, Signatory};
 use shoal_cluster::signer::{AuthorProof, HashSigner};
-use shoal_cluster::sync::message::{Buckets, Gone, Message, Push, Ranges, Repair, Span};
-use shoal_cluster::wire::grown;
+use shoal_cluster::wire::extension;
 
 use super::World;
 
@@ -24,7 +24,7 @@ impl World {
         // A manager may send these.
         let kinds = if self.is_manager(from) { 3 } else { 5 };
         let message = match roll % kinds {
-            _ if (roll >> 32).is_multiple_of(4) && core.intent().format() >= CHARTER_FORMAT => {
+            _ if (roll >> 32).is_multiple_of(4) && core.intent().format() >= ROLE_LOG_FORMAT => {
                 let entries = usurped(entry, self.nodes[from].id, self.ledger.forged.len() as u64 + 1);
                 self.ledger.forged.extend(entries.last().cloned());
                 Message::Push(Push { hops: 3, entries, reports: Vec::new() })
@@ -69,20 +69,20 @@ fn forged(mut entry: Entry, dot: Dot, own: &HashSigner, roll: u64) -> Entry {
 /// wrote.
 fn usurped(mut entry: Entry, node: NodeId, epoch: u64) -> Vec<Entry> {
     let (term, actor) = (u32::MAX, Actor { node, epoch });
-    let revoke = Act::Revoke { of: Signatory::Shared, for_good: true, acts: Vec::new(), pages: Vec::new() };
-    let act = |act: &Act| {
-        let (context, value) = (Context::default(), Some(grown::encode(act)));
+    let revoke = RoleChange::Revoke { of: Signatory::Shared, for_good: true, acts: Vec::new(), pages: Vec::new() };
+    let act = |act: &RoleChange| {
+        let (context, value) = (Context::default(), Some(extension::encode(act)));
         Entry {
-            key: Key::of(Kind::Charter, ""),
+            key: Key::of(Kind::RoleLog, ""),
             version: Version { context, value, stamp: Stamp::default(), ..entry.version.clone() },
         }
     };
-    let acts = [act(&Act::Grant { node, term }), act(&revoke)];
+    let acts = [act(&RoleChange::Grant { node, term }), act(&revoke)];
     entry.version.context.add(entry.version.dot);
     (entry.version.value, entry.version.stamp.wall_ms) = (None, entry.version.stamp.wall_ms + 1);
     let signed = acts.into_iter().chain([entry]).zip(1..).map(|(mut entry, counter)| {
         entry.version.dot = Dot::new(actor, counter);
-        entry.signed_as(Some(Signatory::Seat { node, term }), &HashSigner::Worker(node))
+        entry.signed_as(Some(Signatory::ManagerTerm { node, term }), &HashSigner::Worker(node))
     });
     signed.collect()
 }

@@ -84,8 +84,8 @@ impl World {
             let incarnation = daemon.incarnation();
             self.nodes[node].told = incarnation;
         }
-        if let Some(core) = self.nodes[node].core().filter(|core| core.intent().charter().revoked().next().is_some()) {
-            self.ledger.set_aside.extend(core.intent().keys_aside().cloned());
+        if let Some(core) = self.nodes[node].core().filter(|core| core.intent().role_log().revoked().next().is_some()) {
+            self.ledger.set_aside.extend(core.intent().revoked_keys().cloned());
         }
         self.show_leaf(node);
         self.compact(node);

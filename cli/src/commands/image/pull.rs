@@ -8,9 +8,9 @@ use bollard::auth::DockerCredentials;
 use bollard::models::CreateImageInfo;
 use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures::TryStreamExt;
+use shoal_api::units::progress_bar;
 use shoal_images::Reference;
 use shoal_images::registry::find_login;
-use shoal_node::units::progress_bar;
 
 use super::super::output::Output;
 use super::BAR_CHARS;

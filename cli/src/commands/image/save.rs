@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context, bail};
 use futures::TryStreamExt;
-use shoal_node::units::progress_bar;
+use shoal_api::units::progress_bar;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use super::super::output::Output;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bollard::models::{Service, ServiceUpdateStatusStateEnum as UpdateState, Task, TaskSpec, TaskState};
 use serde_json::json;
-use shoal_node::timestamp::{now_ms, parse_rfc3339};
+use shoal_api::timestamp::{now_ms, parse_rfc3339};
 
 use super::{WaitArgs, ask, find, mode};
 use crate::client::{Client, encoded};
@@ -229,7 +229,7 @@ mod tests {
     use bollard::models::{
         NetworkAttachmentConfig, ServiceSpec, ServiceSpecMode, ServiceSpecModeReplicated, TaskStatus,
     };
-    use shoal_node::timestamp::rfc3339;
+    use shoal_api::timestamp::rfc3339;
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use bollard::models::ServiceSpec;
 use clap::Args;
-use shoal_node::status::Created;
+use shoal_api::status::Created;
 
 use super::flags::SharedArgs;
 use super::mode::ModeArgs;

@@ -11,7 +11,7 @@ use bollard::models::{
     TaskSpecRestartPolicyConditionEnum,
 };
 use clap::{Args, ValueEnum};
-use shoal_node::units::{parse_cpus, parse_duration, parse_memory};
+use shoal_api::units::{parse_cpus, parse_duration, parse_memory};
 use shoal_node::{DEVICES, USERNS};
 
 use super::options::{labels, split_command};

@@ -241,7 +241,7 @@ fn word(state: Option<TaskState>) -> String {
 #[cfg(test)]
 mod tests {
     use bollard::models::TaskStatus;
-    use shoal_node::timestamp::{now_ms, rfc3339};
+    use shoal_api::timestamp::{now_ms, rfc3339};
 
     use super::*;
 

@@ -4,7 +4,7 @@ use bollard::models::{
     Mount, MountBindOptions, MountBindOptionsPropagationEnum as Propagation, MountTmpfsOptions, MountType,
     MountVolumeOptions, MountVolumeOptionsDriverConfig,
 };
-use shoal_node::units::parse_memory;
+use shoal_api::units::parse_memory;
 
 use super::fields::Fields;
 use super::options::labels;

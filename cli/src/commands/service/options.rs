@@ -8,8 +8,8 @@ use bollard::models::{
     Mount, ResourcesUlimits, ServiceSpec, TaskSpecContainerSpec, TaskSpecPlacementPreferences, TaskSpecPlacementSpread,
 };
 use clap::Args;
-use shoal_cluster::intent::service::{PARTITION_LABEL, REBALANCE_LABEL};
-use shoal_node::parse_address;
+use shoal_api::extra_hosts::parse_address;
+use shoal_cluster::intent::model::service::{PARTITION_LABEL, REBALANCE_LABEL};
 
 use super::{env, mounts};
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bollard::models::NetworkAttachmentConfig;
-use shoal_node::units::parse_mode;
+use shoal_api::units::parse_mode;
 
 use super::fields::Fields;
 use crate::compose::FileUse;

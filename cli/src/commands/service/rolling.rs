@@ -9,9 +9,9 @@ use bollard::models::{
     ServiceSpecUpdateConfigOrderEnum as Order,
 };
 use clap::{Args, ValueEnum};
-use shoal_node::ServiceVersion;
-use shoal_node::status::Stored;
-use shoal_node::units::parse_duration;
+use shoal_api::services::ServiceVersion;
+use shoal_api::status::Stored;
+use shoal_api::units::parse_duration;
 
 use super::mode::is_job;
 use super::{WaitArgs, converge, find};

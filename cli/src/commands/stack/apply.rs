@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use bollard::models::{NetworkCreateRequest, ServiceSpec};
-use shoal_node::status::{Created, Stored};
+use shoal_api::status::{Created, Stored};
 
 use super::plan::{identify, other_bytes};
 use super::step::{Change, Step};

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bollard::models::{EndpointPortConfig, ServiceSpec, TaskSpecContainerSpec};
 use serde_json::{Map, Value, json};
-use shoal_cluster::intent::constraint::Constraint;
+use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::plan::ports::is_chosen;
 
 use crate::commands::service::is_job;

@@ -9,7 +9,7 @@ use bollard::models::Service;
 use clap::Args;
 use futures::TryStreamExt;
 use http_body_util::BodyExt;
-use shoal_node::PlaceVolume;
+use shoal_api::volumes::PlaceVolume;
 use tokio::fs::File;
 use tokio_util::io::StreamReader;
 

@@ -1,7 +1,7 @@
 //! Slots whose tasks have ended before, here or elsewhere.
 
 use super::*;
-use crate::intent::history::{Ended, Kept};
+use crate::intent::model::history::{Ended, Kept};
 
 fn migration() -> Service {
     with_policy(service(1, "migrate", 1, 1), RestartCondition::None, None)

@@ -1,7 +1,7 @@
 use alloc::sync::Arc;
 
 use super::*;
-use crate::intent::service::PARTITION_LABEL;
+use crate::intent::model::service::PARTITION_LABEL;
 use crate::limits::FENCE;
 use crate::membership::member::MemberState::{Alive, Down, Left, Suspect};
 use crate::membership::message::Body;
@@ -60,7 +60,7 @@ fn pass_and_hear(world: &mut World, time: Duration, numbers: &[u8]) {
 }
 
 fn away(state: TaskState) -> TaskReport {
-    let addresses = plan::addresses::Block::derive(&SHOAL, &id(1), Some(77)).host(2);
+    let addresses = crate::address::Block::derive(&SHOAL, &id(1), Some(77)).host(2);
     task(9, 1, 1, state, addresses)
 }
 

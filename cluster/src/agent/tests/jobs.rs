@@ -1,5 +1,5 @@
 use super::*;
-use crate::intent::service::Mode;
+use crate::intent::model::service::Mode;
 
 const SECOND: Duration = Duration::from_secs(1);
 

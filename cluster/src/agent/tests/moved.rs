@@ -1,7 +1,7 @@
 //! Tasks whose slot moves to another node, comes back, or is pinned.
 
 use super::*;
-use crate::intent::node::{Availability, NodeIntent, NodeSpec};
+use crate::intent::model::node::{Availability, NodeIntent, NodeSpec};
 
 #[test]
 fn a_moved_task_is_kept_until_the_new_one_runs() {

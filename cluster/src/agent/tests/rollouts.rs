@@ -1,9 +1,9 @@
 use super::*;
 use crate::id::RolloutId;
-use crate::intent::history::{Ended, Kept};
-use crate::intent::update::{FailureAction, Rollout, Ruling, UpdateConfig, UpdateOrder, Verdict};
+use crate::intent::model::history::{Ended, Kept};
+use crate::intent::model::update::{FailureAction, Rollout, Ruling, UpdateConfig, UpdateOrder, Verdict};
 use crate::plan::rollout;
-use crate::wire::grown::FORMAT;
+use crate::wire::extension::FORMAT;
 
 const MONITOR: Duration = Duration::from_millis(400);
 const ROLLOUT: RolloutId = RolloutId(7);

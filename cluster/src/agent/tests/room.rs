@@ -1,8 +1,8 @@
 //! Tasks where room is short, or where they may run no longer.
 
 use super::*;
-use crate::intent::constraint::Constraint;
-use crate::intent::node::{Availability, NodeIntent, NodeSpec};
+use crate::intent::model::constraint::Constraint;
+use crate::intent::model::node::{Availability, NodeIntent, NodeSpec};
 
 /// Node 0 of two with one CPU each, one of the two replicas of a service that takes a CPU, and which of them.
 fn one_of_two(number: u8) -> (World, u32) {

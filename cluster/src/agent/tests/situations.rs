@@ -1,8 +1,8 @@
 use super::*;
 use crate::id::RolloutId;
-use crate::intent::service::Mode;
-use crate::intent::service::container::{Mount, VolumeName};
-use crate::intent::update::Rollout;
+use crate::intent::model::service::Mode;
+use crate::intent::model::service::container::{Mount, VolumeName};
+use crate::intent::model::update::Rollout;
 use crate::signer::HashSigner;
 
 #[test]

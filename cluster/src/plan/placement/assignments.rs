@@ -168,7 +168,7 @@ impl Placement {
                 }
                 (None, Some(job)) => {
                     let turns = (1..).zip(placed).filter(|(_, node)| **node != NOWHERE);
-                    let turns = turns.filter_map(|(lane, node)| Some((job.turn(input.replicas, lane)?, *node)));
+                    let turns = turns.filter_map(|(runner, node)| Some((job.turn(input.replicas, runner)?, *node)));
                     AssignedSlots::Numbered(turns.collect())
                 }
                 (None, None) => AssignedSlots::Replicated(placed.to_vec()),

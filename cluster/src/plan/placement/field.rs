@@ -14,7 +14,7 @@ use super::number::{near_to, node_count};
 use super::ring::Ring;
 use crate::hash;
 use crate::id::NodeId;
-use crate::intent::constraint::{Constraint, Spread};
+use crate::intent::model::constraint::{Constraint, Spread};
 
 /// Fewest and most points of a node on the ring.
 const POINTS: (u64, u64) = (8, 256);

@@ -8,8 +8,8 @@ use alloc::vec::Vec;
 
 use super::Room;
 use crate::id::{NodeId, ServiceId};
-use crate::intent::constraint::{Attribute, Constraint, Spread};
-use crate::intent::job::SlotSet;
+use crate::intent::model::constraint::{Attribute, Constraint, Spread};
+use crate::intent::model::job::SlotSet;
 use crate::limits::TASKS_PER_NODE_MAX;
 use crate::mutation::{self, Mutation};
 
@@ -126,13 +126,13 @@ pub struct Job {
 
 impl Job {
     /// Returns the lane of a slot.
-    pub fn lane(&self, lanes: u32, slot: u32) -> u32 {
-        slot % lanes.max(1) + 1
+    pub fn runner(&self, runners: u32, slot: u32) -> u32 {
+        slot % runners.max(1) + 1
     }
 
     /// Returns the slot whose turn it is in a lane; none if the lane has nothing left to do.
-    pub fn turn(&self, lanes: u32, lane: u32) -> Option<u32> {
-        (lane.saturating_sub(1)..self.slots).step_by(lanes.max(1) as usize).find(|slot| !self.done.contains(*slot))
+    pub fn turn(&self, runners: u32, runner: u32) -> Option<u32> {
+        (runner.saturating_sub(1)..self.slots).step_by(runners.max(1) as usize).find(|slot| !self.done.contains(*slot))
     }
 }
 

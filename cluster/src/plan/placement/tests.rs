@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::intent::constraint::{Constraint, Spread};
+use crate::intent::model::constraint::{Constraint, Spread};
 
 pub(super) const GIB: u64 = 1 << 30;
 

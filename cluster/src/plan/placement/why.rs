@@ -78,11 +78,11 @@ impl Placement {
             None => slot,
             Some(job) if slot >= job.slots => return None,
             Some(job) => {
-                let lane = job.lane(input.replicas, slot);
-                let turn = job.turn(input.replicas, lane).filter(|turn| *turn != slot);
+                let runner = job.runner(input.replicas, slot);
+                let turn = job.turn(input.replicas, runner).filter(|turn| *turn != slot);
                 match turn {
                     Some(before) => return Some(Why::NotYet { before }),
-                    None => lane,
+                    None => runner,
                 }
             }
         };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use super::super::connections::{Limits, serve};
+use super::super::http::connections::{Limits, serve};
 use super::super::{ApiSocket, bind};
 use super::*;
 

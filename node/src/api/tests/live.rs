@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use http_body_util::BodyExt;
-use shoal_cluster::intent::history::{Ended, Kept};
+use shoal_cluster::intent::model::history::{Ended, Kept};
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{NodeId, TaskId};
 
@@ -74,7 +74,7 @@ async fn a_container_is_shown_as_what_it_runs_whatever_its_service_is_to_run_by_
     let (_, listed) = ask(&shoal, Method::GET, "/containers/json", "").await;
     assert_eq!((&listed[0]["Image"], &listed[0]["Labels"]["colour"]), (&json!("web:old"), &json!("blue")));
     let (_, shown) = ask(&shoal, Method::GET, "/containers/web.1/json", "").await;
-    assert_eq!(shown["Config"]["Image"], format!("web:old@{}", shoal::FAR_DIGEST));
+    assert_eq!(shown["Config"]["Image"], format!("web:old@{}", cluster::FAR_DIGEST));
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use axum::http::Method;
 use serde_json::Value;
 
-use super::shoal::Shoal;
+use super::cluster::Shoal;
 use super::{ask, names};
 use crate::api;
 
@@ -122,8 +122,8 @@ async fn networks_secrets_and_configs_are_made_used_and_removed() {
         )
         .await;
         let spec = own.get("/services/new").await["Spec"].take();
-        let front = own.get("/networks/front").await["Id"].take();
-        assert_eq!(names(&spec["TaskTemplate"]["Networks"], "/Target"), [front.as_str().unwrap()]);
+        let virtual_service = own.get("/networks/front").await["Id"].take();
+        assert_eq!(names(&spec["TaskTemplate"]["Networks"], "/Target"), [virtual_service.as_str().unwrap()]);
         assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Secrets"], Value::Null);
         assert_eq!(spec["EndpointSpec"]["Ports"].as_array().unwrap().len(), 1);
         own.does("shoal secret rm key").await;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use shoal_cluster::Views;
-use shoal_cluster::intent::service::network::{Port, Protocol, PublishMode};
+use shoal_cluster::intent::model::service::network::{Port, Protocol, PublishMode};
 use shoal_cluster::plan::placement::{Inputs, ServiceInput};
 use shoal_cluster::plan::ports::Claim;
 

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tower::ServiceExt;
 
-use super::shoal::Shoal;
+use super::cluster::Shoal;
 use super::{ask, get, refused, send};
 use crate::api;
 use crate::executor::health::OUTPUT_BYTES_MAX;
@@ -235,7 +235,7 @@ async fn events_are_kept_in_bounded_number_filtered_and_end_where_they_are_told_
     let events = &shoal.handle.events;
     events.image("pull", "a:1");
     events.image("delete", "b:1");
-    let until = crate::timestamp::now_ms() / 1_000 + 1;
+    let until = shoal_api::timestamp::now_ms() / 1_000 + 1;
     let path = |filters: &str| format!("/events?since=1&until={until}&filters={filters}");
     let (_, one) = ask(&shoal, Method::GET, &path(r#"{"event":["pull"],"type":["image"]}"#), "").await;
     assert_eq!((&one["Type"], &one["Action"], &one["Actor"]["ID"]), (&json!("image"), &json!("pull"), &json!("a:1")));
@@ -250,7 +250,7 @@ async fn events_are_kept_in_bounded_number_filtered_and_end_where_they_are_told_
     for _ in 0..2_000 {
         events.image("tag", "c:1");
     }
-    let until = crate::timestamp::now_ms() / 1_000 + 1;
+    let until = shoal_api::timestamp::now_ms() / 1_000 + 1;
     let (_, all) = ask(&shoal, Method::GET, &format!("/events?since=1&until={until}"), "").await;
     let lines: Vec<&str> = all.as_str().unwrap().lines().collect();
     assert!((lines.len(), lines[0].contains("tag")) == (1_024, true), "{} events", lines.len());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_cluster::NodeId;
-use shoal_cluster::intent::constraint::Constraint;
+use shoal_cluster::intent::model::constraint::Constraint;
 use shoal_cluster::membership::member::MemberState;
 use shoal_cluster::plan::placement::{Amounts, Inputs, NodeInput, ServiceInput};
 

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tower::ServiceExt;
 
 use super::ask;
-use super::shoal::{Shoal, views};
+use super::cluster::{Shoal, views};
 use crate::api::router::router;
 use crate::tasks::TaskError;
 use crate::tasks::tests::Scripted;

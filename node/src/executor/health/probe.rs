@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use shoal_cluster::TaskOrder;
-use shoal_cluster::intent::service::health::{HealthCheck, HealthTest};
+use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 use shoal_containers::{Exec, ExecSpec, Runtime};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::INTERVAL_MS;
-use crate::error_chain::chain;
-use crate::timestamp::now_ms;
+use crate::sys::error_chain::chain;
+use shoal_api::timestamp::now_ms;
 
 /// Most of an output that is kept, in bytes, as in Docker.
 pub const OUTPUT_BYTES_MAX: usize = 4096;

@@ -26,7 +26,7 @@ use crate::identity::{
     ADMIT_ALPN, Authority, IdentityError, NodeKey, Secret, Secrets, Token, fingerprint, node_id_of, server_name, short,
     tls,
 };
-use crate::timestamp::now_ms;
+use shoal_api::timestamp::now_ms;
 
 /// The port of gossip and admission when a seed names none.
 pub const DEFAULT_PORT: u16 = 7946;

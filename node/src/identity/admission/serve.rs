@@ -5,13 +5,14 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures::AsyncWriteExt;
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use shoal_cluster::id::NodeId;
-use shoal_cluster::intent::trust::{Token, Trust};
+use shoal_cluster::intent::trust::credentials::{Token, Trust};
 use shoal_cluster::signer::vault::Plain;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -25,8 +26,7 @@ use super::{
 };
 use crate::identity::locked::UnlockKey;
 use crate::identity::{Identity, Role, Secret, authority};
-use crate::lock::lock;
-use crate::timestamp::now_ms;
+use shoal_api::timestamp::now_ms;
 
 /// Joiners that may wait; more are turned away. They do not wait for each other.
 const WAITING_MAX: usize = 64;
@@ -89,7 +89,7 @@ async fn handle_joiner(
 ) {
     let address = joiner.address;
     if joiner.is_locked {
-        let is_allowed = lock(attempts).allow(address.ip(), Instant::now());
+        let is_allowed = attempts.lock().allow(address.ip(), Instant::now());
         return if is_allowed {
             unlock::serve(directory, joiner).await
         };
@@ -101,7 +101,7 @@ async fn handle_joiner(
     };
     let version = read.as_ref().ok().and_then(|read| read.as_ref().ok()).map_or(VERSION_FIRST, |(_, version)| *version);
     let decision = match read {
-        Ok(Ok(_)) if !lock(attempts).allow(address.ip(), Instant::now()) => Err(Refusal::TooMany),
+        Ok(Ok(_)) if !attempts.lock().allow(address.ip(), Instant::now()) => Err(Refusal::TooMany),
         Ok(Ok(_)) if version <= directory.format() => Err(Refusal::Version { ours: directory.format() + 1 }),
         Ok(Ok((request, _))) => decide(identity, directory, &request, address).await,
         Ok(Err(ReadError::Version(_))) => Err(Refusal::Version { ours: VERSION }),

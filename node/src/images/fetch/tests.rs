@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use super::super::tests::{image, views};
 use super::*;
 use crate::api::tests::archive::named;
-use crate::blobs::ServedBlob;
 use crate::store::tests::SmallDisk;
+use crate::transport::blobs::ServedBlob;
 use crate::transport::tests::Node;
 
 const BYTES: usize = 8 << 20;

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use super::super::merge::{LogMerger, MergeOrder, Merged};
 use super::super::{LogEvent, LogRequest, TaskError, TaskLine, WAITING_MAX};
 use super::refusal;
-use crate::timestamp::{now_ms, parse_rfc3339};
+use shoal_api::timestamp::{now_ms, parse_rfc3339};
 
 /// A log without a new line for this long is complete for now.
 const QUIET_AFTER: Duration = Duration::from_millis(50);

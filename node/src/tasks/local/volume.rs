@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bytes::BytesMut;
-use shoal_cluster::intent::service::container::VolumeName;
+use shoal_cluster::intent::model::service::container::VolumeName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::mpsc;

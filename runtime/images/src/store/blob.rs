@@ -7,10 +7,11 @@ use std::{
     fs::{self, File},
     io::{self, Read, Write},
     path::{Path, PathBuf},
-    sync::{Arc, PoisonError, RwLock},
+    sync::Arc,
     thread,
 };
 
+use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use super::{
@@ -222,7 +223,7 @@ impl BlobWriter {
             return Err(BlobError::Digest { expected: self.expected, found });
         }
         drop(self.file);
-        let _activity = self.blobs.activity.read().unwrap_or_else(PoisonError::into_inner);
+        let _activity = self.blobs.activity.read();
         self.blobs.adopt(vec![(self.temp, found)]).map_err(|source| BlobError::Io { digest: found, source })
     }
 }

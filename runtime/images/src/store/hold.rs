@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{ImageStore, locked};
+use super::ImageStore;
 use crate::digest::Digest;
 
 /// Keeps an image from being pruned until this is dropped.
@@ -15,14 +15,14 @@ pub struct ImageHold {
 impl ImageHold {
     /// Keeps the image with this manifest or index, which need not be here yet.
     pub fn new(store: &Arc<ImageStore>, digest: Digest) -> Self {
-        *locked(&store.held).entry(digest).or_default() += 1;
+        *store.held.lock().entry(digest).or_default() += 1;
         Self { store: Arc::clone(store), digest }
     }
 }
 
 impl Drop for ImageHold {
     fn drop(&mut self) {
-        let mut held = locked(&self.store.held);
+        let mut held = self.store.held.lock();
         if let Some(holders) = held.get_mut(&self.digest) {
             *holders -= 1;
             if *holders == 0 {
@@ -34,6 +34,6 @@ impl Drop for ImageHold {
 
 impl ImageStore {
     pub(super) fn held(&self) -> Vec<Digest> {
-        locked(&self.held).keys().copied().collect()
+        self.held.lock().keys().copied().collect()
     }
 }

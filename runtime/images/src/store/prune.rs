@@ -2,15 +2,11 @@
 //!
 //! Input: the images in use. Output: what was removed.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    sync::{RwLockWriteGuard, TryLockError},
-    thread,
-    time::Duration,
-};
+use std::{collections::BTreeSet, fs, thread, time::Duration};
 
-use super::{ImageStore, StoreError, io_error, locked, unpack::layer_of};
+use parking_lot::RwLockWriteGuard;
+
+use super::{ImageStore, StoreError, io_error, unpack::layer_of};
 use crate::{digest::Digest, disk::tree_bytes};
 
 /// Time between two attempts to lock the store.
@@ -44,7 +40,7 @@ impl ImageStore {
         let in_use = &in_use.iter().copied().chain(self.held()).collect();
         let mut pruned = Pruned { images: self.drop_nameless(in_use)?, ..Pruned::default() };
         let mut kept: BTreeSet<Digest> = {
-            let index = locked(&self.index);
+            let index = self.index.lock();
             let indexes = index.images.values().flat_map(|record| &record.indexes);
             index.images.keys().chain(indexes).copied().collect()
         };
@@ -70,9 +66,8 @@ impl ImageStore {
     fn alone(&self) -> RwLockWriteGuard<'_, ()> {
         loop {
             match self.blobs.activity.try_write() {
-                Ok(alone) => return alone,
-                Err(TryLockError::Poisoned(alone)) => return alone.into_inner(),
-                Err(TryLockError::WouldBlock) => thread::sleep(PAUSE),
+                Some(guard) => return guard,
+                None => thread::sleep(PAUSE),
             }
         }
     }
@@ -141,11 +136,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let store = ImageStore::open(folder.path()).unwrap();
         thread::scope(|scope| {
-            let unpacking = store.blobs.activity.read().unwrap();
+            let unpacking = store.blobs.activity.read();
             let pruning = scope.spawn(|| store.prune(&BTreeSet::new()).unwrap());
             for _ in 0..10 {
                 thread::sleep(PAUSE);
-                assert!(store.blobs.activity.try_read().is_ok());
+                assert!(store.blobs.activity.try_read().is_some());
             }
             assert!(!pruning.is_finished());
             drop(unpacking);

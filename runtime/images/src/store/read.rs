@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use oci_spec::image::ImageIndex;
 
-use super::{ImageStore, StoreError, blob::read_document, io_error, locked};
+use super::{ImageStore, StoreError, blob::read_document, io_error};
 use crate::{
     digest::Digest,
     document::{Descriptor, Image, Manifest, descriptor, parse_json},
@@ -43,7 +43,7 @@ impl ImageStore {
         let mut image = manifest
             .into_image(manifest_digest, &config)
             .map_err(|source| StoreError::Document { digest: config_digest, source })?;
-        if let Some(record) = locked(&self.index).images.get(&manifest_digest) {
+        if let Some(record) = self.index.lock().images.get(&manifest_digest) {
             image.references = record.references.clone();
             image.indexes = record.indexes.clone();
         }

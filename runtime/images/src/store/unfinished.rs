@@ -3,11 +3,12 @@
 //! So a node passes a blob on to the next while it still fetches it, and the first source sends it only once. The
 //! bytes are not verified yet: the reader checks the digest at the end.
 
-use std::{collections::BTreeMap, fs::File, sync::Arc, sync::Mutex};
+use std::{collections::BTreeMap, fs::File, sync::Arc};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::{ImageStore, locked};
+use super::ImageStore;
 use crate::digest::Digest;
 
 /// A blob that is still being written.
@@ -29,7 +30,7 @@ pub(super) struct UnfinishedBlobs(Mutex<BTreeMap<Digest, UnfinishedBlob>>);
 impl UnfinishedBlobs {
     /// Adds a blob unless it is there already. Returns `true` if it was added.
     pub(super) fn add(&self, digest: Digest, unfinished: UnfinishedBlob) -> bool {
-        let mut all = locked(&self.0);
+        let mut all = self.0.lock();
         all.retain(|_, unfinished| unfinished.written.has_changed().is_ok());
         let is_new = !all.contains_key(&digest);
         all.entry(digest).or_insert(unfinished);
@@ -37,7 +38,7 @@ impl UnfinishedBlobs {
     }
 
     fn find(&self, digest: &Digest) -> Option<UnfinishedBlob> {
-        let mut all = locked(&self.0);
+        let mut all = self.0.lock();
         all.retain(|_, unfinished| unfinished.written.has_changed().is_ok());
         all.get(digest).cloned()
     }

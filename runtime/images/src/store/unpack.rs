@@ -8,11 +8,12 @@ use std::{
     fs::{self, File},
     io,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
 };
 
+use parking_lot::Mutex;
+
 use super::{
-    ImageStore, StoreError, io_error, locked,
+    ImageStore, StoreError, io_error,
     temp::{Temp, TempDir},
 };
 use crate::{
@@ -79,7 +80,7 @@ impl ImageStore {
     /// [`UnpackError::Store`] if the image is incomplete, [`UnpackError::Layer`] if a layer is not what it should be.
     /// Needs root: layers hold foreign owners, devices and overlay attributes.
     pub fn unpack(&self, digest: &Digest) -> Result<Vec<PathBuf>, UnpackError> {
-        let _activity = self.blobs.activity.read().unwrap_or_else(PoisonError::into_inner);
+        let _activity = self.blobs.activity.read();
         let image = self.image(digest)?;
         let places = self.places(&image.layers);
         // The usual case, which needs no lock.
@@ -88,7 +89,7 @@ impl ImageStore {
             Some(directories) => directories,
             None => {
                 let is_needed = self.held().contains(digest);
-                let _turn = locked(&self.unpacking[usize::from(is_needed)]);
+                let _turn = self.unpacking[usize::from(is_needed)].lock();
                 self.unpack_missing(&places)?
             }
         };
@@ -147,9 +148,9 @@ impl ImageStore {
         let (queue, filled) = (Mutex::new(queue), Mutex::new(BTreeMap::new()));
         let work = || {
             loop {
-                let Some(layer) = locked(&queue).pop() else { return };
+                let Some(layer) = queue.lock().pop() else { return };
                 let result = self.fill(layer);
-                locked(&filled).insert(layer.diff_id, result);
+                filled.lock().insert(layer.diff_id, result);
             }
         };
         std::thread::scope(|scope| {
@@ -158,7 +159,7 @@ impl ImageStore {
             }
             work();
         });
-        filled.into_inner().unwrap_or_else(PoisonError::into_inner)
+        filled.into_inner()
     }
 
     fn fill(&self, layer: &Layer) -> Result<Filled, UnpackError> {
@@ -234,7 +235,7 @@ mod tests {
         let (mut archive, config) = (Vec::new(), BuildConfig::default());
         let built = build_from_executable(Path::new("/bin/true"), "/true", "true:1", &config, &mut archive).unwrap();
         store.load(&archive[..]).unwrap();
-        let _ahead = locked(&store.unpacking[0]);
+        let _ahead = store.unpacking[0].lock();
         let _held = ImageHold::new(&store, built.digest);
         let (sender, unpacked) = mpsc::channel();
         let needing = Arc::clone(&store);

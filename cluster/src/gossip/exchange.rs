@@ -1,0 +1,264 @@
+//! Anti-entropy: handles summaries, hashes, ranges and repairs of peers, and answers them. See
+//! `docs/protocol.md#anti-entropy`.
+
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+
+use super::message::{Buckets, Known, Message, PlaneHashes, Ranges, Repair, RepairAsk, Span, Summary};
+use super::rounds::PeerState;
+use super::{Gossip, Hashed, Replica};
+use crate::crdt::Version;
+use crate::hash;
+use crate::id::NodeId;
+use crate::intent::Learned;
+use crate::io::Event;
+use crate::limits::SYNC_AT_ONCE;
+use crate::mutation::{self, Mutation};
+use crate::record::Record;
+
+/// Members from which a node catches up after its start, besides those that open a round with it.
+const CATCH_UP_WITH: usize = 3;
+/// How often it asks one of them again when an answer brought something new: in a busy shoal every answer does.
+const CATCH_UP_AGAIN: u32 = 3;
+
+impl Gossip {
+    /// Handles a message of a peer; those of membership are not for gossip.
+    pub(crate) fn receive(&mut self, replica: &mut Replica<'_>, from: NodeId, message: Message) {
+        match message {
+            Message::Membership(_) => {}
+            Message::Summary(summary) => self.receive_summary(replica, from, summary),
+            Message::Known(known) => self.receive_known(replica, from, &known),
+            Message::Ranges(ranges) => self.receive_ranges(replica, from, ranges),
+            Message::Push(push) => self.receive_push(replica, from, push),
+            Message::RepairAsk(ask) => {
+                let repair = replica.planes().repair(ask.from.as_ref(), replica.config.batch_bytes);
+                replica.outbox.send(from, &Message::Repair(repair));
+            }
+            Message::Repair(repair) => self.receive_repair(replica, from, repair),
+            Message::Stored(known) => self.stored(replica, from, &known),
+            Message::Gone(gone) => self.receive_gone(replica, from, gone),
+            Message::BucketHashes(theirs) => {
+                if let Some(buckets) = replica.planes().differing(&theirs) {
+                    self.send_known(replica, from, Span::ALL, &buckets, true);
+                }
+            }
+            Message::IHave(digests) => self.receive_digests(replica, from, digests),
+            Message::IWant(requests) => self.receive_requests(replica, from, &requests),
+            Message::Delta(delta) => self.receive_delta(replica, from, delta),
+        }
+    }
+
+    /// Handles a new connection to a peer: opens a round with it soon, if that is up to this node.
+    pub(crate) fn connected(&mut self, replica: &Replica<'_>, peer: NodeId) {
+        let catches_up = !self.is_settled() && self.catching_up.len() < CATCH_UP_WITH;
+        if catches_up {
+            self.catching_up.insert(peer, 0);
+        }
+        if catches_up || syncs_at_once(replica, &peer) {
+            self.rounds.sync_now(peer);
+        }
+    }
+
+    /// Handles the loss of the last connection to a peer.
+    pub(crate) fn lost(&mut self, peer: &NodeId) {
+        self.catching_up.remove(peer);
+    }
+
+    /// Handles that a member came up or was restarted.
+    pub(crate) fn came_up(&mut self, replica: &Replica<'_>, member: NodeId) {
+        if syncs_at_once(replica, &member) {
+            self.rounds.sync_now(member);
+        }
+    }
+
+    /// Opens rounds with so many members that last said otherwise than this node does now, or nothing.
+    pub(crate) fn compare(&mut self, replica: &mut Replica<'_>, most: usize) {
+        let own = self.hashes(replica);
+        let agrees = |state: &PeerState| (state.hashes.intent, state.hashes.plan) == (own.intent, own.plan);
+        let agreed: BTreeSet<&NodeId> =
+            self.rounds.peers().filter(|(_, state)| agrees(state)).map(|(peer, _)| peer).collect();
+        let others = replica.membership.others_up().iter();
+        let differ: Vec<NodeId> = others.filter(|peer| !agreed.contains(peer)).copied().collect();
+        self.rounds.sync_with_some_of(&differ, most);
+    }
+
+    /// Opens the rounds that are due.
+    pub(crate) fn open_rounds(&mut self, replica: &mut Replica<'_>) {
+        if self.rounds.is_due(replica.now.mono) {
+            let up = replica.membership.others_up();
+            self.rounds.retain(|peer| up.binary_search(peer).is_ok());
+            for peer in self.rounds.ask(replica.now.mono, up) {
+                self.open_round(replica, peer);
+            }
+        }
+    }
+
+    /// Opens a round with a peer.
+    fn open_round(&mut self, replica: &mut Replica<'_>, peer: NodeId) {
+        let hashes = self.hashes(replica);
+        replica.outbox.send(peer, &Message::Summary(Summary { hashes, asks: true }));
+    }
+
+    /// Opens another round with a peer whose answer brought something new, until this node has caught up, a bounded
+    /// number of times.
+    pub(super) fn catch_up(&mut self, replica: &mut Replica<'_>, peer: NodeId) {
+        let asked = self.catching_up.entry(peer).or_default();
+        *asked += 1;
+        if *asked <= CATCH_UP_AGAIN && !self.is_settled() {
+            self.open_round(replica, peer);
+        }
+    }
+
+    fn receive_summary(&mut self, replica: &mut Replica<'_>, from: NodeId, summary: Summary) {
+        let hashes = self.hashes(replica);
+        let same = hashes.known == summary.hashes.known;
+        if same {
+            replica.reports.confirm(&from, replica.reports.head(&from));
+        }
+        if hashes.writes == summary.hashes.writes {
+            self.has_same_writes(replica, from);
+        }
+        // Two nodes that know the same writes have different versions: one of them has a fault, or was away for so
+        // long that it has missed tombstones, or has set aside a write and lacks the one before.
+        let is_stuck = self.is_stuck(replica, from, (hashes.intent, summary.hashes.intent));
+        let differs = (hashes.writes == summary.hashes.writes || is_stuck) && hashes.intent != summary.hashes.intent;
+        if self.rounds.summary(replica.now.mono, from, summary.hashes, same && !differs) {
+            replica.outbox.notify(Event::Settled);
+        }
+        if differs {
+            self.repairing.remove(&from);
+            replica.outbox.send(from, &Message::RepairAsk(RepairAsk { from: None }));
+        }
+        if !summary.asks {
+            return;
+        }
+        if same {
+            replica.outbox.send(from, &Message::Summary(Summary { hashes, asks: false }));
+        } else if let Some(hashes) = replica.planes().bucket_hashes() {
+            replica.outbox.send(from, &Message::BucketHashes(hashes));
+        } else {
+            self.send_known(replica, from, Span::ALL, &Buckets::default(), true);
+        }
+    }
+
+    /// Returns `true` if a round has passed that changed the intent neither of this node nor of a peer, in a shoal
+    /// that has revoked a manager: nobody may be left to vouch for the last writes of that one, so vectors stay apart.
+    fn is_stuck(&mut self, replica: &Replica<'_>, peer: NodeId, (own, theirs): ([u8; 32], [u8; 32])) -> bool {
+        let now = replica.now.mono;
+        let since = self.unchanged.filter(|(digest, _)| *digest == own).map_or(now, |(_, since)| since);
+        self.unchanged = Some((own, since));
+        let was_so =
+            |(id, state): (&NodeId, &PeerState)| *id == peer && state.hashes.intent == theirs && state.at > since;
+        own != theirs && replica.intent.role_log().revoked().next().is_some() && self.rounds.peers().any(was_so)
+    }
+
+    fn receive_known(&mut self, replica: &mut Replica<'_>, from: NodeId, known: &Known) {
+        advance_past(replica, known);
+        self.knows(replica, from, known);
+        for (_, head) in known.reports.iter().filter(|(node, _)| *node == from) {
+            replica.reports.confirm(&from, *head);
+        }
+        let planes = replica.planes();
+        let (behind, lacking) = (planes.behind(known), planes.lacks_of(known));
+        let ranges = planes.lacking(known, replica.config.batch_bytes);
+        if self.rounds.known(replica.now.mono, from, known.hashes, known.span, behind, lacking) {
+            replica.outbox.notify(Event::Settled);
+        }
+        if let Some(ranges) = ranges {
+            replica.outbox.send(from, &Message::Ranges(ranges));
+        }
+        if known.asks && lacking {
+            self.send_known(replica, from, known.span, &known.buckets, false);
+        }
+    }
+
+    /// Sends a peer what this node knows of the nodes in `span` and `buckets`, so that the peer sends what it lacks.
+    fn send_known(&mut self, replica: &mut Replica<'_>, to: NodeId, span: Span, buckets: &Buckets, asks: bool) {
+        if mutation::on(Mutation::NoAntiEntropy) {
+            return;
+        }
+        let hashes = self.hashes(replica);
+        for known in replica.planes().known(hashes, span, buckets, asks) {
+            replica.outbox.send(to, &Message::Known(known));
+        }
+    }
+
+    fn receive_ranges(&mut self, replica: &mut Replica<'_>, from: NodeId, ranges: Ranges) {
+        let news = self.learn_ranges(replica, from, ranges.intent, &ranges.reports);
+        // Only an answer that brought something new is followed up, so that two nodes that cannot agree do not
+        // exchange messages without end.
+        if news && ranges.more {
+            self.send_known(replica, from, ranges.span, &ranges.buckets, false);
+        } else if news && !self.is_settled() {
+            self.catch_up(replica, from);
+        }
+    }
+
+    fn receive_repair(&mut self, replica: &mut Replica<'_>, from: NodeId, repair: Repair) {
+        let mut gone = Vec::new();
+        for entry in repair.entries {
+            let dot = entry.version.dot;
+            // A tombstone that was forgotten here is needed again if what it removed has come back.
+            let removes = |held: &Version| entry.version.value.is_none() && entry.version.context.covers(&held.dot);
+            let needed = replica.intent.versions(&entry.key).iter().any(removes);
+            if replica.intent.is_gone(&entry.key, &dot) && !needed {
+                if entry.version.value.is_some() {
+                    gone.push((entry.key, dot));
+                }
+                continue;
+            }
+            match replica.intent.repair(&entry) {
+                Learned::New => replica.outbox.persist(&Record::Entry(entry)),
+                Learned::Known => {}
+                Learned::Refused(reason) => replica.outbox.dropped(from, reason),
+            }
+        }
+        if !gone.is_empty() {
+            replica.outbox.send(from, &Message::Gone(super::message::Gone { writes: gone }));
+        }
+        // Else an answer that comes twice, or a round that begins another repair, would have all the rest sent twice.
+        if let Some(next) = repair.next.filter(|next| self.repairing.get(&from).is_none_or(|asked| asked < next)) {
+            self.repairing.insert(from, next.clone());
+            replica.outbox.send(from, &Message::RepairAsk(RepairAsk { from: Some(next) }));
+        }
+    }
+
+    /// Returns hashes of the planes, which are computed once per change.
+    fn hashes(&mut self, replica: &mut Replica<'_>) -> PlaneHashes {
+        let (intent_changes, report_changes) = (replica.intent.changes(), replica.reports.changes());
+        let known = self.hashed.filter(|known| known.intent_changes == intent_changes);
+        let hashes = match known {
+            Some(known) if known.report_changes == report_changes => {
+                PlaneHashes { plan: replica.plan.digest, ..known.hashes }
+            }
+            Some(_) | None => {
+                let reports = replica.reports.digest();
+                replica.planes().hashes(known.map(|known| known.hashes), &reports)
+            }
+        };
+        self.hashed = Some(Hashed { intent_changes, report_changes, hashes });
+        hashes
+    }
+}
+
+/// Advances this node's counters past what a peer claims to know of its writes and report. Otherwise the peer would
+/// take the next ones for known.
+fn advance_past(replica: &mut Replica<'_>, known: &Known) {
+    let actor = replica.intent.actor();
+    let claims = known.actors.iter().filter(|known| known.actor == actor);
+    let upto = claims.flat_map(|known| known.ahead.last().copied().into_iter().chain([known.upto])).max();
+    if let Some(upto) = upto.and_then(|upto| replica.intent.advance_past(upto)) {
+        replica.outbox.persist(&Record::Vector(alloc::vec![(actor, upto)]));
+    }
+    for (_, head) in known.reports.iter().filter(|(node, _)| *node == replica.own) {
+        replica.reports.advance_past(*head);
+    }
+}
+
+/// Returns `true` if this node is one of the few that open a round at once with a member that came up or connected.
+/// They are drawn by a hash.
+fn syncs_at_once(replica: &Replica<'_>, peer: &NodeId) -> bool {
+    let others = replica.membership.members().len().saturating_sub(1);
+    let lot = hash::quick(replica.own.words().into_iter().chain(peer.words()));
+    (u128::from(lot) * others as u128) >> u64::BITS < SYNC_AT_ONCE as u128
+}

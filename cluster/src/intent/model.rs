@@ -1,0 +1,13 @@
+//! The objects that intent stores: services, nodes, networks, secrets, configs and volumes.
+
+pub mod constraint;
+pub mod history;
+pub mod job;
+pub mod node;
+pub mod object;
+pub mod service;
+pub mod share;
+pub mod update;
+pub mod verbatim;
+pub(crate) mod verdicts;
+pub(crate) mod volume;

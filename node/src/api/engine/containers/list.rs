@@ -1,0 +1,189 @@
+//! `GET /containers/json`: the containers of this node.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use serde_json::{Value, json};
+use shoal_cluster::Views;
+use shoal_cluster::intent::model::object::BUILT_IN;
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::view::TaskView;
+use shoal_containers::Runtime;
+use shoal_images::Image;
+use shoal_images::disk::tree_bytes;
+use tokio::sync::Semaphore;
+
+use super::filter::ContainerFilter;
+use super::inspect::mount;
+use super::{details, image_named, labels, spec_of, was_started};
+use crate::api::engine::attachments;
+use crate::api::http::error::ApiError;
+use crate::api::http::params::Params;
+use crate::api::swarm::ports;
+use crate::api::swarm::spec::image_text;
+use crate::api::{NodeHandle, lookup};
+use crate::executor::CONTAINERS;
+use crate::tasks::Details;
+use shoal_api::timestamp::now_ms;
+use shoal_api::units::duration;
+
+/// Lists that are made at once: each holds all containers while it waits for the disk.
+static LISTS: Semaphore = Semaphore::const_new(2);
+
+/// A container, with all that is known of it here.
+pub(super) struct Container<'a> {
+    pub(super) task: &'a TaskView,
+    pub(super) details: Box<Details>,
+    pub(super) image: Option<Arc<Image>>,
+}
+
+/// A port that an image names or a service publishes where the container runs: its protocol and number, and the
+/// host's.
+pub(super) type Port = (String, i64, Option<i64>);
+
+/// `GET /containers/json?all&limit&size&filters`
+pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<Value>>, ApiError> {
+    summaries(&node, &params, params.flag("size")).await.map(Json)
+}
+
+/// Returns the containers that are asked for, the newest first; `sized` adds what they take of the disk.
+pub(crate) async fn summaries(node: &NodeHandle, params: &Params, sized: bool) -> Result<Vec<Value>, ApiError> {
+    let limit = params.bound("limit")?.filter(|limit| *limit > 0);
+    let _turn = LISTS.acquire().await;
+    let views = node.views();
+    let containers = all(node, &views).await?;
+    let filter = ContainerFilter::read(node, params, &containers).await?;
+    let ended_too = params.flag("all") || limit.is_some() || filter.asks_for_states();
+    let chosen = containers.iter().filter(|one| (ended_too || one.runs()) && filter.matches(&views, one));
+    let mut shown = Vec::new();
+    for container in
+        chosen.take(limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX)).collect::<Vec<_>>()
+    {
+        let mut summary = container.summary(&views);
+        if sized {
+            let bytes = container.written_bytes(node).await;
+            summary["SizeRw"] = bytes.into();
+            summary["SizeRootFs"] = (bytes + container.image.as_ref().map_or(0, |image| image.size_bytes)).into();
+        }
+        shown.push(summary);
+    }
+    Ok(shown)
+}
+
+/// Returns all containers of this node, the newest first.
+pub(super) async fn all<'a>(node: &NodeHandle, views: &'a Views) -> Result<Vec<Container<'a>>, ApiError> {
+    let (mut containers, mut images) = (Vec::new(), BTreeMap::new());
+    for task in &views.tasks {
+        if task.node != node.about.id || !was_started(node, task) {
+            continue;
+        }
+        let mut details = match details(node, task).await {
+            Ok(details) => details,
+            // It was removed, or is being removed just now.
+            Err(ApiError::NotFound(_)) => continue,
+            Err(_) if task.report.state >= TaskState::Stopping => continue,
+            Err(error) => return Err(error),
+        };
+        details.health = node.health.of(&task.report.id);
+        let name = spec_of(views, task).map(|spec| image_text(&spec.image)).unwrap_or_default();
+        if !images.contains_key(&name) {
+            images.insert(name.clone(), image_named(node, &name).await.map(Arc::new));
+        }
+        containers.push(Container { task, details, image: images[&name].clone() });
+    }
+    containers.sort_by_key(|container| Reverse(container.order()));
+    Ok(containers)
+}
+
+impl Container<'_> {
+    pub(super) fn id(&self) -> String {
+        self.task.report.id.to_string()
+    }
+
+    pub(super) fn runs(&self) -> bool {
+        !self.task.report.state.is_final()
+    }
+
+    pub(super) fn state(&self) -> &'static str {
+        if self.runs() { "running" } else { "exited" }
+    }
+
+    pub(super) fn exit_code(&self) -> Option<i32> {
+        (!self.runs()).then(|| self.task.report.exit_code.unwrap_or(137))
+    }
+
+    pub(super) fn created_ms(&self) -> u64 {
+        Some(self.details.started_at_ms).filter(|ms| *ms > 0).unwrap_or(self.task.report.since_ms)
+    }
+
+    /// Returns its place among the others: later ones have greater ones.
+    pub(super) fn order(&self) -> (u64, [u8; 16]) {
+        (self.created_ms(), self.task.report.id.0)
+    }
+
+    pub(super) fn image_id(&self) -> Option<String> {
+        Some(self.image.as_ref()?.config_digest.to_string())
+    }
+
+    pub(super) fn ports(&self, views: &Views) -> Vec<Port> {
+        let status = lookup::service_of(views, self.task).and_then(|service| ports::of_task(views, service)?.ports);
+        let published = status.into_iter().flatten();
+        let mut ports: Vec<Port> = published
+            .filter_map(|port| Some((port.protocol?.to_string(), port.target_port?, port.published_port)))
+            .collect();
+        let exposed = self.image.as_ref().and_then(|image| image.config.config().as_ref()?.exposed_ports().as_ref());
+        for text in exposed.into_iter().flatten() {
+            let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+            let is_new = |number: &i64| !ports.iter().any(|port| port.0 == protocol && port.1 == *number);
+            let number = number.parse().ok().filter(is_new);
+            ports.extend(number.map(|number| (protocol.to_owned(), number, None)));
+        }
+        ports.sort();
+        ports
+    }
+
+    /// Returns how much it has written beside its image.
+    pub(super) async fn written_bytes(&self, node: &NodeHandle) -> u64 {
+        let written = Runtime::written(&node.about.data_dir.join(CONTAINERS), &self.id());
+        tokio::task::spawn_blocking(move || tree_bytes(&written)).await.unwrap_or_default()
+    }
+
+    fn status(&self) -> String {
+        let report = &self.task.report;
+        let lasted = duration(Duration::from_millis(now_ms().saturating_sub(report.since_ms)));
+        let health = self.details.health.as_ref().map(|health| format!(" ({})", health.status)).unwrap_or_default();
+        match self.exit_code() {
+            Some(code) => format!("Exited ({code}) {lasted} ago"),
+            None if report.state == TaskState::Stopping => format!("Stopping{health}"),
+            None => format!("Up {lasted}{health}"),
+        }
+    }
+
+    fn summary(&self, views: &Views) -> Value {
+        let quoted = |word: &String| if word.contains(' ') { format!("'{word}'") } else { word.clone() };
+        let port = |(protocol, number, published): Port| match published {
+            Some(public) => json!({ "Type": protocol, "PrivatePort": number, "IP": "0.0.0.0", "PublicPort": public }),
+            None => json!({ "Type": protocol, "PrivatePort": number }),
+        };
+        let (spec, networks) = (&self.details.spec, attachments::of_container(views, self.task));
+        json!({
+            "Id": self.id(),
+            "Names": [format!("/{}", lookup::container_name(views, self.task))],
+            "Image": spec_of(views, self.task).map_or("", |spec| &spec.image.reference),
+            "ImageID": self.image_id().unwrap_or_default(),
+            "Command": spec.args.iter().map(quoted).collect::<Vec<_>>().join(" "),
+            "Created": self.created_ms() / 1_000,
+            "Ports": self.ports(views).into_iter().filter(|_| self.runs()).map(port).collect::<Value>(),
+            "Labels": labels(views, self.task),
+            "State": self.state(),
+            "Status": self.status(),
+            "HostConfig": { "NetworkMode": networks.keys().next().map_or(BUILT_IN, String::as_str) },
+            "NetworkSettings": { "Networks": networks },
+            "Mounts": spec.mounts.iter().map(mount).collect::<Value>(),
+        })
+    }
+}

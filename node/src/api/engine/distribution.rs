@@ -1,0 +1,116 @@
+//! Which image a name means: at its registry, or else at the nodes, so that none must be up.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::HeaderMap;
+use bollard::models::{DistributionInspect, OciDescriptor};
+use shoal_cluster::intent::model::service::ImageRef;
+use shoal_images::registry::Login;
+use shoal_images::{Digest, Reference};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use super::images::login;
+use crate::api::NodeHandle;
+use crate::api::http::error::{ApiError, shown};
+use crate::api::http::params::Segment;
+use crate::images::sources::{Found, PullError};
+
+const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
+/// How long a command waits for the pull with its login to begin.
+const BEGIN_MAX: Duration = Duration::from_secs(15);
+
+/// `GET /distribution/{name}/json`: Docker's client asks so to pin an image before it creates a service.
+pub(crate) async fn inspect(
+    State(node): State<NodeHandle>,
+    Segment(rest): Segment,
+    headers: HeaderMap,
+) -> Result<Json<DistributionInspect>, ApiError> {
+    let name = rest.strip_suffix("/json").ok_or(ApiError::NoSuchPath)?;
+    let reference: Reference = name.parse().map_err(|error| invalid(name, &error))?;
+    let digest = match reference.digest().filter(|digest| is_known(&node, *digest)) {
+        Some(digest) => digest,
+        // Docker's answer has no room for a warning.
+        None => find(&node, name, reference, login(&headers)?).await?.0,
+    };
+    let descriptor = OciDescriptor {
+        media_type: Some(MANIFEST_TYPE.to_owned()),
+        digest: Some(digest.to_string()),
+        size: Some(node.images.open_blob(&digest).map_or(0, |(_, bytes)| i64::try_from(bytes).unwrap_or(i64::MAX))),
+        ..OciDescriptor::default()
+    };
+    Ok(Json(DistributionInspect { descriptor, platforms: Vec::new() }))
+}
+
+/// Returns the image pinned to its manifest's digest, so that all nodes run the same bytes even if the name moves. An
+/// image that stays as it is in `present` is not looked for again: the nodes that have it may be away. With it comes
+/// what the operator should know of what its name stands for.
+pub(crate) async fn pin(
+    node: &NodeHandle,
+    image: ImageRef,
+    present: Option<&ImageRef>,
+    login: Option<Login>,
+) -> Result<(ImageRef, Option<String>), ApiError> {
+    let unchanged = present.is_some_and(|present| image.digest.is_some() && present.digest == image.digest);
+    let is_here = |digest: &String| digest.parse().is_ok_and(|digest| is_known(node, digest));
+    if unchanged || image.digest.as_ref().is_some_and(is_here) {
+        return Ok((image, None));
+    }
+    let text = crate::api::swarm::spec::image_text(&image);
+    let reference: Reference = text.parse().map_err(|error| invalid(&text, &error))?;
+    let (digest, warning) = find(node, &text, reference.clone(), login.clone()).await?;
+    if login.is_some() && !is_known(node, digest) {
+        begin_pull(node, reference, login).await;
+    }
+    Ok((ImageRef { digest: Some(digest.to_string()), ..image }, warning))
+}
+
+/// The operator's login is good for this request only: this node fetches with it, the others from this node. Returns
+/// once it has the manifest and is at the layers. A task that began before would ask the registry without, and fail.
+async fn begin_pull(node: &NodeHandle, reference: Reference, login: Option<Login>) {
+    let (sources, changed) = (Arc::clone(&node.sources), Arc::clone(&node.images_changed));
+    let (progress, mut begun) = mpsc::channel(1);
+    tokio::spawn(async move {
+        match sources.pull(reference, login, Arc::new(move |_| _ = progress.try_send(()))).await {
+            Ok(_) => changed.notify_one(),
+            Err(error) => tracing::warn!(%error, "cannot fetch the image of a service with its operator's login"),
+        }
+    });
+    let _ = timeout(BEGIN_MAX, begun.recv()).await;
+}
+
+/// Finds the manifest or index that a name means.
+async fn find(node: &NodeHandle, name: &str, reference: Reference, login: Option<Login>) -> Result<Found, ApiError> {
+    let is_name = !name.starts_with("sha256:") && node.images.resolve(&reference.to_string()).is_some();
+    // What is no name here is an id, which no registry knows.
+    if let Some(digest) = node.images.resolve(name).filter(|_| !is_name) {
+        return Ok((node.images.index_of(&digest), None));
+    }
+    node.sources.find(reference, login).await.map_err(|error| match error {
+        PullError::Denied(_) | PullError::AtWorkers(_) => ApiError::from(error),
+        PullError::NotFound(why) | PullError::Failed(why) => nowhere(name, &why),
+    })
+}
+
+/// Returns `true` if any node that is up has the image with this manifest.
+fn is_known(node: &NodeHandle, digest: Digest) -> bool {
+    let views = node.views();
+    // Nodes tell of `reference@digest`, or of the digest alone.
+    let text = digest.to_string();
+    let at_a_node = views.images.iter().any(|(image, nodes)| image.ends_with(&text) && !nodes.is_empty());
+    at_a_node || node.images.resolve(&digest.to_string()).is_some()
+}
+
+fn nowhere(name: &str, why: &str) -> ApiError {
+    let name = shown(name);
+    ApiError::NotFound(format!(
+        "image {name:?} is on no node of this shoal ({why}): load it with \"shoal image load FILE\" (an archive made by docker save), or pull it"
+    ))
+}
+
+fn invalid(name: &str, error: &dyn std::error::Error) -> ApiError {
+    ApiError::BadRequest(format!("invalid image name {:?}: {error}", shown(name)))
+}

@@ -1,0 +1,286 @@
+//! `/volumes`: the named volumes of the node that is asked, and which node each lives on; and shares.
+
+pub(crate) mod archive;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use bollard::models::{VolumeCreateRequest, VolumePruneResponse};
+use shoal_api::volumes::{PlaceVolume, ShownVolume, VolumeList};
+use shoal_cluster::intent::model::service::container::{VolumeName, VolumeOptions};
+use shoal_cluster::view::TaskView;
+use shoal_cluster::{Command, NodeId, Views};
+use shoal_containers::{Mount, MountSource};
+
+use super::containers;
+use crate::api::http::body::Parsed;
+use crate::api::http::error::{ApiError, shown};
+use crate::api::http::filters::{Filters, in_map};
+use crate::api::http::params::{Params, Segment};
+use crate::api::swarm::{spec, waits};
+use crate::api::{NodeHandle, lookup};
+use crate::sys::random::random;
+use crate::volumes::{About, Volume, VolumeError, Volumes};
+use shoal_api::timestamp::rfc3339;
+
+const FILTERS: &[&str] = &["name", "label", "driver", "dangling"];
+const PRUNE_FILTERS: &[&str] = &["label", "label!", "all"];
+/// The only driver there is.
+const DRIVER: &str = "local";
+
+/// `GET /volumes`
+pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<VolumeList>, ApiError> {
+    let filters = Filters::read(&params, FILTERS)?;
+    let dangling = filters.flag("dangling")?;
+    let (named, volumes) = (filters.patterns("name")?, listed(&node).await?);
+    let (views, used) = (node.views(), if dangling.is_some() { used(&node).await? } else { BTreeSet::new() });
+    let chosen = volumes.iter().filter(|volume| {
+        let labels = volume.about.labels.clone().into_iter().collect();
+        named(volume.name.as_str())
+            && filters.any("driver", |driver| driver == DRIVER)
+            && filters.labels("label", in_map(&labels))
+            && dangling.is_none_or(|dangling| dangling != used.contains(&volume.name))
+    });
+    let volumes = chosen.map(|volume| show(&views, &node, volume)).collect();
+    Ok(Json(VolumeList { volumes, warnings: Vec::new() }))
+}
+
+/// `GET /volumes/{name}`
+pub(crate) async fn inspect(
+    State(node): State<NodeHandle>,
+    Segment(name): Segment,
+) -> Result<Json<ShownVolume>, ApiError> {
+    // `docker inspect` asks for a volume by whatever it was given, and goes on only after "not found".
+    let missing = |error: ApiError| ApiError::NotFound(error.to_string());
+    let name = parse(&name).map_err(missing)?;
+    let found = blocking(&node, {
+        let name = name.clone();
+        move |node| Ok(node.volumes.find(&name))
+    });
+    match found.await?.or_else(|| node.views().shares.contains_key(&name).then(|| share(&node, &name))) {
+        Some(volume) => Ok(Json(show(&node.views(), &node, &volume))),
+        None => Err(missing(not_here(&node.views(), &node, &name))),
+    }
+}
+
+/// `POST /volumes/create`: on this node, which claims the volume for itself.
+pub(crate) async fn create(
+    State(node): State<NodeHandle>,
+    Parsed(request): Parsed<VolumeCreateRequest>,
+) -> Result<(StatusCode, Json<ShownVolume>), ApiError> {
+    if !matches!(request.driver.as_deref().unwrap_or_default(), "" | DRIVER) {
+        return Err(ApiError::NotSupported("volume drivers besides local: Driver".to_owned()));
+    }
+    if request.cluster_volume_spec.is_some() {
+        return Err(ApiError::NotSupported("cluster volumes: ClusterVolumeSpec".to_owned()));
+    }
+    let name = match request.name.filter(|name| !name.is_empty()) {
+        Some(name) => parse(&name)?,
+        None => parse(&shoal_cluster::TaskId(random()).to_string())?,
+    };
+    let labels: BTreeMap<String, String> = request.labels.unwrap_or_default().into_iter().collect();
+    if let Some(options) = spec::share_options(request.driver_opts)? {
+        create_share(&node, &name, options).await?;
+    }
+    if !node.waits()
+        && !node.views().shares.contains_key(&name)
+        && node.views().volumes.get(&name) != Some(&node.about.id)
+    {
+        node.apply(Command::ClaimVolume(name.clone())).await?;
+    }
+    let made = blocking(&node, move |node| node.volumes.ensure(&name, &labels)).await?;
+    Ok((StatusCode::CREATED, Json(show(&node.views(), &node, &made))))
+}
+
+async fn create_share(node: &NodeHandle, name: &VolumeName, options: VolumeOptions) -> Result<(), ApiError> {
+    let views = node.views();
+    options.check(name).map_err(|error| ApiError::BadRequest(error.to_string()))?;
+    match views.shares.get(name) {
+        _ if node.waits() => Err(ApiError::InNoShoal),
+        Some(present) if *present == options => Ok(()),
+        None if !views.volumes.contains_key(name) && !node.volumes.has_contents(name) => {
+            Ok(node.apply(Command::WriteShare { name: name.clone(), options: Some(options) }).await.map(drop)?)
+        }
+        _ => Err(ApiError::Conflict(format!("volume {name} exists with other options: remove it first"))),
+    }
+}
+
+/// Returns a share as a volume of this node, where it may never have been mounted.
+fn share(node: &NodeHandle, name: &VolumeName) -> Volume {
+    Volume { name: name.clone(), data: node.volumes.path(name.as_str()), about: About::default() }
+}
+
+/// Returns this node's volumes and all shares, in order of name.
+async fn listed(node: &NodeHandle) -> Result<Vec<Volume>, ApiError> {
+    let mut all = local(node).await?;
+    all.extend(node.views().shares.keys().map(|name| share(node, name)));
+    all.sort_by(|one, other| one.name.cmp(&other.name));
+    all.dedup_by(|one, other| one.name == other.name);
+    Ok(all)
+}
+
+/// `POST /shoal/volumes/{name}`
+pub(crate) async fn place(
+    State(node): State<NodeHandle>,
+    Segment(name): Segment,
+    Parsed(PlaceVolume { node: text }): Parsed<PlaceVolume>,
+) -> Result<StatusCode, ApiError> {
+    let at = lookup::node(&node.views(), node.about.id, &text)?.id;
+    node.apply(Command::PlaceVolume { name: parse(&name)?, node: at }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `DELETE /volumes/{name}?force=1`: here, or with `force` from a node that has been given up.
+pub(crate) async fn remove(
+    State(node): State<NodeHandle>,
+    Segment(name): Segment,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
+    let name = parse(&name)?;
+    remove_one(&node, name, params.flag("force")).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<(), ApiError> {
+    let views = node.views();
+    let own = node.about.id;
+    let holder = views.volumes.get(&name).copied();
+    let is_up = |holder: NodeId| views.member(&holder).is_some_and(|member| member.state.is_up());
+    let given_up = force && holder.is_some_and(|holder| holder != own && !is_up(holder));
+    if !given_up && used(node).await?.contains(&name) {
+        return Err(ApiError::Conflict(format!("remove {name}: volume is in use by a service or a running task")));
+    }
+    let here = blocking(node, {
+        let name = name.clone();
+        move |node| Ok(node.volumes.find(&name).is_some())
+    });
+    let (here, is_share) = (here.await?, views.shares.contains_key(&name));
+    if is_share {
+        node.apply(Command::WriteShare { name: name.clone(), options: None }).await?;
+    }
+    match holder {
+        Some(holder) if holder != own && !here => {
+            if !given_up {
+                return Err(not_here(&views, node, &name));
+            }
+            tracing::debug!(volume = %name, node = %holder, "given up");
+        }
+        None if !here && !force && !is_share => return Err(ApiError::not_found("volume", name.as_str())),
+        Some(_) | None => {}
+    }
+    if here {
+        blocking(node, {
+            let name = name.clone();
+            move |node| node.volumes.remove(&name)
+        })
+        .await?;
+    }
+    // A copy that nobody knew of may go without anybody hearing of it.
+    if holder.is_some_and(|holder| holder == own || !here) {
+        node.apply(Command::ReleaseVolume(name)).await?;
+    }
+    Ok(())
+}
+
+/// `POST /volumes/prune`: of this node's. Without the filter `all` only those without a name would go, as in Docker,
+/// and those go with their tasks here.
+pub(crate) async fn prune(
+    State(node): State<NodeHandle>,
+    params: Params,
+) -> Result<Json<VolumePruneResponse>, ApiError> {
+    let filters = Filters::read(&params, PRUNE_FILTERS)?;
+    let all = filters.flag("all")?.unwrap_or_default();
+    let mut deleted = Vec::new();
+    let used = used(&node).await?;
+    let is_spare = |name: &VolumeName| all && !used.contains(name) && !node.views().shares.contains_key(name);
+    for volume in local(&node).await?.into_iter().filter(|volume| is_spare(&volume.name)) {
+        if filters.prunes(&volume.about.labels.clone().into_iter().collect()) {
+            remove_one(&node, volume.name.clone(), false).await?;
+            deleted.push(volume.name.to_string());
+        }
+    }
+    Ok(Json(VolumePruneResponse { volumes_deleted: Some(deleted), space_reclaimed: Some(0) }))
+}
+
+fn parse(name: &str) -> Result<VolumeName, ApiError> {
+    VolumeName::new(name).map_err(|error| ApiError::BadRequest(error.to_string()))
+}
+
+/// Returns the volumes that tasks of services may be given, and those of this node's tasks that have not ended,
+/// whatever their services mount by now.
+async fn used(node: &NodeHandle) -> Result<BTreeSet<VolumeName>, ApiError> {
+    let views = node.views();
+    let specs = views.services.iter().flat_map(|service| service.in_use(views.verdict(&service.id)));
+    let mut used: BTreeSet<VolumeName> = specs.flat_map(|spec| spec.task.container.volumes().cloned()).collect();
+    let lives = |task: &&TaskView| task.node == node.about.id && !task.report.state.is_final();
+    let live: Vec<&TaskView> = views.tasks.iter().filter(lives).collect();
+    for task in live {
+        match containers::details(node, task).await {
+            Ok(details) => used.extend(details.spec.mounts.iter().filter_map(volume_of)),
+            // It has no container, or none any more.
+            Err(ApiError::NotFound(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(used)
+}
+
+/// Returns the named volume that a mount is of.
+pub(crate) fn volume_of(mount: &Mount) -> Option<VolumeName> {
+    match &mount.source {
+        MountSource::Volume { directory, .. } => Volumes::name_at(directory),
+        MountSource::Bind(_) | MountSource::BindSlave(_) | MountSource::Tmpfs { .. } => None,
+    }
+}
+
+async fn local(node: &NodeHandle) -> Result<Vec<Volume>, ApiError> {
+    blocking(node, |node| Ok(node.volumes.list())).await
+}
+
+async fn blocking<T: Send + 'static>(
+    node: &NodeHandle,
+    work: impl FnOnce(&NodeHandle) -> Result<T, VolumeError> + Send + 'static,
+) -> Result<T, ApiError> {
+    let node = node.clone();
+    let done = tokio::task::spawn_blocking(move || work(&node)).await;
+    done.map_err(|error| ApiError::internal(&error))?.map_err(|error| match error {
+        VolumeError::Io { .. } => ApiError::internal(&error),
+        VolumeError::TooMany => ApiError::Conflict(error.to_string()),
+    })
+}
+
+fn not_here(views: &Views, node: &NodeHandle, name: &VolumeName) -> ApiError {
+    match views.volumes.get(name).filter(|holder| **holder != node.about.id) {
+        Some(holder) => {
+            let state = waits::state_of(views, holder).map(|state| format!(", which {state}")).unwrap_or_default();
+            let holder = lookup::node_name(views, holder);
+            ApiError::Conflict(format!(
+                "volume {name} lives on node {holder}{state}: ask that node, or run on a manager: shoal volume place {name} NODE"
+            ))
+        }
+        None => ApiError::NotFound(format!("get {}: no such volume", shown(name.as_str()))),
+    }
+}
+
+fn show(views: &Views, node: &NodeHandle, volume: &Volume) -> ShownVolume {
+    let holder = views.volumes.get(&volume.name);
+    let options = views.shares.get(&volume.name);
+    let status = match holder {
+        _ if options.is_some() => Some("any".to_owned()),
+        Some(holder) if *holder == node.about.id => None,
+        Some(holder) => Some(lookup::node_name(views, holder)),
+        None => Some("none".to_owned()),
+    };
+    ShownVolume {
+        name: volume.name.to_string(),
+        driver: DRIVER.to_owned(),
+        mountpoint: volume.data.display().to_string(),
+        created_at: rfc3339(volume.about.created_ms),
+        labels: volume.about.labels.clone().into_iter().collect(),
+        scope: DRIVER.to_owned(),
+        options: options.map(spec::show_share).unwrap_or_default(),
+        status: status.map(|status| ("Node".to_owned(), status)).into_iter().collect(),
+    }
+}

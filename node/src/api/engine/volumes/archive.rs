@@ -1,0 +1,173 @@
+//! `/shoal/volumes/{name}/archive` and `/move`: the contents of a volume of any node, as a tar archive.
+//!
+//! A volume is written only while no task has it, and the shoal is told where it is only once all of it is there.
+
+use std::io;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::IntoResponse;
+use bytes::Bytes;
+use futures::{Stream, StreamExt, TryStreamExt};
+use shoal_cluster::intent::model::service::TaskSpec;
+use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::{Command, NodeId, Views};
+
+use super::parse;
+use crate::api::http::body::{Parsed, drain};
+use crate::api::http::error::ApiError;
+use crate::api::http::params::{Params, Segment};
+use crate::api::swarm::tasks;
+use crate::api::{NodeHandle, lookup};
+use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, VolumeRequest};
+use shoal_api::volumes::PlaceVolume;
+
+/// Nodes of an older format do not know the requests.
+const FORMAT_MIN: u16 = 4;
+
+/// `GET /shoal/volumes/{name}/archive?node=NODE`: from the volume's node unless another is named.
+pub(crate) async fn export(
+    State(node): State<NodeHandle>,
+    Segment(name): Segment,
+    params: Params,
+) -> Result<impl IntoResponse, ApiError> {
+    let (name, views) = (parse(&name)?, node.views());
+    let at = named(&node, &params)?.or(views.volumes.get(&name).copied()).unwrap_or(node.about.id);
+    let session = open(&node, at, VolumeRequest::Export(name)).await?;
+    // An answer that has begun can only be broken off.
+    let archive = output(session).inspect_err(|error| tracing::warn!(%error, "the export of a volume failed"));
+    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)))
+}
+
+/// `PUT /shoal/volumes/{name}/archive?node=NODE&force=1`: to the volume's node if that is up, else to this one.
+pub(crate) async fn import(
+    State(node): State<NodeHandle>,
+    Segment(name): Segment,
+    params: Params,
+    body: Body,
+) -> Result<StatusCode, ApiError> {
+    let mut archive = body.into_data_stream();
+    let imported = async {
+        let (name, views) = (parse(&name)?, node.views());
+        let holder = views.volumes.get(&name).copied();
+        let live = holder.filter(|holder| views.member(holder).is_some_and(|member| member.state.is_up()));
+        let at = named(&node, &params)?.or(live).unwrap_or(node.about.id);
+        if let Some(other) = live.filter(|live| *live != at) {
+            let other = lookup::node_name(&views, &other);
+            return Err(ApiError::Conflict(format!(
+                "volume {name} lives on node {other}: import it there, then move it"
+            )));
+        }
+        write(&node, &name, at, params.flag("force"), (&mut archive).map_err(io::Error::other)).await
+    };
+    let imported = imported.await;
+    drain(Body::from_stream(archive)).await;
+    imported.map(|()| StatusCode::NO_CONTENT)
+}
+
+/// `POST /shoal/volumes/{name}/move`: the old directory goes last.
+pub(crate) async fn relocate(
+    State(node): State<NodeHandle>,
+    Segment(name): Segment,
+    params: Params,
+    Parsed(PlaceVolume { node: to }): Parsed<PlaceVolume>,
+) -> Result<StatusCode, ApiError> {
+    node.check_manager()?;
+    let (name, views) = (parse(&name)?, node.views());
+    let to = lookup::node(&views, node.about.id, &to)?.id;
+    let from = *views.volumes.get(&name).ok_or_else(|| ApiError::not_found("volume", name.as_str()))?;
+    if from != to {
+        let archive = output(open(&node, from, VolumeRequest::Export(name.clone())).await?);
+        write(&node, &name, to, params.flag("force"), archive).await?;
+        finish(open(&node, from, VolumeRequest::Remove(name)).await?).await?;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn named(node: &NodeHandle, params: &Params) -> Result<Option<NodeId>, ApiError> {
+    let text = params.text("node").filter(|text| !text.is_empty());
+    text.map(|text| Ok(lookup::node(&node.views(), node.about.id, text)?.id)).transpose()
+}
+
+async fn open(node: &NodeHandle, at: NodeId, request: VolumeRequest) -> Result<Session, ApiError> {
+    let views = node.views();
+    let refused = |why: String| ApiError::Conflict(format!("node {}: {why}", lookup::node_name(&views, &at)));
+    if at != node.about.id && views.member(&at).is_some_and(|member| member.meta.wire_version < FORMAT_MIN) {
+        return Err(refused("its release cannot send or take volumes: upgrade it".to_owned()));
+    }
+    (node.task_router)(at).volume(request).await.map_err(|error| refused(error.to_string()))
+}
+
+/// Gives a volume the contents of an archive on a node, and says that it lives there.
+async fn write(
+    node: &NodeHandle,
+    name: &VolumeName,
+    at: NodeId,
+    replace: bool,
+    archive: impl Stream<Item = io::Result<Bytes>>,
+) -> Result<(), ApiError> {
+    check_unused(&node.views(), name)?;
+    let is_placed = node.waits() || node.views().volumes.get(name) == Some(&at);
+    if !is_placed && node.views().volumes.contains_key(name) {
+        node.check_manager()?;
+    }
+    let session = open(node, at, VolumeRequest::Import { name: name.clone(), replace }).await?;
+    let mut archive = std::pin::pin!(archive);
+    // The last bytes are held back, so that an archive whose source fails at its end is not taken for whole.
+    let mut held = Bytes::new();
+    while let Some(piece) = archive.try_next().await.map_err(|why| ApiError::Conflict(why.to_string()))? {
+        held = [held, piece].concat().into();
+        while held.len() >= 2 * PIECE_BYTES_MAX {
+            if session.input.send(SessionInput::Data(held.split_to(PIECE_BYTES_MAX))).await.is_err() {
+                return finish(session).await;
+            }
+        }
+    }
+    // A task may have started meanwhile, and written what is not in the archive.
+    check_unused(&node.views(), name)?;
+    let last = held.chunks(PIECE_BYTES_MAX).map(|piece| SessionInput::Data(held.slice_ref(piece)));
+    for input in last.chain([SessionInput::End]) {
+        // If it takes no more, its output says why.
+        let _ = session.input.send(input).await;
+    }
+    finish(session).await?;
+    match node.check_manager() {
+        _ if is_placed => Ok(()),
+        Ok(()) => Ok(node.apply(Command::PlaceVolume { name: name.clone(), node: at }).await.map(drop)?),
+        Err(_) => Ok(node.apply(Command::ClaimVolume(name.clone())).await.map(drop)?),
+    }
+}
+
+/// Refuses a volume that a task has, or may get at any moment.
+fn check_unused(views: &Views, name: &VolumeName) -> Result<(), ApiError> {
+    if views.shares.contains_key(name) {
+        return Err(ApiError::Conflict(format!("volume {name} is a share: its data is on no node")));
+    }
+    let mounts = |task: &TaskSpec| task.container.volumes().any(|mounted| mounted == name);
+    let live = views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final());
+    let running = live.filter_map(|task| {
+        lookup::service_of(views, task).filter(|of| tasks::spec_of(of, task.report.revision).is_some_and(mounts))
+    });
+    let wanted =
+        views.services.iter().filter(|it| mounts(&it.spec.task) && views.assignments.slots(&it.id).next().is_some());
+    match running.chain(wanted).next().map(|service| &service.spec.name) {
+        Some(user) => Err(ApiError::Conflict(format!("volume {name} is in use: `shoal service scale {user}=0` first"))),
+        None => Ok(()),
+    }
+}
+
+async fn finish(session: Session) -> Result<(), ApiError> {
+    output(session).try_for_each(async |_| Ok(())).await.map_err(|why| ApiError::Conflict(why.to_string()))
+}
+
+/// Returns what a session sends, and in the end why it failed, if it did.
+fn output(session: Session) -> impl Stream<Item = io::Result<Bytes>> {
+    let next = async |mut session: Session| match session.output.recv().await {
+        Some(SessionOutput::Stdout(piece)) => Ok(Some((piece, session))),
+        Some(SessionOutput::Exit(0)) => Ok(None),
+        Some(SessionOutput::Stderr(why)) => Err(io::Error::other(String::from_utf8_lossy(&why).into_owned())),
+        Some(SessionOutput::Exit(_)) | None => Err(io::Error::other("the connection to the volume's node broke")),
+    };
+    futures::stream::try_unfold(session, next).boxed()
+}

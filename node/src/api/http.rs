@@ -1,0 +1,10 @@
+//! The HTTP layer: the socket, connections, request bodies, parameters and errors.
+
+pub(crate) mod body;
+pub(crate) mod connections;
+pub(crate) mod error;
+pub(crate) mod filters;
+pub(crate) mod params;
+pub(crate) mod server;
+pub(crate) mod socket;
+pub(crate) mod unsupported;

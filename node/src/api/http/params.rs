@@ -1,0 +1,117 @@
+//! Query parameters and path segments, parsed as Docker's engine parses them.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use axum::extract::{FromRequestParts, Path, Query};
+use axum::http::request::Parts;
+
+use super::error::{ApiError, shown};
+use shoal_api::timestamp::{parse_rfc3339, since_1970};
+use shoal_api::units::parse_duration;
+
+/// The end of the year 9999, the last that RFC 3339 can write.
+const SECONDS_MAX: u64 = 253_402_300_800;
+
+/// The parameters of a request's query.
+#[derive(Debug, Default)]
+pub(crate) struct Params(Vec<(String, String)>);
+
+/// The one variable segment of a request's path, decoded.
+#[derive(Debug)]
+pub(crate) struct Segment(pub(crate) String);
+
+impl Params {
+    /// Returns this parameter alone, for what one answer takes from another.
+    pub(crate) fn with(name: &str, value: &str) -> Self {
+        Self(vec![(name.to_owned(), value.to_owned())])
+    }
+
+    /// Returns a parameter, unless it is absent or empty.
+    pub(crate) fn text(&self, name: &str) -> Option<&str> {
+        self.all(name).last().filter(|text| !text.is_empty())
+    }
+
+    /// Returns each value of a parameter that may be repeated.
+    pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns a parameter that bounds a count; none if it is absent or negative.
+    pub(crate) fn bound(&self, name: &str) -> Result<Option<u64>, ApiError> {
+        let given = self.text(name).filter(|text| !text.parse::<i64>().is_ok_and(i64::is_negative));
+        given.map(|_| self.number(name)).transpose()
+    }
+
+    /// Returns a parameter as a truth value: everything but Docker's words for no counts as yes.
+    pub(crate) fn flag(&self, name: &str) -> bool {
+        self.text(name).is_some_and(|text| !matches!(text.to_ascii_lowercase().as_str(), "0" | "no" | "false" | "none"))
+    }
+
+    /// Returns a parameter that must be there as a number.
+    pub(crate) fn number(&self, name: &str) -> Result<u64, ApiError> {
+        let text = self.text(name).unwrap_or_default();
+        text.parse().map_err(|_| ApiError::BadRequest(format!("invalid {name} {:?}: expected a number", shown(text))))
+    }
+}
+
+impl Params {
+    /// Returns a parameter as time since 1970, if it is given.
+    pub(crate) fn time(&self, name: &str) -> Result<Option<Duration>, ApiError> {
+        self.text(name).map(|text| time(name, text)).transpose()
+    }
+}
+
+/// Reads a time as Docker's engine does: seconds since 1970, RFC 3339 or its beginning, or how long ago.
+pub(crate) fn time(name: &str, text: &str) -> Result<Duration, ApiError> {
+    let dated = ["", "Z", ":00Z", "T00:00:00Z"].iter().find_map(|rest| parse_rfc3339(&format!("{text}{rest}")));
+    let ago = || Some(since_1970().saturating_sub(parse_duration(text).ok()?));
+    let time = dated.map(Duration::from_millis).or_else(|| seconds(text)).or_else(ago);
+    let expected = "expected seconds since 1970, a time as RFC 3339, or a duration such as 24h";
+    let invalid = || ApiError::BadRequest(format!("invalid {name} {:?}: {expected}", shown(text)));
+    time.filter(|time| time.as_secs() < SECONDS_MAX).ok_or_else(invalid)
+}
+
+/// Reads seconds with up to nine digits of a fraction.
+fn seconds(text: &str) -> Option<Duration> {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    if fraction.len() > 9 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    Some(Duration::new(whole.parse().ok()?, format!("{fraction:0<9}").parse().ok()?))
+}
+
+impl<S: Sync> FromRequestParts<S> for Params {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(Query::try_from_uri(&parts.uri).map_or_else(|_| Self::default(), |Query(map)| Self(map)))
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Segment {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+        let path = Path::<String>::from_request_parts(parts, state).await;
+        path.map(|Path(text)| Self(text)).map_err(|error| ApiError::BadRequest(error.body_text()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_read_to_the_nanosecond() {
+        let time = |text: &str| Params::with("since", text).time("since").ok();
+        assert_eq!(time("1700000000.000000001"), Some(Some(Duration::new(1_700_000_000, 1))));
+        assert_eq!(time("1.5"), Some(Some(Duration::from_millis(1_500))));
+        assert_eq!(time("1970-01-01T00:00:02Z"), Some(Some(Duration::from_secs(2))));
+        assert_eq!(time("1970-01-02"), Some(Some(Duration::from_secs(86_400))));
+        assert_eq!(time(""), Some(None));
+        for text in ["-1", "1.1234567890", "1.x", "x", "99999999999999"] {
+            assert_eq!(time(text), None, "{text}");
+        }
+    }
+}

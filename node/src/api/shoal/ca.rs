@@ -1,0 +1,128 @@
+//! `/shoal/ca`: the root, its rotation, and how far that has come.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bollard::models::TlsInfo;
+use shoal_api::ca::{Ca, Holder, Rotation};
+use shoal_cluster::membership::member::Member;
+use shoal_cluster::{NodeId, TrustCommand, Views};
+
+use super::status;
+use crate::api::NodeHandle;
+use crate::api::http::body::Parsed;
+use crate::api::http::error::ApiError;
+use crate::identity::root::{NewRoot, RootError, subject_of};
+use crate::identity::{authority, fingerprint};
+use shoal_api::status::Stored;
+use shoal_api::timestamp::{now_ms, rfc3339};
+
+/// How long certificates of nodes must be valid at least.
+const LIFETIME_MIN: Duration = Duration::from_secs(10);
+/// How long before the root's end operators are warned.
+const WARNED_MS: u64 = 30 * 86_400_000;
+
+pub(crate) async fn show(State(node): State<NodeHandle>) -> Json<Ca> {
+    let views = node.views();
+    let (root, trust) = (root(&node, &views), &views.trust);
+    let holder = |member: &Member| Holder {
+        name: member.meta.name.to_string(),
+        up: member.state.is_up(),
+        present: trust.shows_root(&member.id),
+        until_ms: trust.certificate(&member.id).map(|own| own.until_ms),
+    };
+    let mut nodes: Vec<Holder> = members(&views).map(holder).collect();
+    nodes.sort_by(|one, other| one.name.cmp(&other.name));
+    Json(Ca {
+        subject: subject_of(root).unwrap_or_default().0,
+        fingerprint: status::hex(&fingerprint(&root.into())),
+        until_ms: until_ms(root),
+        pem: authority::pem(&root.into()),
+        earlier: trust.root().map_or(0, |root| root.earlier.len()),
+        lifetime_ms: trust.lifetime_ms(),
+        autolock: trust.unlock().is_some(),
+        nodes,
+    })
+}
+
+pub(crate) async fn rotate(
+    State(node): State<NodeHandle>,
+    Parsed(Rotation { certificate, key, distrust }): Parsed<Rotation>,
+) -> Result<Json<Stored>, ApiError> {
+    node.check_manager()?;
+    let root = new_root(&node, certificate.as_deref(), key.as_deref())?;
+    if distrust && root.certificate() == self::root(&node, &node.views()) {
+        return Err(ApiError::BadRequest("that is the present root: it cannot be distrusted and go on".to_owned()));
+    }
+    Ok(Json(node.trust(root.rotation(distrust)).await?.into()))
+}
+
+/// `POST /shoal/ca/request`: the request in PEM.
+pub(crate) async fn request(State(node): State<NodeHandle>) -> Result<Json<String>, ApiError> {
+    let (request, key) = NewRoot::request().map_err(|error| ApiError::internal(&error))?;
+    node.trust(TrustCommand::KeepRequest(key)).await?;
+    Ok(Json(request))
+}
+
+/// Returns the root that an operator asks for.
+pub(crate) fn new_root(node: &NodeHandle, certificate: Option<&str>, key: Option<&str>) -> Result<NewRoot, ApiError> {
+    let views = node.views();
+    let requested = || node.unwrap(&views, views.trust.request()?);
+    let root = match (certificate, key) {
+        (None, None) => return NewRoot::generate().map_err(|error| ApiError::internal(&error)),
+        (None, Some(_)) => Err(RootError::NoCertificate),
+        (Some(pem), None) => requested().ok_or(RootError::OtherKey).and_then(|key| NewRoot::read(pem, key)),
+        (Some(pem), Some(key)) => NewRoot::read_key(key).and_then(|key| NewRoot::read(pem, key)),
+    };
+    root.map_err(|error| ApiError::BadRequest(error.to_string()))
+}
+
+/// Returns the command that lets certificates of nodes be valid for so long, or why they cannot.
+pub fn lifetime(valid: Duration) -> Result<TrustCommand, String> {
+    let too_short = || format!("certificates must be valid for {} s at least; 2160h are usual", LIFETIME_MIN.as_secs());
+    (valid >= LIFETIME_MIN).then_some(TrustCommand::Lifetime(valid.as_millis() as u64)).ok_or_else(too_short)
+}
+
+/// Returns the certificate of the present root.
+pub(crate) fn root<'a>(node: &'a NodeHandle, views: &'a Views) -> &'a [u8] {
+    views.trust.root().map_or(&node.about.first_root, |root| &root.certificate)
+}
+
+/// Returns `true` while some node has not taken its certificate by the present root.
+pub(crate) fn is_rotating(views: &Views) -> bool {
+    members(views).any(|member| !views.trust.shows_root(&member.id))
+}
+
+/// Returns the present root in Docker's words.
+pub(crate) fn tls_info(node: &NodeHandle, views: &Views) -> TlsInfo {
+    let root = root(node, views);
+    let (_, subject, key) = subject_of(root).unwrap_or_default();
+    TlsInfo {
+        trust_root: Some(authority::pem(&root.into())),
+        cert_issuer_subject: Some(BASE64_STANDARD.encode(subject)),
+        cert_issuer_public_key: Some(BASE64_STANDARD.encode(key)),
+    }
+}
+
+/// Returns that for a node which has its certificate by it.
+pub(crate) fn tls_info_of(present: &TlsInfo, views: &Views, node: &NodeId) -> Option<TlsInfo> {
+    views.trust.shows_root(node).then(|| present.clone())
+}
+
+/// Says what to type if the root ends soon.
+pub(crate) fn warning(views: &Views) -> Option<String> {
+    let until_ms = until_ms(&views.trust.root()?.certificate);
+    (until_ms < now_ms().saturating_add(WARNED_MS))
+        .then(|| format!("the root certificate ends at {}: `shoal ca rotate` replaces it", rfc3339(until_ms)))
+}
+
+fn members(views: &Views) -> impl Iterator<Item = &Member> {
+    views.members.iter().filter(|member| !views.removed.contains_key(&member.id))
+}
+
+fn until_ms(certificate: &[u8]) -> u64 {
+    authority::validity(&certificate.into()).and_then(|(_, until)| u64::try_from(until).ok()).unwrap_or(0) * 1_000
+}

@@ -1,0 +1,117 @@
+//! `/shoal/conflicts`, and on how many disks a change is: what Docker cannot have, since it refuses to be split.
+
+use std::collections::BTreeSet;
+
+use axum::Json;
+use axum::extract::State;
+use serde_json::{Value, json};
+use shoal_cluster::Views;
+use shoal_cluster::intent::conflict::{Conflict as Found, Rival as Version, Written};
+use shoal_cluster::intent::key::{Key, Kind};
+use shoal_cluster::name::Name;
+
+use crate::api::http::error::ApiError;
+use crate::api::swarm::spec::{answer, show};
+use crate::api::swarm::{nodes, ports};
+use crate::api::{NodeHandle, lookup};
+use crate::driver::commands::Applied;
+use shoal_api::status::{ConcurrentWrite, Conflict, Stored};
+
+/// `GET /shoal/conflicts`
+pub(crate) async fn list(State(node): State<NodeHandle>) -> Result<Json<Value>, ApiError> {
+    let views = node.views();
+    let written = views.conflicts.iter().map(|found| conflict(&views, found));
+    let aside = views.set_aside.iter().map(|found| Conflict { set_aside: true, ..conflict(&views, found) });
+    answer(&node, &written.chain(aside).chain(ports::conflicts(&views)).collect::<Vec<_>>())
+}
+
+/// Returns the conflict about the service with this name, if there is one.
+pub(crate) fn of_service(views: &Views, name: &Name) -> Option<Conflict> {
+    let key = Key::service(name);
+    views.conflicts.iter().find(|found| found.key == key).map(|found| conflict(views, found))
+}
+
+/// Returns what whoever writes the service with this name should know: that it replaces what others wrote at the same
+/// time.
+pub(crate) fn replaced(views: &Views, name: &Name) -> Option<String> {
+    let others = of_service(views, name)?.versions.into_iter().skip(1);
+    let authors: BTreeSet<String> = others.map(|write| write.author_name.unwrap_or(write.author)).collect();
+    let authors = authors.into_iter().collect::<Vec<_>>().join(", ");
+    Some(format!("this also replaces what was written to {name} on {authors} while the nodes were apart"))
+}
+
+fn conflict(views: &Views, found: &Found) -> Conflict {
+    let kind = match found.key.kind() {
+        Some(Kind::Service) => "service".to_owned(),
+        Some(Kind::Node) => "node".to_owned(),
+        Some(Kind::Block) => "block".to_owned(),
+        Some(Kind::Volume) => "volume".to_owned(),
+        Some(Kind::Verdict) => "verdict".to_owned(),
+        Some(Kind::Share) => "share".to_owned(),
+        Some(Kind::Network) => "network".to_owned(),
+        Some(Kind::Secret) => "secret".to_owned(),
+        Some(Kind::Config) => "config".to_owned(),
+        Some(Kind::Part) => "part".to_owned(),
+        Some(Kind::Completions) => "completions".to_owned(),
+        Some(Kind::Settings) => "swarm".to_owned(),
+        Some(Kind::Format) => "format".to_owned(),
+        _ => found.key.kind.to_string(),
+    };
+    let versions = found.versions.iter().map(|version| rival(views, found, version)).collect();
+    Conflict { kind, name: found.key.name.clone(), versions, set_aside: false }
+}
+
+fn rival(views: &Views, found: &Found, version: &Version) -> ConcurrentWrite {
+    let author = views.members.iter().find(|member| member.id == version.author);
+    ConcurrentWrite {
+        author: version.author.to_string(),
+        author_name: author.map(|member| member.meta.name.to_string()),
+        written_ms: version.stamp.wall_ms,
+        spec: spec(views, &version.written(&found.key)),
+        removed: version.value.is_none(),
+        service: None,
+    }
+}
+
+fn spec(views: &Views, written: &Written) -> Option<Value> {
+    match written {
+        Written::Service(service) => serde_json::to_value(show(&service.spec)).ok(),
+        Written::Node(node) => {
+            Some(json!({ "Availability": nodes::availability(node.spec.availability), "Labels": node.spec.labels }))
+        }
+        Written::Volume(node) => Some(json!({ "Node": lookup::node_name(views, node) })),
+        Written::Network(network) => {
+            Some(json!({ "ID": network.id.to_string(), "Internal": network.spec.internal, "Labels": network.labels }))
+        }
+        Written::Data(data) => {
+            Some(json!({ "ID": data.id.to_string(), "Bytes": data.spec.bytes, "Labels": data.labels }))
+        }
+        Written::Nothing | Written::Unknown => None,
+    }
+}
+
+impl From<Applied> for Stored {
+    fn from(applied: Applied) -> Self {
+        let warning = match applied {
+            Applied { copies: 1.., .. } | Applied { others: 0, .. } => None,
+            Applied { others_up: 0, .. } => Some("no other node is up"),
+            Applied { .. } => Some("no other node has confirmed it yet"),
+        };
+        let warning = warning.map(|why| format!("stored on this node's disk only: {why}"));
+        Self { warnings: warning.map(|warning| vec![warning]), stored_on: applied.copies + 1 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::tests;
+
+    #[test]
+    fn whoever_settles_a_conflict_is_told_whose_write_goes() {
+        let (views, name) = (tests::views(), |name: &str| Name::new(name).unwrap());
+        let other = views.conflicts[0].versions[1].author.to_string();
+        assert!(replaced(&views, &name("web")).unwrap().contains(&other));
+        assert_eq!(replaced(&views, &name("db")), None);
+    }
+}

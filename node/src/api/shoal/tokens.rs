@@ -1,0 +1,61 @@
+//! `/shoal/join`: the tokens with which machines join.
+
+use axum::Json;
+use axum::extract::State;
+use shoal_cluster::TrustCommand;
+use shoal_cluster::membership::member::Role;
+use shoal_cluster::signer::vault::Plain;
+
+use super::{ca, status};
+use crate::api::http::body::Parsed;
+use crate::api::http::error::ApiError;
+use crate::api::{NodeHandle, Tokens};
+use crate::identity::{Secret, Token, fingerprint};
+use crate::sys::random::random;
+use shoal_api::status::{Join, NewToken};
+
+impl NodeHandle {
+    /// Returns the tokens that admit others, as far as this node has them.
+    pub fn tokens(&self) -> Tokens {
+        let views = self.views();
+        let token = |manager, first: &Option<String>| match views.trust.token(manager) {
+            _ if self.role() == Role::Worker => None,
+            Some(token) => Some(self.token(self.unwrap(&views, token.secret.as_ref()?)?.0.try_into().ok()?)),
+            None => first.clone(),
+        };
+        Tokens { manager: token(true, &self.about.tokens.manager), worker: token(false, &self.about.tokens.worker) }
+    }
+
+    fn token(&self, secret: [u8; 16]) -> String {
+        let fingerprint = fingerprint(&ca::root(self, &self.views()).into());
+        Token { fingerprint, secret: Secret::from(secret) }.to_string()
+    }
+}
+
+/// `GET /shoal/join`
+pub(crate) async fn show(State(node): State<NodeHandle>) -> Result<Json<Join>, ApiError> {
+    let Tokens { manager, worker } = node.tokens();
+    if manager.is_none() && worker.is_none() {
+        return Err(ApiError::NotFound("this node holds no join tokens: ask a manager".to_owned()));
+    }
+    Ok(Json(Join { seed: status::advertised(&node.views(), &node.about), manager, worker }))
+}
+
+/// `POST /shoal/join`: answers as `GET` does, with a token with bounds in the place of its role's.
+pub(crate) async fn change(
+    State(node): State<NodeHandle>,
+    Parsed(NewToken { manager, rotate, valid_ms, uses }): Parsed<NewToken>,
+) -> Result<Json<Join>, ApiError> {
+    if rotate {
+        node.trust(TrustCommand::RotateToken { manager }).await?;
+    }
+    let secret = (valid_ms.is_some() || uses.is_some()).then(random::<16>);
+    if let Some(secret) = secret {
+        node.trust(TrustCommand::AddToken { manager, secret: Plain(secret.into()), valid_ms, uses }).await?;
+    }
+    let mut join = show(State(node.clone())).await?;
+    if let Some(secret) = secret {
+        *if manager { &mut join.manager } else { &mut join.worker } = Some(node.token(secret));
+    }
+    Ok(join)
+}

@@ -1,0 +1,53 @@
+//! `/swarm/unlockkey` and `/swarm/unlock`: the key that locks managers, and a node that waits for it.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use bollard::models::UnlockKeyResponse;
+use shoal_cluster::CommandError;
+use shoal_cluster::io::TrustError;
+use tokio::sync::oneshot;
+
+use crate::api::http::body::Parsed;
+use crate::api::http::error::ApiError;
+use crate::api::{NodeHandle, Standing};
+use crate::driver::commands::ApplyError;
+use crate::identity::locked::UnlockKey;
+
+/// A request to a locked node.
+#[derive(Debug)]
+pub struct Unlock {
+    /// The key; none to give the shoal up.
+    pub key: Option<UnlockKey>,
+    /// Takes whether that is done, and the node acts; or why not.
+    pub answer: oneshot::Sender<Result<(), String>>,
+}
+
+/// `GET /swarm/unlockkey`: empty unless managers are locked.
+pub(crate) async fn key(State(node): State<NodeHandle>) -> Result<Json<UnlockKeyResponse>, ApiError> {
+    node.check_manager()?;
+    let views = node.views();
+    let keys = views.trust.unlock().map(|keys| node.unwrap(&views, keys).ok_or(TrustError::NoKeys)).transpose();
+    let keys = keys.map_err(|error| ApplyError::from(CommandError::from(error)))?;
+    let key = keys.and_then(|keys| UnlockKey::all(&keys).first().map(ToString::to_string));
+    Ok(Json(UnlockKeyResponse { unlock_key: Some(key.unwrap_or_default()) }))
+}
+
+/// `POST /swarm/unlock`. The errors begin with Docker's words.
+pub(crate) async fn unlock(
+    State(node): State<NodeHandle>,
+    Parsed(body): Parsed<UnlockKeyResponse>,
+) -> Result<StatusCode, ApiError> {
+    let key = body.unlock_key.unwrap_or_default().parse();
+    let wrong = |()| ApiError::BadRequest("invalid key string: it is SWMKEY-1- and 43 characters".to_owned());
+    ask(&node, Some(key.map_err(wrong)?)).await.map(|()| StatusCode::OK)
+}
+
+/// Hands a locked node its key, or has it give its shoal up.
+pub(crate) async fn ask(node: &NodeHandle, key: Option<UnlockKey>) -> Result<(), ApiError> {
+    let is_open = || ApiError::Conflict("swarm is not locked".to_owned());
+    let Standing::Locked(daemon) = &node.standing else { return Err(is_open()) };
+    let (answer, answered) = oneshot::channel();
+    daemon.send(Unlock { key, answer }).await.map_err(|_| is_open())?;
+    answered.await.map_err(|_| is_open())?.map_err(ApiError::BadRequest)
+}

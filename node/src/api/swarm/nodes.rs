@@ -1,0 +1,253 @@
+//! `/nodes`: the members as Docker's nodes.
+
+use axum::Json;
+use axum::extract::State;
+use bollard::models::{
+    EngineDescription, ManagerStatus, Node, NodeDescription, NodeSpec, NodeSpecAvailabilityEnum, NodeSpecRoleEnum,
+    NodeState, NodeStatus, ObjectVersion, Platform, Reachability, ResourceObject, TlsInfo,
+};
+use shoal_cluster::intent::model::node::{Availability, NodeIntent, NodeSpec as IntendedSpec};
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::membership::member::{Member, MemberState, Role};
+use shoal_cluster::{Command, NodeId, TrustCommand, Views};
+
+use super::conditions;
+use crate::api::http::body::Parsed;
+use crate::api::http::error::ApiError;
+use crate::api::http::filters::Filters;
+use crate::api::http::params::{Params, Segment};
+use crate::api::shoal::ca;
+use crate::api::{NodeHandle, lookup};
+use shoal_api::status::Stored;
+use shoal_api::timestamp::rfc3339;
+
+const FILTERS: &[&str] = &["id", "name", "role", "membership", "label", "node.label", "engine.label"];
+
+/// What whoever demotes or removes a manager should know.
+const KNEW_KEYS: &str = "as a manager that node knew the root's key and the join tokens: if its disk may be in other \
+                         hands, type `shoal ca rotate --distrust-old`";
+
+/// `GET /nodes`
+pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<Node>>, ApiError> {
+    let filters = Filters::read(&params, FILTERS)?;
+    let views = node.views();
+    let (leader, root) = (leader(&views), ca::tls_info(&node, &views));
+    let chosen = views.listed().filter(|member| matches(&filters, member, wanted(&views, member)));
+    Ok(Json(chosen.map(|member| show(&views, member, leader, &root)).collect()))
+}
+
+/// `GET /nodes/{id or name}`
+pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Node>, ApiError> {
+    let views = node.views();
+    let member = lookup::node(&views, node.about.id, &id)?;
+    Ok(Json(show(&views, member, leader(&views), &ca::tls_info(&node, &views))))
+}
+
+/// `POST /nodes/{id or name}/update?version=N`
+pub(crate) async fn update(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+    params: Params,
+    Parsed(spec): Parsed<NodeSpec>,
+) -> Result<Json<Stored>, ApiError> {
+    let version = params.number("version")?;
+    let (id, role) = {
+        let views = node.views();
+        let member = lookup::node(&views, node.about.id, &id)?;
+        (member.id, member.meta.role)
+    };
+    let change = match (spec.role, role) {
+        (Some(NodeSpecRoleEnum::MANAGER), Role::Worker) => Some(TrustCommand::Promote(id)),
+        (Some(NodeSpecRoleEnum::WORKER), Role::Manager) => Some(TrustCommand::Demote(id)),
+        _ => None,
+    };
+    let availability = accept_availability(spec.availability);
+    let spec = IntendedSpec { availability, labels: spec.labels.unwrap_or_default().into_iter().collect() };
+    // First: it checks the version, and a node that demotes itself could not write it afterwards.
+    let updated = node.apply(Command::UpdateNode { node: id, version, spec }).await?;
+    let Some(change) = change else { return Ok(Json(updated.into())) };
+    let stored: Stored = node.trust(change).await?.into();
+    Ok(Json(stored.and((role == Role::Manager).then(|| KNEW_KEYS.to_owned()))))
+}
+
+/// `DELETE /nodes/{id or name}?force=1`: for good; with `force` also of a node that is up.
+pub(crate) async fn remove(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+    params: Params,
+) -> Result<Json<Stored>, ApiError> {
+    let views = node.views();
+    let id = lookup::node(&views, node.about.id, &id)?.id;
+    let stored: Stored = node.apply(Command::RemoveNode { node: id, force: params.flag("force") }).await?.into();
+    let knew_keys = views.is_manager(&id).then(|| KNEW_KEYS.to_owned());
+    Ok(Json(stored.and(volumes_lost(&views, &id)).and(secrets_known(&views, &id)).and(knew_keys)))
+}
+
+/// Says which secrets a node could read.
+fn secrets_known(views: &Views, node: &NodeId) -> Option<String> {
+    // Who was admitted since format 5 has a certificate that names its token.
+    let had_data_key = views.trust.certificate(node).is_none_or(|own| own.token.is_none());
+    let known = views.secrets.values().filter(|secret| views.encrypted.was_open_to(&secret.id, node, had_data_key));
+    let names: Vec<&str> = known.map(|secret| secret.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!("that node could read these secrets: {}. `shoal secret update` gives one other bytes", names.join(", "))
+    })
+}
+
+/// `GET /shoal/nodes/{id or name}/data`: what would stay behind if it went, as a sentence, or `null`.
+pub(crate) async fn data(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+) -> Result<Json<Option<String>>, ApiError> {
+    let views = node.views();
+    Ok(Json(volumes_lost(&views, &lookup::node(&views, node.about.id, &id)?.id)))
+}
+
+/// Says which volumes stay behind with a node, and which services with them.
+fn volumes_lost(views: &Views, node: &NodeId) -> Option<String> {
+    let there = views.volumes.iter().filter(|(_, holder)| *holder == node);
+    let volumes: Vec<&str> = there.map(|(name, _)| name.as_str()).collect();
+    let is_there = |service: &&Service| {
+        !service.spec.mode.is_global()
+            && service.spec.task.container.volumes().any(|name| volumes.contains(&name.as_str()))
+    };
+    let services: Vec<&str> =
+        views.services.iter().filter(is_there).map(|service| service.spec.name.as_str()).collect();
+    let wait = if services.is_empty() {
+        String::new()
+    } else {
+        format!(" These services wait for them: {}.", services.join(", "))
+    };
+    (!volumes.is_empty()).then(|| {
+        format!(
+            "these volumes are on that node alone: {}.{wait} While it is a member, `shoal volume move` takes one \
+             elsewhere; once its machine has joined again, `shoal volume place` uses one there; `shoal volume import` \
+             restores a backup",
+            volumes.join(", ")
+        )
+    })
+}
+
+/// Returns what operators want of a member.
+fn wanted<'a>(views: &'a Views, member: &Member) -> Option<&'a NodeIntent> {
+    views.nodes.get(&member.id)
+}
+
+fn matches(filters: &Filters, member: &Member, wanted: Option<&NodeIntent>) -> bool {
+    let label = |key: &str| wanted.and_then(|wanted| wanted.spec.labels.get(key)).map(String::as_str);
+    filters.any("id", |id| member.id.to_string().starts_with(id))
+        && filters.any("name", |name| member.meta.name.folded().starts_with(&name.to_ascii_lowercase()))
+        && filters.any("role", |role| role == role_word(member.meta.role))
+        && filters.any("membership", |membership| membership == "accepted")
+        && ["label", "node.label"].into_iter().all(|name| filters.labels(name, label))
+        && filters.labels("engine.label", |key: &str| member.meta.labels.get(key).map(String::as_str))
+}
+
+/// Returns Docker's word for a role.
+pub(crate) fn role_word(role: Role) -> &'static str {
+    match role {
+        Role::Manager => "manager",
+        Role::Worker => "worker",
+    }
+}
+
+/// Reads an availability.
+pub(crate) fn accept_availability(given: Option<NodeSpecAvailabilityEnum>) -> Availability {
+    match given {
+        None | Some(NodeSpecAvailabilityEnum::EMPTY | NodeSpecAvailabilityEnum::ACTIVE) => Availability::Active,
+        Some(NodeSpecAvailabilityEnum::PAUSE) => Availability::Pause,
+        Some(NodeSpecAvailabilityEnum::DRAIN) => Availability::Drain,
+    }
+}
+
+/// Returns Docker's word for an availability.
+pub(crate) fn availability(availability: Availability) -> NodeSpecAvailabilityEnum {
+    match availability {
+        Availability::Active => NodeSpecAvailabilityEnum::ACTIVE,
+        Availability::Pause => NodeSpecAvailabilityEnum::PAUSE,
+        Availability::Drain => NodeSpecAvailabilityEnum::DRAIN,
+    }
+}
+
+/// Returns the manager that is shown as the leader, for scripts that want something done on one node: of those that
+/// are up, the one that came first. It has no more to say than the others.
+fn leader(views: &Views) -> Option<NodeId> {
+    let manages = |member: &&Member| member.meta.role == Role::Manager && !views.removed.contains_key(&member.id);
+    let came = |id: &NodeId| views.node_times.get(id).map(|times| times.created_ms).filter(|ms| *ms > 0);
+    let up = views.members.iter().filter(manages).filter(|member| member.state.is_up());
+    up.map(|member| member.id).min_by_key(|id| (came(id).unwrap_or(u64::MAX), *id))
+}
+
+fn show(views: &Views, member: &Member, leader: Option<NodeId>, root: &TlsInfo) -> Node {
+    let (wanted, times) = (wanted(views, member), views.node_times.get(&member.id).copied().unwrap_or_default());
+    let meta = &member.meta;
+    let amount = |amount: u64| Some(i64::try_from(amount).unwrap_or(i64::MAX));
+    let role = match meta.role {
+        Role::Manager => NodeSpecRoleEnum::MANAGER,
+        Role::Worker => NodeSpecRoleEnum::WORKER,
+    };
+    let availability = availability(wanted.map(|wanted| wanted.spec.availability).unwrap_or_default());
+    let labels = wanted.map(|wanted| &wanted.spec.labels);
+    Node {
+        id: Some(member.id.to_string()),
+        version: Some(ObjectVersion { index: Some(wanted.map_or(0, |wanted| wanted.index)) }),
+        spec: Some(NodeSpec {
+            labels: Some(labels.into_iter().flatten().map(|(key, value)| (key.clone(), value.clone())).collect()),
+            role: Some(role),
+            availability: Some(availability),
+            ..NodeSpec::default()
+        }),
+        description: Some(NodeDescription {
+            hostname: Some(meta.name.to_string()),
+            platform: Some(Platform { architecture: Some(machine(&meta.architecture)), os: Some(meta.os.clone()) }),
+            resources: Some(ResourceObject {
+                nano_cpus: amount(meta.nano_cpus),
+                memory_bytes: amount(meta.memory_bytes),
+                generic_resources: None,
+            }),
+            engine: Some(EngineDescription {
+                engine_version: Some(meta.software.clone()),
+                labels: Some(meta.labels.clone().into_iter().collect()),
+                ..Default::default()
+            }),
+            tls_info: ca::tls_info_of(root, views, &member.id),
+        }),
+        status: Some(status(views, member)),
+        manager_status: (meta.role == Role::Manager).then(|| manager_status(member, leader)),
+        created_at: Some(rfc3339(times.created_ms)),
+        updated_at: Some(rfc3339(times.updated_ms.max(times.created_ms))),
+    }
+}
+
+fn status(views: &Views, member: &Member) -> NodeStatus {
+    let (state, message) = match member.state {
+        MemberState::Alive => (NodeState::READY, None),
+        MemberState::Suspect => (NodeState::READY, Some("it missed a probe")),
+        MemberState::Down => (NodeState::DOWN, Some("it does not answer")),
+        MemberState::Left => (NodeState::DOWN, Some("it has left")),
+    };
+    NodeStatus {
+        state: Some(state),
+        message: message.map(str::to_owned).or_else(|| conditions::of(views, &member.id).next()),
+        addr: Some(member.meta.gossip.ip().to_canonical().to_string()),
+    }
+}
+
+fn manager_status(member: &Member, leader: Option<NodeId>) -> ManagerStatus {
+    let reachability = if member.state.is_up() { Reachability::REACHABLE } else { Reachability::UNREACHABLE };
+    ManagerStatus {
+        leader: Some(leader == Some(member.id)),
+        reachability: Some(reachability),
+        addr: Some(member.meta.gossip.to_string()),
+    }
+}
+
+/// Returns an architecture in the kernel's words, which is what Docker shows of nodes.
+pub(crate) fn machine(architecture: &str) -> String {
+    match architecture {
+        "amd64" => "x86_64",
+        "arm64" => "aarch64",
+        other => other,
+    }
+    .to_owned()
+}

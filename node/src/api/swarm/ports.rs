@@ -1,0 +1,95 @@
+//! Published ports, as clients see them: what is open, and what is not and why.
+
+use std::collections::HashMap;
+
+use axum::Json;
+use axum::extract::State;
+use bollard::models::{EndpointPortConfig, EndpointPortConfigPublishModeEnum, PortStatus};
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::service::network::{Outside, Port, Protocol};
+use shoal_cluster::plan::ports::Claim;
+use shoal_cluster::{ServiceId, Views};
+
+use super::spec::show_port;
+use crate::api::NodeHandle;
+use crate::api::shoal::plan::service_name;
+use crate::network::ports::shown;
+use shoal_api::status::{ConcurrentWrite, Conflict};
+
+/// `GET /shoal/ports`: what is wrong with published ports, in the shoal and on this node.
+pub(crate) async fn conditions(State(node): State<NodeHandle>) -> Json<Vec<String>> {
+    Json(warnings(&node.views(), &node))
+}
+
+/// Returns what operators should know of published ports, each with what to do.
+pub(crate) fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
+    let waiting = views
+        .services
+        .iter()
+        .filter_map(|service| Some(format!("service {}: {}", service.spec.name, waits_for(views, service)?)));
+    waiting.chain(node.ports.warnings()).collect()
+}
+
+/// Returns the ports that a service has, as Docker shows them.
+pub(crate) fn held(views: &Views, service: &Service) -> Vec<EndpointPortConfig> {
+    let spec = service.in_force(views.verdict(&service.id).is_back());
+    let has = |port: &&Port| port.outside().is_some_and(|outside| holder(views, outside) == Some(service.id));
+    spec.endpoint.ports.iter().filter(has).map(show_port).collect()
+}
+
+/// Returns the ports that are open where a task runs, as Docker shows them with the task.
+pub(crate) fn of_task(views: &Views, service: &Service) -> Option<PortStatus> {
+    let mut ports = held(views, service);
+    ports.retain(|port| port.publish_mode == Some(EndpointPortConfigPublishModeEnum::HOST));
+    (!ports.is_empty()).then_some(PortStatus { ports: Some(ports) })
+}
+
+fn holder(views: &Views, outside: Outside) -> Option<ServiceId> {
+    views.ports.get(&outside)?.first().map(|claim| claim.service)
+}
+
+/// Says which ports of a service belong to another one.
+pub(crate) fn waits_for(views: &Views, service: &Service) -> Option<String> {
+    let spec = service.in_force(views.verdict(&service.id).is_back());
+    let others = spec.endpoint.ports.iter().filter_map(|port| {
+        let outside = port.outside()?;
+        let other = holder(views, outside).filter(|holder| *holder != service.id)?;
+        Some(format!("port {} belongs to service {}", shown(outside), service_name(views, &other)))
+    });
+    let others: Vec<String> = others.collect();
+    (!others.is_empty()).then(|| format!("{}, which had it first: publish another one", others.join(", ")))
+}
+
+/// Returns the ports that several services want, the one that has it first.
+pub(crate) fn conflicts(views: &Views) -> impl Iterator<Item = Conflict> {
+    let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
+    let wanted = views.ports.iter().filter(|(_, claims)| claims.len() > 1);
+    wanted.map(move |(outside, claims)| {
+        let write = |claim: &Claim| {
+            let service = services.get(&claim.service)?;
+            let author = views.member(&service.author).map(|member| member.meta.name.to_string());
+            Some(ConcurrentWrite {
+                author: service.author.to_string(),
+                author_name: author,
+                written_ms: claim.since_ms,
+                spec: None,
+                removed: false,
+                service: Some(service.spec.name.to_string()),
+            })
+        };
+        Conflict {
+            kind: "port".to_owned(),
+            name: shown(*outside),
+            versions: claims.iter().filter_map(write).collect(),
+            set_aside: false,
+        }
+    })
+}
+
+/// Says what of a service is kept and shown, but not served.
+pub(crate) fn not_served(ports: &[Port]) -> Option<String> {
+    let ports: Vec<String> =
+        ports.iter().filter(|port| port.protocol == Protocol::Sctp).map(|port| port.target.to_string()).collect();
+    let text = || format!("ports of SCTP are kept and shown, but not opened: {}", ports.join(", "));
+    (!ports.is_empty()).then(text)
+}

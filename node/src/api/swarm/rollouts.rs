@@ -1,0 +1,170 @@
+//! Rollouts as clients see them: Docker's `UpdateStatus`, and `/shoal/services/{id}/history`, what a service was and
+//! when.
+
+use std::collections::BTreeSet;
+
+use axum::Json;
+use axum::extract::State;
+use bollard::models::{ServiceUpdateStatus, ServiceUpdateStatusStateEnum as DockerState};
+use shoal_api::services::ServiceVersion;
+use shoal_cluster::intent::model::history::Ended;
+use shoal_cluster::intent::model::service::{Service, ServiceSpec};
+use shoal_cluster::intent::model::update::Verdict;
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::view::TaskView;
+use shoal_cluster::{NodeId, ServiceId, Views};
+
+use super::spec::image_text;
+use super::tasks::numbers;
+use crate::api::http::error::ApiError;
+use crate::api::http::params::Segment;
+use crate::api::{NodeHandle, lookup};
+use shoal_api::timestamp::rfc3339;
+
+/// Returns what clients are to know of the rollout of a service: of one that has ended nothing once the service was
+/// written again, as in Swarm. They wait for that write, and would take the old end for its end. A rollout that was
+/// paused is paused still, so its message stays, and its state comes back once nothing else is left to wait for.
+pub(crate) fn update_status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
+    let status = status(views, service)?;
+    let view = views.rollouts.get(&service.id)?;
+    if !view.written_since || view.verdict.is_open() {
+        return Some(status);
+    }
+    let shown = is_held_up(views, service);
+    view.verdict.is_paused().then(|| ServiceUpdateStatus { state: status.state.filter(|_| shown), ..status })
+}
+
+/// Returns `true` if slots of a service have no task that runs, and all of these have failed.
+fn is_held_up(views: &Views, service: &Service) -> bool {
+    let tasks = || views.tasks.iter().filter(|task| task.report.service == service.id);
+    let runs = |task: &&TaskView| task.reachable && task.desired && task.report.state == TaskState::Running;
+    let running: BTreeSet<u32> = tasks().filter(runs).map(|task| task.report.slot).collect();
+    let failed = tasks().filter(|task| task.report.state == TaskState::Failed);
+    let failed: BTreeSet<u32> = failed.map(|task| task.report.slot).collect();
+    let mut idle = numbers(views, service).into_iter().filter(|slot| !running.contains(slot)).peekable();
+    idle.peek().is_some() && idle.all(|slot| failed.contains(&slot))
+}
+
+/// Returns what whoever changes a service should know, if the change leaves an earlier update paused.
+pub(crate) fn still_paused(views: &Views, service: &ServiceId) -> Option<String> {
+    let view = views.rollouts.get(service).filter(|view| view.verdict.is_paused())?;
+    let name = &views.services.iter().find(|found| found.id == *service)?.spec.name;
+    let what = if view.verdict == Verdict::Paused { "update" } else { "rollback" };
+    Some(format!(
+        "an earlier {what} of {name} is still paused, and slots keep what they run: `service update {name}` with no other \
+         option goes on with it, `service rollback {name}` goes back"
+    ))
+}
+
+/// Returns how far the rollout of a service has come, in Docker's words; none if it never had any.
+fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
+    let rollout = service.rollout?;
+    let view = views.rollouts.get(&service.id)?;
+    let task = view.task.map(|task| format!(" due to failure or early termination of task {task}"));
+    let task = task.unwrap_or_default();
+    let of = format!("{} of {} tasks have arrived", view.arrived, view.slots);
+    let (state, message) = match (view.verdict, rollout.backward) {
+        (Verdict::Progressing, false) => (DockerState::UPDATING, format!("update in progress: {of}")),
+        (Verdict::Progressing, true) => (DockerState::ROLLBACK_STARTED, format!("manually requested rollback: {of}")),
+        (Verdict::Completed, false) => (DockerState::COMPLETED, "update completed".to_owned()),
+        (Verdict::Paused, false) => (DockerState::PAUSED, format!("update paused{task}")),
+        (Verdict::RolledBack, _) => (DockerState::ROLLBACK_STARTED, format!("update rolled back{task}: {of}")),
+        (Verdict::RollbackCompleted, _) | (Verdict::Completed, true) => {
+            (DockerState::ROLLBACK_COMPLETED, "rollback completed".to_owned())
+        }
+        (Verdict::RollbackPaused, _) | (Verdict::Paused, true) => {
+            (DockerState::ROLLBACK_PAUSED, format!("rollback paused{task}"))
+        }
+    };
+    let completed = matches!(state, DockerState::COMPLETED | DockerState::ROLLBACK_COMPLETED);
+    Some(ServiceUpdateStatus {
+        state: Some(state),
+        started_at: Some(rfc3339(rollout.started_ms)),
+        completed_at: view.ruled_ms.filter(|_| completed).map(rfc3339),
+        message: Some(message),
+    })
+}
+
+/// `GET /shoal/services/{id or name}/history`: the present version first.
+pub(crate) async fn history(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+) -> Result<Json<Vec<ServiceVersion>>, ApiError> {
+    let views = node.views();
+    let service = lookup::service(&views, &id)?;
+    let author = |id: &NodeId| views.member(id).map_or_else(|| id.to_string(), |member| member.meta.name.to_string());
+    let state = status(&views, service).and_then(|status| status.state);
+    let state = state.map_or_else(|| "running".to_owned(), |state| state.to_string());
+    let past = |version, written_ms, by: &NodeId, spec: &ServiceSpec, state: String| ServiceVersion {
+        version,
+        written_at: rfc3339(written_ms),
+        author: author(by),
+        image: image_text(&spec.task.image),
+        replicas: (!spec.mode.is_global()).then_some(spec.replicas),
+        state,
+    };
+    let present = past(service.version, service.updated_ms, &service.author, &service.spec, state);
+    let earlier = service.history.iter().map(|kept| {
+        let ended = match kept.ended {
+            Ended::Completed => "completed",
+            Ended::Replaced => "replaced",
+            Ended::Paused => "paused",
+            Ended::RolledBack => "rolled back",
+        };
+        past(kept.version, kept.written_ms, &kept.author, &kept.spec, ended.to_owned())
+    });
+    Ok(Json(std::iter::once(present).chain(earlier).collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::id::RolloutId;
+    use shoal_cluster::intent::model::update::Rollout;
+    use shoal_cluster::view::RolloutView;
+
+    use super::*;
+    use crate::api::tests;
+
+    /// `web`, of which one slot runs, one has failed beside it, and the third waits, after a rollout with this end.
+    fn after(verdict: Verdict, written_since: bool) -> Views {
+        let mut views = tests::views();
+        let web = &mut views.services[1];
+        web.rollout = Some(Rollout { id: RolloutId(1), started_ms: 1, backward: false });
+        let (task, ruled_ms) = (None, Some(2));
+        let rollout = RolloutView { verdict, task, ruled_ms, written_since, slots: 0, arrived: 0, failed: 0 };
+        views.rollouts.insert(web.id, rollout);
+        views
+    }
+
+    fn state(views: &Views) -> Option<Option<DockerState>> {
+        update_status(views, &views.services[1]).map(|status| status.state)
+    }
+
+    #[test]
+    fn what_has_ended_is_told_until_the_service_is_written_again() {
+        use Verdict::{Completed, Paused, Progressing, RollbackCompleted};
+        for (verdict, told, later) in [
+            (Progressing, DockerState::UPDATING, Some(Some(DockerState::UPDATING))),
+            (Completed, DockerState::COMPLETED, None),
+            (RollbackCompleted, DockerState::ROLLBACK_COMPLETED, None),
+            (Paused, DockerState::PAUSED, Some(None)),
+        ] {
+            assert_eq!(state(&after(verdict, false)), Some(Some(told)));
+            assert_eq!(state(&after(verdict, true)), later, "{verdict:?}");
+        }
+    }
+
+    /// Docker's client would wait for ever for the slot that fails.
+    #[test]
+    fn a_pause_is_told_again_when_only_slots_that_failed_do_not_run() {
+        let mut views = after(Verdict::Paused, true);
+        views.services[1].spec.replicas = 2;
+        assert_eq!(state(&views), Some(None), "all run");
+        let web = views.services[1].id;
+        let second = views.tasks.iter_mut().find(|task| task.report.service == web && task.report.slot == 2).unwrap();
+        second.report.state = TaskState::Failed;
+        assert_eq!(state(&views), Some(Some(DockerState::PAUSED)));
+        views.services[1].spec.replicas = 3;
+        assert_eq!(state(&views), Some(None), "the third is still to start");
+    }
+}

@@ -1,0 +1,374 @@
+//! `/tasks`: what runs where, as the nodes report it, and the slots that wait for a task.
+//!
+//! A slot that no node reports for yet is shown as a pending task with an id derived from the slot, so that it stays
+//! the same between two looks.
+
+use std::collections::{BTreeSet, HashMap};
+
+use axum::Json;
+use axum::extract::State;
+use axum::response::Response;
+use bollard::models::{
+    ContainerStatus, ObjectVersion, Task, TaskSpec as DockerTaskSpec, TaskSpecContainerSpec, TaskState as DockerState,
+    TaskStatus,
+};
+use serde::Serialize;
+use serde_json::Value;
+use shoal_cluster::intent::model::service::{Mode, Service, TaskSpec};
+use shoal_cluster::plan::placement::Obstacles;
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::view::TaskView;
+use shoal_cluster::{NodeId, ServiceId, TaskId, Views, hash};
+
+use super::spec::{answer, answer_each, show_template_of};
+use super::{attempts, conditions, jobs, ports, waits};
+use crate::api::engine::attachments;
+use crate::api::http::error::ApiError;
+use crate::api::http::filters::{Filters, in_map};
+use crate::api::http::params::{Params, Segment};
+use crate::api::{NodeHandle, lookup};
+use shoal_api::timestamp::{now_ms, rfc3339};
+
+const FILTERS: &[&str] = &["id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime"];
+/// Most slots without a task that one answer shows, so that a service that cannot be placed stays readable.
+const PENDING_MAX: usize = 10_000;
+
+/// What a list of tasks is narrowed down to.
+#[derive(Debug, Default)]
+struct TaskFilter {
+    services: Option<BTreeSet<ServiceId>>,
+    nodes: Option<BTreeSet<NodeId>>,
+    up_to_date: Option<bool>,
+    filters: Filters,
+}
+
+/// A task, with a field that the models lack.
+#[derive(Debug, Serialize)]
+struct Attached {
+    #[serde(flatten)]
+    task: Task,
+    #[serde(rename = "NetworksAttachments", skip_serializing_if = "Vec::is_empty")]
+    networks: Vec<Value>,
+}
+
+/// `GET /tasks`
+pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Response, ApiError> {
+    let views = node.views();
+    let wanted = TaskFilter::read(&params, &views, node.about.id)?;
+    answer_each(&node, |show| visit(&views, &wanted, show))
+}
+
+/// `GET /tasks/{id}`
+pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Value>, ApiError> {
+    let views = node.views();
+    let task = match find(&views, &id, None) {
+        Some(task) => Some(task),
+        None => find(&views, &lookup::task(&views, &id)?.report.id.to_string(), None),
+    };
+    answer(&node, &task.ok_or_else(|| ApiError::not_found("task", &id))?)
+}
+
+/// Returns the task with this id; knowing its node makes that quicker.
+pub(crate) fn find(views: &Views, id: &str, on: Option<NodeId>) -> Option<impl Serialize + use<>> {
+    let mut found = None;
+    visit(views, &TaskFilter { nodes: on.map(|node| [node].into()), ..TaskFilter::default() }, &mut |shown| {
+        if shown.task.id.as_deref() == Some(id) {
+            found = Some(shown);
+        }
+    });
+    found
+}
+
+impl TaskFilter {
+    fn read(params: &Params, views: &Views, own: NodeId) -> Result<Self, ApiError> {
+        let filters = Filters::read(params, FILTERS)?;
+        let services: BTreeSet<_> = filters
+            .values("service")
+            .map(|text| Ok(lookup::service(views, text)?.id))
+            .collect::<Result<_, ApiError>>()?;
+        // Labels are those of the service, as in Swarm: by them the tasks of a stack are found.
+        let labelled = |service: &&Service| {
+            let labels = service.spec.labels.clone().into_iter().collect();
+            filters.labels("label", in_map(&labels)) && (services.is_empty() || services.contains(&service.id))
+        };
+        let chosen = filters.values("label").next().is_some() || !services.is_empty();
+        let services = views.services.iter().filter(labelled).map(|service| service.id).collect();
+        let nodes: BTreeSet<_> = filters
+            .values("node")
+            .map(|text| Ok(lookup::node(views, own, text)?.id))
+            .collect::<Result<_, ApiError>>()?;
+        filters.check("desired-state", desired_word)?;
+        Ok(Self {
+            services: chosen.then_some(services),
+            nodes: (!nodes.is_empty()).then_some(nodes),
+            up_to_date: filters.flag("_up-to-date")?,
+            filters,
+        })
+    }
+
+    fn service(&self, id: ServiceId) -> bool {
+        self.services.as_ref().is_none_or(|services| services.contains(&id))
+    }
+
+    /// Returns `true` if a task on this node is wanted; one that waits for a node is on none.
+    fn node(&self, id: Option<NodeId>) -> bool {
+        self.nodes.as_ref().is_none_or(|nodes| id.is_some_and(|id| nodes.contains(&id)))
+    }
+
+    fn revision(&self, views: &Views, revision: u64, service: Option<&Service>) -> bool {
+        // While a rollout is paused slots are to run what they run.
+        let present = |service: &Service| {
+            let verdict = views.verdict(&service.id);
+            verdict.is_paused() || service.effective(verdict).0 == revision
+        };
+        self.up_to_date.is_none_or(|wanted| wanted == service.is_some_and(present))
+    }
+
+    fn task(&self, task: &Task, service_name: Option<&str>) -> bool {
+        let id = task.id.as_deref().unwrap_or_default();
+        let name = format!("{}.{}", service_name.unwrap_or_default(), task.slot.unwrap_or_default());
+        let desired = task.desired_state.map_or(String::new(), |state| word(state).to_owned());
+        self.filters.any("id", |prefix| id.starts_with(prefix))
+            && self.filters.any("name", |prefix| name.starts_with(prefix))
+            && self.filters.any("desired-state", |state| state == desired)
+            && self.filters.any("runtime", |runtime| runtime == "container")
+    }
+}
+
+/// Returns `true` if a text is a state that can be desired of a task.
+fn desired_word(text: &str) -> bool {
+    matches!(text, "running" | "shutdown" | "accepted" | "ready" | "complete" | "remove")
+}
+
+fn word(state: DockerState) -> &'static str {
+    match state {
+        DockerState::RUNNING => "running",
+        DockerState::COMPLETE => "complete",
+        // Nothing else is ever desired here.
+        _ => "shutdown",
+    }
+}
+
+/// Shows every wanted task, one by one: there may be thousands.
+fn visit(views: &Views, wanted: &TaskFilter, show: &mut dyn FnMut(Attached)) {
+    let mut show = |service: Option<&Service>, task: Task, networks| {
+        if wanted.task(&task, service.map(|service| service.spec.name.as_str())) {
+            show(Attached { task, networks });
+        }
+    };
+    visit_reported(views, wanted, &mut show);
+    if wanted.nodes.is_none() {
+        visit_pending(views, wanted, &mut show);
+    }
+}
+
+/// Takes a task's service, if that is still there, the task, and its networks.
+type Show<'a> = dyn FnMut(Option<&Service>, Task, Vec<Value>) + 'a;
+
+fn visit_reported(views: &Views, wanted: &TaskFilter, shown: &mut Show<'_>) {
+    let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
+    // Clients show the tasks of a slot by the time of their creation, which nobody reports: it is made up here so
+    // that the wanted ones come first and the others follow as the views have them, the newest first.
+    let mut order: Vec<&TaskView> = views.tasks.iter().collect();
+    order.sort_by_key(|task| (task.report.service, task.report.slot, !is_live(task)));
+    let mut last: Option<(ServiceId, u32, u64)> = None;
+    for task in order {
+        let report = &task.report;
+        let created_ms = match last {
+            Some((service, slot, ms)) if (service, slot) == (report.service, report.slot) => {
+                report.since_ms.min(ms.saturating_sub(1))
+            }
+            _ => report.since_ms,
+        };
+        last = Some((report.service, report.slot, created_ms));
+        let service = services.get(&report.service).copied();
+        let revision = wanted.revision(views, report.revision, service);
+        if revision && wanted.service(report.service) && wanted.node(Some(task.node)) {
+            let networks = service.map(|service| attachments::of_task(views, service, task));
+            shown(service, show(views, task, service, created_ms), networks.unwrap_or_default());
+        }
+    }
+}
+
+/// Returns `true` if a task is wanted and has not ended.
+fn is_live(task: &TaskView) -> bool {
+    task.desired && task.reachable && !task.report.state.is_final() && task.report.state != TaskState::Stopping
+}
+
+fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u64) -> Task {
+    let report = &task.report;
+    let job = service.is_some_and(|service| service.spec.mode.is_job());
+    let desired = match is_live(task) {
+        _ if job && (is_live(task) || report.state == TaskState::Complete) => DockerState::COMPLETE,
+        true => DockerState::RUNNING,
+        false => DockerState::SHUTDOWN,
+    };
+    Task {
+        id: Some(report.id.to_string()),
+        version: Some(ObjectVersion { index: Some(report.since_ms) }),
+        created_at: Some(rfc3339(created_ms)),
+        updated_at: Some(rfc3339(report.since_ms)),
+        labels: Some(Default::default()),
+        spec: Some(task_spec(views, service, report.revision)),
+        service_id: Some(report.service.to_string()),
+        slot: service.map_or_else(|| Some(i64::from(report.slot)), |service| slot_shown(service, report.slot)),
+        node_id: Some(task.node.to_string()),
+        status: Some(status(views, task, service)),
+        desired_state: Some(desired),
+        job_iteration: job.then(|| jobs::iteration(report.revision)),
+        ..Task::default()
+    }
+}
+
+/// Returns what the tasks of a revision run. Of those that their service does not keep nobody but the tasks' nodes
+/// know.
+pub(crate) fn spec_of(service: &Service, revision: u64) -> Option<&TaskSpec> {
+    let kept = service.history.iter().map(|kept| (kept.revision, &kept.spec.task));
+    let mut all = std::iter::once((service.revision, &service.spec.task)).chain(kept);
+    all.find_map(|(number, spec)| (number == revision).then_some(spec))
+}
+
+/// Returns what a task runs as Docker has it, empty if that is not known.
+fn task_spec(views: &Views, service: Option<&Service>, revision: u64) -> DockerTaskSpec {
+    let spec = service.and_then(|service| Some(show_template_of(views, service, spec_of(service, revision)?)));
+    spec.unwrap_or_else(|| DockerTaskSpec {
+        container_spec: Some(TaskSpecContainerSpec { image: Some(String::new()), ..Default::default() }),
+        ..DockerTaskSpec::default()
+    })
+}
+
+fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStatus {
+    let report = &task.report;
+    let (state, message) = match report.state {
+        TaskState::Accepted => (DockerState::ACCEPTED, "accepted"),
+        TaskState::Preparing => (DockerState::PREPARING, "preparing"),
+        TaskState::Starting => (DockerState::STARTING, "starting"),
+        TaskState::Running => (DockerState::RUNNING, "started"),
+        TaskState::Stopping => (DockerState::RUNNING, "stopping"),
+        TaskState::Complete => (DockerState::COMPLETE, "finished"),
+        TaskState::Failed => (DockerState::FAILED, "started"),
+        TaskState::Shutdown => (DockerState::SHUTDOWN, "shutdown"),
+    };
+    let error = match (report.error.as_str(), report.exit_code) {
+        _ if !task.reachable && !report.state.is_final() => Some("its node is down".to_owned()),
+        ("", Some(code)) if report.state == TaskState::Failed => Some(format!("task: non-zero exit ({code})")),
+        ("", _) => None,
+        (error, _) => Some(error.to_owned()),
+    };
+    let last = attempts::end_of(views, report);
+    let error = error.into_iter().chain(last).reduce(|error, last| format!("{error}; {last}"));
+    let started = report.state >= TaskState::Running;
+    TaskStatus {
+        timestamp: Some(rfc3339(report.since_ms)),
+        state: Some(state),
+        message: Some(message.to_owned()),
+        err: error,
+        container_status: started.then(|| ContainerStatus {
+            container_id: Some(report.id.to_string()),
+            pid: None,
+            exit_code: report.exit_code.map(i64::from),
+        }),
+        port_status: service
+            .filter(|_| is_live(task) && report.state == TaskState::Running)
+            .and_then(|of| ports::of_task(views, of)),
+    }
+}
+
+/// Shows the slots that have no task now, as tasks that wait; not those whose last task says that none follows.
+fn visit_pending(views: &Views, wanted: &TaskFilter, shown: &mut Show<'_>) {
+    let taken: BTreeSet<(ServiceId, u32)> = views
+        .tasks
+        .iter()
+        .filter(|task| task.desired && task.reachable)
+        .map(|task| (task.report.service, task.report.slot))
+        .collect();
+    let mut latest_ms: HashMap<(ServiceId, u32), u64> = HashMap::new();
+    for TaskView { report, .. } in &views.tasks {
+        let latest = latest_ms.entry((report.service, report.slot)).or_default();
+        *latest = report.since_ms.max(*latest);
+    }
+    // Later than all others of its slot, so that clients show those as its history.
+    let since_ms = |service: &Service, slot: u32| {
+        let latest = latest_ms.get(&(service.id, slot)).map_or(0, |latest| latest.saturating_add(1));
+        service.updated_ms.max(latest)
+    };
+    let revision = |service: &Service| service.effective(views.verdict(&service.id)).0;
+    let services = views
+        .services
+        .iter()
+        .filter(|service| wanted.service(service.id) && wanted.revision(views, revision(service), Some(service)));
+    let slots = services.flat_map(|service| numbers(views, service).into_iter().map(move |slot| (service, slot)));
+    let free = slots.filter(|(service, slot)| !taken.contains(&(service.id, *slot)));
+    let free = free.filter(|(service, slot)| !attempts::ends_with_a_task(views, (service.id, *slot)));
+    let (now_ms, full) = (now_ms(), waits::full_nodes(views));
+    // The same for all slots of a service, of which there may be thousands.
+    let mut obstacles: HashMap<ServiceId, Option<String>> = HashMap::new();
+    for (service, slot) in free.take(PENDING_MAX) {
+        let past = attempts::words(views, service, slot, now_ms);
+        let state = past.as_ref().and_then(|_| attempts::state(views, (service.id, slot)));
+        let over = matches!(state, Some(DockerState::FAILED | DockerState::COMPLETE));
+        let at = views.assignments.get(&(service.id, slot));
+        let nowhere = || {
+            let obstacles = Obstacles::of(&views.inputs, &views.assignments, &service.id)?;
+            let why = format!("{obstacles}{}", waits::alone(service));
+            Some(conditions::blocking(views, service.id).fold(why, |why, node| format!("{why}; {node}")))
+        };
+        let nowhere = (at.is_none() && !over).then(|| obstacles.entry(service.id).or_insert_with(nowhere).clone());
+        let fence = || waits::fence_of(views, service).map(str::to_owned);
+        let address = || Some(waits::address_at(views, at.filter(|at| full.contains(at))?));
+        let volume = waits::waits_for(views, service, slot).filter(|_| at.is_none());
+        let reason = volume.or(nowhere.flatten()).or_else(address);
+        let error = reason.or(past).or_else(fence);
+        let since = since_ms(service, slot);
+        let task = waiting(views, service, slot, since);
+        // Docker's client looks for the nodes of a global job's tasks once, at first.
+        let node_id = at.filter(|_| service.spec.mode.is_global() || state.is_some()).map(ToString::to_string);
+        let status = waits(since, state, error);
+        let desired_state = if over { Some(DockerState::SHUTDOWN) } else { task.desired_state };
+        shown(Some(service), Task { status: Some(status), desired_state, node_id, ..task }, Vec::new());
+    }
+}
+
+/// Returns a slot as Docker shows it: tasks of global services have none.
+fn slot_shown(service: &Service, slot: u32) -> Option<i64> {
+    (!service.spec.mode.is_global()).then_some(i64::from(slot))
+}
+
+/// Returns the numbers of a service's slots; those of a global one stand for nodes.
+pub(crate) fn numbers(views: &Views, service: &Service) -> Vec<u32> {
+    match service.spec.mode {
+        Mode::Replicated => (1..=service.spec.replicas).collect(),
+        Mode::ReplicatedJob { .. } => jobs::open(views, service),
+        Mode::Global | Mode::GlobalJob => views.assignments.slots(&service.id).map(|(slot, _)| slot).collect(),
+    }
+}
+
+fn waits(since_ms: u64, state: Option<DockerState>, error: Option<String>) -> TaskStatus {
+    let message = if state.is_some() { "started before" } else { "waiting for a node" };
+    TaskStatus {
+        timestamp: Some(rfc3339(since_ms)),
+        state: state.or(Some(DockerState::PENDING)),
+        message: Some(message.to_owned()),
+        err: error,
+        ..TaskStatus::default()
+    }
+}
+
+fn waiting(views: &Views, service: &Service, slot: u32, since_ms: u64) -> Task {
+    let (revision, task) = service.effective(views.verdict(&service.id));
+    let parts: [&[u8]; 3] = [&service.id.0, &slot.to_be_bytes(), &revision.to_be_bytes()];
+    let (since, job) = (rfc3339(since_ms), service.spec.mode.is_job());
+    Task {
+        id: Some(TaskId(hash::id128("pending-task", &parts)).to_string()),
+        version: Some(ObjectVersion { index: Some(service.index) }),
+        created_at: Some(since.clone()),
+        updated_at: Some(since.clone()),
+        labels: Some(Default::default()),
+        spec: Some(show_template_of(views, service, task)),
+        service_id: Some(service.id.to_string()),
+        slot: slot_shown(service, slot),
+        desired_state: Some(if job { DockerState::COMPLETE } else { DockerState::RUNNING }),
+        job_iteration: job.then(|| jobs::iteration(revision)),
+        ..Task::default()
+    }
+}

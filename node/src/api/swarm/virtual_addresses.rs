@@ -1,0 +1,47 @@
+//! Virtual addresses of services, as Docker shows them: one for each of a service's networks.
+
+use std::collections::BTreeMap;
+
+use bollard::models::ServiceEndpointVirtualIps;
+use shoal_cluster::address::Addresses;
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::{ServiceId, Views};
+
+use crate::api::engine::{attachments, networks};
+
+/// The virtual addresses of all services.
+pub(crate) struct VirtualAddresses(BTreeMap<ServiceId, Addresses>);
+
+impl VirtualAddresses {
+    pub(crate) fn of(views: &Views) -> Self {
+        Self(views.virtual_addresses())
+    }
+
+    /// Returns that of a service for each of its networks, with the prefix length of the network.
+    pub(crate) fn show(&self, views: &Views, service: &Service) -> Option<Vec<ServiceEndpointVirtualIps>> {
+        let address = attachments::with_prefix(views, *self.0.get(&service.id)?);
+        let on = |network: &String| ServiceEndpointVirtualIps {
+            network_id: networks::id_of(views, network),
+            addr: Some(address.clone()),
+        };
+        Some(attachments::names(views, service).iter().map(on).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_network_of_a_service_has_its_address() {
+        let views = crate::api::tests::views();
+        let all = VirtualAddresses::of(&views);
+        for service in views.services.iter() {
+            let shown = all.show(&views, service).expect("it has one");
+            assert_eq!(shown.len(), service.spec.networks.len().max(1));
+            assert!(shown.iter().all(|one| one.network_id.is_some()));
+            let address = shown[0].addr.as_deref().expect("an address");
+            assert!(address.starts_with("10.1") && address.ends_with("/10"), "{address}");
+        }
+    }
+}

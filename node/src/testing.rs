@@ -1,0 +1,4 @@
+//! Support code for the tests of this crate.
+
+#[cfg(test)]
+pub(crate) mod corrupt;

@@ -1,0 +1,167 @@
+//! Packet rules against what tasks may do, stated a second time, and against the kernel as root.
+
+use std::time::Instant;
+
+use nix::sched::{CloneFlags, unshare};
+use proptest::prelude::*;
+
+use super::*;
+use crate::firewall::load_balancer::VirtualServices;
+use crate::firewall::nft::nft;
+
+fn task(node: u8, host: u8) -> Addresses {
+    Addresses { v4: Some([10, 64, node, host].into()), v6: [0xfd00, 0, 0, 0, 0, 0, node.into(), host.into()].into() }
+}
+
+/// A service on these networks, with a task here and one elsewhere, which have its number.
+fn service(number: u8, networks: &[&str]) -> ServicePolicy {
+    let networks = networks.iter().map(|name| (*name).to_owned()).collect();
+    let (here, elsewhere) = (vec![task(0, number)], vec![task(1, number)]);
+    ServicePolicy { networks, here, elsewhere, ..ServicePolicy::default() }
+}
+
+fn rules(services: &[ServicePolicy]) -> Rules {
+    let own = Block { v4: task(0, 0).v4, v6: task(0, 0).v6 };
+    Rules::new(&Policy { own, services: services.to_vec(), virtual_services: VirtualServices::default() })
+}
+
+impl Rules {
+    /// Does what the kernel does with a packet from one task to another that is here.
+    fn passes(&self, from: IpAddr, to: IpAddr) -> bool {
+        match self.sets["apart"].get(&from).filter(|_| self.sets["parted"].contains_key(&to)) {
+            None | Some(Verdict::Member) => true,
+            Some(Verdict::Drop) => false,
+            Some(Verdict::Ask(chain)) => self.reach[chain].contains_key(&to),
+        }
+    }
+}
+
+#[test]
+fn a_change_names_only_what_differs() {
+    let asking = |number| rules(&[ServicePolicy { metadata: true, ..service(number, &["a"]) }]);
+    assert_eq!(
+        asking(2).change(&asking(3)),
+        "delete element inet shoal metadata4 { 10.64.0.2 }\ndelete element inet shoal metadata6 { fd00::2 }\n\
+         add element inet shoal metadata4 { 10.64.0.3 }\nadd element inet shoal metadata6 { fd00::3 }\n"
+    );
+    assert_eq!(asking(2).change(&asking(2)), "");
+}
+
+#[test]
+fn where_all_share_a_network_no_task_is_named() {
+    let text = rules(&[service(2, &["a"]), service(3, &["a", "b"])]).load();
+    assert!(text.starts_with(REMOVE) && !text.contains("LINKS") && !text.contains("10.64.0.2"), "{text}");
+}
+
+#[test]
+fn a_task_of_which_nothing_is_known_yet_is_let_through() {
+    let rules = rules(&[service(2, &["a"]), service(3, &["b"])]);
+    let [one, other, new] = [task(1, 2), task(0, 3), task(1, 9)].map(|task| task.v6.into());
+    assert!(!rules.passes(one, other) && rules.passes(new, other) && rules.passes(one, new));
+}
+
+proptest! {
+    #[test]
+    fn a_packet_passes_if_both_tasks_share_a_network(
+        networks in proptest::collection::vec(proptest::sample::subsequence(vec!["a", "b", "c", "d"], 1..4), 1..9),
+    ) {
+        let services: Vec<_> = (2..).zip(&networks).map(|(number, networks)| service(number, networks)).collect();
+        let rules = rules(&services);
+        for one in &services {
+            for other in &services {
+                let share = one.networks.intersection(&other.networks).next().is_some();
+                for (from, to) in one.here.iter().chain(&one.elsewhere).flat_map(|from| from.iter().zip(other.here[0].iter())) {
+                    prop_assert_eq!(rules.passes(from, to), share, "{} {}", from, to);
+                }
+            }
+        }
+    }
+}
+
+/// Runs `work` in a network namespace of its own, if this process may make one.
+fn in_new_namespace(work: impl FnOnce() + Send + 'static) {
+    if !nix::unistd::geteuid().is_root() {
+        assert!(std::env::var_os("CI").is_none(), "skipped, which CI must not: it needs root");
+        return;
+    }
+    let thread = std::thread::spawn(|| {
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        work();
+    });
+    thread.join().unwrap();
+}
+
+/// Gives the program `nft` this text, and returns the words of the table that the kernel then has, in order.
+fn table_after(text: &str) -> Vec<String> {
+    nft(&["--file", "-"], text).unwrap();
+    let table = nft(&["list", "table", "inet", "shoal"], "").unwrap();
+    let mut words: Vec<String> = table.split([' ', '\n', '\t', ',']).map(str::to_owned).collect();
+    words.sort_unstable();
+    words
+}
+
+#[test]
+fn changes_lead_to_the_same_table_as_a_new_one() {
+    in_new_namespace(|| {
+        let mut present = rules(&[]);
+        table_after(&present.load());
+        let policies: [&[(u8, &[&str])]; 6] = [
+            &[(2, &["a"])],
+            &[(2, &["a"]), (3, &["b"])],
+            &[(2, &["a", "b"]), (3, &["b"]), (4, &["a"])],
+            &[(2, &["a", "b"]), (3, &["b", "c"]), (4, &["a"]), (5, &["c"])],
+            &[(3, &["b"]), (5, &["c"])],
+            &[(5, &["c"])],
+        ];
+        for policy in policies {
+            let next = rules(&policy.iter().map(|(number, networks)| service(*number, networks)).collect::<Vec<_>>());
+            let changed = table_after(&present.change(&next));
+            assert_eq!(changed, table_after(&next.load()), "{policy:?}");
+            present = next;
+        }
+    });
+}
+
+/// A shoal of stacks with ten services each, each service with ten tasks. This node has a hundred tasks.
+fn stacks(services: u32) -> Vec<ServicePolicy> {
+    let address = |task: u32| Addresses {
+        v4: Some((0x0a40_0002 + task / 200 * 256 + task % 200).into()),
+        v6: ((0xfd << 120) + (u128::from(task / 200) << 48) + u128::from(task % 200) + 2).into(),
+    };
+    let service = |number: u32| {
+        let mut tasks: Vec<_> = (0..10).map(|task| address(task * services + number)).collect();
+        let here = if number < 100 { vec![tasks.remove(0)] } else { Vec::new() };
+        let networks = [format!("stack{}_default", number / 10)].into();
+        ServicePolicy { networks, here, elsewhere: tasks, ..ServicePolicy::default() }
+    };
+    (0..services).map(service).collect()
+}
+
+#[test]
+#[ignore = "a bench: prints figures that depend on the machine"]
+fn figures_of_large_shoals() {
+    let slab = || {
+        let memory = std::fs::read_to_string("/proc/meminfo").unwrap();
+        let line = memory.lines().find_map(|line| line.strip_prefix("Slab:")).unwrap();
+        line.trim().trim_end_matches(" kB").parse::<f64>().unwrap() / 1024.0
+    };
+    in_new_namespace(move || {
+        for number in [1000, 5000] {
+            let mut services = stacks(number);
+            let (before, begun) = (slab(), Instant::now());
+            let present = rules(&services);
+            let computed = begun.elapsed();
+            nft(&["--file", "-"], &present.load()).unwrap();
+            println!("{number} services: load {:?}, of that computing {computed:?}", begun.elapsed());
+            println!("    kernel memory {:.1} MiB", slab() - before);
+            services[500].elsewhere.pop();
+            let begun = Instant::now();
+            let next = rules(&services);
+            nft(&["--file", "-"], &present.change(&next)).unwrap();
+            println!("    a task ends: {:?}", begun.elapsed());
+            let begun = Instant::now();
+            nft(&["--terse", "list", "ruleset"], "").unwrap();
+            println!("    a look: {:?}", begun.elapsed());
+        }
+    });
+}

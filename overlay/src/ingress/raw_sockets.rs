@@ -1,0 +1,79 @@
+//! Clients outside: what of the host their packets need.
+//!
+//! Input: packets in the name of this host. Output: the same, sent as if a program here had. They pass no rule for
+//! what is forwarded, which hosts beside other firewalls refuse, and leave no trace in the kernel's table of
+//! connections: those are kept where the tasks are.
+
+use std::collections::HashSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use nix::sys::socket::SockaddrStorage;
+use parking_lot::Mutex;
+use socket2::{Domain, Protocol, Socket, Type};
+
+use crate::firewall::load_balancer::REPLY_MARK;
+use crate::packet::forward::DropReason;
+
+/// How long the addresses of this host are taken to be the same.
+const ADDRESSES_GOOD_FOR: Duration = Duration::from_secs(5);
+/// How soon they are read again if one is not among them.
+const READ_AGAIN_AFTER: Duration = Duration::from_millis(10);
+
+/// Sends to clients, and knows the addresses of this host.
+#[derive(Debug)]
+pub(crate) struct Clients {
+    v4: Option<Socket>,
+    v6: Option<Socket>,
+    own: Mutex<(Option<Instant>, HashSet<IpAddr>)>,
+}
+
+impl Clients {
+    /// Opens the sockets in the namespace of the calling thread. Without the right to them, nothing is sent.
+    pub(crate) fn open() -> Self {
+        let open = |domain| {
+            let socket = raw(domain);
+            let failed = |error| tracing::debug!(%error, "clients of published ports are served by the daemon alone");
+            socket.map_err(failed).ok()
+        };
+        Self { v4: open(Domain::IPV4), v6: open(Domain::IPV6), own: Mutex::default() }
+    }
+
+    /// Sends a whole packet, which says itself from whom it is. Never waits.
+    pub(crate) fn send(&self, packet: &[u8], client: IpAddr) -> Result<(), DropReason> {
+        let socket = if client.is_ipv4() { &self.v4 } else { &self.v6 };
+        let sent = socket.as_ref().map(|socket| socket.send_to(packet, &SocketAddr::new(client, 0).into()));
+        match sent {
+            Some(Ok(_)) => Ok(()),
+            Some(Err(_)) | None => Err(DropReason::InterfaceFull),
+        }
+    }
+
+    /// Returns `true` if this host has the address.
+    pub(crate) fn is_own_address(&self, address: IpAddr) -> bool {
+        let mut own = self.own.lock();
+        let good_for = if own.1.contains(&address) { ADDRESSES_GOOD_FOR } else { READ_AGAIN_AFTER };
+        if own.0.is_none_or(|read| read.elapsed() >= good_for) {
+            *own = (Some(Instant::now()), addresses());
+        }
+        own.1.contains(&address)
+    }
+}
+
+fn raw(domain: Domain) -> io::Result<Socket> {
+    // With this protocol the sender writes the header of IP, too.
+    let socket = Socket::new(domain, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
+    socket.set_nonblocking(true)?;
+    socket.set_mark(REPLY_MARK)?;
+    Ok(socket)
+}
+
+fn addresses() -> HashSet<IpAddr> {
+    let ip = |address: SockaddrStorage| {
+        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
+        v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
+    };
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    interfaces.filter_map(|interface| interface.address.and_then(ip)).collect()
+}

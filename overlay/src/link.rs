@@ -1,0 +1,9 @@
+//! Network interfaces, addresses, routes and kernel settings of this host and its tasks.
+
+pub(crate) mod netlink;
+pub(crate) mod netns;
+pub(crate) mod routing;
+pub(crate) mod sysctl;
+pub(crate) mod tun;
+pub(crate) mod veth;
+pub(crate) mod worker;

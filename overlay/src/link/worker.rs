@@ -1,0 +1,185 @@
+//! The links thread: carries out changes of interfaces, one after the other, in the node's network namespace.
+//!
+//! Input: requests from any thread or runtime. Output: their results. Netlink sockets and `/proc/sys` belong to the
+//! namespace of a thread, so all of it happens on the one that was started with the overlay.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use ipnet::Ipv4Net;
+use shoal_cluster::address::{Addresses, Block, Pool};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::OverlayError;
+use crate::firewall::nft::Warnings;
+use crate::ingress::return_path;
+use crate::link::netlink::{LinkError, Netlink};
+use crate::link::routing::HostNetworks;
+use crate::link::{sysctl, veth};
+use crate::thread::{self, JoinOnDrop, Ready};
+
+/// Requests that may wait; later callers wait for room in the queue.
+const QUEUE: usize = 256;
+
+/// Links that are removed together: the kernel waits for all processors at each removal, once for all of a group.
+const DETACHED_AT_ONCE: usize = 64;
+
+/// How long addresses and routes are taken to be as they were set, before they are looked at again.
+const OWN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+type Reply = oneshot::Sender<Result<(), LinkError>>;
+
+/// The node's block, and all IPv4 networks of the shoal that are in use.
+type Own = (Block, BTreeSet<Ipv4Net>);
+
+enum Request {
+    SetOwn(Own),
+    Attach { key: String, pid: i32, addresses: Addresses },
+    Detach { key: String },
+    Retain { keys: BTreeSet<String> },
+}
+
+/// The handle of the links thread. Dropped, it lets the thread finish what it has.
+#[derive(Debug)]
+pub(crate) struct Links {
+    requests: Option<mpsc::Sender<(Request, Reply)>>,
+    pub(crate) warnings: Warnings,
+    /// Joined after the sender of requests is dropped.
+    _thread: JoinOnDrop,
+}
+
+/// The state of the thread.
+struct Worker {
+    netlink: Netlink,
+    interface: u32,
+    mtu: u16,
+    /// The addresses and routes that the TUN has, and since when that is known.
+    own: Option<(Own, Instant)>,
+    name: String,
+    pool: Pool,
+    warnings: Warnings,
+}
+
+impl Links {
+    /// Starts the thread, in the namespace of the calling thread, and sets up the TUN `interface`.
+    pub(crate) fn start(interface: String, mtu: u16, pool: Pool) -> Result<Self, OverlayError> {
+        let (requests, receive) = mpsc::channel(QUEUE);
+        let warnings = Warnings::default();
+        let told = warnings.clone();
+        let thread = thread::start("shoal-links", async move |ready| {
+            work(Worker::start(interface, mtu, pool, told).await, receive, ready).await
+        })?;
+        Ok(Self { requests: Some(requests), warnings, _thread: thread })
+    }
+
+    /// Gives the TUN its addresses and routes, unless they were set within the last seconds.
+    pub(crate) async fn set_own(&self, own: Own) -> Result<(), LinkError> {
+        self.send(Request::SetOwn(own)).await
+    }
+
+    /// Ensures the link of a task.
+    pub(crate) async fn attach(&self, key: &str, pid: i32, addresses: Addresses) -> Result<(), LinkError> {
+        self.send(Request::Attach { key: key.to_owned(), pid, addresses }).await
+    }
+
+    /// Removes the link of a task, if there is one.
+    pub(crate) async fn detach(&self, key: &str) -> Result<(), LinkError> {
+        self.send(Request::Detach { key: key.to_owned() }).await
+    }
+
+    /// Removes the links of all tasks but these.
+    pub(crate) async fn retain(&self, keys: BTreeSet<String>) -> Result<(), LinkError> {
+        self.send(Request::Retain { keys }).await
+    }
+
+    async fn send(&self, request: Request) -> Result<(), LinkError> {
+        let (reply, replied) = oneshot::channel();
+        let requests = self.requests.as_ref().ok_or(LinkError::Stopped)?;
+        requests.send((request, reply)).await.map_err(|_| LinkError::Stopped)?;
+        replied.await.map_err(|_| LinkError::Stopped)?
+    }
+}
+
+impl Drop for Links {
+    fn drop(&mut self) {
+        self.requests = None;
+    }
+}
+
+async fn work(started: Result<Worker, LinkError>, mut requests: mpsc::Receiver<(Request, Reply)>, ready: Ready) {
+    let mut worker = match started {
+        Ok(worker) => worker,
+        Err(error) => return ready.report(Err(error.into())),
+    };
+    ready.report(Ok(()));
+    let mut next = None;
+    loop {
+        let Some((request, reply)) = (match next.take() {
+            Some(next) => Some(next),
+            None => requests.recv().await,
+        }) else {
+            return;
+        };
+        // Whoever asked may have given up waiting; the request is carried out all the same.
+        let Request::Detach { key } = request else {
+            let _ = reply.send(worker.handle(request).await);
+            continue;
+        };
+        let (mut keys, mut replies) = (vec![key], vec![reply]);
+        while keys.len() < DETACHED_AT_ONCE {
+            match requests.try_recv() {
+                Ok((Request::Detach { key }, reply)) => {
+                    keys.push(key);
+                    replies.push(reply);
+                }
+                Ok(other) => {
+                    next = Some(other);
+                    break;
+                }
+                Err(_) => break,
+            }
+        }
+        let results = veth::detach(&worker.netlink, &keys).await;
+        for (reply, result) in replies.into_iter().zip(results) {
+            let _ = reply.send(result);
+        }
+    }
+}
+
+impl Worker {
+    async fn start(name: String, mtu: u16, pool: Pool, warnings: Warnings) -> Result<Self, LinkError> {
+        let netlink = Netlink::open()?;
+        let interface = netlink.prepare_tun(&name, mtu).await?;
+        Ok(Self { netlink, interface, mtu, own: None, name, pool, warnings })
+    }
+
+    async fn set_own(&mut self, own: Own) -> Result<(), LinkError> {
+        if self.own.as_ref().is_some_and(|(is, since)| *is == own && since.elapsed() < OWN_CHECK_INTERVAL) {
+            return Ok(());
+        }
+        // Until all of it is done, nothing is known: the next call then does it again.
+        if self.own.take().is_none() {
+            self.netlink.check_first(self.interface).await?;
+        } else if !sysctl::forwards() {
+            tracing::warn!("somebody has switched net.ipv4.ip_forward off, which tasks need: switching it on again");
+        }
+        sysctl::enable_forwarding()?;
+        self.netlink.set_own(self.interface, &own.0).await?;
+        self.warnings
+            .set(HostNetworks::read(self.pool, &self.name).route(&self.netlink, self.interface, &own.1).await?);
+        return_path::set(&self.netlink, self.interface).await?;
+        self.own = Some((own, Instant::now()));
+        Ok(())
+    }
+
+    async fn handle(&mut self, request: Request) -> Result<(), LinkError> {
+        match request {
+            Request::SetOwn(own) => self.set_own(own).await.inspect_err(|why| self.warnings.set(vec![why.to_string()])),
+            Request::Attach { key, pid, addresses } => {
+                veth::attach(&self.netlink, &key, pid, addresses, self.mtu).await
+            }
+            Request::Detach { key } => veth::detach(&self.netlink, &[key]).await.pop().unwrap_or(Ok(())),
+            Request::Retain { keys } => veth::retain(&self.netlink, &keys).await,
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! The tunnel's end: one UDP socket with QUIC on it, set up for carrying datagrams rather than streams.
+//!
+//! Input: addresses and the TLS configurations. Output: a quinn endpoint and the settings of its connections. See
+//! `docs/protocol.md#tunnel`.
+
+use std::any::Any;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quinn::congestion::{Controller, ControllerFactory};
+use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
+use quinn::{Connection, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
+
+use crate::tunnel::socket::{QuicSocket, Socket};
+
+/// What QUIC adds to an inner packet, in bytes, at most: flags 1, connection id 8, packet number 4, tag 16, and the
+/// datagram frame's header 9 (RFC 9000 §17.3, RFC 9221 §4).
+pub(crate) const OVERHEAD: u16 = 38;
+/// Bytes of UDP payload that every path has to take (RFC 9000 §14).
+pub(crate) const DATAGRAM_BYTES_MIN: u16 = 1200;
+/// The smallest inner MTU: what IPv6 demands of every link (RFC 8200 §5).
+pub const MTU_MIN: u16 = 1280;
+/// The largest inner MTU. Ten datagrams that leave together must fit into 64 KiB.
+pub const MTU_MAX: u16 = 6000;
+
+/// A peer that says nothing for this long is gone.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often an idle connection says something: three may be lost within [`IDLE_TIMEOUT`].
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(2500);
+/// Datagrams that may wait for the network, per connection; about 5 ms at 1.6 Gbit/s.
+const SEND_BUFFER_BYTES: usize = 1 << 20;
+/// Datagrams that may wait for this process, per connection.
+const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
+/// Bytes in flight per connection. Fixed: the inner connections do congestion control, and twice is once too often.
+const WINDOW_BYTES: u64 = 4 << 20;
+/// Handshakes at a time; beyond that the oldest make way.
+pub(crate) const HANDSHAKES_MAX: usize = 256;
+
+/// Why the tunnel's socket could not be had.
+#[derive(Debug, thiserror::Error)]
+pub enum TunnelError {
+    /// Another process listens there.
+    #[error("udp port {} on {} is in use: stop the process that has it, or choose another tunnel port", address.port(), address.ip())]
+    PortInUse {
+        /// Where we should listen.
+        address: SocketAddr,
+    },
+    /// The address is not one of this host's.
+    #[error("{} is not an address of this host: choose one that is, or 0.0.0.0", address.ip())]
+    NotOurAddress {
+        /// Where we should listen.
+        address: SocketAddr,
+    },
+    /// Anything else, in the system's words.
+    #[error("cannot listen on udp {address}")]
+    Io {
+        /// Where we should listen.
+        address: SocketAddr,
+        /// What the system said.
+        #[source]
+        source: io::Error,
+    },
+    /// The TLS configuration cannot be used for QUIC.
+    #[error("the tls configuration lacks tls 1.3 with aes-128-gcm, which quic needs: use a provider that has it")]
+    Tls(#[from] NoInitialCipherSuite),
+}
+
+/// Why a connection is closed; the number is on the wire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Close {
+    /// The node stops.
+    Shutdown = 0,
+    /// The certificate names no node, or another than was dialled.
+    Identity = 1,
+    /// The node is not in our routes, perhaps not yet.
+    NoRoute = 2,
+    /// There is another connection between the two nodes, and it stays.
+    Duplicate = 3,
+    /// A newer connection of the same peer took its place.
+    Replaced = 4,
+    /// No hello, or not one we understand.
+    Hello = 5,
+}
+
+impl Close {
+    /// Closes `connection` with this code and its text.
+    pub(crate) fn close(self, connection: &Connection) {
+        connection.close(VarInt::from_u32(self as u32), self.text().as_bytes());
+    }
+
+    pub(crate) fn code(self) -> VarInt {
+        VarInt::from_u32(self as u32)
+    }
+
+    pub(crate) fn text(self) -> &'static str {
+        match self {
+            Self::Shutdown => "the node is stopping",
+            Self::Identity => "the certificate does not name the node expected",
+            Self::NoRoute => "the node is not in this node's routes",
+            Self::Duplicate => "another connection between these nodes stays",
+            Self::Replaced => "a newer connection took its place",
+            Self::Hello => "no hello that this node understands",
+        }
+    }
+}
+
+/// Opens the sockets of the tunnel, in the network namespace of the calling thread.
+pub(crate) fn bind(address: SocketAddr, shards: usize) -> Result<Vec<Socket>, TunnelError> {
+    Socket::bind(address, shards).map_err(|source| match source.kind() {
+        io::ErrorKind::AddrInUse => TunnelError::PortInUse { address },
+        io::ErrorKind::AddrNotAvailable => TunnelError::NotOurAddress { address },
+        _ => TunnelError::Io { address, source },
+    })
+}
+
+/// The two configurations of the endpoint, for connections it makes and for those it accepts.
+pub(crate) struct Configs {
+    pub(crate) client: quinn::ClientConfig,
+    pub(crate) server: quinn::ServerConfig,
+}
+
+impl Configs {
+    /// Puts QUIC around the TLS configurations, for inner packets of up to `mtu` bytes.
+    pub(crate) fn new(
+        client: Arc<rustls::ClientConfig>,
+        server: Arc<rustls::ServerConfig>,
+        mtu: u16,
+    ) -> Result<Self, TunnelError> {
+        let transport = Arc::new(transport(mtu));
+        let mut client = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(client)?));
+        client.transport_config(Arc::clone(&transport));
+        let mut server = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(server)?));
+        server.transport_config(transport).max_incoming(HANDSHAKES_MAX);
+        Ok(Self { client, server })
+    }
+}
+
+/// Makes the endpoint on `socket`, in the runtime of the calling task.
+pub(crate) fn endpoint(configs: Configs, socket: QuicSocket) -> io::Result<quinn::Endpoint> {
+    let mut config = EndpointConfig::default();
+    // Never an error: the bound is 1200 or more.
+    let _ = config.max_udp_payload_size(MTU_MAX + OVERHEAD);
+    // That bit tells QUIC from the lane.
+    config.grease_quic_bit(false);
+    let (socket, runtime) = (Arc::new(socket), Arc::new(quinn::TokioRuntime));
+    let mut endpoint = quinn::Endpoint::new_with_abstract_socket(config, Some(configs.server), socket, runtime)?;
+    endpoint.set_default_client_config(configs.client);
+    Ok(endpoint)
+}
+
+fn transport(mtu: u16) -> TransportConfig {
+    let mut discovery = MtuDiscoveryConfig::default();
+    discovery.upper_bound(mtu + OVERHEAD).minimum_change(1).black_hole_cooldown(KEEP_ALIVE_INTERVAL);
+    let idle = IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT.as_millis() as u32));
+    let mut config = TransportConfig::default();
+    config
+        .initial_mtu(DATAGRAM_BYTES_MIN)
+        .min_mtu(DATAGRAM_BYTES_MIN)
+        .mtu_discovery_config(Some(discovery))
+        .max_idle_timeout(Some(idle))
+        .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL))
+        .max_concurrent_bidi_streams(VarInt::from_u32(0))
+        .max_concurrent_uni_streams(VarInt::from_u32(1))
+        .stream_receive_window(VarInt::from_u32(1024))
+        .receive_window(VarInt::from_u32(4096))
+        .datagram_send_buffer_size(SEND_BUFFER_BYTES)
+        .datagram_receive_buffer_size(Some(RECEIVE_BUFFER_BYTES))
+        .congestion_controller_factory(Arc::new(FixedWindow));
+    config
+}
+
+/// A congestion controller that does not control: the window is always [`WINDOW_BYTES`].
+#[derive(Clone, Copy, Debug)]
+struct FixedWindow;
+
+impl ControllerFactory for FixedWindow {
+    fn build(self: Arc<Self>, _now: Instant, _current_mtu: u16) -> Box<dyn Controller> {
+        Box::new(*self)
+    }
+}
+
+impl Controller for FixedWindow {
+    fn on_congestion_event(&mut self, _now: Instant, _sent: Instant, _persistent: bool, _lost_bytes: u64) {}
+
+    fn on_mtu_update(&mut self, _new_mtu: u16) {}
+
+    fn window(&self) -> u64 {
+        WINDOW_BYTES
+    }
+
+    fn clone_box(&self) -> Box<dyn Controller> {
+        Box::new(*self)
+    }
+
+    fn initial_window(&self) -> u64 {
+        WINDOW_BYTES
+    }
+
+    fn into_any(self: Box<Self>) -> Box<dyn Any> {
+        self
+    }
+}

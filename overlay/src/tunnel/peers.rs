@@ -1,0 +1,301 @@
+//! Connections to peers: who dials, which of two connections stays, and what happens when one is lost.
+//!
+//! Input: routes, incoming handshakes. Output: at most one connection per peer, up only after the hello. The node with
+//! the lower id dials at once, the other after a grace, so a restarted node is heard whichever it is. Of two
+//! connections with one epoch of the peer, the one that the lower id dialled stays; a peer's new epoch replaces the
+//! old at once. See `docs/protocol.md#tunnel`.
+
+mod dial;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+
+use parking_lot::{Mutex, MutexGuard};
+use quinn::{Connection, Endpoint};
+use shoal_cluster::id::NodeId;
+use shoal_cluster::plan::routes::Routes;
+use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+use crate::Identify;
+use crate::ingress::Published;
+use crate::packet::forward::{DropReason, Table};
+use crate::tunnel::channel::{self, ChannelId, DataChannel};
+use crate::tunnel::endpoint::Close;
+use crate::tunnel::socket::{Batch, Socket};
+use crate::tunnel::stats::Counters;
+
+/// Is told of each new connection, whose packets are to be taken.
+type Connected = mpsc::UnboundedSender<(NodeId, Connection)>;
+
+/// Who this node is, and how it knows others.
+#[derive(Clone)]
+pub(crate) struct Identity {
+    pub(crate) node: NodeId,
+    /// Which start of the node this is: a random number, compared for equality only.
+    pub(crate) epoch: u64,
+    /// The DNS name in every leaf certificate.
+    pub(crate) server_name: String,
+    pub(crate) identify: Arc<Identify>,
+    /// Longest inner packet in bytes.
+    pub(crate) mtu: u16,
+}
+
+/// All connections of this node.
+pub(crate) struct Peers {
+    identity: Identity,
+    endpoint: Endpoint,
+    counters: Arc<Counters>,
+    connected: Connected,
+    probes: Mutex<Batch>,
+    channels_created: AtomicU32,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    table: Option<Arc<Table>>,
+    /// Those of all tunnels, and until the next tick those that have ended: their last packets are under way.
+    channels: BTreeMap<ChannelId, Arc<DataChannel>>,
+    published: Arc<Published>,
+    peers: BTreeMap<NodeId, Peer>,
+}
+
+/// A node in the routes.
+struct Peer {
+    endpoint: SocketAddr,
+    /// Wakes the dialler: there is a new endpoint, or a connection.
+    changed: Arc<Notify>,
+    dialler: JoinHandle<()>,
+    up: Option<Arc<Tunnel>>,
+}
+
+/// A connection after its hello.
+pub(crate) struct Tunnel {
+    pub(crate) connection: Connection,
+    /// None to a peer whose release has none.
+    pub(crate) channel: Option<Arc<DataChannel>>,
+    origin: ConnectionOrigin,
+    since: Instant,
+}
+
+impl Tunnel {
+    fn tick(&self, probes: &mut Batch) {
+        self.channel.iter().for_each(|channel| channel.tick(self.connection.remote_address(), probes));
+    }
+
+    /// Returns where the lane hears the peer, if the connection will not follow it there.
+    fn moved_to(&self) -> Option<SocketAddr> {
+        Some(self.channel.as_ref()?.address()).filter(|address| self.is_dialled_elsewhere(*address))
+    }
+
+    /// Returns `true` if this node has dialled, and another address than this.
+    fn is_dialled_elsewhere(&self, address: SocketAddr) -> bool {
+        let plain = |address: SocketAddr| (address.ip().to_canonical(), address.port());
+        self.connection.side().is_client() && plain(self.connection.remote_address()) != plain(address)
+    }
+}
+
+/// What decides which of two connections to one peer stays.
+#[derive(Clone, Copy, Debug)]
+struct ConnectionOrigin {
+    /// The peer's epoch, from its hello.
+    epoch: u64,
+    dialled_by_lower: bool,
+}
+
+impl Peers {
+    /// Makes the connections of this node on `endpoint`, whose socket this is; nothing is dialled yet.
+    pub(crate) fn new(
+        identity: Identity,
+        endpoint: Endpoint,
+        socket: &Arc<Socket>,
+        counters: Arc<Counters>,
+        connected: Connected,
+    ) -> Arc<Self> {
+        let (probes, channels_created) =
+            (Mutex::new(Batch::new(socket, &counters)), AtomicU32::new(identity.epoch as u32));
+        Arc::new(Self { identity, endpoint, counters, connected, probes, channels_created, state: Mutex::default() })
+    }
+
+    /// Returns the table in force.
+    pub(crate) fn table(&self) -> Result<Arc<Table>, DropReason> {
+        self.state().table.clone().ok_or(DropReason::NotConnected)
+    }
+
+    /// Returns which nodes have tasks behind published ports.
+    pub(crate) fn published(&self) -> Arc<Published> {
+        Arc::clone(&self.state().published)
+    }
+
+    /// Sets them.
+    pub(crate) fn set_published(&self, published: Arc<Published>) {
+        self.state().published = published;
+    }
+
+    /// Returns the node whose tunnel is at this address.
+    pub(crate) fn at(&self, address: IpAddr) -> Option<NodeId> {
+        let state = self.state();
+        let mut peers = state.peers.iter().filter(|(_, peer)| peer.endpoint.ip().to_canonical() == address);
+        peers.next().map(|(id, _)| *id)
+    }
+
+    /// Returns `true` if this is the node itself, or another that is thought to be up.
+    pub(crate) fn is_own_or_up(&self, node: &NodeId) -> bool {
+        *node == self.identity.node || self.state().peers.contains_key(node)
+    }
+
+    /// Returns the tunnel to `peer`, if there is one.
+    pub(crate) fn tunnel(&self, peer: &NodeId) -> Option<Arc<Tunnel>> {
+        self.state().peers.get(peer)?.up.clone()
+    }
+
+    /// Returns the lane that a datagram names.
+    pub(crate) fn channel(&self, id: ChannelId) -> Option<Arc<DataChannel>> {
+        self.state().channels.get(&id).cloned()
+    }
+
+    /// Has all lanes probe their paths and change their keys, for ever.
+    pub(crate) async fn maintain_channels(self: Arc<Self>) {
+        let mut keyed = Instant::now();
+        loop {
+            sleep(channel::TICK).await;
+            let tunnels: Vec<_> = self.state().peers.values().filter_map(|peer| peer.up.clone()).collect();
+            let channels: Vec<_> = tunnels.iter().filter_map(|tunnel| tunnel.channel.clone()).collect();
+            tunnels.iter().for_each(|tunnel| tunnel.tick(&mut self.probes.lock()));
+            if keyed.elapsed() + channel::TICK >= channel::EPOCH {
+                keyed = Instant::now();
+                channels.iter().for_each(|channel| channel.end_epoch());
+            }
+            self.counters.set_channels(channels.iter().filter(|channel| channel.is_open()).count());
+            let mut state = self.state();
+            state.channels = channels.into_iter().map(|channel| (channel.id, channel)).collect();
+            let has_moved = |peer: &&Peer| peer.up.as_ref().is_some_and(|up| up.moved_to().is_some());
+            state.peers.values().filter(has_moved).for_each(|peer| peer.changed.notify_one());
+        }
+    }
+
+    /// Makes the connections those that `routes` asks for. Level-based: calling again with the same does nothing.
+    pub(crate) fn set_routes(self: &Arc<Self>, routes: &Routes) {
+        let mut state = self.state();
+        state.table = Some(Arc::new(Table::new(routes)));
+        let gone: Vec<NodeId> = state.peers.keys().filter(|peer| !routes.peers.contains_key(peer)).copied().collect();
+        for id in gone {
+            if let Some(peer) = state.peers.remove(&id) {
+                peer.dialler.abort();
+                if let Some(up) = peer.up {
+                    Close::NoRoute.close(&up.connection);
+                }
+                self.counters.forget(&id);
+            }
+        }
+        for (&id, route) in routes.peers.iter().filter(|(id, _)| **id != self.identity.node) {
+            match state.peers.get_mut(&id) {
+                Some(peer) if peer.endpoint == route.endpoint => {}
+                Some(peer) => {
+                    peer.endpoint = route.endpoint;
+                    peer.changed.notify_one();
+                }
+                None => {
+                    let changed = Arc::new(Notify::new());
+                    let dialler = tokio::spawn(Arc::clone(self).keep_connected(id, Arc::clone(&changed)));
+                    state.peers.insert(id, Peer { endpoint: route.endpoint, changed, dialler, up: None });
+                    self.counters.set_connected(id, false);
+                }
+            }
+        }
+    }
+
+    /// Stops dialling, for good.
+    pub(crate) fn stop(&self) {
+        for peer in self.state().peers.values() {
+            peer.dialler.abort();
+        }
+    }
+
+    /// Takes a connection into use, or closes it for a better one.
+    fn install(&self, id: NodeId, new: Tunnel) {
+        let mut state = self.state();
+        let Some(peer) = state.peers.get_mut(&id) else {
+            Close::NoRoute.close(&new.connection);
+            return;
+        };
+        if let Some(old) = &peer.up {
+            if old.connection.close_reason().is_none() && !replaces(new.origin, old.origin) {
+                Close::Duplicate.close(&new.connection);
+                return;
+            }
+            Close::Replaced.close(&old.connection);
+        }
+        let (connection, channel) = (new.connection.clone(), new.channel.clone());
+        tracing::info!(peer = %id, from = %connection.remote_address(), "the tunnel to a peer is up");
+        peer.up = Some(Arc::new(new));
+        peer.changed.notify_one();
+        self.counters.set_connected(id, true);
+        if let Some(channel) = channel {
+            channel.tick(connection.remote_address(), &mut self.probes.lock());
+            state.channels.insert(channel.id, channel);
+        }
+        // Nobody listens once the node stops.
+        let _ = self.connected.send((id, connection));
+    }
+
+    /// Removes `connection` if it is the current one. Returns `true` if it was.
+    fn remove_connection(&self, id: &NodeId, connection: &Connection) -> bool {
+        let mut state = self.state();
+        let Some(peer) = state.peers.get_mut(id) else { return false };
+        let current = peer.up.as_ref().is_some_and(|up| up.connection.stable_id() == connection.stable_id());
+        if current {
+            peer.up = None;
+            self.counters.set_connected(*id, false);
+        }
+        current
+    }
+
+    fn endpoint_of(&self, peer: &NodeId) -> Option<SocketAddr> {
+        self.state().peers.get(peer).map(|peer| peer.endpoint)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+}
+
+/// Returns `true` if a new connection replaces a live one to the same peer; both sides come to the same result.
+fn replaces(new: ConnectionOrigin, old: ConnectionOrigin) -> bool {
+    // Another epoch: the peer has restarted and knows nothing of the old connection. The same dialler: it would not
+    // have dialled again had it not lost the old one.
+    new.epoch != old.epoch || new.dialled_by_lower == old.dialled_by_lower || new.dialled_by_lower
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BY_LOWER: ConnectionOrigin = ConnectionOrigin { epoch: 1, dialled_by_lower: true };
+    const BY_HIGHER: ConnectionOrigin = ConnectionOrigin { epoch: 1, dialled_by_lower: false };
+
+    #[test]
+    fn when_both_dial_at_once_the_lower_ones_connection_stays_in_whatever_order_they_come_up() {
+        assert!(replaces(BY_LOWER, BY_HIGHER));
+        assert!(!replaces(BY_HIGHER, BY_LOWER));
+    }
+
+    #[test]
+    fn whoever_dials_again_has_lost_its_first_connection() {
+        assert!(replaces(BY_LOWER, BY_LOWER));
+        assert!(replaces(BY_HIGHER, BY_HIGHER));
+    }
+
+    #[test]
+    fn a_restarted_peer_replaces_its_old_connection_whoever_dials() {
+        for old in [BY_LOWER, BY_HIGHER] {
+            for dialled_by_lower in [true, false] {
+                assert!(replaces(ConnectionOrigin { epoch: 2, dialled_by_lower }, old));
+            }
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Handshakes: dialling a peer until there is a tunnel, dialling it again where it has moved, and letting peers in.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quinn::Connection;
+use rustls::pki_types::CertificateDer;
+use shoal_cluster::id::NodeId;
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, timeout};
+
+use super::{ConnectionOrigin, Peers, Tunnel};
+use crate::tunnel::channel::{DataChannel, Offer};
+use crate::tunnel::endpoint::{Close, HANDSHAKES_MAX};
+use crate::tunnel::hello::{self, HelloError};
+
+/// Pause after the first failed dial; doubled each time up to [`REDIAL_MAX`].
+const REDIAL_MIN: Duration = Duration::from_millis(200);
+/// Longest pause between dials.
+const REDIAL_MAX: Duration = Duration::from_secs(5);
+/// A failed dial is warned of once the pauses are so long.
+const WARN_AFTER: Duration = Duration::from_secs(1);
+/// How long the node with the higher id waits for the other to dial.
+const GRACE: Duration = Duration::from_millis(500);
+/// Longest time for a handshake with its hello.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// After the loss of a connection that lived this long, the first pause is short again.
+const STABLE_AFTER: Duration = Duration::from_secs(5);
+
+const _: () = assert!(REDIAL_MIN.as_millis() < REDIAL_MAX.as_millis());
+const _: () = assert!(GRACE.as_millis() < HANDSHAKE_TIMEOUT.as_millis());
+
+/// Why a dial came to nothing.
+#[derive(Debug, thiserror::Error)]
+enum DialError {
+    #[error("cannot dial: {0}")]
+    Connect(#[from] quinn::ConnectError),
+    #[error("handshake failed: {0}")]
+    Handshake(#[from] quinn::ConnectionError),
+    #[error("no answer within {HANDSHAKE_TIMEOUT:?}")]
+    Timeout,
+    #[error("the certificate there is another node's: {found:?}")]
+    WrongNode { found: Option<NodeId> },
+    #[error(transparent)]
+    Hello(#[from] HelloError),
+}
+
+impl Peers {
+    /// Accepts connections until the endpoint is closed.
+    pub(crate) async fn accept(self: Arc<Self>) {
+        // A peer needs milliseconds: of too many at a time, the oldest are those of nobody.
+        let mut handshakes: VecDeque<AbortHandle> = VecDeque::new();
+        while let Some(incoming) = self.endpoint.accept().await {
+            handshakes.retain(|handshake| !handshake.is_finished());
+            if handshakes.len() >= HANDSHAKES_MAX
+                && let Some(oldest) = handshakes.pop_front()
+            {
+                oldest.abort();
+            }
+            let peers = Arc::clone(&self);
+            let handshake = tokio::spawn(async move {
+                let from = incoming.remote_address();
+                match timeout(HANDSHAKE_TIMEOUT, peers.accept_incoming(incoming)).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(error)) => tracing::debug!(%from, %error, "refused a tunnel connection"),
+                    Err(_) => tracing::debug!(%from, "a tunnel handshake was not finished in time"),
+                }
+            });
+            handshakes.push_back(handshake.abort_handle());
+        }
+    }
+
+    /// Takes one incoming connection through handshake, checks and hello.
+    async fn accept_incoming(self: &Arc<Self>, incoming: quinn::Incoming) -> Result<(), DialError> {
+        let connection = incoming.accept()?.await?;
+        let Some(peer) = self.node_of(&connection) else {
+            Close::Identity.close(&connection);
+            return Err(DialError::WrongNode { found: None });
+        };
+        if !self.state().peers.contains_key(&peer) {
+            tracing::debug!(%peer, "refused a tunnel connection: the node is not in the routes");
+            Close::NoRoute.close(&connection);
+            return Ok(());
+        }
+        self.establish(peer, connection, peer < self.identity.node).await
+    }
+
+    /// Keeps a connection to `peer`: dials while there is none. Runs until the peer leaves the routes.
+    pub(super) async fn keep_connected(self: Arc<Self>, peer: NodeId, changed: Arc<Notify>) {
+        let mut pause = REDIAL_MIN;
+        let (mut has_failed, mut warned) = (false, false);
+        let grace = if self.identity.node > peer { GRACE } else { Duration::ZERO };
+        while let Some(endpoint) = self.endpoint_of(&peer) {
+            if let Some(tunnel) = self.tunnel(&peer) {
+                let reason = tokio::select! {
+                    reason = tunnel.connection.closed() => reason,
+                    () = changed.notified() => {
+                        self.follow(peer, &tunnel, endpoint).await;
+                        continue;
+                    }
+                };
+                if self.remove_connection(&peer, &tunnel.connection) {
+                    tracing::info!(%peer, %reason, "lost the tunnel to a peer");
+                }
+                (has_failed, warned) = (false, false);
+                pause = if tunnel.since.elapsed() >= STABLE_AFTER { REDIAL_MIN } else { (pause * 2).min(REDIAL_MAX) };
+                self.wait(&peer, endpoint, pause + grace, &changed).await;
+                continue;
+            }
+            if !has_failed {
+                self.wait(&peer, endpoint, grace, &changed).await;
+            }
+            if self.tunnel(&peer).is_some() || self.endpoint_of(&peer) != Some(endpoint) {
+                continue;
+            }
+            if let Err(error) = self.dial(peer, endpoint).await {
+                // A node that has just joined is not in everybody's routes yet.
+                if warned || pause < WARN_AFTER {
+                    tracing::debug!(%peer, %endpoint, %error, "no tunnel to a peer yet");
+                } else {
+                    tracing::warn!(%peer, %endpoint, %error, "no tunnel to a peer; trying on");
+                    warned = true;
+                }
+                has_failed = true;
+                self.wait(&peer, endpoint, pause, &changed).await;
+                pause = (pause * 2).min(REDIAL_MAX);
+            }
+        }
+    }
+
+    /// Dials a peer where it is now, if that is not where it `was`: QUIC follows only the end that dialled. The old
+    /// tunnel carries until the new one replaces it.
+    async fn follow(self: &Arc<Self>, peer: NodeId, tunnel: &Tunnel, was: SocketAddr) {
+        let told = self.endpoint_of(&peer).filter(|now| *now != was && tunnel.is_dialled_elsewhere(*now));
+        if let Some(endpoint) = told.or_else(|| tunnel.moved_to())
+            && let Err(error) = self.dial(peer, endpoint).await
+        {
+            tracing::debug!(%peer, %endpoint, %error, "no tunnel to where a peer has moved");
+        }
+    }
+
+    /// Waits for `pause`, or until the peer has a connection or another endpoint.
+    async fn wait(&self, peer: &NodeId, endpoint: SocketAddr, pause: Duration, changed: &Notify) {
+        let is_changed = async {
+            while self.tunnel(peer).is_none() && self.endpoint_of(peer) == Some(endpoint) {
+                changed.notified().await;
+            }
+        };
+        // Running out of time is the usual end.
+        let _ = timeout(pause, is_changed).await;
+    }
+
+    async fn dial(self: &Arc<Self>, peer: NodeId, endpoint: SocketAddr) -> Result<(), DialError> {
+        let attempt = async {
+            let connection = self.endpoint.connect(endpoint, &self.identity.server_name)?.await?;
+            let found = self.node_of(&connection);
+            if found != Some(peer) {
+                Close::Identity.close(&connection);
+                return Err(DialError::WrongNode { found });
+            }
+            self.establish(peer, connection, self.identity.node < peer).await
+        };
+        timeout(HANDSHAKE_TIMEOUT, attempt).await.unwrap_or(Err(DialError::Timeout))
+    }
+
+    async fn establish(
+        self: &Arc<Self>,
+        peer: NodeId,
+        connection: Connection,
+        dialled_by_lower: bool,
+    ) -> Result<(), DialError> {
+        let own = Offer::new(self.channels_created.fetch_add(1, Ordering::Relaxed));
+        let hello = hello::exchange(&connection, self.identity.epoch, own).await;
+        let (epoch, other) = hello.inspect_err(|_| Close::Hello.close(&connection))?;
+        let channel =
+            other.and_then(|other| DataChannel::new(peer, &connection, own, other, self.identity.mtu)).map(Arc::new);
+        let origin = ConnectionOrigin { epoch, dialled_by_lower };
+        self.install(peer, Tunnel { connection, channel, origin, since: Instant::now() });
+        Ok(())
+    }
+
+    /// Returns the node that the verified certificate chain of the other side names.
+    fn node_of(&self, connection: &Connection) -> Option<NodeId> {
+        let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
+        (self.identity.identify)(&chain)
+    }
+}

@@ -1,0 +1,137 @@
+//! The tunnel's UDP port: a socket for each thread that carries packets, and many datagrams with each system call.
+
+mod batch;
+mod quic;
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsRawFd;
+
+use nix::cmsg_space;
+use nix::errno::Errno;
+use nix::sys::socket::sockopt::{AttachReusePortCbpf, RcvBufForce, SndBufForce};
+use nix::sys::socket::{ControlMessage, MsgFlags, MultiHeaders, SockaddrStorage, sendmmsg, setsockopt};
+use quinn::udp::{RecvMeta, UdpSocketState};
+use socket2::{Domain, Protocol, Type};
+
+pub(crate) use self::batch::Batch;
+pub(crate) use self::quic::{ForQuic, QuicSocket};
+
+/// What may wait in a socket, each way, in bytes.
+const BUFFER_BYTES: usize = 8 << 20;
+/// What the kernel cuts one message into at most: bytes, and datagrams.
+const MESSAGE_BYTES_MAX: usize = 65_400;
+const SEGMENTS_MAX: usize = 64;
+const HOP_LIMIT: u32 = 64;
+
+/// Where datagrams go.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Target {
+    pub(crate) address: SocketAddr,
+    /// The address of this host at which the peer has reached it.
+    pub(crate) source: Option<IpAddr>,
+}
+
+/// The socket of one stripe.
+#[derive(Debug)]
+pub(crate) struct Socket {
+    pub(crate) udp: std::net::UdpSocket,
+    state: UdpSocketState,
+    shard: usize,
+}
+
+impl Socket {
+    /// Opens so many sockets on one port, in the network namespace of the calling thread.
+    pub(crate) fn bind(address: SocketAddr, shards: usize) -> io::Result<Vec<Self>> {
+        // Only a socket that shares its port with none finds out that it is taken.
+        let alone = Self::open(address, None)?;
+        if shards == 1 {
+            return Ok(vec![alone]);
+        }
+        let address = alone.udp.local_addr()?;
+        socket2::SockRef::from(&alone.udp).set_reuse_port(true)?;
+        let others = (1..shards).map(|shard| Self::open(address, Some(shard)));
+        let sockets = [Ok(alone)].into_iter().chain(others).collect::<io::Result<Vec<_>>>()?;
+        sockets[0].steer(shards)?;
+        Ok(sockets)
+    }
+
+    fn open(address: SocketAddr, further: Option<usize>) -> io::Result<Self> {
+        let socket = socket2::Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+        if address.ip() == Ipv6Addr::UNSPECIFIED {
+            socket.set_only_v6(false)?;
+        }
+        // In a container, root gets no more than the host's limits allow.
+        setsockopt(&socket, RcvBufForce, &BUFFER_BYTES).or_else(|_| socket.set_recv_buffer_size(BUFFER_BYTES))?;
+        setsockopt(&socket, SndBufForce, &BUFFER_BYTES).or_else(|_| socket.set_send_buffer_size(BUFFER_BYTES))?;
+        if let Some(shard) = further {
+            socket.set_reuse_port(true)?;
+            // The receiver's kernel joins no datagrams that differ in this, so each stripe stays with one thread.
+            socket.set_ttl_v4(HOP_LIMIT + shard as u32)?;
+            address.is_ipv6().then(|| socket.set_unicast_hops_v6(HOP_LIMIT + shard as u32)).transpose()?;
+        }
+        socket.bind(&address.into())?;
+        Ok(Self { state: UdpSocketState::new((&socket).into())?, udp: socket.into(), shard: further.unwrap_or(0) })
+    }
+
+    /// Has the kernel give each datagram to the socket of its stripe, and those of QUIC to the first.
+    fn steer(&self, shards: usize) -> nix::Result<()> {
+        use libc::{BPF_A, BPF_ABS, BPF_ALU, BPF_B, BPF_JMP, BPF_JSET, BPF_LD, BPF_MOD, BPF_RET, BPF_RSH};
+        let mut filter = [
+            (BPF_LD | BPF_B | BPF_ABS, 0, 0),
+            (BPF_JMP | BPF_JSET, 3, 0xc0),
+            (BPF_ALU | BPF_RSH, 0, 4),
+            (BPF_ALU | BPF_MOD, 0, shards as u32),
+            (BPF_RET | BPF_A, 0, 0),
+            (BPF_RET, 0, 0),
+        ]
+        .map(|(code, jt, k)| libc::sock_filter { code: code as u16, jt, jf: 0, k });
+        let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+        setsockopt(&self.udp, AttachReusePortCbpf, &program)
+    }
+
+    /// Fills buffers with what has come, each with datagrams of one sender. Returns how many.
+    pub(crate) fn receive(&self, buffers: &mut [IoSliceMut<'_>], about: &mut [RecvMeta]) -> io::Result<usize> {
+        self.state.recv((&self.udp).into(), buffers, about)
+    }
+
+    /// Sends datagrams of `size` bytes each; the last may be shorter. Never waits.
+    pub(crate) fn send(&self, target: Target, datagrams: &[u8], size: usize) -> nix::Result<()> {
+        let together = (MESSAGE_BYTES_MAX / size).clamp(1, SEGMENTS_MAX).min(self.state.max_gso_segments());
+        let attempt = |target| match self.send_messages(target, datagrams, size, together) {
+            // Not every interface can cut.
+            Err(_) if datagrams.len() > size => self.send_messages(target, datagrams, size, 1),
+            sent => sent,
+        };
+        match attempt(target) {
+            // The host may have that address no more.
+            Err(Errno::EINVAL | Errno::ENETUNREACH) if target.source.is_some() => {
+                attempt(Target { source: None, ..target })
+            }
+            sent => sent,
+        }
+    }
+
+    /// Sends messages that the kernel cuts into so many datagrams each.
+    fn send_messages(&self, target: Target, datagrams: &[u8], size: usize, together: usize) -> nix::Result<()> {
+        let messages: Vec<_> = datagrams.chunks(size * together).map(|message| [IoSlice::new(message)]).collect();
+        let segment = if together > 1 && datagrams.len() > size { size as u16 } else { 0 };
+        let (v4, v6);
+        let cut = ControlMessage::UdpGsoSegments(&segment);
+        let (control, space): (&[_], _) = match target.source {
+            None => (&[cut], cmsg_space!(u16)),
+            Some(IpAddr::V4(source)) => {
+                let source = libc::in_addr { s_addr: u32::from_ne_bytes(source.octets()) };
+                v4 = libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: source, ipi_addr: source };
+                (&[cut, ControlMessage::Ipv4PacketInfo(&v4)], cmsg_space!(u16, libc::in_pktinfo))
+            }
+            Some(IpAddr::V6(source)) => {
+                v6 = libc::in6_pktinfo { ipi6_ifindex: 0, ipi6_addr: libc::in6_addr { s6_addr: source.octets() } };
+                (&[cut, ControlMessage::Ipv6PacketInfo(&v6)], cmsg_space!(u16, libc::in6_pktinfo))
+            }
+        };
+        let addresses = vec![Some(SockaddrStorage::from(target.address)); messages.len()];
+        let mut headers = MultiHeaders::preallocate(messages.len(), Some(space));
+        sendmmsg(self.udp.as_raw_fd(), &mut headers, &messages, addresses, control, MsgFlags::empty()).map(drop)
+    }
+}

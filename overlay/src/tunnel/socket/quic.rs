@@ -1,0 +1,85 @@
+//! The tunnel's port as QUIC sees it: it sends by itself, and is handed the datagrams that belong to no lane.
+
+use std::io::{self, IoSliceMut};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use parking_lot::Mutex;
+use quinn::udp::{RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, UdpPoller};
+use tokio::sync::mpsc;
+
+use super::{SEGMENTS_MAX, Socket, Target};
+
+/// Datagrams that wait for QUIC at most.
+const WAITING_MAX: usize = 1024;
+
+/// Takes datagrams for QUIC.
+pub(crate) type ForQuic = mpsc::Sender<(RecvMeta, Vec<u8>)>;
+
+#[derive(Debug)]
+pub(crate) struct QuicSocket {
+    socket: Arc<Socket>,
+    waiting: Mutex<mpsc::Receiver<(RecvMeta, Vec<u8>)>>,
+}
+
+impl QuicSocket {
+    pub(crate) fn new(socket: &Arc<Socket>) -> (Self, ForQuic) {
+        let (sender, waiting) = mpsc::channel(WAITING_MAX);
+        (Self { socket: Arc::clone(socket), waiting: Mutex::new(waiting) }, sender)
+    }
+}
+
+impl AsyncUdpSocket for QuicSocket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(AlwaysWritable)
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let target = Target { address: transmit.destination, source: transmit.src_ip };
+        // What cannot be sent is lost, as it may be anywhere on its way.
+        let _ = self.socket.send(target, transmit.contents, transmit.segment_size.unwrap_or(transmit.contents.len()));
+        Ok(())
+    }
+
+    fn poll_recv(
+        &self,
+        context: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        about: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let mut came = Vec::new();
+        if ready!(self.waiting.lock().poll_recv_many(context, &mut came, buffers.len())) == 0 {
+            return Poll::Pending;
+        }
+        for (((from, datagram), buffer), about) in came.iter().zip(buffers).zip(about) {
+            let len = datagram.len().min(buffer.len());
+            buffer[..len].copy_from_slice(&datagram[..len]);
+            *about = RecvMeta { len, stride: len, ..*from };
+        }
+        Poll::Ready(Ok(came.len()))
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket.udp.local_addr()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        SEGMENTS_MAX
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.socket.state.may_fragment()
+    }
+}
+
+#[derive(Debug)]
+struct AlwaysWritable;
+
+impl UdpPoller for AlwaysWritable {
+    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
