@@ -13,7 +13,7 @@ mod router;
 pub mod shoal;
 mod swarm;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 use std::fmt;
 use std::path::{Path, PathBuf};

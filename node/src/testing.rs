@@ -1,4 +1,7 @@
-//! Support code for the tests of this crate.
+//! Fixtures shared by the tests of this crate.
 
-#[cfg(test)]
+pub(crate) mod archive;
+pub(crate) mod cluster;
 pub(crate) mod corrupt;
+
+pub(crate) use cluster::views;

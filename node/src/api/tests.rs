@@ -1,6 +1,5 @@
 //! The API as clients see it: the real router, over a shoal of three nodes that stands still.
 
-pub(crate) mod archive;
 mod cluster;
 mod connections;
 mod disk;
@@ -23,7 +22,8 @@ use tower::ServiceExt;
 
 use super::router::router;
 use cluster::Shoal;
-pub(crate) use cluster::views;
+use crate::testing::cluster::FAR_DIGEST;
+use crate::testing::{archive, views};
 
 /// Sends a request to a new shoal's node, and returns status and body.
 async fn send(method: Method, path: &str, body: impl Into<Body>) -> (StatusCode, Value) {
@@ -227,7 +227,7 @@ async fn a_service_lives_from_create_to_remove() {
     assert_eq!(status, StatusCode::CREATED, "{created}");
     let id = created["ID"].as_str().unwrap().to_owned();
     let (_, service) = ask(&shoal, Method::GET, &format!("/services/{id}"), "").await;
-    let image = format!("far:1@{}", cluster::FAR_DIGEST);
+    let image = format!("far:1@{}", FAR_DIGEST);
     assert_eq!(service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"], image, "the image is pinned");
 
     let (status, again) = ask(&shoal, Method::POST, "/services/create", spec.to_string()).await;
@@ -323,7 +323,7 @@ async fn images_that_are_damaged_or_unknown_are_refused() {
     refused(Method::GET, "/distribution/nowhere/json", "", StatusCode::NOT_FOUND, "on no node").await;
     refused(Method::GET, "/distribution/A/json", "", StatusCode::BAD_REQUEST, "lower case").await;
     let known = get("/distribution/far:1/json").await;
-    assert_eq!(known["Descriptor"]["digest"], cluster::FAR_DIGEST);
+    assert_eq!(known["Descriptor"]["digest"], FAR_DIGEST);
 }
 
 #[tokio::test]

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     fn expanded(text: &str, mode: Mode) -> Result<String, String> {
-        let mut service = crate::api::tests::views().services[1].clone();
+        let mut service = crate::testing::views().services[1].clone();
         service.spec.mode = mode;
         service.spec.labels.insert("a.b".to_owned(), "dots".to_owned());
         let mut spec = TaskSpec::new(ImageRef { reference: "web:1".to_owned(), digest: None });

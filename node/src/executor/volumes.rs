@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn a_task_does_not_start_with_an_empty_volume_in_place_of_one_on_another_node() {
-        let mut views = crate::api::tests::views();
+        let mut views = crate::testing::views();
         let (name, web) = (VolumeName::new("data").unwrap(), views.services[1].clone());
         let source = MountSource::Volume { name: Some(name.clone()), no_copy: false, labels: BTreeMap::new() };
         let mut spec = web.spec.task;

@@ -189,7 +189,7 @@ mod tests {
 
     use super::super::tests::views;
     use super::*;
-    use crate::api::tests::archive::named;
+    use crate::testing::archive::named;
     use crate::transport::tests::Node;
 
     /// A registry without TLS that has one image, `app`, and says this digest of it. Returns where it is.

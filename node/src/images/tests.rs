@@ -20,7 +20,7 @@ use shoal_cluster::{NodeId, ServiceId, TaskId, Views};
 use shoal_images::{Digest, ImageHold, ImageStore};
 
 use super::{prefetch, source_order, space};
-use crate::api::tests::archive::named;
+use crate::testing::archive::named;
 
 fn node(number: u8) -> NodeId {
     NodeId([number; 32])

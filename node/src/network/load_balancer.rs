@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn the_daemon_keeps_ports_whose_tasks_are_on_nodes_of_an_older_release() {
-        let mut views = crate::api::tests::views();
+        let mut views = crate::testing::views();
         let (service, node) = (views.services[0].clone(), views.members[0].id);
         let outside = (Protocol::Tcp, 8080);
         let claim = Claim { service: service.id, target: 80, mode: PublishMode::Ingress, since_ms: 0 };

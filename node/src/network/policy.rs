@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn a_service_that_is_removed_keeps_its_policy_until_its_last_task_has_ended() {
-        let mut views = crate::api::tests::views();
+        let mut views = crate::testing::views();
         let (own, web) = (views.members[0].id, views.services[1].clone());
         let addresses = views.blocks[&own].host(7);
         views.tasks.retain(|task| task.node == own && task.report.state == TaskState::Running);
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn a_task_with_the_address_of_another_node_counts_for_nothing() {
-        let mut views = crate::api::tests::views();
+        let mut views = crate::testing::views();
         let own = views.members[0].id;
         let theirs = views.blocks[&views.members[1].id].host(7);
         views.tasks.iter_mut().filter(|task| task.node == own).for_each(|task| task.report.addresses = theirs);

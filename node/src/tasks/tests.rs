@@ -204,7 +204,7 @@ impl Pair {
         let one = Node::founder();
         let two = Node::joined(&one, "two").await;
         two.knows(&[&one]);
-        let mut views = crate::api::tests::views();
+        let mut views = crate::testing::views();
         (views.members[0].id, views.members[1].id) = (one.id(), two.id());
         let (views, watched) = watch::channel(Arc::new(views));
         serve(one.id(), &one.transport, Arc::new(scripted()), watched.clone());
@@ -355,7 +355,7 @@ async fn logs_that_break_off_are_not_taken_for_whole() {
         frame::write(&mut stream, &Frame::Log(LogEvent::CompleteUntil("2026".to_owned()))).await.expect("it writes");
         stream.close().await.expect("it closes");
     });
-    let mut views = crate::api::tests::views();
+    let mut views = crate::testing::views();
     (views.members[0].id, views.members[1].id) = (one.id(), two.id());
     let (_views, watched) = watch::channel(Arc::new(views));
     let tasks = router(two.id(), Arc::new(Scripted::default()), two.transport.clone(), watched)(one.id());

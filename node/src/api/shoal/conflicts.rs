@@ -105,11 +105,11 @@ impl From<Applied> for Stored {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::tests;
+    use crate::testing;
 
     #[test]
     fn whoever_settles_a_conflict_is_told_whose_write_goes() {
-        let (views, name) = (tests::views(), |name: &str| Name::new(name).unwrap());
+        let (views, name) = (testing::views(), |name: &str| Name::new(name).unwrap());
         let other = views.conflicts[0].versions[1].author.to_string();
         assert!(replaced(&views, &name("web")).unwrap().contains(&other));
         assert_eq!(replaced(&views, &name("db")), None);

@@ -123,11 +123,11 @@ mod tests {
     use shoal_cluster::view::RolloutView;
 
     use super::*;
-    use crate::api::tests;
+    use crate::testing;
 
     /// `web`, of which one slot runs, one has failed beside it, and the third waits, after a rollout with this end.
     fn after(verdict: Verdict, written_since: bool) -> Views {
-        let mut views = tests::views();
+        let mut views = testing::views();
         let web = &mut views.services[1];
         web.rollout = Some(Rollout { id: RolloutId(1), started_ms: 1, backward: false });
         let (task, ruled_ms) = (None, Some(2));

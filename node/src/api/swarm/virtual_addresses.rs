@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn each_network_of_a_service_has_its_address() {
-        let views = crate::api::tests::views();
+        let views = crate::testing::views();
         let all = VirtualAddresses::of(&views);
         for service in views.services.iter() {
             let shown = all.show(&views, service).expect("it has one");

@@ -275,7 +275,7 @@ async fn dockers_client_runs_a_services_life() {
         let inspected = docker.out("service inspect new").await;
         let parsed: serde_json::Value = serde_json::from_str(&inspected).unwrap();
         let container = &parsed[0]["Spec"]["TaskTemplate"]["ContainerSpec"];
-        assert_eq!(container["Image"], format!("far:1@{}", super::cluster::FAR_DIGEST));
+        assert_eq!(container["Image"], format!("far:1@{}", super::FAR_DIGEST));
         assert_eq!(container["Args"], serde_json::json!(["serve", "--port", "80"]));
         assert_eq!(container["Env"], serde_json::json!(["A=1", "NOT_SET_HERE"]));
         docker.out("service scale --detach new=5").await;

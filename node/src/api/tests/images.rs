@@ -19,7 +19,7 @@ async fn a_pull_is_told_line_by_line() {
     assert_eq!(status, StatusCode::OK);
     let lines = lines(&body);
     let texts: Vec<&str> = lines.iter().map(|line| line["status"].as_str().unwrap()).collect();
-    let digest = format!("Digest: {}", cluster::FAR_DIGEST);
+    let digest = format!("Digest: {}", FAR_DIGEST);
     let newer = "Status: Downloaded newer image for far:1";
     assert_eq!(texts, ["Pulling fs layer", "Downloading", "Pull complete", &digest, newer]);
     assert_eq!(lines[1]["progressDetail"], json!({ "current": 5, "total": 10 }));

@@ -74,7 +74,7 @@ async fn a_container_is_shown_as_what_it_runs_whatever_its_service_is_to_run_by_
     let (_, listed) = ask(&shoal, Method::GET, "/containers/json", "").await;
     assert_eq!((&listed[0]["Image"], &listed[0]["Labels"]["colour"]), (&json!("web:old"), &json!("blue")));
     let (_, shown) = ask(&shoal, Method::GET, "/containers/web.1/json", "").await;
-    assert_eq!(shown["Config"]["Image"], format!("web:old@{}", cluster::FAR_DIGEST));
+    assert_eq!(shown["Config"]["Image"], format!("web:old@{}", FAR_DIGEST));
 }
 
 #[tokio::test]

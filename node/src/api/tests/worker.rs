@@ -12,10 +12,11 @@ use tokio::time::timeout;
 use tower::ServiceExt;
 
 use super::ask;
-use super::cluster::{Shoal, views};
+use super::cluster::Shoal;
 use crate::api::router::router;
 use crate::tasks::TaskError;
 use crate::tasks::tests::Scripted;
+use crate::testing::views;
 
 /// What a service has in its environment and a config in its bytes, and the same in base 64.
 const SECRET: &str = "sesame";

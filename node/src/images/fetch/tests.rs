@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::super::tests::{image, views};
 use super::*;
-use crate::api::tests::archive::named;
+use crate::testing::archive::named;
 use crate::store::tests::SmallDisk;
 use crate::transport::blobs::ServedBlob;
 use crate::transport::tests::Node;

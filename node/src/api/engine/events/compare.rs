@@ -212,7 +212,7 @@ mod tests {
     use shoal_cluster::view::RolloutView;
 
     use super::*;
-    use crate::api::tests::views;
+    use crate::testing::views;
 
     fn words(before: &Views, after: &Views) -> Vec<(String, String)> {
         let own = before.members[0].id;

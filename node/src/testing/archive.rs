@@ -4,7 +4,7 @@ use serde_json::json;
 use shoal_images::Digest;
 
 /// Returns an archive of an image named `small:1`.
-pub(super) fn small() -> Vec<u8> {
+pub(crate) fn small() -> Vec<u8> {
     named("small:1")
 }
 
@@ -15,7 +15,7 @@ pub(crate) fn named(name: &str) -> Vec<u8> {
 }
 
 /// Returns one whose layer, still empty, has this many bytes.
-pub(super) fn sized(name: &str, layer_bytes: usize) -> Vec<u8> {
+pub(crate) fn sized(name: &str, layer_bytes: usize) -> Vec<u8> {
     let layer = vec![0; layer_bytes];
     let config = json!({
         "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
