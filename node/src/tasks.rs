@@ -28,7 +28,7 @@ use tokio::sync::mpsc;
 use crate::executor::health::Health;
 
 pub use access::check as check_access;
-pub use local::LocalTasks;
+pub use local::{Examine, LocalTasks};
 pub use remote::{clock_of, router};
 pub use serve::serve;
 

@@ -233,7 +233,9 @@ fn run_images(images: &Arc<Images>, high_water: u8) {
 fn serve_tasks(executor: &Executor, transport: &Transport) -> TaskRouter {
     let (runtime, health, volumes) =
         (executor.runtime.clone(), Arc::clone(&executor.health), Arc::clone(&executor.volumes));
-    let local: Arc<dyn Tasks> = Arc::new(tasks::LocalTasks::new(runtime, health, volumes, Some(Doctor::of(executor))));
+    let doctor = Doctor::new(Arc::clone(&executor.overlay), executor.views.clone());
+    let examine: tasks::Examine = Arc::new(move || doctor.examine());
+    let local: Arc<dyn Tasks> = Arc::new(tasks::LocalTasks::new(runtime, health, volumes, Some(examine)));
     tasks::serve(executor.node, transport, Arc::clone(&local), executor.views.clone());
     tasks::router(executor.node, local, transport.clone(), executor.views.clone())
 }

@@ -52,7 +52,8 @@ pub fn watch(
     let clock = clock::watch(own, transport.clone(), views.clone());
     let obstacles = Obstacles::new(own, data, Arc::clone(ports), &noted);
     let volumes = Arc::clone(&executor.volumes);
-    let mut watcher = Watcher { own, data: data.to_owned(), doctor: Doctor::of(executor), volumes, obstacles };
+    let doctor = Doctor::new(Arc::clone(&executor.overlay), views.clone());
+    let mut watcher = Watcher { own, data: data.to_owned(), doctor, volumes, obstacles };
     // A thread of its own: a path on a share that does not answer blocks.
     std::thread::spawn(move || {
         while !sender.is_closed() {

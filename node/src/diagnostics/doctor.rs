@@ -12,7 +12,6 @@ use shoal_overlay::tunnel::ping;
 use shoal_overlay::{MTU, Overlay};
 use tokio::sync::watch;
 
-use crate::executor::Executor;
 use crate::sys::host;
 
 /// How a finding begins that names the nodes without a tunnel.
@@ -31,9 +30,8 @@ pub struct Doctor {
 }
 
 impl Doctor {
-    /// Returns that of the node with this executor.
-    pub fn of(executor: &Executor) -> Self {
-        Self { overlay: Arc::clone(&executor.overlay), views: executor.views.clone() }
+    pub fn new(overlay: Arc<Overlay>, views: watch::Receiver<Arc<Views>>) -> Self {
+        Self { overlay, views }
     }
 
     /// Returns what is known without trying anything.

@@ -4,9 +4,9 @@ mod exec;
 mod logs;
 mod volume;
 
-use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, fs, io};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -31,25 +31,29 @@ const CPU_FIELDS: usize = 8;
 /// Longest grace that a client may ask for.
 const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// Runs the checks of `shoal doctor` on this node and returns the findings. The call may block for several seconds.
+pub type Examine = Arc<dyn Fn() -> io::Result<Vec<String>> + Send + Sync>;
+
 /// The tasks of this node.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct LocalTasks {
     runtime: Runtime,
     health: Arc<HealthStates>,
     volumes: Arc<Volumes>,
     /// None while the node is in no shoal.
-    doctor: Option<crate::diagnostics::doctor::Doctor>,
+    examine: Option<Examine>,
+}
+
+impl fmt::Debug for LocalTasks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LocalTasks").field("runtime", &self.runtime).finish_non_exhaustive()
+    }
 }
 
 impl LocalTasks {
     /// Gives access to the containers of this runtime, with their `health` and `volumes`.
-    pub fn new(
-        runtime: Runtime,
-        health: Arc<HealthStates>,
-        volumes: Arc<Volumes>,
-        doctor: Option<crate::diagnostics::doctor::Doctor>,
-    ) -> Self {
-        Self { runtime, health, volumes, doctor }
+    pub fn new(runtime: Runtime, health: Arc<HealthStates>, volumes: Arc<Volumes>, examine: Option<Examine>) -> Self {
+        Self { runtime, health, volumes, examine }
     }
 
     async fn respond(self, task: TaskId, request: TaskRequest) -> Result<TaskResponse, TaskError> {
@@ -130,8 +134,8 @@ impl LocalTasks {
 
 impl Tasks for LocalTasks {
     fn examine(&self) -> BoxFuture<'static, Result<Vec<String>, TaskError>> {
-        let doctor = self.doctor.clone();
-        let examined = tokio::task::spawn_blocking(move || doctor.map_or(Ok(Vec::new()), |doctor| doctor.examine()));
+        let examine = self.examine.clone();
+        let examined = tokio::task::spawn_blocking(move || examine.map_or(Ok(Vec::new()), |examine| examine()));
         Box::pin(async {
             async { examined.await? }.await.map_err(|why| TaskError::Refused(format!("cannot ping: {why}")))
         })
