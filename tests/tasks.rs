@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use shoal_images::{BuildConfig, build_from_executable};
+use shoal_cli::image_builder::{BuildConfig, build_from_executable};
 
 use crate::support::{Lab, Node, PROGRAM, skip, text, until};
 

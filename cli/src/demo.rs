@@ -5,6 +5,7 @@
 //! itself, the next one removes first.
 
 mod dns;
+pub mod image_builder;
 mod lab;
 mod namespace;
 pub mod preflight;
@@ -13,6 +14,7 @@ mod remains;
 mod show;
 mod steps;
 mod view;
+pub mod whoami;
 mod wire;
 
 use std::io;
@@ -137,4 +139,15 @@ impl Stop {
             _ = self.terminate.recv() => {}
         }
     }
+}
+
+/// Returns `true` if a test that needs root can run. Under CI, a missing privilege fails the test instead.
+#[cfg(test)]
+fn is_root_or_skip() -> bool {
+    if nix::unistd::geteuid().is_root() {
+        return true;
+    }
+    assert!(std::env::var_os("CI").is_none(), "this test needs root, and CI must not skip it");
+    println!("skipped: this test needs root");
+    false
 }

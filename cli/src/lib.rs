@@ -9,7 +9,6 @@ mod commands;
 mod compose;
 mod demo;
 mod logins;
-mod whoami;
 
 use std::process::ExitCode;
 
@@ -17,6 +16,8 @@ use clap::Parser;
 use shoal_node::UpArgs;
 
 use commands::{Cli, Command};
+pub use demo::image_builder;
+use demo::whoami;
 
 /// The first argument with which a node starts a container's shim.
 const SHIM: &str = "shim";

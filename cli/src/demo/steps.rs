@@ -7,14 +7,14 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use shoal_images::{BuildConfig, build_from_executable};
 
 use super::dns::{self, Resolved};
+use super::image_builder::{BuildConfig, build_from_executable};
 use super::lab::{Host, Lab, fits_a_socket};
 use super::process;
 use super::show::{Show, mebibytes, seconds};
 use super::view::{self, Task, until};
-use crate::whoami;
+use super::whoami;
 
 /// The service's name in full, which works everywhere.
 const SERVICE_NAME: &str = "web.shoal.internal.";

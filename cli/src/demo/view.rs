@@ -9,8 +9,8 @@ use serde_json::Value;
 
 use super::lab::Host;
 use super::namespace;
+use super::whoami;
 use crate::client::Client;
-use crate::whoami;
 
 /// How often a condition is looked at.
 const LOOK_INTERVAL: Duration = Duration::from_millis(25);

@@ -6,7 +6,6 @@
 //! except those of [`registry`]; asynchronous callers wrap them in `spawn_blocking`.
 
 mod archive;
-mod build;
 mod compression;
 mod digest;
 pub mod disk;
@@ -23,7 +22,6 @@ mod store;
 mod tar_stream;
 
 pub use archive::{LoadError, Loaded};
-pub use build::{BuildConfig, BuildError, Built, build_from_executable};
 pub use compression::CompressionError;
 pub use digest::{Digest, DigestError, Hasher, HashingReader, HashingWriter};
 pub use document::{Descriptor, DockerConfig, DocumentError, Image, ImageHealth, Layer};

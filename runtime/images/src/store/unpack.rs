@@ -222,7 +222,34 @@ mod tests {
     };
 
     use super::*;
-    use crate::{BuildConfig, ImageHold, build_from_executable};
+    use crate::ImageHold;
+
+    fn tar_of(files: &[(&str, &[u8])]) -> Vec<u8> {
+        let mut builder = tar::Builder::new(Vec::new());
+        for (path, contents) in files {
+            let mut header = tar::Header::new_gnu();
+            header.set_mode(0o644);
+            header.set_uid(0);
+            header.set_gid(0);
+            header.set_mtime(0);
+            header.set_size(contents.len() as u64);
+            builder.append_data(&mut header, path, *contents).unwrap();
+        }
+        builder.into_inner().unwrap()
+    }
+
+    /// Returns a `docker save` archive of an image that contains one file.
+    fn small_image() -> Vec<u8> {
+        let layer = tar_of(&[("hello", b"hello")]);
+        let config = serde_json::json!({
+            "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
+            "os": "linux",
+            "rootfs": { "type": "layers", "diff_ids": [Digest::of(&layer)] },
+            "history": [],
+        });
+        let manifest = br#"[{"Config":"config.json","RepoTags":["hello:1"],"Layers":["layer.tar"]}]"#;
+        tar_of(&[("manifest.json", manifest), ("config.json", config.to_string().as_bytes()), ("layer.tar", &layer)])
+    }
 
     /// A large image is being unpacked ahead of time, when a task moves here from a failed node.
     #[test]
@@ -232,14 +259,12 @@ mod tests {
         }
         let folder = tempfile::tempdir().unwrap();
         let store = Arc::new(ImageStore::open(folder.path()).unwrap());
-        let (mut archive, config) = (Vec::new(), BuildConfig::default());
-        let built = build_from_executable(Path::new("/bin/true"), "/true", "true:1", &config, &mut archive).unwrap();
-        store.load(&archive[..]).unwrap();
+        let digest = store.load(&small_image()[..]).unwrap()[0].digest;
         let _ahead = store.unpacking[0].lock();
-        let _held = ImageHold::new(&store, built.digest);
+        let _held = ImageHold::new(&store, digest);
         let (sender, unpacked) = mpsc::channel();
         let needing = Arc::clone(&store);
-        thread::spawn(move || sender.send(needing.unpack(&built.digest).is_ok()));
+        thread::spawn(move || sender.send(needing.unpack(&digest).is_ok()));
         assert!(unpacked.recv_timeout(Duration::from_secs(60)).unwrap());
     }
 }

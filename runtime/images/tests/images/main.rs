@@ -5,7 +5,6 @@
 #![allow(clippy::unwrap_used, reason = "in a test, a panic with its place is the best message")]
 
 mod archives;
-mod build;
 mod layers;
 mod mutations;
 mod registry;

@@ -10,10 +10,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use shoal_images::HashingWriter;
 use tar::{Builder, EntryType, Header};
 
 use super::{BuildError, layout::BuiltLayer};
-use crate::digest::HashingWriter;
 
 const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/nonexistent:/usr/sbin/nologin\n";
 const GROUP: &str = "root:x:0:\nnogroup:x:65534:\n";

@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeMap, os::unix::fs::MetadataExt, path::Path, process::Command};
 
-use shoal_images::{BuildConfig, BuildError, build_from_executable};
+use shoal_images::ImageStore;
 
-use crate::support::{Sandbox, is_root};
+use super::{BuildConfig, BuildError, build_from_executable};
+use crate::demo::is_root_or_skip;
 
 fn config() -> BuildConfig {
     BuildConfig {
@@ -19,11 +20,11 @@ fn config() -> BuildConfig {
 
 #[test]
 fn a_built_image_runs_with_nothing_but_its_own_files() {
-    if !is_root() {
+    if !is_root_or_skip() {
         return;
     }
-    let sandbox = Sandbox::new();
-    let store = sandbox.store();
+    let directory = tempfile::tempdir().unwrap();
+    let store = ImageStore::open(directory.path()).unwrap();
     for program in ["/bin/true", "/bin/ls", "/bin/bash"] {
         let mut archive = Vec::new();
         let built =
@@ -39,13 +40,13 @@ fn a_built_image_runs_with_nothing_but_its_own_files() {
             assert!(root.join(directory).is_dir());
         }
     }
-    sandbox.assert_tidy();
+    assert_eq!(std::fs::read_dir(directory.path().join("tmp")).unwrap().count(), 0);
 }
 
 #[test]
 fn a_built_image_says_what_to_run() {
-    let sandbox = Sandbox::new();
-    let store = sandbox.store();
+    let directory = tempfile::tempdir().unwrap();
+    let store = ImageStore::open(directory.path()).unwrap();
     let mut archive = Vec::new();
     let built =
         build_from_executable(Path::new("/bin/true"), "/bin/hello", "hello:1", &config(), &mut archive).unwrap();
@@ -83,8 +84,8 @@ fn a_built_image_loads_as_an_old_archive_too() {
     header.set_path("ignored.js").unwrap();
     header.set_cksum();
     archive[at..at + 512].copy_from_slice(header.as_bytes());
-    let sandbox = Sandbox::new();
-    let loaded = sandbox.store().load(&archive[..]).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let loaded = ImageStore::open(directory.path()).unwrap().load(&archive[..]).unwrap();
     assert_eq!(loaded[0].references[0].to_string(), "hello:1");
 }
 

@@ -7,13 +7,10 @@
 use std::{collections::BTreeMap, io::Write};
 
 use serde::Serialize;
+use shoal_images::{Digest, HashingWriter, Reference};
 use tar::{Builder, EntryType, Header};
 
 use super::{BuildConfig, BuildError, elf::Architecture, root::Root};
-use crate::{
-    digest::{Digest, HashingWriter},
-    reference::Reference,
-};
 
 const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";

@@ -7,6 +7,8 @@
 mod elf;
 mod layout;
 mod root;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::BTreeMap,
@@ -14,10 +16,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{
-    digest::Digest,
-    reference::{Reference, ReferenceError},
-};
+use shoal_images::{Digest, Reference, ReferenceError};
 
 /// How the image's process is started. A service's spec can override all of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
