@@ -5,8 +5,6 @@
 
 #![expect(clippy::print_stdout, reason = "these tests are their own harness")]
 
-#[path = "support/harness.rs"]
-mod harness;
 #[allow(dead_code, reason = "other tests use the rest of it")]
 #[path = "support/hosts.rs"]
 mod hosts;
@@ -24,7 +22,7 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 use hosts::{Host, Hosts, ip};
-use support::named::named_by_function;
+use support::harness::{self, named_by_function};
 use support::{Node, PROGRAM, signal, text, tools, until};
 
 /// A test, which finds three nodes that agree, and leaves them so. The service `nap` has three replicas.

@@ -5,8 +5,6 @@
 
 #![expect(clippy::print_stdout, reason = "these tests are their own harness")]
 
-#[path = "support/harness.rs"]
-mod harness;
 #[allow(dead_code, reason = "other tests use the rest of it")]
 #[path = "support/hosts.rs"]
 mod hosts;
@@ -23,7 +21,7 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 use hosts::Hosts;
-use support::named::named_by_function;
+use support::harness::{self, named_by_function};
 use support::{PROGRAM, dns, tools, until};
 
 const HOSTS: usize = 5;
@@ -56,11 +54,11 @@ struct World {
 }
 
 fn main() -> ExitCode {
-    let Ok(run) = std::env::var("SHOAL_CHAOS") else {
-        println!("a nightly check: SHOAL_CHAOS=\"SEED SECONDS\" runs it");
-        return ExitCode::SUCCESS;
-    };
-    harness::run(named_by_function![after_every_storm_all_is_as_wanted], || World::make(&run))
+    // This is a nightly test. It exists only if `SHOAL_CHAOS="SEED SECONDS"` is set.
+    if std::env::var_os("SHOAL_CHAOS").is_none() {
+        return harness::run_trials(Vec::new());
+    }
+    harness::run(named_by_function![after_every_storm_all_is_as_wanted], || World::make(&std::env::var("SHOAL_CHAOS")?))
 }
 
 fn after_every_storm_all_is_as_wanted(world: &mut World) -> Result<()> {

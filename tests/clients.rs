@@ -1,12 +1,10 @@
 //! Clients: Docker's own, and the tools around a swarm, against two managers and a worker that `docker swarm` joined.
 //!
-//! Needs root, and for the tools `tests/clients/install`; says so when something is skipped. With `CI` set a skip is a
+//! Needs root, and for the tools `scripts/install-test-tools`; says so when something is skipped. With `CI` set a skip is a
 //! failure. A name given as argument runs only the tests that contain it.
 
 #![expect(clippy::print_stdout, reason = "these tests are their own harness")]
 
-#[path = "support/harness.rs"]
-mod harness;
 #[allow(dead_code, reason = "other tests use the rest of it")]
 #[path = "support/hosts.rs"]
 mod hosts;
@@ -27,8 +25,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use hosts::{Host, Hosts};
-use support::named::named_by_function;
-use support::{PROGRAM, has_docker, skip, tools, until};
+use support::harness::{self, named_by_function};
+use support::{PROGRAM, has_docker, tools, until};
 
 const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     all_nodes_name_one_leader_and_a_worker_says_that_it_is_one,
@@ -52,14 +50,12 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
 ];
 
 fn main() -> ExitCode {
-    match has_docker() {
-        true => harness::run(TESTS, make),
-        false => skip("Docker's client is not installed").map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS),
-    }
+    harness::run(TESTS, make)
 }
 
 /// Makes the shoal as a script makes a swarm, with the service `web` on every node.
 fn make() -> Result<Hosts> {
+    ensure!(has_docker(), "the Docker client is not installed: run scripts/test, which installs it");
     let mut shoal = Hosts::make(Path::new(PROGRAM))?;
     shoal.hosts.iter_mut().try_for_each(|host| host.up(&["--engine", "--listen", "0.0.0.0:7946"]))?;
     let first = &shoal.hosts[0];

@@ -18,18 +18,17 @@ mod tasks;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, ExitCode, Stdio};
-use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 
-use support::named::named_by_function;
+use support::harness::{self, named_by_function};
 use support::{Lab, PROGRAM, dns, shoal, signal, skip, text, traces, until};
 
 /// A test that runs demos of its own.
 type Alone = fn() -> Result<()>;
 /// A test in the kept lab. It leaves three nodes that agree, and the service `web` with three replicas.
-type InLab = fn(&mut Lab) -> Result<()>;
+type InLab = harness::Test<Lab>;
 
 const ALONE: &[(&str, Alone)] = named_by_function![
     the_demo_shows_every_step_and_leaves_nothing,
@@ -109,56 +108,25 @@ const IN_LAB: &[(&str, InLab)] = named_by_function![
 ];
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let filter = arguments.iter().find(|argument| !argument.starts_with('-'));
-    let chosen = |name: &str| filter.is_none_or(|filter| name.contains(filter.as_str()));
-    let names = ALONE.iter().map(|(name, _)| *name).chain(IN_LAB.iter().map(|(name, _)| *name));
-    if arguments.iter().any(|argument| argument == "--list") {
-        names.for_each(|name| println!("{name}: test"));
-        return ExitCode::SUCCESS;
+    let lab = harness::Shared::new(Lab::start);
+    let mut trials = Vec::new();
+    for &(name, test) in ALONE {
+        trials.push(harness::trial(name, test));
     }
-    if !nix::unistd::geteuid().is_root() {
-        println!("skipped: these tests make network namespaces and containers, so they need root");
-        return if std::env::var_os("CI").is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
-    }
-    let mut failed = Vec::new();
-    for (name, test) in ALONE.iter().filter(|(name, _)| chosen(name)) {
-        report(name, &mut failed, test);
-    }
-    let in_lab: Vec<_> = IN_LAB.iter().filter(|(name, _)| chosen(name)).collect();
-    if !in_lab.is_empty() {
-        run_in_lab(&in_lab, &mut failed);
-    }
-    println!("\ntest result: {}. {} failed: {failed:?}", if failed.is_empty() { "ok" } else { "FAILED" }, failed.len());
-    if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
 
-fn run_in_lab(tests: &[&(&'static str, InLab)], failed: &mut Vec<&'static str>) {
-    let mut lab = None;
-    report("a_kept_demo_stays_up", failed, || {
-        lab = Some(Lab::start()?);
-        Ok(())
-    });
-    if let Some(mut lab) = lab {
-        for (name, test) in tests {
-            report(name, failed, || {
-                test(&mut lab)?;
-                lab.settle("web", 3).context("what the test left behind")
-            });
-        }
+    for &(name, test) in IN_LAB {
+        trials.push(lab.trial(name, move |lab| {
+            test(lab)?;
+            lab.settle("web", 3).context("the test did not leave the lab as it found it")
+        }));
     }
-    report("clean_removes_a_kept_demo", failed, nothing_is_left);
-}
 
-fn report(name: &'static str, failed: &mut Vec<&'static str>, test: impl FnOnce() -> Result<()>) {
-    let begun = Instant::now();
-    match test() {
-        Ok(()) => println!("test {name} ... ok ({:.1} s)", begun.elapsed().as_secs_f64()),
-        Err(error) => {
-            println!("test {name} ... FAILED ({:.1} s)\n{error:#}\n", begun.elapsed().as_secs_f64());
-            failed.push(name);
-        }
-    }
+    let kept = lab.clone();
+    trials.push(harness::trial("clean_removes_a_kept_demo", move || {
+        kept.remove();
+        nothing_is_left()
+    }));
+    harness::run_trials(trials)
 }
 
 fn nothing_is_left() -> Result<()> {

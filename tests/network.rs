@@ -5,8 +5,6 @@
 
 #![expect(clippy::print_stdout, reason = "these tests are their own harness")]
 
-#[path = "support/harness.rs"]
-mod harness;
 #[allow(dead_code, reason = "other tests use the rest of it")]
 #[path = "support/hosts.rs"]
 mod hosts;
@@ -24,7 +22,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
 use hosts::{Host, Hosts, ip};
-use support::named::named_by_function;
+use support::harness::{self, named_by_function};
 use support::{PROGRAM, inside, shoal, text, tools, until};
 
 /// A test, which finds three nodes that agree and a service on the first, and leaves them so.

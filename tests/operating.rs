@@ -5,8 +5,6 @@
 
 #![expect(clippy::print_stdout, reason = "these tests are their own harness")]
 
-#[path = "support/harness.rs"]
-mod harness;
 #[allow(dead_code, reason = "other tests use the rest of it")]
 #[path = "support/hosts.rs"]
 mod hosts;
@@ -23,7 +21,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
 use hosts::{Host, Hosts};
-use support::named::named_by_function;
+use support::harness::{self, named_by_function};
 use support::{PROGRAM, docker, has_docker, inside, skip, tools, until};
 
 const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![

@@ -5,8 +5,6 @@
 
 #![expect(clippy::print_stdout, reason = "these tests are their own harness")]
 
-#[path = "support/harness.rs"]
-mod harness;
 #[allow(dead_code, reason = "other tests use the rest of it")]
 #[path = "support/hosts.rs"]
 mod hosts;
@@ -26,7 +24,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 use hosts::{Host, Hosts, ip};
-use support::named::named_by_function;
+use support::harness::{self, named_by_function};
 use support::{Node, PROGRAM, docker, has_docker, inside, skip, text, tools, until};
 
 /// How long an answer may take.

@@ -16,18 +16,15 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use hosts::{Host, Hosts};
-use support::named::named_by_function;
+use support::harness::{self, named_by_function};
 use support::{PROGRAM, docker, has_docker, text, tools, traces, until};
 
-type Test = fn(&mut Hosts) -> Result<()>;
-
-const TESTS: &[(&str, Test)] = named_by_function![
+const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     the_token_is_in_no_process_and_printed_once,
     a_worker_reaches_its_own_tasks_only,
     a_worker_shows_no_secrets_of_others,
@@ -40,43 +37,7 @@ const SECRET: &str = "sesame";
 const QUICK: &str = "--stop-signal KILL --update-monitor 100ms";
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let filter = arguments.iter().find(|argument| !argument.starts_with('-'));
-    if arguments.iter().any(|argument| argument == "--list") {
-        TESTS.iter().for_each(|(name, _)| println!("{name}: test"));
-        return ExitCode::SUCCESS;
-    }
-    if !nix::unistd::geteuid().is_root() {
-        println!("skipped: these tests make network namespaces and containers, so they need root");
-        return if std::env::var_os("CI").is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
-    }
-    let chosen = |(name, _): &&(&str, Test)| filter.is_none_or(|filter| name.contains(filter.as_str()));
-    let chosen: Vec<_> = TESTS.iter().filter(chosen).collect();
-    if chosen.is_empty() {
-        return ExitCode::SUCCESS;
-    }
-    let mut hosts = match shoal() {
-        Ok(hosts) => hosts,
-        Err(error) => {
-            println!("there is no shoal to test: {error:#}");
-            return ExitCode::FAILURE;
-        }
-    };
-    let mut failed = Vec::new();
-    for (name, test) in chosen {
-        let begun = Instant::now();
-        let outcome = test(&mut hosts);
-        let took = begun.elapsed().as_secs_f64();
-        match outcome {
-            Ok(()) => println!("test {name} ... ok ({took:.1} s)"),
-            Err(error) => {
-                println!("test {name} ... FAILED ({took:.1} s)\n{error:#}\n");
-                failed.push(*name);
-            }
-        }
-    }
-    println!("\ntest result: {}. {} failed: {failed:?}", if failed.is_empty() { "ok" } else { "FAILED" }, failed.len());
-    if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    harness::run(TESTS, shoal)
 }
 
 /// Starts the shoal, with the service `vault` on the first node and `own` on the worker. Tokens came by the command

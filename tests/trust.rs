@@ -4,8 +4,6 @@
 
 #![expect(clippy::print_stdout, reason = "these tests are their own harness")]
 
-#[path = "support/harness.rs"]
-mod harness;
 #[path = "support/hosts.rs"]
 #[allow(dead_code, reason = "other tests use the rest of it")]
 mod hosts;
@@ -26,7 +24,7 @@ use hosts::{Host, Hosts};
 use secrets::{
     a_worker_gets_the_keys_that_it_may_need_and_no_other, other_bytes_of_a_secret_roll_one_service_and_signal_another,
 };
-use support::named::named_by_function;
+use support::harness::{self, named_by_function};
 use support::{PROGRAM, docker, text, tools, until};
 
 const TESTS: &[(&str, harness::Test<()>)] = named_by_function![

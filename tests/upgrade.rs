@@ -1,7 +1,6 @@
-//! Upgrades: nodes of the last release and of today in one shoal, and what the last release left on disk.
+//! Upgrades from each released version: mixed clusters, rollbacks, and the state that the release stored.
 //!
-//! Needs root, and the released binary, which `.ci/released` gets or builds; says so when it is skipped. With `CI` set
-//! a skip is a failure. A name given as argument runs only the tests that contain it.
+//! These tests need root and the released binaries, which `.ci/released` builds.
 
 #![expect(clippy::print_stdout, reason = "these tests are their own harness")]
 
@@ -10,6 +9,8 @@
 mod hosts;
 #[path = "support/load.rs"]
 mod load;
+#[path = "upgrade/stored.rs"]
+mod stored;
 #[allow(dead_code, reason = "other tests use the rest of it")]
 mod support;
 
@@ -19,20 +20,29 @@ use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
-use std::time::Instant;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 
 use hosts::{Host, Hosts};
 use load::Load;
-use support::named::named_by_function;
-use support::{PROGRAM, skip, text, tools, until};
+use support::harness::{self, named_by_function};
+use support::{PROGRAM, text, tools, until};
 
-/// A test, which is given the released binary.
-type Test = fn(&Path) -> Result<()>;
+/// A released version.
+struct Release {
+    commit: &'static str,
+    /// The newest format that the release reads.
+    format: u64,
+    binary: PathBuf,
+}
+
+/// The commit and the format of each released version.
+const RELEASES: [(&str, u64); 2] = [("9c62f4a", 1), ("4bc2934", 5)];
+
+type Test = fn(&Release) -> Result<()>;
 
 const TESTS: &[(&str, Test)] = named_by_function![
-    what_the_release_stored_opens_whole,
+    stored::stored_state_opens_completely,
     nodes_are_upgraded_and_go_back_in_every_order,
     a_machine_dies_in_the_middle_of_an_upgrade,
     nodes_are_upgraded_during_a_rollout_and_a_drain,
@@ -48,44 +58,20 @@ const SMOOTH: &str = "--update-order start-first --update-monitor 300ms --health
                       --health-start-period 20s";
 /// The image and the command of a page's container.
 const PAGE: &str = "page:1 perl /app.pl";
-/// The data directories of three nodes of the release.
-const NODES: &str = "../../shared/released/9c62f4a/nodes.tar.xz";
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let filter = arguments.iter().find(|argument| !argument.starts_with('-'));
-    if arguments.iter().any(|argument| argument == "--list") {
-        TESTS.iter().for_each(|(name, _)| println!("{name}: test"));
-        return ExitCode::SUCCESS;
-    }
-    let released = match released() {
-        Ok(released) => released,
-        Err(why) => {
-            println!("skipped: {why:#}");
-            return if std::env::var_os("CI").is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
-        }
-    };
-    let mut failed = Vec::new();
-    for (name, test) in TESTS.iter().filter(|(name, _)| filter.is_none_or(|filter| name.contains(filter.as_str()))) {
-        let begun = Instant::now();
-        let outcome = test(&released);
-        let took = begun.elapsed().as_secs_f64();
-        match outcome {
-            Ok(()) => println!("test {name} ... ok ({took:.1} s)"),
-            Err(error) => {
-                println!("test {name} ... FAILED ({took:.1} s)\n{error:#}\n");
-                failed.push(*name);
-            }
+    let mut trials = Vec::new();
+    for (commit, format) in RELEASES {
+        for &(name, test) in TESTS {
+            let run = move || test(&Release { commit, format, binary: released_binary(commit)? });
+            trials.push(harness::trial(&format!("{commit}::{name}"), run));
         }
     }
-    println!("\ntest result: {}. {} failed: {failed:?}", if failed.is_empty() { "ok" } else { "FAILED" }, failed.len());
-    if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    harness::run_trials(trials)
 }
 
-/// Returns the released binary, if it can be had at once.
-fn released() -> Result<PathBuf> {
-    ensure!(nix::unistd::geteuid().is_root(), "these tests make network namespaces and containers, so they need root");
-    let output = Command::new("../.ci/released").arg("--if-there").output().context(".ci/released")?;
+fn released_binary(commit: &str) -> Result<PathBuf> {
+    let output = Command::new("../.ci/released").args(["--no-build", commit]).output().context(".ci/released")?;
     ensure!(output.status.success(), "{}", text(&output).trim());
     Ok(PathBuf::from(String::from_utf8(output.stdout)?.trim()))
 }
@@ -129,7 +115,8 @@ fn judge(load: Load, what: &str) -> Result<()> {
 /// Every way from one mixture of releases to the next, once there and once back: so every order in which three nodes
 /// can be upgraded, and go back. With each step an operator changes something, on an old node or a new one, with
 /// either binary.
-fn nodes_are_upgraded_and_go_back_in_every_order(released: &Path) -> Result<()> {
+fn nodes_are_upgraded_and_go_back_in_every_order(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
     let (mut hosts, still) = pages(released)?;
     let load = Load::start(hosts.hosts.iter().map(|host| &host.node), &["still", "page"]);
     let steps = steps();
@@ -203,7 +190,8 @@ fn change(hosts: &Hosts, step: usize, released: &Path) -> Result<()> {
 }
 
 /// A host is lost with all that runs on it while releases are mixed, and comes back with today's binary.
-fn a_machine_dies_in_the_middle_of_an_upgrade(released: &Path) -> Result<()> {
+fn a_machine_dies_in_the_middle_of_an_upgrade(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
     let (mut hosts, _) = pages(released)?;
     hosts.hosts[0].restart(Path::new(PROGRAM))?;
     hosts.ready()?;
@@ -236,7 +224,8 @@ fn a_machine_dies_in_the_middle_of_an_upgrade(released: &Path) -> Result<()> {
 }
 
 /// The daemons change while tasks move, one by one; what was asked for comes all the same.
-fn nodes_are_upgraded_during_a_rollout_and_a_drain(released: &Path) -> Result<()> {
+fn nodes_are_upgraded_during_a_rollout_and_a_drain(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
     let (mut hosts, still) = pages(released)?;
     let load = Load::start(hosts.hosts.iter().map(|host| &host.node), &["still", "page"]);
     hosts.hosts[0].ok("service update --detach --env-add COLOUR=blue page")?;
@@ -272,7 +261,8 @@ fn nodes_are_upgraded_during_a_rollout_and_a_drain(released: &Path) -> Result<()
 }
 
 /// Each side upgrades and takes commands; joined again, they have one truth.
-fn nodes_are_upgraded_on_both_sides_of_a_split(released: &Path) -> Result<()> {
+fn nodes_are_upgraded_on_both_sides_of_a_split(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
     let (mut hosts, _) = pages(released)?;
     hosts.cable(2, "down")?;
     until("both sides know", || {
@@ -299,7 +289,8 @@ fn nodes_are_upgraded_on_both_sides_of_a_split(released: &Path) -> Result<()> {
 }
 
 /// The file that was installed is no program: the old one goes on, as if nothing had been.
-fn after_a_binary_that_does_not_start_the_old_one_goes_on(released: &Path) -> Result<()> {
+fn after_a_binary_that_does_not_start_the_old_one_goes_on(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
     let (mut hosts, still) = pages(released)?;
     let broken = hosts.path("broken");
     fs::write(&broken, "no program")?;
@@ -314,13 +305,14 @@ fn after_a_binary_that_does_not_start_the_old_one_goes_on(released: &Path) -> Re
 
 /// Nobody kept the way back: once all nodes are upgraded, the release before refuses what they wrote, and today's goes
 /// on with it.
-fn a_release_that_is_too_old_for_the_data_changes_nothing(released: &Path) -> Result<()> {
+fn a_release_that_is_too_old_for_the_data_changes_nothing(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
     let (mut hosts, still) = pages(released)?;
     hosts.hosts.iter_mut().try_for_each(|host| host.restart(Path::new(PROGRAM)))?;
     until("the format has risen", || {
         for host in &hosts.hosts {
             let upgrade = host.get("/shoal/status")?["upgrade"].clone();
-            ensure!(upgrade["in_force"] == upgrade["newest"] && upgrade["in_force"] != 1, "{upgrade}");
+            ensure!(upgrade["in_force"] == upgrade["newest"] && upgrade["in_force"] != release.format, "{upgrade}");
         }
         Ok(())
     })?;
@@ -331,7 +323,8 @@ fn a_release_that_is_too_old_for_the_data_changes_nothing(released: &Path) -> Re
     released.clone_into(&mut host.program);
     host.launch(&[])?;
     ensure!(!host.ended()?, "{}", host.said());
-    ensure!(host.said().contains("only a newer shoal knows"), "{}", host.said());
+    let expected = if release.format == 1 { "only a newer shoal knows" } else { "needs a shoal that reads format" };
+    ensure!(host.said().contains(expected), "release {}: {}", release.commit, host.said());
     ensure!(fs::read(&log)? == before, "the log has changed");
     host.program = PathBuf::from(PROGRAM);
     host.up(&[])?;
@@ -340,7 +333,8 @@ fn a_release_that_is_too_old_for_the_data_changes_nothing(released: &Path) -> Re
 }
 
 /// Something fills the disk of a node between its releases: it serves on with either.
-fn a_node_whose_disk_is_full_is_upgraded_and_goes_back(released: &Path) -> Result<()> {
+fn a_node_whose_disk_is_full_is_upgraded_and_goes_back(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
     let mut hosts = Hosts::make(released)?;
     hosts.hosts[1].disk(256)?;
     hosts.found()?;
@@ -361,69 +355,9 @@ fn a_node_whose_disk_is_full_is_upgraded_and_goes_back(released: &Path) -> Resul
     Ok(())
 }
 
-/// Three nodes of the release were killed with all that they ran. Today's binary finds everything, and runs it.
-fn what_the_release_stored_opens_whole(_: &Path) -> Result<()> {
-    let archive = std::env::var_os("SHOAL_RELEASED_NODES").map_or_else(|| PathBuf::from(NODES), PathBuf::from);
-    if !archive.exists() {
-        return skip(&format!("{} is not there; SHOAL_RELEASED_NODES may name it elsewhere", archive.display()));
-    }
-    let mut hosts = Hosts::make(Path::new(PROGRAM))?;
-    let unpacked = Command::new("tar").arg("-xJf").arg(&archive).arg("-C").arg(hosts.path("")).output()?;
-    ensure!(unpacked.status.success(), "{}", text(&unpacked));
-    hosts.hosts.iter_mut().try_for_each(|host| host.launch(&[]))?;
-    until("all run what they ran", || {
-        for host in &hosts.hosts {
-            let said = host.ok("service ls")?;
-            let said: Vec<&str> = said.split_whitespace().collect();
-            for (service, replicas) in [("agent", "3/3"), ("app", "4/4"), ("db", "1/1"), ("web", "5/5")] {
-                let at = said.iter().position(|word| *word == service).context(service)?;
-                ensure!(said.get(at + 2) == Some(&replicas), "{said:?}");
-            }
-        }
-        Ok(())
-    })?;
-    hosts.agree()?;
-    let [first, second, third] = &hosts.hosts[..] else { bail!("three hosts") };
-    let holds = |host: &Host, line: &str, expected: &[&str]| -> Result<()> {
-        let said = host.ok(line)?;
-        let missing: Vec<_> = expected.iter().filter(|word| !said.contains(**word)).collect();
-        ensure!(missing.is_empty(), "{line} lacks {missing:?}: {said}");
-        Ok(())
-    };
-    holds(first, "service ls", &["(3/3 completed)"])?;
-    holds(first, "service ps once", &["ID"])?;
-    ensure!(first.ok("service ps --quiet once")?.is_empty(), "a job that was done ran again");
-    let app = [
-        "\"A=b\"",
-        "\"C=d\"",
-        "\"x\": \"y\"",
-        "web-conf",
-        "node.hostname!=ceo-3",
-        "\"PublishedPort\": 8080",
-        "http://127.0.0.1/",
-    ];
-    holds(second, "service inspect app", &app)?;
-    holds(second, "service inspect db", &["\"database\"", "db-password", "\"Source\": \"data\""])?;
-    holds(third, "exec db.1 cat /run/secrets/db-password", &["s3cret"])?;
-    holds(first, "exec app.1 cat /etc/web.conf", &["listen 80;"])?;
-    holds(first, "network ls", &["back"])?;
-    holds(third, "volume ls", &["data", "here"])?;
-    holds(second, "service ps db", &["ceo-3"])?;
-    holds(second, "node inspect ceo-1", &["\"zone\": \"a\""])?;
-    // What they were before is there, too.
-    first.ok("service rollback --detach app")?;
-    second.ok("service rollback --detach web")?;
-    hosts.settle("web", 3)?;
-    until("the older version is back", || {
-        let said = third.ok("service inspect app")?;
-        let spec = said.split("\"Spec\": {").nth(2).unwrap_or_default();
-        ensure!(spec.contains("A=b") && !spec.contains("C=d"), "{said}");
-        Ok(())
-    })
-}
-
 /// Earlier releases let workers run commands everywhere, and ask for that.
-fn a_worker_of_the_release_is_told_why_it_gets_nothing(released: &Path) -> Result<()> {
+fn a_worker_of_the_release_is_told_why_it_gets_nothing(release: &Release) -> Result<()> {
+    let released = release.binary.as_path();
     let mut hosts = Hosts::make(released)?;
     hosts.found_with(["manager", "worker"])?;
     hosts.hosts[0].restart(Path::new(PROGRAM))?;

@@ -25,7 +25,7 @@ fn url(host: &Host) -> String {
 
 /// Runs a test if the tools are there.
 fn with_tools(test: impl FnOnce() -> Result<()>) -> Result<()> {
-    if tool("installed").exists() { test() } else { skip("tests/clients/install gets the tools") }
+    if tool("installed").exists() { test() } else { skip("scripts/install-test-tools gets the tools") }
 }
 
 fn run(shoal: &Hosts, command: &mut Command) -> Result<String> {
@@ -122,7 +122,7 @@ pub(crate) fn prometheus(shoal: &mut Hosts) -> Result<()> {
 
 pub(crate) fn traefik(shoal: &mut Hosts) -> Result<()> {
     if !tool("traefik/bin/traefik").exists() {
-        println!("     (its calls were replayed; tests/clients/install gets Traefik itself where there is micromamba)");
+        println!("     (its calls were replayed; scripts/install-test-tools gets Traefik itself where there is micromamba)");
         return Ok(());
     }
     let host = &shoal.hosts[0];

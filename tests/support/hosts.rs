@@ -199,7 +199,7 @@ impl Host {
     /// Ends the daemon as `systemctl restart` does.
     pub(crate) fn end(&mut self) -> Result<()> {
         let mut daemon = self.daemon.take().context("it runs")?;
-        if self.program != Path::new(PROGRAM) {
+        if self.program.ends_with("shoal-9c62f4a") {
             self.keep_connections(daemon.id())?;
         }
         signal(i32::try_from(daemon.id())?, Signal::SIGUSR2)?;

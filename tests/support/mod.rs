@@ -1,9 +1,9 @@
 //! The lab of the namespace tests: a kept demo, its nodes, and the ways to talk to them.
 
 pub(crate) mod dns;
+pub(crate) mod harness;
 pub(crate) mod http;
 pub(crate) mod lone;
-pub(crate) mod named;
 pub(crate) mod registry;
 pub(crate) mod tools;
 pub(crate) mod traces;

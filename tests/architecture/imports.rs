@@ -1,0 +1,127 @@
+//! Rules about which crates and modules may depend on each other.
+
+use crate::sources::{self, Module, production_modules, read, root};
+
+/// The folder of each crate, and the shoal crates that it may depend on.
+pub(crate) const CRATES: [(&str, &[&str]); 9] = [
+    ("cluster", &[]),
+    ("api", &["cluster"]),
+    ("dns", &["cluster"]),
+    ("overlay", &["cluster"]),
+    ("runtime/images", &[]),
+    ("runtime/containers", &[]),
+    ("node", &["api", "cluster", "dns", "overlay", "images", "containers"]),
+    ("cli", &["api", "cluster", "overlay", "images", "containers", "node", "simulations"]),
+    ("simulations", &["cluster"]),
+];
+
+/// The crates that the core may depend on. None of them has side effects.
+const CORE_DEPENDENCIES: [&str; 9] =
+    ["bincode", "crdts", "itertools", "litemap", "rand_chacha", "serde", "sha2", "smallvec", "thiserror"];
+
+/// Modules of the core, and what they may import. Intent, membership and reports never import each other.
+const CORE_LAYERS: [(&str, &[&str]); 5] = [
+    ("crdt", &["clock", "hash", "id", "limits", "mutation", "signer", "seed"]),
+    ("intent", &["address", "clock", "crdt", "hash", "id", "limits", "mutation", "name", "seed", "signer", "wire"]),
+    (
+        "membership",
+        &["clock", "config", "hash", "id", "io::Event", "limits", "mutation", "name", "seed", "signer", "wire"],
+    ),
+    ("reports", &["address", "clock", "crdt", "hash", "id", "limits", "mutation", "seed", "wire"]),
+    (
+        "plan",
+        &["address", "clock", "hash", "id", "intent", "limits", "membership", "mutation", "name", "reports", "wire"],
+    ),
+];
+
+/// The modules of the daemon, from the bottom up. A module may import only the modules before it.
+const NODE_LAYERS: [&str; 14] = [
+    "sys",
+    "store",
+    "telemetry",
+    "identity",
+    "transport",
+    "driver",
+    "volumes",
+    "images",
+    "network",
+    "executor",
+    "tasks",
+    "diagnostics",
+    "api",
+    "daemon",
+];
+
+fn dependencies(folder: &str) -> Vec<String> {
+    let manifest: toml::Table = read(&root().join(folder).join("Cargo.toml")).parse().expect("the manifest is TOML");
+    manifest["dependencies"].as_table().expect("dependencies are a table").keys().cloned().collect()
+}
+
+fn referenced_paths(module: &Module) -> Vec<String> {
+    sources::referenced_paths(&read(&module.file), &module.path)
+}
+
+/// Describes each path into the same crate that leaves the module's top-level module and is not allowed.
+fn forbidden_imports(module: &Module, allowed: &[&str]) -> Vec<String> {
+    let mut forbidden = Vec::new();
+    for path in referenced_paths(module) {
+        let Some(target) = path.strip_prefix("crate::") else { continue };
+        let is_inside = |prefix: &str| target == prefix || target.starts_with(&format!("{prefix}::"));
+        if !is_inside(&module.path[0]) && !allowed.iter().any(|prefix| is_inside(prefix)) {
+            forbidden.push(format!("{}: must not import {path}", module.file.display()));
+        }
+    }
+    forbidden
+}
+
+#[test]
+fn crates_have_only_allowed_dependencies() {
+    for (folder, allowed) in CRATES {
+        for dependency in dependencies(folder).iter().filter_map(|name| name.strip_prefix("shoal-")) {
+            assert!(allowed.contains(&dependency), "{folder} must not depend on {dependency}");
+        }
+    }
+}
+
+#[test]
+fn core_has_no_side_effects() {
+    for dependency in dependencies("cluster") {
+        assert!(CORE_DEPENDENCIES.contains(&dependency.as_str()), "cluster must not depend on {dependency}");
+    }
+    assert!(read(&root().join("cluster/src/lib.rs")).contains("#![no_std]"), "the core must be no_std");
+}
+
+#[test]
+fn core_has_no_hash_maps_or_floats() {
+    for module in production_modules("cluster") {
+        for path in referenced_paths(&module) {
+            let banned = ["HashMap", "HashSet", "SystemTime", "std", "f32", "f64"];
+            let is_banned = path.split("::").any(|segment| banned.contains(&segment));
+            assert!(!is_banned, "{}: the core must not use {path}", module.file.display());
+        }
+    }
+}
+
+#[test]
+fn core_modules_follow_their_layers() {
+    let mut forbidden = Vec::new();
+    for module in production_modules("cluster") {
+        let layer = CORE_LAYERS.iter().find(|(name, _)| module.path.first().is_some_and(|top| top == name));
+        if let Some((_, allowed)) = layer {
+            forbidden.extend(forbidden_imports(&module, allowed));
+        }
+    }
+    assert!(forbidden.is_empty(), "{}", forbidden.join("\n"));
+}
+
+#[test]
+fn node_imports_never_point_upwards() {
+    let mut forbidden = Vec::new();
+    for module in production_modules("node") {
+        let Some(top) = module.path.first() else { continue };
+        let level = NODE_LAYERS.iter().position(|name| name == top);
+        let level = level.unwrap_or_else(|| panic!("add the module {top} to NODE_LAYERS"));
+        forbidden.extend(forbidden_imports(&module, &NODE_LAYERS[..level]));
+    }
+    assert!(forbidden.is_empty(), "{}", forbidden.join("\n"));
+}
