@@ -10,6 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread;
 
+use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 
@@ -28,9 +29,13 @@ impl Namespace {
         Self { path: Path::new(DIRECTORY).join(name) }
     }
 
-    /// Makes it, new and empty; an error if there is one of this name.
+    /// Creates an empty namespace. Returns an error if the name is already in use.
     pub(super) fn make(&self) -> io::Result<()> {
-        fs::create_dir_all(DIRECTORY)?;
+        prepare_directory()?;
+        self.mount_new()
+    }
+
+    fn mount_new(&self) -> io::Result<()> {
         File::options().write(true).create_new(true).open(&self.path)?;
         let path = self.path.clone();
         on_thread(move || {
@@ -40,13 +45,11 @@ impl Namespace {
         })?
     }
 
-    /// Removes its name; it goes when the last process in it ends. Harmless if it is not there.
+    /// Removes the name of the namespace, if it exists. The kernel frees the namespace when its last process exits.
     pub(super) fn remove(&self) -> io::Result<()> {
-        // Several mounts can lie on one another after a demo that was killed.
-        while umount2(&self.path, MntFlags::MNT_DETACH).is_ok() {}
-        match fs::remove_file(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            done => done,
+        match unmount_and_delete(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => delete_hidden_mount(self.path.clone()),
+            result => result,
         }
     }
 
@@ -70,6 +73,65 @@ impl Namespace {
     }
 }
 
+/// Makes [`DIRECTORY`] a shared mount point, as `ip netns add` does.
+///
+/// If we did not, the next `ip netns add` would bind-mount the directory onto itself. That hides our mounts under
+/// copies, and a file with a hidden mount on it cannot be deleted.
+fn prepare_directory() -> io::Result<()> {
+    fs::create_dir_all(DIRECTORY)?;
+
+    // `ip` holds the same lock, so two programs cannot both create the mount point.
+    let directory = File::open(DIRECTORY)?;
+    directory.lock()?;
+
+    let make_shared = || set_propagation(DIRECTORY, MsFlags::MS_SHARED);
+    match make_shared() {
+        // The directory is not a mount point yet.
+        Err(Errno::EINVAL) => {
+            mount(Some(DIRECTORY), DIRECTORY, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
+            make_shared()?;
+        }
+        result => result?,
+    }
+    Ok(directory.unlock()?)
+}
+
+/// Sets the propagation type of a mount point and of all mounts below it.
+fn set_propagation(path: &str, propagation: MsFlags) -> nix::Result<()> {
+    mount(None::<&str>, path, None::<&str>, MsFlags::MS_REC | propagation, None::<&str>)
+}
+
+fn unmount_and_delete(path: &Path) -> io::Result<()> {
+    // A demo that was killed can leave several mounts on top of each other.
+    while umount2(path, MntFlags::MNT_DETACH).is_ok() {}
+
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Deletes a namespace file whose mount is hidden under a later bind mount of [`DIRECTORY`]. The demos of earlier
+/// releases could leave such files behind.
+///
+/// Other programs need that bind mount, so we remove it only in a temporary mount namespace. When the file is deleted
+/// there, the kernel detaches the mounts on that file in all other mount namespaces.
+fn delete_hidden_mount(path: PathBuf) -> io::Result<()> {
+    on_thread(move || {
+        unshare(CloneFlags::CLONE_NEWNS)?;
+        set_propagation("/", MsFlags::MS_PRIVATE)?;
+
+        loop {
+            match unmount_and_delete(&path) {
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                    umount2(DIRECTORY, MntFlags::MNT_DETACH).map_err(|_| error)?;
+                }
+                result => return result,
+            }
+        }
+    })?
+}
+
 /// Runs `work` on a thread inside the network and the files of the process `pid`, and waits for the end.
 pub(super) fn inside_process<T: Send + 'static>(pid: i32, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let network = File::open(format!("/proc/{pid}/ns/net"))?;
@@ -87,4 +149,79 @@ pub(super) fn inside_process<T: Send + 'static>(pid: i32, work: impl FnOnce() ->
 pub(super) fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let thread = thread::Builder::new().name("demo-namespace".to_owned()).spawn(work)?;
     thread.join().map_err(|_| io::Error::other("the work inside a namespace panicked"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+    use crate::demo::is_root_or_skip;
+
+    /// Runs `test` in a private mount namespace with an empty `/run`, as on a machine that has just booted.
+    fn with_empty_run(test: fn()) {
+        if !is_root_or_skip() {
+            return;
+        }
+        on_thread(move || {
+            unshare(CloneFlags::CLONE_NEWNS).unwrap();
+            set_propagation("/", MsFlags::MS_PRIVATE).unwrap();
+            mount(Some("tmpfs"), "/run", Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+            test();
+        })
+        .unwrap();
+    }
+
+    fn ip(arguments: &str) {
+        let output = Command::new("ip").args(arguments.split(' ')).output().expect("this test needs iproute2");
+        assert!(output.status.success(), "ip {arguments}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+
+    /// Returns the lines of `mountinfo` for the mounts at `path`, including hidden mounts.
+    fn mounts_at(path: &Path) -> Vec<String> {
+        let table = fs::read_to_string("/proc/thread-self/mountinfo").unwrap();
+        table.lines().filter(|line| line.split(' ').nth(4) == path.to_str()).map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn ip_netns_add_does_not_hide_our_mounts() {
+        with_empty_run(|| {
+            // The host's own mounts below /run are still listed, although the empty /run covers them.
+            let host_mounts = mounts_at(Path::new(DIRECTORY)).len();
+            let namespaces = ["shoal-test-first", "shoal-test-second"].map(Namespace::named);
+            for namespace in &namespaces {
+                namespace.make().unwrap();
+            }
+
+            let mounts = mounts_at(Path::new(DIRECTORY));
+            assert_eq!(mounts.len(), host_mounts + 1, "{mounts:#?}");
+            assert!(mounts.iter().any(|line| line.contains(" shared:")), "{mounts:#?}");
+
+            ip("netns add other");
+
+            for namespace in &namespaces {
+                assert_eq!(mounts_at(&namespace.path).len(), 1);
+                unmount_and_delete(&namespace.path).unwrap();
+            }
+        });
+    }
+
+    #[test]
+    fn remove_recovers_from_a_hidden_mount() {
+        with_empty_run(|| {
+            // Earlier releases mounted the namespace without preparing the directory.
+            let namespace = Namespace::named("shoal-test-hidden");
+            fs::create_dir(DIRECTORY).unwrap();
+            namespace.mount_new().unwrap();
+            ip("netns add other");
+            assert_eq!(unmount_and_delete(&namespace.path).unwrap_err().kind(), io::ErrorKind::ResourceBusy);
+
+            namespace.remove().unwrap();
+
+            assert!(!namespace.path.exists());
+            assert_eq!(mounts_at(&namespace.path), Vec::<String>::new());
+            Namespace::named("other").run(|| ()).expect("the other program's namespace still works");
+            namespace.make().expect("the next demo can use the name");
+        });
+    }
 }
