@@ -1,97 +1,65 @@
-//! Capabilities: which of the kernel's privileges a container's root has.
+//! Computes a container's Linux capabilities from Docker's default set, `--cap-add` and `--cap-drop`.
 //!
-//! Input: Docker's default set, the operator's additions and removals, and the capabilities of the shim. Output: names
-//! for the OCI spec. One default is stricter than Docker's: no `CAP_MKNOD`, since cgroup v2 has no device list without
-//! a BPF program, and containers do not need it.
+//! The default set is Docker's without `CAP_MKNOD`. Containers rarely need that capability, and cgroup v2 cannot
+//! restrict device access without a BPF program.
+
+use caps::Capability;
 
 use super::Privileges;
 
-/// All capabilities in the kernel's order (linux/capability.h): the position is the number.
-pub(super) const ALL: [&str; 41] = [
-    "CHOWN",
-    "DAC_OVERRIDE",
-    "DAC_READ_SEARCH",
-    "FOWNER",
-    "FSETID",
-    "KILL",
-    "SETGID",
-    "SETUID",
-    "SETPCAP",
-    "LINUX_IMMUTABLE",
-    "NET_BIND_SERVICE",
-    "NET_BROADCAST",
-    "NET_ADMIN",
-    "NET_RAW",
-    "IPC_LOCK",
-    "IPC_OWNER",
-    "SYS_MODULE",
-    "SYS_RAWIO",
-    "SYS_CHROOT",
-    "SYS_PTRACE",
-    "SYS_PACCT",
-    "SYS_ADMIN",
-    "SYS_BOOT",
-    "SYS_NICE",
-    "SYS_RESOURCE",
-    "SYS_TIME",
-    "SYS_TTY_CONFIG",
-    "MKNOD",
-    "LEASE",
-    "AUDIT_WRITE",
-    "AUDIT_CONTROL",
-    "SETFCAP",
-    "MAC_OVERRIDE",
-    "MAC_ADMIN",
-    "SYSLOG",
-    "WAKE_ALARM",
-    "BLOCK_SUSPEND",
-    "AUDIT_READ",
-    "PERFMON",
-    "BPF",
-    "CHECKPOINT_RESTORE",
+const DEFAULT: [Capability; 13] = [
+    Capability::CAP_CHOWN,
+    Capability::CAP_DAC_OVERRIDE,
+    Capability::CAP_FOWNER,
+    Capability::CAP_FSETID,
+    Capability::CAP_KILL,
+    Capability::CAP_SETGID,
+    Capability::CAP_SETUID,
+    Capability::CAP_SETPCAP,
+    Capability::CAP_NET_BIND_SERVICE,
+    Capability::CAP_NET_RAW,
+    Capability::CAP_SYS_CHROOT,
+    Capability::CAP_AUDIT_WRITE,
+    Capability::CAP_SETFCAP,
 ];
 
-const DEFAULT: [&str; 13] = [
-    "CHOWN",
-    "DAC_OVERRIDE",
-    "FOWNER",
-    "FSETID",
-    "KILL",
-    "SETGID",
-    "SETUID",
-    "SETPCAP",
-    "NET_BIND_SERVICE",
-    "NET_RAW",
-    "SYS_CHROOT",
-    "AUDIT_WRITE",
-    "SETFCAP",
-];
-
-/// The name that stands for all capabilities.
-const EVERY: &str = "ALL";
-
-/// Returns a capability's name as the kernel spells it, or [`EVERY`]. `None` if there is no such capability.
-pub(super) fn canonical(name: &str) -> Option<&'static str> {
-    let upper = name.to_ascii_uppercase();
-    let plain = upper.strip_prefix("CAP_").unwrap_or(&upper);
-    if plain == EVERY { Some(EVERY) } else { ALL.into_iter().find(|known| *known == plain) }
+/// One argument of `--cap-add` or `--cap-drop`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Selector {
+    All,
+    One(Capability),
 }
 
-/// Returns the bounding set as `CAP_…` in the kernel's order, by Docker's rules for `--cap-add` and `--cap-drop`.
-/// `host` is the bit set of the shim's own capabilities. A container gets no others.
+/// Parses `ALL` or a capability name, in any letter case and with or without the prefix `CAP_`.
+pub(super) fn parse(name: &str) -> Option<Selector> {
+    let upper = name.to_ascii_uppercase();
+    match upper.strip_prefix("CAP_").unwrap_or(&upper) {
+        "ALL" => Some(Selector::All),
+        bare => format!("CAP_{bare}").parse().ok().map(Selector::One),
+    }
+}
+
+/// Returns the container's bounding set as `CAP_…` names, ordered by capability number.
+///
+/// `host` is the bit mask of the shim's own capabilities. A container never gets a capability that the shim lacks.
 pub(super) fn bounding(privileges: &Privileges, host: u64) -> Vec<String> {
-    let names = |list: &[String]| list.iter().filter_map(|name| canonical(name)).collect::<Vec<_>>();
-    let (add, drop) = (names(&privileges.cap_add), names(&privileges.cap_drop));
-    let wanted = |name: &&str| {
-        let base = if drop.contains(&EVERY) {
-            false
-        } else {
-            (DEFAULT.contains(name) || add.contains(&EVERY)) && !drop.contains(name)
-        };
-        base || (add.contains(name) && (drop.contains(&EVERY) || !drop.contains(name)))
+    let parse_all = |names: &[String]| names.iter().filter_map(|name| parse(name)).collect::<Vec<_>>();
+    let added = parse_all(&privileges.cap_add);
+    let dropped = parse_all(&privileges.cap_drop);
+
+    let is_wanted = |capability: Capability| {
+        let selector = Selector::One(capability);
+        if dropped.contains(&Selector::All) {
+            return added.contains(&selector);
+        }
+        let is_granted = DEFAULT.contains(&capability) || added.contains(&Selector::All) || added.contains(&selector);
+        is_granted && !dropped.contains(&selector)
     };
-    let held = ALL.into_iter().enumerate().filter(|(bit, _)| host & (1 << bit) != 0).map(|(_, name)| name);
-    held.filter(wanted).map(|name| format!("CAP_{name}")).collect()
+
+    let mut capabilities = Vec::from_iter(caps::all());
+    capabilities.retain(|capability| host & capability.bitmask() != 0 && is_wanted(*capability));
+    capabilities.sort_by_key(Capability::index);
+    capabilities.iter().map(Capability::to_string).collect()
 }
 
 #[cfg(test)]
@@ -99,8 +67,8 @@ mod tests {
     use super::*;
 
     fn set(add: &[&str], drop: &[&str]) -> Vec<String> {
-        let own = |list: &[&str]| list.iter().map(|name| (*name).to_owned()).collect();
-        let privileges = Privileges { cap_add: own(add), cap_drop: own(drop), ..Privileges::default() };
+        let owned = |list: &[&str]| list.iter().map(|name| (*name).to_owned()).collect();
+        let privileges = Privileges { cap_add: owned(add), cap_drop: owned(drop), ..Privileges::default() };
         bounding(&privileges, u64::MAX)
     }
 
@@ -110,16 +78,28 @@ mod tests {
         assert!(set(&["net_admin"], &[]).contains(&"CAP_NET_ADMIN".to_owned()));
         assert!(!set(&[], &["CAP_CHOWN"]).contains(&"CAP_CHOWN".to_owned()));
         assert_eq!(set(&["SYS_TIME"], &["ALL"]), ["CAP_SYS_TIME"]);
-        assert_eq!(set(&["ALL"], &[]).len(), ALL.len());
-        assert_eq!(set(&["ALL"], &["MKNOD"]).len(), ALL.len() - 1);
+        assert_eq!(set(&["ALL"], &[]).len(), caps::all().len());
+        assert_eq!(set(&["ALL"], &["MKNOD"]).len(), caps::all().len() - 1);
         assert_eq!(set(&[], &["ALL"]), Vec::<String>::new());
     }
 
     #[test]
-    fn the_numbers_are_those_of_the_kernel() {
-        for (name, number) in [("CHOWN", 0), ("NET_RAW", 13), ("SYS_ADMIN", 21), ("SETFCAP", 31), ("BPF", 39)] {
-            assert_eq!(ALL.iter().position(|known| *known == name), Some(number), "{name}");
+    fn names_ignore_case_and_prefix() {
+        assert_eq!(parse("cap_all"), Some(Selector::All));
+        assert_eq!(parse("Checkpoint_Restore"), Some(Selector::One(Capability::CAP_CHECKPOINT_RESTORE)));
+
+        for name in ["", "CAP_", "CAP_CAP_CHOWN", "NO_SUCH"] {
+            assert_eq!(parse(name), None, "{name}");
         }
+    }
+
+    #[test]
+    fn host_mask_uses_kernel_numbers() {
+        let all = Privileges { cap_add: vec!["ALL".to_owned()], ..Privileges::default() };
+        for (name, number) in [("CHOWN", 0), ("NET_RAW", 13), ("SYS_ADMIN", 21), ("SETFCAP", 31), ("BPF", 39)] {
+            assert_eq!(bounding(&all, 1 << number), [format!("CAP_{name}")]);
+        }
+
         assert_eq!(bounding(&Privileges::default(), 0b11), ["CAP_CHOWN", "CAP_DAC_OVERRIDE"]);
     }
 }

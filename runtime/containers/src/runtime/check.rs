@@ -114,7 +114,7 @@ fn device(device: &Device) -> Result<(), String> {
 fn privileges(spec: &ContainerSpec) -> Result<(), String> {
     let privileges = &spec.privileges;
     let named = privileges.cap_add.iter().chain(&privileges.cap_drop);
-    if let Some(name) = named.into_iter().find(|name| capabilities::canonical(name).is_none()) {
+    if let Some(name) = named.into_iter().find(|name| capabilities::parse(name).is_none()) {
         return Err(format!("there is no capability {name:?}"));
     }
     Ok(())
