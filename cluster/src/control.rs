@@ -1,10 +1,17 @@
-//! Controllers: the steps that the core runs after each input, and the commands of operators.
+//! The controllers that run after each input, and the handlers of operator commands.
+//!
+//! Each controller keeps its own state and borrows the [`Context`], which holds the replicated state and the outbox.
+//! [`crate::Cluster`] owns the context and the controllers, and calls the controllers in a fixed order.
 
 pub(crate) mod commands;
+mod context;
+pub(crate) mod members;
 pub(crate) mod planning;
 pub(crate) mod removal;
 pub(crate) mod rollouts;
+pub(crate) mod tasks;
 pub(crate) mod trust;
-pub(crate) mod turn;
 pub(crate) mod upgrade;
 pub(crate) mod volumes;
+
+pub(crate) use self::context::Context;

@@ -1,7 +1,9 @@
-//! The pure core of shoal: three replicated planes, the plan derived from them, and this node's agent.
+//! The core of shoal: the replicated state, the plan derived from it, and the agent that runs this node's tasks.
 //!
-//! Sans-IO: the caller owns sockets, disks, clocks and containers, hands in what happened and carries out what
-//! comes back. See [`Cluster`] for the contract.
+//! The replicated state consists of intent (the desired state), membership, and reports (the observed state).
+//!
+//! This crate does no I/O. The caller owns the sockets, disks, clocks and containers. It passes events to [`Cluster`]
+//! and carries out the actions that it gets back.
 
 #![no_std]
 
@@ -36,16 +38,22 @@ mod outbox;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::SocketAddr;
+use core::time::Duration;
 
 use crate::agent::Agent;
-use crate::control::planning::Planning;
-use crate::control::rollouts::RolloutController;
+use crate::control::planning::{PlanController, PlanUpdate};
+use crate::control::rollouts::{self, RolloutController};
+use crate::control::tasks::TaskController;
+use crate::control::trust::TrustController;
+use crate::control::upgrade::FormatController;
+use crate::control::{Context, commands, members, removal, volumes};
 use crate::crdt::Actor;
 use crate::gossip::Gossip;
+use crate::gossip::message::Message;
+use crate::id::RolloutId;
 use crate::intent::Intent;
 use crate::intent::conflict::Conflict;
 use crate::membership::Membership;
-use crate::membership::member::{Member, MemberState};
 use crate::mutation::Mutation;
 use crate::outbox::Outbox;
 use crate::plan::{Plan, Planes};
@@ -62,66 +70,63 @@ pub use io::{
 };
 pub use view::Views;
 
-/// One node's core.
+/// The maximum number of times that the controllers run in one turn. Any remaining work is done in the next turn.
+const STEPS_MAX: usize = 8;
+
+/// How long cached views stay valid if nothing changes. Views contain ages, which go out of date by themselves.
+const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// The state machine of one node.
 ///
-/// The contract: (1) `now.mono` never goes back within a run; (2) the same seed, inputs and times give the same
-/// actions, byte for byte; (3) an action may rely on those before it: after [`Action::Persist`], nothing later
-/// leaves until the record is durable; (4) [`Input::Timeout`] early or twice is harmless; (5) one input does bounded
-/// work; (6) views are levels, not edges: the edge compares and reconciles.
+/// Each input or command starts a *turn*, in which the controllers react to the change and queue actions. The contract
+/// with the caller is:
+///
+/// 1. `now.mono` never decreases while the process runs.
+/// 2. The same seed, inputs and times produce the same actions, byte for byte.
+/// 3. Actions are carried out in order. After [`Action::Persist`], no later action may take effect until the record is
+///    durable.
+/// 4. An early or repeated [`Input::Timeout`] is harmless.
+/// 5. Each input causes a limited amount of work.
+/// 6. Views describe the current state, not changes. The caller compares them with the actual state and reconciles.
 #[derive(Debug)]
 pub struct Cluster {
-    own: NodeId,
-    config: Config,
-    /// Which start of this node this is; never less than the configuration says.
+    ctx: Context,
+    /// Identifies this start of the node. It is at least [`Config::epoch`].
     epoch: u64,
-    now: Now,
-    /// Where this node listened before this start, if elsewhere.
+    /// The address on which this node listened before this start, if it was different.
     moved_from: Option<SocketAddr>,
-    intent: Intent,
-    membership: Membership,
-    reports: Reports,
-    gossip: Gossip,
-    plan: Plan,
-    planning: Planning,
+    plan_controller: PlanController,
+    task_controller: TaskController,
     rollout_controller: RolloutController,
-    ratchet: control::upgrade::Ratchet,
-    trust_controller: control::trust::TrustController,
-    agent: Agent,
-    /// Whether the agent must act though no plane changed.
-    agent_due: bool,
-    outbox: Outbox,
+    format_controller: FormatController,
+    trust_controller: TrustController,
+    /// The cached views, or `None` if they are out of date.
     views: Option<Arc<Views>>,
-    /// When the views were computed.
-    viewed: Instant,
+    views_computed_at: Instant,
 }
 
-/// The records cannot be read back. The node must not start: it would break promises that it made.
+/// The stored records cannot be read. The node must not start, because it would lose writes that it has acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
-    /// A record does not decode.
     #[error(
         "record {index} of the store does not decode ({reason}): restore the data directory from a backup, \
          or remove it and join again"
     )]
     Record {
-        /// Its position, from 0.
+        /// The position of the record, starting at 0.
         index: usize,
-        /// What is wrong with it.
         reason: &'static str,
     },
-    /// The shoal has moved to a format that this binary cannot read.
+    /// The cluster has moved to a format that this binary cannot read.
     #[error(
         "the data directory needs a shoal that reads format {needs}, and this one reads up to {FORMAT}: start the release that \
          ran here last, or a later one. Nothing was changed"
     )]
-    Format {
-        /// The format that the records need.
-        needs: u16,
-    },
+    Format { needs: u16 },
 }
 
 impl Cluster {
-    /// Makes the core of a node from the records that its earlier epochs made durable (none at first), in order.
+    /// Restores a node from the records that it persisted earlier, in their original order. A new node has no records.
     pub fn restore(
         id: NodeId,
         config: Config,
@@ -135,179 +140,279 @@ impl Cluster {
             let record = Record::decode(&bytes).map_err(|reason| RestoreError::Record { index, reason })?;
             restored.add(record);
         }
-        Ok(Self::make(id, config, seed, now, restored))
+
+        Ok(Self::start(id, config, seed, now, restored))
     }
 
-    fn make(own: NodeId, config: Config, seed: [u8; 32], now: Now, mut restored: Restored) -> Self {
-        // The wall clock keeps epochs apart even if a disk was lost with the count of the starts.
+    fn start(own: NodeId, config: Config, seed: [u8; 32], now: Now, mut restored: Restored) -> Self {
+        // Using the wall clock keeps epochs unique even if the disk with the start counter was lost.
         let epoch = restored.next_epoch(&own, config.epoch.max(now.wall_ms / 1_000));
+        let actor = Actor { node: own, epoch };
         let stream = |purpose: &str| Stream::new(&seed, purpose);
-        let mut intent = Intent::new(Actor { node: own, epoch }, Arc::clone(&config.signer));
+
+        let mut intent = Intent::new(actor, Arc::clone(&config.signer));
         restored.fill(&mut intent);
         let mut reports = Reports::new(own, epoch);
         restored.fill_report(&mut reports);
-        let before = restored.members.get(&own).map(|member| member.meta.gossip);
-        let moved_from = before.filter(|address| *address != config.meta.gossip);
-        let membership =
-            control::turn::membership(Actor { node: own, epoch }, &config, stream("membership"), now.mono, restored);
-        let others = membership.members().keys().chain(config.contacts.iter().map(|(id, _)| id));
-        let alone = others.into_iter().all(|other| *other == own);
+
+        let previous_address = restored.members.get(&own).map(|member| member.meta.gossip);
+        let moved_from = previous_address.filter(|address| *address != config.meta.gossip);
+        let membership = members::restore(actor, &config, stream("membership"), now.mono, restored);
+
+        let contacts = config.contacts.iter().map(|(id, _)| id);
+        let alone = membership.members().keys().chain(contacts).all(|node| *node == own);
         let gossip = Gossip::new(&config, alone, now.mono, stream);
+
         let mut plan = Plan::default();
         plan.pool = config.pool;
         if config.plans {
             plan = plan::follow(plan, &config.shoal, &intent, &membership, &reports);
         }
-        let mut cluster = Self {
-            own,
-            config,
-            epoch,
-            now,
-            moved_from,
-            intent,
-            membership,
-            reports,
-            gossip,
-            plan,
-            planning: Planning::new(now.mono),
-            rollout_controller: RolloutController::default(),
-            ratchet: control::upgrade::Ratchet::default(),
-            trust_controller: control::trust::TrustController::default(),
-            agent: Agent::new(own, epoch),
-            agent_due: alone,
-            outbox: Outbox::default(),
-            views: None,
-            viewed: now.mono,
-        };
-        cluster.agent.shunned_blocks.clone_from(&cluster.config.shunned_blocks);
-        cluster.outbox.persist(&Record::Start(epoch));
-        cluster.recall_removals();
-        cluster.recall_roles();
+
+        let mut agent = Agent::new(own, epoch);
+        agent.shunned_blocks.clone_from(&config.shunned_blocks);
+
+        let mut ctx =
+            Context { own, config, now, intent, membership, reports, plan, gossip, outbox: Outbox::default() };
+        ctx.outbox.persist(&Record::Start(epoch));
+        removal::restore(&mut ctx);
         if alone {
-            cluster.outbox.notify(Event::Settled);
+            ctx.outbox.notify(Event::Settled);
         }
+
+        let mut cluster = Self {
+            epoch,
+            moved_from,
+            plan_controller: PlanController::new(now.mono),
+            task_controller: TaskController::new(agent),
+            rollout_controller: RolloutController::default(),
+            format_controller: FormatController::default(),
+            trust_controller: TrustController::new(&ctx.intent),
+            views: None,
+            views_computed_at: now.mono,
+            ctx,
+        };
         cluster.turn();
         cluster
     }
 
-    /// Takes in what happened. Never fails and never blocks; hostile bytes are counted and dropped.
+    /// Handles an input. This never fails or blocks: an invalid message is dropped and reported as an event.
     pub fn handle(&mut self, now: Now, input: Input) {
-        self.advance(now);
+        self.advance_clock(now);
+        let was_settled = self.ctx.gossip.is_settled();
+
+        let ctx = &mut self.ctx;
         match input {
             Input::Received { from, message } => self.receive(from, &message),
-            Input::PeerConnected(peer) if self.membership.is_outsider(&peer) => self.tell_removals(peer),
+            Input::PeerConnected(peer) if ctx.membership.is_outsider(&peer) => removal::send_removals(ctx, peer),
             Input::PeerConnected(peer) => {
-                self.membership.peer_connected(self.now.mono, peer);
-                self.gossip(|gossip, replica| gossip.connected(replica, peer));
+                ctx.membership.peer_connected(ctx.now.mono, peer);
+                ctx.with_gossip(|gossip, replica| gossip.connected(replica, peer));
             }
             Input::PeerLost(peer) => {
-                self.membership.peer_lost(self.now.mono, peer);
-                self.gossip.lost(&peer);
+                ctx.membership.peer_lost(ctx.now.mono, peer);
+                ctx.gossip.lost(&peer);
             }
-            Input::Task(event) => self.task_event(event),
-            Input::Images(images) => self.reports.report_images(&images),
-            Input::Usage(usage) => self.reports.report_usage(usage),
-            Input::Conditions(conditions) => self.reports.report_conditions(conditions),
-            Input::Timeout => self.timeout(),
+            Input::Task(event) => self.task_controller.handle_event(ctx, event),
+            Input::Images(images) => ctx.reports.report_images(&images),
+            Input::Usage(usage) => ctx.reports.report_usage(usage),
+            Input::Conditions(conditions) => ctx.reports.report_conditions(conditions),
+            Input::Timeout => {
+                ctx.membership.timeout(ctx.now.mono);
+                self.task_controller.handle_timeout(ctx.now);
+                ctx.with_gossip(Gossip::timeout);
+            }
         }
         self.turn();
+
+        if self.ctx.gossip.is_settled() != was_settled {
+            self.views = None;
+        }
     }
 
-    /// Carries out a command of an operator, or returns why not.
+    /// Runs an operator's command.
     pub fn apply(&mut self, now: Now, command: Command) -> Result<Receipt, CommandError> {
-        self.advance(now);
-        let receipt = self.command(command)?;
+        self.advance_clock(now);
+        let receipt = commands::run(&mut self.ctx, command)?;
         self.turn();
         Ok(receipt)
     }
 
-    /// Returns what to do next: drain after each `handle` and `apply`, carry out in order.
+    /// Returns the next action. After each [`Self::handle`] and [`Self::apply`], call this until it returns `None`.
     pub fn poll(&mut self) -> Option<Action> {
-        self.outbox.poll()
+        self.ctx.outbox.poll()
     }
 
-    /// Returns when [`Input::Timeout`] is due at the latest.
+    /// Returns the latest time at which the caller must send [`Input::Timeout`].
     pub fn poll_timeout(&self) -> Instant {
-        let gossip = self.gossip.deadline(&self.intent);
-        let others = self.membership.poll_timeout().min(self.planning.deadline()).min(gossip);
-        self.agent.poll_timeout().into_iter().chain(self.ratchet.deadline()).fold(others, Instant::min)
+        let protocols = self.ctx.membership.poll_timeout().min(self.ctx.gossip.deadline(&self.ctx.intent));
+        let controllers =
+            [Some(self.plan_controller.deadline()), self.task_controller.deadline(), self.format_controller.deadline()];
+
+        controllers.into_iter().flatten().fold(protocols, Instant::min)
     }
 
-    /// Returns the present views, and recomputes them if anything changed.
+    /// Returns the current views, recomputing them if they are out of date.
     pub fn views(&mut self) -> &Views {
-        self.present_views()
+        self.current_views()
     }
 
-    /// Returns the same, to keep.
+    /// Like [`Self::views`], but returns a shared pointer that the caller can keep.
     pub fn shared_views(&mut self) -> Arc<Views> {
-        Arc::clone(self.present_views())
+        Arc::clone(self.current_views())
     }
 
-    /// Returns `true` if the views that were returned last are still the present ones.
+    /// Returns `true` if the views that were returned last are still current.
     pub fn has_views(&self) -> bool {
         self.views.is_some()
     }
 
-    /// Returns where this node listened before this start, if elsewhere: if it was copied, the other one may still
-    /// run.
+    /// Returns the address on which this node listened before this start, if it was different.
+    ///
+    /// If the data directory was copied, the original node may still be running at that address.
     pub fn moved_from(&self) -> Option<SocketAddr> {
         self.moved_from
     }
 
-    /// Returns the objects that were written concurrently: see [`Intent::conflicts`].
+    /// Returns the objects that were written concurrently. See [`Intent::conflicts`].
     pub fn conflicts(&self) -> Vec<Conflict> {
-        self.intent.conflicts(self.config.tombstone_horizon)
+        self.ctx.intent.conflicts(self.ctx.config.tombstone_horizon)
     }
 
-    /// Returns the intent plane, to read.
     pub fn intent(&self) -> &Intent {
-        &self.intent
+        &self.ctx.intent
     }
 
-    /// Returns the membership plane, to read.
     pub fn membership(&self) -> &Membership {
-        &self.membership
+        &self.ctx.membership
     }
 
-    /// Returns the reports plane, to read.
     pub fn reports(&self) -> &Reports {
-        &self.reports
+        &self.ctx.reports
     }
 
-    /// Returns the present plan, to read.
     pub fn plan(&self) -> &Plan {
-        &self.plan
+        &self.ctx.plan
     }
 
-    /// Returns the records that a restart needs, complete: the store may replace all it has by these.
-    pub fn snapshot(&self) -> Vec<Vec<u8>> {
-        record::snapshot(self.epoch, self.membership.members().values(), &self.intent, self.reports.of(&self.own))
-    }
-
-    /// Returns the planes and the present plan, to read.
+    /// Returns intent, membership, reports and the plan together.
     pub fn planes(&self) -> Planes<'_> {
-        Planes { intent: &self.intent, membership: &self.membership, reports: &self.reports, plan: &self.plan }
+        self.ctx.planes()
     }
 
-    /// Returns the number of this node's last write of intent in this epoch, 0 if there was none: see
-    /// [`Self::copies`].
+    /// Returns all records that a restart needs. The store may replace its contents with them.
+    pub fn snapshot(&self) -> Vec<Vec<u8>> {
+        let Context { own, intent, membership, reports, .. } = &self.ctx;
+        record::snapshot(self.epoch, membership.members().values(), intent, reports.of(own))
+    }
+
+    /// Returns the number of this node's last write to intent in this epoch, or 0 if there was none.
+    ///
+    /// Pass the number to [`Self::copies`] to find out whether the write has been replicated.
     pub fn written(&self) -> u64 {
-        self.intent.vector().counter(&self.intent.actor())
+        self.ctx.intent.vector().counter(&self.ctx.intent.actor())
     }
 
-    /// Returns how many other nodes have this node's write with this number on disk, as far as is known here.
+    /// Returns how many other nodes are known to have stored one of this node's writes on disk.
     pub fn copies(&self, write: u64) -> usize {
-        if mutation::on(Mutation::CopiesOverstated) { self.others_up_count() } else { self.gossip.copies(write) }
+        if mutation::on(Mutation::CopiesOverstated) { self.others_up_count() } else { self.ctx.gossip.copies(write) }
     }
 
-    /// Returns how many other members are up, which might store a write.
+    /// Returns the number of other members that are up and could therefore store a write.
     pub fn others_up_count(&self) -> usize {
-        self.membership.members().values().filter(|member| member.state.is_up()).count().saturating_sub(1)
+        self.ctx.others_up_count()
     }
 
-    /// Returns how many other members there are, up or not, that have not left.
+    /// Returns the number of other members that have not left, whether they are up or down.
     pub fn others_count(&self) -> usize {
-        let is_counted = |member: &&Member| member.id != self.own && member.state != MemberState::Left;
-        self.membership.members().values().filter(is_counted).count()
+        self.ctx.others_count()
+    }
+
+    /// Returns the manager that is responsible for the verdict on a rollout.
+    pub fn judge_of(&self, rollout: RolloutId) -> Option<NodeId> {
+        rollouts::owner(&self.ctx, rollout)
+    }
+
+    /// Sets the current time. If the caller's monotonic clock goes backwards, time stands still instead.
+    fn advance_clock(&mut self, now: Now) {
+        let mono = now.mono.max(self.ctx.now.mono);
+        if mono.since(self.views_computed_at) >= VIEW_AGE_MAX {
+            self.views = None;
+        }
+
+        self.ctx.now = Now { mono, wall_ms: now.wall_ms };
+    }
+
+    /// Decodes an untrusted message and passes it to the protocol that it belongs to.
+    fn receive(&mut self, from: NodeId, bytes: &[u8]) {
+        let ctx = &mut self.ctx;
+        self.trust_controller.peer_authenticated(ctx, from);
+
+        let message = match Message::decode(bytes) {
+            Ok(Some(message)) => message,
+            Ok(None) => return,
+            Err(error) => return ctx.outbox.dropped(from, error.reason()),
+        };
+
+        if from == ctx.own {
+            ctx.outbox.dropped(from, "a peer claims to be this node");
+        } else if ctx.membership.is_outsider(&from) {
+            removal::receive_from_outsider(ctx, from, message);
+        } else if let Message::Membership(message) = message {
+            members::receive(ctx, from, message);
+        } else {
+            if matches!(message, Message::Summary(_) | Message::Known(_)) {
+                // The views include the last summary of each peer.
+                self.views = None;
+            }
+            ctx.with_gossip(|gossip, replica| gossip.receive(replica, from, message));
+        }
+    }
+
+    /// Runs the controllers until nothing changes, then sends the changes to other nodes.
+    fn turn(&mut self) {
+        for _ in 0..STEPS_MAX {
+            if !self.run_controllers() {
+                break;
+            }
+        }
+
+        self.task_controller.retry_confirmations(&mut self.ctx);
+        self.ctx.with_gossip(|gossip, replica| {
+            gossip.open_rounds(replica);
+            gossip.push(replica);
+        });
+    }
+
+    /// Runs each controller once. Returns `true` if any of them changed something that the others may react to.
+    fn run_controllers(&mut self) -> bool {
+        let ctx = &mut self.ctx;
+        self.trust_controller.handle_revoked_writes(ctx);
+        removal::reconcile(ctx);
+        members::run_actions(ctx);
+
+        let update = self.plan_controller.reconcile(ctx);
+        if update != PlanUpdate::Skipped {
+            self.views = None;
+        }
+
+        let plan_changed = update == PlanUpdate::Changed;
+        let agent_ran = self.task_controller.reconcile(ctx, plan_changed);
+        self.task_controller.run_actions(ctx);
+
+        let mut changed = plan_changed || agent_ran;
+        changed |= self.rollout_controller.reconcile(ctx, changed);
+        changed |= self.format_controller.reconcile(ctx);
+        changed |= volumes::confirm(ctx);
+        changed |= self.trust_controller.reconcile(ctx);
+        changed
+    }
+
+    fn current_views(&mut self) -> &Arc<Views> {
+        let views = self.views.take().unwrap_or_else(|| {
+            self.views_computed_at = self.ctx.now.mono;
+            Arc::new(view::compute::views(self.planes(), self.ctx.gossip.rounds(), self.ctx.now, self.conflicts()))
+        });
+        self.views.insert(views)
     }
 }

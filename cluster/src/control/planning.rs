@@ -1,142 +1,150 @@
-//! Planning: when the plan is computed again, and how much of it.
+//! Decides when to recompute the plan, and which parts of it.
 //!
-//! Input: how often each plane has changed, and time. Output: the present plan, as [`crate::plan`] computes it. Most
-//! changes concern a part of the plan only, and many follow each other when nodes start together.
+//! Most changes affect only a part of the plan, and changes arrive in bursts when many nodes start together. The
+//! computation itself is in [`crate::plan`].
 
 use core::time::Duration;
 
-use crate::Cluster;
+use super::Context;
 use crate::clock::{Instant, NEVER};
 use crate::mutation::{self, Mutation};
-use crate::plan::{self, Planes};
+use crate::plan;
 
-/// Up to so many members, each change leads to a new plan. With more, changes may come faster than plans are worth, as
-/// when a thousand nodes start together: [`PLAN_PAUSE_EACH`] for each member passes between two plans, half a second
-/// among a thousand, which is as long as a change takes to reach them all.
-const PLANNED_AT_ONCE: usize = 100;
-const PLAN_PAUSE_EACH: Duration = Duration::from_micros(500);
+/// The largest cluster in which every change leads to a new plan immediately.
+const UNTHROTTLED_MEMBERS_MAX: usize = 100;
 
-/// From which changes the present plan was computed, and when the next may be.
+/// The minimum time between two plans in larger clusters, per member.
+///
+/// With 1,000 members this is half a second, which is how long a change takes to reach all of them.
+const INTERVAL_PER_MEMBER: Duration = Duration::from_micros(500);
+
 #[derive(Debug)]
-pub(crate) struct Planning {
-    planes: Option<PlaneChanges>,
-    parts: Option<PartChanges>,
-    /// The changes of rollouts that the agent has followed.
+pub(crate) struct PlanController {
+    /// The change counters of the replicated state at the last check.
+    seen: Option<StateChanges>,
+    /// The change counters from which the current plan was computed.
+    planned: Option<PlanChanges>,
+    /// The change counter of the rollout reports at the last check.
     rollout_changes: u64,
-    /// No plan is computed before this.
+    /// The earliest time for the next plan.
     not_before: Instant,
-    /// When a postponed plan is due.
+    /// The time at which a postponed plan is due.
     due: Instant,
 }
 
-/// How often each plane has changed.
+/// The result of [`PlanController::reconcile`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct PlaneChanges {
+pub(crate) enum PlanUpdate {
+    /// The replicated state is unchanged, or the next plan is postponed.
+    Skipped,
+    /// The replicated state has changed, but not in a way that affects the plan or a rollout.
+    Unaffected,
+    /// The plan was recomputed, or a rollout has made progress.
+    Changed,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct StateChanges {
     intent: u64,
     membership: u64,
     reports: u64,
 }
 
-/// How often what each part of the plan depends on has changed.
+/// The change counters of the inputs to each part of the plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct PartChanges {
-    /// Specs and verdicts: a rollback also changes where slots may run.
+struct PlanChanges {
+    /// Counts verdicts as well as specs, because a rollback also changes where slots may run.
     specs: u64,
     members: u64,
     blocks: u64,
     running: u64,
 }
 
-/// Returns the least time between two plans, among so many members.
-fn plan_pause(members: usize) -> Duration {
-    let each = u32::try_from(members).unwrap_or(u32::MAX);
-    if members <= PLANNED_AT_ONCE { Duration::ZERO } else { PLAN_PAUSE_EACH.saturating_mul(each) }
-}
-
-impl Planning {
+impl PlanController {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { planes: None, parts: None, rollout_changes: 0, not_before: now, due: NEVER }
+        Self { seen: None, planned: None, rollout_changes: 0, not_before: now, due: NEVER }
     }
 
-    /// Returns when a postponed plan is due.
+    /// Returns the time at which a postponed plan is due.
     pub(crate) fn deadline(&self) -> Instant {
         self.due
     }
-}
 
-impl Cluster {
-    /// Computes the plan again if a plane changed and it is time, and lets the agent follow it. Returns `true` if
-    /// either did anything.
-    pub(crate) fn follow_planes(&mut self) -> bool {
-        if !self.config.plans {
-            return false;
+    /// Updates the plan if the replicated state has changed and the minimum interval has passed.
+    pub(crate) fn reconcile(&mut self, ctx: &mut Context) -> PlanUpdate {
+        if !ctx.config.plans {
+            return PlanUpdate::Skipped;
         }
-        let present = PlaneChanges {
-            intent: self.intent.changes(),
-            membership: self.membership.changes(),
-            reports: self.reports.changes(),
+
+        let changes = StateChanges {
+            intent: ctx.intent.changes(),
+            membership: ctx.membership.changes(),
+            reports: ctx.reports.changes(),
         };
-        let overlooked = mutation::on(Mutation::StalePlan) && present.reports.is_multiple_of(3);
-        if self.planning.planes == Some(present) || overlooked {
-            return self.follow_plan(false);
+        let overlooked = mutation::on(Mutation::StalePlan) && changes.reports.is_multiple_of(3);
+        if self.seen == Some(changes) || overlooked {
+            return PlanUpdate::Skipped;
         }
-        if self.now.mono < self.planning.not_before {
-            self.planning.due = self.planning.not_before;
-            return self.follow_plan(false);
+        if ctx.now.mono < self.not_before {
+            self.due = self.not_before;
+            return PlanUpdate::Skipped;
         }
-        let changed = self.replan();
-        self.planning.planes = Some(present);
-        self.planning.not_before = self.now.mono + plan_pause(self.membership.members().len());
-        self.planning.due = NEVER;
-        self.views = None;
-        self.follow_plan(changed)
+
+        let replanned = self.replan(ctx);
+        let rollouts_progressed = self.rollout_changes != ctx.reports.rollout_changes();
+
+        self.seen = Some(changes);
+        self.rollout_changes = ctx.reports.rollout_changes();
+        self.not_before = ctx.now.mono + minimum_interval(ctx.membership.members().len());
+        self.due = NEVER;
+
+        if replanned || rollouts_progressed { PlanUpdate::Changed } else { PlanUpdate::Unaffected }
     }
 
-    /// Lets the agent follow the plan if it or what else the agent depends on has changed.
-    fn follow_plan(&mut self, changed: bool) -> bool {
-        let acts = self.gossip.is_settled() && (changed || self.agent_due);
-        self.agent_due &= !acts;
-        if acts {
-            let (intent, membership, reports) = (&self.intent, &self.membership, &self.reports);
-            self.agent.reconcile(self.now, Planes { intent, membership, reports, plan: &self.plan });
-        }
-        changed || acts
-    }
+    /// Recomputes the parts of the plan whose inputs have changed. Returns `true` if there were any.
+    fn replan(&mut self, ctx: &mut Context) -> bool {
+        let touched = ctx.reports.take_touched();
+        let Context { config, intent, membership, reports, plan: current, .. } = ctx;
 
-    /// Computes again what depends on the changes of the planes. Returns `true` if anything does, or if the agent has
-    /// to look at a rollout again.
-    fn replan(&mut self) -> bool {
-        let touched = self.reports.take_touched();
-        let (intent, membership, reports) = (&self.intent, &self.membership, &self.reports);
-        let now = PartChanges {
+        let changes = PlanChanges {
             specs: intent.spec_changes() + intent.verdict_changes(),
             members: membership.plan_changes(),
             blocks: intent.block_changes(),
             running: reports.running_changes(),
         };
-        let before = self.planning.parts;
-        let same = |part: fn(&PartChanges) -> u64| before.is_some_and(|before| part(&before) == part(&now));
-        let (same_specs, same_blocks) = (same(|of| of.specs), same(|of| of.blocks));
-        let rollout_changes = reports.rollout_changes();
-        let moved = core::mem::replace(&mut self.planning.rollout_changes, rollout_changes) != rollout_changes;
-        let replaces = !same_specs
-            || !same(|of| of.members)
+        let same_specs = self.planned.is_some_and(|planned| planned.specs == changes.specs);
+        let same_members = self.planned.is_some_and(|planned| planned.members == changes.members);
+        let same_blocks = self.planned.is_some_and(|planned| planned.blocks == changes.blocks);
+        let same_running = self.planned.is_some_and(|planned| planned.running == changes.running);
+
+        let needs_placement = !same_specs
+            || !same_members
             || touched.blocked
-            || plan::pins_others(&self.plan, intent, membership, reports, &touched.pinned);
-        if !replaces && same_blocks && same(|of| of.running) {
-            return moved;
+            || plan::pins_others(current, intent, membership, reports, &touched.pinned);
+        if !needs_placement && same_blocks && same_running {
+            return false;
         }
-        let earlier = core::mem::take(&mut self.plan);
-        self.plan = if replaces && same_specs {
-            plan::follow_members(earlier, &self.config.shoal, intent, membership, reports)
-        } else if replaces {
-            plan::follow(earlier, &self.config.shoal, intent, membership, reports)
+
+        let previous = core::mem::take(current);
+        *current = if needs_placement && same_specs {
+            plan::follow_members(previous, &config.shoal, intent, membership, reports)
+        } else if needs_placement {
+            plan::follow(previous, &config.shoal, intent, membership, reports)
         } else if same_blocks {
-            plan::follow_reports(earlier, intent, membership, reports, &touched.answers)
+            plan::follow_reports(previous, intent, membership, reports, &touched.answers)
         } else {
-            plan::follow_claims(earlier, &self.config.shoal, intent, membership, reports)
+            plan::follow_claims(previous, &config.shoal, intent, membership, reports)
         };
-        self.planning.parts = Some(now);
+        self.planned = Some(changes);
         true
     }
+}
+
+/// Returns the minimum time between two plans in a cluster of this size.
+fn minimum_interval(members: usize) -> Duration {
+    if members <= UNTHROTTLED_MEMBERS_MAX {
+        return Duration::ZERO;
+    }
+
+    INTERVAL_PER_MEMBER.saturating_mul(u32::try_from(members).unwrap_or(u32::MAX))
 }

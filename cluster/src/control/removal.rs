@@ -1,13 +1,15 @@
-//! Removal: this node keeps out who was removed, tells it so, and leaves if it was removed itself.
+//! Removes nodes from the cluster and keeps removed nodes out.
 //!
-//! Input: who is out by intent ([`crate::intent::Intent::out`]), and messages of those who are. Output: members that
-//! count no longer, and messages that carry removals and nothing else, so that two sides that removed each other
-//! decide alike. The doors of the node follow [`crate::Views::removed`]. See `docs/protocol.md#removal`.
+//! Intent lists the removed nodes ([`crate::intent::Intent::out`]), and membership follows that list. Members and
+//! removed nodes exchange only removals, so two sides that have removed each other reach the same decision. The
+//! daemon's transport rejects other traffic based on [`crate::Views::removed`]. See
+//! `docs/internals/protocol.md#removal`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use crate::Cluster;
+use super::trust::roles;
+use super::{Context, upgrade};
 use crate::gossip::Gossip;
 use crate::gossip::message::{Message, Push};
 use crate::id::NodeId;
@@ -19,130 +21,142 @@ use crate::limits::BATCH_BYTES_MAX;
 use crate::membership::member::{Member, MemberState};
 use crate::mutation::{self, Mutation};
 
-/// Bytes that a removed manager is told at most.
-const TOLD_BYTES_MAX: usize = 8 * BATCH_BYTES_MAX;
+/// The maximum size of the removals that are sent to or by a removed manager, in bytes.
+const MANAGER_REMOVALS_BYTES_MAX: usize = 8 * BATCH_BYTES_MAX;
 
-impl Cluster {
-    /// Removes another node: it is out as soon as it, or any other, learns of that.
-    pub(crate) fn remove_node(&mut self, node: NodeId, force: bool) -> Result<Receipt, CommandError> {
-        if !self.membership.members().contains_key(&node) {
-            return Err(CommandError::NoSuchNode(node));
+/// Removes another node. Each node, including the removed one, applies the removal as soon as it receives it.
+pub(super) fn remove_node(ctx: &mut Context, node: NodeId, force: bool) -> Result<Receipt, CommandError> {
+    if !ctx.membership.members().contains_key(&node) {
+        return Err(CommandError::NoSuchNode(node));
+    }
+    if node == ctx.own {
+        return Err(CommandError::RemovesItself);
+    }
+    if ctx.membership.is_up(&node) {
+        if !force {
+            return Err(CommandError::NodeIsUp(node));
         }
-        if node == self.own {
-            return Err(CommandError::RemovesItself);
-        }
-        if self.membership.is_up(&node) {
-            if !force {
-                return Err(CommandError::NodeIsUp(node));
-            }
-            // An older release would go on with it.
-            self.check_format(REMOVAL_FORMAT)?;
-        }
-        self.revoke(node, true)?;
-        let entry = self.intent.remove_node(self.now.wall_ms, node);
-        self.publish(entry);
-        self.membership.remove(self.now.mono, node);
-        Ok(Receipt::Done)
+        // An older release would keep treating the node as a member.
+        upgrade::check_format(ctx, REMOVAL_FORMAT)?;
     }
 
-    /// Leaves for good: no node lets this one in again, and its name is free.
-    pub(crate) fn retire(&mut self) -> Result<Receipt, CommandError> {
-        if self.intent.format() >= REMOVAL_FORMAT && !self.is_out() {
-            let entry = self.intent.remove_node(self.now.wall_ms, self.own);
-            self.publish(entry);
-            // If it fails, another manager tries.
-            let _ = self.revoke(self.own, true);
-            // Once it is out it has nobody to tell.
-            self.gossip(Gossip::push);
-        }
-        self.membership.leave(self.now.mono);
-        Ok(Receipt::Done)
+    roles::revoke(ctx, node, true)?;
+    let entry = ctx.intent.remove_node(ctx.now.wall_ms, node);
+    ctx.publish(entry);
+    ctx.membership.remove(ctx.now.mono, node);
+    Ok(Receipt::Done)
+}
+
+/// Leaves the cluster permanently. This node cannot rejoin, and another node may use its name.
+pub(super) fn retire(ctx: &mut Context) {
+    let own = ctx.own;
+    if ctx.intent.format() >= REMOVAL_FORMAT && !ctx.is_removed() {
+        let entry = ctx.intent.remove_node(ctx.now.wall_ms, own);
+        ctx.publish(entry);
+
+        // If the revocation fails, another manager retries it.
+        let _ = roles::revoke(ctx, own, true);
+        // Push now, because a removed node has no peers left to push to.
+        ctx.with_gossip(Gossip::push);
     }
 
-    /// Returns `true` if this node is out of the shoal.
-    pub(crate) fn is_out(&self) -> bool {
-        self.intent.out().contains_key(&self.own)
+    ctx.membership.leave(ctx.now.mono);
+}
+
+/// Applies the removals that were restored from disk.
+pub(crate) fn restore(ctx: &mut Context) {
+    ctx.membership.keep_out(ctx.now.mono, ctx.intent.out().clone());
+    warn_if_removed(ctx);
+}
+
+/// Applies the removals in intent to membership, and informs each node that was removed or readmitted.
+pub(crate) fn reconcile(ctx: &mut Context) {
+    if ctx.membership.out() == ctx.intent.out() || mutation::on(Mutation::RemovalIgnored) {
+        return;
     }
 
-    /// Lets the members follow who is out, and tells those of whom that changes.
-    pub(crate) fn follow_removals(&mut self) {
-        if self.membership.out() == self.intent.out() || mutation::on(Mutation::RemovalIgnored) {
-            return;
-        }
-        let (before, out) = (self.membership.out().clone(), self.intent.out().clone());
-        self.membership.keep_out(self.now.mono, out.clone());
-        if !before.contains_key(&self.own) {
-            self.warn_if_removed();
-        }
-        let all: BTreeSet<NodeId> = before.keys().chain(out.keys()).copied().collect();
-        let has_changed = |node: &NodeId| before.contains_key(node) != out.contains_key(node) && *node != self.own;
-        let changed: Vec<NodeId> = all.into_iter().filter(has_changed).collect();
-        for node in changed {
-            if let Some(by) = out.get(&node).copied() {
-                self.outbox.notify(Event::NodeRemoved { node, by });
-            }
-            self.tell_removals(node);
-        }
+    let before = ctx.membership.out().clone();
+    let after = ctx.intent.out().clone();
+    ctx.membership.keep_out(ctx.now.mono, after.clone());
+    if !before.contains_key(&ctx.own) {
+        warn_if_removed(ctx);
     }
 
-    /// Keeps out who was out before this start.
-    pub(crate) fn recall_removals(&mut self) {
-        self.membership.keep_out(self.now.mono, self.intent.out().clone());
-        self.warn_if_removed();
-    }
-
-    fn warn_if_removed(&mut self) {
-        if let Some(by) = self.intent.out().get(&self.own).filter(|by| **by != self.own) {
-            self.outbox.notify(Event::Removed(*by));
+    let nodes: BTreeSet<NodeId> = before.keys().chain(after.keys()).copied().collect();
+    for node in nodes {
+        if node == ctx.own || before.contains_key(&node) == after.contains_key(&node) {
+            continue;
         }
-    }
 
-    /// Takes from a node that is out, or from any if this one is, nothing but removals. If it speaks as a member, the
-    /// answer are those known here: whoever of the two is out learns of it.
-    pub(crate) fn hear_outsider(&mut self, from: NodeId, message: Message) {
-        let heard = match message {
-            Message::Membership(_) => return self.tell_removals(from),
-            Message::Push(Push { mut entries, .. }) => {
-                entries.retain(|entry| matches!(entry.key.kind(), Some(Kind::Node | Kind::Format | Kind::RoleLog)));
-                Message::Push(Push { hops: 0, entries, reports: Vec::new() })
-            }
-            // The last write of this node may have been that it leaves.
-            Message::Stored(_) => message,
-            _ => return,
-        };
-        self.gossip(|gossip, replica| gossip.receive(replica, from, heard));
-    }
-
-    /// Sends a node the removals that are known here, as far as they fit into one message; into several if it was a
-    /// manager, which may have revoked others.
-    pub(crate) fn tell_removals(&mut self, to: NodeId) {
-        let was_manager =
-            self.intent.role_log().revoked().any(|term| [Some(to), Some(self.own)].contains(&term.node()));
-        let mut removals = self.intent.removals(&to).peekable();
-        let mut left = if was_manager { TOLD_BYTES_MAX } else { self.config.batch_bytes };
-        while let Some(first) = removals.next().filter(|_| left > 0) {
-            let (mut used, mut entries) = (first.weight(), Vec::from([first]));
-            while let Some(entry) = removals.next_if(|entry| used + entry.weight() <= BATCH_BYTES_MAX.min(left)) {
-                used += entry.weight();
-                entries.push(entry);
-            }
-            left = left.saturating_sub(used.max(BATCH_BYTES_MAX));
-            self.outbox.send(to, &Message::Push(Push { hops: 0, entries, reports: Vec::new() }));
+        if let Some(by) = after.get(&node).copied() {
+            ctx.outbox.notify(Event::NodeRemoved { node, by });
         }
+        send_removals(ctx, node);
     }
+}
 
-    /// Takes back the removal of nodes that have returned since, as older releases let them: from the next format on
-    /// it would keep them out.
-    pub(crate) fn readmit_returned(&mut self) {
-        let stays_away = |member: &Member| member.state == MemberState::Left && !member.meta.leaving;
-        let has_returned = |node: &&NodeIntent| {
-            node.removed && self.membership.members().get(&node.node).is_some_and(|member| !stays_away(member))
-        };
-        let returned: Vec<NodeIntent> = self.intent.nodes().values().filter(has_returned).cloned().collect();
-        for node in returned {
-            let node = NodeIntent { version: node.version.saturating_add(1), removed: false, ..node };
-            let entry = self.intent.write_node(self.now.wall_ms, &node);
-            self.publish(entry);
+fn warn_if_removed(ctx: &mut Context) {
+    if let Some(by) = ctx.intent.out().get(&ctx.own).filter(|by| **by != ctx.own) {
+        ctx.outbox.notify(Event::Removed(*by));
+    }
+}
+
+/// Handles a message when either the sender or this node has been removed.
+///
+/// Only removals and acknowledgements are accepted. A sender that still acts as a member gets the removals known here
+/// in response, so that it learns which of the two nodes was removed.
+pub(crate) fn receive_from_outsider(ctx: &mut Context, from: NodeId, message: Message) {
+    let accepted = match message {
+        Message::Membership(_) => return send_removals(ctx, from),
+        Message::Push(Push { mut entries, .. }) => {
+            entries.retain(|entry| matches!(entry.key.kind(), Some(Kind::Node | Kind::Format | Kind::RoleLog)));
+            Message::Push(Push { hops: 0, entries, reports: Vec::new() })
         }
+        // A node that leaves waits for the acknowledgement of its own removal.
+        Message::Stored(_) => message,
+        _ => return,
+    };
+
+    ctx.with_gossip(|gossip, replica| gossip.receive(replica, from, accepted));
+}
+
+/// Sends a node as many of the known removals as fit in one message.
+///
+/// If either side is a revoked manager, several messages are allowed, because that manager may have revoked others.
+pub(crate) fn send_removals(ctx: &mut Context, to: NodeId) {
+    let involves_revoked_manager =
+        ctx.intent.role_log().revoked().filter_map(|term| term.node()).any(|node| node == to || node == ctx.own);
+    let mut budget = if involves_revoked_manager { MANAGER_REMOVALS_BYTES_MAX } else { ctx.config.batch_bytes };
+
+    let mut removals = ctx.intent.removals(&to).peekable();
+    while budget > 0
+        && let Some(first) = removals.next()
+    {
+        let mut used = first.weight();
+        let mut entries = Vec::from([first]);
+        while let Some(entry) = removals.next_if(|entry| used + entry.weight() <= BATCH_BYTES_MAX.min(budget)) {
+            used += entry.weight();
+            entries.push(entry);
+        }
+
+        budget = budget.saturating_sub(used.max(BATCH_BYTES_MAX));
+        ctx.outbox.send(to, &Message::Push(Push { hops: 0, entries, reports: Vec::new() }));
+    }
+}
+
+/// Cancels the removal of nodes that have rejoined since, which older formats allow.
+///
+/// Otherwise these nodes would be locked out once [`REMOVAL_FORMAT`] is active.
+pub(super) fn readmit_returned(ctx: &mut Context) {
+    let is_still_gone = |member: &Member| member.state == MemberState::Left && !member.meta.leaving;
+    let has_returned = |node: &&NodeIntent| {
+        node.removed && ctx.membership.members().get(&node.node).is_some_and(|member| !is_still_gone(member))
+    };
+    let returned: Vec<NodeIntent> = ctx.intent.nodes().values().filter(has_returned).cloned().collect();
+
+    for node in returned {
+        let node = NodeIntent { version: node.version.saturating_add(1), removed: false, ..node };
+        let entry = ctx.intent.write_node(ctx.now.wall_ms, &node);
+        ctx.publish(entry);
     }
 }

@@ -1,29 +1,29 @@
-//! Verdicts on rollouts: raised from the reports by one manager that is up, the next if that one is lost.
+//! Decides from the reports whether a rollout has completed, must pause or must roll back.
 //!
-//! Input: the planes after a turn. Output: entries of intent. Any manager may write a verdict, and nodes agree on the
-//! greatest; that one manager does it first only saves writes. See `docs/scheduling.md#verdicts`.
+//! One manager writes the verdict on each rollout to intent, and the next manager takes over if it fails. Choosing one
+//! manager only saves writes: any manager may write a verdict, and all nodes agree on the greatest. See
+//! `docs/internals/scheduling.md#verdicts`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use crate::Cluster;
-use crate::hash;
+use super::Context;
 use crate::id::{NodeId, RolloutId};
 use crate::intent::model::service::Service;
 use crate::intent::model::update::Ruling;
-use crate::membership::member::Member;
-use crate::plan::{self, rollout};
+use crate::plan::rollout;
 
-/// The managers that write the verdicts on open rollouts, and the changes for which they hold.
 #[derive(Debug, Default)]
 pub(crate) struct RolloutController {
-    changes: VerdictChanges,
-    by_rollout: BTreeMap<RolloutId, NodeId>,
+    /// The change counters at the last run.
+    seen: Changes,
+    /// The manager that writes the verdict on each open rollout. See [`Self::update_owners`].
+    owners: BTreeMap<RolloutId, NodeId>,
 }
 
-/// How often what verdicts depend on has changed.
+/// The change counters of everything that verdicts depend on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct VerdictChanges {
+struct Changes {
     specs: u64,
     verdicts: u64,
     members: u64,
@@ -32,73 +32,71 @@ struct VerdictChanges {
     rollouts: u64,
 }
 
-impl Cluster {
-    /// Writes the verdicts that follow from what is known here, if that is up to this node. Returns `true` if it wrote
-    /// any. `changed` says that the plan may have changed since the last call.
-    pub(crate) fn raise_verdicts(&mut self, changed: bool) -> bool {
-        let (intent, membership, reports) = (&self.intent, &self.membership, &self.reports);
-        let changes = VerdictChanges {
-            specs: intent.spec_changes(),
-            verdicts: intent.verdict_changes(),
-            members: membership.plan_changes(),
-            trust: intent.trust_changes(),
-            running: reports.running_changes(),
-            rollouts: reports.rollout_changes(),
+impl RolloutController {
+    /// Writes the verdicts that this node is responsible for. Returns `true` if it wrote any.
+    ///
+    /// `plan_changed` must be `true` if the plan may have changed since the last call.
+    pub(crate) fn reconcile(&mut self, ctx: &mut Context, plan_changed: bool) -> bool {
+        let changes = Changes {
+            specs: ctx.intent.spec_changes(),
+            verdicts: ctx.intent.verdict_changes(),
+            members: ctx.membership.plan_changes(),
+            trust: ctx.intent.trust_changes(),
+            running: ctx.reports.running_changes(),
+            rollouts: ctx.reports.rollout_changes(),
         };
-        let acts = self.config.plans && self.gossip.is_settled();
-        if !acts || (changes == self.rollout_controller.changes && !changed) {
+        if !ctx.is_ready() || (changes == self.seen && !plan_changed) {
             return false;
         }
-        let before = core::mem::replace(&mut self.rollout_controller.changes, changes);
-        self.find_judges((before.members, before.trust) == (changes.members, changes.trust));
-        let rulings: Vec<Ruling> = self.intent.rolling().filter_map(|service| self.ruling(service)).collect();
+
+        let same_managers = self.seen.members == changes.members && self.seen.trust == changes.trust;
+        self.seen = changes;
+        self.update_owners(ctx, same_managers);
+
+        let rulings: Vec<Ruling> = ctx.intent.rolling().filter_map(|service| self.ruling(ctx, service)).collect();
         for ruling in &rulings {
-            let entry = self.intent.write_ruling(self.now.wall_ms, ruling);
-            self.publish(entry);
+            let entry = ctx.intent.write_ruling(ctx.now.wall_ms, ruling);
+            ctx.publish(entry);
         }
+
         !rulings.is_empty()
     }
 
-    /// Finds the manager that is to write the verdict on each open rollout, or one that comes before this node in any
-    /// case: while that one is up, this node need not count anything. `are_same` says that the members have not
-    /// changed since the last call.
-    fn find_judges(&mut self, are_same: bool) {
-        let may = |node: &NodeId| self.membership.members().get(node).is_some_and(|member| self.is_acting(member));
-        let rollouts = self.intent.rolling().filter(|_| may(&self.own)).filter_map(|service| Some(service.rollout?.id));
-        let rollout_controller = rollouts.filter_map(|rollout| {
-            let known = self
-                .rollout_controller
-                .by_rollout
-                .get(&rollout)
-                .copied()
-                .filter(|judge| are_same || *judge != self.own && may(judge));
-            Some((rollout, known.or_else(|| self.judge_of(rollout))?))
-        });
-        self.rollout_controller.by_rollout = rollout_controller.collect();
+    /// Finds the owner of each open rollout.
+    ///
+    /// Another manager stays cached for as long as it is up, even if a new manager now ranks before it. It still ranks
+    /// before this node, which is enough to know that this node need not evaluate the rollout.
+    fn update_owners(&mut self, ctx: &Context, same_managers: bool) {
+        let is_active =
+            |node: &NodeId| ctx.membership.members().get(node).is_some_and(|member| ctx.is_active_manager(member));
+        let is_still_valid = |owner: &NodeId| same_managers || (*owner != ctx.own && is_active(owner));
+
+        let previous = core::mem::take(&mut self.owners);
+        if !is_active(&ctx.own) {
+            return;
+        }
+
+        for rollout in ctx.intent.rolling().filter_map(|service| service.rollout) {
+            let cached = previous.get(&rollout.id).copied().filter(is_still_valid);
+            if let Some(owner) = cached.or_else(|| owner(ctx, rollout.id)) {
+                self.owners.insert(rollout.id, owner);
+            }
+        }
     }
 
-    fn ruling(&self, service: &Service) -> Option<Ruling> {
-        let rollout =
-            service.rollout.filter(|rollout| self.rollout_controller.by_rollout.get(&rollout.id) == Some(&self.own))?;
-        debug_assert_eq!(self.judge_of(rollout.id), Some(self.own), "judges are those of the present members");
-        rollout::ruling(service, self.intent.verdict(service), self.planes())
-    }
+    /// Returns the new verdict on a service's rollout, if there is one and this node owns the rollout.
+    fn ruling(&self, ctx: &Context, service: &Service) -> Option<Ruling> {
+        let id = service.rollout?.id;
+        if self.owners.get(&id) != Some(&ctx.own) {
+            return None;
+        }
 
-    /// Returns the manager that is to write the verdict on a rollout.
-    pub fn judge_of(&self, rollout: RolloutId) -> Option<NodeId> {
-        self.first_manager(rollout.0)
+        debug_assert_eq!(owner(ctx, id), Some(ctx.own), "the cached owner must match the current members");
+        rollout::ruling(service, ctx.intent.verdict(service), ctx.planes())
     }
+}
 
-    /// Returns the manager that is to do what any could do: of those that are up, the first by a hash with `matter`.
-    pub(crate) fn first_manager(&self, matter: u64) -> Option<NodeId> {
-        let members = self.membership.members().values();
-        let managers = members.filter(|member| self.is_acting(member));
-        let rank = |node: &NodeId| (hash::rank64("judge", &[&matter.to_be_bytes(), &node.0]), *node);
-        managers.map(|member| member.id).min_by_key(rank)
-    }
-
-    /// Returns `true` if a member is a manager that is up.
-    pub(crate) fn is_acting(&self, member: &Member) -> bool {
-        member.state.is_up() && plan::manages(&self.intent, member)
-    }
+/// Returns the manager that is responsible for the verdict on a rollout.
+pub(crate) fn owner(ctx: &Context, rollout: RolloutId) -> Option<NodeId> {
+    ctx.responsible_manager(rollout.0)
 }

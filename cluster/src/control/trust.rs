@@ -1,176 +1,192 @@
-//! The steward: what managers do by themselves so that every node has its seat, its certificate and its keys.
+//! The background work of managers that gives every node its role, its certificate and its keys.
 //!
-//! Input: the planes after a turn. Output: entries of intent. Any manager may do any of it; that the first of those
-//! which are up does it only saves writes. See `docs/protocol.md#the-trust_controller`.
+//! Any manager may do any of this work. To save writes, the first manager that is up does it. See
+//! `docs/internals/protocol.md#the-steward`.
 
-mod certificates;
-mod keys;
+pub(super) mod certificates;
+pub(super) mod keys;
 mod readers;
+pub(super) mod roles;
 
 use alloc::collections::BTreeSet;
-use alloc::vec::Vec;
 use core::time::Duration;
 
 use self::readers::Readers;
-use crate::Cluster;
+use super::Context;
 use crate::clock::Instant;
 use crate::id::NodeId;
-use crate::intent::Entry;
 use crate::intent::key::{Key, Kind};
-use crate::intent::trust::credentials::{Item, Shown};
+use crate::intent::trust::credentials::Item;
 use crate::intent::trust::role_log::{ROLE_LOG_FORMAT, RoleChange, Signatory};
+use crate::intent::{Entry, Intent};
 use crate::io::Event;
 use crate::membership::member::Member;
 use crate::wire;
 use crate::wire::extension::{self, Extensible};
 
-/// How often the steward looks at dates, and asks members that have no certificate.
-const LOOK: Duration = Duration::from_secs(2);
-/// For so many rounds of anti-entropy a service is served whose last write was set aside.
-const HELD_ROUNDS: u32 = 5;
+/// How often the controller checks expiry dates and contacts members that have no certificate.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What this node remembers of it.
-#[derive(Debug, Default)]
+/// The number of anti-entropy rounds for which a service stays in place after its last write was revoked. This gives
+/// the previous version time to arrive from other nodes.
+const HOLD_ROUNDS: u32 = 5;
+
+#[derive(Debug)]
 pub(crate) struct TrustController {
-    /// How often trust and the members had changed at the last look, and when the next is due anyway.
-    looked: Option<((u64, u64), Instant)>,
-    /// Members without a certificate here that the transport has let in.
-    met: BTreeSet<NodeId>,
-    /// The revocations that operators were told of.
-    told: BTreeSet<Signatory>,
+    /// Stays `None` until this node has caught up with the cluster.
+    last_check: Option<Check>,
+    /// The members that the transport has authenticated since this node started.
+    authenticated: BTreeSet<NodeId>,
+    /// The revocations that need no further event.
+    reported_revocations: BTreeSet<Signatory>,
+    /// The end of the period set by [`HOLD_ROUNDS`].
     held_until: Option<Instant>,
     readers: Readers,
 }
 
-impl Cluster {
-    /// Does what is up to this node. Returns `true` if intent has changed.
-    pub(crate) fn keep_trust(&mut self) -> bool {
-        let before = self.intent.changes();
+#[derive(Clone, Copy, Debug)]
+struct Check {
+    changes: Changes,
+    /// The time at which the next check is due even if nothing changes.
+    next_due: Instant,
+}
+
+/// The change counters that trigger a check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Changes {
+    trust: u64,
+    members: u64,
+}
+
+impl TrustController {
+    /// Creates a controller that does not report the revocations which `intent` already contains.
+    pub(crate) fn new(intent: &Intent) -> Self {
+        Self {
+            last_check: None,
+            authenticated: BTreeSet::new(),
+            reported_revocations: intent.role_log().revoked().collect(),
+            held_until: None,
+            readers: Readers::default(),
+        }
+    }
+
+    /// Records that the transport has authenticated a peer.
+    pub(crate) fn peer_authenticated(&mut self, ctx: &Context, peer: NodeId) {
+        if !self.authenticated.contains(&peer) && ctx.membership.members().contains_key(&peer) {
+            self.authenticated.insert(peer);
+        }
+    }
+
+    /// Does the work that this node is responsible for. Returns `true` if intent has changed.
+    pub(crate) fn reconcile(&mut self, ctx: &mut Context) -> bool {
+        let changes_before = ctx.intent.changes();
+
+        let role_log_active = ctx.intent.format() >= ROLE_LOG_FORMAT;
         let is_older = |member: &Member| member.state.is_up() && member.meta.wire_version < ROLE_LOG_FORMAT;
-        let is_early = self.intent.format() < ROLE_LOG_FORMAT;
-        self.intent.has_older_members =
-            is_early && self.config.plans && self.membership.members().values().any(is_older);
-        if !self.config.plans || is_early || self.is_out() {
+        ctx.intent.has_older_members =
+            !role_log_active && ctx.config.plans && ctx.membership.members().values().any(is_older);
+        if !ctx.config.plans || !role_log_active || ctx.is_removed() {
             return false;
         }
-        if self.intent.signatory() == Some(Signatory::Shared) {
-            self.enact(&RoleChange::Grant { node: self.own, term: 0 });
+
+        // A manager that still signs with the shared key starts a term of its own.
+        if ctx.intent.signatory() == Some(Signatory::Shared) {
+            roles::record(ctx, &RoleChange::Grant { node: ctx.own, term: 0 });
         }
-        let changes = (self.intent.trust_changes(), self.membership.plan_changes());
-        let is_time = self.trust_controller.looked.is_none_or(|(_, due)| due <= self.now.mono);
-        let acts = self.gossip.is_settled() && self.term().is_some();
-        if is_time || self.trust_controller.looked.is_some_and(|(looked, _)| looked != changes) {
-            let due = self.trust_controller.looked.filter(|_| !is_time).map_or(self.now.mono + LOOK, |(_, due)| due);
-            self.trust_controller.looked = Some((changes, due)).filter(|_| self.gossip.is_settled());
-            self.tell_revocations();
-            self.show_certificate();
-            if acts && self.first_acting(|_| true) == Some(self.own) {
-                self.share_founding();
-                self.revoke_outsiders();
-                self.keep_certificates(is_time);
-                self.take_rings_back();
-                self.encrypt_anew();
-            }
-            if acts {
-                self.keep_rings();
-            }
+
+        let is_manager = ctx.gossip.is_settled() && roles::has_term(ctx, ctx.own);
+        self.check_if_due(ctx, is_manager);
+        if is_manager {
+            self.readers.reconcile(ctx);
         }
-        if acts {
-            self.keep_readers();
+
+        ctx.intent.changes() != changes_before
+    }
+
+    /// Checks roles, certificates and rings if trust or membership has changed or [`CHECK_INTERVAL`] has passed.
+    fn check_if_due(&mut self, ctx: &mut Context, is_manager: bool) {
+        let changes = Changes { trust: ctx.intent.trust_changes(), members: ctx.membership.plan_changes() };
+        let recent_check = self.last_check.filter(|check| check.next_due > ctx.now.mono);
+        if recent_check.is_some_and(|check| check.changes == changes) {
+            return;
         }
-        self.intent.changes() != before
-    }
 
-    /// Notes that the transport has let a peer in.
-    pub(crate) fn meet(&mut self, peer: NodeId) {
-        let is_new = !self.trust_controller.met.contains(&peer) && self.membership.members().contains_key(&peer);
-        if is_new {
-            self.trust_controller.met.insert(peer);
+        let interval_elapsed = recent_check.is_none();
+        let next_due = recent_check.map_or(ctx.now.mono + CHECK_INTERVAL, |check| check.next_due);
+        self.last_check = ctx.gossip.is_settled().then_some(Check { changes, next_due });
+
+        self.report_revocations(ctx);
+        certificates::acknowledge_root(ctx);
+        if !is_manager {
+            return;
         }
+
+        if is_first_manager(ctx) {
+            certificates::import_initial_credentials(ctx);
+            roles::revoke_removed_managers(ctx);
+            certificates::maintain(ctx, &self.authenticated, interval_elapsed);
+            keys::withdraw_rings_from_revoked(ctx);
+            keys::reencrypt_legacy_data(ctx);
+        }
+        keys::distribute_rings(ctx);
     }
 
-    /// Notes who was revoked before this start.
-    pub(crate) fn recall_roles(&mut self) {
-        self.trust_controller.told = self.intent.role_log().revoked().collect();
-    }
-
-    /// Returns the seat in which this node writes.
-    pub(crate) fn term(&self) -> Option<Signatory> {
-        self.intent.role_log().terms(self.own).next()
-    }
-
-    /// Returns the first manager that is up and `can`.
-    fn first_acting(&self, can: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
-        let mut members = self.membership.members().values();
-        members.find(|member| self.is_acting(member) && can(&member.id)).map(|member| member.id)
-    }
-
-    /// Tells of writes that were set aside, and claims again the block and the volumes of this node if they were among
-    /// them, before the agent misses these.
-    pub(crate) fn follow_cuts(&mut self) {
-        for node in self.intent.take_overruled() {
-            self.outbox.notify(Event::WritesRevoked(node));
-            let own = Some(wire::encode(&self.own)).filter(|_| node == self.own);
-            let is_lost = |Entry { key, version }: &Entry| {
-                let is_claim = matches!(key.kind(), Some(Kind::Block | Kind::Volume)) && version.value == own;
-                is_claim && own.is_some() && self.intent.versions(key).iter().all(|other| other.value.is_none())
-            };
-            for key in self.intent.revoked_entries().filter(is_lost).map(|entry| entry.key).collect::<BTreeSet<_>>() {
-                let entry = self.intent.write(self.now.wall_ms, key, own.clone());
-                self.publish(entry);
+    fn report_revocations(&mut self, ctx: &mut Context) {
+        for term in ctx.intent.role_log().revoked() {
+            if self.reported_revocations.insert(term)
+                && let Some(node) = term.node()
+            {
+                ctx.outbox.notify(Event::Revoked(node));
             }
         }
-        let until = self.trust_controller.held_until.unwrap_or(self.now.mono + self.config.sync_interval * HELD_ROUNDS);
-        if until <= self.now.mono {
-            self.intent.end_holding_over();
+    }
+
+    /// Reports newly revoked writes, and restores this node's claims if they were among them.
+    ///
+    /// This must run before the agent, which would otherwise find its address block and its volumes missing.
+    pub(crate) fn handle_revoked_writes(&mut self, ctx: &mut Context) {
+        for author in ctx.intent.take_overruled() {
+            ctx.outbox.notify(Event::WritesRevoked(author));
+            if author == ctx.own {
+                restore_own_claims(ctx);
+            }
         }
-        self.trust_controller.held_until = self.intent.holds_over().then_some(until);
-    }
 
-    fn tell_revocations(&mut self) {
-        let new = self.intent.role_log().revoked().filter(|term| self.trust_controller.told.insert(*term));
-        new.filter_map(|term| term.node()).for_each(|node| self.outbox.notify(Event::Revoked(node)));
-    }
-
-    /// Says that this node has its certificate by a new root.
-    fn show_certificate(&mut self) {
-        let trust = self.intent.trust();
-        let has = |root: &_| trust.certificate(&self.own).is_some_and(|own| own.root == *root);
-        if let Some(root) = trust.root().map(|root| root.id()).filter(|root| has(root) && !trust.shows_root(&self.own))
-        {
-            self.put(Key::of(Kind::Shown, self.own), &Shown(root));
+        let until = self.held_until.unwrap_or(ctx.now.mono + ctx.config.sync_interval * HOLD_ROUNDS);
+        if until <= ctx.now.mono {
+            ctx.intent.end_holding_over();
         }
+        self.held_until = ctx.intent.holds_over().then_some(until);
     }
+}
 
-    /// Ends the seats of nodes that were removed by one who did not know of them.
-    fn revoke_outsiders(&mut self) {
-        let seated: Vec<NodeId> =
-            self.intent.role_log().managers().filter(|it| self.intent.out().contains_key(it)).collect();
-        for node in seated {
-            // It is kept out all the same.
-            let _ = self.revoke(node, true);
-        }
-    }
+/// Claims this node's address block and volumes again if the claims were revoked and no other node holds them.
+fn restore_own_claims(ctx: &mut Context) {
+    let own_claim = Some(wire::encode(&ctx.own));
+    let is_lost = |Entry { key, version }: &Entry| {
+        matches!(key.kind(), Some(Kind::Block | Kind::Volume))
+            && version.value == own_claim
+            && ctx.intent.versions(key).iter().all(|other| other.value.is_none())
+    };
+    let lost: BTreeSet<Key> = ctx.intent.revoked_entries().filter(is_lost).map(|entry| entry.key).collect();
 
-    pub(crate) fn enact(&mut self, act: &RoleChange) {
-        let entry = self.intent.write_act(self.now.wall_ms, act);
-        self.publish(entry);
+    for key in lost {
+        let entry = ctx.intent.write(ctx.now.wall_ms, key, own_claim.clone());
+        ctx.publish(entry);
     }
+}
 
-    pub(crate) fn share(&mut self, item: &Item) {
-        self.put(item.key(), item);
-    }
+/// Returns `true` if this node has the lowest id of all managers that are up.
+fn is_first_manager(ctx: &Context) -> bool {
+    ctx.active_managers().next() == Some(ctx.own)
+}
 
-    fn put(&mut self, key: Key, value: &impl Extensible) {
-        let entry = self.intent.write(self.now.wall_ms, key, Some(extension::encode(value)));
-        self.publish(entry);
-    }
+/// Writes and publishes a trust item, such as the root or a join token.
+pub(super) fn write_item(ctx: &mut Context, item: &Item) {
+    write_value(ctx, item.key(), item);
+}
 
-    /// Removes a register, if it has a value.
-    pub(crate) fn withdraw(&mut self, key: Key) {
-        if self.intent.versions(&key).iter().any(|version| version.value.is_some()) {
-            let entry = self.intent.write(self.now.wall_ms, key, None);
-            self.publish(entry);
-        }
-    }
+fn write_value(ctx: &mut Context, key: Key, value: &impl Extensible) {
+    let entry = ctx.intent.write(ctx.now.wall_ms, key, Some(extension::encode(value)));
+    ctx.publish(entry);
 }

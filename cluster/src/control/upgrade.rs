@@ -1,109 +1,129 @@
-//! Upgrades: one manager puts a newer format in force once every member can read it, and operators can hold it.
+//! Activates a newer format once every member can read it, unless an operator holds the current format.
 //!
-//! Input: the planes after a turn. Output: an entry of intent. See `docs/design/0041-formats-that-grow.md`.
+//! See `docs/internals/design/0041-formats-that-grow.md`.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use crate::Cluster;
+use super::{Context, removal};
 use crate::clock::Instant;
 use crate::id::NodeId;
 use crate::intent::Intent;
 use crate::intent::format::Upgrade;
 use crate::intent::key::Key;
 use crate::intent::trust::removal::REMOVAL_FORMAT;
-use crate::io::{CommandError, Event, Receipt};
+use crate::io::{CommandError, Event};
 use crate::membership::Membership;
 use crate::mutation::{self, Mutation};
 
-/// Returns how far an upgrade has come. Members that are down count, since they may come back with their release;
-/// removed ones do not.
-pub(crate) fn upgrade(intent: &Intent, membership: &Membership) -> Upgrade {
-    let removed =
-        |id: &NodeId| intent.out().contains_key(id) || intent.nodes().get(id).is_some_and(|node| node.removed);
-    let counted = membership.members().values().filter(|member| member.state.is_up() || !removed(&member.id));
-    intent.upgrade(counted.map(|member| (member.id, member.meta.wire_version)).collect())
+/// How long all members must support a newer format before it is activated.
+///
+/// Without this delay, a node could learn of the new format before it learns that a member was upgraded. It would
+/// consider that member too old and briefly move its tasks elsewhere.
+const ACTIVATION_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FormatController {
+    /// The change counters at the last run.
+    seen: Option<Changes>,
+    scheduled: Option<Activation>,
 }
 
-/// How long every member must have been able to read a newer format before it is put in force. A node that heard of
-/// the format before it heard of a member's new release would take that member for too old, and move its tasks for a
-/// moment.
-const HEARD: Duration = Duration::from_secs(1);
-
-/// How often what the format in force depends on has changed.
+/// The change counters of everything that the active format depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Changes {
     specs: u64,
     members: u64,
 }
 
-/// The next step of the format in force, as this node sees it.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Ratchet {
-    seen: Option<Changes>,
-    /// The format that this node is to put in force, and when.
-    next: Option<(u16, Instant)>,
+/// A format that this node is going to activate.
+#[derive(Clone, Copy, Debug)]
+struct Activation {
+    format: u16,
+    due: Instant,
 }
 
-impl Ratchet {
+impl FormatController {
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.next.map(|(_, due)| due)
+        self.scheduled.map(|activation| activation.due)
     }
-}
 
-impl Cluster {
-    /// Puts a newer format in force, if every member can read it and that is up to this node. Returns `true` if it
-    /// did.
-    pub(crate) fn raise_format(&mut self) -> bool {
-        let changes = Changes { specs: self.intent.spec_changes(), members: self.membership.plan_changes() };
-        // Who has not met the others yet knows nothing of what they can read.
-        let acts = self.config.plans && self.gossip.is_settled() && self.membership.own().meta.counts;
-        if !acts {
+    /// Activates a newer format if all members support it and this node is responsible. Returns `true` if it did.
+    pub(crate) fn reconcile(&mut self, ctx: &mut Context) -> bool {
+        // A node that has not met the other members yet does not know which formats they support.
+        if !ctx.is_ready() || !ctx.membership.own().meta.counts {
             return false;
         }
-        if self.ratchet.seen.replace(changes) != Some(changes) {
-            let next = upgrade(&self.intent, &self.membership).next();
-            let next = next.filter(|next| self.first_manager(u64::from(*next)) == Some(self.own));
-            let wait = if self.membership.others_up().is_empty() { Duration::ZERO } else { HEARD };
-            let known = self.ratchet.next;
-            let due = |next| known.filter(|known| known.0 == next).unwrap_or((next, self.now.mono + wait));
-            self.ratchet.next = next.map(due);
+
+        let changes = Changes { specs: ctx.intent.spec_changes(), members: ctx.membership.plan_changes() };
+        if self.seen != Some(changes) {
+            self.seen = Some(changes);
+            self.scheduled = self.next_activation(ctx);
         }
-        let Some((next, _)) = self.ratchet.next.take_if(|(_, due)| *due <= self.now.mono) else { return false };
-        if self.intent.format() < REMOVAL_FORMAT {
-            self.readmit_returned();
+
+        let Some(Activation { format, .. }) = self.scheduled.take_if(|activation| activation.due <= ctx.now.mono)
+        else {
+            return false;
+        };
+        if ctx.intent.format() < REMOVAL_FORMAT {
+            removal::readmit_returned(ctx);
         }
-        let entry = self.intent.raise_format(self.now.wall_ms, next);
-        self.publish(entry);
-        self.outbox.notify(Event::FormatRaised(next));
+
+        let entry = ctx.intent.raise_format(ctx.now.wall_ms, format);
+        ctx.publish(entry);
+        ctx.outbox.notify(Event::FormatRaised(format));
         true
     }
 
-    /// Keeps the format in force where it is, or lets it rise again.
-    pub(crate) fn hold_format(&mut self, hold: bool) -> Result<Receipt, CommandError> {
-        let at = hold.then(|| self.intent.format());
-        let entry = self.intent.hold_format(self.now.wall_ms, at);
-        self.publish(entry);
-        Ok(Receipt::Done)
+    /// Returns the activation that this node is responsible for. An activation that is already scheduled keeps its
+    /// time.
+    fn next_activation(&self, ctx: &Context) -> Option<Activation> {
+        let format = status(&ctx.intent, &ctx.membership).next()?;
+        if ctx.responsible_manager(u64::from(format)) != Some(ctx.own) {
+            return None;
+        }
+
+        let delay = if ctx.membership.others_up().is_empty() { Duration::ZERO } else { ACTIVATION_DELAY };
+        let scheduled = self.scheduled.filter(|activation| activation.format == format);
+        Some(scheduled.unwrap_or(Activation { format, due: ctx.now.mono + delay }))
+    }
+}
+
+/// Returns the progress of an upgrade.
+///
+/// Members that are down are included, because they may return with their old release. Removed members are not.
+pub(crate) fn status(intent: &Intent, membership: &Membership) -> Upgrade {
+    let is_removed =
+        |id: &NodeId| intent.out().contains_key(id) || intent.nodes().get(id).is_some_and(|node| node.removed);
+    let members = membership.members().values().filter(|member| member.state.is_up() || !is_removed(&member.id));
+
+    intent.upgrade(members.map(|member| (member.id, member.meta.wire_version)).collect())
+}
+
+/// Holds the cluster at the active format, or releases the hold.
+pub(super) fn hold_format(ctx: &mut Context, hold: bool) {
+    let held_at = hold.then(|| ctx.intent.format());
+    let entry = ctx.intent.hold_format(ctx.now.wall_ms, held_at);
+    ctx.publish(entry);
+}
+
+/// Returns an error if the format `needs` is not active yet.
+pub(super) fn check_format(ctx: &Context, needs: u16) -> Result<(), CommandError> {
+    let upgrade = status(&ctx.intent, &ctx.membership);
+    if needs <= upgrade.in_force || mutation::on(Mutation::FormatIgnored) {
+        return Ok(());
     }
 
-    /// Refuses to write a format that some member cannot read.
-    pub(crate) fn check_format(&self, needs: u16) -> Result<(), CommandError> {
-        let upgrade = upgrade(&self.intent, &self.membership);
-        if needs <= upgrade.in_force || mutation::on(Mutation::FormatIgnored) {
-            return Ok(());
-        }
-        let name = |id| self.membership.members().get(&id).map(|member| String::from(member.meta.name.as_str()));
-        let behind: Vec<String> = upgrade.behind(needs).into_iter().filter_map(name).collect();
-        Err(CommandError::FormatBehind { needs, in_force: upgrade.in_force, behind: behind.join(", ") })
-    }
+    let name = |id| ctx.membership.members().get(&id).map(|member| String::from(member.meta.name.as_str()));
+    let behind: Vec<String> = upgrade.behind(needs).into_iter().filter_map(name).collect();
+    Err(CommandError::FormatBehind { needs, in_force: upgrade.in_force, behind: behind.join(", ") })
+}
 
-    /// Refuses to overwrite what a later release wrote and this one does not understand.
-    pub(crate) fn check_understood(&self, key: &Key) -> Result<(), CommandError> {
-        match self.intent.needs(key) {
-            Some(needs) => Err(CommandError::FormatNewer { name: key.name.clone(), needs }),
-            None => Ok(()),
-        }
+/// Returns an error if a newer release wrote this key with fields that overwriting it here would lose.
+pub(super) fn check_understood(ctx: &Context, key: &Key) -> Result<(), CommandError> {
+    match ctx.intent.needs(key) {
+        Some(needs) => Err(CommandError::FormatNewer { name: key.name.clone(), needs }),
+        None => Ok(()),
     }
 }

@@ -1,33 +1,44 @@
-//! Volumes: one manager confirms where each volume is that a worker claimed, so that no other worker takes it.
+//! Confirms the volumes that workers have claimed or released.
 //!
-//! Input: the planes after a turn. Output: entries of intent. See `docs/scheduling.md#volumes`.
+//! One manager records the location of each claimed volume in intent, so that no other worker can take the volume. See
+//! `docs/internals/scheduling.md#volumes`.
 
 use alloc::vec::Vec;
 
-use crate::Cluster;
+use super::Context;
 use crate::hash;
 use crate::id::NodeId;
 use crate::intent::model::service::container::VolumeName;
 
-impl Cluster {
-    /// Confirms what workers say of their volumes, as far as that is up to this node. Returns `true` if it wrote
-    /// anything.
-    pub(crate) fn confirm_volumes(&mut self) -> bool {
-        // Earlier releases let nodes claim volumes for themselves only.
-        if !self.config.plans || !self.gossip.is_settled() || self.intent.format() < 3 {
-            return false;
-        }
-        let matter = |name: &VolumeName| hash::rank64("volume", &[name.as_str().as_bytes()]);
-        let said = self.intent.unconfirmed_volumes().iter();
-        let own = said.filter(|(name, _)| self.first_manager(matter(name)) == Some(self.own));
-        let own: Vec<(VolumeName, Option<NodeId>)> = own.map(|(name, node)| (name.clone(), *node)).collect();
-        for (name, node) in &own {
-            let entry = match node {
-                Some(node) => self.intent.place_volume(self.now.wall_ms, name, node),
-                None => self.intent.release_volume(self.now.wall_ms, name),
-            };
-            self.publish(entry);
-        }
-        !own.is_empty()
+/// The first format in which a manager may record a volume on another node. In earlier formats, a node can only claim
+/// volumes for itself.
+pub(super) const PLACEMENT_FORMAT: u16 = 3;
+
+/// Confirms the claims and releases that this node is responsible for. Returns `true` if it wrote anything.
+pub(crate) fn confirm(ctx: &mut Context) -> bool {
+    if !ctx.is_ready() || ctx.intent.format() < PLACEMENT_FORMAT {
+        return false;
     }
+
+    let is_responsible = |name: &VolumeName| {
+        let subject = hash::rank64("volume", &[name.as_str().as_bytes()]);
+        ctx.responsible_manager(subject) == Some(ctx.own)
+    };
+    let volumes: Vec<(VolumeName, Option<NodeId>)> = ctx
+        .intent
+        .unconfirmed_volumes()
+        .iter()
+        .filter(|(name, _)| is_responsible(name))
+        .map(|(name, node)| (name.clone(), *node))
+        .collect();
+
+    for (name, node) in &volumes {
+        let entry = match node {
+            Some(node) => ctx.intent.place_volume(ctx.now.wall_ms, name, node),
+            None => ctx.intent.release_volume(ctx.now.wall_ms, name),
+        };
+        ctx.publish(entry);
+    }
+
+    !volumes.is_empty()
 }

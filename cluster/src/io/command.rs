@@ -152,13 +152,13 @@ pub enum Command {
 
 impl Command {
     /// Returns `true` if workers accept it, too: it concerns that node alone.
-    pub(crate) fn is_for_workers(&self) -> bool {
+    pub(crate) fn is_allowed_on_workers(&self) -> bool {
         matches!(self, Self::ClaimVolume(_) | Self::ReleaseVolume(_) | Self::Compare { .. } | Self::Move { .. })
-            || self.is_goodbye()
+            || self.is_leave()
     }
 
     /// Returns `true` if a node that was removed accepts it, too.
-    pub(crate) fn is_goodbye(&self) -> bool {
+    pub(crate) fn is_leave(&self) -> bool {
         matches!(self, Self::HandOver | Self::Leave | Self::Retire)
     }
 }

@@ -57,7 +57,7 @@ pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Now, conflicts: Ve
         ports: plan::ports::ports(planes.intent),
         routes: plan::routes(&planes.intent.actor().node, planes.plan, planes.membership),
         agreement: agreement(planes, rounds, now.mono),
-        upgrade: upgrade::upgrade(planes.intent, planes.membership),
+        upgrade: upgrade::status(planes.intent, planes.membership),
         conflicts,
         set_aside: planes.intent.set_aside(now.wall_ms.saturating_sub(TOMBSTONE_HORIZON.as_millis() as u64)),
         trust: Arc::clone(planes.intent.trust()),

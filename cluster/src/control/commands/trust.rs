@@ -1,195 +1,186 @@
-//! Commands on who is trusted: roles, tokens, the root, and the lock.
+//! Commands for roles, join tokens, the root CA and autolock.
 
 use alloc::vec::Vec;
+use core::iter;
 
-use crate::Cluster;
-use crate::hash;
+use crate::control::Context;
+use crate::control::trust::certificates::{self, Issuer};
+use crate::control::trust::{keys, roles, write_item};
+use crate::control::upgrade::check_format;
 use crate::id::NodeId;
 use crate::intent::key::{Key, Kind};
 use crate::intent::trust::credentials::{Item, REQUEST, Root, Token, UNLOCK};
 use crate::intent::trust::role_log::{ROLE_LOG_FORMAT, RoleChange, Signatory};
 use crate::io::{CommandError, TrustCommand, TrustError};
 use crate::limits::{MARKS_MAX, TOKENS_MAX};
-use crate::membership::member::Member;
-use crate::plan;
 use crate::signer::vault::Plain;
-use crate::wire;
 
-/// Bytes of the secret of a token.
+/// The length of a join token's secret, in bytes.
 const TOKEN_BYTES: usize = 16;
-/// Bytes of the keys that have locked managers, the present one included: one that was away still has an earlier one.
+
+/// The total size of the unlock keys that are kept, in bytes. Earlier keys are kept because a manager that was down
+/// during a rotation is still locked with one.
 const UNLOCK_BYTES_MAX: usize = 8 * 32;
-/// Roots before the present one that are trusted at most, if rotations follow each other before any has ended.
-const EARLIER_MAX: usize = 8;
 
-impl Cluster {
-    pub(super) fn change_trust(&mut self, command: TrustCommand) -> Result<(), CommandError> {
-        self.check_format(ROLE_LOG_FORMAT)?;
-        match command {
-            TrustCommand::Admit { node, secret } => return self.admit(node, &secret),
-            TrustCommand::Promote(node) => return self.check_member(node).map(|()| self.promote(node)),
-            TrustCommand::Demote(node) => return self.demote(node),
-            TrustCommand::RotateToken { manager } => self.rotate_token(manager),
-            TrustCommand::AddToken { manager, secret, valid_ms, uses } => {
-                let trust = self.intent.trust();
-                if trust.tokens().filter(|token| token.secret.is_none()).count() >= TOKENS_MAX {
-                    return Err(TrustError::TooManyTokens.into());
-                }
-                let generation = trust.token(manager).map_or(0, |token| token.generation);
-                let (id, until_ms) = (Token::id_of(&secret.0), valid_ms.map(|ms| self.now.wall_ms.saturating_add(ms)));
-                self.share(&Item::Token(Token { manager, generation, id, secret: None, until_ms, uses }));
-            }
-            TrustCommand::RotateRoot { certificate, key, distrust } => {
-                return self.rotate_root(certificate, &key, distrust);
-            }
-            TrustCommand::KeepRequest(key) => {
-                let key = self.wrap(&key);
-                self.share(&Item::Request(key));
-            }
-            TrustCommand::Lifetime(ms) => self.share(&Item::Lifetime(ms)),
-            TrustCommand::Lock => self.lock(),
-            TrustCommand::Unlock => self.withdraw(Key::of(Kind::Trust, UNLOCK)),
+/// The maximum number of earlier roots that stay trusted when rotations start before the previous ones have completed.
+const EARLIER_ROOTS_MAX: usize = 8;
+
+pub(super) fn run(ctx: &mut Context, command: TrustCommand) -> Result<(), CommandError> {
+    check_format(ctx, ROLE_LOG_FORMAT)?;
+
+    match command {
+        TrustCommand::Admit { node, secret } => admit(ctx, node, &secret)?,
+        TrustCommand::Promote(node) => {
+            check_member(ctx, node)?;
+            roles::promote(ctx, node);
         }
-        Ok(())
-    }
-
-    fn admit(&mut self, node: NodeId, secret: &Plain) -> Result<(), CommandError> {
-        let (trust, id) = (self.intent.trust(), Token::id_of(&secret.0));
-        let issuer = self.issuer().ok_or(TrustError::NoKeys)?;
-        let used = trust.certificates().filter(|other| other.token == Some(id) && other.node != node).count();
-        let admits = |token: &&Token| {
-            token.id == id
-                && trust.is_valid(token, self.now.wall_ms)
-                && token.uses.is_none_or(|uses| used < uses as usize)
-        };
-        let manager = trust.tokens().find(admits).ok_or(TrustError::WrongToken)?.manager;
-        if self.intent.out().contains_key(&node) {
-            return Err(CommandError::NodeRemoved(node));
+        TrustCommand::Demote(node) => demote(ctx, node)?,
+        TrustCommand::RotateToken { manager } => rotate_token(ctx, manager),
+        TrustCommand::AddToken { manager, secret, valid_ms, uses } => add_token(ctx, manager, &secret, valid_ms, uses)?,
+        TrustCommand::RotateRoot { certificate, key, distrust } => rotate_root(ctx, certificate, &key, distrust)?,
+        TrustCommand::KeepRequest(key) => {
+            let key = keys::wrap(ctx, &key);
+            write_item(ctx, &Item::Request(key));
         }
-        if manager {
-            self.promote(node);
+        TrustCommand::Lifetime(ms) => write_item(ctx, &Item::Lifetime(ms)),
+        TrustCommand::Lock => rotate_unlock_key(ctx),
+        TrustCommand::Unlock => ctx.delete(Key::of(Kind::Trust, UNLOCK)),
+    }
+    Ok(())
+}
+
+fn admit(ctx: &mut Context, node: NodeId, secret: &Plain) -> Result<(), CommandError> {
+    let issuer = Issuer::load(ctx).ok_or(TrustError::NoKeys)?;
+
+    let trust = ctx.intent.trust();
+    let id = Token::id_of(&secret.0);
+    let used = trust.certificates().filter(|other| other.token == Some(id) && other.node != node).count();
+    let admits = |token: &&Token| {
+        token.id == id && trust.is_valid(token, ctx.now.wall_ms) && token.uses.is_none_or(|uses| used < uses as usize)
+    };
+    let as_manager = trust.tokens().find(admits).ok_or(TrustError::WrongToken)?.manager;
+    if ctx.intent.out().contains_key(&node) {
+        return Err(CommandError::NodeRemoved(node));
+    }
+
+    if as_manager {
+        roles::promote(ctx, node);
+    }
+    issuer.issue(ctx, node, Some(id));
+    Ok(())
+}
+
+fn check_member(ctx: &Context, node: NodeId) -> Result<(), CommandError> {
+    if ctx.intent.out().contains_key(&node) {
+        return Err(CommandError::NodeRemoved(node));
+    }
+    if !ctx.membership.members().contains_key(&node) {
+        return Err(CommandError::NoSuchNode(node));
+    }
+    Ok(())
+}
+
+/// Demotes a manager, provided that another manager is up and can decrypt the root key.
+fn demote(ctx: &mut Context, node: NodeId) -> Result<(), CommandError> {
+    check_member(ctx, node)?;
+
+    let root = ctx.intent.trust().root();
+    let has_keys = |manager: NodeId| {
+        manager == ctx.own || root.is_none_or(|root| ctx.intent.encrypted().sealed(&root.key.ring, &manager).is_some())
+    };
+    if !ctx.active_managers().any(|manager| manager != node && has_keys(manager)) {
+        return Err(TrustError::LastManager.into());
+    }
+
+    roles::revoke(ctx, node, false)
+}
+
+fn rotate_token(ctx: &mut Context, manager: bool) {
+    let generation = ctx.intent.trust().token(manager).map_or(0, |token| token.generation).saturating_add(1);
+    let secret = Plain(keys::generate_key(ctx).0[..TOKEN_BYTES].to_vec());
+    certificates::write_join_token(ctx, manager, generation, &secret);
+}
+
+/// Adds a join token with limits. Only a hash of its secret is stored.
+fn add_token(
+    ctx: &mut Context,
+    manager: bool,
+    secret: &Plain,
+    valid_ms: Option<u64>,
+    uses: Option<u32>,
+) -> Result<(), CommandError> {
+    let trust = ctx.intent.trust();
+    if trust.tokens().filter(|token| token.secret.is_none()).count() >= TOKENS_MAX {
+        return Err(TrustError::TooManyTokens.into());
+    }
+
+    let generation = trust.token(manager).map_or(0, |token| token.generation);
+    let id = Token::id_of(&secret.0);
+    let until_ms = valid_ms.map(|ms| ctx.now.wall_ms.saturating_add(ms));
+    write_item(ctx, &Item::Token(Token { manager, generation, id, secret: None, until_ms, uses }));
+    Ok(())
+}
+
+fn rotate_root(ctx: &mut Context, certificate: Vec<u8>, key: &Plain, distrust: bool) -> Result<(), CommandError> {
+    if !roles::has_term(ctx, ctx.own) {
+        return Err(TrustError::NoKeys.into());
+    }
+    roles::revoke_shared_key(ctx)?;
+
+    let previous = ctx.intent.trust().root();
+    let generation = previous.map_or(0, |root| root.generation).saturating_add(1);
+    let earlier = match previous {
+        Some(root) if !distrust => {
+            iter::once(&root.certificate).chain(&root.earlier).take(EARLIER_ROOTS_MAX).cloned().collect()
         }
-        self.certify(&issuer, node, Some(id));
-        Ok(())
+        _ => Vec::new(),
+    };
+
+    let root = Root { generation, certificate, key: keys::wrap(ctx, key), earlier };
+    write_item(ctx, &Item::Root(root));
+    ctx.delete(Key::of(Kind::Trust, REQUEST));
+
+    if distrust {
+        invalidate_old_credentials(ctx);
+    }
+    Ok(())
+}
+
+/// Invalidates every credential that a copy of a manager's disk could contain.
+///
+/// The current members stay in the cluster, because they get certificates from the new root.
+fn invalidate_old_credentials(ctx: &mut Context) {
+    let revoked: Vec<Signatory> = ctx.intent.role_log().revoked().collect();
+    for terms in revoked.chunks(MARKS_MAX / 4) {
+        roles::record(ctx, &RoleChange::Close(terms.to_vec()));
     }
 
-    fn check_member(&self, node: NodeId) -> Result<(), CommandError> {
-        match (self.membership.members().contains_key(&node), self.intent.out().contains_key(&node)) {
-            (_, true) => Err(CommandError::NodeRemoved(node)),
-            (false, _) => Err(CommandError::NoSuchNode(node)),
-            (true, false) => Ok(()),
-        }
+    rotate_token(ctx, true);
+    rotate_token(ctx, false);
+    if ctx.intent.trust().unlock().is_some() {
+        rotate_unlock_key(ctx);
     }
 
-    /// The keys go with the seat: the new manager may be the last one a moment later.
-    fn promote(&mut self, node: NodeId) {
-        if self.intent.role_log().terms(node).next().is_none() {
-            let term = hash::rank64("term", &[&wire::encode(&self.intent.next_dot())]) as u32;
-            self.enact(&RoleChange::Grant { node, term });
-            self.hand_rings(&[node], |_, _| true);
-        }
+    let is_member = |node: &NodeId| ctx.membership.members().contains_key(node) && !ctx.membership.is_outsider(node);
+    let certified = ctx.intent.trust().certificates().map(|certificate| certificate.node);
+    let non_members: Vec<NodeId> = certified.filter(|node| !is_member(node)).collect();
+    for node in non_members {
+        ctx.delete(Key::of(Kind::Certificate, node));
     }
 
-    fn demote(&mut self, node: NodeId) -> Result<(), CommandError> {
-        self.check_member(node)?;
-        let has_keys = |id| {
-            self.intent.trust().root().is_none_or(|root| self.intent.encrypted().sealed(&root.key.ring, id).is_some())
-        };
-        let stays = |member: &Member| member.id != node && self.is_acting(member);
-        if !self
-            .membership
-            .members()
-            .values()
-            .any(|member| stays(member) && (member.id == self.own || has_keys(&member.id)))
-        {
-            return Err(TrustError::LastManager.into());
-        }
-        self.revoke(node, false)
-    }
-
-    /// Ends the seats of a node, if it is a manager, and with them the use of the shared key, which it knows.
-    pub(crate) fn revoke(&mut self, node: NodeId, for_good: bool) -> Result<(), CommandError> {
-        let member = self.membership.members().get(&node);
-        let manages = member.is_some_and(|member| plan::manages(&self.intent, member));
-        if self.term().is_none() || !manages && self.intent.role_log().terms(node).next().is_none() {
-            return Ok(());
-        }
-        self.end_shared_key()?;
-        // Its own comes last, since it signs with the first.
-        let terms: Vec<Signatory> = self.intent.role_log().terms(node).collect();
-        terms.into_iter().rev().try_for_each(|term| self.end(term, for_good))
-    }
-
-    /// Gives a seat to every manager that has none yet, and ends the use of the shared key.
-    fn end_shared_key(&mut self) -> Result<(), CommandError> {
-        if !self.intent.role_log().is_live(&Signatory::Shared) {
-            return Ok(());
-        }
-        let lacks = |member: &&Member| {
-            plan::manages(&self.intent, member) && self.intent.role_log().terms(member.id).next().is_none()
-        };
-        let seatless: Vec<NodeId> = self.membership.insiders().filter(lacks).map(|member| member.id).collect();
-        seatless.into_iter().for_each(|node| self.enact(&RoleChange::Grant { node, term: 0 }));
-        self.end(Signatory::Shared, true)
-    }
-
-    fn end(&mut self, of: Signatory, for_good: bool) -> Result<(), CommandError> {
-        let entries = self.intent.revoke(self.now.wall_ms, of, for_good).ok_or(TrustError::TooManyActs)?;
-        entries.into_iter().for_each(|entry| self.publish(entry));
-        Ok(())
-    }
-
-    fn rotate_token(&mut self, manager: bool) {
-        let generation = self.intent.trust().token(manager).map_or(0, |token| token.generation).saturating_add(1);
-        self.show_token(manager, generation, &Plain(self.draw().0[..TOKEN_BYTES].to_vec()));
-    }
-
-    /// Writes the token of a role that managers show.
-    pub(crate) fn show_token(&mut self, manager: bool, generation: u64, secret: &Plain) {
-        let (id, secret) = (Token::id_of(&secret.0), Some(self.wrap(secret)));
-        self.share(&Item::Token(Token { manager, generation, id, secret, until_ms: None, uses: None }));
-    }
-
-    fn rotate_root(&mut self, certificate: Vec<u8>, key: &Plain, distrust: bool) -> Result<(), CommandError> {
-        self.term().ok_or(TrustError::NoKeys)?;
-        self.end_shared_key()?;
-        let before = self.intent.trust().root();
-        let generation = before.map_or(0, |root| root.generation).saturating_add(1);
-        let earlier = before.into_iter().flat_map(|root| core::iter::once(&root.certificate).chain(&root.earlier));
-        let earlier = earlier.filter(|_| !distrust).take(EARLIER_MAX).cloned().collect();
-        let root = Root { generation, certificate, key: self.wrap(key), earlier };
-        self.share(&Item::Root(root));
-        self.withdraw(Key::of(Kind::Trust, REQUEST));
-        if distrust {
-            self.distrust();
-        }
-        Ok(())
-    }
-
-    /// Ends all by which whoever had a manager's disk could get in. The members stay, by certificates of the new root.
-    fn distrust(&mut self) {
-        let revoked: Vec<Signatory> = self.intent.role_log().revoked().collect();
-        revoked.chunks(MARKS_MAX / 4).for_each(|revoked| self.enact(&RoleChange::Close(revoked.to_vec())));
-        self.rotate_token(true);
-        self.rotate_token(false);
-        if self.intent.trust().unlock().is_some() {
-            self.lock();
-        }
-        let is_member =
-            |node: &NodeId| self.membership.members().contains_key(node) && !self.membership.is_outsider(node);
-        let others: Vec<NodeId> =
-            self.intent.trust().certificates().map(|it| it.node).filter(|it| !is_member(it)).collect();
-        others.into_iter().for_each(|node| self.withdraw(Key::of(Kind::Certificate, node)));
-        let members: Vec<NodeId> = self.membership.insiders().map(|member| member.id).collect();
-        if let Some(issuer) = self.issuer() {
-            members.into_iter().for_each(|node| self.certify(&issuer, node, None));
+    if let Some(issuer) = Issuer::load(ctx) {
+        let members: Vec<NodeId> = ctx.membership.insiders().map(|member| member.id).collect();
+        for node in members {
+            issuer.issue(ctx, node, None);
         }
     }
+}
 
-    fn lock(&mut self) {
-        let before = self.intent.trust().unlock().and_then(|keys| self.unwrap(keys)).unwrap_or_default();
-        let keys = self.draw().0.into_iter().chain(before.0).take(UNLOCK_BYTES_MAX).collect();
-        let keys = self.wrap(&Plain(keys));
-        self.share(&Item::Unlock(keys));
-    }
+/// Generates a new unlock key and stores it in front of the earlier keys. This enables autolock if it was off.
+fn rotate_unlock_key(ctx: &mut Context) {
+    let earlier = ctx.intent.trust().unlock().and_then(|wrapped| keys::unwrap(ctx, wrapped)).unwrap_or_default();
+    let unlock_keys = keys::generate_key(ctx).0.into_iter().chain(earlier.0).take(UNLOCK_BYTES_MAX).collect();
+
+    let wrapped = keys::wrap(ctx, &Plain(unlock_keys));
+    write_item(ctx, &Item::Unlock(wrapped));
 }

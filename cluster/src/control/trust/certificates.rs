@@ -1,95 +1,152 @@
-//! Certificates: the steward issues them, renews them in their last third, and sees a rotation of the root through.
+//! Issues node certificates, renews them in the last third of their lifetime, and completes rotations of the root CA.
 
+use alloc::collections::BTreeSet;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::Cluster;
+use super::{keys, write_item, write_value};
+use crate::control::Context;
 use crate::id::{NodeId, ObjectId};
 use crate::intent::key::{Key, Kind};
-use crate::intent::trust::credentials::{Certificate, Item, Root, Token};
+use crate::intent::trust::credentials::{Certificate, Item, Root, Shown, Token};
 use crate::io::Event;
-use crate::membership::member::Member;
 use crate::mutation::{self, Mutation};
 use crate::plan;
 use crate::signer::vault::{Plain, Subject};
 
-/// Certificates that are issued in one turn at most.
+/// The maximum number of certificates that one check issues.
 const ISSUED_MAX: usize = 64;
 
-/// The root with its key.
+/// The root CA with its decrypted private key.
 pub(crate) struct Issuer {
     root: Root,
     key: Plain,
 }
 
-impl Cluster {
-    /// Returns the root with its key, if this node has it.
-    pub(crate) fn issuer(&self) -> Option<Issuer> {
-        let root = self.intent.trust().root()?;
-        Some(Issuer { root: root.clone(), key: self.unwrap(&root.key)? })
+impl Issuer {
+    /// Returns `None` if there is no root yet or this node cannot decrypt its key.
+    pub(crate) fn load(ctx: &Context) -> Option<Self> {
+        let root = ctx.intent.trust().root()?;
+        Some(Self { root: root.clone(), key: keys::unwrap(ctx, &root.key)? })
     }
 
-    /// Gives a node a new certificate.
-    pub(crate) fn certify(&mut self, Issuer { root, key }: &Issuer, node: NodeId, token: Option<ObjectId>) {
-        let (trust, issued_ms, manager) = (self.intent.trust(), self.now.wall_ms, self.is_manager(node));
+    /// Issues a new certificate to a node.
+    ///
+    /// `token` is the join token that admitted the node. If it is `None`, the previous certificate's token is kept.
+    pub(crate) fn issue(&self, ctx: &mut Context, node: NodeId, token: Option<ObjectId>) {
+        let trust = ctx.intent.trust();
+        let manager = is_manager(ctx, node);
+        let issued_ms = ctx.now.wall_ms;
         let until_ms = issued_ms.saturating_add(trust.lifetime_ms());
         let token = token.or_else(|| trust.certificate(&node)?.token);
-        if let Some(leaf) = self.config.signer.issue(&root.certificate, key, Subject { node, manager, until_ms }) {
-            let certificate = Certificate { node, root: root.id(), manager, issued_ms, until_ms, token, leaf };
-            self.put(Key::of(Kind::Certificate, node), &certificate);
+
+        let subject = Subject { node, manager, until_ms };
+        if let Some(leaf) = ctx.config.signer.issue(&self.root.certificate, &self.key, subject) {
+            let certificate = Certificate { node, root: self.root.id(), manager, issued_ms, until_ms, token, leaf };
+            write_value(ctx, Key::of(Kind::Certificate, node), &certificate);
         }
     }
+}
 
-    /// Puts into intent what managers had in files before format 5, as far as nothing has replaced it.
-    pub(super) fn share_founding(&mut self) {
-        let trust = self.intent.trust().clone();
-        let is_whole = trust.root().is_some() && trust.token(true).is_some() && trust.token(false).is_some();
-        let Some(founding) = (!is_whole).then(|| self.config.signer.founding()).flatten() else { return };
-        if trust.root().is_none() {
-            let key = self.wrap(&founding.root_key);
-            self.share(&Item::Root(Root { generation: 0, certificate: founding.root, key, earlier: Vec::new() }));
+/// Announces that this node has received its certificate from a new root.
+pub(super) fn acknowledge_root(ctx: &mut Context) {
+    let trust = ctx.intent.trust();
+    let Some(root) = trust.root().map(Root::id) else { return };
+
+    let has_certificate = trust.certificate(&ctx.own).is_some_and(|certificate| certificate.root == root);
+    if has_certificate && !trust.shows_root(&ctx.own) {
+        write_value(ctx, Key::of(Kind::Shown, ctx.own), &Shown(root));
+    }
+}
+
+/// Copies the root and the join tokens from this manager's files into intent, unless intent already has them.
+///
+/// Before format 5, managers kept these credentials only in files.
+pub(super) fn import_initial_credentials(ctx: &mut Context) {
+    let trust = Arc::clone(ctx.intent.trust());
+    if trust.root().is_some() && trust.token(true).is_some() && trust.token(false).is_some() {
+        return;
+    }
+    let Some(initial) = ctx.config.signer.founding() else { return };
+
+    if trust.root().is_none() {
+        let key = keys::wrap(ctx, &initial.root_key);
+        write_item(ctx, &Item::Root(Root { generation: 0, certificate: initial.root, key, earlier: Vec::new() }));
+    }
+
+    for (manager, secret) in [(true, initial.manager), (false, initial.worker)] {
+        if trust.token(manager).is_none() {
+            write_join_token(ctx, manager, 0, &secret);
         }
-        for (manager, secret) in [(true, founding.manager), (false, founding.worker)] {
-            if trust.token(manager).is_none() {
-                self.show_token(manager, 0, &secret);
+    }
+}
+
+/// Writes the default join token of a role. Its secret is stored encrypted, so that managers can display it.
+pub(crate) fn write_join_token(ctx: &mut Context, manager: bool, generation: u64, secret: &Plain) {
+    let id = Token::id_of(&secret.0);
+    let secret = Some(keys::wrap(ctx, secret));
+    write_item(ctx, &Item::Token(Token { manager, generation, id, secret, until_ms: None, uses: None }));
+}
+
+/// Issues the certificates that are due, completes a root rotation, and deletes expired join tokens.
+///
+/// Being in the member list proves nothing, so a member without a certificate in intent gets one only after the
+/// transport has `authenticated` it. If `contact_members` is set, this node contacts the members that it has not
+/// authenticated yet.
+pub(super) fn maintain(ctx: &mut Context, authenticated: &BTreeSet<NodeId>, contact_members: bool) {
+    let trust = Arc::clone(ctx.intent.trust());
+    let Some(root) = trust.root() else { return };
+    let root_id = root.id();
+    let lifetime_ms = trust.lifetime_ms();
+
+    let mut due = Vec::new();
+    let mut to_contact = Vec::new();
+    for member in ctx.membership.insiders() {
+        if let Some(certificate) = trust.certificate(&member.id) {
+            if needs_renewal(ctx, certificate, root_id, lifetime_ms) {
+                due.push(member.id);
             }
+        } else if member.id == ctx.own || authenticated.contains(&member.id) {
+            due.push(member.id);
+        } else if contact_members && member.state.is_up() {
+            to_contact.push(member.id);
         }
     }
 
-    /// Issues what is due. A member gets its first certificate here once it has come in by another: that it is listed
-    /// proves nothing. If it `is_time`, those that have not are asked something.
-    pub(super) fn keep_certificates(&mut self, is_time: bool) {
-        let trust = self.intent.trust().clone();
-        let Some(root) = trust.root() else { return };
-        let (id, lifetime_ms) = (root.id(), trust.lifetime_ms());
-        let is_due = |held: &Certificate| {
-            let is_late = self.now.wall_ms >= held.until_ms.saturating_sub(lifetime_ms / 3);
-            let is_other = held.until_ms.saturating_sub(held.issued_ms) != lifetime_ms
-                || held.manager != self.is_manager(held.node);
-            (held.root != id || is_late || is_other) && !mutation::on(Mutation::NeverRenewed)
-        };
-        let (mut due, mut unmet) = (Vec::new(), Vec::new());
-        for member in self.membership.insiders() {
-            match trust.certificate(&member.id) {
-                Some(held) => due.extend(is_due(held).then_some(member.id)),
-                None if member.id == self.own || self.trust_controller.met.contains(&member.id) => due.push(member.id),
-                None => unmet.extend((is_time && member.state.is_up()).then_some(member.id)),
-            }
+    ctx.gossip.ask(&to_contact);
+    if !due.is_empty()
+        && let Some(issuer) = Issuer::load(ctx)
+    {
+        for node in due.into_iter().take(ISSUED_MAX) {
+            issuer.issue(ctx, node, None);
         }
-        self.gossip.ask(&unmet);
-        if let Some(issuer) = (!due.is_empty()).then(|| self.issuer()).flatten() {
-            due.into_iter().take(ISSUED_MAX).for_each(|node| self.certify(&issuer, node, None));
-        }
-        if !root.earlier.is_empty() && self.membership.insiders().all(|member| trust.shows_root(&member.id)) {
-            self.share(&Item::Root(Root { earlier: Vec::new(), ..root.clone() }));
-            self.outbox.notify(Event::RootRotated);
-        }
-        let has_ended = |token: &&Token| token.secret.is_none() && !trust.is_valid(token, self.now.wall_ms);
-        let ended: Vec<Key> = trust.tokens().filter(has_ended).map(|token| Item::Token(token.clone()).key()).collect();
-        ended.into_iter().for_each(|key| self.withdraw(key));
     }
 
-    fn is_manager(&self, node: NodeId) -> bool {
-        let manages = |member: &Member| plan::manages(&self.intent, member);
-        self.membership.members().get(&node).map_or_else(|| self.intent.role_log().manages(node, false), manages)
+    let is_rotating = !root.earlier.is_empty();
+    if is_rotating && ctx.membership.insiders().all(|member| trust.shows_root(&member.id)) {
+        write_item(ctx, &Item::Root(Root { earlier: Vec::new(), ..root.clone() }));
+        ctx.outbox.notify(Event::RootRotated);
+    }
+
+    for token in trust.tokens() {
+        if token.secret.is_none() && !trust.is_valid(token, ctx.now.wall_ms) {
+            ctx.delete(Item::Token(token.clone()).key());
+        }
+    }
+}
+
+fn needs_renewal(ctx: &Context, certificate: &Certificate, root: ObjectId, lifetime_ms: u64) -> bool {
+    let expires_soon = ctx.now.wall_ms >= certificate.until_ms.saturating_sub(lifetime_ms / 3);
+    let lifetime_changed = certificate.until_ms.saturating_sub(certificate.issued_ms) != lifetime_ms;
+    let role_changed = certificate.manager != is_manager(ctx, certificate.node);
+
+    (certificate.root != root || expires_soon || lifetime_changed || role_changed)
+        && !mutation::on(Mutation::NeverRenewed)
+}
+
+fn is_manager(ctx: &Context, node: NodeId) -> bool {
+    match ctx.membership.members().get(&node) {
+        Some(member) => plan::manages(&ctx.intent, member),
+        None => ctx.intent.role_log().manages(node, false),
     }
 }

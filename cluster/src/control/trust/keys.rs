@@ -1,9 +1,12 @@
-//! Rings: made when one is needed, handed to every manager, and taken back from who is none any more.
+//! Manages rings, the master keys that managers share, and encrypts data with them.
+//!
+//! A ring is created when it is first needed. It is granted to every manager and withdrawn from revoked managers.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use crate::Cluster;
+use super::{write_item, write_value};
+use crate::control::Context;
 use crate::hash;
 use crate::id::{NodeId, ObjectId};
 use crate::intent::key::Key;
@@ -13,129 +16,165 @@ use crate::intent::trust::keyring::{Content, Handed, Purpose, Wrapped};
 use crate::signer::vault::{Plain, SecretKey};
 use crate::wire;
 
-/// Bytes that are encrypted anew in one turn, at most one secret or config more.
-const ANEW_BYTES_MAX: usize = 1 << 20;
+/// The number of bytes after which one check stops re-encrypting. The last secret or config may exceed the limit.
+const REENCRYPT_BYTES_MAX: usize = 1 << 20;
 
-impl Cluster {
-    /// Returns a new key.
-    pub(crate) fn draw(&self) -> SecretKey {
-        self.config.signer.draw(&wire::encode(&self.intent.next_dot()))
+/// The fixed cost of re-encrypting one secret or config, which counts towards [`REENCRYPT_BYTES_MAX`].
+const REENCRYPT_OVERHEAD_BYTES: usize = 4_096;
+
+pub(crate) fn generate_key(ctx: &Context) -> SecretKey {
+    ctx.config.signer.draw(&wire::encode(&ctx.intent.next_dot()))
+}
+
+/// Encrypts bytes so that only managers can read them.
+pub(crate) fn wrap(ctx: &mut Context, plain: &Plain) -> Wrapped {
+    let ring = current_ring(ctx);
+    Wrapped::new(&ring, plain, &*ctx.config.signer)
+}
+
+/// Decrypts the result of [`wrap`]. Returns `None` if this node does not have the ring.
+pub(crate) fn unwrap(ctx: &Context, wrapped: &Wrapped) -> Option<Plain> {
+    ctx.intent.encrypted().unwrap(wrapped, &ctx.own, &*ctx.config.signer)
+}
+
+/// Encrypts the contents of a secret or config with a key of their own, and publishes them.
+pub(crate) fn write_encrypted(ctx: &mut Context, id: &ObjectId, revision: u64, plain: &Plain) {
+    let ring = current_ring(ctx);
+    let parts = ObjectId(hash::id128("parts", &[&wire::encode(&ctx.intent.next_dot())]));
+    let encrypted = ctx.config.signer.encrypt(&ring.derive(&parts.0), id, &plain.0);
+
+    let was_shared = revision == 0 && ctx.intent.encrypted().is_under_data_key(id);
+    let content = Content { revision, parts, ring: ring.id(), was_shared };
+    let entries = ctx.intent.write_content(ctx.now.wall_ms, id, content, &encrypted);
+    ctx.publish_all(entries);
+}
+
+/// Returns a ring that no revoked manager knows. Creates the ring if this node has none.
+fn current_ring(ctx: &mut Context) -> SecretKey {
+    let era = ctx.intent.role_log().era();
+    let existing =
+        ctx.intent.encrypted().rings().filter(|(_, created_in)| *created_in == era).find_map(|(id, _)| ring(ctx, &id));
+    let ring = existing.unwrap_or_else(|| generate_key(ctx));
+
+    // This node grants the ring to itself. A grant by another manager could be revoked later, and everything that this
+    // node encrypts with the ring would then be lost.
+    let grants = ctx.intent.versions(&Key::handed(&ring.id(), &ctx.own));
+    if !grants.iter().any(|version| version.dot.actor.node == ctx.own) {
+        grant_key(ctx, &ring.id(), ctx.own, Purpose::Ring(era), &ring);
     }
 
-    /// Encrypts bytes for the managers.
-    pub(crate) fn wrap(&mut self, plain: &Plain) -> Wrapped {
-        Wrapped::new(&self.present_ring(), plain, &*self.config.signer)
+    if existing.is_none() {
+        grant_rings(ctx, &managers(ctx), |_, id| *id == ring.id());
     }
+    ring
+}
 
-    /// Returns what managers share, if this node has its ring.
-    pub(crate) fn unwrap(&self, wrapped: &Wrapped) -> Option<Plain> {
-        self.intent.encrypted().unwrap(wrapped, &self.own, &*self.config.signer)
+/// Returns a ring if it has been granted to this node.
+pub(super) fn ring(ctx: &Context, id: &ObjectId) -> Option<SecretKey> {
+    ctx.intent.encrypted().ring(id, &ctx.own, &*ctx.config.signer)
+}
+
+/// Returns `true` if this node distributes the ring, because it is the first manager that is up and has the ring.
+pub(super) fn is_distributor(ctx: &Context, ring: &ObjectId) -> bool {
+    ctx.active_managers().find(|node| ctx.intent.encrypted().sealed(ring, node).is_some()) == Some(ctx.own)
+}
+
+/// Grants the rings that this node distributes to the managers that lack them.
+pub(super) fn distribute_rings(ctx: &mut Context) {
+    if ctx.intent.encrypted().rings().any(|(id, _)| is_distributor(ctx, &id)) {
+        grant_rings(ctx, &managers(ctx), is_distributor);
     }
+}
 
-    /// Writes the bytes of a secret or config, under a key of their own.
-    pub(crate) fn encrypt(&mut self, id: &ObjectId, revision: u64, plain: &Plain) {
-        let ring = self.present_ring();
-        let parts = ObjectId(hash::id128("parts", &[&wire::encode(&self.intent.next_dot())]));
-        let encrypted = self.config.signer.encrypt(&ring.derive(&parts.0), id, &plain.0);
-        let was_shared = revision == 0 && self.intent.encrypted().is_under_data_key(id);
-        let content = Content { revision, parts, ring: ring.id(), was_shared };
-        let entries = self.intent.write_content(self.now.wall_ms, id, content, &encrypted);
-        entries.into_iter().for_each(|entry| self.publish(entry));
-    }
+/// Grants each selected ring that this node has to the `nodes` that lack it.
+pub(super) fn grant_rings(ctx: &mut Context, nodes: &[NodeId], is_selected: impl Fn(&Context, &ObjectId) -> bool) {
+    let rings: Vec<_> = ctx.intent.encrypted().rings().filter(|(id, _)| is_selected(ctx, id)).collect();
 
-    /// Returns a ring that none knows who is no manager any more; a new one if this node has none.
-    fn present_ring(&mut self) -> SecretKey {
-        let era = self.intent.role_log().era();
-        let held = self.intent.encrypted().rings().filter(|(_, made)| *made == era).find_map(|(id, _)| self.ring(&id));
-        let ring = held.unwrap_or_else(|| self.draw());
-        // By its own write: that of whoever handed it over may be set aside, and what this node encrypts would be
-        // lost.
-        let versions = self.intent.versions(&Key::handed(&ring.id(), &self.own));
-        if !versions.iter().any(|version| version.dot.actor.node == self.own) {
-            self.hand(&ring.id(), self.own, Purpose::Ring(era), Some(&ring));
+    for (id, era) in rings {
+        let lacking: Vec<&NodeId> =
+            nodes.iter().filter(|node| ctx.intent.encrypted().sealed(&id, node).is_none()).collect();
+        if lacking.is_empty() {
+            continue;
         }
-        if held.is_none() {
-            self.hand_rings(&self.managers(), |_, id| *id == ring.id());
-        }
-        ring
-    }
 
-    pub(super) fn ring(&self, id: &ObjectId) -> Option<SecretKey> {
-        self.intent.encrypted().ring(id, &self.own, &*self.config.signer)
-    }
-
-    /// Returns `true` if this node is the first manager that is up and has a ring.
-    pub(super) fn keeps(&self, ring: &ObjectId) -> bool {
-        self.first_acting(|node| self.intent.encrypted().sealed(ring, node).is_some()) == Some(self.own)
-    }
-
-    /// Hands the rings that this node keeps to the managers that lack them.
-    pub(super) fn keep_rings(&mut self) {
-        if self.intent.encrypted().rings().any(|(id, _)| self.keeps(&id)) {
-            self.hand_rings(&self.managers(), Self::keeps);
+        let Some(ring) = ring(ctx, &id) else { continue };
+        for node in lacking {
+            grant_key(ctx, &id, *node, Purpose::Ring(era), &ring);
         }
     }
+}
 
-    /// Hands the `chosen` ones of its rings to those of these nodes that lack them.
-    pub(crate) fn hand_rings(&mut self, nodes: &[NodeId], chosen: impl Fn(&Self, &ObjectId) -> bool) {
-        let rings: Vec<_> = self.intent.encrypted().rings().filter(|(id, _)| chosen(self, id)).collect();
-        for (id, era) in rings {
-            let lacking: Vec<&NodeId> =
-                nodes.iter().filter(|it| self.intent.encrypted().sealed(&id, it).is_none()).collect();
-            if let Some(ring) = lacking.first().and_then(|_| self.ring(&id)) {
-                lacking.into_iter().for_each(|node| self.hand(&id, *node, Purpose::Ring(era), Some(&ring)));
+/// Withdraws rings from revoked managers, so that the rings do not stay on their disks.
+///
+/// A ring is withdrawn only once this node has it, so the last copy is never lost.
+pub(super) fn withdraw_rings_from_revoked(ctx: &mut Context) {
+    let role_log = ctx.intent.role_log();
+    let encrypted = ctx.intent.encrypted();
+    let revoked = role_log.revoked().filter_map(|term| term.node()).filter(|node| !role_log.manages(*node, false));
+
+    let mut grants = BTreeSet::new();
+    for node in revoked {
+        for (id, era) in encrypted.rings() {
+            if encrypted.sealed(&id, &node).is_some() && encrypted.sealed(&id, &ctx.own).is_some() {
+                grants.insert((id, era, node));
             }
         }
     }
 
-    /// Takes rings back from who was revoked, so that its disk does not keep them; none that no manager has yet.
-    pub(super) fn take_rings_back(&mut self) {
-        let (role_log, encrypted) = (self.intent.role_log(), self.intent.encrypted());
-        let gone = role_log.revoked().filter_map(|term| term.node()).filter(|node| !role_log.manages(*node, false));
-        let held = gone.flat_map(|node| encrypted.rings().map(move |(id, era)| (id, era, node)));
-        let is_due = |(id, _, node): &(_, _, _)| {
-            encrypted.sealed(id, node).is_some() && encrypted.sealed(id, &self.own).is_some()
-        };
-        for (id, era, node) in held.filter(is_due).collect::<BTreeSet<_>>() {
-            self.hand(&id, node, Purpose::Ring(era), None);
-        }
+    for (id, era, node) in grants {
+        withdraw_key(ctx, &id, node, Purpose::Ring(era));
+    }
+}
+
+/// Publishes a key, sealed so that only `node` can read it.
+pub(super) fn grant_key(ctx: &mut Context, id: &ObjectId, node: NodeId, purpose: Purpose, key: &SecretKey) {
+    if let Some(sealed) = ctx.config.signer.seal(&node, key) {
+        write_value(ctx, Key::handed(id, &node), &Handed { node, purpose, sealed: Some(sealed) });
+    }
+}
+
+/// Deletes a node's sealed copy of a key, but keeps the record that the node once had it.
+pub(super) fn withdraw_key(ctx: &mut Context, id: &ObjectId, node: NodeId, purpose: Purpose) {
+    write_value(ctx, Key::handed(id, &node), &Handed { node, purpose, sealed: None });
+}
+
+/// Re-encrypts the secrets and configs that still use the data key, which all nodes shared before format 5.
+pub(super) fn reencrypt_legacy_data(ctx: &mut Context) {
+    if let Some(key) = ctx.config.signer.data_key()
+        && ctx.intent.trust().data_key().is_none()
+    {
+        let key = wrap(ctx, &Plain(key.0.to_vec()));
+        write_item(ctx, &Item::DataKey(key));
     }
 
-    /// Hands a node a key, or takes it back.
-    pub(super) fn hand(&mut self, id: &ObjectId, node: NodeId, purpose: Purpose, key: Option<&SecretKey>) {
-        let sealed = key.and_then(|key| self.config.signer.seal(&node, key));
-        if sealed.is_some() == key.is_some() {
-            self.put(Key::handed(id, &node), &Handed { node, purpose, sealed });
-        }
-    }
+    let objects = [DataKind::Secret, DataKind::Config].into_iter().flat_map(|kind| ctx.intent.data(kind).values());
+    let mounted = ctx.intent.services().flat_map(|service| &service.spec.task.container.files);
+    let ids = objects.map(|data| data.id).chain(mounted.map(|file| file.id));
+    let legacy: BTreeSet<ObjectId> = ids.filter(|id| ctx.intent.encrypted().is_under_data_key(id)).collect();
 
-    /// Encrypts under keys of their own the secrets and configs that are under the key which all nodes shared.
-    pub(super) fn encrypt_anew(&mut self) {
-        if let Some(key) = self.config.signer.data_key().filter(|_| self.intent.trust().data_key().is_none()) {
-            let key = self.wrap(&Plain(key.0.to_vec()));
-            self.share(&Item::DataKey(key));
+    let mut budget = REENCRYPT_BYTES_MAX;
+    for id in legacy {
+        if let Some(plain) = decrypt_legacy_data(ctx, &id) {
+            write_encrypted(ctx, &id, 0, &plain);
+            budget = budget.saturating_sub(plain.0.len() + REENCRYPT_OVERHEAD_BYTES);
         }
-        let named = [DataKind::Secret, DataKind::Config].into_iter().flat_map(|kind| self.intent.data(kind).values());
-        let used = self.intent.services().flat_map(|service| &service.spec.task.container.files).map(|file| file.id);
-        let old = named.map(|data| data.id).chain(used).filter(|id| self.intent.encrypted().is_under_data_key(id));
-        let mut room = ANEW_BYTES_MAX;
-        for id in old.collect::<BTreeSet<ObjectId>>() {
-            let key = self.intent.trust().data_key().and_then(|key| self.unwrap(key)?.0.try_into().ok()).map(SecretKey);
-            let open = || self.config.signer.decrypt(&key?, &id, &self.intent.encrypted().get(&id)?);
-            if let Some(plain) = open() {
-                self.encrypt(&id, 0, &plain);
-                room = room.saturating_sub(plain.0.len() + 4_096);
-            }
-            if room == 0 {
-                break;
-            }
+        if budget == 0 {
+            break;
         }
     }
+}
 
-    fn managers(&self) -> Vec<NodeId> {
-        let mut managers: Vec<NodeId> = self.intent.role_log().managers().collect();
-        managers.retain(|node| !self.intent.out().contains_key(node));
-        managers.dedup();
-        managers
-    }
+fn decrypt_legacy_data(ctx: &Context, id: &ObjectId) -> Option<Plain> {
+    let key = unwrap(ctx, ctx.intent.trust().data_key()?)?;
+    let key = SecretKey(key.0.try_into().ok()?);
+
+    ctx.config.signer.decrypt(&key, id, &ctx.intent.encrypted().get(id)?)
+}
+
+/// Returns the nodes that have a manager term and have not been removed.
+fn managers(ctx: &Context) -> Vec<NodeId> {
+    let mut managers: Vec<NodeId> = ctx.intent.role_log().managers().collect();
+    managers.retain(|node| !ctx.intent.out().contains_key(node));
+    managers.dedup();
+    managers
 }

@@ -1,118 +1,164 @@
-//! Readers: a worker gets the keys of the secrets and configs that its tasks need, or would need if one node were
-//! lost.
+//! Grants each worker the keys of the secrets and configs that its tasks need now, or would need if one node failed.
 //!
-//! The first kind goes out in the turn in which the plan says so. The second takes a placement for each node: these
-//! are spread over turns, and only when all are done is anything taken back.
+//! Keys for current tasks are granted in the turn in which the plan changes. Standby keys need one placement per node
+//! that could fail, so that work is spread over several turns. Keys are withdrawn only after all placements are done.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::Cluster;
+use super::{is_first_manager, keys};
+use crate::control::Context;
 use crate::id::{NodeId, ObjectId, ServiceId};
 use crate::intent::key::Key;
 use crate::intent::trust::keyring::{Content, Purpose};
 use crate::mutation::{self, Mutation};
 use crate::plan::placement::{Assignments, Inputs};
 
-/// Slots and nodes that are looked at in one turn for losses that could be, at most one loss more.
+/// The number of slots and nodes after which one turn stops simulating failures.
 const WORK_MAX: usize = 50_000;
 
-/// How far this node is with the present plan.
+/// The progress of distributing keys for the current plan.
 #[derive(Debug, Default)]
 pub(super) struct Readers {
-    /// The inputs of that plan, and how often services and trust had changed.
-    of: Option<(Arc<Inputs>, u64, u64)>,
-    /// What each service uses, of the secrets and configs whose rings this node keeps.
-    uses: BTreeMap<ServiceId, BTreeSet<ObjectId>>,
-    kept: BTreeSet<ObjectId>,
-    /// The nodes whose loss is still to be looked at; none once all is done.
-    losses: Option<Vec<NodeId>>,
-    wanted: BTreeSet<(ObjectId, NodeId)>,
+    basis: Option<Basis>,
+    /// The rings that this node distributes.
+    rings: BTreeSet<ObjectId>,
+    /// The secrets and configs of each service that are encrypted with one of `rings`.
+    files: BTreeMap<ServiceId, BTreeSet<ObjectId>>,
+    /// The nodes whose failure has not been simulated yet. `None` once unneeded keys have been withdrawn.
+    pending_failures: Option<Vec<NodeId>>,
+    /// The secrets and configs that workers need, as far as is known so far.
+    needed: BTreeSet<(ObjectId, NodeId)>,
 }
 
-impl Cluster {
-    /// Hands out and takes back the keys of secrets and configs, as far as this node keeps their rings.
-    pub(super) fn keep_readers(&mut self) {
-        let changes = (self.intent.spec_changes() + self.intent.verdict_changes(), self.intent.trust_changes());
-        let is_same = |(inputs, specs, trust): &(Arc<Inputs>, u64, u64)| {
-            Arc::ptr_eq(inputs, self.plan.inputs()) && (*specs, *trust) == changes
-        };
-        let mut readers = core::mem::take(&mut self.trust_controller.readers);
-        if !readers.of.as_ref().is_some_and(is_same) {
-            readers = self.begin_readers();
-            self.want(&mut readers, &self.plan.assignments.clone());
-        }
-        let mut work = 0;
-        while let Some(lost) = readers.losses.as_mut().filter(|_| work < WORK_MAX).and_then(Vec::pop) {
-            self.want(&mut readers, &self.plan.without(&lost));
-            work += self.plan.assignments.len() + self.plan.inputs().nodes.len();
-        }
-        if readers.losses.take_if(|losses| losses.is_empty()).is_some() {
-            self.take_back(&readers);
-        }
-        readers.of = Some((Arc::clone(self.plan.inputs()), changes.0, self.intent.trust_changes()));
-        self.trust_controller.readers = readers;
-    }
+/// The state from which a distribution was computed. The distribution restarts when this changes.
+#[derive(Debug)]
+struct Basis {
+    inputs: Arc<Inputs>,
+    spec_changes: u64,
+    trust_changes: u64,
+}
 
-    fn begin_readers(&self) -> Readers {
-        let encrypted = self.intent.encrypted();
-        let kept: BTreeSet<ObjectId> = encrypted.rings().map(|(id, _)| id).filter(|id| self.keeps(id)).collect();
-        if kept.is_empty() {
-            return Readers::default();
-        }
-        let is_kept = |id: &ObjectId| encrypted.contents().get(id).is_some_and(|content| kept.contains(&content.ring));
-        let nodes = &self.plan.inputs().nodes;
-        let has_workers = nodes.iter().any(|node| !node.manager);
-        let uses = self.intent.services().filter(|_| has_workers).map(|service| {
-            let files = service.in_use(self.intent.verdict(service)).flat_map(|spec| &spec.task.container.files);
-            (service.id, files.map(|file| file.id).filter(is_kept).collect::<BTreeSet<_>>())
+impl Readers {
+    /// Grants and withdraws the keys that are derived from the rings which this node distributes.
+    pub(super) fn reconcile(&mut self, ctx: &mut Context) {
+        let spec_changes = ctx.intent.spec_changes() + ctx.intent.verdict_changes();
+        let is_current = self.basis.as_ref().is_some_and(|basis| {
+            Arc::ptr_eq(&basis.inputs, ctx.plan.inputs())
+                && basis.spec_changes == spec_changes
+                && basis.trust_changes == ctx.intent.trust_changes()
         });
-        let uses: BTreeMap<_, _> = uses.filter(|(_, files)| !files.is_empty()).collect();
-        let foresees = !uses.is_empty() && !mutation::on(Mutation::StandbyForgotten);
-        let losses = nodes.iter().filter(|_| foresees).map(|node| node.id).collect();
-        Readers { of: None, uses, kept, losses: Some(losses), wanted: BTreeSet::new() }
-    }
-
-    /// Hands workers what they need for these assignments.
-    fn want(&mut self, readers: &mut Readers, assignments: &Assignments) {
-        for (service, files) in &readers.uses {
-            let nodes: BTreeSet<NodeId> = assignments.slots(service).map(|(_, node)| node).collect();
-            for (id, node) in nodes.into_iter().flat_map(|node| files.iter().map(move |id| (*id, node))) {
-                let is_new = !self.intent.role_log().manages(node, false) && readers.wanted.insert((id, node));
-                let lacks =
-                    |content: &&Content| is_new && self.intent.encrypted().sealed(&content.parts, &node).is_none();
-                if let Some(&Content { parts, ring, .. }) = self.intent.encrypted().contents().get(&id).filter(lacks)
-                    && let Some(ring) = self.ring(&ring)
-                {
-                    self.hand(&parts, node, Purpose::Content(id), Some(&ring.derive(&parts.0)));
-                }
-            }
+        if !is_current {
+            *self = Self::start(ctx);
+            let assignments = ctx.plan.assignments.clone();
+            self.grant_needed(ctx, &assignments);
         }
+
+        let mut work = 0;
+        while work < WORK_MAX
+            && let Some(failed) = self.pending_failures.as_mut().and_then(Vec::pop)
+        {
+            let assignments = ctx.plan.without(&failed);
+            self.grant_needed(ctx, &assignments);
+            work += ctx.plan.assignments.len() + ctx.plan.inputs().nodes.len();
+        }
+
+        if self.pending_failures.as_ref().is_some_and(Vec::is_empty) {
+            self.pending_failures = None;
+            self.withdraw_unneeded(ctx);
+        }
+
+        // The trust counter is read last, so that the writes above do not restart the distribution.
+        let inputs = Arc::clone(ctx.plan.inputs());
+        self.basis = Some(Basis { inputs, spec_changes, trust_changes: ctx.intent.trust_changes() });
     }
 
-    /// Takes back what is not wanted. A node that is down keeps what it has: it may come back when no manager is up.
-    /// That a node had a key is known until the bytes are replaced.
-    fn take_back(&mut self, readers: &Readers) {
-        let (encrypted, is_trust_controller) =
-            (self.intent.encrypted().clone(), self.first_acting(|_| true) == Some(self.own));
-        for (parts, handed) in encrypted.all_handed() {
-            let (Purpose::Content(id), node) = (handed.purpose, handed.node) else { continue };
-            match encrypted.contents().get(&id).filter(|content| content.parts == parts) {
-                Some(content) => {
-                    let is_away = !self.membership.is_up(&node) && !self.intent.out().contains_key(&node);
-                    let stays =
-                        is_away || readers.wanted.contains(&(id, node)) || !readers.kept.contains(&content.ring);
-                    if handed.sealed.is_some() && !stays {
-                        self.hand(&parts, node, handed.purpose, None);
+    fn start(ctx: &Context) -> Self {
+        let encrypted = ctx.intent.encrypted();
+        let rings: BTreeSet<ObjectId> =
+            encrypted.rings().map(|(id, _)| id).filter(|id| keys::is_distributor(ctx, id)).collect();
+        if rings.is_empty() {
+            return Self::default();
+        }
+
+        let nodes = &ctx.plan.inputs().nodes;
+        let has_workers = nodes.iter().any(|node| !node.manager);
+        let files = if has_workers { files_by_service(ctx, &rings) } else { BTreeMap::new() };
+
+        let needs_standby_keys = !files.is_empty() && !mutation::on(Mutation::StandbyForgotten);
+        let failures = if needs_standby_keys { nodes.iter().map(|node| node.id).collect() } else { Vec::new() };
+        Self { basis: None, rings, files, pending_failures: Some(failures), needed: BTreeSet::new() }
+    }
+
+    /// Grants workers the keys that they need to run these assignments.
+    fn grant_needed(&mut self, ctx: &mut Context, assignments: &Assignments) {
+        for (service, files) in &self.files {
+            let nodes: BTreeSet<NodeId> = assignments.slots(service).map(|(_, node)| node).collect();
+            for node in nodes {
+                if ctx.intent.role_log().manages(node, false) {
+                    continue;
+                }
+
+                for id in files {
+                    if self.needed.insert((*id, node)) {
+                        grant_content_key(ctx, *id, node);
                     }
                 }
-                // Unless the key has come before what it opens.
-                None if is_trust_controller && self.intent.is_removed(&Key::part(&parts, 0)) => {
-                    self.withdraw(Key::handed(&parts, &node));
-                }
-                None => {}
             }
         }
+    }
+
+    /// Withdraws the keys that workers no longer need.
+    ///
+    /// A node that is down keeps its keys, because it may return while no manager is up. The record that a node once
+    /// had a key is kept until the contents are replaced.
+    fn withdraw_unneeded(&self, ctx: &mut Context) {
+        let encrypted = ctx.intent.encrypted().clone();
+        let is_first_manager = is_first_manager(ctx);
+
+        for (parts, grant) in encrypted.all_handed() {
+            let Purpose::Content(id) = grant.purpose else { continue };
+            let node = grant.node;
+
+            if let Some(content) = encrypted.contents().get(&id).filter(|content| content.parts == parts) {
+                let may_return = !ctx.membership.is_up(&node) && !ctx.intent.out().contains_key(&node);
+                let keep = may_return || self.needed.contains(&(id, node)) || !self.rings.contains(&content.ring);
+                if grant.sealed.is_some() && !keep {
+                    keys::withdraw_key(ctx, &parts, node, grant.purpose);
+                }
+            } else if is_first_manager && ctx.intent.is_removed(&Key::part(&parts, 0)) {
+                // A key can arrive before its contents, so only a tombstone shows that the contents are gone.
+                ctx.delete(Key::handed(&parts, &node));
+            }
+        }
+    }
+}
+
+/// Returns the secrets and configs of each service that are encrypted with one of these rings.
+fn files_by_service(ctx: &Context, rings: &BTreeSet<ObjectId>) -> BTreeMap<ServiceId, BTreeSet<ObjectId>> {
+    let contents = ctx.intent.encrypted().contents();
+    let uses_rings = |id: &ObjectId| contents.get(id).is_some_and(|content| rings.contains(&content.ring));
+
+    let mut by_service = BTreeMap::new();
+    for service in ctx.intent.services() {
+        let mounts = service.in_use(ctx.intent.verdict(service)).flat_map(|spec| &spec.task.container.files);
+        let files: BTreeSet<ObjectId> = mounts.map(|file| file.id).filter(uses_rings).collect();
+        if !files.is_empty() {
+            by_service.insert(service.id, files);
+        }
+    }
+    by_service
+}
+
+/// Grants a node the key of a secret or config, unless the node already has it.
+fn grant_content_key(ctx: &mut Context, id: ObjectId, node: NodeId) {
+    let Some(&Content { parts, ring, .. }) = ctx.intent.encrypted().contents().get(&id) else { return };
+    if ctx.intent.encrypted().sealed(&parts, &node).is_some() {
+        return;
+    }
+
+    if let Some(ring) = keys::ring(ctx, &ring) {
+        keys::grant_key(ctx, &parts, node, Purpose::Content(id), &ring.derive(&parts.0));
     }
 }

@@ -1,0 +1,203 @@
+//! Commands that create, update, roll back and remove services.
+
+use alloc::collections::BTreeMap;
+use alloc::string::ToString;
+use alloc::vec::Vec;
+use core::mem::discriminant;
+
+use super::{check_index, objects, ports, volumes};
+use crate::control::Context;
+use crate::control::upgrade::{check_format, check_understood};
+use crate::hash;
+use crate::id::{RolloutId, ServiceId};
+use crate::intent::key::Key;
+use crate::intent::model::service::{Service, ServiceSpec};
+use crate::intent::model::update::{Rollout, Verdict};
+use crate::io::{CommandError, Receipt};
+use crate::limits::SERVICES_MAX;
+use crate::wire::extension::Extensible;
+
+pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt, CommandError> {
+    spec.check()?;
+    objects::check_references(ctx, &spec)?;
+    volumes::check_same_node(ctx, None, &spec)?;
+    if let Some(existing) = ctx.intent.service_named(&spec.name) {
+        return Err(CommandError::NameTaken(existing.spec.name.clone()));
+    }
+    if ctx.intent.service_count() >= SERVICES_MAX {
+        return Err(CommandError::TooManyServices(SERVICES_MAX));
+    }
+    ports::assign(ctx, None, &mut spec)?;
+
+    let dot = ctx.intent.next_dot();
+    let service = Service {
+        id: ServiceId::derive(&dot.actor.node, dot.actor.epoch, dot.counter),
+        version: 1,
+        index: 0,
+        revision: spec.task.revision(),
+        created_ms: ctx.now.wall_ms,
+        updated_ms: ctx.now.wall_ms,
+        author: ctx.own,
+        rollout: None,
+        history: Vec::new(),
+        ports_ms: BTreeMap::new(),
+        contents: objects::content_revisions(ctx, &spec),
+        spec,
+    };
+    write(ctx, service)
+}
+
+pub(super) fn update(
+    ctx: &mut Context,
+    id: &ServiceId,
+    read_index: u64,
+    mut spec: ServiceSpec,
+) -> Result<Receipt, CommandError> {
+    spec.check()?;
+    objects::check_references(ctx, &spec)?;
+
+    let current = ctx.intent.service(id).ok_or(CommandError::NoSuchService(*id))?;
+    let name = &current.spec.name;
+    if spec.name != *name {
+        return Err(CommandError::Rename { from: name.clone(), to: spec.name });
+    }
+    check_index("service", name, read_index, current.index)?;
+    check_understood(ctx, &Key::service(name))?;
+    if discriminant(&current.spec.mode) != discriminant(&spec.mode) {
+        return Err(CommandError::ModeChange(name.clone()));
+    }
+    volumes::check_same_node(ctx, Some(current), &spec)?;
+    ports::assign(ctx, Some(current), &mut spec)?;
+
+    let service = next_version(ctx, current, spec, false);
+    write(ctx, service)
+}
+
+/// Restores the spec of version `to`, or of the previous version if `to` is `None`.
+pub(super) fn rollback(
+    ctx: &mut Context,
+    id: &ServiceId,
+    read_index: u64,
+    to: Option<u64>,
+) -> Result<Receipt, CommandError> {
+    let current = ctx.intent.service(id).ok_or(CommandError::NoSuchService(*id))?;
+    let name = current.spec.name.clone();
+    check_index("service", &name, read_index, current.index)?;
+    check_understood(ctx, &Key::service(&name))?;
+
+    let target = match to {
+        Some(version) => current.history.iter().find(|earlier| earlier.version == version),
+        None => current.history.first(),
+    };
+    let Some(target) = target else {
+        return Err(CommandError::NotKept { name, version: to });
+    };
+
+    let mut spec = target.spec.clone();
+    objects::check_references(ctx, &spec)
+        .and_then(|()| volumes::check_same_node(ctx, Some(current), &spec))
+        .and_then(|()| ports::assign(ctx, Some(current), &mut spec))
+        .map_err(|error| CommandError::Gone { name, version: target.version, missing: error.to_string() })?;
+
+    let service = next_version(ctx, current, spec, true);
+    write(ctx, service)
+}
+
+pub(super) fn remove(ctx: &mut Context, id: &ServiceId) -> Result<Receipt, CommandError> {
+    let current = ctx.intent.service(id).ok_or(CommandError::NoSuchService(*id))?;
+    let name = current.spec.name.clone();
+    let verdict = verdict_key(current);
+
+    let entry = ctx.intent.remove_service(ctx.now.wall_ms, &name);
+    ctx.publish(entry);
+    delete_verdict(ctx, verdict);
+
+    let completions = ctx.intent.forget_completions(ctx.now.wall_ms, id, None);
+    ctx.publish_all(completions);
+    Ok(Receipt::Done)
+}
+
+/// Builds the next version of a service. `backward` is `true` for a rollback.
+pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, backward: bool) -> Service {
+    let verdict = ctx.intent.verdict(current);
+    let task_revision = spec.task.revision();
+    let starts_rollout = task_revision != current.spec.task.revision() || retries_rollout(current, verdict, &spec);
+
+    let dot = ctx.intent.next_dot();
+    let rollout = Rollout {
+        id: RolloutId::derive(&dot.actor.node, dot.actor.epoch, dot.counter),
+        started_ms: ctx.now.wall_ms,
+        backward,
+    };
+
+    let revision = if !spec.mode.is_job() {
+        task_revision
+    } else if starts_rollout {
+        // Each run of a job has its own revision, so that completions from earlier runs do not apply to it.
+        hash::quick([task_revision, rollout.id.0].into_iter())
+    } else {
+        current.revision
+    };
+    let history =
+        if spec == current.spec { current.history.clone() } else { current.history_with(verdict.ended(), &spec) };
+
+    Service {
+        id: current.id,
+        version: current.version.saturating_add(1),
+        index: 0,
+        revision,
+        created_ms: current.created_ms,
+        updated_ms: ctx.now.wall_ms,
+        author: ctx.own,
+        rollout: if starts_rollout { Some(rollout) } else { current.rollout },
+        history,
+        ports_ms: ports::published_since(ctx, current, &spec),
+        contents: objects::content_revisions(ctx, &spec),
+        spec,
+    }
+}
+
+/// Returns `true` if an update that keeps the task spec should retry a rollout that was paused or rolled back.
+fn retries_rollout(current: &Service, verdict: Verdict, spec: &ServiceSpec) -> bool {
+    let was_interrupted = match verdict {
+        Verdict::Progressing | Verdict::Completed => false,
+        Verdict::Paused | Verdict::RolledBack | Verdict::RollbackCompleted | Verdict::RollbackPaused => true,
+    };
+    let policy_changed = spec.update != current.spec.update || spec.rollback != current.spec.rollback;
+
+    // After a rollback the tasks run another revision. Submitting the failed revision again is therefore a retry, no
+    // matter what else changes.
+    was_interrupted && (*spec == current.spec || policy_changed || verdict.is_back())
+}
+
+/// Writes a service, and deletes the verdict on its previous rollout if a new rollout starts.
+pub(super) fn write(ctx: &mut Context, service: Service) -> Result<Receipt, CommandError> {
+    check_format(ctx, service.format())?;
+    if !service.spec.placement.spread.iter().all(|spread| spread.attribute().is_plain()) {
+        check_format(ctx, 4)?;
+    }
+
+    let previous = ctx.intent.service(&service.id);
+    let obsolete_verdict = previous.filter(|previous| previous.rollout != service.rollout).and_then(verdict_key);
+
+    let entry = ctx.intent.write_service(ctx.now.wall_ms, &service);
+    ctx.publish(entry);
+    delete_verdict(ctx, obsolete_verdict);
+    Ok(Receipt::Service { id: service.id, version: service.version })
+}
+
+/// Returns the services whose current spec, or the spec that a rollback would restore, matches `uses`.
+pub(super) fn using(ctx: &Context, uses: impl Fn(&ServiceSpec) -> bool) -> impl Iterator<Item = &Service> {
+    ctx.intent.services().filter(move |service| service.in_use(ctx.intent.verdict(service)).any(&uses))
+}
+
+fn delete_verdict(ctx: &mut Context, key: Option<Key>) {
+    if let Some(key) = key.filter(|key| !ctx.intent.versions(key).is_empty()) {
+        let entry = ctx.intent.write(ctx.now.wall_ms, key, None);
+        ctx.publish(entry);
+    }
+}
+
+fn verdict_key(service: &Service) -> Option<Key> {
+    service.rollout.map(|rollout| Key::verdict(&service.id, rollout.id))
+}

@@ -1,0 +1,111 @@
+//! The state that all controllers work on.
+
+use crate::clock::Now;
+use crate::config::Config;
+use crate::gossip::{Gossip, Replica};
+use crate::hash;
+use crate::id::NodeId;
+use crate::intent::key::Key;
+use crate::intent::{Entry, Intent};
+use crate::membership::Membership;
+use crate::membership::member::{Member, MemberState};
+use crate::outbox::Outbox;
+use crate::plan::{self, Plan, Planes};
+use crate::reports::Reports;
+
+/// This node's replicated state, the plan derived from it, and the means to publish changes.
+#[derive(Debug)]
+pub(crate) struct Context {
+    /// The id of this node.
+    pub(crate) own: NodeId,
+    pub(crate) config: Config,
+    /// The time of the input that is being handled.
+    pub(crate) now: Now,
+    pub(crate) intent: Intent,
+    pub(crate) membership: Membership,
+    pub(crate) reports: Reports,
+    pub(crate) plan: Plan,
+    pub(crate) gossip: Gossip,
+    pub(crate) outbox: Outbox,
+}
+
+impl Context {
+    pub(crate) fn planes(&self) -> Planes<'_> {
+        Planes { intent: &self.intent, membership: &self.membership, reports: &self.reports, plan: &self.plan }
+    }
+
+    /// Runs a gossip operation on this node's replicated state.
+    pub(crate) fn with_gossip(&mut self, operation: impl FnOnce(&mut Gossip, &mut Replica<'_>)) {
+        let mut replica = Replica {
+            own: self.own,
+            now: self.now,
+            config: &self.config,
+            intent: &mut self.intent,
+            membership: &self.membership,
+            reports: &mut self.reports,
+            plan: &self.plan,
+            outbox: &mut self.outbox,
+        };
+        operation(&mut self.gossip, &mut replica);
+    }
+
+    /// Persists a write of this node and pushes it to other members.
+    pub(crate) fn publish(&mut self, entry: Entry) {
+        self.with_gossip(|gossip, replica| gossip.publish(replica, entry));
+    }
+
+    pub(crate) fn publish_all(&mut self, entries: impl IntoIterator<Item = Entry>) {
+        for entry in entries {
+            self.publish(entry);
+        }
+    }
+
+    /// Writes a tombstone for a key, unless the key has no value.
+    pub(crate) fn delete(&mut self, key: Key) {
+        if self.intent.versions(&key).iter().any(|version| version.value.is_some()) {
+            let entry = self.intent.write(self.now.wall_ms, key, None);
+            self.publish(entry);
+        }
+    }
+
+    /// Returns `true` if this node computes the plan and has caught up with the cluster, so controllers may write.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.config.plans && self.gossip.is_settled()
+    }
+
+    /// Returns `true` if this node was removed from the cluster or has left it permanently.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.intent.out().contains_key(&self.own)
+    }
+
+    /// Returns the number of other members that are up.
+    pub(crate) fn others_up_count(&self) -> usize {
+        self.membership.members().values().filter(|member| member.state.is_up()).count().saturating_sub(1)
+    }
+
+    /// Returns the number of other members that have not left, whether they are up or down.
+    pub(crate) fn others_count(&self) -> usize {
+        let is_counted = |member: &&Member| member.id != self.own && member.state != MemberState::Left;
+        self.membership.members().values().filter(is_counted).count()
+    }
+
+    /// Returns the managers that are up, in order of id.
+    pub(crate) fn active_managers(&self) -> impl Iterator<Item = NodeId> {
+        let members = self.membership.members().values();
+        members.filter(|member| self.is_active_manager(member)).map(|member| member.id)
+    }
+
+    /// Returns `true` if the member is a manager and is up.
+    pub(crate) fn is_active_manager(&self, member: &Member) -> bool {
+        member.state.is_up() && plan::manages(&self.intent, member)
+    }
+
+    /// Returns the manager that is responsible for a write that any manager could make.
+    ///
+    /// Hashing `subject` with each manager's id spreads the work over the managers that are up.
+    pub(crate) fn responsible_manager(&self, subject: u64) -> Option<NodeId> {
+        // All releases must choose the same manager, so the label of this hash cannot change.
+        let rank = |node: &NodeId| (hash::rank64("judge", &[&subject.to_be_bytes(), &node.0]), *node);
+        self.active_managers().min_by_key(rank)
+    }
+}

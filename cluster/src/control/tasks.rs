@@ -1,0 +1,106 @@
+//! Runs the agent, which manages this node's tasks, and turns its actions into reports, writes and task commands.
+
+use super::Context;
+use crate::agent::{Agent, AgentAction};
+use crate::clock::{Instant, Now};
+use crate::io::{Action, TaskEvent};
+use crate::record::Record;
+
+#[derive(Debug)]
+pub(crate) struct TaskController {
+    agent: Agent,
+    /// Whether the agent must reconcile even if the plan is unchanged.
+    reconcile_due: bool,
+}
+
+impl TaskController {
+    /// Creates a controller whose agent first reconciles when this node has caught up with the cluster.
+    pub(crate) fn new(agent: Agent) -> Self {
+        Self { agent, reconcile_due: true }
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        self.agent.poll_timeout()
+    }
+
+    pub(crate) fn handle_event(&mut self, ctx: &mut Context, event: TaskEvent) {
+        // The report of the previous epoch stays valid until we know which containers survived the restart.
+        if matches!(event, TaskEvent::Recovered(_)) {
+            ctx.reports.begin();
+        }
+
+        self.agent.handle(ctx.now, event);
+        self.reconcile_due = true;
+    }
+
+    pub(crate) fn handle_timeout(&mut self, now: Now) {
+        if self.deadline().is_some_and(|due| due <= now.mono) {
+            self.agent.timeout(now);
+            self.reconcile_due = true;
+        }
+    }
+
+    /// Lets the agent reconcile if the plan or the agent's own state has changed. Returns `true` if the agent ran.
+    pub(crate) fn reconcile(&mut self, ctx: &Context, plan_changed: bool) -> bool {
+        if !ctx.is_ready() || !(plan_changed || self.reconcile_due) {
+            return false;
+        }
+
+        self.reconcile_due = false;
+        self.agent.reconcile(ctx.now, ctx.planes());
+        true
+    }
+
+    /// Runs the actions that the agent has queued.
+    pub(crate) fn run_actions(&mut self, ctx: &mut Context) {
+        while let Some(action) = self.agent.poll() {
+            run_action(ctx, action);
+        }
+    }
+
+    /// Asks again for the report confirmations that the agent is still waiting for, once per anti-entropy round.
+    pub(crate) fn retry_confirmations(&self, ctx: &mut Context) {
+        if ctx.gossip.rounds().deadline() > ctx.now.mono {
+            return;
+        }
+
+        for node in self.agent.awaited() {
+            ctx.with_gossip(|gossip, replica| gossip.ask_confirmation(replica, *node));
+        }
+    }
+}
+
+fn run_action(ctx: &mut Context, action: AgentAction) {
+    match action {
+        AgentAction::Task(command) => ctx.outbox.push(Action::Task(command)),
+        AgentAction::Report(report) => ctx.reports.report_task(report),
+        AgentAction::Retract(id) => ctx.reports.retract_task(&id),
+        AgentAction::ReportFailures(service, direction, failures) => {
+            ctx.reports.report_failures(service, direction, failures.as_ref());
+        }
+        AgentAction::ReportAttempts(key, attempts) => {
+            ctx.outbox.persist(&Record::Attempts(key, attempts.clone()));
+            ctx.reports.report_attempts(key, attempts.as_ref());
+        }
+        AgentAction::ClaimBlock(number) => {
+            let entry = ctx.intent.claim_block(ctx.now.wall_ms, number);
+            ctx.publish(entry);
+        }
+        AgentAction::AskConfirmation(node) => {
+            ctx.with_gossip(|gossip, replica| gossip.ask_confirmation(replica, node));
+        }
+        AgentAction::ClaimVolume(name) => {
+            let entry = ctx.intent.claim_volume(ctx.now.wall_ms, &name);
+            ctx.publish(entry);
+        }
+        AgentAction::Complete(service, revision, slot) => {
+            let entry = ctx.intent.complete(ctx.now.wall_ms, &service, revision, slot);
+            ctx.publish(entry);
+        }
+        AgentAction::ForgetCompletions(service) => {
+            let entries = ctx.intent.forget_completions(ctx.now.wall_ms, &service, Some(&ctx.own));
+            ctx.publish_all(entries);
+        }
+        AgentAction::Notify(event) => ctx.outbox.notify(event),
+    }
+}
