@@ -1,7 +1,6 @@
-//! The executor: turns the core's task commands into containers, and reports what became of them.
+//! The executor runs containers for the core's [`TaskCommand`]s and reports their progress as [`TaskEvent`]s.
 //!
-//! Input: [`TaskCommand`]s. Output: [`TaskEvent`]s. Each task has one supervisor from start to end; commands are
-//! idempotent.
+//! Each task has one supervisor for its whole life. Commands are idempotent.
 
 mod end;
 mod files;
@@ -41,74 +40,65 @@ use crate::images::Images;
 use crate::sys::error_chain::chain;
 use crate::volumes::Volumes;
 
-/// The label under which a container keeps the [`TaskOrder`] that it was made for.
+/// The container label that stores the container's [`TaskOrder`] as JSON.
 pub(crate) const ORDER_LABEL: &str = "shoal.order";
 
-/// The runtime's state directory, below the node's data directory.
+/// The runtime's state directory, relative to the node's data directory.
 pub(crate) const CONTAINERS: &str = "containers";
 
-/// What the supervisors of tasks work with.
+/// The configuration and components that all task supervisors share.
 pub struct Executor {
-    /// This node.
     pub node: NodeId,
-    /// The node's name, for the tasks' environment.
+    /// The node's name, used in the environment and templates of tasks.
     pub node_name: String,
-    /// Parent cgroup of this node's containers.
+    /// The parent cgroup of this node's containers.
     pub cgroup_parent: String,
-    /// Whether containers run without those of their limits that this host cannot hold; otherwise they fail.
+    /// If `true`, resource limits that this host cannot enforce are ignored. Otherwise they make the task fail.
     pub limits_where_possible: bool,
-    /// Makes and runs containers.
     pub runtime: Runtime,
-    /// Links containers to the overlay.
     pub overlay: Arc<Overlay>,
-    /// Provides images.
     pub images: Arc<Images>,
-    /// Answers the DNS questions of tasks.
     pub dns: Arc<DnsServer>,
-    /// The volumes of this node.
     pub volumes: Arc<Volumes>,
-    /// What is known of the tasks' health.
     pub health: Arc<HealthStates>,
-    /// Opens secrets and configs.
+    /// Decrypts secrets and configs.
     pub vault: Arc<dyn Signer>,
-    /// The file that tells the tasks of fenced services that this daemon lives.
+    /// The lease file. The containers of fenced services stop when the daemon no longer renews it.
     pub lease: PathBuf,
-    /// Where secrets and configs are mounted from.
+    /// The directory from which secrets and configs are mounted.
     pub files: PathBuf,
-    /// The socket of this node's API.
+    /// The path of this node's API socket.
     pub socket: PathBuf,
-    /// The present views.
     pub views: watch::Receiver<Arc<Views>>,
-    /// Where events go.
     pub events: mpsc::UnboundedSender<TaskEvent>,
-    /// Ends every task of this node, and lets none begin: the node stops.
+    /// Cancelled when the node shuts down. This stops all tasks and prevents new tasks from starting.
     pub stopping: CancellationToken,
-    /// The supervisors that run.
     pub supervisors: TaskTracker,
 }
 
 impl Executor {
-    /// Sends an event to the core, which may be gone when the node stops.
+    /// Sends an event to the core. During shutdown the core may already be gone, and the event is dropped.
     fn emit(&self, event: TaskEvent) {
         let _ = self.events.send(event);
     }
 }
 
-/// Returns the order that a container was made for.
+/// Reads the task order from a container's labels.
 fn order_of(container: &ContainerStatus) -> Option<TaskOrder> {
     container.labels.get(ORDER_LABEL).and_then(|text| serde_json::from_str(text).ok())
 }
 
-/// Returns the signal by which a container's service wants it to be asked to end, and how long it then has.
+/// Returns the stop signal and the stop grace period of a container's service.
 pub(crate) fn stop_settings(container: &ContainerStatus) -> (i32, Duration) {
     let default = (nix::sys::signal::Signal::SIGTERM as i32, Duration::from_secs(10));
     order_of(container)
         .map_or(default, |order| (spec::stop_signal(&order), Duration::from_millis(order.spec.stop_grace_ms)))
 }
 
-/// Runs until the commands' sender is gone.
+/// Executes commands until the channel is closed.
 pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<TaskCommand>) {
     let mut stops: HashMap<TaskId, CancellationToken> = recover(&executor).await;
+
     while let Some(command) = commands.recv().await {
         match command {
             TaskCommand::Start(_) if executor.stopping.is_cancelled() => {}
@@ -120,7 +110,7 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
             }
             TaskCommand::Drain(id) if stops.contains_key(&id) => {
                 let stop = stops[&id].clone();
-                // A supervisor that ends before then does not listen any more.
+                // Do not hold up a shutdown: the token may be cancelled before the drain period is over.
                 tokio::spawn(executor.supervisors.track_future(async move {
                     tokio::select! {
                         () = tokio::time::sleep(DRAIN) => stop.cancel(),
@@ -136,7 +126,7 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
                 stops.remove(&id);
                 let removing = Arc::clone(&executor);
                 tokio::spawn(executor.supervisors.track_future(async move {
-                    // It has told why not.
+                    // `retry` has already logged any error.
                     let _ = retry("remove", &id.to_string(), &removing.stopping, || remove(&removing, id)).await;
                 }));
             }
@@ -144,15 +134,19 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
     }
 }
 
-/// Finds the containers that outlived the node's last run: those that still run go on, the exits of
-/// those that ended meanwhile are reported, and the others are removed.
+/// Recovers the containers that the previous daemon left behind, and returns their stop tokens.
+///
+/// Running containers are adopted, exits that were not reported yet are reported, and all other containers are
+/// removed.
 async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken> {
-    let (mut stops, mut asked_to_end) = (HashMap::new(), BTreeSet::new());
+    let mut already_stopping = BTreeSet::new();
     let mut orders = Vec::new();
     for container in executor.runtime.list() {
         match (&container.state, order_of(&container)) {
             (ContainerState::Running { pid }, Some(order)) => {
-                asked_to_end.extend(container.exit_acknowledged.then_some(order.id));
+                if container.exit_acknowledged {
+                    already_stopping.insert(order.id);
+                }
                 orders.push((order, Some(*pid)));
             }
             (ContainerState::Exited(exit), Some(order)) if !container.exit_acknowledged && is_exit_known(exit) => {
@@ -161,63 +155,74 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
             _ => {
                 let removing = Arc::clone(executor);
                 tokio::spawn(executor.supervisors.track_future(async move {
-                    let (id, runtime) = (&container.id, &removing.runtime);
-                    let _ = retry("remove", id, &removing.stopping, || runtime.remove(id)).await;
+                    let id = &container.id;
+                    let _ = retry("remove", id, &removing.stopping, || removing.runtime.remove(id)).await;
                 }));
             }
         }
     }
+
     let ids: Vec<TaskId> = orders.iter().map(|(order, _)| order.id).collect();
     executor.volumes.retain_of_tasks(&ids);
     executor.health.retain(&ids);
-    files::clean(
-        &executor.files,
-        &orders.iter().filter(|(_, pid)| pid.is_some()).map(|(order, _)| order).collect::<Vec<_>>(),
-    );
+    let running: Vec<&TaskOrder> = orders.iter().filter(|(_, pid)| pid.is_some()).map(|(order, _)| order).collect();
+    files::clean(&executor.files, &running);
+
     let keep: BTreeSet<String> = orders.iter().map(|(order, _)| order.id.to_string()).collect();
     if let Err(error) = executor.overlay.retain(keep).await {
-        tracing::warn!(error = chain(&error), "cannot remove the links of old tasks");
+        tracing::warn!(error = chain(&error), "cannot remove the network links of old tasks");
     }
+
     for (order, pid) in &orders {
         let Some(pid) = *pid else { continue };
         tracing::info!(task = %order.id, service = %order.service_name, slot = order.slot, "adopted a running task");
         if let Err(error) = executor.overlay.attach(&order.id.to_string(), pid, order.addresses).await {
-            tracing::warn!(task = %order.id, error = chain(&error), "cannot repair the link of a task");
+            tracing::warn!(task = %order.id, error = chain(&error), "cannot repair the network link of a task");
         }
         register_dns_clients(executor, order);
     }
+
     let orders: Vec<TaskOrder> = orders.into_iter().map(|(order, _)| order).collect();
-    let state = |order: &TaskOrder| match asked_to_end.contains(&order.id) {
-        true => TaskState::Stopping,
-        false if counts_as_running(executor, order) => TaskState::Running,
-        false => TaskState::Starting,
+    let state = |order: &TaskOrder| {
+        if already_stopping.contains(&order.id) {
+            TaskState::Stopping
+        } else if has_become_healthy(executor, order) {
+            TaskState::Running
+        } else {
+            TaskState::Starting
+        }
     };
-    // Before anything else is said of them: the agent ends what it does not know.
+    // This must be the first event about these tasks, because the agent stops tasks that it does not know.
     executor.emit(TaskEvent::Recovered(orders.iter().map(|order| (order.clone(), state(order))).collect()));
+
+    let mut stops = HashMap::new();
     for order in orders {
         let stop = executor.stopping.child_token();
-        if asked_to_end.contains(&order.id) {
+        if already_stopping.contains(&order.id) {
             stop.cancel();
         }
         stops.insert(order.id, stop.clone());
+
         let adopting = Arc::clone(executor);
         tokio::spawn(executor.supervisors.track_future(async move {
             let _held = adopting.images.hold(&order.spec.image);
             supervise(&adopting, &order, &stop).await;
         }));
     }
+
     stops
 }
 
-/// Supervises one task from start to end.
+/// Starts a task and supervises it until it exits.
 async fn run_task(executor: Arc<Executor>, mut order: TaskOrder, stop: CancellationToken) {
-    // Its layers stay while it runs, whatever becomes of its service.
+    // Protect the image from pruning while the task runs, even if its service is updated or removed.
     let _held = executor.images.hold(&order.spec.image);
-    let begun = tokio::select! {
-        begun = create_and_start(&executor, &mut order) => begun,
-        () = stop.cancelled() => Err((None, String::new())),
-    };
-    match begun {
+    let started = tokio::select! {
+    started = create_and_start(&executor, &mut order) => started,
+            () = stop.cancelled() => Err((None, String::new())),
+        };
+
+    match started {
         Ok(()) => {
             if order.spec.health.is_none() {
                 executor.emit(TaskEvent::Running(order.id));
@@ -226,76 +231,92 @@ async fn run_task(executor: Arc<Executor>, mut order: TaskOrder, stop: Cancellat
         }
         Err((exit_code, error)) => {
             forget_dns_clients(&executor, &order);
-            let (key, runtime) = (order.id.to_string(), &executor.runtime);
-            let lives = || runtime.status(&key).is_some_and(|known| !matches!(known.state, ContainerState::Exited(_)));
-            // What is left of one that has ended is removed with its task.
-            let end = || async {
-                remove(&executor, order.id).await.or_else(|error| if lives() { Err(error) } else { Ok(()) })
+
+            let key = order.id.to_string();
+            let is_alive = || {
+                executor.runtime.status(&key).is_some_and(|status| !matches!(status.state, ContainerState::Exited(_)))
             };
-            let _ = retry("end", &key, &executor.stopping, end).await;
+            // Only retry while the container is alive. The remains of an exited container are removed with its task.
+            let kill = || async {
+                remove(&executor, order.id).await.or_else(|error| if is_alive() { Err(error) } else { Ok(()) })
+            };
+            let _ = retry("stop", &key, &executor.stopping, kill).await;
+
             executor.emit(TaskEvent::Ended { id: order.id, exit_code, error });
         }
     }
 }
 
-/// Fetches the image, creates the container, links it to the overlay and starts it. An error has the exit code, if
-/// there is one, and the reason.
+/// Fetches the image, creates the container, attaches it to the overlay and starts it.
+///
+/// The error contains the exit code, if there is one, and a message.
 async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<(), (Option<i32>, String)> {
-    let told = |error: &dyn std::error::Error| (None, chain(error));
+    let without_code = |error: &dyn std::error::Error| (None, chain(error));
     let key = order.id.to_string();
     let wanted = &order.spec.image;
-    let (image, layers) =
-        executor.images.ensure(&wanted.reference, wanted.digest.as_deref()).await.map_err(|error| told(&error))?;
+    let (image, layers) = executor
+        .images
+        .ensure(&wanted.reference, wanted.digest.as_deref())
+        .await
+        .map_err(|error| without_code(&error))?;
+
     executor.emit(TaskEvent::Starting(order.id));
-    spec::take_defaults(order, &image);
+    spec::apply_image_defaults(order, &image);
     expand_templates(executor, order).map_err(|error| (None, error))?;
     register_dns_clients(executor, order);
     let dns = executor.views.borrow().routes.own.node();
-    volumes::make(executor, order).await.map_err(|error| (None, error))?;
-    // They are mounted until the container has them.
-    let _files = TaskFiles::make(executor, order).await.map_err(|error| (None, error))?;
+
+    volumes::create(executor, order).await.map_err(|error| (None, error))?;
+    // The files must stay mounted until the container has bind-mounted them.
+    let _files = TaskFiles::create(executor, order).await.map_err(|error| (None, error))?;
+
     let mut spec = spec::container(executor, order, &image.config, layers, dns).map_err(|error| (None, error))?;
-    let label = serde_json::to_string(order).map_err(|error| told(&error))?;
+    let label = serde_json::to_string(order).map_err(|error| without_code(&error))?;
     spec.labels.insert(ORDER_LABEL.to_owned(), label);
+
     let failed = |error: StartError| (Some(error.exit_code()), chain(&error) + &platform_hint(&error, &image.config));
     let created = executor.runtime.create(&spec).await.map_err(failed)?;
-    executor.overlay.attach(&key, created.pid, order.addresses).await.map_err(|error| told(&error))?;
+    executor.overlay.attach(&key, created.pid, order.addresses).await.map_err(|error| without_code(&error))?;
     executor.runtime.start(&key).await.map_err(failed)
 }
 
-/// Fills in the templates of a task, with its service as it is now.
+/// Expands the templates of a task, using the current version of its service.
 fn expand_templates(executor: &Executor, order: &mut TaskOrder) -> Result<(), String> {
     let views = executor.views.borrow();
     let service = views.services.iter().find(|service| service.id == order.service);
     template::expand(order, template::Context { node: executor.node, node_name: &executor.node_name, service })
 }
 
-/// Returns `true` if a task that outlived the node's last run counts as running.
-fn counts_as_running(executor: &Executor, order: &TaskOrder) -> bool {
+/// Returns `true` if a recovered task has no health check or has passed it at least once.
+fn has_become_healthy(executor: &Executor, order: &TaskOrder) -> bool {
     order.spec.health.is_none() || executor.health.was_healthy(&order.id)
 }
 
-/// Registers a task's addresses with the DNS server, with the resolvers that its service wants for names outside the
-/// shoal.
+/// Registers a task's addresses with the DNS server, along with its service's resolvers for external names.
 fn register_dns_clients(executor: &Executor, order: &TaskOrder) {
-    let (service, resolvers) = (order.service_name.as_str(), &order.spec.container.dns.nameservers);
-    order.addresses.iter().for_each(|address| executor.dns.set_client(address, service, resolvers));
+    let resolvers = &order.spec.container.dns.nameservers;
+    for address in order.addresses.iter() {
+        executor.dns.set_client(address, order.service_name.as_str(), resolvers);
+    }
 }
 
-/// Removes a task's addresses from the DNS server: another task will have them.
+/// Removes a task's addresses from the DNS server, because another task will reuse them.
 fn forget_dns_clients(executor: &Executor, order: &TaskOrder) {
-    order.addresses.iter().for_each(|address| executor.dns.forget_client(address));
+    for address in order.addresses.iter() {
+        executor.dns.forget_client(address);
+    }
 }
 
-/// Returns the likely reason for a command that cannot be executed: the image is for another processor. Only then, as
-/// the kernel may know how to run programs of others (binfmt_misc).
+/// Returns a hint to append to the error if the command is not executable and the image is for another architecture.
+///
+/// The architecture is not checked before the start, because the kernel may be able to emulate it (binfmt_misc).
 fn platform_hint(error: &StartError, image: &ImageConfiguration) -> String {
-    let (theirs, ours) = (image.architecture().to_string(), crate::sys::host::architecture());
+    let theirs = image.architecture().to_string();
+    let ours = crate::sys::host::architecture();
+
     match error {
         StartError::Failed { kind: FailureKind::CommandNotExecutable, .. } if theirs != ours => {
-            format!(
-                " (the image is for {theirs}, this node is {ours}: use an image for {ours} or for several platforms)"
-            )
+            format!(" (the image is for {theirs}, but this node is {ours}: use a multi-platform or {ours} image)")
         }
         StartError::Failed { .. }
         | StartError::Invalid(_)
@@ -308,27 +329,30 @@ fn platform_hint(error: &StartError, image: &ImageConfiguration) -> String {
     }
 }
 
-/// Removes what a task has left, its container first killed if it runs.
+/// Removes a task's link, container, files and anonymous volumes. A running container is killed first.
 async fn remove(executor: &Executor, id: TaskId) -> Result<(), RuntimeError> {
     let key = id.to_string();
     if let Err(error) = executor.overlay.detach(&key).await {
-        tracing::debug!(task = key, error = chain(&error), "no link to remove");
+        tracing::debug!(task = key, error = chain(&error), "no network link to remove");
     }
+
     executor.runtime.remove(&key).await?;
     executor.health.forget(&id);
     files::release(executor, &id);
+
     let volumes = Arc::clone(&executor.volumes);
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || volumes.remove_of_task(&id)).await {
-        tracing::warn!(task = key, error = chain(&error), "cannot remove a task's own volumes");
+        tracing::warn!(task = key, error = chain(&error), "cannot remove the anonymous volumes of a task");
     }
     Ok(())
 }
 
-/// Ends all tasks of this node, side by side, those included whose containers are being made: the node stops.
+/// Stops and removes all tasks of this node concurrently, including tasks that are still starting.
 pub async fn stop_all(executor: &Arc<Executor>) {
     executor.stopping.cancel();
     executor.supervisors.close();
     executor.supervisors.wait().await;
+
     let removing = executor.runtime.list().into_iter().map(|container| {
         let executor = Arc::clone(executor);
         async move {
@@ -345,16 +369,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_for_another_processor_is_named_when_its_command_cannot_be_executed() {
+    fn exec_failure_hints_at_wrong_platform() {
         let other = if crate::sys::host::architecture() == "arm64" { "amd64" } else { "arm64" };
         let image = |architecture: &str| -> ImageConfiguration {
             let rootfs = serde_json::json!({ "type": "layers", "diff_ids": [] });
             let config = serde_json::json!({ "architecture": architecture, "os": "linux", "rootfs": rootfs });
             serde_json::from_value(config).unwrap()
         };
+
         let failed = |kind| StartError::Failed { kind, message: "exec format error".to_owned() };
-        let told = platform_hint(&failed(FailureKind::CommandNotExecutable), &image(other));
-        assert!(told.contains(&format!("the image is for {other}")), "{told}");
+
+        let hint = platform_hint(&failed(FailureKind::CommandNotExecutable), &image(other));
+        assert!(hint.contains(&format!("the image is for {other}")), "{hint}");
         assert_eq!(platform_hint(&failed(FailureKind::CommandNotFound), &image(other)), "");
         assert_eq!(
             platform_hint(&failed(FailureKind::CommandNotExecutable), &image(crate::sys::host::architecture())),

@@ -1,8 +1,9 @@
-//! Volumes: directories of this node that outlive the tasks that mount them.
+//! Manages this node's volumes: directories that outlive the tasks that mount them.
 //!
-//! Named ones are at `NAME/_data` below the directory of all, with what is known of them beside it, in `volume.json`.
-//! Those without a name are a task's own, at `.tasks/TASK/NUMBER`: no name begins with a dot. Which node a named
-//! volume lives on is intent, not known here. All calls block.
+//! A named volume keeps its contents in `NAME/_data` and its metadata in `NAME/volume.json`. Anonymous volumes belong
+//! to one task and are stored in `.tasks/TASK/NUMBER`, which cannot collide because no volume name starts with a dot.
+//!
+//! The placement of volumes on nodes is part of the intent and is not handled here. All calls block.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,88 +20,84 @@ use shoal_containers::remove_tree;
 use crate::sys::random::random;
 use shoal_api::timestamp::now_ms;
 
-/// Where a volume's contents are.
+/// The subdirectory with a volume's contents.
 const DATA: &str = "_data";
-/// What is known of a volume.
-const ABOUT: &str = "volume.json";
-/// Where the volumes without a name are.
-const OF_TASKS: &str = ".tasks";
-/// Where archives are unpacked.
+/// The file with a volume's metadata.
+const METADATA: &str = "volume.json";
+/// The directory of anonymous volumes.
+const ANONYMOUS: &str = ".tasks";
+/// The directory in which imported archives are unpacked.
 const INCOMING: &str = ".incoming";
-/// Most bytes that are read of what is known of a volume.
-const ABOUT_BYTES_MAX: u64 = 64 * 1024;
-/// Named volumes that one node may have.
+/// A larger metadata file is ignored.
+const METADATA_BYTES_MAX: u64 = 64 * 1024;
+/// The maximum number of named volumes per node.
 const VOLUMES_MAX: usize = 10_000;
 
 /// The volumes of this node.
 #[derive(Debug)]
 pub struct Volumes {
     directory: PathBuf,
-    /// Held while a volume is made or removed.
+    /// Held while a volume is created or removed.
     changes: Mutex<()>,
 }
 
 /// A named volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Volume {
-    /// Its name.
     pub name: VolumeName,
-    /// Where its contents are.
+    /// The directory with the volume's contents.
     pub data: PathBuf,
-    /// What is known of it.
     pub about: About,
 }
 
-/// What is known of a volume.
+/// The metadata of a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct About {
-    /// When it was made, in milliseconds since the Unix epoch by this node's clock.
+    /// The creation time by this node's clock, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// The labels it was made with.
     pub labels: BTreeMap<String, String>,
 }
 
-/// A volume cannot be used, made or removed.
+/// An error from creating, filling or removing a volume.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
-    /// The disk refused. What was there is as it was, but for what was removed before.
+    /// A file system operation failed. A failed removal may already have deleted some files.
     #[error("cannot {doing} volume {name}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation, as a verb.
         doing: &'static str,
-        /// Which, or of which task.
+        /// The name of the volume, or a description of an anonymous volume.
         name: String,
-        /// Why not.
         #[source]
         source: io::Error,
     },
-    /// There are as many as there may be. Nothing was made.
-    #[error("this node has {VOLUMES_MAX} volumes, as many as it may have: remove one first")]
+    /// The node has reached its volume limit, so the volume was not created.
+    #[error("this node has reached the limit of {VOLUMES_MAX} volumes: remove one with `shoal volume rm` first")]
     TooMany,
 }
 
 impl Volumes {
-    /// Opens the directory of all volumes, making it if needed.
+    /// Opens the volume directory, creating it if needed.
     pub fn open(directory: PathBuf) -> io::Result<Self> {
-        fs::create_dir_all(directory.join(OF_TASKS))?;
-        // What an import left that was broken off; mostly there is nothing.
+        fs::create_dir_all(directory.join(ANONYMOUS))?;
+        // Remove the remains of an interrupted import, if there are any.
         let _ = remove_tree(&directory.join(INCOMING));
         Ok(Self { directory, changes: Mutex::default() })
     }
 
-    /// Returns where a volume's contents are, or will be.
+    /// Returns the path of a volume's contents, whether or not the volume exists.
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.join(name).join(DATA)
     }
 
-    /// Returns whose contents are at this path; none if it is not that of a volume with a name.
+    /// Returns the name of the volume whose contents are at `data`, or `None` if the path is not a named volume.
     pub fn name_at(data: &Path) -> Option<VolumeName> {
         let top = data.parent().filter(|_| data.ends_with(DATA))?;
         VolumeName::new(top.file_name()?.to_str()?).ok()
     }
 
-    /// Makes a volume with these labels unless there is one. Returns it as it is.
+    /// Returns a volume, creating it with `labels` if it does not exist. An existing volume keeps its labels.
     pub fn ensure(&self, name: &VolumeName, labels: &BTreeMap<String, String>) -> Result<Volume, VolumeError> {
         let _one_at_a_time = self.changes.lock();
         if let Some(volume) = self.find(name) {
@@ -109,24 +106,25 @@ impl Volumes {
         if self.list().len() >= VOLUMES_MAX {
             return Err(VolumeError::TooMany);
         }
-        let failed = |source| VolumeError::Io { doing: "make", name: name.to_string(), source };
+
+        let failed = |source| VolumeError::Io { doing: "create", name: name.to_string(), source };
         let about = About { created_ms: now_ms(), labels: labels.clone() };
         let top = self.directory.join(name.as_str());
         fs::create_dir_all(&top).map_err(failed)?;
         let text = serde_json::to_vec_pretty(&about).map_err(|error| failed(error.into()))?;
-        fs::write(top.join(ABOUT), text).map_err(failed)?;
-        // Last: with it the volume is there.
+        fs::write(top.join(METADATA), text).map_err(failed)?;
+
+        // Create the data directory last, because its presence means that the volume exists.
         fs::create_dir_all(top.join(DATA)).map_err(failed)?;
         Ok(Volume { name: name.clone(), data: top.join(DATA), about })
     }
 
-    /// Finds a volume of this node.
     pub fn find(&self, name: &VolumeName) -> Option<Volume> {
         let data = self.path(name.as_str());
         data.is_dir().then(|| Volume { name: name.clone(), about: self.about(name.as_str()), data })
     }
 
-    /// Returns all named volumes of this node, in order of name.
+    /// Returns all named volumes of this node, sorted by name.
     pub fn list(&self) -> Vec<Volume> {
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let names = entries.filter_map(|entry| VolumeName::new(entry.file_name().to_str()?).ok());
@@ -135,24 +133,24 @@ impl Volumes {
         volumes
     }
 
-    /// Removes a volume with all that is in it; nothing happens if there is none.
+    /// Removes a volume and its contents. Does nothing if the volume does not exist.
     pub fn remove(&self, name: &VolumeName) -> Result<(), VolumeError> {
         let _one_at_a_time = self.changes.lock();
         remove(&self.directory.join(name.as_str()), name.as_str())
     }
 
-    /// Returns `true` if a volume is here and something is in it.
+    /// Returns `true` if a volume exists on this node and is not empty.
     pub fn has_contents(&self, name: &VolumeName) -> bool {
         fs::read_dir(self.path(name.as_str())).is_ok_and(|mut entries| entries.next().is_some())
     }
 
-    /// Makes an empty directory for [`Self::exchange`].
+    /// Creates an empty directory for [`Self::exchange`].
     pub fn incoming(&self) -> io::Result<PathBuf> {
         let path = self.directory.join(INCOMING).join(TaskId(random()).to_string());
         fs::create_dir_all(&path).map(|()| path)
     }
 
-    /// Gives a volume the contents of a directory, and that directory the volume's, in one durable step.
+    /// Atomically swaps a volume's contents with the directory `incoming`, and syncs the change to disk.
     pub fn exchange(&self, name: &VolumeName, incoming: &Path) -> Result<(), VolumeError> {
         let Volume { data, .. } = self.ensure(name, &BTreeMap::new())?;
         let exchanged = || {
@@ -162,28 +160,32 @@ impl Volumes {
         exchanged().map_err(|source| VolumeError::Io { doing: "fill", name: name.to_string(), source })
     }
 
-    /// Makes the volume without a name that a task mounts as its mount of this number.
+    /// Creates the anonymous volume for the task's mount with the index `number`.
     pub fn ensure_of_task(&self, task: &TaskId, number: usize) -> Result<PathBuf, VolumeError> {
         let path = self.path_of_task(task, number);
-        let made = fs::create_dir_all(&path);
-        made.map_err(|source| VolumeError::Io { doing: "make", name: format!("{number} of task {task}"), source })?;
+        let created = fs::create_dir_all(&path);
+        created.map_err(|source| VolumeError::Io {
+            doing: "create",
+            name: format!("{number} of task {task}"),
+            source,
+        })?;
         Ok(path)
     }
 
-    /// Returns where such a volume is.
+    /// Returns the path of an anonymous volume.
     pub fn path_of_task(&self, task: &TaskId, number: usize) -> PathBuf {
-        self.directory.join(OF_TASKS).join(task.to_string()).join(number.to_string())
+        self.directory.join(ANONYMOUS).join(task.to_string()).join(number.to_string())
     }
 
-    /// Removes a task's own volumes.
+    /// Removes a task's anonymous volumes.
     pub fn remove_of_task(&self, task: &TaskId) -> Result<(), VolumeError> {
-        remove(&self.directory.join(OF_TASKS).join(task.to_string()), &format!("of task {task}"))
+        remove(&self.directory.join(ANONYMOUS).join(task.to_string()), &format!("of task {task}"))
     }
 
-    /// Removes the own volumes of all tasks but these: of tasks that the node lost sight of.
+    /// Removes the anonymous volumes of all tasks that are not in `tasks`.
     pub fn retain_of_tasks(&self, tasks: &[TaskId]) {
         let kept: Vec<String> = tasks.iter().map(TaskId::to_string).collect();
-        for entry in fs::read_dir(self.directory.join(OF_TASKS)).into_iter().flatten().flatten() {
+        for entry in fs::read_dir(self.directory.join(ANONYMOUS)).into_iter().flatten().flatten() {
             if kept.iter().all(|task| entry.file_name() != task.as_str())
                 && let Err(error) = remove_tree(&entry.path())
             {
@@ -192,16 +194,16 @@ impl Volumes {
         }
     }
 
-    /// What cannot be read is not known: the contents matter more.
+    /// Reads a volume's metadata. Unreadable metadata is treated as empty, so that the contents remain usable.
     fn about(&self, name: &str) -> About {
-        let path = self.directory.join(name).join(ABOUT);
-        let small = fs::metadata(&path).is_ok_and(|metadata| metadata.len() <= ABOUT_BYTES_MAX);
+        let path = self.directory.join(name).join(METADATA);
+        let small = fs::metadata(&path).is_ok_and(|metadata| metadata.len() <= METADATA_BYTES_MAX);
         let text = if small { fs::read(&path).unwrap_or_default() } else { Vec::new() };
         serde_json::from_slice(&text).unwrap_or_default()
     }
 }
 
-/// Removes a tree; renamed first, so that a half removed volume is none.
+/// Removes a directory tree. It is renamed first, so that a partly removed volume is never mistaken for a volume.
 fn remove(top: &Path, name: &str) -> Result<(), VolumeError> {
     let failed = |source| VolumeError::Io { doing: "remove", name: name.to_owned(), source };
     match fs::symlink_metadata(top) {
@@ -209,10 +211,11 @@ fn remove(top: &Path, name: &str) -> Result<(), VolumeError> {
         Err(error) => return Err(failed(error)),
         Ok(_) => {}
     }
+
     let mut gone = top.as_os_str().to_owned();
     gone.push("~");
     let gone = PathBuf::from(gone);
-    // What an earlier removal left behind.
+    // An earlier removal may have been interrupted.
     let _ = remove_tree(&gone);
     fs::rename(top, &gone).map_err(failed)?;
     remove_tree(&gone).map_err(failed)
@@ -227,57 +230,65 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_made_once_and_keeps_its_contents_and_labels() {
+    fn volume_keeps_contents_and_labels() {
         let top = tempfile::tempdir().unwrap();
         let volumes = Volumes::open(top.path().join("volumes")).unwrap();
         let labels = BTreeMap::from([("a".to_owned(), "b".to_owned())]);
+
         assert_eq!(volumes.find(&name("data")), None);
-        let made = volumes.ensure(&name("data"), &labels).unwrap();
-        fs::write(made.data.join("file"), "kept").unwrap();
+        let created = volumes.ensure(&name("data"), &labels).unwrap();
+        fs::write(created.data.join("file"), "kept").unwrap();
         let again = volumes.ensure(&name("data"), &BTreeMap::new()).unwrap();
-        assert_eq!(again, made);
+        assert_eq!(again, created);
+
         volumes.ensure(&name("a1"), &BTreeMap::new()).unwrap();
         let opened = Volumes::open(top.path().join("volumes")).unwrap();
         let names: Vec<String> = opened.list().iter().map(|volume| volume.name.to_string()).collect();
         assert_eq!(names, ["a1", "data"]);
         assert_eq!(opened.find(&name("data")).unwrap().about.labels, labels);
-        assert_eq!(Volumes::name_at(&made.data), Some(name("data")));
+        assert_eq!(Volumes::name_at(&created.data), Some(name("data")));
         assert_eq!(Volumes::name_at(&opened.path_of_task(&TaskId([1; 16]), 0)), None);
+
         opened.remove(&name("data")).unwrap();
         opened.remove(&name("data")).unwrap();
-        assert_eq!((opened.list().len(), made.data.exists()), (1, false));
+        assert_eq!((opened.list().len(), created.data.exists()), (1, false));
     }
 
     #[test]
-    fn a_tasks_own_volumes_go_with_it() {
+    fn anonymous_volumes_go_with_their_task() {
         let top = tempfile::tempdir().unwrap();
         let volumes = Volumes::open(top.path().to_owned()).unwrap();
-        let (one, other) = (TaskId([1; 16]), TaskId([2; 16]));
+        let one = TaskId([1; 16]);
+        let other = TaskId([2; 16]);
         let paths =
             [(one, 0), (one, 1), (other, 0)].map(|(task, number)| volumes.ensure_of_task(&task, number).unwrap());
         assert!(volumes.list().is_empty());
+
         volumes.remove_of_task(&one).unwrap();
         assert_eq!(paths.each_ref().map(|path| path.exists()), [false, false, true]);
+
         volumes.retain_of_tasks(&[one]);
         assert!(!paths[2].exists());
     }
 
     #[test]
-    fn a_volume_of_any_depth_is_removed() {
+    fn deeply_nested_volume_is_removed() {
         let top = tempfile::tempdir().unwrap();
         let volumes = Volumes::open(top.path().to_owned()).unwrap();
-        let made = volumes.ensure(&name("deep"), &BTreeMap::new()).unwrap();
-        let (deep, wrap) = (made.data.join("deep"), made.data.join("wrap"));
+        let created = volumes.ensure(&name("deep"), &BTreeMap::new()).unwrap();
+        let deep = created.data.join("deep");
+        let wrap = created.data.join("wrap");
         fs::create_dir(&deep).unwrap();
-        // Built from the inside out, as no path reaches the bottom.
+        // Build the tree from the inside out, because the full path would exceed PATH_MAX.
         for _ in 0..3_000 {
             fs::create_dir(&wrap).unwrap();
             fs::rename(&deep, wrap.join("deep")).unwrap();
             fs::rename(&wrap, &deep).unwrap();
         }
-        // What goes down level by level comes to the end of so small a stack, if not of its open files.
+
+        // A recursive removal would overflow this small stack or run out of file descriptors.
         let small = std::thread::Builder::new().stack_size(128 << 10);
         small.spawn(move || volumes.remove(&name("deep")).unwrap()).unwrap().join().unwrap();
-        assert!(!made.data.exists());
+        assert!(!created.data.exists());
     }
 }

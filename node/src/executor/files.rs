@@ -1,9 +1,11 @@
-//! Files: the secrets and configs of a task, opened and put where its container gets them from.
+//! Decrypts a task's secrets and configs and provides them as files for its container to mount.
 //!
-//! They are written to a tmpfs of their own that is mounted for as long as the container is being made. The container
-//! has bound them by then, and what it has bound is all that is left of the tmpfs: nothing is on a disk, nothing is
-//! found on the host, and nothing stays when the container ends. For a task that takes a signal when they change, the
-//! tmpfs stays mounted until it ends, and they are written over.
+//! The files are written to a separate tmpfs, which is mounted on the host only while the container is being created.
+//! After that, the container's bind mounts are the only references to the tmpfs. The files therefore never reach a
+//! disk, are not visible on the host, and disappear with the container.
+//!
+//! If the task has a reload signal, the tmpfs stays mounted until the task exits, so that the files can be updated in
+//! place.
 
 use std::convert::Infallible;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -20,39 +22,46 @@ use shoal_containers::{Mount, MountSource};
 
 use super::{Executor, spec};
 
-/// How long a task waits for the bytes of its secrets and configs: gossip takes less than a second, a node that was
-/// away for long some seconds.
-const ARRIVE_MAX: Duration = Duration::from_secs(30);
-/// Bytes of a page, which every file takes at least one of.
+/// How long a task waits for its secrets and configs to reach this node. Gossip normally needs less than a second, or
+/// a few seconds if the node was offline for a long time.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The page size. Every file in a tmpfs occupies at least one page.
 const PAGE_BYTES: usize = 4096;
 
-/// A tmpfs with the files of one task. It is unmounted when this is dropped, unless it stays.
+/// A tmpfs with the files of one task. Dropping it unmounts the tmpfs, unless `keep_mounted` is set.
 pub(super) struct TaskFiles {
     directory: PathBuf,
-    stays: bool,
+    keep_mounted: bool,
 }
 
 impl TaskFiles {
-    /// Returns where a task's files are while its container is being made.
+    /// Returns the mount point of a task's tmpfs on the host.
     pub(super) fn directory(executor: &Executor, order: &TaskOrder) -> PathBuf {
         executor.files.join(order.id.to_string())
     }
 
-    /// Waits for the bytes of a task's secrets and configs, and writes them.
-    pub(super) async fn make(executor: &Executor, order: &TaskOrder) -> Result<Option<Self>, String> {
+    /// Waits until a task's secrets and configs are available, then writes them. Returns `None` if the task has none.
+    pub(super) async fn create(executor: &Executor, order: &TaskOrder) -> Result<Option<Self>, String> {
         let mounts = order.spec.container.files.clone();
         if mounts.is_empty() {
             return Ok(None);
         }
+
         let mut views = executor.views.clone();
-        let here = |views: &Arc<Views>| mounts.iter().all(|file| is_here(executor, views, order, file));
-        // One that has not come is named below.
-        let _ = tokio::time::timeout(ARRIVE_MAX, views.wait_for(here)).await;
+        let all_available = |views: &Arc<Views>| mounts.iter().all(|file| is_available(executor, views, order, file));
+        // After a timeout, `decrypt` returns an error that names the missing file.
+        let _ = tokio::time::timeout(ARRIVAL_TIMEOUT, views.wait_for(all_available)).await;
+
         let views = Arc::clone(&views.borrow());
-        let opened = mounts.into_iter().map(|file| open(executor, &views, &file).map(|bytes| (file, bytes)));
-        let (opened, stays) = (opened.collect::<Result<Vec<_>, _>>()?, reload_signal(order).is_some());
+        let mut decrypted = Vec::new();
+        for file in mounts {
+            let bytes = decrypt(executor, &views, &file)?;
+            decrypted.push((file, bytes));
+        }
+
+        let keep_mounted = reload_signal(order).is_some();
         let directory = Self::directory(executor, order);
-        let written = tokio::task::spawn_blocking(move || Self::write(Self { directory, stays }, &opened)).await;
+        let written = tokio::task::spawn_blocking(move || Self { directory, keep_mounted }.write(&decrypted)).await;
         let files = written.map_err(|error| error.to_string())?;
         files.map(Some).map_err(|error| format!("cannot write the secrets and configs of the task: {error}"))
     }
@@ -63,6 +72,7 @@ impl TaskFiles {
         let options = format!("size={bytes},mode=0700");
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         mount(Some("shoal"), &self.directory, Some("tmpfs"), flags, Some(options.as_str()))?;
+
         for (number, (file, bytes)) in files.iter().enumerate() {
             write_file(&self.directory.join(number.to_string()), file, bytes)?;
         }
@@ -72,84 +82,104 @@ impl TaskFiles {
 
 impl Drop for TaskFiles {
     fn drop(&mut self) {
-        if !self.stays {
+        if !self.keep_mounted {
             unmount(&self.directory);
         }
     }
 }
 
-/// Returns `true` if this node has a file's bytes as new as the task's service wants them, and their key.
-fn is_here(executor: &Executor, views: &Views, order: &TaskOrder, file: &FileMount) -> bool {
+/// Returns `true` if this node can decrypt a file and has at least the revision that the task's service requires.
+fn is_available(executor: &Executor, views: &Views, order: &TaskOrder, file: &FileMount) -> bool {
     let encrypted = &views.encrypted;
     let Some(content) = encrypted.contents().get(&file.id) else {
-        return encrypted.has(&file.id) && executor.vault.data_key().is_some() && wanted(views, order, file) == 0;
+        return encrypted.has(&file.id)
+            && executor.vault.data_key().is_some()
+            && required_revision(views, order, file) == 0;
     };
+
     encrypted.has(&file.id)
         && encrypted.opens(&file.id, &executor.node)
-        && content.revision >= wanted(views, order, file)
+        && content.revision >= required_revision(views, order, file)
 }
 
-fn wanted(views: &Views, order: &TaskOrder, file: &FileMount) -> u64 {
+fn required_revision(views: &Views, order: &TaskOrder, file: &FileMount) -> u64 {
     let service = views.services.iter().find(|service| service.id == order.service);
     service.and_then(|service| service.contents.get(&file.id).copied()).unwrap_or(0)
 }
 
-fn open(executor: &Executor, views: &Views, file: &FileMount) -> Result<Vec<u8>, String> {
-    let (encrypted, what, name) = (&views.encrypted, file.kind.word(), &file.name);
-    let opened = encrypted.open(&file.id, &executor.node, &*executor.vault);
-    opened.map(|plain| plain.0).ok_or_else(|| {
-        match (encrypted.has(&file.id), encrypted.opens(&file.id, &executor.node)) {
-            (false, _) => format!("{what} {name} is not there: it was removed, or has not arrived yet"),
-            (true, false) => format!("no manager has handed this node the key of {what} {name}: start one"),
-            (true, true) => format!("{what} {name} is damaged: `shoal {what} update` gives it its bytes again"),
-        }
-    })
+fn decrypt(executor: &Executor, views: &Views, file: &FileMount) -> Result<Vec<u8>, String> {
+    let encrypted = &views.encrypted;
+    if let Some(plain) = encrypted.open(&file.id, &executor.node, &*executor.vault) {
+        return Ok(plain.0);
+    }
+
+    let kind = file.kind.word();
+    let name = &file.name;
+    if !encrypted.has(&file.id) {
+        Err(format!("{kind} {name} is missing: it was removed or has not reached this node yet"))
+    } else if !encrypted.opens(&file.id, &executor.node) {
+        Err(format!("this node has not received the key for {kind} {name}: make sure that a manager is running"))
+    } else {
+        Err(format!("{kind} {name} is damaged: restore its contents with `shoal {kind} update`"))
+    }
 }
 
 fn reload_signal(order: &TaskOrder) -> Option<i32> {
     spec::signal(order.spec.labels.get(RELOAD_LABEL)?)
 }
 
-/// Writes other bytes of a running task's secrets and configs into its files, and sends it its signal, if it has one.
+/// Updates the secrets and configs of a task that has a reload signal, and sends the signal after each change.
 pub(super) async fn reload(executor: &Executor, order: &TaskOrder) -> Infallible {
-    let (files, mut views) = (&order.spec.container.files, executor.views.clone());
-    let (directory, mut written) = (TaskFiles::directory(executor, order), vec![None; files.len()]);
+    let files = &order.spec.container.files;
+    let directory = TaskFiles::directory(executor, order);
+    let mut views = executor.views.clone();
+    let mut written = vec![None; files.len()];
+
     while let Some(signal) = reload_signal(order).filter(|_| !files.is_empty()) {
-        let (present, mut has_changed) = (Arc::clone(&views.borrow_and_update()), false);
+        let current = Arc::clone(&views.borrow_and_update());
+        let mut has_changed = false;
         for (number, (file, written)) in files.iter().zip(&mut written).enumerate() {
-            let content = present.encrypted.contents().get(&file.id).copied();
-            let Some(bytes) = (content != *written).then(|| open(executor, &present, file).ok()).flatten() else {
+            let content = current.encrypted.contents().get(&file.id).copied();
+            if content == *written {
                 continue;
-            };
+            }
+            let Ok(bytes) = decrypt(executor, &current, file) else { continue };
+
             *written = content;
-            match write_over(&directory.join(number.to_string()), &bytes) {
-                Ok(is_other) => has_changed |= is_other,
+            match overwrite(&directory.join(number.to_string()), &bytes) {
+                Ok(changed) => has_changed |= changed,
                 Err(error) => {
-                    tracing::warn!(task = %order.id, file = file.path(), %error, "cannot give a task new bytes")
+                    tracing::warn!(task = %order.id, file = file.path(), %error, "cannot update a secret or config")
                 }
             }
         }
+
         if has_changed && signal != 0 {
-            // It may have ended.
+            // The task may have exited already.
             let _ = executor.runtime.signal(&order.id.to_string(), signal).await;
         }
+
         if views.changed().await.is_err() {
             break;
         }
     }
+
     std::future::pending().await
 }
 
-/// Returns `true` if the file had other bytes. It must stay the same file, which the container has bound.
-fn write_over(path: &Path, bytes: &[u8]) -> io::Result<bool> {
+/// Overwrites a file in place, because the container has bind-mounted its inode. Returns `true` if it changed.
+fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<bool> {
     if fs::read(path)? == bytes {
         return Ok(false);
     }
+
     let file = OpenOptions::new().write(true).open(path)?;
-    file.write_all_at(bytes, 0).and_then(|()| file.set_len(bytes.len() as u64)).map(|()| true)
+    file.write_all_at(bytes, 0)?;
+    file.set_len(bytes.len() as u64)?;
+    Ok(true)
 }
 
-/// Removes the files of a task that has ended, if they have stayed.
+/// Unmounts the files of an exited task, if they are still mounted.
 pub(super) fn release(executor: &Executor, task: &TaskId) {
     let directory = executor.files.join(task.to_string());
     if directory.exists() {
@@ -157,7 +187,7 @@ pub(super) fn release(executor: &Executor, task: &TaskId) {
     }
 }
 
-/// Returns how a task's files are mounted from its directory.
+/// Returns the bind mounts for a task's files in `directory`.
 pub(super) fn mounts<'a>(files: &'a [FileMount], directory: &'a Path) -> impl Iterator<Item = Mount> + 'a {
     files.iter().enumerate().map(|(number, file)| Mount {
         target: file.path(),
@@ -166,11 +196,16 @@ pub(super) fn mounts<'a>(files: &'a [FileMount], directory: &'a Path) -> impl It
     })
 }
 
-/// Removes what the last daemon has left, but what stays for these tasks, which run.
+/// Unmounts the files that the previous daemon left behind, except for running tasks that have a reload signal.
 pub(super) fn clean(files: &Path, running: &[&TaskOrder]) {
-    let stays = |name: &str| running.iter().any(|order| reload_signal(order).is_some() && order.id.to_string() == name);
-    let left = fs::read_dir(files).into_iter().flatten().flatten();
-    left.filter(|entry| !stays(&entry.file_name().to_string_lossy())).for_each(|entry| unmount(&entry.path()));
+    let is_needed =
+        |name: &str| running.iter().any(|order| reload_signal(order).is_some() && order.id.to_string() == name);
+
+    for entry in fs::read_dir(files).into_iter().flatten().flatten() {
+        if !is_needed(&entry.file_name().to_string_lossy()) {
+            unmount(&entry.path());
+        }
+    }
 }
 
 fn unmount(directory: &Path) {

@@ -1,4 +1,4 @@
-//! Translates the container options of a service into those of the runtime.
+//! Translates a service's container options into the runtime's container spec.
 
 use std::path::{Path, PathBuf};
 
@@ -10,10 +10,12 @@ use shoal_containers::{self as runtime, ContainerSpec, Limits, LogLimits, Privil
 
 use super::{files, labels};
 
-/// Where every container has memory to share, and a tmpfs says only how much.
+/// Every container has shared memory at this path. A tmpfs mount here only sets its size.
 const SHARED_MEMORY: &str = "/dev/shm";
 
-/// Says why no node could make a container like that; what only a node can know (a path, a user) is left to it.
+/// Rejects container options that are invalid on every node.
+///
+/// Anything that depends on the node, such as a host path or a user name, is checked when the task starts.
 pub fn check(task: &TaskSpec) -> Result<(), String> {
     let mut spec = ContainerSpec {
         id: "check".to_owned(),
@@ -26,23 +28,23 @@ pub fn check(task: &TaskSpec) -> Result<(), String> {
     spec.check().map_err(|error| error.to_string())
 }
 
-/// Returns the paths and devices that a task needs of its host, but those that differ from task to task.
+/// Returns the host paths and devices that a task requires, except for templated paths and the Docker socket.
 pub fn host_paths(task: &TaskSpec) -> impl Iterator<Item = PathBuf> {
-    let bound = task.container.mounts.iter().filter_map(|mount| match &mount.source {
+    let bind_paths = task.container.mounts.iter().filter_map(|mount| match &mount.source {
         MountSource::Bind(path) | MountSource::BindSlave(path) => Some(path),
         MountSource::Volume { .. } | MountSource::Tmpfs { .. } => None,
     });
-    let plain = bound.filter(|path| !path.contains("{{") && !is_docker_socket(Path::new(path)));
+    let plain = bind_paths.filter(|path| !path.contains("{{") && !is_docker_socket(Path::new(path)));
     plain.map(PathBuf::from).chain(labels::devices(&task.labels).map(|device| device.host))
 }
 
-/// Returns `true` if tools look for Docker's engine at this path.
+/// Returns `true` if `path` is a standard location of the Docker socket.
 pub fn is_docker_socket(path: &Path) -> bool {
     ["/var/run/docker.sock", "/run/docker.sock"].map(Path::new).contains(&path)
 }
 
-/// Gives a container the node's own `socket` in place of Docker's, on a host that has none.
-pub(super) fn lend_socket(spec: &mut ContainerSpec, socket: &Path) {
+/// Replaces bind mounts of the Docker socket with the node's own `socket` if the host has no Docker socket.
+pub(super) fn substitute_docker_socket(spec: &mut ContainerSpec, socket: &Path) {
     for mount in &mut spec.mounts {
         if let runtime::MountSource::Bind(path) | runtime::MountSource::BindSlave(path) = &mut mount.source
             && is_docker_socket(path)
@@ -53,8 +55,10 @@ pub(super) fn lend_socket(spec: &mut ContainerSpec, socket: &Path) {
     }
 }
 
-/// Writes a task's options into the spec of its container. `directory` says where a volume is: the mount's number, and
-/// the volume's name if it has one; `secrets` where the task's secrets and configs are.
+/// Applies a task's options to its container spec.
+///
+/// `secrets` is the directory with the task's secrets and configs. `directory` returns the path of a volume, given the
+/// index of the mount and the volume's name, if it has one.
 pub(super) fn apply(
     task: &TaskSpec,
     spec: &mut ContainerSpec,
@@ -74,10 +78,12 @@ pub(super) fn apply(
     spec.tty = options.tty;
     spec.stdin = options.open_stdin;
     spec.hosts.extend(options.hosts.iter().map(|ExtraHost { address, names }| (*address, names.join(" "))));
+
     spec.shm_bytes = options.mounts.iter().find_map(shared_memory);
     let mounts = options.mounts.iter().enumerate().filter(|(_, mount)| shared_memory(mount).is_none());
-    spec.mounts = mounts.map(|(number, mount)| mounted(options, mount, |name| directory(number, name))).collect();
+    spec.mounts = mounts.map(|(number, mount)| runtime_mount(options, mount, |name| directory(number, name))).collect();
     spec.mounts.extend(files::mounts(&options.files, secrets));
+
     spec.ulimits = options.ulimits.iter().map(ulimit).collect();
     spec.sysctls.clone_from(&options.sysctls);
     spec.privileges = privileges(options);
@@ -85,7 +91,7 @@ pub(super) fn apply(
     labels::apply(&task.labels, spec)
 }
 
-/// Returns how much memory a mount gives the processes to share, if that is all it does.
+/// Returns the size of a mount that only sets the size of `/dev/shm`.
 fn shared_memory(mount: &Mount) -> Option<u64> {
     match mount.source {
         MountSource::Tmpfs { bytes_max, mode: None } if mount.target == SHARED_MEMORY && !mount.read_only => bytes_max,
@@ -95,13 +101,17 @@ fn shared_memory(mount: &Mount) -> Option<u64> {
     }
 }
 
-fn mounted(options: &ContainerOptions, mount: &Mount, directory: impl Fn(Option<&str>) -> PathBuf) -> runtime::Mount {
+fn runtime_mount(
+    options: &ContainerOptions,
+    mount: &Mount,
+    directory: impl Fn(Option<&str>) -> PathBuf,
+) -> runtime::Mount {
     let source = match &mount.source {
         MountSource::Bind(path) => runtime::MountSource::Bind(path.into()),
         MountSource::BindSlave(path) => runtime::MountSource::BindSlave(path.into()),
         MountSource::Volume { name, no_copy, labels: _ } => {
             let directory = directory(name.as_ref().map(|name| name.as_str()));
-            let from = name.as_ref().and_then(|name| options.volume_options.get(name)).map(share);
+            let from = name.as_ref().and_then(|name| options.volume_options.get(name)).map(file_system);
             runtime::MountSource::Volume { directory, copy: !no_copy, from }
         }
         MountSource::Tmpfs { bytes_max, mode } => runtime::MountSource::Tmpfs { bytes_max: *bytes_max, mode: *mode },
@@ -109,7 +119,7 @@ fn mounted(options: &ContainerOptions, mount: &Mount, directory: impl Fn(Option<
     runtime::Mount { target: mount.target.clone(), readonly: mount.read_only, source }
 }
 
-fn share(volume: &VolumeOptions) -> runtime::FileSystem {
+fn file_system(volume: &VolumeOptions) -> runtime::FileSystem {
     let VolumeOptions { kind, device, options } = volume.clone();
     runtime::FileSystem { kind, device, options }
 }
@@ -154,39 +164,42 @@ mod tests {
     }
 
     #[test]
-    fn what_the_runtime_would_refuse_is_refused_before() {
+    fn invalid_options_are_rejected_early() {
         assert_eq!(check(&task(|_| ())), Ok(()));
+
         let named = |name: &str| vec![name.to_owned()];
-        let refused = |task: TaskSpec| check(&task).unwrap_err();
-        assert!(refused(task(|options| options.capabilities_added = named("FLY"))).contains("FLY"));
+        let error_of = |task: TaskSpec| check(&task).unwrap_err();
+        assert!(error_of(task(|options| options.capabilities_added = named("FLY"))).contains("FLY"));
         let sysctl = ("kernel.panic".to_owned(), "1".to_owned());
-        assert!(refused(task(|options| options.sysctls = [sysctl.clone()].into())).contains("kernel.panic"));
-        assert!(refused(task(|options| options.mounts = vec![tmpfs("/proc/x", None)])).contains("/proc/x"));
+        assert!(error_of(task(|options| options.sysctls = [sysctl.clone()].into())).contains("kernel.panic"));
+        assert!(error_of(task(|options| options.mounts = vec![tmpfs("/proc/x", None)])).contains("/proc/x"));
         let ulimit = Ulimit { name: "nope".to_owned(), soft: 1, hard: 1 };
-        assert!(refused(task(|options| options.ulimits = vec![ulimit.clone()])).contains("nope"));
+        assert!(error_of(task(|options| options.ulimits = vec![ulimit.clone()])).contains("nope"));
+
         let labelled = |label: &str, value: &str| {
             let mut task = task(|_| ());
             task.labels.insert(label.to_owned(), value.to_owned());
             task
         };
-        assert!(refused(labelled(labels::USERNS, "mine")).contains("neither private nor host"));
-        assert!(refused(labelled(labels::DEVICES, "/dev/fuse:/etc/fuse")).contains("below /dev"));
-        assert!(refused(labelled(labels::DEVICES, "/dev/fuse:x")).contains("not any of r, w and m"));
+        assert!(error_of(labelled(labels::USERNS, "mine")).contains("neither private nor host"));
+        assert!(error_of(labelled(labels::DEVICES, "/dev/fuse:/etc/fuse")).contains("below /dev"));
+        assert!(error_of(labelled(labels::DEVICES, "/dev/fuse:x")).contains("not any of r, w and m"));
     }
 
     #[test]
-    fn a_tmpfs_at_dev_shm_sizes_the_one_that_is_there() {
+    fn tmpfs_at_dev_shm_sets_its_size() {
         let mut spec = ContainerSpec::default();
         let mounts = vec![tmpfs("/a", None), tmpfs(SHARED_MEMORY, Some(1 << 20))];
         apply(&task(|options| options.mounts.clone_from(&mounts)), &mut spec, Path::new("/files"), |_, _| {
             PathBuf::new()
         })
         .unwrap();
+
         assert_eq!((spec.shm_bytes, spec.mounts.len()), (Some(1 << 20), 1));
     }
 
     #[test]
-    fn volumes_keep_the_numbers_of_their_mounts() {
+    fn volumes_keep_their_mount_index() {
         let volume = |name: Option<&str>| MountSource::Volume {
             name: name.map(|name| VolumeName::new(name).unwrap()),
             no_copy: name.is_none(),
@@ -197,6 +210,7 @@ mod tests {
         let mut spec = ContainerSpec::default();
         let directory = |number: usize, name: Option<&str>| PathBuf::from(format!("/{number}{}", name.unwrap_or("-")));
         apply(&task(|options| options.mounts.clone_from(&mounts)), &mut spec, Path::new("/files"), directory).unwrap();
+
         let source =
             |directory: &str, copy| runtime::MountSource::Volume { directory: directory.into(), copy, from: None };
         assert_eq!(spec.mounts[0].source, source("/1data", true));

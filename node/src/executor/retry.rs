@@ -1,7 +1,7 @@
-//! Retries: what must happen to a container happens in the end, however often it fails first.
+//! Retries container operations that must eventually succeed, with exponential backoff.
 //!
-//! Input: an attempt, and whether the node stops. Output: its result. While it fails, the container is still known:
-//! its task has not ended, or its files are not removed.
+//! The container is not forgotten while an operation fails: its task is not reported as finished, or its files stay
+//! on disk.
 
 use std::future::Future;
 use std::time::Duration;
@@ -11,15 +11,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::sys::error_chain::chain;
 
-/// Time before the second attempt; each further one waits twice as long as the one before.
+/// The delay before the second attempt. It doubles after each further attempt.
 const DELAY_MIN: Duration = Duration::from_secs(1);
-/// Longest time between two attempts.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Tries until it works. When the node stops, it tries once more and returns the error: the next daemon goes on.
-/// `doing` says what it does to the container, for the log.
+/// Calls `attempt` until it succeeds or the container no longer exists. `action` is a verb for log messages.
+///
+/// When the node shuts down, this makes one last attempt and returns its result. The next daemon tries again.
 pub(super) async fn retry<T, F: Future<Output = Result<T, RuntimeError>>>(
-    doing: &str,
+    action: &str,
     id: &str,
     stopping: &CancellationToken,
     mut attempt: impl FnMut() -> F,
@@ -31,12 +31,14 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, RuntimeError>>>(
             Err(error) if !matches!(error, RuntimeError::Missing(_)) => error,
             done => return done,
         };
+
         if is_last {
-            tracing::warn!(task = id, error = chain(&error), "cannot {doing} a container; the next start tries again");
+            tracing::warn!(task = id, error = chain(&error), "cannot {action} a container; the next daemon will retry");
             return Err(error);
         }
+
         let retry_ms = delay.as_millis() as u64;
-        tracing::warn!(task = id, error = chain(&error), retry_ms, "cannot {doing} a container yet");
+        tracing::warn!(task = id, error = chain(&error), retry_ms, "cannot {action} a container; retrying");
         tokio::select! {
             () = tokio::time::sleep(delay) => {}
             () = stopping.cancelled() => {}
@@ -49,7 +51,7 @@ pub(super) async fn retry<T, F: Future<Output = Result<T, RuntimeError>>>(
 mod tests {
     use super::*;
 
-    /// Fails so many times first, and returns how often it was tried.
+    /// Retries an operation that fails `failures` times. Returns the number of attempts and the result.
     async fn tries(failures: u32, stopping: &CancellationToken) -> (u32, Result<(), RuntimeError>) {
         let mut tried = 0;
         let result = retry("remove", "a", stopping, || {
@@ -62,18 +64,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_container_that_could_not_be_removed_once_is_removed_later() {
+    async fn failed_removal_is_retried() {
         let (tried, result) = tries(1, &CancellationToken::new()).await;
         assert_eq!((tried, result.is_ok()), (2, true));
     }
 
     #[tokio::test]
-    async fn a_node_that_stops_waits_for_no_container_that_cannot_be_removed() {
+    async fn shutdown_stops_the_retries() {
         let stopping = CancellationToken::new();
         let stops = async {
             tokio::task::yield_now().await;
             stopping.cancel();
         };
+
         let ((tried, result), ()) = tokio::join!(tries(u32::MAX, &stopping), stops);
         assert_eq!((tried, result.is_ok()), (2, false));
     }

@@ -1,4 +1,4 @@
-//! From a task order and its image to a container spec, by Docker's rules.
+//! Builds a container spec from a task order and its image, following Docker's rules.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -15,15 +15,15 @@ use super::files::TaskFiles;
 use super::{Executor, health, options};
 use shoal_api::extra_hosts::HOST_GATEWAY;
 
-/// The options of the resolver unless the service has others: short names are looked for in the zone first.
+/// The default options in `resolv.conf`. With `ndots:1`, names without a dot are tried in the search domains first.
 const OPTIONS: &str = "ndots:1 timeout:2 attempts:3";
-/// How long a task of a fenced service goes on without this daemon; others wait for longer
-/// ([`shoal_cluster::limits::FENCE`]).
+/// How long a task of a fenced service keeps running without this daemon. Other nodes wait longer than this
+/// ([`shoal_cluster::limits::FENCE`]) before they replace the task.
 const LEASE_MS: u64 = 20_000;
-/// Characters of a task's id that serve as its host name, as Docker has it.
+/// The default hostname is a prefix of the task id with this length, as in Docker.
 const HOSTNAME_CHARS: usize = 12;
 
-/// Returns the container that runs `order` on these layers, with the node's DNS server at `dns`, or why there is none.
+/// Returns the container spec for `order`. `dns` is the address of the node's DNS server.
 pub(super) fn container(
     executor: &Executor,
     order: &TaskOrder,
@@ -31,19 +31,20 @@ pub(super) fn container(
     layers: Vec<PathBuf>,
     dns: Addresses,
 ) -> Result<ContainerSpec, String> {
-    let mut made = base(executor, order, image, layers, dns);
-    options::apply(&order.spec, &mut made, &TaskFiles::directory(executor, order), |number, name| match name {
+    let mut spec = base(executor, order, image, layers, dns);
+    options::apply(&order.spec, &mut spec, &TaskFiles::directory(executor, order), |number, name| match name {
         Some(name) => executor.volumes.path(name),
         None => executor.volumes.path_of_task(&order.id, number),
     })?;
-    options::lend_socket(&mut made, &executor.socket);
-    name_node(&mut made.hosts, dns);
-    made.limits.where_possible = executor.limits_where_possible;
-    Ok(made)
+
+    options::substitute_docker_socket(&mut spec, &executor.socket);
+    resolve_host_gateway(&mut spec.hosts, dns);
+    spec.limits.where_possible = executor.limits_where_possible;
+    Ok(spec)
 }
 
-/// Puts the address of the node itself in place of the one that stands for it.
-fn name_node(hosts: &mut [(IpAddr, String)], node: Addresses) {
+/// Replaces the `host-gateway` placeholder with the node's overlay address.
+fn resolve_host_gateway(hosts: &mut [(IpAddr, String)], node: Addresses) {
     for (address, _) in hosts.iter_mut().filter(|(address, _)| *address == HOST_GATEWAY) {
         *address = node.iter().next().unwrap_or(HOST_GATEWAY);
     }
@@ -69,6 +70,7 @@ fn base(
         ("SHOAL_ADDRESSES", addresses.join(",")),
     ];
     let env = env.into_iter().map(|(name, value)| format!("{name}={value}"));
+
     ContainerSpec {
         labels: spec.labels.clone().into_iter().collect(),
         layers,
@@ -91,47 +93,52 @@ fn base(
     }
 }
 
-/// Takes from the image what the service leaves open and the order must tell a restarted node: the stop signal and the
-/// health check.
-pub(super) fn take_defaults(order: &mut TaskOrder, image: &Image) {
+/// Fills in the stop signal and the health check from the image, where the service does not set them.
+///
+/// Both are stored in the order, because a restarted daemon reads them from there.
+pub(super) fn apply_image_defaults(order: &mut TaskOrder, image: &Image) {
     let signal = || image.config.config().as_ref().and_then(|config| config.stop_signal().clone());
     order.spec.stop_signal = order.spec.stop_signal.take().or_else(signal);
     order.spec.health = health::complete(order.spec.health.as_ref(), &image.docker);
 }
 
-/// Returns a task's variables: those given it, then the service's own. A name that the service has without a value is
-/// not among those given, as in Docker.
-fn environment(given: impl Iterator<Item = String>, own: &[String]) -> Vec<String> {
-    let stays = |entry: &String| !own.iter().any(|own| entry.split('=').next() == Some(own.as_str()));
-    given.filter(stays).chain(own.iter().filter(|entry| entry.contains('=')).cloned()).collect()
+/// Returns the inherited environment variables, followed by the service's own.
+///
+/// As in Docker, a name without a value removes the inherited variable.
+fn environment(inherited: impl Iterator<Item = String>, own: &[String]) -> Vec<String> {
+    let is_kept = |entry: &String| !own.iter().any(|own| entry.split('=').next() == Some(own.as_str()));
+    inherited.filter(is_kept).chain(own.iter().filter(|entry| entry.contains('=')).cloned()).collect()
 }
 
-/// Returns what to run: the service's command replaces the image's entrypoint and its own default arguments.
+/// Returns the command line. A command in the service replaces both the image's entrypoint and its arguments.
 fn command(order: &TaskOrder, entrypoint: Option<&[String]>, cmd: Option<&[String]>) -> Vec<String> {
     let spec = &order.spec;
     if !spec.command.is_empty() {
         return [&spec.command[..], &spec.args[..]].concat();
     }
+
     let args = if spec.args.is_empty() { cmd.unwrap_or_default() } else { &spec.args[..] };
     [entrypoint.unwrap_or_default(), args].concat()
 }
 
-/// Returns the resolver's configuration: the node's own DNS server, the zone for plain names, and what the service
-/// asks; the host's domains unless it names its own.
-fn resolv_conf(server: Addresses, asked: &Dns) -> String {
+/// Returns the container's `resolv.conf`, which points to the node's DNS server.
+///
+/// The search list starts with the cluster's zone, followed by the service's search domains or else the host's.
+fn resolv_conf(server: Addresses, service_dns: &Dns) -> String {
     let server = server.iter().next().map_or_else(String::new, |address| format!("nameserver {address}\n"));
-    let domains = if asked.search.is_empty() { crate::sys::host::search_domains() } else { asked.search.clone() };
+    let domains =
+        if service_dns.search.is_empty() { crate::sys::host::search_domains() } else { service_dns.search.clone() };
     let search = [&[ZONE.to_owned()][..], &domains].concat().join(" ");
-    let options = if asked.options.is_empty() { OPTIONS.to_owned() } else { asked.options.join(" ") };
+    let options = if service_dns.options.is_empty() { OPTIONS.to_owned() } else { service_dns.options.join(" ") };
     format!("{server}search {search}\noptions {options}\n")
 }
 
-/// Returns the number of the signal that asks this task to end.
+/// Returns the number of the task's stop signal.
 pub(super) fn stop_signal(order: &TaskOrder) -> i32 {
     order.spec.stop_signal.as_deref().and_then(signal).unwrap_or(nix::sys::signal::Signal::SIGTERM as i32)
 }
 
-/// Returns the number of a signal that is given by it, or by its name with or without `SIG`.
+/// Parses a signal number, or a signal name with or without the `SIG` prefix.
 pub(super) fn signal(name: &str) -> Option<i32> {
     let full = if name.starts_with("SIG") { name.to_owned() } else { format!("SIG{name}") };
     name.parse().ok().or_else(|| full.parse::<nix::sys::signal::Signal>().ok().map(|signal| signal as i32))
@@ -144,17 +151,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_without_a_value_takes_the_images_variable_away() {
+    fn name_without_value_unsets_variable() {
         let given = ["A=1", "AB=2", "HTTP_PROXY=http://image:1"].map(str::to_owned);
         let own = ["HTTP_PROXY", "A=3", "GONE"].map(str::to_owned);
         assert_eq!(environment(given.into_iter(), &own), ["A=1", "AB=2", "A=3"]);
     }
 
     #[test]
-    fn host_gateway_is_the_node_of_the_task() {
+    fn host_gateway_resolves_to_the_node() {
         let line = |address: &str, name: &str| (address.parse::<IpAddr>().unwrap(), name.to_owned());
         let mut hosts = vec![line("10.64.7.2", "task"), (HOST_GATEWAY, "host.docker.internal".to_owned())];
-        name_node(&mut hosts, Addresses { v4: Some(Ipv4Addr::new(10, 64, 7, 1)), v6: Ipv6Addr::LOCALHOST });
+        resolve_host_gateway(&mut hosts, Addresses { v4: Some(Ipv4Addr::new(10, 64, 7, 1)), v6: Ipv6Addr::LOCALHOST });
         assert_eq!(hosts, [line("10.64.7.2", "task"), line("10.64.7.1", "host.docker.internal")]);
     }
 }

@@ -1,17 +1,16 @@
-//! Templates such as `{{.Task.Slot}}`, which Swarm fills in for each task: in environments, host names and the paths
-//! of bind mounts.
+//! Expands Swarm's templates, such as `{{.Task.Slot}}`, in environment variables, hostnames and bind mount paths.
 //!
-//! Input: what the operator wrote, and a task with its service and node. Output: the text, or which field does not
-//! exist. Of Go's templates only fields are known, and `index` for labels whose names have dots.
+//! Only a subset of Go's template syntax is supported: field references, and `index` for labels whose names contain
+//! dots. Anything else returns an error that lists the supported fields.
 
 use shoal_cluster::intent::model::service::container::MountSource;
 use shoal_cluster::intent::model::service::{Service, TaskSpec};
 use shoal_cluster::{NodeId, TaskOrder};
 
-/// The kernel's bound.
+/// The kernel's limit on the length of a hostname.
 pub const HOSTNAME_BYTES_MAX: usize = 64;
 
-/// Something that a template can name.
+/// A field that a template can refer to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TemplateField<'a> {
     ServiceId,
@@ -26,31 +25,31 @@ enum TemplateField<'a> {
     TaskSlot,
 }
 
-/// What the fields of a task's templates stand for, beyond its order.
+/// The template values that are not part of the task order.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Context<'a> {
     pub(super) node: NodeId,
     pub(super) node_name: &'a str,
-    /// The service, unless it was removed a moment ago.
+    /// `None` if the service has just been removed.
     pub(super) service: Option<&'a Service>,
 }
 
-/// Returns a text with a letter for each template, to be checked in its place.
+/// Replaces each template with a placeholder letter, so that the text can be validated before a task exists.
 ///
 /// # Errors
-/// The template that nothing is known of, and what there is.
+/// Fails if a template is malformed or unsupported.
 pub fn sample(text: &str) -> Result<String, String> {
     replace(text, |_| "x".to_owned())
 }
 
-/// Fills in the templates of a task.
+/// Expands the templates of a task in place.
 ///
 /// # Errors
-/// Why that cannot be.
+/// Fails if a template is malformed or unsupported, or if the expanded hostname is too long.
 pub(super) fn expand(order: &mut TaskOrder, context: Context<'_>) -> Result<(), String> {
     let TaskOrder { id, service, service_name, slot, .. } = order;
     let global = context.service.is_some_and(|service| service.spec.mode.is_global());
-    // Slots of global services are told apart by their nodes, as in Swarm.
+    // As in Swarm, the slot of a global service is the node id.
     let slot = if global { context.node.to_string() } else { slot.to_string() };
     let value = |field: TemplateField<'_>| match field {
         TemplateField::ServiceId => service.to_string(),
@@ -66,18 +65,20 @@ pub(super) fn expand(order: &mut TaskOrder, context: Context<'_>) -> Result<(), 
         TemplateField::TaskName => format!("{service_name}.{slot}.{id}"),
         TemplateField::TaskSlot => slot.clone(),
     };
+
     for text in templates(&mut order.spec) {
         *text = replace(text, value)?;
     }
+
     match order.spec.hostname.as_ref().filter(|name| name.len() > HOSTNAME_BYTES_MAX) {
         Some(name) => {
-            Err(format!("the host name {name} has more than {HOSTNAME_BYTES_MAX} bytes: use a shorter template"))
+            Err(format!("the hostname {name} is longer than {HOSTNAME_BYTES_MAX} bytes: use a shorter template"))
         }
         None => Ok(()),
     }
 }
 
-/// Returns the texts of a task in which templates are filled in.
+/// Returns the strings of a task that may contain templates.
 fn templates(task: &mut TaskSpec) -> impl Iterator<Item = &mut String> {
     let paths = task.container.mounts.iter_mut().filter_map(|mount| match &mut mount.source {
         MountSource::Bind(path) | MountSource::BindSlave(path) => Some(path),
@@ -86,16 +87,19 @@ fn templates(task: &mut TaskSpec) -> impl Iterator<Item = &mut String> {
     task.env.iter_mut().chain(&mut task.hostname).chain(paths)
 }
 
-/// Replaces each `{{…}}` by what its field stands for.
+/// Replaces each `{{…}}` with the value of its field.
 fn replace(text: &str, value: impl Fn(TemplateField<'_>) -> String) -> Result<String, String> {
-    let (mut done, mut rest) = (String::new(), text);
+    let mut done = String::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once("{{") {
-        let (inside, after) = after.split_once("}}").ok_or_else(|| format!("{text:?} has a {{{{ without a }}}}"))?;
+        let (inside, after) =
+            after.split_once("}}").ok_or_else(|| format!("{text:?} has a {{{{ without a closing }}}}"))?;
         let field = field(inside).ok_or_else(|| unknown(inside))?;
         done.push_str(before);
         done.push_str(&value(field));
         rest = after;
     }
+
     done.push_str(rest);
     Ok(done)
 }
@@ -106,6 +110,7 @@ fn field(inside: &str) -> Option<TemplateField<'_>> {
         let label = label.trim().strip_prefix('"')?.strip_suffix('"')?;
         return (!label.contains(['"', '\\'])).then_some(TemplateField::ServiceLabel(label));
     }
+
     Some(match inside {
         ".Service.ID" => TemplateField::ServiceId,
         ".Service.Name" => TemplateField::ServiceName,
@@ -127,9 +132,9 @@ fn field(inside: &str) -> Option<TemplateField<'_>> {
 fn unknown(inside: &str) -> String {
     let inside: String = inside.chars().take(100).collect();
     format!(
-        "the template {{{{{inside}}}}} is not known: there are .Service.ID, .Service.Name, .Service.Labels.NAME, .Node.ID, \
-         .Node.Hostname, .Node.Platform.Architecture, .Node.Platform.OS, .Task.ID, .Task.Name, .Task.Slot, and \
-         index .Service.Labels \"NAME\""
+        "unknown template {{{{{inside}}}}}: the supported fields are .Service.ID, .Service.Name, .Service.Labels.NAME, \
+         .Node.ID, .Node.Hostname, .Node.Platform.Architecture, .Node.Platform.OS, .Task.ID, .Task.Name, .Task.Slot \
+         and index .Service.Labels \"NAME\""
     )
 }
 
@@ -157,13 +162,16 @@ mod tests {
             fenced: false,
             spec,
         };
+
         expand(&mut order, Context { node: NodeId([0; 32]), node_name: "n1", service: Some(&service) })?;
         Ok(order.spec.env.remove(0))
     }
 
     #[test]
-    fn fields_are_those_of_the_task_its_service_and_its_node() {
-        let (task, node) = (TaskId([0; 16]), NodeId([0; 32]));
+    fn task_service_and_node_fields_expand() {
+        let task = TaskId([0; 16]);
+        let node = NodeId([0; 32]);
+
         for (text, expected) in [
             ("plain }} {", "plain }} {".to_owned()),
             ("{{.Service.Name}}-{{ .Task.Slot }}@{{.Node.Hostname}}", "web-3@n1".to_owned()),
@@ -175,11 +183,12 @@ mod tests {
         ] {
             assert_eq!(expanded(text, Mode::Replicated).unwrap(), format!("A={expected}"));
         }
+
         assert_eq!(expanded("{{.Task.Slot}}", Mode::Global).unwrap(), format!("A={node}"));
     }
 
     #[test]
-    fn what_is_not_known_is_named() {
+    fn error_names_the_unknown_template() {
         for text in ["{{.Task.Nope}}", "{{if .Task.Slot}}", "{{.Service.Labels.}}", "{{}}", "{{.Task.Slot"] {
             assert!(sample(text).unwrap_err().contains(text.trim_matches(['{', '}'])), "{text}");
         }

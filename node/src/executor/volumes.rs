@@ -1,4 +1,4 @@
-//! Volumes of a task: made before it starts, and only where they live.
+//! Creates a task's volumes before it starts, and checks that they belong on this node.
 
 use std::sync::Arc;
 
@@ -7,36 +7,50 @@ use shoal_cluster::{NodeId, TaskOrder, Views};
 
 use super::Executor;
 use crate::sys::error_chain::chain;
+use crate::volumes::VolumeError;
 
-/// Makes the volumes that a task mounts and that are not there yet.
+/// Creates the volumes that a task mounts, unless they exist.
 ///
 /// # Errors
-/// Why that cannot be, or that one lives on another node.
-pub(super) async fn make(executor: &Executor, order: &TaskOrder) -> Result<(), String> {
+/// Fails if a volume cannot be created or is placed on another node.
+pub(super) async fn create(executor: &Executor, order: &TaskOrder) -> Result<(), String> {
     check(&executor.views.borrow(), executor.node, order)?;
-    let (volumes, id, container) = (Arc::clone(&executor.volumes), order.id, order.spec.container.clone());
-    let made = tokio::task::spawn_blocking(move || {
-        container.mounts.iter().enumerate().try_for_each(|(number, mount)| match &mount.source {
-            MountSource::Volume { name: Some(name), .. } if container.volume_options.contains_key(name) => Ok(()),
-            MountSource::Volume { name: Some(name), labels, .. } => volumes.ensure(name, labels).map(drop),
-            MountSource::Volume { name: None, .. } => volumes.ensure_of_task(&id, number).map(drop),
-            MountSource::Bind(_) | MountSource::BindSlave(_) | MountSource::Tmpfs { .. } => Ok(()),
-        })
+
+    let volumes = Arc::clone(&executor.volumes);
+    let id = order.id;
+    let container = order.spec.container.clone();
+    let created = tokio::task::spawn_blocking(move || -> Result<(), VolumeError> {
+        for (number, mount) in container.mounts.iter().enumerate() {
+            match &mount.source {
+                MountSource::Volume { name: Some(name), .. } if container.volume_options.contains_key(name) => {}
+                MountSource::Volume { name: Some(name), labels, .. } => {
+                    volumes.ensure(name, labels)?;
+                }
+                MountSource::Volume { name: None, .. } => {
+                    volumes.ensure_of_task(&id, number)?;
+                }
+                MountSource::Bind(_) | MountSource::BindSlave(_) | MountSource::Tmpfs { .. } => {}
+            }
+        }
+        Ok(())
     });
-    made.await.map_err(|error| chain(&error))?.map_err(|error| chain(&error))
+    created.await.map_err(|error| chain(&error))?.map_err(|error| chain(&error))
 }
 
-/// Refuses a task that would find an empty volume in place of one on another node: a slot may be given what it ran
-/// before its service left that volume. Global services use those of each node.
+/// Rejects a task whose volume is placed on another node, because it would start with an empty volume here.
+///
+/// This can happen when a slot runs an older revision that still mounts a volume which the service no longer uses.
+/// Global services are exempt, because they use a separate volume on each node.
 fn check(views: &Views, node: NodeId, order: &TaskOrder) -> Result<(), String> {
     let global = views.services.iter().any(|service| service.id == order.service && service.spec.mode.is_global());
     let mut volumes = order.spec.container.volumes().filter(|_| !global);
     let away = volumes.find_map(|name| Some((name, views.volumes.get(name).filter(|holder| **holder != node)?)));
     let Some((name, holder)) = away else { return Ok(()) };
+
     let holder = views.member(holder).map_or_else(|| holder.to_string(), |member| member.meta.name.to_string());
     Err(format!(
-        "volume {name} lives on node {holder}, and would be empty here: `shoal volume move` brings it here, \
-         `shoal volume import` a backup of it"
+        "volume {name} lives on node {holder} and would be empty on this node: move it here with `shoal volume move`, \
+         or restore a backup with `shoal volume import`"
     ))
 }
 
@@ -53,9 +67,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_does_not_start_with_an_empty_volume_in_place_of_one_on_another_node() {
+    fn volume_on_another_node_is_rejected() {
         let mut views = crate::testing::views();
-        let (name, web) = (VolumeName::new("data").unwrap(), views.services[1].clone());
+        let name = VolumeName::new("data").unwrap();
+        let web = views.services[1].clone();
         let source = MountSource::Volume { name: Some(name.clone()), no_copy: false, labels: BTreeMap::new() };
         let mut spec = web.spec.task;
         spec.container.mounts = vec![Mount { target: "/data".to_owned(), read_only: false, source }];
@@ -69,13 +84,16 @@ mod tests {
             fenced: false,
             spec,
         };
+
         let [own, other] = [1, 2].map(|number| NodeId([number; 32]));
-        assert_eq!(check(&views, own, &order), Ok(()), "it is to be made");
+        assert_eq!(check(&views, own, &order), Ok(()), "a new volume can be created on any node");
+
         views.volumes.insert(name, other);
         assert_eq!(check(&views, other, &order), Ok(()));
         let refused = check(&views, own, &order).unwrap_err();
         assert!(refused.contains("volume data lives on node node-b"), "{refused}");
+
         views.services[1].spec.mode = Mode::Global;
-        assert_eq!(check(&views, own, &order), Ok(()), "each node has its own");
+        assert_eq!(check(&views, own, &order), Ok(()), "a global service has a volume on each node");
     }
 }

@@ -1,4 +1,4 @@
-//! One probe: a command in the container, a request or a connection to the task's address.
+//! Runs one health probe: a command in the container, an HTTP request or a TCP connection.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -16,43 +16,46 @@ use super::INTERVAL_MS;
 use crate::sys::error_chain::chain;
 use shoal_api::timestamp::now_ms;
 
-/// Most of an output that is kept, in bytes, as in Docker.
+/// Probe output is truncated to this length, as in Docker.
 pub const OUTPUT_BYTES_MAX: usize = 4096;
-/// Most that is read of an answer before its first line must have ended.
+/// The maximum length of an HTTP status line.
 const STATUS_LINE_BYTES_MAX: u64 = 1024;
-/// How long a command that was killed may keep its output open.
-const LAST_WORDS: Duration = Duration::from_millis(200);
-/// What a try that could not be made, or took too long, counts as; Docker's.
+/// How long to wait for a killed command to exit.
+const KILL_TIMEOUT: Duration = Duration::from_millis(200);
+/// The exit code that Docker records for a probe that could not start or timed out.
 const NO_EXIT_CODE: i32 = -1;
 
 /// The result of one probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
-    /// When it began, in milliseconds since the Unix epoch.
+    /// Milliseconds since the Unix epoch.
     pub started_at_ms: u64,
-    /// When it ended, in milliseconds since the Unix epoch.
+    /// Milliseconds since the Unix epoch.
     pub ended_at_ms: u64,
     /// 0 if the task is healthy.
     pub exit_code: i32,
-    /// What the command said, or what was found; cut.
+    /// The command's output or a description of the result, truncated to [`OUTPUT_BYTES_MAX`].
     pub output: String,
 }
 
-/// Runs one probe.
 pub(super) async fn run(runtime: &Runtime, order: &TaskOrder, check: &HealthCheck) -> Probe {
     let started_at_ms = now_ms();
     let limit = Duration::from_millis(check.timeout_ms.unwrap_or(INTERVAL_MS));
+
     let (exit_code, output) = match &check.test {
         HealthTest::Command(command) => exec(runtime, order, command, limit).await,
-        HealthTest::Http { port, path } => of_addresses(order, *port, Some(path), limit).await,
-        HealthTest::Tcp { port } => of_addresses(order, *port, None, limit).await,
-        // A complete check has none of these.
-        HealthTest::Shell(_) | HealthTest::Image | HealthTest::None => (NO_EXIT_CODE, "there is no test".to_owned()),
+        HealthTest::Http { port, path } => probe_addresses(order, *port, Some(path), limit).await,
+        HealthTest::Tcp { port } => probe_addresses(order, *port, None, limit).await,
+        // `health::complete` has already replaced these variants.
+        HealthTest::Shell(_) | HealthTest::Image | HealthTest::None => {
+            (NO_EXIT_CODE, "the health check has no test".to_owned())
+        }
     };
-    Probe { started_at_ms, ended_at_ms: now_ms(), exit_code, output: cut(output) }
+
+    Probe { started_at_ms, ended_at_ms: now_ms(), exit_code, output: truncate(output) }
 }
 
-/// Runs a command in the container, killed when it takes too long.
+/// Runs a command in the container and kills it if it exceeds the timeout.
 async fn exec(runtime: &Runtime, order: &TaskOrder, command: &[String], limit: Duration) -> (i32, String) {
     let key = order.id.to_string();
     let spec = ExecSpec { args: command.to_vec(), ..ExecSpec::default() };
@@ -60,6 +63,7 @@ async fn exec(runtime: &Runtime, order: &TaskOrder, command: &[String], limit: D
         Ok(exec) => exec,
         Err(error) => return (NO_EXIT_CODE, chain(&error)),
     };
+
     let mut output = Vec::new();
     let ended = timeout(limit, finish(&mut exec, &mut output)).await;
     let code = match ended {
@@ -68,7 +72,7 @@ async fn exec(runtime: &Runtime, order: &TaskOrder, command: &[String], limit: D
             if let Err(error) = runtime.signal_exec(&key, exec.pid, nix::sys::signal::Signal::SIGKILL as i32).await {
                 tracing::debug!(task = key, error = chain(&error), "cannot kill a health check");
             }
-            let _ = timeout(LAST_WORDS, exec.exit()).await;
+            let _ = timeout(KILL_TIMEOUT, exec.exit()).await;
             output = format!("the health check took longer than {} ms", limit.as_millis()).into_bytes();
             NO_EXIT_CODE
         }
@@ -76,25 +80,24 @@ async fn exec(runtime: &Runtime, order: &TaskOrder, command: &[String], limit: D
     (code, String::from_utf8_lossy(&output).into_owned())
 }
 
-/// Reads what a command says until it has ended, output and errors as they come.
+/// Waits for a command to exit and returns its exit code. `output` receives stdout, followed by stderr.
 async fn finish(exec: &mut Exec, output: &mut Vec<u8>) -> i32 {
     let Exec { stdout, stderr, .. } = exec;
-    let mut said = Vec::new();
-    let (first, second) = tokio::join!(read(stdout), async {
+    let (from_stdout, from_stderr) = tokio::join!(read(stdout), async {
         match stderr {
             Some(stderr) => read(stderr).await,
             None => Vec::new(),
         }
     });
-    said.extend(first);
-    said.extend(second);
-    *output = said;
+
+    *output = [from_stdout, from_stderr].concat();
     exec.exit().await.code
 }
 
-/// Reads to the end, and keeps the beginning: a command whose output nobody reads would not end.
+/// Returns the beginning of a stream. The rest is read and discarded, so that the command does not block on it.
 async fn read(from: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
-    let (mut kept, mut buffer) = (Vec::new(), [0; 1024]);
+    let mut kept = Vec::new();
+    let mut buffer = [0; 1024];
     while let Ok(length @ 1..) = from.read(&mut buffer).await {
         let room = OUTPUT_BYTES_MAX.saturating_sub(kept.len());
         kept.extend_from_slice(&buffer[..length.min(room)]);
@@ -102,9 +105,10 @@ async fn read(from: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
     kept
 }
 
-/// Asks the task for a path, or only connects, at one address after the other until one is well: a program may listen
-/// on one kind only.
-async fn of_addresses(order: &TaskOrder, port: u16, path: Option<&str>, limit: Duration) -> (i32, String) {
+/// Sends an HTTP request for `path`, or only connects if there is no path.
+///
+/// The task's addresses are tried in turn until one succeeds, because a program may listen on only IPv4 or only IPv6.
+async fn probe_addresses(order: &TaskOrder, port: u16, path: Option<&str>, limit: Duration) -> (i32, String) {
     let mut failures = Vec::new();
     let addresses: Vec<SocketAddr> = order.addresses.iter().map(|ip: IpAddr| SocketAddr::new(ip, port)).collect();
     let tried = timeout(limit, async {
@@ -120,14 +124,15 @@ async fn of_addresses(order: &TaskOrder, port: u16, path: Option<&str>, limit: D
         }
         None
     });
+
     match tried.await {
         Ok(Some(found)) => (0, found),
         Ok(None) => (1, failures.join("; ")),
-        Err(_) => (NO_EXIT_CODE, format!("no answer within {} ms", limit.as_millis())),
+        Err(_) => (NO_EXIT_CODE, format!("no response within {} ms", limit.as_millis())),
     }
 }
 
-/// Asks for a path and reads the first line of the answer.
+/// Sends a GET request and returns the status line. Any status outside 200 to 399 is an error.
 async fn get(address: SocketAddr, path: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     let request = format!(
@@ -135,15 +140,17 @@ async fn get(address: SocketAddr, path: &str) -> io::Result<String> {
         env!("CARGO_PKG_VERSION")
     );
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
+
+    let mut response = Vec::new();
     let mut head = stream.take(STATUS_LINE_BYTES_MAX);
-    while !answer.contains(&b'\n') && head.read_buf(&mut answer).await? > 0 {}
-    let line = answer.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    while !response.contains(&b'\n') && head.read_buf(&mut response).await? > 0 {}
+    let line = response.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let line = String::from_utf8_lossy(line).trim().to_owned();
+
     match status_of(&line) {
         Some(200..=399) => Ok(line),
-        Some(_) => Err(io::Error::other(format!("answered {line:?}"))),
-        None => Err(io::Error::other("the answer is not HTTP")),
+        Some(_) => Err(io::Error::other(format!("the response was {line:?}"))),
+        None => Err(io::Error::other("the response is not HTTP")),
     }
 }
 
@@ -153,7 +160,7 @@ fn status_of(line: &str) -> Option<u16> {
     (version.starts_with("HTTP/1.") && status.len() == 3).then(|| status.parse().ok())?
 }
 
-fn cut(mut text: String) -> String {
+fn truncate(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(OUTPUT_BYTES_MAX));
     text
 }
@@ -164,8 +171,8 @@ mod tests {
 
     use super::*;
 
-    /// Serves one connection with these bytes and returns what asking it says.
-    async fn answered(bytes: &'static [u8]) -> Result<String, String> {
+    /// Probes a server that responds with `bytes` and returns the result.
+    async fn probe_response(bytes: &'static [u8]) -> Result<String, String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let serving = tokio::spawn(async move {
@@ -175,6 +182,7 @@ mod tests {
             stream.write_all(bytes).await.unwrap();
             String::from_utf8_lossy(&request[..length]).into_owned()
         });
+
         let found = get(address, "/healthz?x=1").await.map_err(|error| error.to_string());
         let request = serving.await.unwrap();
         assert!(request.starts_with("GET /healthz?x=1 HTTP/1.1\r\n") && request.ends_with("\r\n\r\n"), "{request:?}");
@@ -182,12 +190,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_status_below_400_is_well_and_all_else_is_not() {
-        assert_eq!(answered(b"HTTP/1.1 200 OK\r\n\r\nbody").await.unwrap(), "HTTP/1.1 200 OK");
-        assert!(answered(b"HTTP/1.0 302 Found\r\n\r\n").await.is_ok());
-        assert!(answered(b"HTTP/1.1 503 Service Unavailable\r\n\r\n").await.unwrap_err().contains("503"));
+    async fn only_2xx_and_3xx_are_healthy() {
+        assert_eq!(probe_response(b"HTTP/1.1 200 OK\r\n\r\nbody").await.unwrap(), "HTTP/1.1 200 OK");
+        assert!(probe_response(b"HTTP/1.0 302 Found\r\n\r\n").await.is_ok());
+        assert!(probe_response(b"HTTP/1.1 503 Service Unavailable\r\n\r\n").await.unwrap_err().contains("503"));
         for other in [&b"SSH-2.0-x\r\n"[..], b"", b"HTTP/1.1\r\n", b"HTTP/1.1 2000 x\r\n", &[b'x'; 5000]] {
-            assert!(answered(other).await.is_err());
+            assert!(probe_response(other).await.is_err());
         }
     }
 }
