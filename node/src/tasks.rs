@@ -1,9 +1,8 @@
-//! Access to tasks: logs, commands, counters and signals, on whichever node they run.
+//! Provides access to the logs, commands, statistics and signals of tasks on any node.
 //!
-//! Input: a node, a task and what is wanted of it. Output: an answer, a stream of log lines, or the session of a
-//! command. This node's own tasks are reached through the runtime, those of others over `/shoal/task/1`, see
-//! `docs/protocol.md#task-requests`; the caller sees no difference. Back-pressure works across nodes: a slow
-//! reader slows down the writer.
+//! Callers use the [`Tasks`] trait and see no difference between nodes. Local tasks are reached through the runtime,
+//! and remote tasks over the `/shoal/task/1` protocol (see `docs/internals/protocol.md#task-requests`). Back-pressure
+//! works across nodes: a slow reader slows down the writer.
 
 mod access;
 mod frame;
@@ -32,11 +31,11 @@ pub use local::{Examine, LocalTasks};
 pub use remote::{clock_of, router};
 pub use serve::serve;
 
-/// Tasks whose logs one node is asked for at once.
+/// The maximum number of tasks in one log request.
 pub const LOG_TASKS_MAX: usize = 1_000;
-/// Longest piece of a command's input or output that travels at once, in bytes.
+/// The maximum size of one chunk of a command's input or output.
 pub const PIECE_BYTES_MAX: usize = 32 << 10;
-/// Pieces and batches of lines that wait between two ends.
+/// The capacity of the channels that carry chunks and batches of log lines.
 const WAITING_MAX: usize = 4;
 
 /// Returns access to the tasks of a node.
@@ -44,20 +43,20 @@ pub type TaskRouter = Arc<dyn Fn(NodeId) -> Arc<dyn Tasks> + Send + Sync>;
 
 /// The tasks of one node.
 pub trait Tasks: Send + Sync {
-    /// Reads logs, merged by time. The stream ends when there is no more to come, and begins at once.
+    /// Returns the logs of several tasks, merged by time. The channel closes after the last line.
     fn logs(&self, request: LogRequest) -> mpsc::Receiver<LogEvent>;
 
     /// Runs a command in a task's container.
     fn exec(&self, request: ExecRequest) -> BoxFuture<'static, Result<Session, TaskError>>;
 
-    /// Attaches to the streams of a task's own process, from now on.
+    /// Attaches to the standard streams of a task's main process. Earlier output is not replayed.
     fn attach(&self, request: AttachRequest) -> BoxFuture<'static, Result<Session, TaskError>>;
 
-    /// Tries the ways from their node to all others, and returns what is wrong.
+    /// Runs the checks of `shoal doctor` on the node and returns the findings.
     fn examine(&self) -> BoxFuture<'static, Result<Vec<String>, TaskError>>;
 
-    /// Reads, writes or removes a volume of their node. Archives are the session's streams, and why it failed is on
-    /// its standard error.
+    /// Exports, imports or removes a volume on the node. The session's stdout or stdin carries the archive, and its
+    /// stderr carries any error message.
     fn volume(&self, request: VolumeRequest) -> BoxFuture<'static, Result<Session, TaskError>>;
 
     /// Sends a request to one task.
@@ -67,137 +66,129 @@ pub trait Tasks: Send + Sync {
 /// A request for log lines.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogRequest {
-    /// The tasks whose logs are read. At most [`LOG_TASKS_MAX`].
+    /// At most [`LOG_TASKS_MAX`] tasks.
     pub tasks: Vec<TaskId>,
-    /// Only the last so many of each.
+    /// Limits the output to this many lines from the end of each task's log.
     pub tail: Option<u64>,
-    /// Only lines of this time or later, as [`shoal_containers::log::rfc3339`] renders it.
+    /// Skips lines before this time, which has the format of [`shoal_containers::log::rfc3339`].
     pub since: Option<String>,
-    /// Only lines before this time.
+    /// Skips lines at or after this time.
     pub until: Option<String>,
-    /// Whether to read standard output.
     pub stdout: bool,
-    /// Whether to read standard error.
     pub stderr: bool,
-    /// Whether to go on with what comes, until the tasks have ended.
+    /// Keeps sending new lines until the tasks have exited.
     pub follow: bool,
 }
 
 /// A log line of a task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskLine {
-    /// The task that wrote it.
     pub task: TaskId,
-    /// The line.
     pub line: LogLine,
 }
 
-/// An event of a log stream.
+/// An event in a log stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogEvent {
-    /// Lines, in order of time until the first [`LogEvent::CompleteUntil`], and as they were written after it.
+    /// A batch of lines. Lines are sorted by time until the first [`LogEvent::CompleteUntil`], and are sent as they
+    /// are written after that.
     Lines(Vec<TaskLine>),
-    /// When following: all lines from before this time have been sent.
+    /// All lines before this time have been sent. Only used when following.
     CompleteUntil(String),
-    /// There is no log of this task; the others go on.
+    /// The log of this task is unavailable. The stream continues with the other tasks.
     Missing(TaskId, TaskError),
-    /// Nothing more comes, because of this.
+    /// The stream failed. This is the last event.
     Failed(TaskError),
 }
 
 /// A command to run in a task's container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecRequest {
-    /// The task in whose container it runs.
     pub task: TaskId,
-    /// The command and its options.
     pub spec: ExecSpec,
-    /// The size of its terminal, if it gets one.
+    /// The initial terminal size, if the command has a terminal.
     pub size: Option<WindowSize>,
 }
 
-/// A request to attach to a task's own process.
+/// A request to attach to a task's main process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachRequest {
-    /// The task to attach to.
     pub task: TaskId,
-    /// Whether to write to its input, if it has one that is open. Its end is not passed on: the input stays open.
+    /// Forwards input if the task has an open stdin. The task's stdin stays open when the client's input ends.
     pub stdin: bool,
 }
 
-/// What is wanted of a volume.
+/// An operation on a volume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VolumeRequest {
-    /// Its contents, as a tar archive.
+    /// Returns the volume's contents as a tar archive.
     Export(VolumeName),
-    /// That it has the contents of an archive, all or none of them.
+    /// Atomically replaces the volume's contents with a tar archive.
     Import {
-        /// The volume.
         name: VolumeName,
-        /// Whether what it has may be lost.
+        /// Allows the import to overwrite a volume that is not empty.
         replace: bool,
     },
-    /// That it is removed.
     Remove(VolumeName),
 }
 
-/// A command that runs, or a task's own. Dropping both ends closes its streams and hangs up its terminal; the process
-/// is not killed.
+/// A connection to a running command or to a task's main process.
+///
+/// Dropping both channels closes the streams and hangs up the terminal, but does not kill the process.
 #[derive(Debug)]
 pub struct Session {
-    /// Its process, as its node numbers it.
+    /// The process id on the task's node.
     pub pid: i32,
-    /// What goes to it. Dropping it is [`SessionInput::End`].
+    /// Dropping this sender has the same effect as sending [`SessionInput::End`].
     pub input: mpsc::Sender<SessionInput>,
-    /// What comes from it; [`SessionOutput::Exit`] is the last. Without it, the node or the way to it was lost.
+    /// The last item is [`SessionOutput::Exit`]. If the channel closes without it, the connection was lost.
     pub output: mpsc::Receiver<SessionOutput>,
 }
 
 /// Input for a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionInput {
-    /// For its standard input.
+    /// Data for stdin.
     Data(Bytes),
-    /// Its standard input ends here.
+    /// Closes stdin.
     End,
-    /// Its terminal has another size.
+    /// Resizes the terminal.
     Resize(WindowSize),
 }
 
 /// Output of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionOutput {
-    /// From its standard output, or its terminal.
+    /// Data from stdout or from the terminal.
     Stdout(Bytes),
-    /// From its standard error.
     Stderr(Bytes),
-    /// Its exit status.
+    /// The exit code.
     Exit(i32),
 }
 
 /// A request to one task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskRequest {
-    /// How its container was made and where it is in its life.
+    /// Returns the container's spec and state.
     Details,
-    /// Its resource usage.
+    /// Returns the container's resource usage.
     Sample,
-    /// Its processes.
+    /// Lists the container's processes.
     Processes,
-    /// Signals its first process.
+    /// Sends a signal to the main process.
     Signal(i32),
-    /// Asks it to end, kills it after a while, and waits for the end. `None`: as its service says.
+    /// Sends the stop signal, kills the container after the grace period, and waits for it to exit.
     Stop {
-        /// The signal that asks.
+        /// `None` uses the service's stop signal.
         signal: Option<i32>,
-        /// How long it has, in milliseconds.
+        /// `None` uses the service's stop grace period.
         grace_ms: Option<u64>,
     },
-    /// Waits for its end.
+    /// Waits for the container to exit.
     Wait,
-    /// Sets the size of its terminal.
+    /// Resizes the container's terminal.
     Resize(WindowSize),
-    /// Removes its container, which has ended. Never sent to another node.
+    /// Removes an exited container. This request is never sent to another node.
     #[serde(skip)]
     Remove,
 }
@@ -205,74 +196,66 @@ pub enum TaskRequest {
 /// The response to a [`TaskRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskResponse {
-    /// To [`TaskRequest::Details`].
     Details(Box<Details>),
-    /// To [`TaskRequest::Sample`].
     Sample(Box<Sample>),
-    /// To [`TaskRequest::Processes`].
     Processes(Vec<ContainerProcess>),
-    /// To [`TaskRequest::Signal`] and [`TaskRequest::Resize`].
+    /// The response to [`TaskRequest::Signal`], [`TaskRequest::Resize`] and [`TaskRequest::Remove`].
     Done,
-    /// To [`TaskRequest::Stop`] and [`TaskRequest::Wait`].
+    /// The response to [`TaskRequest::Stop`] and [`TaskRequest::Wait`].
     Ended(Exit),
 }
 
-/// What a node knows of a container.
+/// The spec and state of a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Details {
-    /// What it was made from. Its layers and our own labels are left out.
+    /// The spec without the image layers and the internal order label.
     pub spec: ContainerSpec,
-    /// Its first process, while there is one.
+    /// The id of the main process while it is running.
     pub pid: Option<i32>,
-    /// When its command was executed, in milliseconds since the Unix epoch; 0 if it was not yet.
+    /// The start time in milliseconds since the Unix epoch, or 0 if the container has not started.
     pub started_at_ms: u64,
-    /// How it ended, once it has.
     pub exit: Option<Exit>,
-    /// How it is, if it has a health check.
+    /// `None` if the task has no health check.
     pub health: Option<Health>,
 }
 
-/// What a container uses, and what its machine has.
+/// The resource usage of a container, with the host's totals for comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
-    /// Its counters.
     pub stats: Stats,
-    /// Processor time of the whole machine since its start, idle time included, in nanoseconds.
+    /// The host's total CPU time since boot, including idle time.
     pub machine_cpu_ns: u64,
-    /// Processors of the machine.
+    /// The number of CPUs of the host.
     pub cpus: u32,
-    /// Memory of the machine in bytes.
+    /// The total memory of the host.
     pub memory_bytes: u64,
 }
 
-/// Why a task could not be reached, or did not do as asked.
+/// An error from reaching a task or from carrying out a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TaskError {
-    /// Its node has no container of it: it was not made yet, or is removed.
-    #[error("task {0} has no container: it has not been started yet, or is removed already")]
+    #[error("task {0} has no container: it has not started yet or was already removed")]
     Missing(TaskId),
-    /// Its container does not run.
     #[error("container {0} is not running")]
     NotRunning(TaskId),
-    /// The container or its shim refused. The text is for operators.
+    /// The node, the runtime or the shim rejected the request. The message is shown to the user.
     #[error("{0}")]
     Refused(String),
-    /// The command could not be run, with the exit status that says so.
+    /// The command could not be started.
     #[error("{message}")]
     NotRun {
-        /// 127 if it is not there, 126 if it may not be executed, else 125.
+        /// 127 if the command was not found, 126 if it is not executable, and 125 otherwise.
         exit_code: i32,
-        /// For operators.
         message: String,
     },
-    /// Its node serves as many requests as it can.
-    #[error("its node serves too many requests of this kind at the moment: try again")]
+    /// The node has reached its limit of concurrent requests.
+    #[error("its node is serving too many requests: try again later")]
     Busy,
-    /// Its node cannot be reached, or the connection broke. The text says why.
+    /// The node cannot be reached or the connection was lost.
     #[error("its node cannot be reached: {0}")]
     Unreachable(String),
-    /// The task is another node's, and who asks is no manager. The text says where to go. Between nodes this is
-    /// [`TaskError::Refused`], which every release understands.
+    /// A worker tried to reach a task on another node. Between nodes this is sent as [`TaskError::Refused`], which
+    /// every release can decode.
     #[error("{0}")]
     #[serde(skip)]
     NotManager(String),

@@ -1,7 +1,7 @@
-//! Frames: what two nodes say to each other on a stream about a task.
+//! Encodes and decodes the frames of a task stream between two nodes.
 //!
-//! On the wire: kind (u8), length (u32, big-endian), body. Bodies are bytes of a command's streams, or values in the
-//! encoding of messages. A frame that is too long, of an unknown kind or does not decode ends the stream.
+//! A frame consists of a kind (u8), a length (u32, big-endian) and a body. The body is either raw stream data or a
+//! value in the wire encoding. A frame that is too long, has an unknown kind or fails to decode ends the stream.
 
 use std::io;
 
@@ -17,7 +17,7 @@ use super::{
     VolumeRequest,
 };
 
-/// Longest body, in bytes. A batch of log lines and the arguments and environment of a command are the longest.
+/// The maximum body size. The largest bodies are batches of log lines and exec requests with their environment.
 pub(super) const BODY_BYTES_MAX: usize = 512 << 10;
 const HEAD_BYTES: usize = 5;
 
@@ -41,28 +41,28 @@ pub(super) enum StreamRequest {
     Exec(Box<ExecRequest>),
     Task(TaskId, TaskRequest),
     Attach(AttachRequest),
-    /// From format 4 on.
+    /// Since format 4.
     Examine,
-    /// From format 4 on.
+    /// Since format 4.
     Volume(VolumeRequest),
-    /// What time it is. From format 4 on; workers may ask, too.
+    /// Requests the node's current time. Workers may send this request too. Since format 4.
     Clock,
 }
 
-/// The answer to [`StreamRequest::Exec`] and [`StreamRequest::Attach`] (the process) and [`StreamRequest::Task`]; logs
-/// begin at once.
+/// The response to a [`StreamRequest`]. Log requests have no reply: their events start immediately.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Reply {
+    /// A session has started with this process id.
     Started(i32),
     Response(TaskResponse),
     Failed(TaskError),
-    /// To [`StreamRequest::Examine`].
+    /// The response to [`StreamRequest::Examine`].
     Findings(Vec<String>),
-    /// To [`StreamRequest::Clock`], in milliseconds since the Unix epoch.
+    /// The response to [`StreamRequest::Clock`], in milliseconds since the Unix epoch.
     Clock(u64),
 }
 
-/// One frame. The first four go to the task's node, the others come from it.
+/// One frame. The first four variants are sent to the task's node, and the others are sent by it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Frame {
     Request(StreamRequest),
@@ -71,8 +71,8 @@ pub(super) enum Frame {
     Resize(WindowSize),
     Reply(Box<Reply>),
     Log(LogEvent),
-    /// The last frame of a log. A stream that ends without it was lost: a process that is killed closes its
-    /// connections, too.
+    /// The last frame of a log stream. Without it, the reader could not tell a complete log from a killed daemon,
+    /// whose connections also close normally.
     LogEnd,
     Out(Bytes),
     Err(Bytes),
@@ -112,29 +112,32 @@ impl Frame {
     }
 }
 
-/// Writes a frame and sends it on its way.
+/// Writes a frame and flushes the stream.
 pub(super) async fn write(stream: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
     let (kind, body) = frame.encoded();
     if body.len() > BODY_BYTES_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the request or the answer is too long"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the request or response is too long"));
     }
+
     let length = u32::try_from(body.len()).map_err(io::Error::other)?.to_be_bytes();
     stream.write_all(&[&[kind], length.as_slice(), &body].concat()).await?;
     stream.flush().await
 }
 
-/// Reads a frame; `None` if the stream ends before one. Not to be called again after a call that was cancelled.
+/// Reads a frame, or returns `None` at the end of the stream. This function is not cancel-safe.
 pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Frame>> {
     let mut head = [0; HEAD_BYTES];
     if stream.read(&mut head[..1]).await? == 0 {
         return Ok(None);
     }
+
     stream.read_exact(&mut head[1..]).await?;
     let [kind, a, b, c, d] = head;
     let length = u32::from_be_bytes([a, b, c, d]) as usize;
     if length > BODY_BYTES_MAX {
         return Err(io::ErrorKind::InvalidData.into());
     }
+
     let mut body = vec![0; length];
     stream.read_exact(&mut body).await?;
     Frame::decoded(kind, body).map(Some).ok_or_else(|| io::ErrorKind::InvalidData.into())
@@ -153,7 +156,9 @@ mod tests {
 
     fn written(frames: &[Frame]) -> Vec<u8> {
         let mut bytes = Cursor::new(Vec::new());
-        frames.iter().for_each(|frame| block_on(write(&mut bytes, frame)).unwrap());
+        for frame in frames {
+            block_on(write(&mut bytes, frame)).unwrap();
+        }
         bytes.into_inner()
     }
 
@@ -174,21 +179,22 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_back_as_they_were_and_a_torn_one_is_an_error() {
+    fn frames_round_trip_unless_truncated() {
         let bytes = written(&all());
         let mut stream = Cursor::new(&bytes);
         for frame in all() {
             assert_eq!(block_on(read(&mut stream)).unwrap(), Some(frame));
         }
         assert_eq!(block_on(read(&mut stream)).unwrap(), None);
-        let mut torn = Cursor::new(&bytes[..bytes.len() - 1]);
-        let last = (0..all().len()).map(|_| block_on(read(&mut torn))).last().unwrap();
+
+        let mut truncated = Cursor::new(&bytes[..bytes.len() - 1]);
+        let last = (0..all().len()).map(|_| block_on(read(&mut truncated))).last().unwrap();
         assert!(last.is_err());
     }
 
-    /// Nodes of two releases ask each other while a shoal is upgraded, and nothing in these encodings has a name.
+    /// Different releases exchange frames during an upgrade, and the encoding is positional, so it must not change.
     #[test]
-    fn frames_are_what_the_first_release_writes() {
+    fn encoding_matches_the_first_release() {
         let volume = |from| MountSource::Volume { directory: "/v".into(), copy: true, from };
         let share = FileSystem { kind: "nfs".to_owned(), device: ":/a".to_owned(), options: String::new() };
         let mount = |source| Mount { target: "/a".to_owned(), readonly: true, source };
@@ -196,6 +202,7 @@ mod tests {
         let spec = ContainerSpec { mounts, user_namespace: None, ..ContainerSpec::default() };
         let details = Details { spec, pid: Some(300), started_at_ms: 7, exit: None, health: None };
         let reply = Frame::Reply(Box::new(Reply::Response(TaskResponse::Details(Box::new(details)))));
+
         let short = all().into_iter().filter(|frame| !matches!(frame, Frame::Err(_)));
         let hex = |bytes: Vec<u8>| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let frames = short.chain([reply]).map(|frame| hex(written(&[frame])));
@@ -204,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_that_is_too_long_is_neither_written_nor_read() {
+    fn oversized_frame_is_rejected() {
         let long = Frame::Out(vec![0; BODY_BYTES_MAX + 1].into());
         assert!(block_on(write(&mut Cursor::new(Vec::new()), &long)).is_err());
         let mut head = vec![OUT];
@@ -214,7 +221,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hostile_bytes_are_errors_and_no_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0..24u8) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0..24u8) {
             let _ = block_on(read(&mut Cursor::new(&bytes)));
             let mut framed = vec![kind];
             framed.extend((bytes.len() as u32).to_be_bytes());

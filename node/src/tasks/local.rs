@@ -1,4 +1,4 @@
-//! This node's own tasks, reached through the runtime.
+//! Reaches this node's own tasks through the runtime.
 
 mod exec;
 mod logs;
@@ -24,11 +24,11 @@ use crate::sys::error_chain::chain;
 use crate::sys::host;
 use crate::volumes::Volumes;
 
-/// Nanoseconds in one tick of `/proc/stat`: `USER_HZ` is 100 on all Linux platforms.
+/// The length of a tick in `/proc/stat`. `USER_HZ` is 100 on all Linux platforms.
 const TICK_NS: u64 = 10_000_000;
-/// Numbers of the line `cpu` that count time once: `guest` is part of `user`.
+/// The number of fields to sum in the `cpu` line. The later `guest` fields are already included in `user` and `nice`.
 const CPU_FIELDS: usize = 8;
-/// Longest grace that a client may ask for.
+/// The longest stop grace period that a client may request.
 const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Runs the checks of `shoal doctor` on this node and returns the findings. The call may block for several seconds.
@@ -40,7 +40,7 @@ pub struct LocalTasks {
     runtime: Runtime,
     health: Arc<HealthStates>,
     volumes: Arc<Volumes>,
-    /// None while the node is in no shoal.
+    /// `None` while the node is not in a cluster.
     examine: Option<Examine>,
 }
 
@@ -51,20 +51,19 @@ impl fmt::Debug for LocalTasks {
 }
 
 impl LocalTasks {
-    /// Gives access to the containers of this runtime, with their `health` and `volumes`.
     pub fn new(runtime: Runtime, health: Arc<HealthStates>, volumes: Arc<Volumes>, examine: Option<Examine>) -> Self {
         Self { runtime, health, volumes, examine }
     }
 
     async fn respond(self, task: TaskId, request: TaskRequest) -> Result<TaskResponse, TaskError> {
         let id = task.to_string();
-        let failed = |error: RuntimeError| refusal(task, &error);
+        let failed = |error: RuntimeError| task_error(task, &error);
         match request {
             TaskRequest::Details => self.details(task).await.map(|details| TaskResponse::Details(Box::new(details))),
             TaskRequest::Sample => {
                 self.running(task)?;
                 let stats = self.runtime.stats(&id).await.map_err(failed)?;
-                Ok(TaskResponse::Sample(Box::new(Sample { stats, ..machine() })))
+                Ok(TaskResponse::Sample(Box::new(Sample { stats, ..host_sample() })))
             }
             TaskRequest::Processes => {
                 self.running(task)?;
@@ -78,11 +77,8 @@ impl LocalTasks {
                 let status = self.runtime.status(&id).ok_or(TaskError::Missing(task))?;
                 let (own_signal, own_grace) = executor::stop_settings(&status);
                 let grace = grace_ms.map_or(own_grace, Duration::from_millis).min(GRACE_MAX);
-                self.runtime
-                    .stop(&id, signal.unwrap_or(own_signal), grace)
-                    .await
-                    .map(TaskResponse::Ended)
-                    .map_err(failed)
+                let exit = self.runtime.stop(&id, signal.unwrap_or(own_signal), grace).await.map_err(failed)?;
+                Ok(TaskResponse::Ended(exit))
             }
             TaskRequest::Resize(size) => {
                 self.running(task)?;
@@ -94,20 +90,22 @@ impl LocalTasks {
     }
 
     async fn attach_to(self, request: AttachRequest) -> Result<Session, TaskError> {
-        let (task, id) = (request.task, request.task.to_string());
+        let task = request.task;
+        let id = task.to_string();
         let pid = self.running(task)?;
-        let failed = |error: RuntimeError| refusal(task, &error);
+        let failed = |error: RuntimeError| task_error(task, &error);
+
         let spec = self.runtime.spec(&id).await.map_err(failed)?;
-        let stdin = match request.stdin && spec.stdin {
-            true => Some(self.runtime.attach(&id).await.map_err(failed)?),
-            false => None,
-        };
-        let streams = self.runtime.tap(&id, spec.tty).await.map_err(failed)?;
+        let stdin =
+            if request.stdin && spec.stdin { Some(self.runtime.attach(&id).await.map_err(failed)?) } else { None };
+        let (stdout, stderr) = self.runtime.tap(&id, spec.tty).await.map_err(failed)?;
+
         let runtime = self.runtime.clone();
         let end = async move { runtime.wait(&id).await.map_or(exec::KILLED, |exit| exit.code) };
-        Ok(exec::attach(pid, stdin, streams, end))
+        Ok(exec::attach(pid, stdin, stdout, stderr, end))
     }
 
+    /// Returns the id of a task's main process, or an error if the task is not running.
     fn running(&self, task: TaskId) -> Result<i32, TaskError> {
         let status = self.runtime.status(&task.to_string()).ok_or(TaskError::Missing(task))?;
         match status.state {
@@ -119,9 +117,10 @@ impl LocalTasks {
     async fn details(&self, task: TaskId) -> Result<Details, TaskError> {
         let id = task.to_string();
         let status = self.runtime.status(&id).ok_or(TaskError::Missing(task))?;
-        let mut spec = self.runtime.spec(&id).await.map_err(|error| refusal(task, &error))?;
+        let mut spec = self.runtime.spec(&id).await.map_err(|error| task_error(task, &error))?;
         spec.layers.clear();
         spec.labels.remove(ORDER_LABEL);
+
         let (pid, exit) = match status.state {
             ContainerState::Created { .. } => (None, None),
             ContainerState::Running { pid } => (Some(pid), None),
@@ -137,7 +136,8 @@ impl Tasks for LocalTasks {
         let examine = self.examine.clone();
         let examined = tokio::task::spawn_blocking(move || examine.map_or(Ok(Vec::new()), |examine| examine()));
         Box::pin(async {
-            async { examined.await? }.await.map_err(|why| TaskError::Refused(format!("cannot ping: {why}")))
+            let findings = examined.await.unwrap_or_else(|error| Err(error.into()));
+            findings.map_err(|error| TaskError::Refused(format!("cannot ping the other nodes: {error}")))
         })
     }
 
@@ -153,8 +153,8 @@ impl Tasks for LocalTasks {
         let runtime = self.runtime.clone();
         async move {
             let task = request.task;
-            let begun = runtime.exec(&task.to_string(), &request.spec, request.size).await;
-            begun.map(exec::run).map_err(|error| match error {
+            let started = runtime.exec(&task.to_string(), &request.spec, request.size).await;
+            started.map(exec::run).map_err(|error| match error {
                 StartError::Missing(_) => TaskError::Missing(task),
                 StartError::NotRunning(_) => TaskError::NotRunning(task),
                 error => TaskError::NotRun { exit_code: error.exit_code(), message: chain(&error) },
@@ -172,7 +172,7 @@ impl Tasks for LocalTasks {
     }
 }
 
-fn refusal(task: TaskId, error: &RuntimeError) -> TaskError {
+fn task_error(task: TaskId, error: &RuntimeError) -> TaskError {
     match error {
         RuntimeError::Missing(_) => TaskError::Missing(task),
         RuntimeError::InUse(_) | RuntimeError::Shim { .. } | RuntimeError::Io { .. } => {
@@ -181,11 +181,12 @@ fn refusal(task: TaskId, error: &RuntimeError) -> TaskError {
     }
 }
 
-/// Returns what this machine has.
-fn machine() -> Sample {
+/// Returns a sample that contains only the host's totals.
+fn host_sample() -> Sample {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let line = stat.lines().next().unwrap_or_default();
     let ticks = line.split_whitespace().skip(1).take(CPU_FIELDS).filter_map(|field| field.parse::<u64>().ok());
+
     Sample {
         machine_cpu_ns: ticks.sum::<u64>().saturating_mul(TICK_NS),
         cpus: u32::try_from(stat.lines().filter(|line| is_processor(line)).count()).unwrap_or(1).max(1),
@@ -194,7 +195,7 @@ fn machine() -> Sample {
     }
 }
 
-/// Returns `true` if a line of `/proc/stat` is that of one processor.
+/// Returns `true` if a line of `/proc/stat` describes a single CPU.
 fn is_processor(line: &str) -> bool {
     line.strip_prefix("cpu").is_some_and(|rest| rest.starts_with(|character: char| character.is_ascii_digit()))
 }

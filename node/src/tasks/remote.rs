@@ -1,4 +1,4 @@
-//! The tasks of other nodes, over streams of the transport.
+//! Reaches the tasks of other nodes over transport streams.
 
 use std::io;
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use super::{
 };
 use crate::transport::Transport;
 
-/// Time for a connection and a stream to come up and the request to go.
+/// The timeout for connecting, opening a stream and sending the request.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for an answer, beyond what was asked for.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(90);
+/// The timeout for a response, in addition to any grace period in the request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Returns the tasks of every node: this node's own directly, those of others through the transport.
+/// Returns a router that uses `local` for this node's tasks and the transport for all other nodes.
 pub fn router(
     own: NodeId,
     local: Arc<dyn Tasks>,
@@ -40,14 +40,15 @@ pub fn router(
     })
 }
 
-/// Returns what time another node says it is, in milliseconds since the Unix epoch, if it answers soon.
+/// Returns another node's time in milliseconds since the Unix epoch, or `None` if the node does not respond in time.
 pub async fn clock_of(transport: &Transport, node: NodeId) -> Option<u64> {
-    let asked = async {
+    let exchange = async {
         let mut stream = transport.open_task_stream(node).await?;
         frame::write(&mut stream, &Frame::Request(StreamRequest::Clock)).await?;
         frame::read(&mut stream).await
     };
-    let Frame::Reply(reply) = timeout(OPEN_TIMEOUT, asked).await.ok()?.ok()?? else { return None };
+
+    let Frame::Reply(reply) = timeout(OPEN_TIMEOUT, exchange).await.ok()?.ok()?? else { return None };
     if let Reply::Clock(ms) = *reply { Some(ms) } else { None }
 }
 
@@ -61,30 +62,34 @@ struct RemoteTasks {
 }
 
 impl RemoteTasks {
-    /// Opens a stream and sends the request, if this node may.
+    /// Checks that this node may access the tasks, then opens a stream and sends the request.
     async fn open(&self, request: StreamRequest) -> Result<(ReadHalf<Stream>, WriteHalf<Stream>), TaskError> {
         check_access(&self.views.borrow(), &self.own, &self.node)?;
-        let begun = async {
+
+        let opened = async {
             let stream = self.transport.open_task_stream(self.node).await?;
             let (reading, mut writing) = stream.split();
             frame::write(&mut writing, &Frame::Request(request)).await?;
             Ok((reading, writing))
         };
+
         tokio::select! {
-            // First: a node that is down is asked nothing, even if a connection to it is still open.
-            biased;
-            error = self.until_down() => Err(error),
-            begun = timeout(OPEN_TIMEOUT, begun) => begun.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(lost),
+        // Check this first, so that a node that is down gets no request even if its connection is still open.
+                    biased;
+                    error = self.until_down() => Err(error),
+        opened = timeout(OPEN_TIMEOUT, opened) => {
+        opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(unreachable_error)
         }
+                }
     }
 
-    /// Returns once the node is down: a connection to a machine that lost its power may stay open for long.
+    /// Waits until the node is down. The connection to a machine that lost power can stay open for a long time.
     async fn until_down(&self) -> TaskError {
         let mut views = self.views.clone();
         let is_down = |views: &Arc<Views>| !views.member(&self.node).is_some_and(|member| member.state.is_up());
         match views.wait_for(is_down).await {
             Ok(_) => TaskError::Unreachable("it is down".to_owned()),
-            Err(_) => TaskError::Unreachable("this node stops".to_owned()),
+            Err(_) => TaskError::Unreachable("this node is shutting down".to_owned()),
         }
     }
 
@@ -95,49 +100,53 @@ impl RemoteTasks {
                 None => frame::read(reading).await,
             }
         };
+
         let read = tokio::select! {
             read = read => read,
             error = self.until_down() => return Err(error),
         };
-        match read.map_err(lost)? {
+
+        match read.map_err(unreachable_error)? {
             Some(Frame::Reply(reply)) => Ok(*reply),
-            Some(_) => Err(lost(io::ErrorKind::InvalidData.into())),
-            None => Err(lost(io::ErrorKind::UnexpectedEof.into())),
+            Some(_) => Err(unreachable_error(io::ErrorKind::InvalidData.into())),
+            None => Err(unreachable_error(io::ErrorKind::UnexpectedEof.into())),
         }
     }
 
     async fn respond(self, task: TaskId, request: TaskRequest) -> Result<TaskResponse, TaskError> {
         let within = match &request {
             TaskRequest::Wait | TaskRequest::Remove => None,
-            // Its service may say longer, and the answer then comes late; an hour is for those.
+            // The service's grace period applies and may be long, so wait for up to an hour.
             TaskRequest::Stop { grace_ms: None, .. } => Some(Duration::from_secs(3_600)),
-            TaskRequest::Stop { grace_ms: Some(ms), .. } => Some(ANSWER_TIMEOUT + Duration::from_millis(*ms)),
+            TaskRequest::Stop { grace_ms: Some(ms), .. } => Some(RESPONSE_TIMEOUT + Duration::from_millis(*ms)),
             TaskRequest::Details
             | TaskRequest::Sample
             | TaskRequest::Processes
             | TaskRequest::Signal(_)
-            | TaskRequest::Resize(_) => Some(ANSWER_TIMEOUT),
+            | TaskRequest::Resize(_) => Some(RESPONSE_TIMEOUT),
         };
-        // The writing half stays open until the answer is there: its end cancels the request.
+
+        // Keep the write half open until the response arrives, because closing it cancels the request.
         let (mut reading, _writing) = self.open(StreamRequest::Task(task, request)).await?;
         match self.read_reply(&mut reading, within).await? {
             Reply::Response(response) => Ok(response),
             Reply::Failed(error) => Err(error),
-            _ => Err(lost(io::ErrorKind::InvalidData.into())),
+            _ => Err(unreachable_error(io::ErrorKind::InvalidData.into())),
         }
     }
 
     async fn open_session(self, request: StreamRequest) -> Result<Session, TaskError> {
         let (mut reading, writing) = self.open(request).await?;
-        let pid = match self.read_reply(&mut reading, Some(ANSWER_TIMEOUT)).await? {
+        let pid = match self.read_reply(&mut reading, Some(RESPONSE_TIMEOUT)).await? {
             Reply::Started(pid) => pid,
             Reply::Failed(error) => return Err(error),
-            _ => return Err(lost(io::ErrorKind::InvalidData.into())),
+            _ => return Err(unreachable_error(io::ErrorKind::InvalidData.into())),
         };
+
         let (input, received) = mpsc::channel(WAITING_MAX);
         let (sender, output) = mpsc::channel(WAITING_MAX);
         tokio::spawn(async move {
-            // Both halves are gone at the end, and with them the stream.
+            // Leaving this block drops both halves, which closes the stream.
             tokio::select! {
                 () = forward_output(reading, &sender) => {}
                 () = forward_input(writing, received) => {}
@@ -156,7 +165,8 @@ impl RemoteTasks {
                 error = self.until_down() => return Err(error),
                 () = sender.closed() => return Ok(()),
             };
-            match read.map_err(lost)? {
+
+            match read.map_err(unreachable_error)? {
                 Some(Frame::Log(event)) => {
                     let is_last = matches!(event, LogEvent::Failed(_));
                     if sender.send(event).await.is_err() || is_last {
@@ -164,8 +174,8 @@ impl RemoteTasks {
                     }
                 }
                 Some(Frame::LogEnd) => return Ok(()),
-                Some(_) => return Err(lost(io::ErrorKind::InvalidData.into())),
-                None => return Err(lost(io::ErrorKind::UnexpectedEof.into())),
+                Some(_) => return Err(unreachable_error(io::ErrorKind::InvalidData.into())),
+                None => return Err(unreachable_error(io::ErrorKind::UnexpectedEof.into())),
             }
         }
     }
@@ -179,7 +189,7 @@ impl Tasks for RemoteTasks {
             match remote.read_reply(&mut reading, Some(2 * OPEN_TIMEOUT)).await? {
                 Reply::Findings(findings) => Ok(findings),
                 Reply::Failed(error) => Err(error),
-                _ => Err(lost(io::ErrorKind::InvalidData.into())),
+                _ => Err(unreachable_error(io::ErrorKind::InvalidData.into())),
             }
         })
     }
@@ -189,7 +199,7 @@ impl Tasks for RemoteTasks {
         let remote = self.clone();
         tokio::spawn(async move {
             if let Err(error) = remote.follow(request, &sender).await {
-                // The receiver may be gone.
+                // The receiver may have been dropped.
                 let _ = sender.send(LogEvent::Failed(error)).await;
             }
         });
@@ -213,17 +223,17 @@ impl Tasks for RemoteTasks {
     }
 }
 
-fn lost(error: io::Error) -> TaskError {
+fn unreachable_error(error: io::Error) -> TaskError {
     TaskError::Unreachable(match error.kind() {
         io::ErrorKind::NotConnected => "there is no connection".to_owned(),
-        io::ErrorKind::TimedOut => "it does not answer".to_owned(),
-        io::ErrorKind::UnexpectedEof => "the connection broke".to_owned(),
-        io::ErrorKind::InvalidData => "what it says is not understood".to_owned(),
+        io::ErrorKind::TimedOut => "it does not respond".to_owned(),
+        io::ErrorKind::UnexpectedEof => "the connection was lost".to_owned(),
+        io::ErrorKind::InvalidData => "it sent an invalid response".to_owned(),
         _ => error.to_string(),
     })
 }
 
-/// Forwards the output of a command, until its end or that of the stream.
+/// Forwards a command's output until the command exits or the stream ends.
 async fn forward_output(mut reading: ReadHalf<Stream>, sender: &mpsc::Sender<SessionOutput>) {
     loop {
         let output = match frame::read(&mut reading).await {
@@ -232,6 +242,7 @@ async fn forward_output(mut reading: ReadHalf<Stream>, sender: &mpsc::Sender<Ses
             Ok(Some(Frame::Exit(code))) => SessionOutput::Exit(code),
             Ok(_) | Err(_) => return,
         };
+
         let is_last = matches!(output, SessionOutput::Exit(_));
         if sender.send(output).await.is_err() || is_last {
             return;
@@ -239,22 +250,23 @@ async fn forward_output(mut reading: ReadHalf<Stream>, sender: &mpsc::Sender<Ses
     }
 }
 
-/// Forwards the input of a command. Never returns: the end of the session is seen by the reading half.
+/// Forwards a command's input. Never returns, because [`forward_output`] detects the end of the session.
 async fn forward_input(mut writing: WriteHalf<Stream>, mut received: mpsc::Receiver<SessionInput>) {
     loop {
         let input = received.recv().await;
-        let ends = input.is_none();
+        let is_last = input.is_none();
         let frame = match input {
             Some(SessionInput::Data(piece)) => Frame::Input(piece),
             Some(SessionInput::Resize(size)) => Frame::Resize(size),
             Some(SessionInput::End) | None => Frame::InputEnd,
         };
+
         if frame::write(&mut writing, &frame).await.is_err() {
-            // The reading half knows more: a command that has ended may still have output on its way.
+            // The command may have exited with output still in flight, so let the read half end the session.
             return std::future::pending().await;
         }
-        if ends {
-            // Half-closed: what comes back still comes.
+        if is_last {
+            // Close only the write half. Output keeps arriving.
             let _ = writing.close().await;
             return std::future::pending().await;
         }

@@ -1,7 +1,7 @@
-//! Serves the requests of other nodes about this node's tasks.
+//! Serves requests from other nodes for this node's tasks.
 //!
-//! Input: streams that members of this shoal opened. Output: frames. Workers are refused. The number of requests at a
-//! time is bounded; those beyond it are answered as busy.
+//! Requests from workers are rejected. The number of concurrent requests is limited, and further requests get
+//! [`TaskError::Busy`].
 
 use std::io;
 use std::sync::Arc;
@@ -22,21 +22,22 @@ use super::{
 use crate::transport::{Transport, serve_streams};
 use shoal_api::timestamp::now_ms;
 
-/// Requests of all nodes at a time, and of one; followed logs and commands last.
+/// The limits on concurrent requests, in total and per node. They are high because logs and commands are long-lived.
 const SERVES_MAX: (usize, usize) = (320, 256);
-/// Requests beyond that which are answered with [`TaskError::Busy`].
+/// The number of requests over the limit that still get a [`TaskError::Busy`] response.
 const REFUSALS_MAX: usize = 64;
-/// Time for a request to come, and for a refusal to go.
+/// The timeout for receiving a request, sending a rejection or closing the stream.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Reading = ReadHalf<Stream>;
 type Writing = WriteHalf<Stream>;
 
-/// Serves the tasks of this node, `own`, to the managers until the transport ends.
+/// Serves the tasks of this node (`own`) to managers until the transport shuts down.
 pub fn serve(own: NodeId, transport: &Transport, tasks: Arc<dyn Tasks>, views: watch::Receiver<Arc<Views>>) {
     let streams = transport.accept_task_streams(REFUSALS_MAX);
     tokio::spawn(serve_streams(streams, SERVES_MAX, REFUSALS_MAX, move |asker, stream, has_slot| {
-        let (tasks, mut views) = (Arc::clone(&tasks), views.clone());
+        let tasks = Arc::clone(&tasks);
+        let mut views = views.clone();
         async move {
             let refusal = if has_slot { refusal(&mut views, asker, own).await } else { Some(TaskError::Busy) };
             serve_request(stream, tasks.as_ref(), refusal).await
@@ -44,9 +45,9 @@ pub fn serve(own: NodeId, transport: &Transport, tasks: Arc<dyn Tasks>, views: w
     }));
 }
 
-/// Returns what a node is told that may not ask this one.
+/// Returns the error for `asker` if it may not access this node's tasks.
 async fn refusal(views: &mut watch::Receiver<Arc<Views>>, asker: NodeId, own: NodeId) -> Option<TaskError> {
-    // One that has just joined may ask before this node has heard of it.
+    // A node that has just joined may send a request before it appears in this node's views.
     let _ = timeout(STEP_TIMEOUT, views.wait_for(|views| views.member(&asker).is_some())).await;
     let refused = check_access(&views.borrow(), &asker, &own).err()?;
     Some(TaskError::Refused(refused.to_string()))
@@ -57,6 +58,7 @@ async fn serve_request(stream: Stream, tasks: &dyn Tasks, refusal: Option<TaskEr
     let Some(Frame::Request(request)) = timeout(STEP_TIMEOUT, frame::read(&mut reading)).await?? else {
         return Err(io::ErrorKind::InvalidData.into());
     };
+
     if let Some(error) = refusal.filter(|_| request != StreamRequest::Clock) {
         let refused = match request {
             StreamRequest::Logs(_) => Frame::Log(LogEvent::Failed(error)),
@@ -76,30 +78,32 @@ async fn serve_request(stream: Stream, tasks: &dyn Tasks, refusal: Option<TaskEr
             }
             StreamRequest::Task(task, request) => {
                 let waits = request == TaskRequest::Wait;
-                let answered = tasks.request(task, request);
-                // A request that changes something is carried out even if the requester is gone.
-                let answered = tokio::select! {
-                    answered = answered => answered,
+                let response = tasks.request(task, request);
+                // Only a wait is cancelled when the requester disconnects. Other requests run to completion.
+                let response = tokio::select! {
+                    response = response => response,
                     () = until_closed(&mut reading), if waits => return Ok(()),
                 };
-                let reply = answered.map_or_else(Reply::Failed, Reply::Response);
+                let reply = response.map_or_else(Reply::Failed, Reply::Response);
                 frame::write(&mut writing, &Frame::Reply(Box::new(reply))).await?;
             }
         }
     }
+
     timeout(STEP_TIMEOUT, writing.close()).await?
 }
 
-/// Returns when the requester has closed the stream. What it sends is ignored.
+/// Waits until the requester closes the stream, discarding any frames.
 async fn until_closed(reading: &mut Reading) {
     while let Ok(Some(_)) = frame::read(reading).await {}
 }
 
 async fn logs(tasks: &dyn Tasks, request: LogRequest, reading: &mut Reading, writing: &mut Writing) -> io::Result<()> {
     if request.tasks.len() > LOG_TASKS_MAX {
-        let error = TaskError::Refused(format!("logs of more than {LOG_TASKS_MAX} tasks at once"));
+        let error = TaskError::Refused(format!("cannot read the logs of more than {LOG_TASKS_MAX} tasks at once"));
         return frame::write(writing, &Frame::Log(LogEvent::Failed(error))).await;
     }
+
     let mut events = tasks.logs(request);
     let forwarding = async {
         while let Some(event) = events.recv().await {
@@ -113,11 +117,12 @@ async fn logs(tasks: &dyn Tasks, request: LogRequest, reading: &mut Reading, wri
     }
 }
 
-async fn serve_session(begun: Result<Session, TaskError>, reading: Reading, writing: &mut Writing) -> io::Result<()> {
-    let Session { pid, input, output } = match begun {
+async fn serve_session(started: Result<Session, TaskError>, reading: Reading, writing: &mut Writing) -> io::Result<()> {
+    let Session { pid, input, output } = match started {
         Ok(session) => session,
         Err(error) => return frame::write(writing, &Frame::Reply(Box::new(Reply::Failed(error)))).await,
     };
+
     frame::write(writing, &Frame::Reply(Box::new(Reply::Started(pid)))).await?;
     tokio::select! {
         sent = forward_output(output, writing) => sent,
@@ -137,7 +142,7 @@ async fn forward_output(mut output: mpsc::Receiver<SessionOutput>, writing: &mut
     Ok(())
 }
 
-/// Forwards input. Returns only if the requester is lost: after the end of its input it still reads.
+/// Forwards input. Returns only on an error, because the requester keeps reading output after its input has ended.
 async fn forward_input(mut reading: Reading, input: mpsc::Sender<SessionInput>) -> io::Error {
     loop {
         let next = match frame::read(&mut reading).await {
@@ -151,7 +156,8 @@ async fn forward_input(mut reading: Reading, input: mpsc::Sender<SessionInput>) 
             }
             Err(error) => return error,
         };
-        // A command that has ended takes no more; its output may still be on its way.
+
+        // An exited command accepts no more input, but its output may still be in flight.
         let _ = input.send(next).await;
     }
 }

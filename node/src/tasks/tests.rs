@@ -1,4 +1,4 @@
-//! Tasks that say what they are told to, and the way to them over real transports.
+//! Tests task access over real transports, using a scripted implementation of [`Tasks`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,20 +19,20 @@ use super::*;
 use crate::executor::health::{HealthStatus, OUTPUT_BYTES_MAX, Probe};
 use crate::transport::tests::Node;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Tasks with logs of their own, and one command each for every way in which a command can end.
+/// Fake tasks with fixed logs. The name of an exec command selects how the command behaves.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scripted {
     pub(crate) logs: BTreeMap<TaskId, Vec<LogLine>>,
-    /// Why nobody may read them.
+    /// If set, every log request fails with this error.
     pub(crate) refusal: Option<TaskError>,
 }
 
 /// The volume that each task mounts.
 pub(crate) const VOLUME: &str = "kept";
 
-/// Returns a line of this second.
+/// Returns a log line whose timestamp is `second` seconds after a fixed time.
 pub(crate) fn line(second: u32, stream: &str, text: &str) -> LogLine {
     LogLine {
         log: text.to_owned(),
@@ -71,6 +71,7 @@ impl Tasks for Scripted {
             let _ = sender.try_send(LogEvent::Failed(error));
             return receiver;
         }
+
         let lines = self.lines(&request);
         let missing: Vec<TaskId> = request.tasks.iter().filter(|task| !self.logs.contains_key(task)).copied().collect();
         tokio::spawn(async move {
@@ -94,12 +95,13 @@ impl Tasks for Scripted {
             if command == "nowhere" {
                 return Err(TaskError::NotRun { exit_code: 127, message: "no such command".to_owned() });
             }
+
             let (input, mut received) = mpsc::channel(1);
             let (sender, output) = mpsc::channel(1);
             tokio::spawn(async move {
                 let out = |text: String| SessionOutput::Stdout(text.into());
                 match command.as_str() {
-                    // Prints without end, for whoever does not read.
+                    // Writes forever, to test back-pressure.
                     "yes" => {
                         while sender.send(SessionOutput::Stdout(vec![b'y'; PIECE_BYTES_MAX].into())).await.is_ok() {}
                     }
@@ -121,12 +123,13 @@ impl Tasks for Scripted {
         .boxed()
     }
 
-    /// Says what it is told, as `cat` would.
+    /// Echoes its input, like `cat`.
     fn attach(&self, request: AttachRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
         let spec = ExecSpec { args: vec!["cat".to_owned()], ..ExecSpec::default() };
-        match self.logs.contains_key(&request.task) {
-            true => self.exec(ExecRequest { task: request.task, spec, size: None }),
-            false => async move { Err(TaskError::Missing(request.task)) }.boxed(),
+        if self.logs.contains_key(&request.task) {
+            self.exec(ExecRequest { task: request.task, spec, size: None })
+        } else {
+            async move { Err(TaskError::Missing(request.task)) }.boxed()
         }
     }
 
@@ -135,7 +138,8 @@ impl Tasks for Scripted {
         let exit = Exit { code: 7, signal: None, oom: true, error: None, finished_at_ms: 2_000, started_at_ms: 1_000 };
         let directory = format!("/volumes/{VOLUME}/_data").into();
         let source = MountSource::Volume { directory, copy: true, from: None };
-        let answer = match request {
+
+        let response = match request {
             _ if !known => Err(TaskError::Missing(task)),
             TaskRequest::Details => Ok(TaskResponse::Details(Box::new(Details {
                 spec: ContainerSpec {
@@ -180,7 +184,7 @@ impl Tasks for Scripted {
             TaskRequest::Remove => Ok(TaskResponse::Done),
             TaskRequest::Stop { .. } | TaskRequest::Wait => Ok(TaskResponse::Ended(exit)),
         };
-        std::future::ready(answer).boxed()
+        std::future::ready(response).boxed()
     }
 }
 
@@ -191,7 +195,7 @@ fn scripted() -> Scripted {
     Scripted { logs: BTreeMap::from([(TASK, lines)]), refusal: None }
 }
 
-/// Two nodes of a shoal; the second asks the first.
+/// A cluster of two nodes. `tasks` sends requests from the second node to the first.
 struct Pair {
     tasks: Arc<dyn Tasks>,
     views: watch::Sender<Arc<Views>>,
@@ -204,8 +208,11 @@ impl Pair {
         let one = Node::founder();
         let two = Node::joined(&one, "two").await;
         two.knows(&[&one]);
+
         let mut views = crate::testing::views();
-        (views.members[0].id, views.members[1].id) = (one.id(), two.id());
+        views.members[0].id = one.id();
+        views.members[1].id = two.id();
+
         let (views, watched) = watch::channel(Arc::new(views));
         serve(one.id(), &one.transport, Arc::new(scripted()), watched.clone());
         let local = Arc::new(Scripted::default());
@@ -215,12 +222,12 @@ impl Pair {
 
     async fn exec(&self, command: &str) -> Result<Session, TaskError> {
         let spec = ExecSpec { args: vec![command.to_owned()], ..ExecSpec::default() };
-        timeout(PATIENCE, self.tasks.exec(ExecRequest { task: TASK, spec, size: None })).await.expect("in time")
+        timeout(TIMEOUT, self.tasks.exec(ExecRequest { task: TASK, spec, size: None })).await.expect("no timeout")
     }
 }
 
 async fn next(session: &mut Session) -> Option<SessionOutput> {
-    timeout(PATIENCE, session.output.recv()).await.expect("in time")
+    timeout(TIMEOUT, session.output.recv()).await.expect("no timeout")
 }
 
 fn logs_of(tasks: Vec<TaskId>, follow: bool) -> LogRequest {
@@ -228,14 +235,16 @@ fn logs_of(tasks: Vec<TaskId>, follow: bool) -> LogRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn logs_and_answers_come_from_another_node() {
+async fn remote_logs_and_requests_work() {
     let pair = Pair::new().await;
     let other = TaskId([2; 16]);
     let mut events = pair.tasks.logs(logs_of(vec![TASK, other], false));
+
     let mut all = Vec::new();
-    while let Some(next) = timeout(PATIENCE, events.recv()).await.expect("in time") {
+    while let Some(next) = timeout(TIMEOUT, events.recv()).await.expect("no timeout") {
         all.push(next);
     }
+
     assert_eq!(all[0], LogEvent::Missing(other, TaskError::Missing(other)));
     let lines: Vec<&str> = all[1..]
         .iter()
@@ -243,73 +252,87 @@ async fn logs_and_answers_come_from_another_node() {
         .map(|line| line.line.log.as_str())
         .collect();
     assert_eq!(lines, ["one\n", "two\n", "three\n"]);
-    let answer = pair.tasks.request(TASK, TaskRequest::Processes).await.expect("answered");
-    assert!(matches!(&answer, TaskResponse::Processes(all) if all[0].pid == 42), "{answer:?}");
+
+    let response = pair.tasks.request(TASK, TaskRequest::Processes).await.expect("request succeeds");
+    assert!(matches!(&response, TaskResponse::Processes(all) if all[0].pid == 42), "{response:?}");
     assert_eq!(pair.tasks.request(other, TaskRequest::Sample).await, Err(TaskError::Missing(other)));
+
     let too_many = vec![TASK; LOG_TASKS_MAX + 1];
     let refused = pair.tasks.logs(logs_of(too_many, false)).recv().await;
     assert!(matches!(refused, Some(LogEvent::Failed(TaskError::Refused(_)))), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_on_another_node_has_both_directions_and_an_end() {
+async fn remote_exec_forwards_io_and_exit_code() {
     let pair = Pair::new().await;
-    let mut session = pair.exec("cat").await.expect("runs");
+    let mut session = pair.exec("cat").await.expect("command starts");
     assert_eq!(session.pid, 42);
+
     let piece = Bytes::from_static(b"\0hello\xff");
-    session.input.send(SessionInput::Data(piece.clone())).await.expect("taken");
+    session.input.send(SessionInput::Data(piece.clone())).await.expect("input is accepted");
     assert_eq!(next(&mut session).await, Some(SessionOutput::Stdout(piece)));
-    session.input.send(SessionInput::Resize(WindowSize { rows: 5, columns: 7 })).await.expect("taken");
+
+    session.input.send(SessionInput::Resize(WindowSize { rows: 5, columns: 7 })).await.expect("input is accepted");
     assert_eq!(next(&mut session).await, Some(SessionOutput::Stdout("5x7".into())));
-    // The end of the input is not the end of the output.
-    drop(std::mem::replace(&mut session.input, mpsc::channel(1).0));
+
+    // Output continues after the input is closed.
+    session.input = mpsc::channel(1).0;
     assert_eq!(next(&mut session).await, Some(SessionOutput::Stderr("bye\n".into())));
     assert_eq!(next(&mut session).await, Some(SessionOutput::Exit(3)));
     assert_eq!(next(&mut session).await, None);
+
     assert!(matches!(pair.exec("nowhere").await, Err(TaskError::NotRun { exit_code: 127, .. })));
-    let mut lost = pair.exec("lost").await.expect("runs");
-    assert_eq!(next(&mut lost).await, None, "no exit status is made up");
+    let mut lost = pair.exec("lost").await.expect("command starts");
+    assert_eq!(next(&mut lost).await, None, "a lost session must not report an exit code");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_does_not_read_slows_down_who_writes_and_nobody_else() {
+async fn slow_reader_blocks_only_its_own_stream() {
     let pair = Pair::new().await;
     let mut floods = Vec::new();
     for _ in 0..4 {
-        floods.push(pair.exec("yes").await.expect("runs"));
+        floods.push(pair.exec("yes").await.expect("command starts"));
     }
+
     tokio::time::sleep(Duration::from_millis(300)).await;
     let before = pair.two.transport.traffic().received_bytes;
     tokio::time::sleep(Duration::from_millis(300)).await;
     let after = pair.two.transport.traffic().received_bytes;
-    assert!(after - before < 1 << 20, "{} bytes came though nobody read", after - before);
-    assert!(before < 64 << 20, "{before} bytes wait");
-    timeout(PATIENCE, pair.tasks.request(TASK, TaskRequest::Sample)).await.expect("in time").expect("answered");
+    assert!(after - before < 1 << 20, "{} bytes arrived although nothing was read", after - before);
+    assert!(before < 64 << 20, "{before} bytes are buffered");
+
+    timeout(TIMEOUT, pair.tasks.request(TASK, TaskRequest::Sample))
+        .await
+        .expect("no timeout")
+        .expect("request succeeds");
     assert!(matches!(next(&mut floods[0]).await, Some(SessionOutput::Stdout(_))));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_dies_or_is_down_ends_what_was_asked_of_it() {
+async fn requests_fail_when_the_node_is_down() {
     let pair = Pair::new().await;
     let mut followed = pair.tasks.logs(logs_of(vec![TASK], true));
-    let mut session = pair.exec("cat").await.expect("runs");
-    while !matches!(timeout(PATIENCE, followed.recv()).await.expect("in time"), Some(LogEvent::CompleteUntil(_))) {}
+    let mut session = pair.exec("cat").await.expect("command starts");
+    while !matches!(timeout(TIMEOUT, followed.recv()).await.expect("no timeout"), Some(LogEvent::CompleteUntil(_))) {}
+
     let mut views = Views::clone(&pair.views.borrow());
     views.members[0].state = MemberState::Down;
     pair.views.send_replace(Arc::new(views));
-    let failed = timeout(PATIENCE, followed.recv()).await.expect("in time");
+
+    let failed = timeout(TIMEOUT, followed.recv()).await.expect("no timeout");
     assert!(matches!(failed, Some(LogEvent::Failed(TaskError::Unreachable(_)))), "{failed:?}");
     assert_eq!(next(&mut session).await, None);
-    // Its connection is still open and fast: often enough that an answer would win a race.
+
+    // The connection is still open and fast. Repeat often enough that a response would win a race.
     for _ in 0..1_000 {
-        let refused = timeout(PATIENCE, pair.tasks.request(TASK, TaskRequest::Sample)).await.expect("in time");
+        let refused = timeout(TIMEOUT, pair.tasks.request(TASK, TaskRequest::Sample)).await.expect("no timeout");
         assert!(matches!(refused, Err(TaskError::Unreachable(_))), "{refused:?}");
     }
 }
 
-/// The worker's own node asks nobody. One of an earlier release does, and so would a bad one.
+/// A worker normally rejects the request itself, but an older or compromised worker still sends it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_gets_nothing_of_other_nodes_tasks_whoever_it_asks() {
+async fn worker_cannot_access_remote_tasks() {
     let pair = Pair::new().await;
     let mut views = Views::clone(&pair.views.borrow());
     Arc::make_mut(&mut views.members[1].meta).role = Role::Worker;
@@ -321,7 +344,7 @@ async fn a_worker_gets_nothing_of_other_nodes_tasks_whoever_it_asks() {
     assert_eq!(pair.exec("cat").await.expect_err("refused"), refused);
     assert_eq!(pair.tasks.request(TASK, TaskRequest::Signal(9)).await, Err(refused.clone()));
     assert_eq!(pair.tasks.logs(logs_of(vec![TASK], true)).recv().await, Some(LogEvent::Failed(refused)));
-    assert_eq!(pair.two.transport.peers(), BTreeMap::new(), "nobody was asked");
+    assert_eq!(pair.two.transport.peers(), BTreeMap::new(), "no connection was opened");
 
     let refused = TaskError::Refused(reason.to_owned());
     let spec = ExecSpec { args: vec!["cat".to_owned()], ..ExecSpec::default() };
@@ -331,39 +354,49 @@ async fn a_worker_gets_nothing_of_other_nodes_tasks_whoever_it_asks() {
         StreamRequest::Task(TASK, TaskRequest::Details),
         StreamRequest::Logs(logs_of(vec![TASK], false)),
     ] {
-        let told = match request {
+        let expected = match request {
             StreamRequest::Logs(_) => Frame::Log(LogEvent::Failed(refused.clone())),
             _ => Frame::Reply(Box::new(Reply::Failed(refused.clone()))),
         };
         let mut stream = pair.two.transport.open_task_stream(pair.one.id()).await.expect("opens");
         frame::write(&mut stream, &Frame::Request(request)).await.expect("writes");
-        assert_eq!(timeout(PATIENCE, frame::read(&mut stream)).await.expect("in time").expect("reads"), Some(told));
-        assert_eq!(timeout(PATIENCE, frame::read(&mut stream)).await.expect("in time").expect("reads"), None);
+        assert_eq!(
+            timeout(TIMEOUT, frame::read(&mut stream)).await.expect("no timeout").expect("reads"),
+            Some(expected)
+        );
+        assert_eq!(timeout(TIMEOUT, frame::read(&mut stream)).await.expect("no timeout").expect("reads"), None);
     }
 }
 
-/// A process that is killed closes its connections as if it had said all: then its logs did not come again.
+/// A killed daemon closes its connections normally. The reader must not mistake that for the end of the log.
 #[tokio::test(flavor = "multi_thread")]
-async fn logs_that_break_off_are_not_taken_for_whole() {
+async fn truncated_log_stream_is_an_error() {
     let one = Node::founder();
     let two = Node::joined(&one, "two").await;
     two.knows(&[&one]);
+
     let mut streams = one.transport.accept_task_streams(1);
     tokio::spawn(async move {
-        let (_, mut stream) = streams.recv().await.expect("it is asked");
-        frame::read(&mut stream).await.expect("it reads");
-        frame::write(&mut stream, &Frame::Log(LogEvent::CompleteUntil("2026".to_owned()))).await.expect("it writes");
-        stream.close().await.expect("it closes");
+        let (_, mut stream) = streams.recv().await.expect("a stream is opened");
+        frame::read(&mut stream).await.expect("read succeeds");
+        frame::write(&mut stream, &Frame::Log(LogEvent::CompleteUntil("2026".to_owned())))
+            .await
+            .expect("write succeeds");
+        stream.close().await.expect("close succeeds");
     });
+
     let mut views = crate::testing::views();
-    (views.members[0].id, views.members[1].id) = (one.id(), two.id());
+    views.members[0].id = one.id();
+    views.members[1].id = two.id();
     let (_views, watched) = watch::channel(Arc::new(views));
     let tasks = router(two.id(), Arc::new(Scripted::default()), two.transport.clone(), watched)(one.id());
+
     let mut followed = tasks.logs(logs_of(vec![TASK], true));
     let mut all = Vec::new();
-    while let Some(event) = timeout(PATIENCE, followed.recv()).await.expect("in time") {
+    while let Some(event) = timeout(TIMEOUT, followed.recv()).await.expect("no timeout") {
         all.push(event);
     }
+
     assert!(
         matches!(all.as_slice(), [LogEvent::CompleteUntil(_), LogEvent::Failed(TaskError::Unreachable(_))]),
         "{all:?}"
@@ -371,16 +404,20 @@ async fn logs_that_break_off_are_not_taken_for_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn garbage_on_a_stream_ends_that_stream_alone() {
+async fn garbage_closes_only_its_own_stream() {
     let pair = Pair::new().await;
     let garbage: [&[u8]; 4] = [b"", &[0; 64], b"\x01\xff\xff\xff\xff", b"\x01\0\0\0\x02\xff\xff"];
     for bytes in garbage {
         let mut stream = pair.two.transport.open_task_stream(pair.one.id()).await.expect("opens");
         stream.write_all(bytes).await.expect("writes");
         stream.close().await.expect("closes");
-        let mut answer = Vec::new();
-        let _ = timeout(PATIENCE, stream.read_to_end(&mut answer)).await.expect("in time");
-        assert_eq!(answer, b"");
+        let mut response = Vec::new();
+        let _ = timeout(TIMEOUT, stream.read_to_end(&mut response)).await.expect("no timeout");
+        assert_eq!(response, b"");
     }
-    timeout(PATIENCE, pair.tasks.request(TASK, TaskRequest::Sample)).await.expect("in time").expect("answered");
+
+    timeout(TIMEOUT, pair.tasks.request(TASK, TaskRequest::Sample))
+        .await
+        .expect("no timeout")
+        .expect("request succeeds");
 }

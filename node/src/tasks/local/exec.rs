@@ -1,4 +1,4 @@
-//! A command in one of this node's containers, or a task's own process: its streams, forwarded to and from a session.
+//! Connects a session to the standard streams of an exec command or of a task's main process.
 
 use std::time::Duration;
 
@@ -12,38 +12,38 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, WAITING_MAX};
 
-/// The exit status of a task that ended without telling how, as if it was killed.
+/// The exit code reported when the real code is unknown. It is the code of a process killed by SIGKILL.
 pub(super) const KILLED: i32 = 137;
-/// A stream that stays open after the command's end, because a child of it has it, is given up after this silence.
+/// A child process may keep a stream open after the command exits. The stream is closed after this much silence.
 const ORPHAN_SILENCE: Duration = Duration::from_millis(200);
-/// How long after the end of a task's streams its own end is waited for.
+/// How long to wait for a task to exit after its streams have ended.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Printed where the streams of a task end that runs on.
+/// The message shown when the attached streams end while the task keeps running.
 const OUTPUT_ENDED: &str =
-    "shoal: no more output comes here: it came faster than it was read, or the task closed it; its log has all\r\n";
+    "shoal: output ended because the task closed it or the client read too slowly; the task's log is complete\r\n";
 
 /// The streams of a process.
 struct ProcessStreams {
     stdin: Option<pipe::Sender>,
     stdout: ExecOutput,
     stderr: Option<ExecOutput>,
-    /// Of a command that was begun here. A task's own process keeps its terminal, and its streams may end before it
-    /// does.
+    /// `None` when attached to a task's main process, which keeps its own terminal and may outlive its streams.
     terminal: Option<ExecTerminal>,
 }
 
-/// Forwards the streams of a command until it has ended or the session is dropped.
+/// Forwards the streams of a command until it exits or the session is dropped.
 pub(super) fn run(exec: Exec) -> Session {
     let Exec { pid, stdin, stdout, stderr, terminal, mut end } = exec;
     let streams = ProcessStreams { stdin: Some(stdin), stdout, stderr, terminal: Some(terminal) };
     streams.run(pid, async move { end.exit().await.code })
 }
 
-/// Forwards the streams of a task's own process, which outlives the session; `end` is its exit status.
+/// Forwards the streams of a task's main process, which outlives the session. `end` resolves to its exit code.
 pub(super) fn attach(
     pid: i32,
     stdin: Option<pipe::Sender>,
-    (stdout, stderr): (ExecOutput, Option<ExecOutput>),
+    stdout: ExecOutput,
+    stderr: Option<ExecOutput>,
     end: impl Future<Output = i32> + Send + 'static,
 ) -> Session {
     ProcessStreams { stdin, stdout, stderr, terminal: None }.run(pid, end)
@@ -55,6 +55,7 @@ impl ProcessStreams {
         let (sender, output) = mpsc::channel(WAITING_MAX);
         let Self { stdin, stdout, stderr, terminal } = self;
         let is_attached = terminal.is_none();
+
         let forwarding = tokio::spawn(forward_input(stdin, terminal, received));
         tokio::spawn(async move {
             tokio::select! {
@@ -63,11 +64,12 @@ impl ProcessStreams {
             }
             forwarding.abort();
         });
+
         Session { pid, input, output }
     }
 }
 
-/// Forwards the output of a process, and at last its exit status.
+/// Forwards the output of a process, followed by its exit code.
 async fn forward_output(
     stdout: ExecOutput,
     stderr: Option<ExecOutput>,
@@ -90,6 +92,7 @@ async fn forward_output(
         ended.cancel();
         code
     };
+
     tokio::pin!(streams, end);
     let code = tokio::select! {
         code = &mut end => {
@@ -97,10 +100,11 @@ async fn forward_output(
             code
         }
         () = &mut streams => {
-            match if is_attached { timeout(EXIT_TIMEOUT, &mut end).await } else { Ok((&mut end).await) } {
+            let exited = if is_attached { timeout(EXIT_TIMEOUT, &mut end).await } else { Ok((&mut end).await) };
+            match exited {
                 Ok(code) => code,
                 Err(_) => {
-                    // The receiver may be gone.
+                    // The receiver may have been dropped.
                     let _ = sender.send(SessionOutput::Stderr(Bytes::from_static(OUTPUT_ENDED.as_bytes()))).await;
                     0
                 }
@@ -110,7 +114,7 @@ async fn forward_output(
     let _ = sender.send(SessionOutput::Exit(code)).await;
 }
 
-/// Forwards input, and holds input and terminal open until the session ends.
+/// Forwards input and resize requests. The terminal stays open until the session ends.
 async fn forward_input(
     mut stdin: Option<pipe::Sender>,
     terminal: Option<ExecTerminal>,
@@ -128,22 +132,25 @@ async fn forward_input(
                     stdin = None;
                 }
             }
-            // The end of a terminal is typed, not closed.
+            // A terminal is not closed. The user sends end-of-file by typing Ctrl-D.
             (SessionInput::End, Some(_)) => {}
             (SessionInput::End, None) => stdin = None,
-            // One that is gone has no size.
-            (SessionInput::Resize(size), Some(terminal)) => drop(terminal.resize(size)),
+            (SessionInput::Resize(size), Some(terminal)) => {
+                // Resizing fails if the terminal is already closed.
+                let _ = terminal.resize(size);
+            }
             (SessionInput::Resize(_), None) => {}
         }
     }
+
     drop(stdin);
     if terminal.is_some() {
-        // Who only listens keeps the terminal; it is hung up when the session ends.
+        // A client that only reads still needs the terminal. It is hung up when the session ends.
         std::future::pending::<()>().await;
     }
 }
 
-/// Forwards one stream of output until its end; after the command's end, until there is no more.
+/// Forwards one output stream until it ends, or until it goes silent after the command has exited.
 async fn copy_output(
     mut stream: impl AsyncRead + Unpin,
     sender: &mpsc::Sender<SessionOutput>,

@@ -1,4 +1,4 @@
-//! Logs of this node's tasks: read on a task of their own each, and merged.
+//! Reads the logs of this node's tasks concurrently and merges them by time.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,23 +9,25 @@ use tokio::sync::mpsc;
 
 use super::super::merge::{LogMerger, MergeOrder, Merged};
 use super::super::{LogEvent, LogRequest, TaskError, TaskLine, WAITING_MAX};
-use super::refusal;
+use super::task_error;
 use shoal_api::timestamp::{now_ms, parse_rfc3339};
 
-/// A log without a new line for this long is complete for now.
+/// A followed log is reported as complete so far once it has had no new line for this long.
 const QUIET_AFTER: Duration = Duration::from_millis(50);
 
-/// Reads these logs; the stream ends with the last of them.
+/// Reads the requested logs. The stream ends when all of them have ended.
 pub(super) fn read(runtime: &Runtime, request: LogRequest) -> mpsc::Receiver<LogEvent> {
     if let [task] = request.tasks[..] {
-        return one(runtime.clone(), task, &request);
+        return read_task(runtime.clone(), task, &request);
     }
-    // What is written later goes on at once: the requester orders it with that of other nodes.
-    let mut merger =
-        LogMerger::new(if request.follow { MergeOrder::Following(Duration::ZERO) } else { MergeOrder::Strict });
+
+    // Forward new lines without delay, because the requester merges them with the lines of other nodes anyway.
+    let order = if request.follow { MergeOrder::Following(Duration::ZERO) } else { MergeOrder::Strict };
+    let mut merger = LogMerger::new(order);
     for (number, task) in (0..).zip(&request.tasks) {
-        merger.add(number, one(runtime.clone(), *task, &request), true);
+        merger.add(number, read_task(runtime.clone(), *task, &request), true);
     }
+
     let (sender, receiver) = mpsc::channel(WAITING_MAX);
     tokio::spawn(async move {
         while let Some(merged) = next(&mut merger, &sender).await {
@@ -47,7 +49,7 @@ pub(super) fn read(runtime: &Runtime, request: LogRequest) -> mpsc::Receiver<Log
     receiver
 }
 
-/// Returns what is next, or `None` if the receiver is gone.
+/// Returns the next merged item, or `None` if the logs have ended or the receiver was dropped.
 async fn next(merger: &mut LogMerger, sender: &mpsc::Sender<LogEvent>) -> Option<Merged> {
     tokio::select! {
         merged = merger.next() => merged,
@@ -55,7 +57,7 @@ async fn next(merger: &mut LogMerger, sender: &mpsc::Sender<LogEvent>) -> Option
     }
 }
 
-fn one(runtime: Runtime, task: TaskId, request: &LogRequest) -> mpsc::Receiver<LogEvent> {
+fn read_task(runtime: Runtime, task: TaskId, request: &LogRequest) -> mpsc::Receiver<LogEvent> {
     let (sender, receiver) = mpsc::channel(WAITING_MAX);
     let query = LogQuery {
         tail: request.tail.map(|lines| usize::try_from(lines).unwrap_or(usize::MAX)),
@@ -65,26 +67,27 @@ fn one(runtime: Runtime, task: TaskId, request: &LogRequest) -> mpsc::Receiver<L
         stderr: request.stderr,
         follow: request.follow,
     };
-    let left = request.until.as_deref().and_then(parse_rfc3339).map(|until| until.saturating_sub(now_ms()));
-    let left = left.filter(|_| request.follow).map(Duration::from_millis);
+    let time_left = request.until.as_deref().and_then(parse_rfc3339).map(|until| until.saturating_sub(now_ms()));
+    let time_left = time_left.filter(|_| request.follow).map(Duration::from_millis);
+
     tokio::spawn(async move {
         let event = match runtime.logs(&task.to_string(), query).await {
             Ok(stream) => tokio::select! {
                 failed = follow(task, stream, &sender) => failed,
-                () = async { tokio::time::sleep(left.unwrap_or_default()).await }, if left.is_some() => None,
+                () = async { tokio::time::sleep(time_left.unwrap_or_default()).await }, if time_left.is_some() => None,
                 () = sender.closed() => None,
             },
-            Err(error) => Some(LogEvent::Missing(task, refusal(task, &error))),
+            Err(error) => Some(LogEvent::Missing(task, task_error(task, &error))),
         };
         if let Some(event) = event {
-            // The receiver may be gone.
+            // The receiver may have been dropped.
             let _ = sender.send(event).await;
         }
     });
     receiver
 }
 
-/// Sends the lines as they come, until the end. Returns the failure that ended them, if any.
+/// Forwards lines until the log ends. Returns an event that describes the error if reading fails.
 async fn follow(task: TaskId, mut stream: LogStream, sender: &mpsc::Sender<LogEvent>) -> Option<LogEvent> {
     loop {
         let since = rfc3339(SystemTime::now());
@@ -98,6 +101,7 @@ async fn follow(task: TaskId, mut stream: LogStream, sender: &mpsc::Sender<LogEv
                 next.await
             }
         };
+
         match batch? {
             Ok(lines) => {
                 let lines = lines.into_iter().map(|line| TaskLine { task, line }).collect();
@@ -106,7 +110,7 @@ async fn follow(task: TaskId, mut stream: LogStream, sender: &mpsc::Sender<LogEv
                 }
             }
             Err(error) => {
-                let text = format!("the log of task {task} cannot be read: {error}");
+                let text = format!("cannot read the log of task {task}: {error}");
                 return Some(LogEvent::Missing(task, TaskError::Refused(text)));
             }
         }
