@@ -1,7 +1,7 @@
-//! Images as the node sees them: its own store, the peers that have what is missing, and registries.
+//! Provides images to this node's tasks from the local store, from peers or from registries.
 //!
-//! Input: what tasks need, what operators load and pull. Output: unpacked layers, and the list of this node's images
-//! in a watch channel, which the core reports to all. A registry is asked only for what no node has, and by one node.
+//! An image is pulled from its registry only if no node has it, and then by only one node. The list of local images is
+//! published in a watch channel, and the core reports it to all nodes.
 
 mod fetch;
 mod names;
@@ -30,58 +30,55 @@ pub use sources::ImageSources;
 use crate::sys::error_chain::chain;
 use crate::transport::Transport;
 
-/// Why an image cannot be used here. The text is shown in `service ps`.
+/// The reason why an image is unavailable on this node. The message is shown by `service ps`.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// Nodes that are up have it, but none gave it, and neither did its registry.
-    #[error("image {image} is not on this node, no peer gave it ({peers}), and neither did its registry: {registry}")]
+    /// Live nodes have the image, but fetching failed both from them and from the registry.
+    #[error("cannot fetch image {image} from other nodes ({peers}) or from its registry: {registry}")]
     NoSource {
-        /// The image's reference.
         image: String,
-        /// What the last peer that was asked said.
+        /// The error from the last peer that was tried.
         peers: String,
-        /// What the registry said.
+        /// The error from the registry.
         registry: String,
     },
-    /// No node that is up has it, and its registry did not give it.
-    #[error("image {image} is {place}, and its registry did not give it: {registry}")]
+    /// No live node has the image, and pulling it from the registry failed.
+    #[error("image {image} is {place}, and pulling it from its registry failed: {registry}")]
     Away {
-        /// The image's reference.
         image: String,
-        /// Where it is, in words.
+        /// A phrase that describes which nodes have the image.
         place: String,
-        /// What the registry said.
+        /// The error from the registry.
         registry: String,
     },
-    /// The task names no digest, and the name is not known here.
-    #[error("image {0} is not known in this shoal: load it with `shoal image load FILE`")]
+    /// The task specifies no digest, and the name cannot be resolved.
+    #[error("image {0} is not known in this cluster: load it with `shoal image load FILE`")]
     Unknown(String),
     /// The image store failed.
     #[error("{0}")]
     Store(String),
-    /// Only workers have an image by this name, and its registry has none or does not answer.
+    /// Only workers have an image with this name, and the registry does not have it or cannot be reached.
     #[error(
-        "image {image} is on {workers} only, and no worker says what a name means ({registry}): load it on a manager, push \
-         it to its registry, or name it by its digest, which `shoal image inspect {image}` shows there"
+        "image {image} is on {workers} only, and workers are not trusted to resolve image names ({registry}): load it \
+         on a manager, push it to its registry, or use the digest that `shoal image inspect {image}` shows there"
     )]
     AtWorkers {
-        /// The image's reference.
         image: String,
         /// The names of the workers.
         workers: String,
-        /// What the registry said.
+        /// The error from the registry.
         registry: String,
     },
-    /// The registry refused a pull or failed, and no node has the image.
+    /// The registry returned an error, and no node has the image.
     #[error(transparent)]
     Registry(#[from] RegistryError),
 }
 
-/// This node's images and the way to those of others.
+/// This node's image store, with access to peers and registries.
 pub struct Images {
     own: NodeId,
     store: Arc<ImageStore>,
-    /// The way to other nodes, once this one is in a shoal.
+    /// `None` while the node is not in a cluster.
     transport: Option<Transport>,
     registries: Registries,
     views: watch::Receiver<Arc<Views>>,
@@ -92,7 +89,7 @@ pub struct Images {
 }
 
 impl Images {
-    /// Makes the images of node `own`; `list` is the channel of [`list_of`], published again by [`Images::changed`].
+    /// Creates the image manager of node `own`. [`Images::changed`] publishes the result of [`list_of`] to `list`.
     pub fn new(
         own: NodeId,
         store: Arc<ImageStore>,
@@ -101,21 +98,28 @@ impl Images {
         views: watch::Receiver<Arc<Views>>,
         list: watch::Sender<BTreeSet<String>>,
     ) -> Self {
-        let (fetching, partial_blobs, registry_answers) = Default::default();
-        Self { own, store, transport, registries, views, list, fetching, partial_blobs, registry_answers }
+        Self {
+            own,
+            store,
+            transport,
+            registries,
+            views,
+            list,
+            fetching: Mutex::default(),
+            partial_blobs: partial_blobs::PartialBlobs::default(),
+            registry_answers: Mutex::default(),
+        }
     }
 
-    /// Returns the store.
     pub fn store(&self) -> &Arc<ImageStore> {
         &self.store
     }
 
-    /// Returns the way to registries.
     pub fn registries(&self) -> &Registries {
         &self.registries
     }
 
-    /// Publishes the list again, after images came or went.
+    /// Publishes the image list. Call this after adding or removing images.
     pub fn changed(&self) {
         let now = list_of(&self.store);
         self.list.send_if_modified(|last| {
@@ -127,22 +131,26 @@ impl Images {
         });
     }
 
-    /// Returns the digest that a name stands for here or, if here it stands for none, at the managers. What workers
-    /// call by that name does not count: they would choose what runs on all nodes.
+    /// Resolves a name using the local store, or else the images of the managers.
+    ///
+    /// Names on workers are ignored, because otherwise a worker could choose what runs on all nodes.
     pub fn resolve(&self, text: &str) -> Option<Digest> {
         if let Some(digest) = self.store.resolve(text) {
             return Some(digest);
         }
+
         let reference: Reference = text.parse().ok()?;
         let views = self.views.borrow().clone();
         names::named(&views, &views.images, &reference)
     }
 
-    /// Fetches what a name means at its registry now, from peers as far as they have it; if the registry cannot be
-    /// asked, what the managers mean by it. Returns the digest, and whether anything had to be fetched.
+    /// Pulls the image that the registry currently has under a name, fetching it from peers if they have it.
+    ///
+    /// If the registry cannot resolve the name, this falls back to [`Self::resolve`]. Returns the digest and whether
+    /// the image was missing locally.
     ///
     /// # Errors
-    /// [`ImageError`] says who refused. No part of an image is registered.
+    /// Fails if the name cannot be resolved or no source provides the image. A partial image is never registered.
     pub async fn pull(
         self: &Arc<Self>,
         reference: &Reference,
@@ -153,21 +161,24 @@ impl Images {
             Ok(resolved) => resolved.digest,
             Err(error) => self.resolve(&reference.to_string()).ok_or_else(|| self.unknown(reference, error))?,
         };
+
         let fetch_lock = self.fetch_lock(digest);
         let _one_at_a_time = fetch_lock.lock().await;
         let is_newer = self.store.image(&digest).is_err();
-        if is_newer && !self.is_held(&digest) {
+        if is_newer && !self.is_on_peer(&digest) {
             self.registries.pull(&self.store, &pinned(reference, digest), login, progress).await?;
         } else {
             self.fetch(&digest, &reference.to_string(), progress).await?;
         }
-        let (store, name) = (Arc::clone(&self.store), reference.clone());
+
+        let store = Arc::clone(&self.store);
+        let name = reference.clone();
         blocking(move || store.register(digest, Some(name))).await?;
         self.changed();
         Ok((digest, is_newer))
     }
 
-    /// Returns an image and its unpacked layers, bottom to top, after fetching what is missing.
+    /// Fetches and unpacks an image if needed. Returns the image and its layer directories, bottom layer first.
     pub async fn ensure(
         self: &Arc<Self>,
         reference: &str,
@@ -176,9 +187,11 @@ impl Images {
         let pinned = digest.and_then(|digest| digest.parse().ok());
         let digest =
             pinned.or_else(|| self.resolve(reference)).ok_or_else(|| ImageError::Unknown(reference.to_owned()))?;
+
         let fetch_lock = self.fetch_lock(digest);
         let _one_at_a_time = fetch_lock.lock().await;
         self.fetch(&digest, reference, &(Arc::new(|_| {}) as Arc<Progress>)).await?;
+
         let store = Arc::clone(&self.store);
         let image = blocking(move || store.image(&digest)).await?;
         let store = Arc::clone(&self.store);
@@ -186,46 +199,47 @@ impl Images {
         Ok((image, layers))
     }
 
-    /// Keeps the image of a task from being pruned until what is returned is dropped.
+    /// Protects a task's image from pruning until the returned guard is dropped.
     pub fn hold(&self, image: &ImageRef) -> Option<ImageHold> {
         let digest = image.digest.as_ref().and_then(|digest| digest.parse().ok());
         digest.or_else(|| self.store.resolve(&image.reference)).map(|digest| ImageHold::new(&self.store, digest))
     }
 
-    /// Returns the lock that lets one task at a time fetch and unpack this image.
+    /// Returns the lock that serializes fetching and unpacking of this image.
     fn fetch_lock(&self, digest: Digest) -> Arc<tokio::sync::Mutex<()>> {
         let mut fetching = self.fetching.lock();
         fetching.retain(|_, fetch_lock| Arc::strong_count(fetch_lock) > 1);
         fetching.entry(digest).or_default().clone()
     }
 
-    /// Returns `true` if a task or an operator waits for an image.
+    /// Returns `true` if a task or a user is waiting for an image.
     fn is_busy(&self) -> bool {
         let fetching = self.fetching.lock();
         fetching.values().any(|fetch_lock| Arc::strong_count(fetch_lock) > 1)
     }
 
-    /// Returns `true` if another node that is up has the image.
-    fn is_held(&self, digest: &Digest) -> bool {
+    /// Returns `true` if another live node has the image.
+    fn is_on_peer(&self, digest: &Digest) -> bool {
         let views = self.views.borrow();
         source_order::holders(&views.images, digest).iter().any(|node| *node != self.own)
     }
 
-    /// Fetches an image as far as it is not here: from peers, or else from its registry.
+    /// Fetches the missing parts of an image from peers, or else from its registry, and registers the image.
     async fn fetch(
         self: &Arc<Self>,
         digest: &Digest,
         reference: &str,
         progress: &Arc<Progress>,
     ) -> Result<(), ImageError> {
-        // A fetch that was broken off may have left all blobs, and no image.
+        // An interrupted fetch may have stored all blobs without registering the image.
         let has_blobs = self.store.image(digest).is_ok();
         if has_blobs && self.store.resolve(&digest.to_string()).is_some() {
             return Ok(());
         }
+
         if !has_blobs && let Err(peers) = self.fetch_from_peers(*digest, progress).await {
             let image = reference.to_owned();
-            let no_source = |registry| match self.away(digest) {
+            let no_source = |registry| match self.describe_unavailable(digest) {
                 Some(place) => ImageError::Away { image, place, registry },
                 None => ImageError::NoSource { image, peers, registry },
             };
@@ -236,10 +250,13 @@ impl Images {
             let pulled = self.registries.pull(&self.store, &name, None, progress).await;
             pulled.map_err(|error| no_source(chain(&error)))?;
         }
-        // An image that was named by its digest alone has no tag, and is not the latest.
+
+        // Only register a name that is spelled out in full. A reference by digest must not become `:latest`.
         let name = reference.parse::<Reference>().ok().filter(|name| name.to_string() == reference);
         let name = name.filter(|_| self.store.resolve(reference).is_none());
-        let (store, digest) = (Arc::clone(&self.store), *digest);
+
+        let store = Arc::clone(&self.store);
+        let digest = *digest;
         blocking(move || store.register(digest, name)).await?;
         tracing::info!(image = reference, %digest, "fetched an image");
         self.changed();
@@ -247,12 +264,12 @@ impl Images {
     }
 }
 
-/// Returns the repository of a name with this digest, and no tag: a task's image does not move names.
+/// Returns `repository@digest` without a tag, so that pulling a task's image never moves a tag.
 fn pinned(reference: &Reference, digest: Digest) -> Reference {
     format!("{}@{digest}", reference.familiar_name()).parse().unwrap_or_else(|_| reference.clone())
 }
 
-/// Runs a call of the store, which blocks, where that is allowed.
+/// Runs a blocking call to the store on the blocking thread pool.
 async fn blocking<T, E>(call: impl FnOnce() -> Result<T, E> + Send + 'static) -> Result<T, ImageError>
 where
     T: Send + 'static,
@@ -262,8 +279,9 @@ where
     done.map_err(|error| ImageError::Store(error.to_string()))?.map_err(|error| ImageError::Store(chain(&error)))
 }
 
-/// Returns all images of a store: `reference@digest` for each name, `digest` for those without, both also by the
-/// digest of an index that leads to the image.
+/// Lists the images of a store as `reference@digest` for each tag, or as `digest` for untagged images.
+///
+/// Each image is also listed under the digest of every index that contains it.
 pub fn list_of(store: &ImageStore) -> BTreeSet<String> {
     let mut list = BTreeSet::new();
     for image in store.list() {

@@ -1,8 +1,7 @@
-//! Fetching from peers: blobs side by side, each from the best peer there is, going on with another when one fails.
+//! Fetches the blobs of an image from peers, several at a time, and switches to another peer when one fails.
 //!
-//! Input: the digest of an image. Output: all its blobs in the store, each checked against its digest. What is taken
-//! from a node that still fetches is checked at the end like everything else. What has come of a blob that does not
-//! come whole is kept for the next try.
+//! Every blob is verified against its digest once it is complete, including a blob streamed from a peer that is still
+//! fetching it. If a fetch fails, the partial blob is kept for the next attempt.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -22,53 +21,54 @@ use super::source_order::{SourceOrder, source_order};
 use crate::sys::error_chain::chain;
 use crate::transport::blobs::BlobFetchError;
 
-/// Blobs of one image that are fetched side by side.
-const BLOBS_AT_ONCE: usize = 4;
-/// How long a node waits for those ahead of it in line to begin, if others have the image.
-const LINE_WAIT: Duration = Duration::from_secs(3);
-/// The same if no node has it, so that the first in line asks the registry.
+/// The number of blobs of one image that are fetched concurrently.
+const CONCURRENT_BLOBS: usize = 4;
+/// How long a node waits for its predecessors in the chain to start, if some node has the image.
+const CHAIN_WAIT: Duration = Duration::from_secs(3);
+/// The same timeout if no node has the image, in which case the first node in the chain pulls from the registry.
 const REGISTRY_WAIT: Duration = Duration::from_secs(20);
-/// How long a peer may send nothing before another is asked.
-const STALL: Duration = Duration::from_secs(5);
-/// How long nothing may come from anybody before the fetch fails. Blobs that came whole stay.
-const GIVE_UP: Duration = Duration::from_secs(10);
-/// Pause before those that had nothing are asked again.
-const PAUSE: Duration = Duration::from_millis(200);
-/// How often a peer may have had a part in wrong bytes before it is asked no more for this blob. Once is no proof: it
-/// may have passed them on, or sent the rest of what another began.
-const WRONG_MAX: usize = 2;
-/// Bytes that are gathered before they are hashed and written, on a thread that may block.
+/// A peer that sends nothing for this long is abandoned.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The fetch fails if no peer sends anything for this long. Complete blobs are kept.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay before all peers are tried again.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// A peer is skipped after contributing to this many corrupt copies of a blob. One corrupt copy proves nothing: the
+/// peer may have forwarded bad data, or completed a blob that another peer started.
+const CORRUPT_COPIES_MAX: usize = 2;
+/// The size of the buffer that is hashed and written on a blocking thread.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Why a blob was not fetched from a peer.
+/// The reason why fetching a blob from one peer failed.
 enum FetchError {
-    /// Another peer may do better.
+    /// The peer failed. Another peer may succeed.
     Peer(String),
-    /// This node cannot store them, whoever sends them.
+    /// This node cannot store the blob, so trying another peer is pointless.
     Disk(String),
 }
 
-/// One blob on its way.
+/// The state of fetching one blob.
 struct Fetch<'a> {
     images: &'a Images,
     image: Digest,
     wanted: Descriptor,
     progress: &'a Arc<Progress>,
-    /// Away only while it writes.
+    /// `None` before the first byte and while a blocking thread is using the writer.
     writer: Option<BlobWriter>,
-    /// When the last byte came, or the fetch began.
-    last: Instant,
-    /// Peers that had a part in wrong bytes, each as often as it had.
-    bad: Vec<NodeId>,
-    /// Who sent bytes of the present try.
+    /// When data was last received, or when the fetch started.
+    last_progress: Instant,
+    /// The peers that contributed to a corrupt copy, with one entry per copy.
+    suspects: Vec<NodeId>,
+    /// The peers that contributed to the current copy.
     senders: Vec<NodeId>,
+    /// The error to return if the fetch fails.
     reason: String,
-    /// Whether the document that names this blob came from a peer that still fetches, and so is about to have it.
+    /// The manifest came from a peer that is still fetching the image, so that peer will soon have this blob.
     is_expected: bool,
 }
 
 impl Images {
-    /// Fetches all blobs of an image from peers. An error is that of the last peer.
+    /// Fetches all missing blobs of an image from peers. On failure, returns the error from the last peer.
     pub(super) async fn fetch_from_peers(
         self: &Arc<Self>,
         image: Digest,
@@ -83,21 +83,25 @@ impl Images {
             if missing.is_empty() {
                 return Ok(());
             }
-            let slots = Arc::new(Semaphore::new(BLOBS_AT_ONCE));
+
+            let slots = Arc::new(Semaphore::new(CONCURRENT_BLOBS));
             let mut fetches = JoinSet::new();
             for wanted in missing {
                 progress(Step::Wanted(wanted.digest));
-                let (images, progress, slots) = (Arc::clone(self), Arc::clone(progress), Arc::clone(&slots));
+                let images = Arc::clone(self);
+                let progress = Arc::clone(progress);
+                let slots = Arc::clone(&slots);
                 fetches.spawn(async move {
-                    // Never closed.
+                    // The semaphore is never closed.
                     let _slot = slots.acquire().await;
                     images.fetch_blob(image, wanted, is_expected, &progress).await
                 });
             }
+
             while let Some(fetched) = fetches.join_next().await {
                 fetched.map_err(|error| error.to_string())??;
             }
-            is_expected = !self.is_held(&image);
+            is_expected = !self.is_on_peer(&image);
         }
     }
 
@@ -112,9 +116,21 @@ impl Images {
             Some(PartialBlob { writer, senders }) => (Some(writer), senders),
             None => (None, Vec::new()),
         };
-        let reason = "no node that is up has it".to_owned();
-        let (last, bad) = (Instant::now(), Vec::new());
-        Fetch { images: self, image, wanted, progress, writer, last, bad, senders, reason, is_expected }.run().await?;
+        Fetch {
+            images: self,
+            image,
+            wanted,
+            progress,
+            writer,
+            last_progress: Instant::now(),
+            suspects: Vec::new(),
+            senders,
+            reason: "no live node has it".to_owned(),
+            is_expected,
+        }
+        .run()
+        .await?;
+
         progress(Step::Complete(wanted.digest));
         Ok(())
     }
@@ -127,31 +143,39 @@ impl Fetch<'_> {
                 let views = self.images.views.borrow();
                 source_order(&views, self.images.own, &self.image, &self.wanted.digest)
             };
-            let waited = self.last.elapsed();
-            let line_wait = if source_order.holders.is_empty() { REGISTRY_WAIT } else { LINE_WAIT };
+
+            let waited = self.last_progress.elapsed();
+            let chain_wait = if source_order.holders.is_empty() { REGISTRY_WAIT } else { CHAIN_WAIT };
             let is_alone = !self.is_expected && source_order.holders.is_empty() && source_order.ahead.is_empty();
-            if self.try_all(&source_order, waited >= line_wait || source_order.ahead.is_empty()).await? {
+            if self.try_all(&source_order, waited >= chain_wait || source_order.ahead.is_empty()).await? {
                 return Ok(());
             }
-            if is_alone || waited >= line_wait.max(GIVE_UP) {
+
+            if is_alone || waited >= chain_wait.max(PROGRESS_TIMEOUT) {
                 return Err(std::mem::take(&mut self.reason));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Asks those ahead in line, and if that has taken too long all others. Returns `true` if the blob is here.
+    /// Tries the predecessors in the chain, then all other peers if `others_too` is set. Returns `true` on success.
     async fn try_all(&mut self, source_order: &SourceOrder, others_too: bool) -> Result<bool, String> {
         let holders = source_order.holders.iter().filter(|_| others_too);
-        // Last come connected nodes that may have it, though they have not reported it yet.
-        let connected: Vec<NodeId> =
-            self.images.transport.iter().flat_map(|it| it.peers().into_keys()).filter(|_| others_too).collect();
+        // Try all connected nodes last, because they may have the blob without having reported it yet.
+        let connected: Vec<NodeId> = self
+            .images
+            .transport
+            .iter()
+            .flat_map(|transport| transport.peers().into_keys())
+            .filter(|_| others_too)
+            .collect();
+
         for peer in source_order.ahead.iter().chain(holders).chain(&connected) {
-            let wrongs = self.bad.iter().filter(|bad| *bad == peer).count();
-            if wrongs >= WRONG_MAX || *peer == self.images.own {
+            let corrupt_copies = self.suspects.iter().filter(|suspect| *suspect == peer).count();
+            if corrupt_copies >= CORRUPT_COPIES_MAX || *peer == self.images.own {
                 continue;
             }
-            match self.take(*peer).await {
+            match self.fetch_from(*peer).await {
                 Ok(()) if self.commit().await? => return Ok(true),
                 Ok(()) => {}
                 Err(FetchError::Peer(reason)) => self.reason = reason,
@@ -161,34 +185,40 @@ impl Fetch<'_> {
         Ok(false)
     }
 
-    /// Takes from one peer what is still missing.
-    async fn take(&mut self, peer: NodeId) -> Result<(), FetchError> {
+    /// Fetches the rest of the blob from one peer.
+    async fn fetch_from(&mut self, peer: NodeId) -> Result<(), FetchError> {
         let from = self.writer.as_ref().map_or(0, BlobWriter::written_bytes);
         let digest = self.wanted.digest.to_string();
-        let transport = self.images.transport.as_ref().expect("only members know peers");
+        let transport = self.images.transport.as_ref().expect("a node with peers has a transport");
         let mut blob = transport.fetch_blob(peer, &digest, from).await.map_err(|error| match error {
             BlobFetchError::Io { .. } | BlobFetchError::NotFound { .. } | BlobFetchError::Busy { .. } => {
                 error.to_string()
             }
             BlobFetchError::Failed { .. } | BlobFetchError::NotADigest { .. } => chain(&error),
         })?;
+
         let total_bytes = from + blob.left_bytes();
         if total_bytes > self.wanted.size_bytes {
-            return Err(format!("node {peer} has {total_bytes} bytes for blob {digest}, which are too many").into());
+            return Err(format!(
+                "node {peer} offers {total_bytes} bytes for blob {digest}, which is more than expected"
+            )
+            .into());
         }
-        self.begin(total_bytes).map_err(|error| FetchError::Disk(unstored(&error)))?;
+        self.begin(total_bytes).map_err(|error| FetchError::Disk(disk_error(&error)))?;
         if !self.senders.contains(&peer) {
             self.senders.push(peer);
         }
+
         let mut batch = Vec::with_capacity(BATCH_BYTES);
         loop {
-            let read = timeout(STALL, blob.read_buf(&mut batch)).await;
+            let read = timeout(STALL_TIMEOUT, blob.read_buf(&mut batch)).await;
             let ended = match read {
                 Ok(Ok(0)) => Some(Ok(())),
                 Ok(Ok(_)) => None,
                 Ok(Err(error)) => Some(Err(format!("cannot fetch from node {peer}: {error}"))),
-                Err(_) => Some(Err(format!("node {peer} sends nothing"))),
+                Err(_) => Some(Err(format!("node {peer} stopped sending data"))),
             };
+
             if ended.is_some() || batch.len() >= BATCH_BYTES / 2 {
                 self.write(&mut batch, total_bytes).await?;
             }
@@ -198,7 +228,7 @@ impl Fetch<'_> {
         }
     }
 
-    /// Makes the writer, unless an earlier peer's bytes are in it, and lets those behind in line read along.
+    /// Creates the writer unless the fetch is resuming, and shares it so that later nodes in the chain can stream it.
     fn begin(&mut self, total_bytes: u64) -> Result<(), shoal_images::BlobError> {
         let mut writer = match self.writer.take() {
             Some(writer) => writer,
@@ -218,32 +248,34 @@ impl Fetch<'_> {
         }
         let bytes = std::mem::replace(batch, Vec::with_capacity(BATCH_BYTES));
         let Some(mut writer) = self.writer.take() else { return Ok(()) };
+
         let written = tokio::task::spawn_blocking(move || writer.write_all(&bytes).map(|()| writer)).await;
         let writer = written.map_err(|error| error.to_string())?.map_err(|error| match error.kind() {
-            // It has more than the one who began.
+            // This peer's blob is longer than the size that the first peer announced.
             io::ErrorKind::FileTooLarge => FetchError::Peer(error.to_string()),
-            _ => FetchError::Disk(unstored(&error)),
+            _ => FetchError::Disk(disk_error(&error)),
         })?;
-        self.last = Instant::now();
+
+        self.last_progress = Instant::now();
         let done_bytes = writer.written_bytes();
         (self.progress)(Step::Downloading { digest: self.wanted.digest, done_bytes, total_bytes });
         self.writer = Some(writer);
         Ok(())
     }
 
-    /// Checks what came. Wrong bytes are thrown away, and their senders are asked less.
+    /// Verifies and stores the blob. Returns `false` if it is corrupt, and records which peers sent it.
     async fn commit(&mut self) -> Result<bool, String> {
         let Some(writer) = self.writer.take() else { return Ok(false) };
         let committed = tokio::task::spawn_blocking(move || writer.commit()).await;
         match committed.map_err(|error| error.to_string())? {
             Ok(()) => Ok(true),
             Err(error @ shoal_images::BlobError::Digest { .. }) => {
-                tracing::warn!(digest = %self.wanted.digest, senders = ?self.senders, "peers sent wrong bytes");
+                tracing::warn!(digest = %self.wanted.digest, senders = ?self.senders, "peers sent a corrupt blob");
                 self.reason = chain(&error);
-                self.bad.append(&mut self.senders);
+                self.suspects.append(&mut self.senders);
                 Ok(false)
             }
-            Err(error @ shoal_images::BlobError::Io { .. }) => Err(unstored(&error)),
+            Err(error @ shoal_images::BlobError::Io { .. }) => Err(disk_error(&error)),
         }
     }
 }
@@ -254,14 +286,16 @@ impl From<String> for FetchError {
     }
 }
 
-/// Says why this node cannot store a blob, and what to do.
-fn unstored(error: &dyn std::error::Error) -> String {
-    format!("{}; make room on this node's disk, or replace it", chain(error))
+/// Formats an error from storing a blob, with advice for the user.
+fn disk_error(error: &dyn std::error::Error) -> String {
+    format!("{}; free some space on this node's disk, or replace the disk", chain(error))
 }
 
 impl Drop for Fetch<'_> {
-    /// However the fetch ends, what has come need not come again. Short blobs do, documents among them: how long those
-    /// are is not known before they are here, so that a peer could have sent more than others have.
+    /// Keeps the partial blob for the next attempt, however the fetch ended.
+    ///
+    /// Small blobs, including manifests and configs, are not kept. Their size may not be known in advance, so a peer
+    /// could have sent more bytes than the real blob has.
     fn drop(&mut self) {
         let is_long = self.wanted.size_bytes > self.images.store.limits().document_bytes_max;
         if let Some(writer) = self.writer.take().filter(|writer| is_long && writer.written_bytes() > 0) {

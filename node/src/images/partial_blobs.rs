@@ -1,8 +1,7 @@
-//! Partial blobs: the bytes of fetches that ended early, so that the next one resumes there.
+//! Keeps partly fetched blobs, so that the next fetch can resume where the last one stopped.
 //!
-//! Input: the writers of such fetches. Output: the same, to the next fetch of the blob. What is kept is not
-//! verified; the whole blob is at its end, like every other. Few are kept, for a while, and none while the disk is
-//! full.
+//! The partial data is not verified. The complete blob is checked against its digest like any other. Partial blobs are
+//! limited in number and age, and are discarded when the disk is full.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -11,28 +10,28 @@ use parking_lot::{Mutex, MutexGuard};
 use shoal_cluster::NodeId;
 use shoal_images::{BlobWriter, Digest};
 
-/// Blobs that are kept; the layers of some images.
+/// The maximum number of partial blobs, enough for the layers of a few images.
 const PARTIAL_BLOBS_MAX: usize = 64;
-/// How long one is kept: longer than the longest pause between two tries of a task.
+/// How long a partial blob is kept. This exceeds the longest delay between two attempts to start a task.
 const KEPT_MAX: Duration = Duration::from_secs(600);
 
 /// The first bytes of a blob.
 pub(super) struct PartialBlob {
-    /// Holds the bytes.
     pub(super) writer: BlobWriter,
-    /// The nodes that sent them.
+    /// The nodes that sent the bytes.
     pub(super) senders: Vec<NodeId>,
 }
 
-/// All partial blobs, with the time since when each is kept.
+/// The partial blobs, each with the time at which it was stored.
 #[derive(Default)]
 pub(super) struct PartialBlobs(Mutex<HashMap<Digest, (Instant, PartialBlob)>>);
 
 impl PartialBlobs {
-    /// Keeps a partial blob, and drops the oldest if there are too many.
+    /// Stores a partial blob, and evicts the oldest if the limit is exceeded.
     pub(super) fn keep(&self, digest: Digest, mut part: PartialBlob) {
-        // Peers that read along must not wait for more.
+        // Peers that are streaming this blob from us must stop waiting for more.
         part.writer.unshare();
+
         let mut all = self.lock();
         all.insert(digest, (Instant::now(), part));
         if all.len() > PARTIAL_BLOBS_MAX
@@ -42,12 +41,12 @@ impl PartialBlobs {
         }
     }
 
-    /// Takes the partial blob of this digest.
+    /// Removes and returns the partial blob with this digest.
     pub(super) fn take(&self, digest: &Digest) -> Option<PartialBlob> {
         self.lock().remove(digest).map(|(_, part)| part)
     }
 
-    /// Drops what was kept for too long, or everything.
+    /// Discards the expired partial blobs, or all of them if `everything` is set.
     pub(super) fn forget(&self, everything: bool) {
         self.lock().retain(|_, (since, _)| !everything && since.elapsed() < KEPT_MAX);
     }

@@ -1,9 +1,9 @@
-//! Source order: which nodes are asked for a blob of an image, computed alike by all nodes.
+//! Decides which nodes to ask for each blob of an image. All nodes compute the same order from the views.
 //!
-//! Input: the views. Output: for each blob, the nodes that want the same image in a line of their own by hash: each
-//! takes from the one ahead of it, while that one still fetches, and only the first asks a holder (or, where no node
-//! has the image, the registry). So a source sends each blob about once, and blobs travel along different lines at
-//! once.
+//! For each blob, the nodes that need the image form a chain, ordered by hash. Each node streams the blob from its
+//! predecessor while the predecessor is still fetching it. Only the first node asks a node that has the image, or the
+//! registry if there is none. A source therefore sends each blob about once, and different blobs travel along
+//! different chains in parallel.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,9 +17,9 @@ use shoal_images::Digest;
 /// The nodes to ask for one blob.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct SourceOrder {
-    /// Nodes that want the image too and are ahead in the line, the nearest first.
+    /// The nodes that also need the image and are earlier in the chain, nearest first.
     pub(super) ahead: Vec<NodeId>,
-    /// Nodes that have the whole image, in an order that differs from requester to requester.
+    /// The nodes that have the whole image. The order differs for each requester, which spreads the load.
     pub(super) holders: Vec<NodeId>,
 }
 
@@ -27,45 +27,53 @@ pub(super) struct SourceOrder {
 pub(super) fn source_order(views: &Views, own: NodeId, image: &Digest, blob: &Digest) -> SourceOrder {
     let holders = holders(&views.images, image);
     let rank = |node: &NodeId| (rank64("blob line", &[blob.as_bytes(), &node.0]), *node);
-    let mut ahead: Vec<NodeId> = wanting(views, image).difference(&holders).copied().collect();
+
+    let mut ahead: Vec<NodeId> = nodes_needing(views, image).difference(&holders).copied().collect();
     ahead.retain(|node| *node != own && rank(node) < rank(&own));
     ahead.sort_by_key(|node| std::cmp::Reverse(rank(node)));
+
     let mut holders: Vec<NodeId> = holders.into_iter().filter(|node| *node != own).collect();
     holders.sort_by_key(|node| (rank64("blob source", &[blob.as_bytes(), &own.0, &node.0]), *node));
     SourceOrder { ahead, holders }
 }
 
-/// Which nodes have which image, as in [`Views::images`].
+/// Maps each image to the nodes that have it, as in [`Views::images`].
 pub(super) type Holders = BTreeMap<String, BTreeSet<NodeId>>;
 
-/// Returns the nodes that say that they have the image.
+/// Returns the nodes that report having the image.
 pub(super) fn holders(images: &Holders, image: &Digest) -> BTreeSet<NodeId> {
     let text = image.to_string();
-    // Nodes tell of `reference@digest`, or of the digest alone.
+    // Nodes report an image as `reference@digest` or as a bare digest.
     let held = images.iter().filter(|(name, _)| name.ends_with(&text));
     held.flat_map(|(_, nodes)| nodes).copied().collect()
 }
 
-/// Returns those of the nodes that have an image which keep it when all of them want to be rid of it: one of them all,
-/// and one of the managers, because only these say what its name means.
-pub(super) fn socket_holders(views: &Views, image: &Digest) -> BTreeSet<NodeId> {
+/// Returns the nodes that must keep an image even if every node wants to prune it.
+///
+/// These are one of all holders and one of the managers among them, because only managers can resolve its name.
+pub(super) fn retaining_nodes(views: &Views, image: &Digest) -> BTreeSet<NodeId> {
     let rank = |node: &&NodeId| (rank64("image keeper", &[image.as_bytes(), &node.0]), **node);
     let holders = holders(&views.images, image);
     let managers = holders.iter().filter(|node| views.is_manager(node));
     [holders.iter().min_by_key(rank), managers.min_by_key(rank)].into_iter().flatten().copied().collect()
 }
 
-/// Returns the nodes that are to run tasks of this image, as far as they are up: by the plan, which all know at once,
-/// but while slots move to it one after the other, those whose turn has come.
-fn wanting(views: &Views, image: &Digest) -> BTreeSet<NodeId> {
+/// Returns the live nodes that need this image.
+///
+/// Normally these come from the plan, which all nodes know at the same time. During a rolling update, only the nodes
+/// that already have a task of the new revision are included.
+fn nodes_needing(views: &Views, image: &Digest) -> BTreeSet<NodeId> {
     let text = image.to_string();
-    let is_moving = |service: &&Service| views.verdict(&service.id) != Verdict::Completed;
-    let of_it =
+    let is_updating = |service: &&Service| views.verdict(&service.id) != Verdict::Completed;
+    let with_image =
         views.services.iter().filter(|service| service.spec.task.image.digest.as_deref() == Some(text.as_str()));
-    let (moving, settled): (Vec<&Service>, Vec<&Service>) = of_it.partition(is_moving);
-    let has_moved = |task: &TaskReport| moving.iter().any(|to| (to.id, to.revision) == (task.service, task.revision));
-    let tasks = views.tasks.iter().filter(|task| task.desired && has_moved(&task.report));
+    let (updating, settled): (Vec<&Service>, Vec<&Service>) = with_image.partition(is_updating);
+
+    let is_updated =
+        |task: &TaskReport| updating.iter().any(|to| (to.id, to.revision) == (task.service, task.revision));
+    let tasks = views.tasks.iter().filter(|task| task.desired && is_updated(&task.report));
     let planned = settled.iter().flat_map(|service| views.assignments.slots(&service.id)).map(|(_, node)| node);
+
     let mut nodes: BTreeSet<NodeId> = tasks.map(|task| task.node).chain(planned).collect();
     nodes.retain(|node| views.member(node).is_some_and(|member| member.state.is_up()));
     nodes

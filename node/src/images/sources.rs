@@ -1,4 +1,4 @@
-//! The API's access to this node's images, with the API's errors.
+//! Defines the interface through which the API resolves and pulls images.
 
 use std::sync::Arc;
 
@@ -10,17 +10,15 @@ use shoal_images::{Digest, Reference};
 use super::{ImageError, Images};
 use crate::sys::error_chain::chain;
 
-/// What a name stands for, and what the operator should know of that.
+/// A resolved digest and an optional warning for the user.
 pub type Found = (Digest, Option<String>);
 
-/// Where images come from that this node does not have: other nodes, and registries. Bounded in time by whoever
-/// provides it.
+/// Resolves and fetches images from other nodes and from registries. Implementations apply their own timeouts.
 pub trait Sources: Send + Sync {
-    /// Returns the digest that a name stands for at its registry, or else at the managers; then with a warning if that
-    /// may be old.
+    /// Resolves a name at its registry, or else from the managers' images, with a warning if the result may be stale.
     fn find(&self, reference: Reference, login: Option<Login>) -> BoxFuture<'static, Result<Found, PullError>>;
 
-    /// Fetches what a name means now. Returns the digest, and whether anything had to be fetched.
+    /// Pulls the current image for a name. Returns the digest and whether the image was missing locally.
     fn pull(
         &self,
         reference: Reference,
@@ -28,28 +26,28 @@ pub trait Sources: Send + Sync {
         progress: Arc<Progress>,
     ) -> BoxFuture<'static, Result<(Digest, bool), PullError>>;
 
-    /// Shows a login to a registry.
+    /// Verifies credentials with a registry.
     fn check_login(&self, registry: String, login: Login) -> BoxFuture<'static, Result<(), PullError>>;
 }
 
-/// Why an image did not come. Nothing half is registered. The texts are for operators, causes included.
+/// The reason why a pull failed. No partial image is registered. The messages are for users and include the causes.
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
-    /// Nobody has it, or not for this machine.
+    /// The image does not exist, or does not exist for this platform.
     #[error("{0}")]
     NotFound(String),
-    /// Only workers have it, whose word on names does not count.
+    /// Only workers have the image, and workers are not trusted to resolve names.
     #[error("{0}")]
     AtWorkers(String),
-    /// The registry wants a login, or another one.
+    /// The registry requires credentials or rejected them.
     #[error("{0}")]
     Denied(String),
-    /// Anything else.
+    /// Any other failure.
     #[error("{0}")]
     Failed(String),
 }
 
-/// This node's images, for the API.
+/// Implements [`Sources`] for this node's [`Images`].
 #[derive(Clone)]
 pub struct ImageSources(pub Arc<Images>);
 

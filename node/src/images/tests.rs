@@ -1,4 +1,4 @@
-//! Which nodes are asked for images, and which images are prefetched: computed for all nodes at once.
+//! Tests source order, prefetching and pruning by computing the decisions of all nodes from the same views.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
@@ -50,7 +50,7 @@ fn input(number: u8) -> NodeInput {
     }
 }
 
-/// Returns a task of the service `service` that its node has just accepted.
+/// Returns a task of `service` in the state `Accepted`.
 fn accepted(service: ServiceId, slot: u32, on: NodeId) -> TaskView {
     TaskView {
         node: on,
@@ -73,7 +73,7 @@ fn accepted(service: ServiceId, slot: u32, on: NodeId) -> TaskView {
     }
 }
 
-/// A shoal of ten nodes with one service of `replicas`, placed by the plan; `holders` have its image.
+/// Returns the views of a ten-node cluster with one service. The nodes in `holders` have the service's image.
 pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
     let image_ref = ImageRef { reference: "web:1".to_owned(), digest: Some(image().to_string()) };
     let spec = ServiceSpec::new(Name::new("web").unwrap(), replicas, TaskSpec::new(image_ref));
@@ -92,12 +92,14 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         contents: BTreeMap::new(),
         spec,
     };
+
     let members: Vec<Member> = (1..=10).map(member).collect();
     let inputs = Inputs::new(vec![ServiceInput::plain(id, replicas)], (1..=10).map(input).collect());
     let placed = Placement::of(inputs.clone()).assignments();
     let nodes: BTreeSet<NodeId> = holders.iter().copied().map(node).collect();
     let images =
         if nodes.is_empty() { BTreeMap::new() } else { BTreeMap::from([(format!("web:1@{}", image()), nodes)]) };
+
     Views {
         pool: Default::default(),
         node_times: Default::default(),
@@ -138,10 +140,9 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
     }
 }
 
-/// All that want an image stand in one line for each of its blobs, so that its holder is asked by one; and in another
-/// line for another blob.
+/// The nodes that need an image form one chain per blob, so only one node asks the holder.
 #[test]
-fn one_node_alone_asks_the_holder_and_all_others_the_one_ahead() {
+fn only_the_first_node_asks_the_holder() {
     let views = views(10, &[1]);
     let mut firsts = BTreeSet::new();
     for blob in (0..20u8).map(|number| Digest::of(&[number])) {
@@ -149,55 +150,67 @@ fn one_node_alone_asks_the_holder_and_all_others_the_one_ahead() {
             (2..=10).map(|n| (n, source_order::source_order(&views, node(n), &image(), &blob))).collect();
         let mut lengths: Vec<usize> = orders.values().map(|source_order| source_order.ahead.len()).collect();
         lengths.sort_unstable();
-        assert_eq!(lengths, (0..9).collect::<Vec<_>>(), "a line, without a circle");
+        assert_eq!(lengths, (0..9).collect::<Vec<_>>(), "the nodes form a chain without cycles");
+
         for (own, source_order) in &orders {
             assert_eq!(source_order.holders, [node(1)]);
-            // The nearest ahead has all the others ahead of it too.
+            // The nearest predecessor has the same remaining predecessors.
             if let Some(nearest) = source_order.ahead.first() {
                 assert_eq!(orders[&nearest.0[0]].ahead, source_order.ahead[1..], "node {own}");
             }
         }
         firsts.extend(orders.iter().filter(|(_, source_order)| source_order.ahead.is_empty()).map(|(own, _)| *own));
     }
-    assert!(firsts.len() > 3, "blobs travel along different lines: {firsts:?}");
+    assert!(firsts.len() > 3, "blobs travel along different chains: {firsts:?}");
 }
 
-/// All nodes begin at once, before any has told of its task: then too the holder is asked by one. While slots move to
-/// an image one after the other nobody waits for nodes whose turn has not come.
+/// The chain must be correct before any node has reported its task. During a rolling update, no node may wait for a
+/// node whose slot has not been updated yet.
 #[test]
-fn the_line_is_that_of_the_plan_and_while_slots_move_that_of_those_that_have_begun() {
-    let told = views(10, &[1]);
+fn chain_follows_plan_and_rollout() {
+    let reported = views(10, &[1]);
     let mut planned = views(10, &[1]);
     planned.tasks.clear();
-    let line = |views: &Views, own| source_order::source_order(views, node(own), &image(), &image());
-    assert!((2..=10).all(|own| line(&planned, own) == line(&told, own)));
-    let mut moving = views(10, &[1]);
-    moving.tasks.truncate(2);
-    let began: BTreeSet<NodeId> = moving.tasks.iter().map(|task| task.node).collect();
-    let (verdict, task, ruled_ms) = (Verdict::Progressing, None, None);
-    let rollout = RolloutView { verdict, task, ruled_ms, written_since: false, slots: 10, arrived: 1, failed: 0 };
-    moving.rollouts.insert(moving.services[0].id, rollout);
-    assert!((2..=10).all(|own| line(&moving, own).ahead.iter().all(|ahead| began.contains(ahead))));
-    // Nodes that still run what was before fetch nothing: the first to move waited 20 s for them.
-    moving.services[0].revision += 1;
-    assert!((2..=10).all(|own| line(&moving, own).ahead.is_empty()));
+    let chain = |views: &Views, own| source_order::source_order(views, node(own), &image(), &image());
+    assert!((2..=10).all(|own| chain(&planned, own) == chain(&reported, own)));
+
+    let mut updating = views(10, &[1]);
+    updating.tasks.truncate(2);
+    let updated: BTreeSet<NodeId> = updating.tasks.iter().map(|task| task.node).collect();
+    let rollout = RolloutView {
+        verdict: Verdict::Progressing,
+        task: None,
+        ruled_ms: None,
+        written_since: false,
+        slots: 10,
+        arrived: 1,
+        failed: 0,
+    };
+    updating.rollouts.insert(updating.services[0].id, rollout);
+    assert!((2..=10).all(|own| chain(&updating, own).ahead.iter().all(|ahead| updated.contains(ahead))));
+
+    // Nodes that still run the old revision fetch nothing, so they must not be in the chain.
+    updating.services[0].revision += 1;
+    assert!((2..=10).all(|own| chain(&updating, own).ahead.is_empty()));
 }
 
 #[test]
-fn of_several_holders_not_all_ask_the_same() {
+fn requests_spread_over_holders() {
     let views = views(10, &[1, 2, 3]);
     let first = |own| source_order::source_order(&views, node(own), &image(), &image()).holders[0];
     assert!((4..=10).map(first).collect::<BTreeSet<_>>().len() > 1);
-    let socket_holders = source_order::socket_holders(&views, &image());
-    assert!(socket_holders.len() == 1 && socket_holders.is_subset(&[1, 2, 3].map(node).into()));
-    assert_eq!(source_order::socket_holders(&views, &Digest::of(b"other")), BTreeSet::new());
+
+    let retaining_nodes = source_order::retaining_nodes(&views, &image());
+    assert!(retaining_nodes.len() == 1 && retaining_nodes.is_subset(&[1, 2, 3].map(node).into()));
+    assert_eq!(source_order::retaining_nodes(&views, &Digest::of(b"other")), BTreeSet::new());
     assert_eq!(space::wanted(&views), BTreeSet::from([image()]));
 }
 
-/// An update that failed went back to an image that had been pruned.
+/// A failed update must not roll back to an image that was pruned.
 #[test]
-fn an_image_is_wanted_until_no_slot_may_go_back_to_it() {
-    let (mut views, before) = (views(2, &[1]), Digest::of(b"before"));
+fn rollback_image_is_kept_until_update_ends() {
+    let mut views = views(2, &[1]);
+    let before = Digest::of(b"before");
     let service = &mut views.services[0];
     let mut spec = service.spec.clone();
     spec.task.image.digest = Some(before.to_string());
@@ -205,51 +218,60 @@ fn an_image_is_wanted_until_no_slot_may_go_back_to_it() {
     service.history =
         vec![Kept { version: 1, revision: 1, author: node(1), written_ms: 0, ended: Ended::Completed, spec }];
     let id = service.id;
+
     for (verdict, wanted) in [
         (Verdict::Progressing, BTreeSet::from([image(), before])),
         (Verdict::RollbackCompleted, BTreeSet::from([before])),
         (Verdict::Completed, BTreeSet::from([image()])),
     ] {
-        let (task, ruled_ms) = (None, None);
-        let rollout = RolloutView { verdict, task, ruled_ms, written_since: false, slots: 2, arrived: 0, failed: 0 };
+        let rollout =
+            RolloutView { verdict, task: None, ruled_ms: None, written_since: false, slots: 2, arrived: 0, failed: 0 };
         views.rollouts.insert(id, rollout);
         assert_eq!(space::wanted(&views), wanted, "{verdict:?}");
     }
 }
 
-/// The next in line for a slot is the node that gets it when its node goes down: tried for every node.
+/// Fails each node in turn and checks that every node with a slot afterwards had prefetched the image.
 #[test]
-fn whoever_gets_a_slot_when_a_node_goes_down_was_its_heir() {
+fn failover_target_has_prefetched() {
     for replicas in [1, 3, 9] {
         let views = views(replicas, &[1]);
         let failover_images: BTreeSet<NodeId> =
             (1..=10).map(node).filter(|own| prefetch::failover_images(&views, *own).contains_key(&image())).collect();
+
         for lost in views.tasks.iter().map(|task| task.node) {
             let mut left = Inputs::clone(&views.inputs);
             left.nodes.retain(|node| node.id != lost);
             let left = Placement::of(left).assignments();
             assert!(left.iter().all(|(_, node)| failover_images.contains(&node)), "{replicas} replicas");
         }
-        assert!(replicas > 1 || failover_images.len() <= 2, "one replica has one heir: {}", failover_images.len());
+        assert!(
+            replicas > 1 || failover_images.len() <= 2,
+            "one replica has one failover target: {}",
+            failover_images.len()
+        );
     }
 }
 
 #[test]
-fn a_disk_that_fills_up_loses_only_what_nobody_here_needs_and_another_node_keeps() {
+fn pruning_keeps_needed_and_last_copies() {
     let folder = tempfile::tempdir().unwrap();
     let store = Arc::new(ImageStore::open(folder.path()).unwrap());
     let load = |name| store.load(&named(name)[..]).unwrap()[0].digest;
     let [alone, shared, wanted, runs] = ["alone:1", "shared:1", "wanted:1", "runs:1"].map(load);
     let _held = ImageHold::new(&store, runs);
+
     let mut views = views(1, &[]);
     views.services[0].spec.task.image.digest = Some(wanted.to_string());
     let both = BTreeSet::from([node(1), node(2)]);
     views.images = [shared, wanted, runs].map(|image| (image.to_string(), both.clone())).into();
-    let socket_holder = source_order::socket_holders(&views, &shared).pop_first().unwrap();
-    views.images.insert(alone.to_string(), BTreeSet::from([socket_holder]));
-    space::prune_unneeded(&store, &views, socket_holder).unwrap();
+
+    let retaining_node = source_order::retaining_nodes(&views, &shared).pop_first().unwrap();
+    views.images.insert(alone.to_string(), BTreeSet::from([retaining_node]));
+    space::prune_unneeded(&store, &views, retaining_node).unwrap();
     assert!([alone, shared, wanted, runs].iter().all(|image| store.image(image).is_ok()));
-    let other = if socket_holder == node(1) { node(2) } else { node(1) };
+
+    let other = if retaining_node == node(1) { node(2) } else { node(1) };
     views.images.insert(alone.to_string(), BTreeSet::from([other]));
     let pruned = space::prune_unneeded(&store, &views, other).unwrap();
     assert!([alone, wanted, runs].iter().all(|image| store.image(image).is_ok()));
@@ -257,11 +279,12 @@ fn a_disk_that_fills_up_loses_only_what_nobody_here_needs_and_another_node_keeps
 }
 
 #[test]
-fn a_disk_is_as_full_as_df_says() {
+fn disk_usage_matches_df() {
     let folder = tempfile::tempdir().unwrap();
     let output = std::process::Command::new("df").arg("-P").arg(folder.path()).output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     let percent: u8 = text.split_whitespace().find_map(|word| word.strip_suffix('%')?.parse().ok()).unwrap();
-    // It rounds up, and others write meanwhile.
+
+    // `df` rounds up, and other processes may write in the meantime.
     assert!(percent.abs_diff(space::used_percent(folder.path())) <= 2, "{text}");
 }

@@ -1,5 +1,6 @@
-//! Fetches whose sources die, over real transports. A source that sends the wrong bytes where none should be asked for
-//! shows whether they were.
+//! Tests fetching over real transports from sources that fail.
+//!
+//! To prove that a range is not fetched again, a test serves wrong bytes in that range.
 
 use std::io::Write as _;
 use std::sync::Mutex;
@@ -11,17 +12,17 @@ use tokio::sync::watch;
 
 use super::super::tests::{image, views};
 use super::*;
-use crate::testing::archive::named;
 use crate::store::tests::SmallDisk;
+use crate::testing::archive::named;
 use crate::transport::blobs::ServedBlob;
 use crate::transport::tests::Node;
 
 const BYTES: usize = 8 << 20;
-/// A multiple of no buffer's size.
+/// About half of the blob, and deliberately not a multiple of any buffer size.
 const HALF: usize = BYTES / 2 + 12_345;
 
-/// Two nodes: one serves what it is told to, one after the other, and then nothing; the other fetches.
-struct Lab {
+/// Two nodes. The first serves each queued blob once, in order. The second fetches.
+struct Fixture {
     _one: Node,
     _two: Node,
     served: Arc<Mutex<Vec<ServedBlob>>>,
@@ -31,31 +32,35 @@ struct Lab {
     folder: tempfile::TempDir,
 }
 
-impl Lab {
+impl Fixture {
     async fn start() -> Self {
         Self::with(|_| None).await
     }
 
-    /// What `source` has is served instead.
+    /// Starts the nodes. Blobs from `source` take precedence over the queue.
     async fn with(source: impl Fn(&str) -> Option<ServedBlob> + Send + Sync + 'static) -> Self {
-        let (one, folder) = (Node::founder(), tempfile::tempdir().unwrap());
+        let one = Node::founder();
+        let folder = tempfile::tempdir().unwrap();
         let two = Node::joined(&one, "two").await;
+
         let served: Arc<Mutex<Vec<ServedBlob>>> = Arc::default();
         let serving = Arc::clone(&served);
         one.transport.serve_blobs(Arc::new(move |blob: &str| source(blob).or_else(|| serving.lock().unwrap().pop())));
+
         two.knows(&[&one]);
-        // So that they are connected.
+        // Send one request to establish the connection.
         two.transport.fetch_blob(one.id(), "sha256:nothing", 0).await.unwrap_err();
+
         let store = Arc::new(ImageStore::open(&folder.path().join("images")).unwrap());
         let registries = Registries::new(Default::default()).unwrap();
         let (views, viewed) = watch::channel(Arc::new(views(0, &[])));
         let list = watch::channel(Default::default()).0;
         let images = Arc::new(Images::new(two.id(), store, Some(two.transport.clone()), registries, viewed, list));
-        let wanted = Descriptor { digest: Digest::of(&right()), size_bytes: BYTES as u64 };
+        let wanted = Descriptor { digest: Digest::of(&content()), size_bytes: BYTES as u64 };
         Self { _one: one, _two: two, served, images, views, wanted, folder }
     }
 
-    /// Next serves these bytes, of which the first `sent` come before it dies.
+    /// Queues a blob whose source fails after the first `sent` bytes.
     fn serve(&self, bytes: &[u8], sent: usize) {
         let mut file = tempfile::tempfile_in(self.folder.path()).unwrap();
         file.write_all(bytes).unwrap();
@@ -68,93 +73,100 @@ impl Lab {
         self.images.fetch_blob(image(), self.wanted, false, &(Arc::new(|_| {}) as Arc<Progress>)).await
     }
 
-    fn is_here(&self) -> bool {
+    fn has_blob(&self) -> bool {
         self.images.store.contains_blob(&self.wanted.digest)
     }
 }
 
-fn right() -> Vec<u8> {
+fn content() -> Vec<u8> {
     (0..BYTES as u32).map(|number| (number.wrapping_mul(2_654_435_761) >> 13) as u8).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_came_before_the_only_source_died_need_not_come_again() {
-    let lab = Lab::start().await;
-    lab.serve(&right(), HALF);
-    lab.fetch().await.unwrap_err();
-    assert!(!lab.is_here());
-    lab.fetch().await.unwrap_err();
-    let mut rest = right();
+async fn fetch_resumes_after_source_failure() {
+    let fixture = Fixture::start().await;
+    fixture.serve(&content(), HALF);
+    fixture.fetch().await.unwrap_err();
+    assert!(!fixture.has_blob());
+    fixture.fetch().await.unwrap_err();
+
+    let mut rest = content();
     rest[..HALF].fill(0);
-    lab.serve(&rest, BYTES);
-    lab.fetch().await.unwrap();
-    assert!(lab.is_here());
-    assert!(lab.images.partial_blobs.take(&lab.wanted.digest).is_none());
+    fixture.serve(&rest, BYTES);
+    fixture.fetch().await.unwrap();
+    assert!(fixture.has_blob());
+    assert!(fixture.images.partial_blobs.take(&fixture.wanted.digest).is_none());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_kept_is_thrown_away_if_it_was_wrong_and_who_sent_the_rest_is_asked_again() {
-    let lab = Lab::start().await;
-    lab.serve(&vec![0; BYTES], HALF);
-    lab.fetch().await.unwrap_err();
-    // Somebody is said to have it, so that this fetch does not end with the first failure.
-    lab.views.send_replace(Arc::new(views(0, &[1])));
-    lab.serve(&right(), BYTES);
-    lab.serve(&right(), BYTES);
-    lab.fetch().await.unwrap();
-    assert!(lab.is_here());
+async fn corrupt_partial_blob_is_refetched() {
+    let fixture = Fixture::start().await;
+    fixture.serve(&vec![0; BYTES], HALF);
+    fixture.fetch().await.unwrap_err();
+
+    // Report a holder, so that the fetch retries after the first failure.
+    fixture.views.send_replace(Arc::new(views(0, &[1])));
+    fixture.serve(&content(), BYTES);
+    fixture.serve(&content(), BYTES);
+    fixture.fetch().await.unwrap();
+    assert!(fixture.has_blob());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_ends_a_fetch_whoever_could_send_it_again() {
-    let lab = Lab::start().await;
-    let Some(_disk) = SmallDisk::mount(&lab.folder.path().join("images/tmp"), 1) else { return };
-    // Somebody is said to have it, so that this fetch does not end with the first failure.
-    lab.views.send_replace(Arc::new(views(0, &[1])));
-    lab.serve(&right(), BYTES);
-    lab.serve(&right(), BYTES);
-    let error = lab.fetch().await.unwrap_err();
-    assert!(error.contains("No space left") && error.contains("make room"), "{error}");
-    assert_eq!(lab.served.lock().unwrap().len(), 1, "it was sent twice");
+async fn full_disk_fails_without_retrying() {
+    let fixture = Fixture::start().await;
+    let Some(_disk) = SmallDisk::mount(&fixture.folder.path().join("images/tmp"), 1) else { return };
+
+    // Report a holder, so that the fetch would retry after a peer failure.
+    fixture.views.send_replace(Arc::new(views(0, &[1])));
+    fixture.serve(&content(), BYTES);
+    fixture.serve(&content(), BYTES);
+
+    let error = fixture.fetch().await.unwrap_err();
+    assert!(error.contains("No space left") && error.contains("free some space"), "{error}");
+    assert_eq!(fixture.served.lock().unwrap().len(), 1, "the blob must be requested only once");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_kept_is_not_kept_while_the_disk_is_full() {
-    let lab = Lab::start().await;
-    lab.serve(&right(), HALF);
-    lab.fetch().await.unwrap_err();
-    lab.images.partial_blobs.forget(false);
-    let part = lab.images.partial_blobs.take(&lab.wanted.digest).expect("kept");
+async fn full_disk_discards_partial_blobs() {
+    let fixture = Fixture::start().await;
+    fixture.serve(&content(), HALF);
+    fixture.fetch().await.unwrap_err();
+
+    fixture.images.partial_blobs.forget(false);
+    let part = fixture.images.partial_blobs.take(&fixture.wanted.digest).expect("kept");
     assert_eq!(part.writer.written_bytes(), HALF as u64);
-    lab.images.partial_blobs.keep(lab.wanted.digest, part);
-    lab.images.partial_blobs.forget(true);
-    assert!(lab.images.partial_blobs.take(&lab.wanted.digest).is_none());
+
+    fixture.images.partial_blobs.keep(fixture.wanted.digest, part);
+    fixture.images.partial_blobs.forget(true);
+    assert!(fixture.images.partial_blobs.take(&fixture.wanted.digest).is_none());
 }
 
-/// Found by `tests/bench/image-fan-out`: a task moved away while its node fetched, and no other could fetch from
-/// there.
+/// A fetch can be cancelled after its last blob, for example when its task moves to another node.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_whose_fetch_ended_after_its_last_blob_is_here_all_the_same() {
-    let lab = Lab::start().await;
-    let images = &lab.images;
+async fn image_with_all_blobs_gets_registered() {
+    let fixture = Fixture::start().await;
+    let images = &fixture.images;
     let digest = images.store.load(&named("app:1")[..]).unwrap()[0].digest;
     assert!(images.store.remove(&digest).unwrap());
+
     images.fetch(&digest, "app:1", &(Arc::new(|_| {}) as Arc<Progress>)).await.unwrap();
     assert_eq!(images.store.resolve("app:1"), Some(digest));
 }
 
-/// It pulls with a login that this node lacks, a few layers at a time, and is no holder before it has all.
+/// The peer pulls a few layers at a time with credentials that this node lacks. It is not a holder until it is done.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_gave_the_manifest_is_waited_for_until_it_has_begun_the_layers() {
+async fn fetch_waits_for_peer_that_sent_manifest() {
     let folder = tempfile::tempdir().unwrap();
     let store = Arc::new(ImageStore::open(folder.path()).unwrap());
     let digest = store.load(&named("app:1")[..]).unwrap()[0].digest;
     let asked = Mutex::new(std::collections::HashSet::from([digest.to_string()]));
-    let lab = Lab::with(move |blob| {
+    let fixture = Fixture::with(move |blob| {
         let has_begun = !asked.lock().unwrap().insert(blob.to_owned());
         store.open_blob(&blob.parse().ok()?).filter(|_| has_begun).map(ServedBlob::from)
     })
     .await;
-    lab.images.fetch_from_peers(digest, &(Arc::new(|_| {}) as Arc<Progress>)).await.unwrap();
-    assert!(lab.images.store.image(&digest).is_ok());
+
+    fixture.images.fetch_from_peers(digest, &(Arc::new(|_| {}) as Arc<Progress>)).await.unwrap();
+    assert!(fixture.images.store.image(&digest).is_ok());
 }
