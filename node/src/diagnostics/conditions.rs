@@ -1,7 +1,7 @@
-//! Troubles: what is wrong with this node's host, for operators on every node and for the plan.
+//! Detects node conditions: problems on this host that are reported to all nodes, for operators and for the plan.
 //!
-//! Input: the views and the host, looked at every few seconds. Output: a watch channel for the driver. What keeps
-//! services from starting is also noted on disk, so that a restart of the daemon does not draw their slots back.
+//! The host is checked every few seconds, and the driver receives the result through a watch channel. Conditions that
+//! block services are also saved to disk, so that a daemon restart does not move those services back to this node.
 
 mod clock;
 mod obstacles;
@@ -24,12 +24,12 @@ use crate::sys::host::DiskSpace;
 use crate::transport::Transport;
 use crate::volumes::Volumes;
 
-/// Time between two looks.
+/// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// A table of the kernel is nearly full from so many percent on.
+/// The usage in percent at which the conntrack table is reported as nearly full.
 const NEARLY_FULL: u64 = 95;
 
-/// What looks at the host.
+/// Checks the host for conditions.
 struct Watcher {
     own: NodeId,
     data: PathBuf,
@@ -38,44 +38,57 @@ struct Watcher {
     obstacles: Obstacles,
 }
 
-/// Starts looking; ends when the receiver is dropped.
+/// Starts checking in the background. Checking stops when the receiver is dropped.
 pub fn watch(
     executor: &Executor,
     data: &Path,
     transport: &Transport,
     ports: &Arc<Ports>,
 ) -> watch::Receiver<Vec<NodeCondition>> {
-    let (own, views, note) = (executor.node, executor.views.clone(), data.join("troubles"));
-    let mut noted: Vec<NodeCondition> =
-        fs::read(&note).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
-    let (sender, receiver) = watch::channel(noted.clone());
+    let own = executor.node;
+    let views = executor.views.clone();
+    let file = data.join("troubles");
+    let mut saved: Vec<NodeCondition> =
+        fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+    let (sender, receiver) = watch::channel(saved.clone());
+
     let clock = clock::watch(own, transport.clone(), views.clone());
-    let obstacles = Obstacles::new(own, data, Arc::clone(ports), &noted);
+    let obstacles = Obstacles::new(own, data, Arc::clone(ports), &saved);
     let volumes = Arc::clone(&executor.volumes);
     let doctor = Doctor::new(Arc::clone(&executor.overlay), views.clone());
     let mut watcher = Watcher { own, data: data.to_owned(), doctor, volumes, obstacles };
-    // A thread of its own: a path on a share that does not answer blocks.
+
+    // Use a separate thread, because checking a path on an unresponsive network share blocks.
     std::thread::spawn(move || {
         while !sender.is_closed() {
             std::thread::sleep(INTERVAL);
+
             let views = Arc::clone(&views.borrow());
-            let blocking = by_text(watcher.obstacles.look(&views));
-            if blocking != noted {
-                noted.clone_from(&blocking);
-                // The disk may be what is wrong.
-                let _ = serde_json::to_vec(&noted).map(|bytes| fs::write(&note, bytes));
+            let mut conditions = group_by_text(watcher.obstacles.check(&views));
+            if conditions != saved {
+                saved.clone_from(&conditions);
+                if let Ok(bytes) = serde_json::to_vec(&saved) {
+                    // Ignore errors: the disk itself may be the problem.
+                    let _ = fs::write(&file, bytes);
+                }
             }
-            let off = clock.borrow().clone();
-            let others =
-                watcher.findings(&views).chain(off).map(|text| NodeCondition { text, blocks: BTreeSet::new() });
-            let all: Vec<NodeCondition> = blocking.into_iter().chain(others).collect();
-            sender.send_if_modified(|told| std::mem::replace(told, all) != *told);
+
+            let clock_skew = clock.borrow().clone();
+            for text in watcher.warnings(&views).into_iter().chain(clock_skew) {
+                conditions.push(NodeCondition { text, blocks: BTreeSet::new() });
+            }
+            sender.send_if_modified(|reported| {
+                let changed = *reported != conditions;
+                *reported = conditions;
+                changed
+            });
         }
     });
+
     receiver
 }
 
-fn by_text(obstacles: BTreeMap<ServiceId, String>) -> Vec<NodeCondition> {
+fn group_by_text(obstacles: BTreeMap<ServiceId, String>) -> Vec<NodeCondition> {
     let mut services: BTreeMap<String, BTreeSet<ServiceId>> = BTreeMap::new();
     for (service, text) in obstacles {
         services.entry(text).or_default().insert(service);
@@ -84,32 +97,52 @@ fn by_text(obstacles: BTreeMap<ServiceId, String>) -> Vec<NodeCondition> {
 }
 
 impl Watcher {
-    /// Returns what is wrong and keeps no service from starting. No text has a figure that changes all the time: each
-    /// change goes to all nodes.
-    fn findings(&self, views: &Views) -> impl Iterator<Item = String> + use<> {
-        let disk = DiskSpace::of(&self.data).filter(DiskSpace::is_nearly_full).map(|_| {
-            format!("the disk of {} is nearly full: make room, as by `shoal image prune --all`", self.data.display())
-        });
-        let number = |name| {
+    /// Returns the problems that do not block any service.
+    ///
+    /// The messages must not contain numbers that change often, because every change is sent to all nodes.
+    fn warnings(&self, views: &Views) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if DiskSpace::of(&self.data).as_ref().is_some_and(DiskSpace::is_nearly_full) {
+            warnings.push(format!(
+                "the disk of {} is nearly full: free some space, for example with `shoal image prune --all`",
+                self.data.display()
+            ));
+        }
+
+        let conntrack = |name| {
             fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).ok()?.trim().parse::<u64>().ok()
         };
-        let connections =
-            number("count").zip(number("max")).filter(|(count, max)| *max > 0 && count * 100 >= max * NEARLY_FULL);
-        let connections = connections.map(|(_, max)| {
-            format!("connections are about to be dropped: `sysctl net.netfilter.nf_conntrack_max={}`", 2 * max)
-        });
-        disk.into_iter().chain(connections).chain(self.doctor.warnings()).chain(self.unclaimed(views))
+        if let Some(count) = conntrack("count")
+            && let Some(max) = conntrack("max")
+            && max > 0
+            && count * 100 >= max * NEARLY_FULL
+        {
+            warnings.push(format!(
+                "the conntrack table is almost full, so connections are about to be dropped: run \
+                 `sysctl net.netfilter.nf_conntrack_max={}`",
+                2 * max
+            ));
+        }
+
+        warnings.extend(self.doctor.warnings());
+        warnings.extend(self.orphaned_volumes(views));
+        warnings
     }
 
-    /// Names the volumes whose data is here though they belong to a node that is gone, as after a machine joined anew.
-    fn unclaimed(&self, views: &Views) -> Vec<String> {
+    /// Reports volumes that have data on this node but are placed on a removed node. This happens when a machine
+    /// rejoins the cluster as a new node.
+    fn orphaned_volumes(&self, views: &Views) -> Vec<String> {
         let own = views.member(&self.own).map(|member| member.meta.name.to_string()).unwrap_or_default();
-        let orphans =
-            views.volumes.iter().filter(|(_, holder)| views.removed.contains_key(holder) && **holder != self.own);
-        let here = orphans.filter(|(name, _)| self.volumes.find(name).is_some());
-        let text = |(name, _)| {
-            format!("it has data of volume {name}, whose node is gone: `shoal volume place {name} {own}` uses it")
-        };
-        here.map(text).collect()
+
+        let mut warnings = Vec::new();
+        for (name, holder) in &views.volumes {
+            if views.removed.contains_key(holder) && *holder != self.own && self.volumes.find(name).is_some() {
+                warnings.push(format!(
+                    "it has the data of volume {name}, which is placed on a removed node: to use this data, run \
+                     `shoal volume place {name} {own}`"
+                ));
+            }
+        }
+        warnings
     }
 }

@@ -1,7 +1,6 @@
-//! Fronts: by which addresses and ports services are reached, from the present views.
+//! Derives the load balancer's configuration from the views: the addresses, ports and healthy tasks of each service.
 //!
-//! Input: services, the tasks that answer, and which published ports this node has open. Output: [`VirtualServices`] for the
-//! overlay. See `docs/networking.md`.
+//! The overlay turns the resulting [`VirtualServices`] into kernel rules. See `docs/guides/networking.md`.
 
 mod ipv6;
 
@@ -17,21 +16,25 @@ use shoal_overlay::{PublishedPort, VirtualService, VirtualServices, packet};
 pub use self::ipv6::Ipv6Listeners;
 use crate::network::ports;
 
-/// Nodes of an older format drop packets of clients of others.
+/// Nodes with an older format drop client packets that another node forwards to them.
 const FORMAT_MIN: u16 = 3;
 
-/// Returns them for all services with tasks that answer, by the services' names in lower case.
+/// Returns the lowercase names of all services with healthy tasks, and their virtual services in the same order.
+///
+/// `open` lists the published ports that this node has open to all clients.
 pub fn of(views: &Views, open: &[Outside]) -> (Vec<String>, VirtualServices) {
     let owners: BTreeMap<u128, NodeId> = views.blocks.iter().map(|(node, block)| (network(block.v6), *node)).collect();
     let mut published: BTreeMap<ServiceId, BTreeMap<PublishedPort, u16>> = BTreeMap::new();
     for (outside, claims) in &views.ports {
         let claim = claims.first().filter(|claim| claim.mode == PublishMode::Ingress);
-        if let Some((claim, port)) = claim.zip(numbers(outside)) {
+        if let Some((claim, port)) = claim.zip(port_numbers(outside)) {
             published.entry(claim.service).or_default().insert(port, claim.target);
         }
     }
+
     let older = views.members.iter().filter(|member| member.meta.wire_version < FORMAT_MIN);
     let older: BTreeSet<NodeId> = older.map(|member| member.id).collect();
+
     let virtual_addresses = views.virtual_addresses();
     let virtual_services = views.services.iter().filter_map(|service| {
         let name = service.spec.name.folded();
@@ -47,31 +50,31 @@ pub fn of(views: &Views, open: &[Outside]) -> (Vec<String>, VirtualServices) {
         Some((name.to_owned(), virtual_service))
     });
     let (names, services): (_, Vec<VirtualService>) = virtual_services.unzip();
-    let has_older =
-        |virtual_service: &&VirtualService| virtual_service.tasks.iter().any(|(node, _)| older.contains(node));
-    let kept: BTreeSet<PublishedPort> =
-        services.iter().filter(has_older).flat_map(|virtual_service| virtual_service.ports.keys()).copied().collect();
+
+    // The daemon keeps proxying a port as long as one of its tasks is on an older node.
+    let has_older = |service: &&VirtualService| service.tasks.iter().any(|(node, _)| older.contains(node));
+    let proxied: BTreeSet<PublishedPort> =
+        services.iter().filter(has_older).flat_map(|service| service.ports.keys()).copied().collect();
+
     let nodes = views.members.iter().flat_map(|member| [member.meta.gossip.ip(), member.meta.tunnel.ip()]);
-    (
-        names,
-        VirtualServices {
-            services,
-            open: open.iter().filter_map(numbers).filter(|port| !kept.contains(port)).collect(),
-            open_v6: BTreeSet::new(),
-            nodes: nodes.collect(),
-            uses_spare_dns_port: false,
-        },
-    )
+    let virtual_services = VirtualServices {
+        services,
+        open: open.iter().filter_map(port_numbers).filter(|port| !proxied.contains(port)).collect(),
+        open_v6: BTreeSet::new(),
+        nodes: nodes.collect(),
+        uses_spare_dns_port: false,
+    };
+    (names, virtual_services)
 }
 
-/// Returns what DNS tells besides the names of the plan; of virtual addresses those that are `in_force`.
+/// Returns the DNS data that is not part of the plan. Virtual addresses are included only if they are in `in_force`.
 pub fn details(views: &Views, in_force: &BTreeSet<Addresses>) -> Details {
     let virtual_addresses = views.virtual_addresses();
     let services = views.services.iter().filter_map(|service| {
         let name = service.spec.name.folded();
-        let answering: BTreeSet<_> = views.names.services.get(name).filter(|tasks| !tasks.is_empty())?.iter().collect();
+        let healthy: BTreeSet<_> = views.names.services.get(name).filter(|tasks| !tasks.is_empty())?.iter().collect();
         let tasks = ports::tasks_of(views, service.id).iter().map(|task| &task.report);
-        let tasks = tasks.filter(|task| !task.state.is_final() && answering.contains(&task.addresses));
+        let tasks = tasks.filter(|task| !task.state.is_final() && healthy.contains(&task.addresses));
         let details = ServiceDetails {
             virtual_address: virtual_addresses.get(&service.id).filter(|one| in_force.contains(one)).copied(),
             tasks: tasks.map(|task| (task.slot, task.id, task.addresses)).collect(),
@@ -79,11 +82,12 @@ pub fn details(views: &Views, in_force: &BTreeSet<Addresses>) -> Details {
         };
         Some((name.to_owned(), details))
     });
+
     Details::new(services.collect(), views.blocks.values().copied().collect())
 }
 
-/// Returns a port as packets have it.
-fn numbers((protocol, port): &Outside) -> Option<PublishedPort> {
+/// Converts a port to its IP protocol number and port number.
+fn port_numbers((protocol, port): &Outside) -> Option<PublishedPort> {
     match protocol {
         Protocol::Tcp => Some((packet::TCP, *port)),
         Protocol::Udp => Some((packet::UDP, *port)),
@@ -91,7 +95,7 @@ fn numbers((protocol, port): &Outside) -> Option<PublishedPort> {
     }
 }
 
-/// Returns the bits that all addresses of a node's block begin with.
+/// Returns the prefix that all addresses in a node's block share.
 fn network(address: Ipv6Addr) -> u128 {
     u128::from(address) >> (128 - BLOCK_PREFIX_V6)
 }
@@ -105,18 +109,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_daemon_keeps_ports_whose_tasks_are_on_nodes_of_an_older_release() {
+    fn ports_with_old_nodes_stay_proxied() {
         let mut views = crate::testing::views();
-        let (service, node) = (views.services[0].clone(), views.members[0].id);
+        let service = views.services[0].clone();
+        let node = views.members[0].id;
         let outside = (Protocol::Tcp, 8080);
         let claim = Claim { service: service.id, target: 80, mode: PublishMode::Ingress, since_ms: 0 };
         views.ports = BTreeMap::from([(outside, vec![claim])]);
         views.names.services =
             BTreeMap::from([(service.spec.name.folded().to_owned(), vec![views.blocks[&node].host(7)])]);
+
         let (names, virtual_services) = of(&views, &[outside, (Protocol::Udp, 9)]);
         assert_eq!(names, [service.spec.name.folded()]);
         assert_eq!(virtual_services.services[0].tasks, [(node, views.blocks[&node].host(7))]);
         assert!(virtual_services.open.contains(&(packet::TCP, 8080)));
+
         Arc::make_mut(&mut views.members[0].meta).wire_version = FORMAT_MIN - 1;
         assert!(!of(&views, &[outside]).1.open.contains(&(packet::TCP, 8080)));
     }

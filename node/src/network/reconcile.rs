@@ -1,6 +1,6 @@
-//! Reconciliation: makes the transport, the overlay, the DNS server and published ports follow the present views.
+//! Applies the current views to the transport, the overlay, the DNS server and the published ports.
 //!
-//! Each of them compares with what it has, so that a view may be skipped or come twice.
+//! Each component compares the views with its own state, so it is safe to skip a view or to apply it twice.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -20,58 +20,68 @@ use crate::network::ports::Ports;
 use crate::sys::error_chain::chain;
 use crate::transport::Transport;
 
-/// The DNS port of the node's overlay addresses, where its tasks ask.
+/// The port on the node's overlay addresses to which tasks send DNS queries.
 const DNS_PORT: u16 = 53;
-/// How soon something that failed is tried again.
+/// The delay before a failed step is retried.
 const RETRY: Duration = Duration::from_secs(2);
-/// How often everything is applied again: others may change interfaces and routes.
+/// Everything is applied again at this interval, because other programs may change interfaces and routes.
 const REAPPLY: Duration = Duration::from_secs(10);
 
-/// The parts of the node that follow the views.
+/// The components that are configured from the views.
 pub struct Targets {
-    /// This node.
     pub own: NodeId,
-    /// Is given the addresses of the members.
+    /// Receives the addresses of the members.
     pub transport: Transport,
-    /// Is given the routes, and what its packet rules follow.
+    /// Receives the routes and the firewall policy.
     pub overlay: Arc<Overlay>,
-    /// Is given the names.
+    /// Receives the service names.
     pub dns: Arc<DnsServer>,
-    /// Opens what services publish.
+    /// Opens the ports that services publish.
     pub ports: Arc<Ports>,
 }
 
-/// Runs until the views' sender is gone.
+/// Applies each new view until the views channel is closed.
 pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
-    let (mut listening, mut policies, mut ipv6) = (Vec::new(), Policies::default(), Ipv6Listeners::default());
+    let mut listening = Vec::new();
+    let mut policies = Policies::default();
+    let mut ipv6 = Ipv6Listeners::default();
     let mut trusted = Arc::clone(&views.borrow());
-    let mut applied: Option<(Routed, Instant)> = None;
+    let mut applied: Option<(Routing, Instant)> = None;
     let mut in_force = targets.overlay.virtual_addresses();
+
     loop {
-        let present = views.borrow_and_update().clone();
-        targets.dns.set_names(&present.names);
+        let current = views.borrow_and_update().clone();
+        targets.dns.set_names(&current.names);
         let known = in_force.borrow_and_update().clone();
-        targets.dns.set_details(load_balancer::details(&present, &known));
-        follow_members(&targets.transport, &targets.own, &present);
-        distrusted(&trusted, &present, &targets).into_iter().for_each(|node| targets.transport.close(node));
-        trusted = Arc::clone(&present);
-        let addresses = present.members.iter().filter(|member| member.id != targets.own);
+        targets.dns.set_details(load_balancer::details(&current, &known));
+
+        follow_members(&targets.transport, &targets.own, &current);
+        for node in distrusted(&trusted, &current, &targets) {
+            targets.transport.close(node);
+        }
+        trusted = Arc::clone(&current);
+        let addresses = current.members.iter().filter(|member| member.id != targets.own);
         targets.transport.set_addresses(addresses.map(|member| (member.id, vec![member.meta.gossip])).collect());
-        let open = targets.ports.follow(&targets.own, &present);
-        // Routes wait behind the links of tasks that start, and the rules need not wait with them.
-        let wanted = routed(&present);
+
+        let open = targets.ports.follow(&targets.own, &current);
+
+        // Setting routes queues behind the links of starting tasks. Skip it if possible, to apply the policy sooner.
+        let wanted = routing(&current);
         if applied.as_ref().is_none_or(|(last, at)| *last != wanted || at.elapsed() >= RETRY) {
-            applied = apply(&targets, &wanted, &mut listening).await.then(|| (wanted, Instant::now()));
+            let succeeded = apply(&targets, &wanted, &mut listening).await;
+            applied = succeeded.then(|| (wanted, Instant::now()));
         }
         let done = applied.is_some() && open;
-        // Before, a daemon knows less than the rules that the last one has left.
-        if present.settled {
-            let (names, mut virtual_services) = load_balancer::of(&present, &targets.ports.open_to_all());
-            virtual_services.open_v6 = ipv6.follow(&present, &names, &virtual_services);
+
+        // Until the views have settled, the rules left by the previous daemon are more complete than ours would be.
+        if current.settled {
+            let (names, mut virtual_services) = load_balancer::of(&current, &targets.ports.open_to_all());
+            virtual_services.open_v6 = ipv6.follow(&current, &names, &virtual_services);
             virtual_services.uses_spare_dns_port =
                 listening.iter().any(|at| at.is_ipv4() && at.port() == SPARE_DNS_PORT);
-            targets.overlay.set_policy(Policy { virtual_services, ..policies.follow(&targets.own, &present) });
+            targets.overlay.set_policy(Policy { virtual_services, ..policies.follow(&targets.own, &current) });
         }
+
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
             Ok(()) = in_force.changed() => {}
@@ -81,20 +91,28 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
     }
 }
 
-/// Returns whose connections must end, with all that was asked on them: who is no manager any more, or has come in by
-/// a root that is trusted no longer. Those of removed nodes end once they are told.
+/// Returns the peers whose connections must be closed, along with all requests on them.
+///
+/// These are demoted managers and peers that authenticated with a CA root that is no longer trusted. Connections to
+/// removed nodes are closed elsewhere, after those nodes have been notified.
 fn distrusted(before: &Views, now: &Views, targets: &Targets) -> Vec<NodeId> {
     let revoked = now.revoked.difference(&before.revoked).filter_map(|term| term.node());
-    let has_ended = now
+    let mut nodes: Vec<NodeId> = revoked.collect();
+
+    let rotation_finished = now
         .trust
         .root()
         .is_some_and(|root| root.earlier.is_empty() && root.generation > 0 && Some(root) != before.trust.root());
-    let peers = has_ended.then(|| targets.transport.peers()).into_iter().flat_map(|peers| peers.into_keys());
-    let strangers = peers.filter(|peer| now.trust.certificate(peer).is_none());
-    revoked.chain(strangers).filter(|node| !now.removed.contains_key(node)).collect()
+    if rotation_finished {
+        let peers = targets.transport.peers().into_keys();
+        nodes.extend(peers.filter(|peer| now.trust.certificate(peer).is_none()));
+    }
+
+    nodes.retain(|node| !now.removed.contains_key(node));
+    nodes
 }
 
-/// Tells the transport who is a member, and closes it to all who are out of the shoal.
+/// Gives the transport the current members, and the removed nodes that it must reject.
 pub fn follow_members(transport: &Transport, own: &NodeId, views: &Views) {
     transport.set_listed(views.members.iter().map(|member| (member.id, member.meta.gossip)).collect());
     let others = views.removed.keys().filter(|node| *node != own);
@@ -102,25 +120,34 @@ pub fn follow_members(transport: &Transport, own: &NodeId, views: &Views) {
     transport.set_removed(others.map(|node| (*node, name(node))).collect());
 }
 
-/// The routes to nodes, and the further networks that lead into the tunnel.
-type Routed = (Routes, Vec<Ipv4Net>);
-
-fn routed(views: &Views) -> Routed {
-    // Also the blocks of nodes that are down: what is meant for their tasks is refused here, and leaves for nowhere.
-    let blocks = views.blocks.values().filter_map(|block| Ipv4Net::new(block.v4?, BLOCK_PREFIX_V4).ok());
-    let in_use = blocks.chain(views.virtual_addresses().into_values().filter_map(|one| Some(one.v4?.into())));
-    (views.routes.clone(), in_use.collect())
+/// The routing configuration of the overlay.
+#[derive(PartialEq)]
+struct Routing {
+    routes: Routes,
+    /// All IPv4 networks that are routed into the tunnel.
+    in_use: Vec<Ipv4Net>,
 }
 
-/// Sets the overlay's routes, then answers DNS on the overlay addresses that the node has now. Returns `true` if all
-/// went well.
-async fn apply(targets: &Targets, (routes, in_use): &Routed, listening: &mut Vec<SocketAddr>) -> bool {
+fn routing(views: &Views) -> Routing {
+    // Include the blocks of nodes that are down, so that packets for their tasks are rejected on this host.
+    let blocks = views.blocks.values().filter_map(|block| Ipv4Net::new(block.v4?, BLOCK_PREFIX_V4).ok());
+    let in_use = blocks.chain(views.virtual_addresses().into_values().filter_map(|one| Some(one.v4?.into())));
+    Routing { routes: views.routes.clone(), in_use: in_use.collect() }
+}
+
+/// Sets the overlay's routes, then serves DNS on the node's current overlay addresses. Returns `true` on success.
+async fn apply(targets: &Targets, routing: &Routing, listening: &mut Vec<SocketAddr>) -> bool {
+    let Routing { routes, in_use } = routing;
     if let Err(error) = targets.overlay.set_routes(routes.clone(), in_use).await {
-        tracing::warn!(error = chain(&error), "cannot set the routes of the overlay; trying again");
+        tracing::warn!(error = chain(&error), "cannot set the routes of the overlay; retrying");
         return false;
     }
+
     let wanted: Vec<IpAddr> = routes.own.node().iter().filter(|ip| ip.is_ipv4() || has_ipv6()).collect();
-    listening.extract_if(.., |address| !wanted.contains(&address.ip())).for_each(|old| targets.dns.unlisten(old));
+    for old in listening.extract_if(.., |address| !wanted.contains(&address.ip())) {
+        targets.dns.unlisten(old);
+    }
+
     for ip in &wanted {
         if listening.iter().any(|address| address.ip() == *ip) {
             continue;
@@ -131,8 +158,9 @@ async fn apply(targets: &Targets, (routes, in_use): &Routed, listening: &mut Vec
         };
         match bound {
             Ok(bound) => listening.push(bound),
-            Err(error) => tracing::warn!(error = chain(&error), "no DNS for the tasks of this node yet; trying again"),
+            Err(error) => tracing::warn!(error = chain(&error), "cannot start DNS for this node's tasks; retrying"),
         }
     }
+
     listening.len() == wanted.len()
 }

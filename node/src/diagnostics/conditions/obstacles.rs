@@ -1,7 +1,7 @@
-//! Obstacles: what keeps this node, and not every node, from starting the tasks of a service.
+//! Finds problems that prevent a service from starting on this particular node, such as a missing host path.
 //!
-//! Input: the views, and the host. Output: for each such service, why. A service is looked at once its tasks have
-//! failed here a few times in a row, and from then on until the obstacle is gone.
+//! A service is checked once its tasks have failed here several times in a row, or when one of its host-mode ports
+//! cannot be opened. It is then checked repeatedly until the problem is gone.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -11,54 +11,65 @@ use std::time::{Duration, Instant};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::reports::task::{TaskReport, TaskState};
+use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, Views};
 
 use crate::executor;
 use crate::network::ports::{self, Ports};
 use crate::sys::host::DiskSpace;
 
-/// Failures in a row after which the host is looked at.
+/// The number of consecutive failures after which the host is checked.
 const FAILURES: u64 = 3;
-/// How long a service stays away whose tasks failed to start for a reason that cannot be looked at.
+/// How long a service is blocked if its tasks failed to start and the checks found no cause.
 const UNEXPLAINED: Duration = Duration::from_secs(600);
-/// The exit code of a task whose container could not be made.
-const NOT_MADE: i32 = 125;
+/// The exit code of a task whose container could not be created.
+const NOT_CREATED: i32 = 125;
 
 /// The services that this node cannot start.
 pub(super) struct Obstacles {
     own: NodeId,
     data: PathBuf,
     ports: Arc<Ports>,
-    /// Those of the last look.
-    known: BTreeSet<ServiceId>,
-    /// Those that run elsewhere and did not start here: the revision, the error, and since when.
-    unexplained: HashMap<ServiceId, (u64, String, Instant)>,
+    /// The services that were blocked at the last check.
+    blocked: BTreeSet<ServiceId>,
+    /// The services that run on other nodes but failed to start here for an unknown reason.
+    unexplained: HashMap<ServiceId, UnexplainedFailure>,
+}
+
+struct UnexplainedFailure {
+    revision: u64,
+    error: String,
+    since: Instant,
 }
 
 impl Obstacles {
-    pub(super) fn new(own: NodeId, data: &Path, ports: Arc<Ports>, noted: &[NodeCondition]) -> Self {
-        let known = noted.iter().flat_map(|condition| condition.blocks.iter().copied()).collect();
-        Self { own, data: data.to_owned(), ports, known, unexplained: HashMap::new() }
+    pub(super) fn new(own: NodeId, data: &Path, ports: Arc<Ports>, saved: &[NodeCondition]) -> Self {
+        let blocked = saved.iter().flat_map(|condition| condition.blocks.iter().copied()).collect();
+        Self { own, data: data.to_owned(), ports, blocked, unexplained: HashMap::new() }
     }
 
-    /// Returns why each of them cannot start now.
-    pub(super) fn look(&mut self, views: &Views) -> BTreeMap<ServiceId, String> {
+    /// Returns the services that currently cannot start on this node, each with the reason.
+    pub(super) fn check(&mut self, views: &Views) -> BTreeMap<ServiceId, String> {
         let failing = views.attempts.iter().filter(|(slot, past)| {
             past.in_a_row >= FAILURES && !past.is_over() && views.assignments.get(slot) == Some(&self.own)
         });
         let failed: HashMap<ServiceId, &TaskReport> =
             failing.filter_map(|(slot, _)| Some((slot.0, last_failure(views, self.own, *slot)?))).collect();
         let closed = self.ports.closed();
+
         let mut found = BTreeMap::new();
         for service in views.services.iter() {
             let failure = failed.get(&service.id).copied();
             let has_closed = || ports::on_host(service).any(|port| closed.contains(&port));
-            if failure.is_some() || self.known.contains(&service.id) || has_closed() {
-                let why = self.probe(views, service).or_else(|| self.unexplained(views, service, failure));
-                found.extend(why.map(|why| (service.id, why)));
+            if failure.is_some() || self.blocked.contains(&service.id) || has_closed() {
+                let reason = self.probe(views, service).or_else(|| self.unexplained(views, service, failure));
+                if let Some(reason) = reason {
+                    found.insert(service.id, reason);
+                }
             }
         }
-        self.known = found.keys().copied().collect();
+
+        self.blocked = found.keys().copied().collect();
         self.unexplained.retain(|service, _| found.contains_key(service));
         found
     }
@@ -72,28 +83,33 @@ impl Obstacles {
         missing.or_else(full).or_else(taken)
     }
 
-    /// A task that never started here, of a revision that runs elsewhere, has failed by no fault of its image.
+    /// Returns the error of a task that never started here although the same revision runs on another node. In that
+    /// case the cause must be this node, not the image.
     fn unexplained(&mut self, views: &Views, service: &Service, failure: Option<&TaskReport>) -> Option<String> {
         let (revision, _) = service.effective(views.verdict(&service.id));
         let runs_elsewhere = || {
             let mut others = views.tasks.iter().filter(|task| task.node != self.own && task.reachable);
-            others.any(|it| {
-                (it.report.service, it.report.revision, it.report.state) == (service.id, revision, TaskState::Running)
+            others.any(|TaskView { report, .. }| {
+                report.service == service.id && report.revision == revision && report.state == TaskState::Running
             })
         };
-        // While the host has what it needs, failures from before it had say nothing.
-        let is_new = !self.known.contains(&service.id);
-        if let Some(task) =
-            failure.filter(|task| is_new && matches!(task.exit_code, None | Some(NOT_MADE)) && runs_elsewhere())
+
+        // If the service was already blocked, the failure may stem from a problem that has just been fixed.
+        if let Some(task) = failure
+            && !self.blocked.contains(&service.id)
+            && matches!(task.exit_code, None | Some(NOT_CREATED))
+            && runs_elsewhere()
         {
-            self.unexplained.insert(service.id, (revision, task.error.clone(), Instant::now()));
+            let failure = UnexplainedFailure { revision, error: task.error.clone(), since: Instant::now() };
+            self.unexplained.insert(service.id, failure);
         }
-        let (of, error, since) = self.unexplained.get(&service.id)?;
-        (*of == revision && since.elapsed() < UNEXPLAINED).then(|| error.clone())
+
+        let failure = self.unexplained.get(&service.id)?;
+        (failure.revision == revision && failure.since.elapsed() < UNEXPLAINED).then(|| failure.error.clone())
     }
 }
 
-/// Returns the newest task of a slot, if it failed on this node: the views have them newest first.
+/// Returns the newest task of a slot if it failed on this node. The views list each slot's tasks newest first.
 fn last_failure(views: &Views, own: NodeId, slot: (ServiceId, u32)) -> Option<&TaskReport> {
     let first = views.tasks.partition_point(|task| (task.report.service, task.report.slot) < slot);
     let task = views.tasks.get(first).filter(|task| (task.report.service, task.report.slot) == slot)?;

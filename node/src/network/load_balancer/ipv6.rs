@@ -1,7 +1,7 @@
-//! Which published ports take packets of IPv6 as they are: those whose tasks listen on IPv6.
+//! Finds the published ports whose tasks listen on IPv6, so that the kernel can forward IPv6 clients directly.
 //!
-//! Clients of the others are served by the daemon, which reaches tasks by IPv4. A port of TCP is found out by half a
-//! handshake with each task, which its program does not see.
+//! For all other ports, the daemon proxies IPv6 clients to the tasks over IPv4. TCP ports are probed with an
+//! incomplete handshake, which the task's program does not see.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -21,51 +21,62 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::network::ports;
 use crate::sys::host;
 
-/// How long a task has to answer; the pause before it is asked again, which doubles, and the longest.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delay between two probes of a task starts at the minimum and doubles up to the maximum.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Tasks that are asked at once.
-static ASKING: Semaphore = Semaphore::const_new(32);
+/// Limits the number of concurrent probes.
+static PROBES: Semaphore = Semaphore::const_new(32);
 
-/// Whether a task listens on IPv6, once it listens at all, and who finds out.
-type Finding = (Arc<OnceLock<bool>>, AbortOnDropHandle<()>);
+/// A background probe of one port of a task.
+#[derive(Debug)]
+struct Probe {
+    /// Whether the task listens on IPv6. Unset until the task listens at all.
+    listens: Arc<OnceLock<bool>>,
+    _task: AbortOnDropHandle<()>,
+}
 
-/// What is known of the ports of tasks.
+/// Tracks which task ports listen on IPv6.
 #[derive(Debug, Default)]
 pub struct Ipv6Listeners {
-    asked: HashMap<(Addresses, u16), Finding>,
+    probes: HashMap<(Addresses, u16), Probe>,
     open: BTreeSet<PublishedPort>,
-    /// Is told of each finding.
+    /// Notified whenever a probe has a result.
     pub found: Arc<Notify>,
 }
 
 impl Ipv6Listeners {
-    /// Returns those of the open ports; `names` are those of the fronts' services.
+    /// Returns the open ports whose tasks listen on IPv6. `names` contains the name of each virtual service, in order.
     pub fn follow(
         &mut self,
         views: &Views,
         names: &[String],
         virtual_services: &VirtualServices,
     ) -> BTreeSet<PublishedPort> {
-        let (mut asked, before) = (std::mem::take(&mut self.asked), std::mem::take(&mut self.open));
+        let mut old_probes = std::mem::take(&mut self.probes);
+        let was_open = std::mem::take(&mut self.open);
         if virtual_services.open.is_empty() || !host::has_ipv6_besides(views.routes.own.node().v6) {
             return BTreeSet::new();
         }
-        let said = views
+
+        let labelled = views
             .services
             .iter()
-            .filter_map(|one| Some((one.spec.name.folded(), ports::listens_on_ipv6(&one.spec.labels)?)));
-        let said: HashMap<&str, bool> = said.collect();
-        for (name, virtual_service) in names.iter().zip(&virtual_services.services) {
-            for (port, target) in virtual_service.ports.iter().filter(|(port, _)| virtual_services.open.contains(port))
-            {
-                let found = virtual_service.tasks.iter().filter(|_| port.0 == packet::TCP).filter_map(|(_, task)| {
+            .filter_map(|service| Some((service.spec.name.folded(), ports::listens_on_ipv6(&service.spec.labels)?)));
+        let labelled: HashMap<&str, bool> = labelled.collect();
+
+        for (name, service) in names.iter().zip(&virtual_services.services) {
+            for (port, target) in service.ports.iter().filter(|(port, _)| virtual_services.open.contains(port)) {
+                // This iterator is lazy, so the tasks of a service with the label are not probed.
+                let results = service.tasks.iter().filter(|_| port.0 == packet::TCP).filter_map(|(_, task)| {
                     let key = (*task, *target);
-                    let finding = || asked.remove(&key).unwrap_or_else(|| find(key, Arc::clone(&self.found)));
-                    self.asked.entry(key).or_insert_with(finding).0.get().copied()
+                    let probe = || {
+                        old_probes.remove(&key).unwrap_or_else(|| start_probe(*task, *target, Arc::clone(&self.found)))
+                    };
+                    self.probes.entry(key).or_insert_with(probe).listens.get().copied()
                 });
-                if said.get(name.as_str()).copied().or_else(|| found.min()).unwrap_or(before.contains(port)) {
+                let all_listen = labelled.get(name.as_str()).copied().or_else(|| results.min());
+                if all_listen.unwrap_or(was_open.contains(port)) {
                     self.open.insert(*port);
                 }
             }
@@ -74,33 +85,36 @@ impl Ipv6Listeners {
     }
 }
 
-fn find((task, port): (Addresses, u16), found: Arc<Notify>) -> Finding {
-    let finding = Arc::new(OnceLock::new());
-    let result = Arc::clone(&finding);
-    let asking = tokio::spawn(async move {
-        let (mut pause, mut has_v4) = (PAUSE_MIN, false);
+fn start_probe(task: Addresses, port: u16, found: Arc<Notify>) -> Probe {
+    let listens = Arc::new(OnceLock::new());
+    let result = Arc::clone(&listens);
+
+    let probing = tokio::spawn(async move {
+        let mut pause = PAUSE_MIN;
+        let mut has_v4 = false;
         let listens = loop {
-            match knock(task.v6.into(), port).await {
+            match half_connect(task.v6.into(), port).await {
                 Ok(()) => break true,
                 Err(error) if has_v4 && error.kind() == io::ErrorKind::ConnectionRefused => break false,
-                Err(_) => has_v4 = knock(task.v4.map_or(task.v6.into(), IpAddr::V4), port).await.is_ok(),
+                Err(_) => has_v4 = half_connect(task.v4.map_or(task.v6.into(), IpAddr::V4), port).await.is_ok(),
             }
-            sleep(if has_v4 { pause.min(ANSWER_MAX) } else { pause }).await;
+            sleep(if has_v4 { pause.min(PROBE_TIMEOUT) } else { pause }).await;
             pause = PAUSE_MAX.min(pause * 2);
         };
+
         result.get_or_init(|| listens);
         found.notify_one();
     });
-    (finding, AbortOnDropHandle::new(asking))
+    Probe { listens, _task: AbortOnDropHandle::new(probing) }
 }
 
-/// Begins a connection, and breaks it off before the last step of the handshake is sent.
-async fn knock(address: IpAddr, port: u16) -> io::Result<()> {
-    let _turn = ASKING.acquire().await;
+/// Starts a TCP connection and resets it before the final ACK of the handshake is sent.
+async fn half_connect(address: IpAddr, port: u16) -> io::Result<()> {
+    let _permit = PROBES.acquire().await;
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     SockRef::from(&socket).set_tcp_quickack(false)?;
     SockRef::from(&socket).set_linger(Some(Duration::ZERO))?;
-    timeout(ANSWER_MAX, socket.connect(SocketAddr::new(address, port))).await?.map(drop)
+    timeout(PROBE_TIMEOUT, socket.connect(SocketAddr::new(address, port))).await?.map(drop)
 }
 
 #[cfg(test)]
@@ -108,13 +122,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_program_does_not_see_who_knocks() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    async fn probe_is_invisible_to_the_listener() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind succeeds");
         listener.set_nonblocking(true).expect("a socket");
         let address = listener.local_addr().expect("bound");
+
         for _ in 0..10 {
-            knock(address.ip(), address.port()).await.expect("it listens");
+            half_connect(address.ip(), address.port()).await.expect("the port is open");
         }
-        assert!(listener.incoming().map_while(Result::ok).count() < 5, "only one that is held up for long is seen");
+        assert!(listener.incoming().map_while(Result::ok).count() < 5, "only a delayed probe may be accepted");
     }
 }

@@ -1,4 +1,4 @@
-//! A UDP socket that answers from the address at which it was asked: a client takes no answer from another one.
+//! A UDP socket that replies from the address the client sent to, because clients ignore replies from other addresses.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, SocketAddr, UdpSocket as StdSocket};
@@ -14,11 +14,11 @@ use tokio::net::UdpSocket;
 #[derive(Debug)]
 pub(super) struct Datagrams(UdpSocket);
 
-/// Who sent a datagram, and to which address of the host.
+/// The sender of a datagram and the local address it was sent to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Way {
+pub(super) struct FlowKey {
     pub(super) client: SocketAddr,
-    pub(super) asked: IpAddr,
+    pub(super) local: IpAddr,
 }
 
 impl Datagrams {
@@ -30,38 +30,41 @@ impl Datagrams {
         UdpSocket::from_std(socket).map(Self)
     }
 
-    /// Waits until a datagram has come.
+    /// Waits until a datagram is available.
     pub(super) async fn readable(&self) -> io::Result<()> {
         self.0.readable().await
     }
 
-    /// Puts a datagram that has come into the buffer. Returns its length.
-    pub(super) fn try_receive(&self, buffer: &mut [u8]) -> io::Result<(usize, Way)> {
+    /// Receives a datagram without blocking. Returns its length and addresses.
+    pub(super) fn try_receive(&self, buffer: &mut [u8]) -> io::Result<(usize, FlowKey)> {
         self.0.try_io(Interest::READABLE, || self.receive(buffer))
     }
 
-    fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, Way)> {
+    fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, FlowKey)> {
         let mut space = nix::cmsg_space!(in6_pktinfo);
         let mut parts = [IoSliceMut::new(buffer)];
         let received =
             recvmsg::<SockaddrStorage>(self.0.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::MSG_DONTWAIT)?;
-        let asked = received.cmsgs()?.find_map(|message| match message {
+
+        let local = received.cmsgs()?.find_map(|message| match message {
             ControlMessageOwned::Ipv4PacketInfo(info) => Some(IpAddr::from(info.ipi_addr.s_addr.to_ne_bytes())),
             ControlMessageOwned::Ipv6PacketInfo(info) => Some(IpAddr::from(info.ipi6_addr.s6_addr)),
             _ => None,
         });
         let client = received.address.as_ref().and_then(address);
-        let way = client.zip(asked).map(|(client, asked)| Way { client, asked });
-        way.map(|way| (received.bytes, way)).ok_or_else(|| io::ErrorKind::InvalidData.into())
+        let key = client.zip(local).map(|(client, local)| FlowKey { client, local });
+        key.map(|key| (received.bytes, key)).ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
-    /// Answers a client. An answer for which there is no room now is lost, as it may be on any way.
-    pub(super) fn answer(&self, way: Way, bytes: &[u8]) -> io::Result<()> {
-        let (parts, client) = ([IoSlice::new(bytes)], SockaddrStorage::from(way.client));
+    /// Sends a reply to a client without blocking. The reply is dropped if the socket's buffer is full.
+    pub(super) fn reply(&self, key: FlowKey, bytes: &[u8]) -> io::Result<()> {
+        let parts = [IoSlice::new(bytes)];
+        let client = SockaddrStorage::from(key.client);
         let send = |from: ControlMessage<'_>| {
             sendmsg(self.0.as_raw_fd(), &parts, &[from], MsgFlags::MSG_DONTWAIT, Some(&client)).map(drop)
         };
-        match way.asked {
+
+        match key.local {
             IpAddr::V4(v4) => {
                 let ipi_spec_dst = in_addr { s_addr: u32::from_ne_bytes(v4.octets()) };
                 send(ControlMessage::Ipv4PacketInfo(&in_pktinfo {

@@ -1,4 +1,4 @@
-//! Places: how many clients of published ports this node serves at once, so that the rest of it always has files left.
+//! Limits the number of concurrent clients on published ports, so that the daemon never runs out of file descriptors.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -8,69 +8,69 @@ use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Most clients at once, whatever the system allows.
+/// The maximum number of concurrent clients, however high the file descriptor limit is.
 const CLIENTS_MAX: u64 = 16_384;
-/// One client takes two files at most, and all of them together half of those that this process may open.
-const FILES_EACH: u64 = 4;
-/// Open ports take one each, and together a quarter.
-const FILES_FOR_PORT: u64 = 4;
-/// How often one port tells in the log that it turns clients away.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+/// A client needs up to two file descriptors, and all clients together may use half of the process's limit.
+const FILES_PER_CLIENT: u64 = 4;
+/// An open port needs one file descriptor, and all ports together may use a quarter of the limit.
+const FILES_PER_PORT: u64 = 4;
+/// Each port logs a rejected client at most once per interval.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why a client is turned away.
-pub(super) const NOT_ALLOWED: &str = "label shoal.allow does not name its network";
-pub(super) const FULL: &str = "this node serves as many clients as it can";
+/// The reasons for rejecting a client.
+pub(super) const NOT_ALLOWED: &str = "its network is not listed in the label shoal.allow";
+pub(super) const FULL: &str = "this node has reached its limit of concurrent clients";
 
-/// The places of all ports.
+/// The client permits that all ports share.
 #[derive(Debug)]
 pub(super) struct Permits {
     all: Arc<Semaphore>,
-    each_max: usize,
-    /// So many ports may be open.
+    per_port_max: usize,
+    /// The maximum number of open ports.
     pub(super) ports_max: usize,
 }
 
-/// The places of one port: half of all, so that one service does not shut out the others.
+/// The client permits of one port. A port may use half of all permits, so that one service cannot starve the others.
 #[derive(Debug)]
 pub(super) struct PortPermits {
     all: Arc<Semaphore>,
     own: Arc<Semaphore>,
-    told: Mutex<Option<Instant>>,
+    last_logged: Mutex<Option<Instant>>,
 }
 
-/// The place of one client, until it is dropped.
+/// The permit of one client. Dropping it releases the permit.
 pub(super) type Permit = [OwnedSemaphorePermit; 2];
 
 impl Default for Permits {
     fn default() -> Self {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let max = usize::try_from((files / FILES_EACH).min(CLIENTS_MAX)).unwrap_or_default();
-        let ports_max = usize::try_from(files / FILES_FOR_PORT).unwrap_or(usize::MAX);
-        Self { all: Arc::new(Semaphore::new(max)), each_max: max / 2, ports_max }
+        let max = usize::try_from((files / FILES_PER_CLIENT).min(CLIENTS_MAX)).unwrap_or_default();
+        let ports_max = usize::try_from(files / FILES_PER_PORT).unwrap_or(usize::MAX);
+        Self { all: Arc::new(Semaphore::new(max)), per_port_max: max / 2, ports_max }
     }
 }
 
 impl Permits {
     pub(super) fn of_port(&self) -> PortPermits {
-        let own = Arc::new(Semaphore::new(self.each_max));
-        PortPermits { all: Arc::clone(&self.all), own, told: Mutex::default() }
+        let own = Arc::new(Semaphore::new(self.per_port_max));
+        PortPermits { all: Arc::clone(&self.all), own, last_logged: Mutex::default() }
     }
 }
 
 impl PortPermits {
-    /// Returns a place, if one is free.
+    /// Returns a permit if both this port and the node are below their limits.
     pub(super) fn take(&self) -> Option<Permit> {
         let own = Arc::clone(&self.own).try_acquire_owned().ok()?;
         Some([own, Arc::clone(&self.all).try_acquire_owned().ok()?])
     }
 
-    /// Says in the log that a client is turned away, unless that was said just now.
-    pub(super) fn tell(&self, service: &str, client: IpAddr, why: &str) {
-        let mut told = self.told.lock();
-        if told.is_none_or(|at| at.elapsed() >= TOLD_EVERY) {
-            *told = Some(Instant::now());
+    /// Logs that a client was rejected, at most once per [`LOG_INTERVAL`].
+    pub(super) fn log_rejection(&self, service: &str, client: IpAddr, why: &str) {
+        let mut last_logged = self.last_logged.lock();
+        if last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            *last_logged = Some(Instant::now());
             let client = client.to_canonical();
-            tracing::warn!(service, %client, why, "a client of a published port was turned away");
+            tracing::warn!(service, %client, why, "rejected a client of a published port");
         }
     }
 }

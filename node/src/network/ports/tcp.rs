@@ -1,4 +1,4 @@
-//! Connections: each is passed to a task that answers, and goes on until both sides have ended, or the task is gone.
+//! Proxies each TCP connection to a responsive task, until both sides have closed it or the task is gone.
 
 use std::future::pending;
 use std::io;
@@ -19,112 +19,120 @@ use super::permits::{FULL, NOT_ALLOWED, PortPermits};
 use super::wanted::Backends;
 use crate::sys::random::random;
 
-/// How long a task may take to answer before the next one is asked, the first time.
-const ANSWER_MAX: Duration = Duration::from_millis(250);
-/// How long a client waits for a task at most: enough for the only one to be replaced.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How long to wait when no connection can be taken.
-const PAUSE: Duration = Duration::from_millis(100);
-/// How long what an ended task has said may be on its way.
-const LAST_WORDS: Duration = Duration::from_secs(1);
-/// Bytes that are passed on at once.
+/// The initial timeout for connecting to one task. It doubles after each round over all tasks.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+/// How long a client waits for any task. This is long enough for a service's only task to be replaced.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay after `accept` fails.
+const ERROR_DELAY: Duration = Duration::from_millis(100);
+/// How long data from a stopped task may still be in flight.
+const IN_FLIGHT_GRACE: Duration = Duration::from_secs(1);
+/// The size of the copy buffer.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// After so much silence a side is asked whether it is still there, and how often until it counts as gone.
-const SILENT: Duration = Duration::from_secs(60);
-const ASKED_MAX: u32 = 4;
+/// TCP keepalive: the idle time before the first probe, and the number of probes before the connection is dropped.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+const KEEPALIVE_PROBES: u32 = 4;
 
-/// Takes connections until dropped.
+/// Accepts connections until the future is dropped.
 pub(super) async fn serve(
     listener: TcpListener,
     backends: watch::Receiver<Arc<Backends>>,
-    places: PortPermits,
+    permits: PortPermits,
     connections: TaskTracker,
 ) {
-    // Nodes begin with different tasks.
+    // Start at a random task, so that the nodes do not all pick the same task first.
     let mut turn = usize::from(random::<1>()[0]);
     loop {
         let (client, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::debug!(%error, "cannot take a connection to a published port");
-                sleep(PAUSE).await;
+                tracing::debug!(%error, "cannot accept a connection on a published port");
+                sleep(ERROR_DELAY).await;
                 continue;
             }
         };
-        breaks_off(&client, true);
-        let present = Arc::clone(&backends.borrow());
-        if !present.allows(from.ip()) {
-            places.tell(&present.service, from.ip(), NOT_ALLOWED);
+        set_reset_on_drop(&client, true);
+
+        let current = Arc::clone(&backends.borrow());
+        if !current.allows(from.ip()) {
+            permits.log_rejection(&current.service, from.ip(), NOT_ALLOWED);
             continue;
         }
-        let Some(place) = places.take() else {
-            places.tell(&present.service, from.ip(), FULL);
+        let Some(permit) = permits.take() else {
+            permits.log_rejection(&current.service, from.ip(), FULL);
             continue;
         };
-        turn = present.turn(from.ip(), turn.wrapping_add(1));
+
+        turn = current.turn(from.ip(), turn.wrapping_add(1));
         let backends = backends.clone();
         connections.spawn(async move {
-            if let Ok((address, task)) = timeout(PATIENCE, connect(&backends, turn)).await {
-                // Either side may break off, which the other one is told.
-                let _ = pass(client, task, is_gone(backends, address)).await;
+            if let Ok((address, task)) = timeout(CLIENT_TIMEOUT, connect(&backends, turn)).await {
+                // If either side fails, dropping the streams sends a reset to the other side.
+                let _ = proxy(client, task, is_gone(backends, address)).await;
             }
-            drop(place);
+            drop(permit);
         });
     }
 }
 
-/// Says whether the other side is to see a reset if the connection is dropped, rather than the end of what was said.
-fn breaks_off(stream: &TcpStream, breaks: bool) {
-    let _ = SockRef::from(stream).set_linger(breaks.then_some(Duration::ZERO));
+/// Selects whether dropping the stream sends a reset instead of closing the connection normally.
+fn set_reset_on_drop(stream: &TcpStream, reset: bool) {
+    let _ = SockRef::from(stream).set_linger(reset.then_some(Duration::ZERO));
 }
 
-/// Returns a moment after a task has ended, or its node has died: then nobody says any more that the connection ends.
+/// Resolves shortly after a task has stopped or its node has failed, when the task can no longer close the connection.
 async fn is_gone(mut backends: watch::Receiver<Arc<Backends>>, task: SocketAddr) {
     if backends.wait_for(|backends| !backends.is_live(task.ip())).await.is_err() {
-        // The port is closed, and nobody knows any more.
+        // The port was closed, so there will be no more updates about the task.
         pending().await
     }
-    sleep(LAST_WORDS).await;
+    sleep(IN_FLIGHT_GRACE).await;
 }
 
-/// Connects to the first task that answers. While none does, asks all again and gives them more time.
+/// Connects to the first task that responds. If none does, tries all tasks again with a longer timeout.
 async fn connect(backends: &watch::Receiver<Arc<Backends>>, turn: usize) -> (SocketAddr, TcpStream) {
-    let mut answer_max = ANSWER_MAX;
+    let mut connect_timeout = CONNECT_TIMEOUT;
     loop {
-        let present = Arc::clone(&backends.borrow());
-        for task in present.offers(turn) {
-            match timeout(answer_max, TcpStream::connect(task)).await {
+        let current = Arc::clone(&backends.borrow());
+        for task in current.offers(turn) {
+            match timeout(connect_timeout, TcpStream::connect(task)).await {
                 Ok(Ok(stream)) => return (task, stream),
-                Ok(Err(error)) => told(task, &error),
-                Err(_) => told(task, &io::ErrorKind::TimedOut.into()),
+                Ok(Err(error)) => log_connect_error(task, &error),
+                Err(_) => log_connect_error(task, &io::ErrorKind::TimedOut.into()),
             }
         }
-        sleep(answer_max).await;
-        answer_max *= 2;
+
+        sleep(connect_timeout).await;
+        connect_timeout *= 2;
     }
 }
 
-fn told(task: SocketAddr, error: &io::Error) {
-    tracing::debug!(%task, %error, "a task takes no connection; the next one is asked");
+fn log_connect_error(task: SocketAddr, error: &io::Error) {
+    tracing::debug!(%task, %error, "cannot connect to a task; trying the next one");
 }
 
-/// Passes bytes on in both directions, until both sides have ended or one is gone.
-async fn pass(mut client: TcpStream, mut task: TcpStream, is_gone: impl Future<Output = ()>) -> io::Result<()> {
+/// Copies data in both directions until both sides have closed the connection or one side fails.
+async fn proxy(mut client: TcpStream, mut task: TcpStream, is_gone: impl Future<Output = ()>) -> io::Result<()> {
     for side in [&client, &task] {
-        breaks_off(side, true);
+        set_reset_on_drop(side, true);
         side.set_nodelay(true)?;
-        let alive = TcpKeepalive::new().with_time(SILENT).with_interval(SILENT / 4).with_retries(ASKED_MAX);
+        let alive = TcpKeepalive::new()
+            .with_time(KEEPALIVE_IDLE)
+            .with_interval(KEEPALIVE_IDLE / 4)
+            .with_retries(KEEPALIVE_PROBES);
         SockRef::from(side).set_tcp_keepalive(&alive)?;
     }
+
     let (from_client, to_client) = client.split();
     let (from_task, to_task) = task.split();
     tokio::try_join!(copy(from_client, to_task, pending()), copy(from_task, to_client, is_gone))?;
-    breaks_off(&client, false);
-    breaks_off(&task, false);
+
+    set_reset_on_drop(&client, false);
+    set_reset_on_drop(&task, false);
     Ok(())
 }
 
-/// Passes on what comes from one side until it ends, or is gone. Only while something comes does that take memory.
+/// Copies data in one direction until end of stream or `is_gone`. The buffer is allocated only while data arrives.
 async fn copy(from: ReadHalf<'_>, mut to: WriteHalf<'_>, is_gone: impl Future<Output = ()>) -> io::Result<()> {
     let mut is_gone = pin!(is_gone);
     loop {
@@ -133,6 +141,7 @@ async fn copy(from: ReadHalf<'_>, mut to: WriteHalf<'_>, is_gone: impl Future<Ou
             ready = from.readable() => ready?,
             () = &mut is_gone => return Err(io::ErrorKind::ConnectionReset.into()),
         }
+
         let mut buffer = Vec::with_capacity(CHUNK_BYTES);
         loop {
             match from.try_read_buf(&mut buffer) {

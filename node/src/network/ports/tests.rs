@@ -1,4 +1,4 @@
-//! Ports on this host whose tasks are sockets of the test.
+//! Tests published ports on this host, with plain sockets in place of tasks.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -12,53 +12,59 @@ use tokio::time::timeout;
 use super::wanted::Backends;
 use super::*;
 
-const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// Opens a port that nobody has, and returns where clients find it.
+/// Opens a free port and returns it with its loopback address.
 fn open(ports: &Ports, protocol: Protocol, tasks: &[SocketAddr]) -> (Open, SocketAddr) {
     let free = bind((protocol, 0)).unwrap().local_addr().unwrap().as_socket().unwrap().port();
-    (ports.open((protocol, free), Backends::to(tasks)).unwrap(), (HERE, free).into())
+    (ports.open((protocol, free), Backends::to(tasks)).unwrap(), (LOCALHOST, free).into())
 }
 
 async fn echo(mut task: TcpStream) {
-    let mut said = Vec::new();
-    task.read_to_end(&mut said).await.unwrap();
-    task.write_all(&said).await.unwrap();
+    let mut sent = Vec::new();
+    task.read_to_end(&mut sent).await.unwrap();
+    task.write_all(&sent).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_task_that_refuses_is_passed_over_and_each_side_may_end_first() {
-    let (ports, task) = (Ports::default(), TcpListener::bind((HERE, 0)).await.unwrap());
-    let refuses = TcpListener::bind((HERE, 0)).await.unwrap().local_addr().unwrap();
+async fn refusing_task_is_skipped_and_half_close_works() {
+    let ports = Ports::default();
+    let task = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
+    let refuses = TcpListener::bind((LOCALHOST, 0)).await.unwrap().local_addr().unwrap();
     let (_open, at) = open(&ports, Protocol::Tcp, &[refuses, task.local_addr().unwrap()]);
-    let said = vec![7; 3 * 64 * 1024 + 1];
+    let sent = vec![7; 3 * 64 * 1024 + 1];
+
     for _ in 0..4 {
         let mut client = TcpStream::connect(at).await.unwrap();
         let echoing = tokio::spawn(echo(task.accept().await.unwrap().0));
         let (mut from, mut to) = client.split();
         let all = async {
-            to.write_all(&said).await.unwrap();
+            to.write_all(&sent).await.unwrap();
             to.shutdown().await.unwrap();
         };
-        let mut answer = Vec::new();
-        let (_, length) = tokio::join!(all, from.read_to_end(&mut answer));
-        assert_eq!((length.unwrap(), &answer), (said.len(), &said));
+
+        let mut echoed = Vec::new();
+        let (_, length) = tokio::join!(all, from.read_to_end(&mut echoed));
+        assert_eq!((length.unwrap(), &echoed), (sent.len(), &sent));
         echoing.await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn a_connection_outlives_its_port_and_is_reset_when_its_task_is_gone() {
-    let (ports, task) = (Ports::default(), TcpListener::bind((HERE, 0)).await.unwrap());
+async fn connection_outlives_port_but_not_task() {
+    let ports = Ports::default();
+    let task = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let (port, at) = open(&ports, Protocol::Tcp, &[task.local_addr().unwrap()]);
     let connect = async || {
         let client = TcpStream::connect(at).await.unwrap();
         (client, task.accept().await.unwrap().0)
     };
+
     let (mut client, _silent) = connect().await;
     port.backends.send(Arc::new(Backends::to(&[]))).unwrap();
     let ended = timeout(Duration::from_secs(10), client.read(&mut [0])).await.unwrap();
     assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+
     port.backends.send(Arc::new(Backends::to(&[task.local_addr().unwrap()]))).unwrap();
     let (mut client, mut other) = connect().await;
     drop(port);
@@ -67,23 +73,27 @@ async fn a_connection_outlives_its_port_and_is_reset_when_its_task_is_gone() {
 }
 
 #[tokio::test]
-async fn datagrams_of_a_client_go_to_one_task_until_it_is_gone() {
-    let (ports, mut buffer) = (Ports::default(), [0; 9]);
-    let tasks = [UdpSocket::bind((HERE, 0)).await.unwrap(), UdpSocket::bind((HERE, 0)).await.unwrap()];
+async fn udp_client_sticks_to_a_healthy_task() {
+    let ports = Ports::default();
+    let mut buffer = [0; 9];
+    let tasks = [UdpSocket::bind((LOCALHOST, 0)).await.unwrap(), UdpSocket::bind((LOCALHOST, 0)).await.unwrap()];
     let addresses = tasks.each_ref().map(|task| task.local_addr().unwrap());
     let (port, at) = open(&ports, Protocol::Udp, &addresses);
-    let client = UdpSocket::bind((HERE, 0)).await.unwrap();
+
+    let client = UdpSocket::bind((LOCALHOST, 0)).await.unwrap();
     client.connect(at).await.unwrap();
     client.send(b"first").await.unwrap();
     let (chosen, other) = tokio::select! {
         ready = tasks[0].readable() => { ready.unwrap(); (0, 1) }
         ready = tasks[1].readable() => { ready.unwrap(); (1, 0) }
     };
+
     let (_, from) = tasks[chosen].recv_from(&mut buffer).await.unwrap();
     client.send(b"again").await.unwrap();
     assert_eq!(tasks[chosen].recv_from(&mut buffer).await.unwrap(), (5, from));
     tasks[chosen].send_to(b"answer", from).await.unwrap();
     assert_eq!(client.recv(&mut buffer).await.unwrap(), 6);
+
     port.backends.send(Arc::new(Backends::to(&addresses[other..=other]))).unwrap();
     client.send(b"moved").await.unwrap();
     assert_eq!(tasks[other].recv_from(&mut buffer).await.unwrap().0, 5);

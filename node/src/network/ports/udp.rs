@@ -1,4 +1,4 @@
-//! Datagrams: those of one client go to one task, as long as it is healthy, and its answers back.
+//! Proxies UDP. Each client stays with one task while that task is healthy, and receives the task's replies.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,57 +12,60 @@ use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::datagrams::{Datagrams, Way};
+use super::datagrams::{Datagrams, FlowKey};
 use super::permits::{FULL, NOT_ALLOWED, Permit, PortPermits};
 use super::wanted::Backends;
 use crate::sys::random::random;
 
-/// A client of which nothing was heard for so long, and to which nothing was said, is forgotten.
-const SILENT_MAX: Duration = Duration::from_secs(60);
-/// How often it is looked for such clients.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// Clients of one port at once; for another one that was silent for the longest time is forgotten.
+/// A flow is removed after this long without traffic in either direction.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval at which idle flows are removed.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The maximum number of clients per port. A new client evicts the flow that has been idle longest.
 const CLIENTS_MAX: usize = 1_024;
-/// Bytes of the longest datagram.
 const DATAGRAM_BYTES_MAX: usize = 65_535;
-/// How long to wait when nothing can be received.
-const PAUSE: Duration = Duration::from_millis(10);
+/// The delay after a receive error.
+const ERROR_DELAY: Duration = Duration::from_millis(10);
 
-/// A client, and the task that it talks to.
+/// The association between a client and its task.
 struct Flow {
     socket: Arc<UdpSocket>,
     task: SocketAddr,
-    heard: Arc<Mutex<Instant>>,
-    answers: AbortOnDropHandle<()>,
-    _place: Permit,
+    last_active: Arc<Mutex<Instant>>,
+    replies: AbortOnDropHandle<()>,
+    _permit: Permit,
 }
 
-/// Passes datagrams on until dropped. Only while some come does that take memory.
-pub(super) async fn serve(socket: Datagrams, backends: watch::Receiver<Arc<Backends>>, places: PortPermits) {
-    let (socket, mut look) = (Arc::new(socket), interval(LOOK_EVERY));
-    let mut flows = Flows { flows: HashMap::new(), places, turn: usize::from(random::<1>()[0]) };
+/// Forwards datagrams until the future is dropped. The receive buffer is allocated only while datagrams arrive.
+pub(super) async fn serve(socket: Datagrams, backends: watch::Receiver<Arc<Backends>>, permits: PortPermits) {
+    let socket = Arc::new(socket);
+    let mut expiry = interval(EXPIRY_INTERVAL);
+    let mut flows = Flows { flows: HashMap::new(), permits, turn: usize::from(random::<1>()[0]) };
+
     loop {
         tokio::select! {
             _ = socket.readable() => {}
-            _ = look.tick() => {
-                flows.flows.retain(|_, flow| flow.heard.lock().elapsed() < SILENT_MAX);
+            _ = expiry.tick() => {
+                flows.flows.retain(|_, flow| flow.last_active.lock().elapsed() < IDLE_TIMEOUT);
                 continue;
             }
         }
+
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         loop {
-            let (length, way) = match socket.try_receive(&mut buffer) {
+            let (length, key) = match socket.try_receive(&mut buffer) {
                 Ok(received) => received,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => {
-                    tracing::debug!(%error, "cannot receive at a published port");
-                    sleep(PAUSE).await;
+                    tracing::debug!(%error, "cannot receive on a published port");
+                    sleep(ERROR_DELAY).await;
                     break;
                 }
             };
-            let present = Arc::clone(&backends.borrow());
-            if let Some(flow) = flows.of(way, &present, &socket).await {
-                // What the task does not take is lost, as it may be on any way.
+
+            let current = Arc::clone(&backends.borrow());
+            if let Some(flow) = flows.get_or_open(key, &current, &socket).await {
+                // UDP is unreliable, so a datagram that cannot be sent is dropped.
                 let _ = flow.socket.send(&buffer[..length]).await;
             }
         }
@@ -71,68 +74,72 @@ pub(super) async fn serve(socket: Datagrams, backends: watch::Receiver<Arc<Backe
 
 /// The clients of one port.
 struct Flows {
-    flows: HashMap<Way, Flow>,
-    places: PortPermits,
+    flows: HashMap<FlowKey, Flow>,
+    permits: PortPermits,
     turn: usize,
 }
 
 impl Flows {
-    /// Returns the way from a client to a healthy task, if it may have one.
-    async fn of(&mut self, way: Way, backends: &Backends, socket: &Arc<Datagrams>) -> Option<&Flow> {
-        let is_good = |flow: &Flow| backends.has(&flow.task) && !flow.answers.is_finished();
-        if !self.flows.get(&way).is_some_and(is_good) {
-            self.flows.remove(&way);
-            let flow = self.begin(way, backends, socket).await?;
-            self.flows.insert(way, flow);
+    /// Returns the client's flow to a healthy task, creating it if needed. Returns `None` if the client is rejected.
+    async fn get_or_open(&mut self, key: FlowKey, backends: &Backends, socket: &Arc<Datagrams>) -> Option<&Flow> {
+        let is_good = |flow: &Flow| backends.has(&flow.task) && !flow.replies.is_finished();
+        if !self.flows.get(&key).is_some_and(is_good) {
+            self.flows.remove(&key);
+            let flow = self.open(key, backends, socket).await?;
+            self.flows.insert(key, flow);
         }
-        let flow = self.flows.get(&way)?;
-        *flow.heard.lock() = Instant::now();
+
+        let flow = self.flows.get(&key)?;
+        *flow.last_active.lock() = Instant::now();
         Some(flow)
     }
 
-    async fn begin(&mut self, way: Way, backends: &Backends, socket: &Arc<Datagrams>) -> Option<Flow> {
-        let client = way.client.ip();
+    async fn open(&mut self, key: FlowKey, backends: &Backends, socket: &Arc<Datagrams>) -> Option<Flow> {
+        let client = key.client.ip();
         if !backends.allows(client) {
-            self.places.tell(&backends.service, client, NOT_ALLOWED);
+            self.permits.log_rejection(&backends.service, client, NOT_ALLOWED);
             return None;
         }
-        let place = self.places.take().filter(|_| self.flows.len() < CLIENTS_MAX).or_else(|| {
-            let oldest = self.flows.iter().min_by_key(|(_, flow)| *flow.heard.lock()).map(|(way, _)| *way);
+
+        let permit = self.permits.take().filter(|_| self.flows.len() < CLIENTS_MAX).or_else(|| {
+            let oldest = self.flows.iter().min_by_key(|(_, flow)| *flow.last_active.lock()).map(|(key, _)| *key);
             self.flows.remove(&oldest?);
-            self.places.take()
+            self.permits.take()
         });
-        let Some(place) = place else {
-            self.places.tell(&backends.service, client, FULL);
+        let Some(permit) = permit else {
+            self.permits.log_rejection(&backends.service, client, FULL);
             return None;
         };
+
         self.turn = backends.turn(client, self.turn.wrapping_add(1));
         let task = backends.offers(self.turn).next()?;
-        let begun = Flow::begin(Arc::clone(socket), way, task, place).await;
-        begun.inspect_err(|error| tracing::debug!(%error, %task, "cannot talk to a task")).ok()
+        let opened = Flow::open(Arc::clone(socket), key, task, permit).await;
+        opened.inspect_err(|error| tracing::debug!(%error, %task, "cannot open a UDP socket to a task")).ok()
     }
 }
 
 impl Flow {
-    /// Begins to pass answers of a task back to a client.
-    async fn begin(to: Arc<Datagrams>, way: Way, task: SocketAddr, place: Permit) -> io::Result<Self> {
+    /// Opens a socket to a task and starts forwarding its replies to the client.
+    async fn open(to: Arc<Datagrams>, key: FlowKey, task: SocketAddr, permit: Permit) -> io::Result<Self> {
         let any = if task.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { IpAddr::from(Ipv6Addr::UNSPECIFIED) };
         let socket = Arc::new(UdpSocket::bind((any, 0)).await?);
         socket.connect(task).await?;
-        let heard = Arc::new(Mutex::new(Instant::now()));
-        let answers = tokio::spawn(answer(Arc::clone(&socket), to, way, Arc::clone(&heard)));
-        Ok(Self { socket, task, heard, answers: AbortOnDropHandle::new(answers), _place: place })
+
+        let last_active = Arc::new(Mutex::new(Instant::now()));
+        let replies = tokio::spawn(forward_replies(Arc::clone(&socket), to, key, Arc::clone(&last_active)));
+        Ok(Self { socket, task, last_active, replies: AbortOnDropHandle::new(replies), _permit: permit })
     }
 }
 
-/// Passes answers back until the task cannot be reached. Only while one comes does that take memory.
-async fn answer(from: Arc<UdpSocket>, to: Arc<Datagrams>, way: Way, heard: Arc<Mutex<Instant>>) {
+/// Forwards replies until the task is unreachable. The buffer is allocated only while replies arrive.
+async fn forward_replies(from: Arc<UdpSocket>, to: Arc<Datagrams>, key: FlowKey, last_active: Arc<Mutex<Instant>>) {
     while from.readable().await.is_ok() {
         let mut buffer = Vec::with_capacity(DATAGRAM_BYTES_MAX);
         loop {
             match from.try_recv_buf(&mut buffer) {
                 Ok(_) => {
-                    *heard.lock() = Instant::now();
-                    let _ = to.answer(way, &buffer);
+                    *last_active.lock() = Instant::now();
+                    let _ = to.reply(key, &buffer);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(_) => return,
