@@ -1,13 +1,13 @@
-//! Answers to questions about names of the shoal. Pure: a question and the table in, records out.
+//! Decides whether a query is answered locally or forwarded, and builds the local answers. This module does no I/O.
 //!
-//! Which names there are is in [`crate::lookup`]. Other bare labels and `tasks.` before them do not exist, and are
-//! never asked of the host's resolvers, which could only leak them (except for what a validating resolver asks of a
-//! top-level domain, such as `DS` of `com`). All else outside the zone is [`Decision::Forward`]. Negative answers
-//! follow RFC 2308: they carry the SOA when the name is in the zone.
+//! [`crate::lookup`] defines which names exist. Unknown single-label names, with or without a `tasks.` prefix, get
+//! NXDOMAIN and are not forwarded, because that would only leak service names. The exception is the record types that
+//! a validating resolver requests for a top-level domain, such as `DS` for `com`. All other names outside the zone are
+//! forwarded. Negative answers for names in the zone include the SOA record, as RFC 2308 requires.
 
 use std::net::IpAddr;
 
-use hickory_proto::op::ResponseCode;
+use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::rdata::{NS, SOA};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 
@@ -16,36 +16,35 @@ use shoal_cluster::plan::names::ZONE;
 use crate::lookup::{Lookup, reversed};
 use crate::table::Table;
 
-/// Seconds that a client may keep an answer, positive or negative. One second: a name must not outlive a dead task
-/// by more than its detection, and asking again costs a tenth of a millisecond on the same machine.
+/// The TTL of positive and negative answers. It is short so that clients stop using a failed task soon after the
+/// failure is detected. A repeated query costs only about 0.1 ms, because the server is on the same machine.
 pub(crate) const TTL_SECONDS: u32 = 1;
-/// Addresses in one answer at most, so that the longest answer fits a TCP message (65,535 bytes) in both families.
-/// A larger service shows another window of them each time, as its addresses rotate.
+/// The maximum number of addresses per answer, chosen so that both families fit in a TCP message (65,535 bytes).
+/// A larger service returns a different subset each time, because its addresses rotate.
 pub(crate) const ANSWER_ADDRESSES_MAX: usize = 1_000;
-/// Seconds that a secondary would wait between refreshes, retries and until expiry; there are no secondaries.
+/// The refresh, retry and expire times of the SOA record. They have no effect, because there are no secondaries.
 const SOA_TIMES_SECONDS: [i32; 3] = [60, 10, 3600];
 
-/// How a question is handled.
+/// How a query is handled.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Decision {
-    /// The name is in the shoal: this is the answer.
+    /// The server answers the query itself.
     Answer(Answer),
-    /// The name is outside the shoal: the question goes to the host's resolvers.
+    /// The name is external, so the query goes to the upstream resolvers.
     Forward,
 }
 
-/// An answer with authority.
+/// An authoritative answer.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Answer {
-    /// The response code.
     pub(crate) code: ResponseCode,
     /// The records of the answer section.
     pub(crate) records: Vec<Record>,
-    /// The SOA of the authority section, in negative answers about the zone; else nothing.
+    /// The authority section. It contains the SOA record in negative answers for the zone, and is otherwise empty.
     pub(crate) authority: Vec<Record>,
 }
 
-/// Answers questions about one zone.
+/// Answers queries for the cluster's zone.
 #[derive(Debug)]
 pub(crate) struct Zone {
     apex: Name,
@@ -58,20 +57,20 @@ impl Default for Zone {
 }
 
 impl Zone {
-    /// Decides on a question of `client` for records of type `kind` and class `class` of `name`.
-    pub(crate) fn answer(
-        &self,
-        table: &Table,
-        client: IpAddr,
-        (name, kind, class): (&Name, RecordType, DNSClass),
-    ) -> Decision {
-        if class != DNSClass::IN || matches!(kind, RecordType::AXFR | RecordType::IXFR) {
+    /// Decides how to handle a query from `client`.
+    pub(crate) fn answer(&self, table: &Table, client: IpAddr, query: &Query) -> Decision {
+        let name = &query.name;
+        let kind = query.query_type;
+        if query.query_class != DNSClass::IN || matches!(kind, RecordType::AXFR | RecordType::IXFR) {
             return Decision::Answer(Answer::error(ResponseCode::Refused));
         }
         let in_zone = self.apex.zone_of(name);
-        let own = name.iter().take(name.iter().len() - if in_zone { self.apex.iter().len() } else { 0 });
+
+        let zone_labels = if in_zone { self.apex.iter().len() } else { 0 };
+        let own = name.iter().take(name.iter().len() - zone_labels);
         let labels: Vec<String> = own.map(|label| String::from_utf8_lossy(label).to_ascii_lowercase()).collect();
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
+
         let found = Lookup { table, client, kind }.records(name, &labels);
         let code = match (found, &labels[..], in_zone) {
             (Some(found), ..) if !found.is_empty() => {
@@ -80,8 +79,8 @@ impl Zone {
                 return Decision::Answer(Answer { code: ResponseCode::NoError, records, authority: Vec::new() });
             }
             (None, [], true) => return Decision::Answer(self.apex_answer(kind, table.serial())),
-            (None, [_], false) if of_top_level_domains(kind) => return Decision::Forward,
-            // A name exists if there are names under it.
+            (None, [_], false) if is_tld_record_type(kind) => return Decision::Forward,
+            // A name also exists if there are names below it.
             (Some(_), ..) | (None, ["tasks" | "ns"], true) | (None, ["internal"], false) => ResponseCode::NoError,
             (None, _, true) | (None, [_] | ["tasks", _], false) => ResponseCode::NXDomain,
             (None, ..) if reversed(name).is_some_and(|address| table.is_of_overlay(address)) => ResponseCode::NXDomain,
@@ -99,9 +98,10 @@ impl Zone {
         Answer { code: ResponseCode::NoError, records: vec![record], authority: Vec::new() }
     }
 
-    /// Returns an answer that says there is nothing, with the SOA if the name is in the zone.
+    /// Returns an answer without records. It includes the SOA record if the name is in the zone.
     fn negative(&self, code: ResponseCode, serial: u32, in_zone: bool) -> Answer {
-        Answer { code, records: Vec::new(), authority: in_zone.then(|| self.soa(serial)).into_iter().collect() }
+        let authority = if in_zone { vec![self.soa(serial)] } else { Vec::new() };
+        Answer { code, records: Vec::new(), authority }
     }
 
     fn soa(&self, serial: u32) -> Record {
@@ -111,21 +111,21 @@ impl Zone {
         Record::from_rdata(self.apex.clone(), TTL_SECONDS, RData::SOA(data))
     }
 
-    /// Returns the name under which the zone names its server: every node is one.
+    /// Returns the name of the zone's name server. Every node acts as that server.
     fn server(&self) -> Name {
         self.apex.prepend_label("ns").unwrap_or_else(|_| self.apex.clone())
     }
 }
 
 impl Answer {
-    /// Returns an answer that says only `code`.
+    /// Returns an answer that has only a response code.
     pub(crate) fn error(code: ResponseCode) -> Self {
         Self { code, records: Vec::new(), authority: Vec::new() }
     }
 }
 
-/// Returns `true` if records of this kind are asked of top-level domains by resolvers that walk or validate the tree.
-fn of_top_level_domains(kind: RecordType) -> bool {
+/// Returns `true` if iterating or validating resolvers request this record type for top-level domains.
+fn is_tld_record_type(kind: RecordType) -> bool {
     matches!(kind, RecordType::NS | RecordType::SOA | RecordType::DS | RecordType::DNSKEY)
 }
 
@@ -157,6 +157,7 @@ mod tests {
             services: services.map(|(name, list)| (name.to_string(), list)).into(),
             ..Names::default()
         });
+
         let port =
             Port { name: "HTTP".into(), protocol: Protocol::Tcp, target: 80, published: 1, mode: PublishMode::Ingress };
         let tasks = vec![(1, TaskId([1; 16]), task(2)), (7, TaskId([7; 16]), task(3))];
@@ -167,58 +168,67 @@ mod tests {
         table
     }
 
+    fn query(name: &str, kind: RecordType) -> Query {
+        Query::query(Name::from_ascii(name).expect("a valid name"), kind)
+    }
+
     fn ask(name: &str, kind: RecordType) -> Answer {
-        match Zone::default().answer(&table(), HOST, (&Name::from_ascii(name).expect("name"), kind, DNSClass::IN)) {
+        match Zone::default().answer(&table(), HOST, &query(name, kind)) {
             Decision::Answer(answer) => answer,
-            Decision::Forward => panic!("{name} taken for foreign"),
+            Decision::Forward => panic!("{name} was forwarded"),
         }
     }
 
-    /// What an answer says: its code, its addresses in order, and whether the SOA came along.
-    fn says(name: &str, kind: RecordType) -> (ResponseCode, Vec<String>, bool) {
+    /// Returns the response code, the record data in order, and whether the answer includes the SOA record.
+    fn summary(name: &str, kind: RecordType) -> (ResponseCode, Vec<String>, bool) {
         let answer = ask(name, kind);
         let soa = answer.authority.first().is_some_and(|record| record.record_type() == RecordType::SOA);
         (answer.code, answer.records.iter().map(|record| record.data.to_string()).collect(), soa)
     }
 
     #[test]
-    fn all_names_of_a_service_answer_with_its_running_tasks() {
+    fn service_names_return_running_tasks() {
         for name in ["web.shoal.internal.", "tasks.web.shoal.internal.", "web.", "tasks.web.", "WeB.sHoAl.InTeRnAl."] {
             let v4 = vec!["10.64.3.2".to_string(), "10.64.3.3".to_string()];
-            assert_eq!(says(name, RecordType::A), (NoError, v4, false), "{name}");
+            assert_eq!(summary(name, RecordType::A), (NoError, v4, false), "{name}");
             assert_eq!(
-                says(name, RecordType::AAAA),
+                summary(name, RecordType::AAAA),
                 (NoError, vec!["fd00::2".into(), "fd00::3".into()], false),
                 "{name}"
             );
-            assert_eq!(says(name, RecordType::ANY).1.len(), 4, "{name}");
+            assert_eq!(summary(name, RecordType::ANY).1.len(), 4, "{name}");
         }
     }
 
     #[test]
-    fn a_task_gets_the_address_that_stands_for_all_and_finds_them_by_tasks() {
-        let (table, client) = (table(), IpAddr::V4(Ipv4Addr::new(10, 64, 3, 9)));
+    fn tasks_get_the_virtual_address() {
+        let table = table();
+        let client = IpAddr::V4(Ipv4Addr::new(10, 64, 3, 9));
         table.scopes.set_client(client, Some("idle"));
         let answers = |client, name: &str, kind| {
-            let question = (&Name::from_ascii(name).expect("name"), kind, DNSClass::IN);
-            let Decision::Answer(answer) = Zone::default().answer(&table, client, question) else { panic!("foreign") };
+            let Decision::Answer(answer) = Zone::default().answer(&table, client, &query(name, kind)) else {
+                panic!("{name} was forwarded")
+            };
             answer.records.iter().map(|record| record.data.to_string()).collect::<Vec<_>>()
         };
+
         assert_eq!(answers(client, "web.", RecordType::A), ["10.64.3.200"]);
         assert_eq!(answers(client, "web.shoal.internal.", RecordType::ANY), ["10.64.3.200", "fd00::c8"]);
         assert_eq!(answers(client, "tasks.web.", RecordType::A).len(), 2);
-        assert_eq!(answers(HOST, "web.", RecordType::A).len(), 2, "packets of others may not pass this host");
-        assert_eq!(answers(client, "idle.", RecordType::A), [""; 0], "nothing stands for no task");
-        assert_eq!(answers(client, "new.", RecordType::AAAA), ["fd00::9"], "it has none");
+        assert_eq!(answers(HOST, "web.", RecordType::A).len(), 2, "other clients may not route through this host");
+        assert_eq!(answers(client, "idle.", RecordType::A), [""; 0], "a service without tasks has no address");
+        assert_eq!(answers(client, "new.", RecordType::AAAA), ["fd00::9"], "this service has no virtual address");
     }
 
     #[test]
-    fn slots_ports_and_addresses_have_names() {
-        let (swarms, v6) = (format!("web.7.{}.", TaskId([7; 16])), Name::from(task(3).v6).to_string());
+    fn slot_srv_and_ptr_records_resolve() {
+        let container_name = format!("web.7.{}.", TaskId([7; 16]));
+        let v6 = Name::from(task(3).v6).to_string();
+
         for (name, kind, code, data) in [
             ("7.web.", RecordType::A, NoError, "10.64.3.3"),
             ("1.web.shoal.internal.", RecordType::AAAA, NoError, "fd00::2"),
-            (&swarms, RecordType::A, NoError, "10.64.3.3"),
+            (&container_name, RecordType::A, NoError, "10.64.3.3"),
             ("2.web.", RecordType::A, NoError, ""),
             ("_http._tcp.web.", RecordType::SRV, NoError, "0 1 80 1.web.shoal.internal.,0 1 80 7.web.shoal.internal."),
             ("tasks.web.", RecordType::SRV, NoError, "0 1 80 1.web.shoal.internal.,0 1 80 7.web.shoal.internal."),
@@ -230,88 +240,86 @@ mod tests {
             ("200.3.64.10.in-addr.arpa.", RecordType::PTR, NoError, "web.shoal.internal."),
             ("99.3.64.10.in-addr.arpa.", RecordType::PTR, NXDomain, ""),
         ] {
-            let said = says(name, kind);
-            assert_eq!((said.0, said.1.join(",").as_str()), (code, data), "{name}");
+            let (found_code, records, _) = summary(name, kind);
+            assert_eq!((found_code, records.join(",").as_str()), (code, data), "{name}");
         }
     }
 
     #[test]
-    fn the_owner_of_the_records_is_spelled_as_it_was_asked() {
+    fn answer_preserves_query_case() {
         assert_eq!(ask("WeB.shoal.internal.", RecordType::A).records[0].name.to_string(), "WeB.shoal.internal.");
     }
 
     #[test]
-    fn a_service_with_none_running_exists_but_has_no_data() {
-        assert_eq!(says("idle.shoal.internal.", RecordType::A), (NoError, vec![], true));
-        assert_eq!(says("idle.", RecordType::A), (NoError, vec![], false));
+    fn service_without_tasks_has_no_data() {
+        assert_eq!(summary("idle.shoal.internal.", RecordType::A), (NoError, vec![], true));
+        assert_eq!(summary("idle.", RecordType::A), (NoError, vec![], false));
     }
 
     #[test]
-    fn a_task_without_an_ipv4_address_yet_answers_only_ipv6() {
-        assert_eq!(says("new.shoal.internal.", RecordType::A), (NoError, vec![], true));
-        assert_eq!(says("new.shoal.internal.", RecordType::AAAA), (NoError, vec!["fd00::9".into()], false));
+    fn ipv6_only_task_has_no_a_record() {
+        assert_eq!(summary("new.shoal.internal.", RecordType::A), (NoError, vec![], true));
+        assert_eq!(summary("new.shoal.internal.", RecordType::AAAA), (NoError, vec!["fd00::9".into()], false));
     }
 
     #[test]
-    fn unknown_names_of_the_zone_do_not_exist() {
+    fn unknown_names_get_nxdomain() {
         for name in [
             "nope.shoal.internal.",
             "tasks.nope.shoal.internal.",
             "a.web.shoal.internal.",
             "a.tasks.web.shoal.internal.",
         ] {
-            assert_eq!(says(name, RecordType::A), (NXDomain, vec![], true), "{name}");
+            assert_eq!(summary(name, RecordType::A), (NXDomain, vec![], true), "{name}");
         }
-        assert_eq!(says("nope.", RecordType::A), (NXDomain, vec![], false));
+        assert_eq!(summary("nope.", RecordType::A), (NXDomain, vec![], false));
     }
 
     #[test]
-    fn another_type_of_an_existing_name_is_no_data() {
+    fn other_record_types_have_no_data() {
         for name in ["web.shoal.internal.", "tasks.shoal.internal.", "ns.shoal.internal.", "shoal.internal."] {
-            assert_eq!(says(name, RecordType::TXT), (NoError, vec![], true), "{name}");
+            assert_eq!(summary(name, RecordType::TXT), (NoError, vec![], true), "{name}");
         }
     }
 
     #[test]
-    fn a_service_may_be_called_like_a_name_of_the_zone() {
+    fn service_can_be_named_tasks() {
         let table = Table::default();
         table.replace(&Names { services: [("tasks".to_string(), vec![task(4)])].into(), ..Names::default() });
         for name in ["tasks.shoal.internal.", "tasks.tasks.shoal.internal.", "tasks."] {
-            let name = Name::from_ascii(name).expect("name");
-            let Decision::Answer(answer) = Zone::default().answer(&table, HOST, (&name, RecordType::A, DNSClass::IN))
-            else {
-                panic!("foreign")
+            let Decision::Answer(answer) = Zone::default().answer(&table, HOST, &query(name, RecordType::A)) else {
+                panic!("{name} was forwarded")
             };
             assert_eq!(answer.records.len(), 1, "{name}");
         }
     }
 
     #[test]
-    fn a_validating_resolver_may_ask_for_the_keys_of_a_top_level_domain() {
-        let ask = |name: &str, kind| {
-            Zone::default().answer(&table(), HOST, (&Name::from_ascii(name).expect("name"), kind, DNSClass::IN))
-        };
+    fn dnssec_queries_for_tlds_are_forwarded() {
+        let ask = |name: &str, kind| Zone::default().answer(&table(), HOST, &query(name, kind));
         assert_eq!(ask("com.", RecordType::DS), Decision::Forward);
         assert_ne!(ask("com.", RecordType::A), Decision::Forward);
-        assert_eq!(says("internal.", RecordType::A).0, NoError, "the zone lies under it");
+        assert_eq!(summary("internal.", RecordType::A).0, NoError, "the zone is below this name");
     }
 
     #[test]
-    fn the_apex_has_soa_and_ns() {
+    fn apex_has_soa_and_ns() {
         assert_eq!(ask("shoal.internal.", RecordType::SOA).records[0].record_type(), RecordType::SOA);
-        assert_eq!(says("shoal.internal.", RecordType::NS).1, ["ns.shoal.internal."]);
+        assert_eq!(summary("shoal.internal.", RecordType::NS).1, ["ns.shoal.internal."]);
     }
 
     #[test]
     fn other_classes_and_zone_transfers_are_refused() {
-        let name = Name::from_ascii("web.shoal.internal.").expect("name");
-        let chaos = Zone::default().answer(&table(), HOST, (&name, RecordType::TXT, DNSClass::CH));
+        let mut query = query("web.shoal.internal.", RecordType::TXT);
+        query.query_class = DNSClass::CH;
+
+        let chaos = Zone::default().answer(&table(), HOST, &query);
         assert_eq!(chaos, Decision::Answer(Answer::error(ResponseCode::Refused)));
         assert_eq!(ask("shoal.internal.", RecordType::AXFR).code, Refused);
     }
 
     #[test]
-    fn names_outside_the_shoal_are_foreign() {
+    fn external_names_are_forwarded() {
         for name in [
             "example.com.",
             ".",
@@ -321,9 +329,8 @@ mod tests {
             "163.com.",
             "1.4.64.10.in-addr.arpa.",
         ] {
-            let name = Name::from_ascii(name).expect("name");
             assert_eq!(
-                Zone::default().answer(&table(), HOST, (&name, RecordType::A, DNSClass::IN)),
+                Zone::default().answer(&table(), HOST, &query(name, RecordType::A)),
                 Decision::Forward,
                 "{name}"
             );
@@ -331,28 +338,26 @@ mod tests {
     }
 
     #[test]
-    fn a_huge_service_shows_a_window_that_moves() {
+    fn huge_service_returns_rotating_subset() {
         let table = Table::default();
         let address = |host: u16| Addresses { v4: None, v6: Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, host) };
         let all = (0..2 * ANSWER_ADDRESSES_MAX as u16).map(address).collect();
         table.replace(&Names { services: [("web".to_string(), all)].into(), ..Names::default() });
-        let first = |_| match Zone::default().answer(
-            &table,
-            HOST,
-            (&Name::from_ascii("web.").expect("name"), RecordType::AAAA, DNSClass::IN),
-        ) {
+
+        let first = |_| match Zone::default().answer(&table, HOST, &query("web.", RecordType::AAAA)) {
             Decision::Answer(answer) => (answer.records.len(), answer.records[0].data.clone()),
-            Decision::Forward => panic!("foreign"),
+            Decision::Forward => panic!("the query was forwarded"),
         };
+
         let [one, two] = [0, 1].map(first);
         assert_eq!((one.0, two.0), (ANSWER_ADDRESSES_MAX, ANSWER_ADDRESSES_MAX));
         assert_ne!(one.1, two.1);
     }
 
     proptest! {
-        /// The oracle speaks in text: split at dots, look at the tail.
+        /// Compares the response code with a simple model that matches on the labels as text.
         #[test]
-        fn whatever_is_asked_the_code_is_that_of_the_plain_rule(
+        fn response_code_matches_simple_model(
             labels in proptest::collection::vec("web|idle|new|tasks|ns|nope|shoal|internal|com|[a-z]{1,5}", 0..5),
             in_zone in any::<bool>(),
         ) {
@@ -360,7 +365,8 @@ mod tests {
             if in_zone {
                 labels.extend(["shoal", "internal"]);
             }
-            let name = Name::from_ascii(format!("{}.", labels.join("."))).expect("name");
+            let query = query(&format!("{}.", labels.join(".")), RecordType::A);
+
             let known = |name: &str| ["web", "idle", "new"].contains(&name);
             let expected = match labels.as_slice() {
                 ["shoal", "internal"] => Some(NoError),
@@ -373,7 +379,8 @@ mod tests {
                 ["tasks", service] => Some(if known(service) { NoError } else { NXDomain }),
                 _ => None,
             };
-            let found = match Zone::default().answer(&table(), HOST, (&name, RecordType::A, DNSClass::IN)) {
+
+            let found = match Zone::default().answer(&table(), HOST, &query) {
                 Decision::Answer(answer) => Some(answer.code),
                 Decision::Forward => None,
             };

@@ -1,8 +1,8 @@
-//! Clients: whose questions are answered.
+//! Decides which clients outside the overlay may use the DNS server.
 //!
-//! Input: a source address, and the networks of this host. Output: whether it is this host, or in a network
-//! that the host is attached to or an operator has named. All others are refused, so that a listener on a public
-//! address tells nobody which services there are, and asks nothing for strangers.
+//! The host itself is always allowed. Other clients must be in a network given with `--dns-allow` or, without that
+//! option, in a network that the host is attached to. All other clients are refused, so that a listener on a public
+//! address neither reveals service names nor acts as an open resolver.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use nix::sys::socket::SockaddrStorage;
 use parking_lot::Mutex;
 
-/// How long the host's networks are taken to be as they were; an address that is in none makes them be read sooner.
-const READ_AGAIN: Duration = Duration::from_secs(10);
-const READ_SOONER: Duration = Duration::from_secs(1);
-/// How often operators are told that somebody was refused.
+/// How long the list of the host's networks is cached. The shorter time applies when a client is not in the list.
+const CACHE_TTL: Duration = Duration::from_secs(10);
+const CACHE_TTL_ON_MISS: Duration = Duration::from_secs(1);
+/// A refused client is logged at most once per interval.
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// A network, such as 192.0.2.0/24.
@@ -26,14 +26,13 @@ pub struct Network {
 }
 
 impl Network {
-    /// Returns `true` if an address is in it.
     fn contains(&self, address: IpAddr) -> bool {
         let bits = |address: IpAddr| match address {
             IpAddr::V4(v4) => u128::from(u32::from(v4)) << 96,
             IpAddr::V6(v6) => u128::from(v6),
         };
-        let same = u32::from(self.prefix);
-        self.address.is_ipv4() == address.is_ipv4() && (bits(self.address) ^ bits(address)).leading_zeros() >= same
+        let common_prefix = (bits(self.address) ^ bits(address)).leading_zeros();
+        self.address.is_ipv4() == address.is_ipv4() && common_prefix >= u32::from(self.prefix)
     }
 }
 
@@ -42,11 +41,12 @@ impl FromStr for Network {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (address, prefix) = text.split_once('/').map_or((text, None), |(address, prefix)| (address, Some(prefix)));
-        let wrong = || "expected a network, such as 192.0.2.0/24 or 2001:db8::/32".to_owned();
-        let address: IpAddr = address.parse().map_err(|_| wrong())?;
+        let invalid = || "expected a network, such as 192.0.2.0/24 or 2001:db8::/32".to_owned();
+        let address: IpAddr = address.parse().map_err(|_| invalid())?;
+
         let longest = if address.is_ipv4() { 32 } else { 128 };
-        let prefix = prefix.map_or(Ok(longest), str::parse).map_err(|_| wrong())?;
-        if prefix <= longest { Ok(Self { address, prefix }) } else { Err(wrong()) }
+        let prefix = prefix.map_or(Ok(longest), str::parse).map_err(|_| invalid())?;
+        if prefix <= longest { Ok(Self { address, prefix }) } else { Err(invalid()) }
     }
 }
 
@@ -56,16 +56,16 @@ impl fmt::Display for Network {
     }
 }
 
-/// Decides whose questions are answered.
+/// The access list of the DNS server.
 #[derive(Debug)]
 pub(crate) struct Clients {
-    /// The networks that an operator named; with none, those that the host is attached to.
-    named: Vec<Network>,
+    /// The configured networks. If this is empty, the networks that the host is attached to are allowed.
+    configured: Vec<Network>,
     attached: Mutex<Attached>,
     warned: Mutex<Option<Instant>>,
 }
 
-/// The networks of the host's interfaces, and when they were read.
+/// A cache of the networks of the host's interfaces.
 #[derive(Debug, Default)]
 struct Attached {
     networks: Vec<Network>,
@@ -73,16 +73,17 @@ struct Attached {
 }
 
 impl Clients {
-    pub(crate) fn new(named: Vec<Network>) -> Self {
-        Self { named, attached: Mutex::default(), warned: Mutex::default() }
+    pub(crate) fn new(configured: Vec<Network>) -> Self {
+        Self { configured, attached: Mutex::default(), warned: Mutex::default() }
     }
 
-    /// Returns `true` if a question from this address is answered, which is not of the overlay.
+    /// Returns `true` if a client outside the overlay may send queries from this address.
     pub(crate) fn allows(&self, source: IpAddr) -> bool {
         let source = source.to_canonical();
         let allowed = source.is_loopback()
-            || self.named.iter().any(|network| network.contains(source))
-            || self.named.is_empty() && self.attached.lock().contain(source);
+            || self.configured.iter().any(|network| network.contains(source))
+            || self.configured.is_empty() && self.attached.lock().contain(source);
+
         if !allowed {
             self.warn(source);
         }
@@ -93,7 +94,7 @@ impl Clients {
         let mut warned = self.warned.lock();
         if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
             *warned = Some(Instant::now());
-            tracing::warn!(%source, "refused a DNS question; `--dns-allow` names the networks that are answered");
+            tracing::warn!(%source, "refused a DNS query; use `--dns-allow` to allow the client's network");
         }
     }
 }
@@ -101,8 +102,8 @@ impl Clients {
 impl Attached {
     fn contain(&mut self, source: IpAddr) -> bool {
         let found = |networks: &[Network]| networks.iter().any(|network| network.contains(source));
-        let good_for = if found(&self.networks) { READ_AGAIN } else { READ_SOONER };
-        if self.read.is_none_or(|read| read.elapsed() >= good_for) {
+        let ttl = if found(&self.networks) { CACHE_TTL } else { CACHE_TTL_ON_MISS };
+        if self.read.is_none_or(|read| read.elapsed() >= ttl) {
             *self = Self { networks: attached(), read: Some(Instant::now()) };
         }
         found(&self.networks)
@@ -135,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_has_the_addresses_that_begin_like_it() {
+    fn network_matches_by_prefix() {
         for (network, inside, outside) in [
             ("192.0.2.0/24", "192.0.2.255", "192.0.3.0"),
             ("192.0.2.7", "192.0.2.7", "192.0.2.6"),
@@ -146,24 +147,27 @@ mod tests {
             let network: Network = network.parse().expect("a network");
             assert!(network.contains(ip(inside)) && !network.contains(ip(outside)), "{network}");
         }
-        for wrong in ["", "192.0.2.0/33", "::/129", "192.0.2.0/", "net/8", "192.0.2.0/-1"] {
-            assert!(wrong.parse::<Network>().is_err(), "{wrong}");
+        for invalid in ["", "192.0.2.0/33", "::/129", "192.0.2.0/", "net/8", "192.0.2.0/-1"] {
+            assert!(invalid.parse::<Network>().is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn this_host_is_always_answered_and_others_if_they_are_near_or_named() {
-        let strangers = ["203.0.113.9", "2001:db8::9", "fd12:3457::9"];
-        let (near, named) = (Clients::new(Vec::new()), Clients::new(vec!["203.0.113.0/24".parse().expect("one")]));
-        for clients in [&near, &named] {
+    fn only_local_or_listed_clients_are_allowed() {
+        let remote = ["203.0.113.9", "2001:db8::9", "fd12:3457::9"];
+        let default = Clients::new(Vec::new());
+        let configured = Clients::new(vec!["203.0.113.0/24".parse().expect("a network")]);
+
+        for clients in [&default, &configured] {
             for source in ["127.0.0.1", "::1", "::ffff:127.0.0.1"] {
                 assert!(clients.allows(ip(source)), "{source}");
             }
         }
-        assert_eq!(strangers.map(|source| near.allows(ip(source))), [false; 3]);
-        assert_eq!(strangers.map(|source| named.allows(ip(source))), [true, false, false]);
+
+        assert_eq!(remote.map(|source| default.allows(ip(source))), [false; 3]);
+        assert_eq!(remote.map(|source| configured.allows(ip(source))), [true, false, false]);
         for network in attached() {
-            assert!(near.allows(network.address), "{network}");
+            assert!(default.allows(network.address), "{network}");
         }
     }
 }

@@ -1,6 +1,4 @@
-//! Details: what is answered besides the addresses of running tasks.
-//!
-//! Virtual addresses, single tasks, ports, and whose an address is. They are no part of the plan.
+//! Holds the DNS data that is not part of the plan: virtual addresses, individual tasks, ports and reverse lookups.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,28 +8,28 @@ use shoal_cluster::TaskId;
 use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::intent::model::service::network::Port;
 
-/// The details of a shoal.
+/// The DNS details of all services in the cluster.
 #[derive(Debug, Default)]
 pub struct Details {
     pub(crate) services: HashMap<String, ServiceDetails>,
     blocks: Vec<Block>,
-    /// The service of each address, and the slot unless the address is virtual. Made when somebody asks.
+    /// Maps each address to its service, and to its slot unless the address is virtual. Built on the first PTR query.
     owners: OnceLock<HashMap<IpAddr, (String, Option<u32>)>>,
 }
 
-/// The details of one service.
+/// The DNS details of one service.
 #[derive(Clone, Debug, Default)]
 pub struct ServiceDetails {
-    /// What tasks are told in place of the addresses of its tasks.
+    /// The address that tasks receive instead of the addresses of this service's tasks.
     pub virtual_address: Option<Addresses>,
-    /// The tasks that answer, in order of slot.
+    /// The slot, id and addresses of each healthy task, sorted by slot.
     pub tasks: Vec<(u32, TaskId, Addresses)>,
-    /// The ports that it publishes.
+    /// The published ports.
     pub ports: Vec<Port>,
 }
 
 impl Details {
-    /// Makes them of services by their names in lower case, and of the blocks of all nodes.
+    /// Creates the details from services, keyed by lowercase name, and from the address blocks of all nodes.
     pub fn new(services: HashMap<String, ServiceDetails>, blocks: Vec<Block>) -> Self {
         Self { services, blocks, owners: OnceLock::new() }
     }
@@ -52,6 +50,7 @@ impl Details {
             }
             owners
         };
+
         self.owners.get_or_init(all).get(&address)
     }
 }

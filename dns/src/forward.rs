@@ -1,8 +1,8 @@
-//! Forwarding: questions about names outside the shoal are put to the host's resolvers, one after the other.
+//! Forwards queries for external names to the upstream resolvers.
 //!
-//! Input: one question of a client. Output: the upstream's answer as it came, with the client's id, or `None` when no
-//! upstream answered in time. A clean question is made rather than the client's bytes passed on, and an answer counts
-//! only if it repeats the question and the random id. The caller bounds how many questions are under way.
+//! The forwarder builds a new query instead of passing on the client's bytes, and accepts a response only if it
+//! repeats the question and the random id. The response is returned unchanged, except that the client's id is
+//! restored. The caller limits the number of concurrent queries.
 
 use std::collections::BTreeMap;
 use std::collections::hash_map::RandomState;
@@ -22,43 +22,41 @@ use tokio::time::timeout;
 
 use crate::Upstreams;
 
-/// How many resolvers of the host's list are used, as in glibc.
+/// The maximum number of resolvers used from a list, as in glibc.
 const UPSTREAMS_MAX: usize = 3;
-/// How long a resolver has to itself.
+/// If a resolver has not responded after this time, the next resolver is queried in parallel.
 const NEXT_AFTER: Duration = Duration::from_millis(300);
-/// After this time the order of the list counts again: the first may know names that the others do not.
+/// How long the last responsive resolver is tried first. After that the configured order applies again, because the
+/// first resolver may know names that the others do not.
 const PREFERRED_FOR: Duration = Duration::from_secs(30);
-/// Where resolvers answer.
 const DNS_PORT: u16 = 53;
-/// Bytes of `/etc/resolv.conf` that are read at most.
+/// Only this much of `/etc/resolv.conf` is parsed.
 const RESOLV_CONF_BYTES_MAX: usize = 64 * 1024;
-/// How long a list read from `/etc/resolv.conf` is used before the file is read again.
+/// How long the resolvers from `/etc/resolv.conf` are cached.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Resolvers in their order.
+/// An ordered list of resolvers.
 type List = Arc<[SocketAddr]>;
 
-/// A question to be forwarded.
+/// A client's question to forward.
 #[derive(Clone, Debug)]
 pub(crate) struct Question {
-    /// The address that the question came from.
     pub(crate) client: IpAddr,
-    /// Name, type and class.
     pub(crate) query: Query,
-    /// The id that the client waits for.
+    /// The message id that the client expects in the response.
     pub(crate) id: u16,
-    /// The client wants recursion (RD): repeated in the answers that we make up.
+    /// The client's RD flag, which is copied into the responses that we generate.
     pub(crate) recursion_desired: bool,
-    /// The client forbids to validate (CD).
+    /// The client's CD flag, which disables DNSSEC validation.
     pub(crate) checking_disabled: bool,
-    /// The client's EDNS options: bytes it takes over UDP, and whether it wants DNSSEC records.
+    /// The client's EDNS options: its UDP payload size and its DO flag.
     pub(crate) edns: Option<(u16, bool)>,
-    /// The client asks over TCP, so that a long answer reaches it.
+    /// The client uses TCP and can receive long responses.
     pub(crate) over_tcp: bool,
 }
 
 impl Question {
-    /// Returns an answer without records that we make up ourselves; `truncated` tells the client to ask over TCP.
+    /// Generates a response without records. `truncated` makes the client retry over TCP.
     pub(crate) fn answer(&self, code: ResponseCode, truncated: bool) -> Vec<u8> {
         let mut message = Message::response(self.id, OpCode::Query);
         message.metadata.response_code = code;
@@ -66,52 +64,55 @@ impl Question {
         message.metadata.recursion_desired = self.recursion_desired;
         message.metadata.recursion_available = true;
         message.metadata.checking_disabled = self.checking_disabled;
+
         message.add_query(self.query.clone());
         if let Some((payload, dnssec)) = self.edns {
             let mut edns = Edns::new();
             edns.set_max_payload(payload).set_version(0).set_dnssec_ok(dnssec);
             message.set_edns(edns);
         }
+
         message.to_vec().unwrap_or_default()
     }
 }
 
-/// Puts questions to the upstream resolvers.
+/// Sends queries to the upstream resolvers.
 #[derive(Debug)]
 pub(crate) struct Forwarder {
     upstreams: Upstreams,
     resolv_conf: PathBuf,
     attempt_timeout: Duration,
-    read: Mutex<Option<(Instant, List)>>,
-    /// Who of each list answers, and since when.
-    answered: Mutex<BTreeMap<List, (SocketAddr, Instant)>>,
-    /// The upstreams of clients that have their own.
+    cached: Mutex<Option<(Instant, List)>>,
+    /// For each list, the resolver that responded last and the time since when it has been preferred.
+    preferred: Mutex<BTreeMap<List, (SocketAddr, Instant)>>,
+    /// The resolvers of tasks whose service configures its own.
     clients: Mutex<BTreeMap<IpAddr, List>>,
 }
 
 impl Forwarder {
-    /// Makes a forwarder that gives each upstream `attempt_timeout` to answer.
+    /// Creates a forwarder that gives each upstream `attempt_timeout` to respond.
     pub(crate) fn new(upstreams: Upstreams, resolv_conf: PathBuf, attempt_timeout: Duration) -> Self {
         Self {
             upstreams,
             resolv_conf,
             attempt_timeout,
-            read: Mutex::new(None),
-            answered: Mutex::default(),
+            cached: Mutex::new(None),
+            preferred: Mutex::default(),
             clients: Mutex::default(),
         }
     }
 
-    /// Puts the questions of this client to these upstreams; to those of all if there are none.
+    /// Sets the resolvers for one client. An empty list selects the default resolvers.
     pub(crate) fn set_client(&self, client: IpAddr, upstreams: &[IpAddr]) {
         let mut clients = self.clients.lock();
-        match upstreams {
-            [] => clients.remove(&client),
-            upstreams => clients.insert(client, upstreams.iter().map(|ip| SocketAddr::new(*ip, DNS_PORT)).collect()),
-        };
+        if upstreams.is_empty() {
+            clients.remove(&client);
+        } else {
+            clients.insert(client, upstreams.iter().map(|ip| SocketAddr::new(*ip, DNS_PORT)).collect());
+        }
     }
 
-    /// Returns the upstreams of a client that has its own.
+    /// Returns a client's own resolvers, or an empty list if it uses the default resolvers.
     pub(crate) fn resolvers_of(&self, client: IpAddr) -> Vec<IpAddr> {
         self.clients
             .lock()
@@ -121,35 +122,41 @@ impl Forwarder {
             .collect()
     }
 
-    /// Forgets what was read of the host's list, so that the next question reads it again.
+    /// Clears the cached resolvers, so that the next query reads `resolv.conf` again.
     pub(crate) fn reload(&self) {
-        *self.read.lock() = None;
+        *self.cached.lock() = None;
     }
 
-    /// Returns the answer of the first upstream that has one. `own` are our own addresses, which are never asked.
-    /// Whoever answered last is asked first, and the next one as well after [`NEXT_AFTER`].
+    /// Returns the first usable response, or `None` if no upstream responded. Addresses in `own` are never queried.
+    ///
+    /// The upstream that responded last is tried first, and another upstream is added after each [`NEXT_AFTER`].
+    /// SERVFAIL and REFUSED are returned only if no upstream has a better response.
     pub(crate) async fn forward(&self, question: &Question, own: &[SocketAddr]) -> Option<Vec<u8>> {
         let listed = self.upstreams(question.client);
         let mut upstreams: Vec<_> =
-            listed.iter().filter(|one| !own.contains(one)).take(UPSTREAMS_MAX).copied().collect();
-        let last = self.answered.lock().get(&listed).copied().filter(|(_, since)| since.elapsed() < PREFERRED_FOR);
+            listed.iter().filter(|upstream| !own.contains(upstream)).take(UPSTREAMS_MAX).copied().collect();
+        let last = self.preferred.lock().get(&listed).copied().filter(|(_, since)| since.elapsed() < PREFERRED_FOR);
         let last = last.map(|(upstream, _)| upstream);
         upstreams.sort_by_key(|upstream| Some(*upstream) != last);
-        let (mut waiting, mut asked, mut second_best) = (upstreams.into_iter(), FuturesUnordered::new(), None);
+
+        let mut waiting = upstreams.into_iter();
+        let mut in_flight = FuturesUnordered::new();
+        let mut error_response = None;
         loop {
-            asked.extend(
-                waiting.next().map(|upstream| async move { (upstream, self.attempt(question, upstream).await) }),
-            );
-            match timeout(NEXT_AFTER, asked.next()).await {
-                Ok(None) => return second_best,
+            if let Some(upstream) = waiting.next() {
+                in_flight.push(async move { (upstream, self.attempt(question, upstream).await) });
+            }
+
+            match timeout(NEXT_AFTER, in_flight.next()).await {
+                Ok(None) => return error_response,
                 Ok(Some((_, Some(UpstreamReply { code: ResponseCode::ServFail | ResponseCode::Refused, bytes })))) => {
-                    second_best = second_best.or(Some(bytes));
+                    error_response = error_response.or(Some(bytes));
                 }
                 Ok(Some((upstream, Some(reply)))) => {
                     if last != Some(upstream) {
-                        let mut answered = self.answered.lock();
-                        answered.retain(|_, (_, since)| since.elapsed() < PREFERRED_FOR);
-                        answered.insert(listed, (upstream, Instant::now()));
+                        let mut preferred = self.preferred.lock();
+                        preferred.retain(|_, (_, since)| since.elapsed() < PREFERRED_FOR);
+                        preferred.insert(listed, (upstream, Instant::now()));
                     }
                     return Some(reply.bytes);
                 }
@@ -158,7 +165,7 @@ impl Forwarder {
         }
     }
 
-    /// Asks one upstream, over TCP if the client did, else over UDP. TCP refused by the upstream falls back to UDP.
+    /// Queries one upstream with the client's protocol. If TCP fails, falls back to UDP.
     async fn attempt(&self, question: &Question, upstream: SocketAddr) -> Option<UpstreamReply> {
         let sent = UpstreamQuery::new(question)?;
         if question.over_tcp
@@ -166,33 +173,35 @@ impl Forwarder {
         {
             return Some(reply);
         }
+
         match timeout(self.attempt_timeout, sent.over_udp(upstream)).await {
             Ok(Ok(reply)) => Some(reply),
             Ok(Err(error)) => {
-                tracing::debug!(%upstream, %error, "resolver of the host cannot be asked");
+                tracing::debug!(%upstream, %error, "cannot query an upstream resolver");
                 None
             }
             Err(_) => {
-                tracing::debug!(%upstream, "resolver of the host did not answer in time");
+                tracing::debug!(%upstream, "an upstream resolver timed out");
                 None
             }
         }
     }
 
-    /// Returns the upstreams in force for a client, reading the host's list again when the last reading is old.
+    /// Returns the upstreams for a client, reading `resolv.conf` again if the cached list has expired.
     fn upstreams(&self, client: IpAddr) -> List {
         if let Some(own) = self.clients.lock().get(&client) {
             return own.clone();
         }
+
         match &self.upstreams {
             Upstreams::List(list) => list.as_slice().into(),
             Upstreams::System => {
-                let mut read = self.read.lock();
-                match read.as_ref() {
+                let mut cached = self.cached.lock();
+                match cached.as_ref() {
                     Some((at, list)) if at.elapsed() < RELOAD_INTERVAL => list.clone(),
                     _ => {
                         let list: List = self.read_resolv_conf().into();
-                        *read = Some((Instant::now(), list.clone()));
+                        *cached = Some((Instant::now(), list.clone()));
                         list
                     }
                 }
@@ -204,14 +213,15 @@ impl Forwarder {
         match std::fs::read(&self.resolv_conf) {
             Ok(bytes) => nameservers(&String::from_utf8_lossy(&bytes[..bytes.len().min(RESOLV_CONF_BYTES_MAX)])),
             Err(error) => {
-                tracing::warn!(path = %self.resolv_conf.display(), %error, "no resolvers of the host: names outside the shoal fail");
+                let path = self.resolv_conf.display();
+                tracing::warn!(%path, %error, "cannot read the host's resolvers; external names will not resolve");
                 Vec::new()
             }
         }
     }
 }
 
-/// A question as it was put to an upstream.
+/// A query as it is sent to an upstream.
 struct UpstreamQuery {
     bytes: Vec<u8>,
     query: Query,
@@ -219,7 +229,7 @@ struct UpstreamQuery {
     client_id: u16,
 }
 
-/// An upstream's answer, with the client's id.
+/// An upstream's response, with the client's id restored.
 struct UpstreamReply {
     bytes: Vec<u8>,
     code: ResponseCode,
@@ -232,12 +242,14 @@ impl UpstreamQuery {
         message.metadata.id = id;
         message.metadata.recursion_desired = true;
         message.metadata.checking_disabled = question.checking_disabled;
+
         message.add_query(question.query.clone());
         if let Some((payload, dnssec)) = question.edns {
             let mut edns = Edns::new();
             edns.set_max_payload(payload).set_version(0).set_dnssec_ok(dnssec);
             message.set_edns(edns);
         }
+
         let bytes = message.to_vec().ok()?;
         Some(Self { bytes, query: question.query.clone(), id, client_id: question.id })
     }
@@ -247,6 +259,7 @@ impl UpstreamQuery {
         let socket = UdpSocket::bind((any, 0)).await?;
         socket.connect(upstream).await?;
         socket.send(&self.bytes).await?;
+
         let mut buffer = vec![0; usize::from(u16::MAX)];
         loop {
             let length = socket.recv(&mut buffer).await?;
@@ -260,13 +273,14 @@ impl UpstreamQuery {
         let mut stream = TcpStream::connect(upstream).await?;
         let length = u16::try_from(self.bytes.len()).map_err(std::io::Error::other)?;
         stream.write_all(&[&length.to_be_bytes(), self.bytes.as_slice()].concat()).await?;
+
         let length = stream.read_u16().await?;
         let mut buffer = vec![0; length.into()];
         stream.read_exact(&mut buffer).await?;
-        self.reply(&buffer).ok_or_else(|| std::io::Error::other("the answer is not to the question"))
+        self.reply(&buffer).ok_or_else(|| std::io::Error::other("the response does not match the query"))
     }
 
-    /// Returns the reply if these bytes answer this question, with the client's id put in.
+    /// Returns the reply with the client's id restored, or `None` if `bytes` is not a response to this query.
     fn reply(&self, bytes: &[u8]) -> Option<UpstreamReply> {
         let mut decoder = BinDecoder::new(bytes);
         let header = Header::read(&mut decoder).ok()?;
@@ -278,17 +292,22 @@ impl UpstreamQuery {
         if !is_reply || !same {
             return None;
         }
+
         let mut bytes = bytes.to_vec();
         bytes[..2].copy_from_slice(&self.client_id.to_be_bytes());
         Some(UpstreamReply { bytes, code: header.metadata.response_code })
     }
 }
 
-/// Returns the resolvers that a `resolv.conf` names, in its order. Lines that are not understood are passed over.
+/// Parses the `nameserver` lines of a `resolv.conf`, in order. Invalid lines are skipped.
 fn nameservers(text: &str) -> Vec<SocketAddr> {
     let address = |line: &str| {
         let mut words = line.split_whitespace();
-        let word = (words.next() == Some("nameserver")).then(|| words.next()).flatten()?;
+        if words.next() != Some("nameserver") {
+            return None;
+        }
+
+        let word = words.next()?;
         let Some((address, link)) = word.split_once('%') else {
             return Some(SocketAddr::new(word.parse().ok()?, DNS_PORT));
         };
@@ -303,9 +322,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hosts_list_is_read_in_its_order_and_the_rest_passed_over() {
-        let text = "# comment\nsearch example.com\nnameserver 192.0.2.1\n  nameserver\t2001:db8::1 # two\nnameserver nonsense\n\
-                    nameserver\noptions ndots:2\nnameserver 192.0.2.2\nnameserver 192.0.2.3\n";
+    fn resolv_conf_skips_invalid_lines() {
+        let text = "# comment\nsearch example.com\nnameserver 192.0.2.1\n  nameserver\t2001:db8::1 # two\n\
+                    nameserver nonsense\nnameserver\noptions ndots:2\nnameserver 192.0.2.2\nnameserver 192.0.2.3\n";
         let expected = ["192.0.2.1:53", "[2001:db8::1]:53", "192.0.2.2:53"].map(|text| text.parse().expect("address"));
         assert_eq!(nameservers(text), expected);
         assert_eq!(nameservers("nameserver fe80::53%lo")[0].to_string(), "[fe80::53%1]:53");

@@ -1,8 +1,8 @@
-//! The embedded DNS server of shoal: answers service names from a table, forwards everything else.
+//! The embedded DNS server of shoal. It answers service names from a table and forwards all other queries.
 //!
-//! Input: the [`Names`] of the current plan ([`DnsServer::set_names`]) and questions over UDP and TCP. Output:
-//! answers. Knows nothing of the planes; the table is replaced name by name while questions are answered, and an
-//! answer from the table never waits for a forwarded one.
+//! The table is filled from the [`Names`] of the current plan with [`DnsServer::set_names`], so this crate knows
+//! nothing about replication. The table is updated name by name while queries are served, and a local answer never
+//! waits for a forwarded query.
 
 mod answer;
 mod clients;
@@ -37,58 +37,54 @@ use crate::server::Shared;
 pub use crate::clients::Network;
 pub use crate::details::{Details, ServiceDetails};
 
-/// Bytes of each buffer of a UDP socket: the kernel's default loses half of a burst of 1,000 questions.
+/// The size of the UDP socket buffers. With the kernel's default, half of a burst of 1,000 queries is lost.
 const BUFFER_BYTES: usize = 1 << 20;
-/// How many TCP connections the kernel keeps for us to accept.
+/// The TCP listen backlog.
 const BACKLOG: i32 = 128;
-/// Ports tried when any free port was asked for and the TCP half of it was taken.
+/// When listening on port 0, the number of attempts to find a port that is free for both UDP and TCP.
 const PORT_ATTEMPTS: usize = 16;
 
-/// Who is asked about names outside the shoal.
+/// The resolvers for names outside the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Upstreams {
-    /// The host's resolvers, as its `/etc/resolv.conf` says; the file is read again every few seconds while questions
-    /// come.
+    /// The host's resolvers from `/etc/resolv.conf`. The file is read again every few seconds while queries arrive.
     #[default]
     System,
-    /// These, in this order.
+    /// A fixed list of resolvers, in order of preference.
     List(Vec<SocketAddr>),
 }
 
-/// How the server behaves.
+/// The configuration of a [`DnsServer`].
 #[derive(Clone, Debug)]
 pub struct DnsConfig {
-    /// Who is asked about names outside the shoal. Our own listeners are never asked. Default: the host's resolvers.
+    /// The resolvers for external names. The server's own addresses are skipped. Default: the host's resolvers.
     pub upstreams: Upstreams,
-    /// The file that names the host's resolvers. Default `/etc/resolv.conf`.
+    /// The file that lists the host's resolvers. Default: `/etc/resolv.conf`.
     pub resolv_conf: PathBuf,
-    /// How long each upstream may take, 100 ms to 10 s. Default 2 s: a resolver in good health takes less.
+    /// The timeout for each upstream, from 100 ms to 10 s. Default: 2 s, which is ample for a healthy resolver.
     pub forward_timeout: Duration,
-    /// Questions that may be with the upstreams at once; the next ones are answered with SERVFAIL. Default 256.
+    /// The maximum number of concurrent forwarded queries. Further queries get SERVFAIL. Default: 256.
     pub forwards_max: usize,
-    /// The networks whose questions are answered, besides this host and tasks. Default none: those that the host is
-    /// attached to.
+    /// The networks that may send queries, in addition to this host and the overlay. If the list is empty (the
+    /// default), the networks that the host is attached to are allowed.
     pub allowed: Vec<Network>,
 }
 
-/// Why the server cannot listen.
+/// An error from starting a listener.
 #[derive(Debug, thiserror::Error)]
 pub enum DnsError {
-    /// The address cannot be bound. Nothing is listening on it that was not before.
-    #[error("the DNS server cannot listen on {address}: {source}; choose another address with --dns-listen or free it")]
-    Bind {
-        /// The address.
-        address: SocketAddr,
-        /// What the system said.
-        source: io::Error,
-    },
+    /// The address cannot be bound. No new socket is left open.
+    #[error(
+        "the DNS server cannot listen on {address}: {source}; free the address or choose another with --dns-listen"
+    )]
+    Bind { address: SocketAddr, source: io::Error },
 }
 
-/// A DNS server with any number of listeners over one table of names. Closes them when dropped.
+/// A DNS server with any number of listeners that share one name table. Dropping it closes the listeners.
 pub struct DnsServer {
     shared: Arc<Shared>,
     listeners: Mutex<HashMap<SocketAddr, [AbortHandle; 2]>>,
-    /// Ends when all questions that came over UDP are answered, once no more are read.
+    /// Tracks the UDP listeners, so that [`Self::finish`] can wait for their pending queries.
     reading: TaskTracker,
 }
 
@@ -105,7 +101,7 @@ impl Default for DnsConfig {
 }
 
 impl DnsServer {
-    /// Makes a server that knows no names and listens nowhere yet.
+    /// Creates a server without names or listeners.
     pub fn new(config: DnsConfig) -> Self {
         let timeout = config.forward_timeout.clamp(Duration::from_millis(100), Duration::from_secs(10));
         let forwarder = Forwarder::new(config.upstreams, config.resolv_conf, timeout);
@@ -113,9 +109,10 @@ impl DnsServer {
         Self { shared, listeners: Mutex::default(), reading: TaskTracker::new() }
     }
 
-    /// Starts to listen on `address`, over UDP and TCP, in the network namespace of the calling thread, and returns
-    /// the address bound: the port is chosen by the kernel if it was 0. Does nothing if it listens there already.
-    /// Must be called within a tokio runtime, which then runs the listener.
+    /// Starts listening on `address` over UDP and TCP, in the network namespace of the calling thread.
+    ///
+    /// Returns the bound address, which has a port chosen by the kernel if the port was 0. Does nothing if the server
+    /// already listens on the address. Must be called within a tokio runtime.
     pub async fn listen(&self, address: SocketAddr) -> Result<SocketAddr, DnsError> {
         if self.listeners.lock().contains_key(&address) {
             return Ok(address);
@@ -124,47 +121,54 @@ impl DnsServer {
     }
 
     fn serve(&self, udp: Socket, tcp: Socket) -> io::Result<SocketAddr> {
-        let (udp, tcp) = (UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?);
+        let udp = UdpSocket::from_std(udp.into())?;
+        let tcp = TcpListener::from_std(tcp.into())?;
         let bound = udp.local_addr()?;
         self.shared.own.lock().push(bound);
+
         let udp = self.reading.spawn(server::udp::serve(udp, self.shared.clone())).abort_handle();
         let tcp = tokio::spawn(server::tcp::serve(tcp, self.shared.clone())).abort_handle();
         self.listeners.lock().insert(bound, [udp, tcp]);
-        tracing::debug!(address = %bound, "DNS server listens");
+        tracing::debug!(address = %bound, "DNS server is listening");
         Ok(bound)
     }
 
-    /// Listens on these addresses with the sockets of a server that has ended, as far as they are there, and answers
-    /// what has come to them since. Other files are closed. Must be called within a tokio runtime.
+    /// Listens on `addresses` using sockets inherited from a previous server, and answers the queries queued in them.
+    ///
+    /// Addresses without both a UDP and a TCP socket are skipped, and unused files are closed. Must be called within a
+    /// tokio runtime.
     pub fn take_over(&self, addresses: &[SocketAddr], files: Vec<OwnedFd>) {
-        let (mut udp, mut tcp) = (HashMap::new(), HashMap::new());
+        let mut udp = HashMap::new();
+        let mut tcp = HashMap::new();
         for socket in files.into_iter().map(Socket::from) {
-            let halves = match (socket.r#type(), socket.is_listener()) {
+            let sockets = match (socket.r#type(), socket.is_listener()) {
                 (Ok(Type::DGRAM), _) => &mut udp,
                 (_, Ok(true)) => &mut tcp,
                 _ => continue,
             };
-            let address = socket.local_addr().ok().and_then(|address| address.as_socket());
-            halves.extend(address.map(|address| (address, socket)));
+            if let Some(address) = socket.local_addr().ok().and_then(|address| address.as_socket()) {
+                sockets.insert(address, socket);
+            }
         }
+
         for address in addresses {
             let (Some(udp), Some(tcp)) = (udp.remove(address), tcp.remove(address)) else { continue };
             if let Err(error) = self.serve(udp, tcp) {
-                tracing::warn!(%error, %address, "cannot go on with the sockets of the last DNS server");
+                tracing::warn!(%error, %address, "cannot reuse the sockets of the previous DNS server");
             }
         }
     }
 
-    /// Reads no more questions, and returns when those that came over UDP are answered. What comes later waits in the
-    /// sockets for a server that takes them over.
+    /// Stops reading queries and waits until the pending UDP queries are answered. Later queries stay queued in the
+    /// sockets for the server that takes them over.
     pub async fn finish(&self) {
         self.shared.finishing.cancel();
         self.reading.close();
         self.reading.wait().await;
     }
 
-    /// Stops to listen on an address that [`Self::listen`] returned; connections from it end too. Does nothing if it
-    /// does not listen there.
+    /// Stops listening on an address that [`Self::listen`] returned, and closes its connections. Does nothing if the
+    /// server does not listen there.
     pub fn unlisten(&self, address: SocketAddr) {
         let listener = self.listeners.lock().remove(&address);
         for task in listener.into_iter().flatten() {
@@ -173,44 +177,45 @@ impl DnsServer {
         self.shared.own.lock().retain(|own| *own != address);
     }
 
-    /// Returns the addresses on which it listens, in order.
+    /// Returns the listen addresses, sorted.
     pub fn listening(&self) -> Vec<SocketAddr> {
         let mut addresses: Vec<_> = self.listeners.lock().keys().copied().collect();
         addresses.sort_unstable();
         addresses
     }
 
-    /// Records that this address belongs to a task: it finds the services that share a network with its own,
-    /// and what it asks of names outside the shoal is put to these resolvers; with none, to those of all others.
+    /// Registers the address of a task, so that the task can resolve the services that share a network with `service`.
+    ///
+    /// The task's queries for external names go to `resolvers`, or to the default upstreams if the list is empty.
     pub fn set_client(&self, address: IpAddr, service: &str, resolvers: &[IpAddr]) {
         self.shared.handler.table.scopes.set_client(address, Some(service));
         self.shared.forwarder.set_client(address, resolvers);
     }
 
-    /// Returns the tasks that it knows, each as [`Self::set_client`] takes it.
+    /// Returns the registered tasks as the arguments that were passed to [`Self::set_client`].
     pub fn clients(&self) -> Vec<(IpAddr, String, Vec<IpAddr>)> {
         let services = self.shared.handler.table.scopes.clients();
         services.into_iter().map(|(ip, service)| (ip, service, self.shared.forwarder.resolvers_of(ip))).collect()
     }
 
-    /// Forgets the task that had this address.
+    /// Unregisters the task with this address.
     pub fn forget_client(&self, address: IpAddr) {
         self.shared.handler.table.scopes.set_client(address, None);
         self.shared.forwarder.set_client(address, &[]);
     }
 
-    /// Makes the server answer exactly these names from the next question on.
+    /// Replaces the service names. The change applies to the next query.
     pub fn set_names(&self, names: &Names) {
         self.shared.handler.table.replace(names);
     }
 
-    /// Makes the server answer by these details from the next question on.
+    /// Replaces the service details. The change applies to the next query.
     pub fn set_details(&self, details: Details) {
-        // No question waits while the old ones are freed.
+        // Free the old details after the lock is released, so that queries do not wait for that.
         let _old = std::mem::replace(&mut *self.shared.handler.table.details.write(), details);
     }
 
-    /// Reads the host's list of resolvers again at the next question that needs it.
+    /// Makes the next forwarded query read the host's resolvers again.
     pub fn reload(&self) {
         self.shared.forwarder.reload();
     }
@@ -224,7 +229,7 @@ impl Drop for DnsServer {
     }
 }
 
-/// Binds both sockets of a listener to one port.
+/// Binds a UDP socket and a TCP socket to the same port.
 fn bind(address: SocketAddr) -> io::Result<(Socket, Socket)> {
     let mut attempts = if address.port() == 0 { PORT_ATTEMPTS } else { 1 };
     loop {
@@ -233,8 +238,10 @@ fn bind(address: SocketAddr) -> io::Result<(Socket, Socket)> {
         udp.set_send_buffer_size(BUFFER_BYTES)?;
         udp.bind(&address.into())?;
         let bound = udp.local_addr()?;
+
         let tcp = socket(address, Type::STREAM, Protocol::TCP)?;
         tcp.set_reuse_address(true)?;
+
         attempts -= 1;
         match tcp.bind(&bound).and_then(|()| tcp.listen(BACKLOG)) {
             Ok(()) => return Ok((udp, tcp)),

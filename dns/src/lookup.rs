@@ -1,7 +1,6 @@
-//! Which names there are, and what each says. See `docs/services.md#names`.
+//! Defines which cluster names exist and which records they have. See `docs/guides/services.md#names`.
 //!
-//! Input: the labels of a name without the zone, and who asks. Output: its records of one type, if it exists. A task
-//! finds nothing of a service with which it shares no network.
+//! A task cannot resolve a service unless they share a network.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,7 +15,7 @@ use crate::answer::ANSWER_ADDRESSES_MAX;
 use crate::details::ServiceDetails;
 use crate::table::{Family, Table};
 
-/// One question.
+/// The context of one query.
 pub(crate) struct Lookup<'a> {
     pub(crate) table: &'a Table,
     pub(crate) client: IpAddr,
@@ -24,29 +23,32 @@ pub(crate) struct Lookup<'a> {
 }
 
 impl Lookup<'_> {
-    /// Returns the records of a name with these labels, in lower case; none if there is no such name.
+    /// Returns the records of a name, or `None` if it does not exist. `labels` are lowercase and exclude the zone.
     pub(crate) fn records(&self, name: &Name, labels: &[&str]) -> Option<Vec<RData>> {
         match *labels {
-            [service] | ["tasks", service] if self.kind == RecordType::SRV => self.servers(service, None, |_| true),
+            [service] | ["tasks", service] if self.kind == RecordType::SRV => self.srv_records(service, None, |_| true),
             [service] | ["tasks", service] => {
-                let (found, mut records) = (self.table.find(self.client, service, labels.len() > 1)?, Vec::new());
-                self.families().iter().for_each(|family| found.tell(*family, |address| records.push(address.into())));
+                let found = self.table.find(self.client, service, labels.len() > 1)?;
+                let mut records = Vec::new();
+                for family in self.families() {
+                    found.for_each_address(*family, |address| records.push(address.into()));
+                }
                 Some(records)
             }
-            ["_tcp" | "_udp", service] => self.servers(service, None, |_| false),
+            ["_tcp" | "_udp", service] => self.srv_records(service, None, |_| false),
             [port, over @ ("_tcp" | "_udp"), service] => {
-                let (port, over) =
-                    (port.strip_prefix('_')?, if over == "_tcp" { Protocol::Tcp } else { Protocol::Udp });
-                self.servers(service, port.parse().ok(), |one| {
-                    one.protocol == over && one.name.eq_ignore_ascii_case(port)
+                let port = port.strip_prefix('_')?;
+                let protocol = if over == "_tcp" { Protocol::Tcp } else { Protocol::Udp };
+                self.srv_records(service, port.parse().ok(), |published| {
+                    published.protocol == protocol && published.name.eq_ignore_ascii_case(port)
                 })
             }
-            [.., "in-addr" | "ip6", "arpa"] => self.owner(reversed(name)?),
+            [.., "in-addr" | "ip6", "arpa"] => self.ptr_records(reversed(name)?),
             [slot, service] => {
                 let slot = slot.parse().ok()?;
                 self.tasks(service, |other, _| other == slot)
             }
-            // As Swarm calls a container. Any domain of the world may look like that.
+            // Swarm's container name, `SERVICE.SLOT.ID`. The length check keeps ordinary domains from matching.
             [service, _, id] if id.len() > 20 => self.tasks(service, |_, other| other.to_string() == id),
             _ => None,
         }
@@ -61,45 +63,55 @@ impl Lookup<'_> {
         }
     }
 
-    /// Returns the records that `of` makes of each service that this name means.
-    fn of_each(&self, name: &str, of: impl Fn(&str, &ServiceDetails) -> Vec<RData>) -> Option<Vec<RData>> {
+    /// Collects the records that `records_of` returns for each service that matches `name`.
+    fn for_each_service(
+        &self,
+        name: &str,
+        records_of: impl Fn(&str, &ServiceDetails) -> Vec<RData>,
+    ) -> Option<Vec<RData>> {
         self.table.find(self.client, name, true)?;
         let names = self.table.scopes.services(self.client, name);
         let details = self.table.details.read();
-        Some(names.iter().filter_map(|name| Some(of(name, details.services.get(name)?))).flatten().collect())
+        Some(names.iter().filter_map(|name| Some(records_of(name, details.services.get(name)?))).flatten().collect())
     }
 
-    fn tasks(&self, service: &str, is_meant: impl Fn(u32, &TaskId) -> bool) -> Option<Vec<RData>> {
-        self.of_each(service, |_, details| {
-            let meant = details.tasks.iter().filter(|(slot, id, _)| is_meant(*slot, id));
-            meant
+    fn tasks(&self, service: &str, is_selected: impl Fn(u32, &TaskId) -> bool) -> Option<Vec<RData>> {
+        self.for_each_service(service, |_, details| {
+            let selected = details.tasks.iter().filter(|(slot, id, _)| is_selected(*slot, id));
+            selected
                 .flat_map(|(.., task)| self.families().iter().filter_map(|family| family.of(task)))
                 .map(RData::from)
                 .collect()
         })
     }
 
-    /// Returns each slot with this port, and with the tasks' own of the published ones that are meant.
-    fn servers(&self, service: &str, port: Option<u16>, is_meant: impl Fn(&Port) -> bool) -> Option<Vec<RData>> {
-        self.of_each(service, |name, details| {
-            let ports = details.ports.iter().filter(|one| is_meant(one)).map(|one| one.target).chain(port);
+    /// Returns an SRV record for each slot and port. The ports are `port` and the selected published ports' targets.
+    fn srv_records(&self, service: &str, port: Option<u16>, is_selected: impl Fn(&Port) -> bool) -> Option<Vec<RData>> {
+        self.for_each_service(service, |name, details| {
+            let ports = details
+                .ports
+                .iter()
+                .filter(|published| is_selected(published))
+                .map(|published| published.target)
+                .chain(port);
             let ports: BTreeSet<u16> = ports.filter(|_| self.kind == RecordType::SRV).collect();
             let slots: BTreeSet<u32> = details.tasks.iter().map(|(slot, ..)| *slot).collect();
+
             let pairs = ports.iter().flat_map(|port| slots.iter().map(move |slot| (*port, *slot)));
             let server = |(port, slot)| Some(RData::SRV(SRV::new(0, 1, port, name_of(name, Some(slot))?)));
             pairs.take(ANSWER_ADDRESSES_MAX).filter_map(server).collect()
         })
     }
 
-    fn owner(&self, address: IpAddr) -> Option<Vec<RData>> {
+    fn ptr_records(&self, address: IpAddr) -> Option<Vec<RData>> {
         let (service, slot) = self.table.details.read().owner(address)?.clone();
-        let is_seen = self.table.scopes.services(self.client, &service).contains(&service);
-        let name = name_of(&service, slot).filter(|_| is_seen && self.kind == RecordType::PTR);
+        let is_visible = self.table.scopes.services(self.client, &service).contains(&service);
+        let name = name_of(&service, slot).filter(|_| is_visible && self.kind == RecordType::PTR);
         Some(name.map(|name| RData::PTR(PTR(name))).into_iter().collect())
     }
 }
 
-/// Returns the address that a name under `arpa` stands for.
+/// Returns the address that a reverse lookup name stands for.
 pub(crate) fn reversed(name: &Name) -> Option<IpAddr> {
     name.parse_arpa_name().ok().filter(|net| net.prefix_len() == net.max_prefix_len()).map(|net| net.addr())
 }

@@ -1,9 +1,10 @@
-//! The sockets: loops of our own over UDP and TCP, and what becomes of each question.
+//! Handles the DNS queries that the UDP and TCP listeners receive.
 //!
-//! Input: datagrams and streams. Output: answers. hickory's own loops are not used because (0.26.3) they answer
-//! malformed packets that are themselves answers, reserve memory by a count that a stranger writes, cap no
-//! connections and make a task for every packet. Here a question about the shoal is answered in the loop that read
-//! it; only forwarded ones get a task of their own, bounded in number.
+//! A query for a cluster name is answered in the loop that read it. Only forwarded queries get their own tokio task,
+//! and their number is limited.
+//!
+//! We do not use hickory's server loops. As of 0.26.3, they respond to malformed packets that are themselves
+//! responses, allocate memory based on a count in the packet, do not limit connections, and spawn a task per packet.
 
 pub(crate) mod tcp;
 pub(crate) mod udp;
@@ -25,44 +26,43 @@ use crate::forward::{Forwarder, Question};
 use crate::handler::{ZoneHandler, bytes_max, encode, udp_bytes_max};
 use crate::short;
 
-/// Bytes of a question at most; longer datagrams are cut by the kernel and then malformed.
+/// The maximum size of a query. The kernel truncates longer datagrams, which then fail to parse.
 const QUESTION_BYTES_MAX: usize = 4096;
-/// Bytes of a DNS header.
 pub(crate) const HEADER_BYTES: usize = 12;
 
-/// What all listeners share.
+/// The state that all listeners share.
 pub(crate) struct Shared {
     pub(crate) handler: ZoneHandler,
     pub(crate) forwarder: Forwarder,
-    /// One permit for each question that may be with the host's resolvers.
+    /// Limits the number of concurrent forwarded queries.
     pub(crate) forwards: Arc<Semaphore>,
-    /// The addresses on which we listen: never asked as upstreams.
+    /// The server's own listen addresses, which are never used as upstreams.
     pub(crate) own: Mutex<Vec<SocketAddr>>,
-    /// Cancelled when no more questions are to be read.
+    /// Cancelled when the listeners must stop reading queries.
     pub(crate) finishing: CancellationToken,
     clients: Clients,
 }
 
-/// What follows from some bytes of a client.
+/// The result of handling one packet.
 enum Outcome {
-    /// They are not a question: nothing is sent.
+    /// The packet is not a query and gets no response.
     Ignore,
-    /// The bytes to send are written.
+    /// The response was written to the output buffer.
     Answered,
-    /// The host's resolvers are asked first.
+    /// The query must be forwarded to the upstream resolvers.
     Forward(Box<Forward>),
 }
 
-/// A question on its way to the host's resolvers.
+/// A query that is about to be forwarded.
 struct Forward {
     question: Question,
-    /// The bytes that the client takes at most.
+    /// The largest response that the client accepts.
     bytes_max: usize,
     permit: OwnedSemaphorePermit,
 }
 
 impl Shared {
-    /// Makes what listeners share; at most `forwards_max` questions are forwarded at once.
+    /// Creates the shared state. At most `forwards_max` queries are forwarded concurrently.
     pub(crate) fn new(forwarder: Forwarder, forwards_max: usize, clients: Clients) -> Self {
         Self {
             handler: ZoneHandler::default(),
@@ -74,13 +74,17 @@ impl Shared {
         }
     }
 
-    /// Decides on some bytes from a client. An answer is appended to `out`.
+    /// Handles one packet from a client. An immediate response is appended to `out`.
     fn handle(&self, bytes: &[u8], from: SocketAddr, protocol: Protocol, out: &mut Vec<u8>) -> Outcome {
-        if bytes.len() < HEADER_BYTES || bytes[2] & 0x80 != 0 || from.port() == 0 {
+        let is_query = bytes.len() >= HEADER_BYTES && bytes[2] & 0x80 == 0;
+        if !is_query || from.port() == 0 {
             return Outcome::Ignore;
         }
-        let (client, table) = (from.ip().to_canonical(), &self.handler.table);
-        let answer = if !(client.is_loopback() || table.is_of_overlay(client) || self.clients.allows(client)) {
+
+        let client = from.ip().to_canonical();
+        let table = &self.handler.table;
+        let is_allowed = client.is_loopback() || table.is_of_overlay(client) || self.clients.allows(client);
+        let answer = if !is_allowed {
             header_only_answer(bytes, ResponseCode::Refused)
         } else if short::answer(table, client, bytes, protocol == Protocol::Tcp, out).is_some() {
             return Outcome::Answered;
@@ -103,17 +107,19 @@ impl Shared {
         } else {
             header_only_answer(bytes, ResponseCode::FormErr)
         };
+
         let Some(answer) = answer else { return Outcome::Ignore };
         out.extend(answer);
         Outcome::Answered
     }
 
-    /// Asks the host's resolvers and returns what is to be sent to the client: SERVFAIL if none answered.
+    /// Forwards a query and returns the response for the client. The response is SERVFAIL if no upstream responded.
     async fn forward(&self, forward: Forward) -> Vec<u8> {
         let Forward { question, bytes_max, permit } = forward;
         let own = self.own.lock().clone();
         let answer = self.forwarder.forward(&question, &own).await;
         drop(permit);
+
         match answer {
             Some(bytes) if bytes.len() <= bytes_max => bytes,
             Some(_) => question.answer(ResponseCode::NoError, true),
@@ -122,7 +128,7 @@ impl Shared {
     }
 }
 
-/// Returns why a packet is refused by its header alone, before anything in it is believed.
+/// Returns the error code for a packet that can be rejected from its header alone, before the rest is parsed.
 fn header_error(bytes: &[u8]) -> Option<ResponseCode> {
     let questions = u16::from_be_bytes([bytes[4], bytes[5]]);
     match OpCode::from_u8(bytes[2] >> 3 & 0x0f) {
@@ -133,7 +139,7 @@ fn header_error(bytes: &[u8]) -> Option<ResponseCode> {
     }
 }
 
-/// Returns an answer of a header alone, to a packet of which only the header was understood.
+/// Returns a response that consists of only a header, for a packet whose body was not parsed.
 fn header_only_answer(bytes: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
     let header = Header::read(&mut BinDecoder::new(bytes)).ok()?;
     let mut metadata = Metadata::response_from_request(&header.metadata);
@@ -141,7 +147,7 @@ fn header_only_answer(bytes: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
     Header { metadata, counts: HeaderCounts::default() }.to_bytes().ok()
 }
 
-/// Returns the question of a request, to be put to others.
+/// Extracts the question to forward from a request.
 fn question(request: &Request) -> Option<Question> {
     let query = request.queries.queries().first()?.original().clone();
     Some(Question {

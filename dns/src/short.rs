@@ -1,7 +1,7 @@
-//! The short path: the addresses of a service, written straight from the table behind the question.
+//! The fast path for plain A and AAAA queries for a service, which make up nearly all traffic.
 //!
-//! Input: the bytes of a question. Output: the bytes that [`crate::handler`] would make, or nothing if the question
-//! is not the plain one that nearly all are.
+//! It copies the question and appends the addresses directly from the table, producing the same bytes as
+//! [`crate::handler`]. Any other query falls back to that module.
 
 use std::net::IpAddr;
 
@@ -12,18 +12,18 @@ use crate::table::{Family, Table};
 
 const ZONE: &[u8] = b"\x05shoal\x08internal\x00";
 const TASKS: &[u8] = b"\x05tasks";
-/// Bytes of a label at most, and of an OPT record without options.
 const LABEL_BYTES_MAX: usize = 63;
+/// The size of an OPT record without options.
 const OPT_BYTES: usize = 11;
 
-/// A plain question.
+/// A query that the fast path can answer.
 struct Question<'a> {
     service: &'a [u8],
     tasks: bool,
     family: Family,
-    /// Where its type and class end.
+    /// The offset of the end of the question section.
     end: usize,
-    /// The bytes that the client takes over UDP, and its flag DO.
+    /// The client's UDP payload size and its DO flag.
     edns: Option<(u16, u8)>,
 }
 
@@ -36,24 +36,27 @@ impl<'a> Question<'a> {
                 .filter(|(first, _)| first.eq_ignore_ascii_case(word))
                 .map(|(_, rest)| rest)
         };
-        let of_tasks = after(name, TASKS);
-        let (length, rest) = of_tasks.unwrap_or(name).split_first()?;
+
+        let after_tasks = after(name, TASKS);
+        let (length, rest) = after_tasks.unwrap_or(name).split_first()?;
         let (service, rest) = rest.split_at_checked((*length).into())?;
         let (family, rest) = match after(rest, ZONE).or_else(|| after(rest, &[0]))? {
             [0, 1, 0, 1, rest @ ..] => (Family::V4, rest),
             [0, 28, 0, 1, rest @ ..] => (Family::V6, rest),
             _ => return None,
         };
+
         let edns = match (additional, rest) {
             (0, []) => None,
             (1, [0, 0, 41, high, low, 0, 0, flags, _, 0, 0]) => Some((u16::from_be_bytes([*high, *low]), flags & 0x80)),
             _ => return None,
         };
-        Some(Self { service, tasks: of_tasks.is_some(), family, end: bytes.len() - rest.len(), edns })
+
+        Some(Self { service, tasks: after_tasks.is_some(), family, end: bytes.len() - rest.len(), edns })
     }
 }
 
-/// Appends the answer to `out`, if this path has one.
+/// Appends the response to `out`. Returns `None` and leaves `out` unchanged if the fast path does not apply.
 pub(crate) fn answer(table: &Table, client: IpAddr, bytes: &[u8], over_tcp: bool, out: &mut Vec<u8>) -> Option<()> {
     let Question { service, tasks, family, end, edns } = Question::read(bytes)?;
     let mut name = [0; LABEL_BYTES_MAX];
@@ -62,14 +65,18 @@ pub(crate) fn answer(table: &Table, client: IpAddr, bytes: &[u8], over_tcp: bool
     name.make_ascii_lowercase();
     let found = table.find(client, str::from_utf8(name).ok()?, tasks)?;
 
-    let takes = edns.map_or(UDP_BYTES_PLAIN, |(takes, _)| takes.clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX));
-    let room = usize::from(if over_tcp { u16::MAX } else { takes }) - end - edns.map_or(0, |_| OPT_BYTES);
+    let payload_size =
+        edns.map_or(UDP_BYTES_PLAIN, |(payload_size, _)| payload_size.clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX));
+    let room = usize::from(if over_tcp { u16::MAX } else { payload_size }) - end - edns.map_or(0, |_| OPT_BYTES);
     let length = if family == Family::V4 { 4 } else { 16 };
-    // Each record points to the name in the question.
+    // Each record starts with a compression pointer to the name in the question.
     let head = [0xc0, HEADER_BYTES as u8, 0, bytes[end - 3], 0, 1, 0, 0, 0, TTL_SECONDS as u8, 0, length];
-    let (start, fit, mut count) = (out.len(), room / (head.len() + usize::from(length)), 0);
+    let fit = room / (head.len() + usize::from(length));
+
+    let start = out.len();
+    let mut count = 0;
     out.extend_from_slice(&bytes[..end]);
-    found.tell(family, |address| {
+    found.for_each_address(family, |address| {
         count += 1;
         if count <= fit {
             out.extend_from_slice(&head);
@@ -79,16 +86,21 @@ pub(crate) fn answer(table: &Table, client: IpAddr, bytes: &[u8], over_tcp: bool
             }
         }
     });
+
     if count == 0 {
         out.truncate(start);
         return None;
     }
-    // QR, AA, perhaps TC, and RA; RD and CD stay as they were (RFC 1035 §4.1.1).
+
+    // Set QR, AA and RA, and TC if records were left out. Keep the query's RD and CD flags (RFC 1035 §4.1.1).
     out[start + 2] |= 0x84 | u8::from(count > fit) << 1;
     out[start + 3] = 0x80 | bytes[3] & 0x10;
     out[start + 6..start + 8].copy_from_slice(&(count.min(fit) as u16).to_be_bytes());
-    let [high, low] = UDP_BYTES_MAX.to_be_bytes();
-    out.extend(edns.into_iter().flat_map(|(_, flags)| [0, 0, 41, high, low, 0, 0, flags, 0, 0, 0]));
+
+    if let Some((_, flags)) = edns {
+        let [high, low] = UDP_BYTES_MAX.to_be_bytes();
+        out.extend_from_slice(&[0, 0, 41, high, low, 0, 0, flags, 0, 0, 0]);
+    }
     Some(())
 }
 
@@ -110,30 +122,38 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 1000, ..Default::default() })]
 
-        /// From its 120th name on, hickory points to none: such answers differ in that.
+        /// The task count stays below 120, because hickory stops compressing names from the 120th name on.
         #[test]
-        fn both_paths_make_the_same_bytes(
+        fn fast_path_matches_general_path(
             name in "(tas[kK]s\\.)?[wW]eb\\.(sh[oO]al\\.internal\\.)?", tasks in 1..110u8, v6: bool, over_tcp: bool,
-            edns in prop::option::of((0..2000u16, any::<bool>())), broken: Option<(prop::sample::Index, u8)>,
+            edns in prop::option::of((0..2000u16, any::<bool>())), corruption: Option<(prop::sample::Index, u8)>,
         ) {
             let task = |host: u8| Addresses { v4: Some([10, 64, 0, host].into()), v6: u128::from(host).into() };
-            let names = Names { services: [("web".to_owned(), (0..tasks).map(task).collect())].into(), ..Names::default() };
+            let services = [("web".to_owned(), (0..tasks).map(task).collect())].into();
+            let names = Names { services, ..Names::default() };
             let [short, long] = [(); 2].map(|()| ZoneHandler::default());
-            [&short, &long].iter().for_each(|handler| handler.table.replace(&names));
+            short.table.replace(&names);
+            long.table.replace(&names);
+
             let mut message = Message::query();
             message.add_query(Query::query(Name::from_ascii(name)?, if v6 { RecordType::AAAA } else { RecordType::A }));
-            message.edns = edns.map(|(takes, dnssec)| Edns::new().set_max_payload(takes).set_dnssec_ok(dnssec).clone());
-            let (mut bytes, client) = (message.to_vec()?, IpAddr::from([127, 0, 0, 1]));
-            broken.inspect(|(at, byte)| *at.get_mut(&mut bytes) = *byte);
+            message.edns = edns.map(|(size, dnssec)| Edns::new().set_max_payload(size).set_dnssec_ok(dnssec).clone());
+            let mut bytes = message.to_vec()?;
+            if let Some((at, byte)) = corruption {
+                *at.get_mut(&mut bytes) = byte;
+            }
+            let client = IpAddr::from([127, 0, 0, 1]);
+
             for _turn in 0..2 {
                 let mut out = Vec::new();
                 if answer(&short.table, client, &bytes, over_tcp, &mut out).is_none() {
-                    prop_assert!(broken.is_some() && out.is_empty());
+                    prop_assert!(corruption.is_some() && out.is_empty());
                     break;
                 }
+
                 let protocol = if over_tcp { Protocol::Tcp } else { Protocol::Udp };
                 let request = Request::from_bytes(bytes.clone(), (client, 1).into(), protocol)?;
-                let Decision::Answer(decided) = long.decide(&request) else { panic!("taken for foreign") };
+                let Decision::Answer(decided) = long.decide(&request) else { panic!("the query was forwarded") };
                 prop_assert_eq!(Some(out), encode(&request, decided));
             }
         }

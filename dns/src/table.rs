@@ -1,8 +1,7 @@
-//! The table of names: the addresses that each name answers with, replaced name by name.
+//! The name table, which maps each service name to the addresses of its tasks.
 //!
-//! Input: the whole [`Names`] of the current plan. Output: one service's addresses at a time, without waiting
-//! for anything but a hash lookup. Only names that changed are replaced, so that a change of one service among
-//! thousands neither copies the others nor makes a question wait for it.
+//! An update replaces only the names that changed. Changing one service among thousands therefore does not copy the
+//! others, and a query never waits for more than a hash lookup.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -19,16 +18,16 @@ use crate::answer::ANSWER_ADDRESSES_MAX;
 use crate::details::Details;
 use crate::scopes::Scopes;
 
-/// What one service answers with. Never changed once made: a change puts another in its place.
+/// The addresses of one service. An update replaces the whole value.
 #[derive(Debug, Default)]
 pub(crate) struct Service {
-    /// The addresses of the running tasks, in order of slot.
+    /// The addresses of the running tasks, sorted by slot.
     pub(crate) addresses: Vec<Addresses>,
-    /// How often it was asked for, by family: programs ask for both at once.
+    /// The round-robin counters. Each family has its own, because programs query both families at once.
     turns: [AtomicUsize; 2],
 }
 
-/// Which addresses a question is about.
+/// The address family that a query asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Family {
     /// Records of type A.
@@ -37,28 +36,26 @@ pub(crate) enum Family {
     V6,
 }
 
-/// What a name matches: one service, or several that share an alias.
+/// The services that a name matches: one service, or several that share an alias.
 #[derive(Debug)]
 pub(crate) struct MatchedServices {
     services: SmallVec<[Arc<Service>; 1]>,
-    /// The address that stands for their tasks, if the client is to have that.
-    stands: Option<Addresses>,
+    /// The virtual address, if the client gets it instead of the task addresses.
+    virtual_address: Option<Addresses>,
 }
 
-/// All services by name in lower case.
+/// All services, keyed by lowercase name.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
-    /// Which services a client can see.
     pub(crate) scopes: Scopes,
     services: RwLock<HashMap<String, Arc<Service>>>,
-    /// The same in order of name: to compare them side by side is quicker than to look each up.
+    /// A sorted copy of `services`. Merging two sorted lists finds changes faster than looking up every name.
     ordered: Mutex<BTreeMap<String, Arc<Service>>>,
     pub(crate) details: RwLock<Details>,
     serial: AtomicU32,
 }
 
 impl Service {
-    /// Returns a service with these addresses.
     pub(crate) fn new(addresses: Vec<Addresses>) -> Self {
         Self { addresses, turns: Default::default() }
     }
@@ -74,8 +71,8 @@ impl Family {
 }
 
 impl MatchedServices {
-    /// Returns the addresses of all of them, beginning one further at each call, so that clients which take the first
-    /// spread out.
+    /// Returns the addresses of all matched services. Each call starts one address later, which spreads out clients
+    /// that always use the first address.
     fn rotated(&self, family: Family) -> impl Iterator<Item = &Addresses> {
         let all = self.services.iter().flat_map(|service| &service.addresses);
         let count = self.services.iter().map(|service| service.addresses.len()).sum::<usize>().max(1);
@@ -83,23 +80,28 @@ impl MatchedServices {
         all.clone().skip(turn).chain(all.take(turn))
     }
 
-    /// Tells the addresses of an answer, one by one.
-    pub(crate) fn tell(&self, family: Family, mut told: impl FnMut(IpAddr)) {
-        match self.stands.and_then(|stands| family.of(&stands)) {
-            Some(stands) => told(stands),
-            None => self.rotated(family).take(ANSWER_ADDRESSES_MAX).filter_map(|task| family.of(task)).for_each(told),
+    /// Calls `visit` with each address of the answer.
+    pub(crate) fn for_each_address(&self, family: Family, mut visit: impl FnMut(IpAddr)) {
+        if let Some(address) = self.virtual_address.and_then(|addresses| family.of(&addresses)) {
+            visit(address);
+            return;
+        }
+
+        for address in self.rotated(family).take(ANSWER_ADDRESSES_MAX).filter_map(|task| family.of(task)) {
+            visit(address);
         }
     }
 }
 
 impl Table {
-    /// Makes the table say what `names` says, touching only the names that differ.
+    /// Updates the table to match `names`, replacing only the names that differ.
     pub(crate) fn replace(&self, names: &Names) {
         let mut ordered = self.ordered.lock();
         let changed = changed(&ordered, names);
         if !self.scopes.replace(names) && changed.is_empty() {
             return;
         }
+
         let mut services = self.services.write();
         for (name, service) in changed {
             match service {
@@ -114,40 +116,47 @@ impl Table {
             };
         }
         drop(services);
+
         self.serial.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the services that this name (lower case) matches when `client` asks, if there are any. A task gets the
-    /// virtual address of a single service whose tasks run, unless it asks for the `tasks`.
+    /// Returns the services that the lowercase `name` matches for `client`, or `None` if there are none.
+    ///
+    /// A task gets the virtual address if the name matches a single service with running tasks, unless the query has
+    /// the `tasks.` prefix.
     pub(crate) fn find(&self, client: IpAddr, name: &str, tasks: bool) -> Option<MatchedServices> {
         self.scopes.matching(client, name, |names, is_task| {
             let known = self.services.read();
             let found: SmallVec<[_; 2]> = names.iter().filter_map(|name| Some((*name, known.get(*name)?))).collect();
-            let stands = match found[..] {
+            let virtual_address = match found[..] {
                 [] => return None,
                 [(name, only)] if is_task && !tasks && !only.addresses.is_empty() => {
                     self.details.read().services.get(name).and_then(|details| details.virtual_address)
                 }
                 _ => None,
             };
-            Some(MatchedServices { services: found.iter().map(|(_, service)| Arc::clone(service)).collect(), stands })
+            Some(MatchedServices {
+                services: found.iter().map(|(_, service)| Arc::clone(service)).collect(),
+                virtual_address,
+            })
         })
     }
 
-    /// Returns `true` if this is the address of a task or a node.
+    /// Returns `true` if the address belongs to a local task or to the address block of a node.
     pub(crate) fn is_of_overlay(&self, address: IpAddr) -> bool {
         self.scopes.is_task(address) || self.details.read().is_of_node(address)
     }
 
-    /// Returns a number that grows with each change: the serial of the zone.
+    /// Returns the zone's serial number, which increases with each change.
     pub(crate) fn serial(&self) -> u32 {
         self.serial.load(Ordering::Relaxed).wrapping_add(1)
     }
 }
 
-/// Returns the names that are gone, then those that are new or differ, with what they answer from now on.
+/// Returns the removed names with `None`, followed by the new and changed names with their new values.
 fn changed(known: &BTreeMap<String, Arc<Service>>, names: &Names) -> Vec<(String, Option<Arc<Service>>)> {
-    let (mut gone, mut new) = (Vec::new(), Vec::new());
+    let mut gone = Vec::new();
+    let mut new = Vec::new();
     for pair in known.iter().merge_join_by(&names.services, |(known, _), (name, _)| known.cmp(name)) {
         match pair {
             EitherOrBoth::Both((_, service), (_, addresses)) if service.addresses == *addresses => {}
@@ -157,6 +166,7 @@ fn changed(known: &BTreeMap<String, Arc<Service>>, names: &Names) -> Vec<(String
             EitherOrBoth::Left((name, _)) => gone.push((name.clone(), None)),
         }
     }
+
     gone.extend(new);
     gone
 }
@@ -183,28 +193,33 @@ mod tests {
     }
 
     #[test]
-    fn only_the_names_that_changed_are_replaced() {
+    fn only_changed_names_are_replaced() {
         let table = Table::default();
         table.replace(&names(&[("a", 1), ("b", 2), ("c", 3)]));
-        let (a, b, serial) = (find(&table, "a"), find(&table, "b"), table.serial());
+        let a = find(&table, "a");
+        let b = find(&table, "b");
+        let serial = table.serial();
+
         table.replace(&names(&[("a", 1), ("b", 9)]));
         assert!(Arc::ptr_eq(&a.expect("there"), &find(&table, "a").expect("there")));
         assert!(!Arc::ptr_eq(&b.expect("there"), &find(&table, "b").expect("there")));
         assert!(find(&table, "c").is_none());
         assert_eq!(table.serial(), serial + 1);
+
         table.replace(&names(&[("a", 1), ("b", 9)]));
         assert_eq!(table.serial(), serial + 1, "nothing changed");
     }
 
     #[test]
-    fn each_answer_begins_one_address_further() {
+    fn answers_rotate_round_robin() {
         let found = |hosts: &[&[u16]]| {
             let service = |hosts: &&[u16]| Arc::new(Service::new(hosts.iter().copied().map(address).collect()));
-            MatchedServices { services: hosts.iter().map(service).collect(), stands: None }
+            MatchedServices { services: hosts.iter().map(service).collect(), virtual_address: None }
         };
+
         for service in [found(&[&[1, 2, 3]]), found(&[&[1], &[], &[2, 3]])] {
             let first = |family| service.rotated(family).next().copied().expect("three");
-            // Programs ask for both families at once, and use one.
+            // Programs query both families at once but use only one.
             let both = [(); 4].map(|()| (first(Family::V4), first(Family::V6)).0);
             assert_eq!(both, [1, 2, 3, 1].map(address));
             let all: Vec<Addresses> = service.rotated(Family::V4).copied().collect();

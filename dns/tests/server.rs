@@ -1,4 +1,4 @@
-//! A real server on loopback ports, asked with raw messages over UDP and TCP.
+//! Tests a real server on loopback ports with raw messages over UDP and TCP.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn task(number: u16) -> Addresses {
     let [high, low] = number.to_be_bytes();
@@ -50,7 +50,7 @@ async fn exchange_udp(server: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("socket");
     socket.send_to(bytes, server).await.expect("sent");
     let mut buffer = vec![0; 65_535];
-    let length = timeout(PATIENCE, socket.recv(&mut buffer)).await.expect("answered").expect("received");
+    let length = timeout(TIMEOUT, socket.recv(&mut buffer)).await.expect("answered").expect("received");
     buffer.truncate(length);
     buffer
 }
@@ -72,13 +72,15 @@ async fn write_framed(stream: &mut TcpStream, bytes: &[u8]) {
 }
 
 async fn read_framed(stream: &mut TcpStream) -> Vec<u8> {
-    let length = timeout(PATIENCE, stream.read_u16()).await.expect("answered").expect("received");
+    let length = timeout(TIMEOUT, stream.read_u16()).await.expect("answered").expect("received");
     let mut bytes = vec![0; length.into()];
-    timeout(PATIENCE, stream.read_exact(&mut bytes)).await.expect("answered").expect("received");
+    timeout(TIMEOUT, stream.read_exact(&mut bytes)).await.expect("answered").expect("received");
     bytes
 }
 
-/// A resolver that knows one address for every name, after `delay`, and counts what it is asked.
+/// Starts a resolver that returns the same address for every name after `delay`, and counts its queries.
+///
+/// Over UDP it first sends a response with the wrong id, which the forwarder must ignore.
 async fn upstream(delay: Duration) -> (SocketAddr, Arc<AtomicUsize>) {
     let udp = Arc::new(UdpSocket::bind("127.0.0.1:0").await.expect("socket"));
     let address = udp.local_addr().expect("bound");
@@ -91,12 +93,14 @@ async fn upstream(delay: Duration) -> (SocketAddr, Arc<AtomicUsize>) {
         message.add_answer(Record::from_rdata(question.queries[0].name.clone(), 60, RData::A(A::new(192, 0, 2, 7))));
         message.to_vec().expect("encodes")
     };
+
     let count = asked.clone();
     tokio::spawn(async move {
         let mut buffer = [0; 4096];
         while let Ok((length, from)) = udp.recv_from(&mut buffer).await {
             count.fetch_add(1, Ordering::SeqCst);
-            let (bytes, udp) = (reply(&buffer[..length]), udp.clone());
+            let bytes = reply(&buffer[..length]);
+            let udp = udp.clone();
             tokio::spawn(async move {
                 tokio::time::sleep(delay).await;
                 let mut forged = bytes.clone();
@@ -106,6 +110,7 @@ async fn upstream(delay: Duration) -> (SocketAddr, Arc<AtomicUsize>) {
             });
         }
     });
+
     let count = asked.clone();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = tcp.accept().await {
@@ -115,12 +120,13 @@ async fn upstream(delay: Duration) -> (SocketAddr, Arc<AtomicUsize>) {
             write_framed(&mut stream, &bytes).await;
         }
     });
+
     (address, asked)
 }
 
 #[tokio::test]
-async fn a_service_answers_its_tasks_with_authority_over_udp_and_tcp() {
-    let (_server, address) = serve(vec![], PATIENCE).await;
+async fn service_resolves_over_udp_and_tcp() {
+    let (_server, address) = serve(vec![], TIMEOUT).await;
     for name in ["web.shoal.internal.", "tasks.web.shoal.internal.", "WEB.", "web.SHOAL.internal."] {
         for answer in
             [ask(address, &question(name, RecordType::A)).await, ask_tcp(address, &question(name, RecordType::A)).await]
@@ -137,16 +143,18 @@ async fn a_service_answers_its_tasks_with_authority_over_udp_and_tcp() {
             assert!(answer.answers.iter().all(|record| record.ttl == 1 && record.name.to_ascii() == name));
         }
     }
+
     assert_eq!(ask(address, &question("web.shoal.internal.", RecordType::AAAA)).await.answers.len(), 3);
 }
 
-/// As in a restart: another process has the sockets, too, from one server to the next.
+/// Simulates a daemon restart, during which another process keeps the sockets open.
 #[tokio::test]
-async fn what_is_asked_while_no_server_reads_is_answered_by_the_next() {
+async fn next_server_answers_queued_queries() {
     let udp = std::net::UdpSocket::bind("127.0.0.1:0").expect("socket");
     let address = udp.local_addr().expect("bound");
     let tcp = std::net::TcpListener::bind(address).expect("the port is free over TCP too");
-    udp.set_nonblocking(true).and_then(|()| tcp.set_nonblocking(true)).expect("sockets");
+    udp.set_nonblocking(true).expect("socket");
+    tcp.set_nonblocking(true).expect("socket");
     let (resolver, asked) = upstream(Duration::from_millis(100)).await;
     let start = || {
         let config = DnsConfig { upstreams: Upstreams::List(vec![resolver]), ..DnsConfig::default() };
@@ -159,31 +167,34 @@ async fn what_is_asked_while_no_server_reads_is_answered_by_the_next() {
         assert_eq!(server.listening(), [address]);
         server
     };
+
     let first = start();
     let outside = tokio::spawn(async move { ask(address, &question("example.org.", RecordType::A)).await });
     while asked.load(Ordering::SeqCst) == 0 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
+
     first.finish().await;
     drop(first);
-    assert_eq!(outside.await.expect("answered").answers.len(), 1, "it was read before the end");
+    assert_eq!(outside.await.expect("answered").answers.len(), 1, "a pending query is answered before shutdown");
 
     let bytes = question("web.", RecordType::A).to_vec().expect("encodes");
     let client = UdpSocket::bind("127.0.0.1:0").await.expect("socket");
     client.send_to(&bytes, address).await.expect("sent");
     let mut stream = TcpStream::connect(address).await.expect("connected");
     write_framed(&mut stream, &bytes).await;
+
     let _next = start();
     let mut buffer = vec![0; 4096];
-    let length = timeout(PATIENCE, client.recv(&mut buffer)).await.expect("answered").expect("received");
+    let length = timeout(TIMEOUT, client.recv(&mut buffer)).await.expect("answered").expect("received");
     for answer in [&buffer[..length], &read_framed(&mut stream).await] {
         assert_eq!(Message::from_vec(answer).expect("a well-formed answer").answers.len(), 3);
     }
 }
 
 #[tokio::test]
-async fn what_is_not_there_is_denied_with_the_soa() {
-    let (_server, address) = serve(vec![], PATIENCE).await;
+async fn negative_answers_include_the_soa() {
+    let (_server, address) = serve(vec![], TIMEOUT).await;
     let cases = [
         ("nope.shoal.internal.", RecordType::A, ResponseCode::NXDomain, 1),
         ("idle.shoal.internal.", RecordType::A, ResponseCode::NoError, 1),
@@ -203,16 +214,16 @@ async fn what_is_not_there_is_denied_with_the_soa() {
 }
 
 #[tokio::test]
-async fn names_follow_the_table_at_once() {
-    let (server, address) = serve(vec![], PATIENCE).await;
+async fn name_changes_apply_immediately() {
+    let (server, address) = serve(vec![], TIMEOUT).await;
     server.set_names(&names(&[("web", 1)]));
     assert_eq!(ask(address, &question("web.", RecordType::A)).await.answers.len(), 1);
     assert_eq!(ask(address, &question("idle.", RecordType::A)).await.metadata.response_code, ResponseCode::NXDomain);
 }
 
 #[tokio::test]
-async fn a_long_answer_is_cut_over_udp_and_whole_over_tcp() {
-    let (_server, address) = serve(vec![], PATIENCE).await;
+async fn long_answer_is_truncated_only_over_udp() {
+    let (_server, address) = serve(vec![], TIMEOUT).await;
     for (payload, limit) in [(None, 512), (Some(400), 512), (Some(1000), 1000), (Some(65_000), 1232)] {
         let mut asked = question("big.shoal.internal.", RecordType::AAAA);
         if let Some(payload) = payload {
@@ -220,14 +231,16 @@ async fn a_long_answer_is_cut_over_udp_and_whole_over_tcp() {
             edns.set_max_payload(payload).set_version(0);
             asked.set_edns(edns);
         }
+
         let bytes = exchange_udp(address, &asked.to_vec().expect("encodes")).await;
-        let answer = Message::from_vec(&bytes).expect("no junk after the cut");
+        let answer = Message::from_vec(&bytes).expect("a well-formed truncated answer");
         assert!(bytes.len() <= limit && bytes.len() + 40 > limit, "{} of {limit}", bytes.len());
         assert!(answer.metadata.truncation);
         assert_eq!(answer.edns.is_some(), payload.is_some());
         let mut decoder = BinDecoder::new(&bytes);
         Message::read(&mut decoder).expect("well-formed");
-        assert!(decoder.is_empty(), "something trails the message");
+        assert!(decoder.is_empty(), "the message has trailing bytes");
+
         let whole = ask_tcp(address, &asked).await;
         assert!(!whole.metadata.truncation);
         assert_eq!(whole.answers.len(), 200);
@@ -235,25 +248,28 @@ async fn a_long_answer_is_cut_over_udp_and_whole_over_tcp() {
 }
 
 #[tokio::test]
-async fn what_is_no_question_gets_no_answer_or_a_plain_refusal() {
-    let (_server, address) = serve(vec![], PATIENCE).await;
-    let sane = question("web.", RecordType::A).to_vec().expect("encodes");
+async fn invalid_queries_are_rejected_or_ignored() {
+    let (_server, address) = serve(vec![], TIMEOUT).await;
+    let valid = question("web.", RecordType::A).to_vec().expect("encodes");
     let with = |change: &dyn Fn(&mut Vec<u8>)| {
-        let mut bytes = sane.clone();
+        let mut bytes = valid.clone();
         change(&mut bytes);
         bytes
     };
     let code = |bytes: Vec<u8>| async move {
         Message::from_vec(&exchange_udp(address, &bytes).await).expect("well-formed").metadata.response_code
     };
+
     assert_eq!(code(with(&|bytes| bytes[5] = 2)).await, ResponseCode::FormErr, "two questions announced");
     assert_eq!(code(with(&|bytes| bytes[4..6].fill(0xff))).await, ResponseCode::FormErr, "65,535 questions announced");
-    assert_eq!(code(with(&|bytes| bytes.truncate(14))).await, ResponseCode::FormErr, "cut within the name");
+    assert_eq!(code(with(&|bytes| bytes.truncate(14))).await, ResponseCode::FormErr, "truncated within the name");
     assert_eq!(code(with(&|bytes| bytes[2] |= 0x28)).await, ResponseCode::Refused, "an update");
     assert_eq!(code(with(&|bytes| bytes[2] |= 0x10)).await, ResponseCode::NotImp, "a status question");
+
     let mut chaos = question("version.bind.", RecordType::TXT);
     chaos.queries[0].query_class = DNSClass::CH;
     assert_eq!(ask(address, &chaos).await.metadata.response_code, ResponseCode::Refused);
+
     let mut later = question("web.", RecordType::A);
     later.set_edns(Edns::new().set_max_payload(1232).set_version(1).clone());
     assert_eq!(u16::from(ask(address, &later).await.metadata.response_code), 16, "BADVERS");
@@ -262,16 +278,16 @@ async fn what_is_no_question_gets_no_answer_or_a_plain_refusal() {
     for silent in [vec![], vec![0; 11], with(&|bytes| bytes[2] |= 0x80), vec![0xff; 4096]] {
         socket.send_to(&silent, address).await.expect("sent");
     }
-    socket.send_to(&sane, address).await.expect("sent");
+    socket.send_to(&valid, address).await.expect("sent");
     let mut buffer = [0; 512];
-    let length = timeout(PATIENCE, socket.recv(&mut buffer)).await.expect("answered").expect("received");
+    let length = timeout(TIMEOUT, socket.recv(&mut buffer)).await.expect("answered").expect("received");
     let first = Message::from_vec(&buffer[..length]).expect("well-formed");
-    assert_eq!(first.answers.len(), 3, "the first answer is to the only question among them");
+    assert_eq!(first.answers.len(), 3, "only the valid query gets a response");
 }
 
 #[tokio::test]
-async fn a_storm_of_random_bytes_leaves_the_server_answering() {
-    let (_server, address) = serve(vec![], PATIENCE).await;
+async fn server_survives_random_packets() {
+    let (_server, address) = serve(vec![], TIMEOUT).await;
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("socket");
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut next = || {
@@ -280,12 +296,13 @@ async fn a_storm_of_random_bytes_leaves_the_server_answering() {
         state ^= state << 17;
         state
     };
-    let sane = question("web.shoal.internal.", RecordType::A).to_vec().expect("encodes");
+
+    let valid = question("web.shoal.internal.", RecordType::A).to_vec().expect("encodes");
     for round in 0..3_000 {
         let bytes: Vec<u8> = match round % 2 {
             0 => (0..next() % 200).map(|_| next() as u8).collect(),
             _ => {
-                let mut bytes = sane.clone();
+                let mut bytes = valid.clone();
                 let at = next() as usize % bytes.len();
                 bytes[at] = next() as u8;
                 bytes
@@ -297,63 +314,67 @@ async fn a_storm_of_random_bytes_leaves_the_server_answering() {
             let _ = stream.write_all(&bytes).await;
         }
     }
-    let deadline = Instant::now() + PATIENCE;
+
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let one = timeout(Duration::from_secs(1), ask(address, &question("web.", RecordType::A))).await;
         match one {
             Ok(answer) => break assert_eq!(answer.answers.len(), 3),
-            Err(_) => assert!(Instant::now() < deadline, "no answer after the storm"),
+            Err(_) => assert!(Instant::now() < deadline, "the server stopped responding"),
         }
     }
 }
 
 #[tokio::test]
-async fn other_names_are_forwarded_with_the_clients_id() {
+async fn external_names_are_forwarded() {
     let (resolver, asked) = upstream(Duration::ZERO).await;
-    let (_server, address) = serve(vec![resolver], PATIENCE).await;
+    let (_server, address) = serve(vec![resolver], TIMEOUT).await;
     for answer in [
         ask(address, &question("example.com.", RecordType::A)).await,
         ask_tcp(address, &question("example.com.", RecordType::A)).await,
     ] {
-        assert_eq!(answer.metadata.id, 0x1234, "the forged one with another id was passed over");
+        assert_eq!(answer.metadata.id, 0x1234, "the response has the client's id");
         assert_eq!(answer.answers[0].data.to_string(), "192.0.2.7");
         assert!(!answer.metadata.authoritative);
     }
+
     assert_eq!(asked.load(Ordering::SeqCst), 2);
     ask(address, &question("nope.shoal.internal.", RecordType::A)).await;
     ask(address, &question("bare.", RecordType::A)).await;
-    assert_eq!(asked.load(Ordering::SeqCst), 2, "names of the shoal and bare labels stay here");
+    assert_eq!(asked.load(Ordering::SeqCst), 2, "cluster names and single labels are not forwarded");
 }
 
 #[tokio::test]
-async fn a_dead_upstream_is_passed_over_and_none_at_all_is_a_failure() {
+async fn dead_upstream_is_skipped() {
     let dead = UdpSocket::bind("127.0.0.1:0").await.expect("socket").local_addr().expect("bound");
     let (resolver, _) = upstream(Duration::ZERO).await;
     let (_server, address) = serve(vec![dead, resolver], Duration::from_secs(2)).await;
     assert_eq!(ask(address, &question("example.com.", RecordType::A)).await.answers.len(), 1);
 
-    let (_server, address) = serve(vec![], PATIENCE).await;
+    let (_server, address) = serve(vec![], TIMEOUT).await;
     let answer = ask(address, &question("example.com.", RecordType::A)).await;
     assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
     assert_eq!(answer.queries.len(), 1);
 }
 
 #[tokio::test]
-async fn the_server_never_asks_itself() {
+async fn server_never_forwards_to_itself() {
     let (address, _) = upstream(Duration::ZERO).await;
     let free = SocketAddr::new("127.0.0.2".parse().expect("address"), address.port());
     let config = DnsConfig { upstreams: Upstreams::List(vec![free]), ..DnsConfig::default() };
     let server = DnsServer::new(config);
     assert_eq!(server.listen(free).await.expect("another address of the loopback device"), free);
     let address = free;
+
     let answer = ask(address, &question("example.com.", RecordType::A)).await;
     assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
 }
 
 #[tokio::test]
-async fn answers_of_the_zone_never_wait_for_a_slow_upstream() {
+async fn slow_upstream_does_not_delay_local_names() {
     let (resolver, asked) = upstream(Duration::from_secs(600)).await;
     let (_server, address) = serve(vec![resolver], Duration::from_secs(10)).await;
+
     let slow = question("example.com.", RecordType::A).to_vec().expect("encodes");
     let socket = UdpSocket::bind("127.0.0.1:0").await.expect("socket");
     let mut stream = TcpStream::connect(address).await.expect("connected");
@@ -361,22 +382,27 @@ async fn answers_of_the_zone_never_wait_for_a_slow_upstream() {
     for _ in 0..50 {
         socket.send_to(&slow, address).await.expect("sent");
     }
-    let deadline = Instant::now() + PATIENCE;
+
+    let deadline = Instant::now() + TIMEOUT;
     while asked.load(Ordering::SeqCst) < 50 {
-        assert!(Instant::now() < deadline, "the questions are under way");
+        assert!(Instant::now() < deadline, "the queries did not reach the upstream");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let begun = Instant::now();
+
+    let started = Instant::now();
     write_framed(&mut stream, &question("web.", RecordType::A).to_vec().expect("encodes")).await;
     let over_tcp = Message::from_vec(&read_framed(&mut stream).await).expect("well-formed");
-    assert_eq!((over_tcp.answers.len(), ask(address, &question("web.", RecordType::A)).await.answers.len()), (3, 3));
-    assert!(begun.elapsed() < Duration::from_secs(9), "waited for the upstream");
+    let over_udp = ask(address, &question("web.", RecordType::A)).await;
+    assert_eq!((over_tcp.answers.len(), over_udp.answers.len()), (3, 3));
+    assert!(started.elapsed() < Duration::from_secs(9), "waited for the upstream");
 }
 
 #[tokio::test]
-async fn of_too_many_connections_the_idlest_makes_way() {
-    let (_server, address) = serve(vec![], PATIENCE).await;
-    let (mut held, asked) = (Vec::new(), question("web.", RecordType::A).to_vec().expect("encodes"));
+async fn connection_limit_evicts_the_idlest() {
+    let (_server, address) = serve(vec![], TIMEOUT).await;
+    let asked = question("web.", RecordType::A).to_vec().expect("encodes");
+
+    let mut held = Vec::new();
     for newest in 0..40 {
         held.push(TcpStream::connect(address).await.expect("connected"));
         for busy in [newest, 0] {
@@ -384,23 +410,30 @@ async fn of_too_many_connections_the_idlest_makes_way() {
             read_framed(&mut held[busy]).await;
         }
     }
+
     for (number, stream) in held.iter_mut().enumerate() {
         write_framed(stream, &asked).await;
-        assert_eq!(stream.read_u16().await.is_err(), (1..=8).contains(&number), "{number}: one client has 32");
+        assert_eq!(
+            stream.read_u16().await.is_err(),
+            (1..=8).contains(&number),
+            "connection {number} of a client limited to 32"
+        );
     }
 }
 
 #[tokio::test]
-async fn questions_in_one_write_are_all_answered_though_the_client_has_finished() {
+async fn pipelined_queries_survive_half_close() {
     let (resolver, _) = upstream(Duration::from_millis(50)).await;
-    let (_server, address) = serve(vec![resolver], PATIENCE).await;
+    let (_server, address) = serve(vec![resolver], TIMEOUT).await;
     let framed = |name| {
         let bytes = question(name, RecordType::A).to_vec().expect("encodes");
         [&[0, bytes.len() as u8], &bytes[..]].concat()
     };
+
     let mut stream = TcpStream::connect(address).await.expect("connected");
     stream.write_all(&[framed("example.com."), framed("big.").repeat(300)].concat()).await.expect("sent");
     stream.shutdown().await.expect("finished");
+
     let mut records = 0;
     for _ in 0..301 {
         records += Message::from_vec(&read_framed(&mut stream).await).expect("well-formed").answers.len();
@@ -409,34 +442,41 @@ async fn questions_in_one_write_are_all_answered_though_the_client_has_finished(
 }
 
 #[tokio::test]
-async fn a_slow_resolver_is_overtaken_and_then_left_alone() {
-    let ((slow, of_slow), (quick, of_quick)) = (upstream(Duration::from_secs(8)).await, upstream(Duration::ZERO).await);
-    let (_server, address) = serve(vec![slow, quick], PATIENCE).await;
+async fn faster_upstream_becomes_preferred() {
+    let (slow, slow_queries) = upstream(Duration::from_secs(8)).await;
+    let (quick, quick_queries) = upstream(Duration::ZERO).await;
+    let (_server, address) = serve(vec![slow, quick], TIMEOUT).await;
+
     for _ in 0..10 {
         assert_eq!(ask(address, &question("example.com.", RecordType::A)).await.answers.len(), 1);
     }
-    assert!(of_quick.load(Ordering::SeqCst) == 10 && of_slow.load(Ordering::SeqCst) < 5);
+    assert!(quick_queries.load(Ordering::SeqCst) == 10 && slow_queries.load(Ordering::SeqCst) < 5);
 }
 
 #[tokio::test]
-async fn a_listener_closes_and_a_taken_port_is_named() {
-    let (server, address) = serve(vec![], PATIENCE).await;
+async fn port_is_in_use_until_unlisten() {
+    let (server, address) = serve(vec![], TIMEOUT).await;
     let other = DnsServer::new(DnsConfig::default());
-    let error = other.listen(address).await.expect_err("taken");
+    let error = other.listen(address).await.expect_err("the port is in use");
     assert!(error.to_string().contains(&address.to_string()), "{error}");
+
     server.unlisten(address);
     assert!(server.listening().is_empty());
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while other.listen(address).await.is_err() {
-        assert!(Instant::now() < deadline, "the port comes free");
+        assert!(Instant::now() < deadline, "the port was not released");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[tokio::test]
 async fn ipv6_listeners_work_beside_ipv4() {
-    let (server, _) = serve(vec![], PATIENCE).await;
+    let (server, _) = serve(vec![], TIMEOUT).await;
     let Ok(address) = server.listen("[::1]:0".parse().expect("address")).await else {
+        assert!(
+            std::env::var_os("CI").is_none(),
+            "this test needs IPv6 on the loopback device, and CI must not skip it"
+        );
         println!("skipped: no IPv6 on the loopback device");
         return;
     };
