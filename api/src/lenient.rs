@@ -1,62 +1,40 @@
-//! JSON as Docker's engine reads it: names of fields and of choices in any case, `null` for what was not set.
+//! Deserializes JSON with the same tolerance as Docker Engine.
 //!
-//! Input: a JSON value and the type that it is to be. Output: that type, or the place that does not fit it. Keys of
-//! maps, such as labels, are users' text and stay as they are: only the type knows which keys are fields.
-//!
-//! Docker's models are large, and are compiled once for each way of reading them: all specs are read this way.
+//! Field names and enum values match in any case, and `null` means that a field is not set. Map keys, such as label
+//! names, are user data and keep their case. Only the target type knows which keys are field names, so this is a
+//! [`Deserializer`] instead of a pass over the JSON.
 
-use std::fmt::{Arguments, Display};
-
-use serde::de::value::StrDeserializer;
-use serde::de::{
-    DeserializeOwned, DeserializeSeed, Deserializer, Error, Expected, MapAccess, SeqAccess, Unexpected, Visitor,
-};
+use serde::de::value::{Error, MapDeserializer, SeqDeserializer, StrDeserializer};
+use serde::de::{DeserializeOwned, Deserializer, Error as _, Expected, IntoDeserializer, Unexpected, Visitor};
 use serde_json::{Map, Value};
 
-/// Reads a model of Docker's.
+/// Deserializes one of Docker's API models from a JSON value.
 ///
 /// # Errors
-/// What is not as the model has it, and where.
+/// Returns the path and the reason if a value does not match the model.
 pub fn read_model<T: DeserializeOwned>(value: Value) -> Result<T, DecodeError> {
-    T::deserialize(Lenient(value))
+    serde_path_to_error::deserialize(Lenient(value)).map_err(|error| {
+        let is_at_root = error.path().iter().next().is_none();
+        DecodeError(if is_at_root { error.inner().to_string() } else { error.to_string() })
+    })
 }
 
-/// What is not as a model has it.
+/// A JSON value does not match the model. The message starts with the value's path, such as `Ports[1].Protocol`.
 #[derive(Debug, thiserror::Error)]
-#[error("{}{}{what}", .place.strip_prefix('.').unwrap_or(.place), if .place.is_empty() { "" } else { ": " })]
-pub struct DecodeError {
-    place: Box<str>,
-    what: Box<str>,
-}
-
-impl DecodeError {
-    fn within(self, step: Arguments<'_>) -> Self {
-        Self { place: format!("{step}{}", self.place).into(), ..self }
-    }
-}
-
-impl Error for DecodeError {
-    fn custom<T: Display>(what: T) -> Self {
-        Self { place: Box::default(), what: what.to_string().into() }
-    }
-}
+#[error("{0}")]
+pub struct DecodeError(String);
 
 struct Lenient(Value);
 
-struct Items(std::iter::Enumerate<std::vec::IntoIter<Value>>);
-
-/// Those that are left, and the one whose key has been read.
-struct Entries(serde_json::map::IntoIter, (String, Value));
-
 type Names = &'static [&'static str];
 
-/// Returns the one of these names that `given` stands for.
-fn among(names: Names, given: &str) -> Option<&'static str> {
-    let alike = names.iter().filter(|name| name.eq_ignore_ascii_case(given));
-    alike.max_by_key(|name| **name == given).copied()
+/// Finds `given` in `names`, ignoring case. An exact match has priority.
+fn canonical_name(names: Names, given: &str) -> Option<&'static str> {
+    let matching = names.iter().filter(|name| name.eq_ignore_ascii_case(given));
+    matching.max_by_key(|name| **name == given).copied()
 }
 
-fn unexpected(value: &Value, expected: &dyn Expected) -> DecodeError {
+fn invalid_type(value: &Value, expected: &dyn Expected) -> Error {
     let found = match value {
         Value::Null => Unexpected::Unit,
         Value::Bool(value) => Unexpected::Bool(*value),
@@ -65,47 +43,64 @@ fn unexpected(value: &Value, expected: &dyn Expected) -> DecodeError {
         Value::Array(_) => Unexpected::Seq,
         Value::Object(_) => Unexpected::Map,
     };
-    DecodeError::invalid_type(found, expected)
+
+    Error::invalid_type(found, expected)
 }
 
-/// Returns the fields that are set and known, by their own names.
-fn fields(names: Names, given: Value, expected: &dyn Expected) -> Result<Entries, DecodeError> {
-    let Value::Object(given) = given else { return Err(unexpected(&given, expected)) };
-    let set = given.into_iter().filter(|(_, value)| !value.is_null());
-    let known: Map<_, _> = set.filter_map(|(key, value)| Some((among(names, &key)?.to_owned(), value))).collect();
-    Ok(Entries(known.into_iter(), Default::default()))
+fn visit_object<'de, V: Visitor<'de>>(object: Map<String, Value>, visitor: V) -> Result<V::Value, Error> {
+    let entries = object.into_iter().map(|(key, value)| (key, Lenient(value)));
+    visitor.visit_map(MapDeserializer::new(entries))
+}
+
+impl IntoDeserializer<'_, Error> for Lenient {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
 }
 
 impl<'de> Deserializer<'de> for Lenient {
-    type Error = DecodeError;
+    type Error = Error;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.0 {
-            Value::Array(items) => visitor.visit_seq(Items(items.into_iter().enumerate())),
-            Value::Object(map) => visitor.visit_map(Entries(map.into_iter(), Default::default())),
+            Value::Array(items) => visitor.visit_seq(SeqDeserializer::new(items.into_iter().map(Lenient))),
+            Value::Object(object) => visit_object(object, visitor),
             Value::Null => visitor.visit_unit(),
             Value::Bool(value) => visitor.visit_bool(value),
-            Value::Number(number) => number.deserialize_any(visitor).map_err(DecodeError::custom),
+            Value::Number(number) => number.deserialize_any(visitor).map_err(Error::custom),
             Value::String(text) => visitor.visit_string(text),
         }
     }
 
-    fn deserialize_struct<V: Visitor<'de>>(self, _: &str, names: Names, visitor: V) -> Result<V::Value, DecodeError> {
-        let fields = fields(names, self.0, &visitor)?;
-        visitor.visit_map(fields)
+    /// Drops null and unknown fields, and gives the other fields their canonical names.
+    fn deserialize_struct<V: Visitor<'de>>(self, _: &str, names: Names, visitor: V) -> Result<V::Value, Error> {
+        let Value::Object(given) = self.0 else { return Err(invalid_type(&self.0, &visitor)) };
+
+        let mut fields = Map::new();
+        for (key, value) in given {
+            if !value.is_null()
+                && let Some(name) = canonical_name(names, &key)
+            {
+                fields.insert(name.to_owned(), value);
+            }
+        }
+
+        visit_object(fields, visitor)
     }
 
-    /// The choices of the models are words.
-    fn deserialize_enum<V: Visitor<'de>>(self, _: &str, all: Names, visitor: V) -> Result<V::Value, DecodeError> {
-        let Value::String(given) = &self.0 else { return Err(unexpected(&self.0, &visitor)) };
-        visitor.visit_enum(StrDeserializer::new(among(all, given).unwrap_or(given)))
+    /// Accepts only strings, because the enums in Docker's models have only unit variants.
+    fn deserialize_enum<V: Visitor<'de>>(self, _: &str, variants: Names, visitor: V) -> Result<V::Value, Error> {
+        let Value::String(given) = &self.0 else { return Err(invalid_type(&self.0, &visitor)) };
+        visitor.visit_enum(StrDeserializer::new(canonical_name(variants, given).unwrap_or(given)))
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         if self.0.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
-    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         if self.0.is_null() { visitor.visit_str("") } else { self.deserialize_any(visitor) }
     }
 
@@ -115,26 +110,53 @@ impl<'de> Deserializer<'de> for Lenient {
     }
 }
 
-impl<'de> SeqAccess<'de> for Items {
-    type Error = DecodeError;
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
 
-    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, DecodeError> {
-        let Some((index, item)) = self.0.next() else { return Ok(None) };
-        seed.deserialize(Lenient(item)).map(Some).map_err(|misfit| misfit.within(format_args!("[{index}]")))
-    }
-}
+    use serde::Deserialize;
+    use serde_json::json;
 
-impl<'de> MapAccess<'de> for Entries {
-    type Error = DecodeError;
+    use super::*;
 
-    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, DecodeError> {
-        let Some(entry) = self.0.next() else { return Ok(None) };
-        self.1 = entry;
-        seed.deserialize(StrDeserializer::new(&self.1.0)).map(Some)
+    #[derive(Debug, Default, PartialEq, Deserialize)]
+    #[serde(rename_all = "PascalCase", default)]
+    struct Spec {
+        labels: BTreeMap<String, String>,
+        ports: Option<Vec<Port>>,
     }
 
-    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, DecodeError> {
-        let (key, value) = &mut self.1;
-        seed.deserialize(Lenient(value.take())).map_err(|misfit| misfit.within(format_args!(".{key}")))
+    #[derive(Debug, PartialEq, Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Port {
+        protocol: Protocol,
+    }
+
+    #[derive(Debug, PartialEq, Deserialize)]
+    #[serde(rename_all = "lowercase")]
+    enum Protocol {
+        Tcp,
+    }
+
+    #[test]
+    fn ignores_case_except_in_map_keys() {
+        let given = json!({ "LABELS": { "Tier": null }, "ports": [{ "protocol": "TCP" }], "Unknown": 1 });
+        let spec: Spec = read_model(given).unwrap();
+
+        assert_eq!(spec.labels, BTreeMap::from([("Tier".to_owned(), String::new())]));
+        assert_eq!(spec.ports, Some(vec![Port { protocol: Protocol::Tcp }]));
+    }
+
+    #[test]
+    fn errors_start_with_the_path() {
+        for (given, start) in [
+            (json!([]), "invalid type: sequence"),
+            (json!({ "labels": { "Tier": 1 } }), "Labels.Tier: invalid type"),
+            (json!({ "ports": [{}] }), "Ports[0]: missing field `Protocol`"),
+            (json!({ "ports": [{ "protocol": "tcp" }, { "protocol": "ftp" }] }), "Ports[1].Protocol: unknown variant"),
+        ] {
+            let error = read_model::<Spec>(given).unwrap_err().to_string();
+            assert!(error.starts_with(start), "{error}");
+        }
     }
 }
