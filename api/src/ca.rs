@@ -1,49 +1,50 @@
-//! The bodies of `/shoal/ca`.
+//! Request and response bodies of `/shoal/ca`.
 
 use serde::{Deserialize, Serialize};
 
-/// `GET /shoal/ca`
+/// The response to `GET /shoal/ca`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Ca {
-    /// The root's subject.
+    /// Subject of the root certificate.
     pub subject: String,
-    /// SHA-256 of its certificate.
+    /// SHA-256 digest of the root certificate.
     pub fingerprint: String,
-    /// When it ends, in milliseconds since the Unix epoch.
+    /// Expiry time of the root certificate, in milliseconds since the Unix epoch.
     pub until_ms: u64,
-    /// Its certificate.
+    /// The root certificate in PEM format.
     pub pem: String,
-    /// How many roots before it are still trusted.
+    /// Number of earlier root certificates that are still trusted.
     pub earlier: usize,
-    /// How long certificates of nodes are valid.
+    /// Validity period of node certificates.
     pub lifetime_ms: u64,
-    /// Whether the keys of managers are locked on their disks.
+    /// Whether managers encrypt their keys on disk.
     pub autolock: bool,
-    /// The members, in order of name.
+    /// The cluster members, sorted by name.
     pub nodes: Vec<Holder>,
 }
 
-/// A member and its certificate.
+/// The certificate status of one member.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Holder {
-    /// Its name.
     pub name: String,
-    /// Whether it is up.
     pub up: bool,
-    /// Whether it has taken its certificate by the present root.
+    /// Whether the member uses a certificate signed by the current root.
     pub present: bool,
-    /// When its newest certificate ends, if intent has one.
+    /// Expiry time of the member's newest certificate, if the intent contains a certificate for it.
     pub until_ms: Option<u64>,
 }
 
-/// `POST /shoal/ca`. Without a certificate a root is made; without a key it is that of the last request.
+/// The request body of `POST /shoal/ca`.
+///
+/// Without a certificate, the node generates a new root. With a certificate but no key, the node uses the key of the
+/// latest certificate signing request.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rotation {
-    /// The new root's certificate, in PEM.
+    /// The new root certificate in PEM format.
     pub certificate: Option<String>,
-    /// Its key, in PEM.
+    /// The private key of the new root in PEM format.
     pub key: Option<String>,
-    /// Whether earlier roots and tokens end at once.
+    /// Whether to revoke earlier roots and join tokens immediately.
     pub distrust: bool,
 }

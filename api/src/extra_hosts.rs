@@ -1,14 +1,13 @@
-//! Extra lines of a container's `/etc/hosts`, as `--host` and Compose's `extra_hosts` give them.
+//! Extra `/etc/hosts` entries for containers, from `--host` or Compose's `extra_hosts`.
 
 use std::net::{IpAddr, Ipv4Addr};
 
-/// In lines of hosts, the node that the task is on, whichever that is: the gateway that every task sees, as the
-/// overlay has it.
+/// The address that `host-gateway` stands for. On the overlay network, every task reaches its own node here.
 pub const HOST_GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
 
-/// Reads the address of such a line, in brackets or not. As in Docker, `host-gateway` is the node that runs the task.
+/// Parses the address of a hosts entry: an IP address with optional brackets, or `host-gateway` as in Docker.
 pub fn parse_address(text: &str) -> Result<IpAddr, String> {
     let plain = text.trim_start_matches('[').trim_end_matches(']');
     let address = if text == "host-gateway" { Some(HOST_GATEWAY) } else { plain.parse().ok() };
-    address.ok_or_else(|| format!("{text:?} is not an IP address, expected one like 10.0.0.7, or host-gateway"))
+    address.ok_or_else(|| format!("{text:?} is not an IP address, expected an address like 10.0.0.7, or host-gateway"))
 }

@@ -10,11 +10,11 @@ pub mod timestamp;
 pub mod units;
 pub mod volumes;
 
-/// Where a node's API is unless told otherwise.
+/// The default path of a node's API socket.
 pub const SOCKET: &str = "/run/shoal/shoal.sock";
 
-/// The newest version of the Docker Engine API that is spoken.
+/// The newest supported version of the Docker Engine API.
 pub const API_VERSION: (u32, u32) = (1, 44);
 
-/// The oldest one that is accepted, which is what Docker's own engine accepts.
+/// The oldest supported version of the Docker Engine API. Docker Engine has the same minimum.
 pub const API_VERSION_MIN: (u32, u32) = (1, 24);

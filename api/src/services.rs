@@ -2,23 +2,22 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The label of lines that are ours and not a task's.
+/// The label on log lines that shoal itself inserts into a task's log stream.
 pub const NOTE_LABEL: &str = "shoal.note";
 
-/// One version of a service.
+/// One entry in the history of a service.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceVersion {
-    /// Its number, to roll back to.
+    /// The version number, which a rollback accepts as its target.
     pub version: u64,
-    /// When it was written last.
+    /// Time of the last write to this version.
     pub written_at: String,
-    /// The node on which, by name, or by id if it is gone.
+    /// Name of the node that wrote this version, or its ID if the node is no longer known.
     pub author: String,
-    /// The image.
     pub image: String,
-    /// How many replicas; absent if global.
+    /// Number of replicas. Absent for global services.
     pub replicas: Option<u32>,
-    /// How far it has come, or had when it was replaced.
+    /// The rollout state. For an earlier version, this is the state at the time it was replaced.
     pub state: String,
 }

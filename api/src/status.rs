@@ -1,85 +1,79 @@
-//! What Docker has no word for: the JSON below `/shoal/`, shared by the API and the CLI.
+//! JSON bodies of the `/shoal/` endpoints, which have no equivalent in Docker.
 //!
-//! Fields may be added; those that are here keep their names and meanings. Digests and fingerprints are hexadecimal.
+//! New fields may be added, but existing fields keep their names and meanings. Digests and fingerprints are
+//! hexadecimal. "This node" always means the node that handles the request.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_cluster::plan::placement::{Assignments, Inputs, Load};
 
-/// `GET /shoal/status`: whether the shoal is agreed, and how this node fares.
+/// The response to `GET /shoal/status`: the state of this node, and whether the cluster has converged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// Fingerprint of the shoal's CA: which shoal this is.
+    /// Fingerprint of the cluster's CA, which identifies the cluster.
     pub shoal: String,
-    /// Whether this node acts and every member that is up last said the same of intent and plan as this node.
+    /// Whether this node has settled and every member that is up last reported the same intent and plan digests.
     pub agreed: bool,
-    /// What is wrong with the shoal or this node, each with what to type.
+    /// Problems with the cluster or this node, each with a suggested fix.
     #[serde(default)]
     pub warnings: Vec<String>,
-    /// The node that answers.
     pub node: NodeStatus,
-    /// Digest of the intent plane here.
+    /// Digest of this node's intent.
     pub intent: String,
-    /// Digest of the plan here.
+    /// Digest of this node's plan.
     pub plan: String,
-    /// Every known member, the answering node included, in order of name.
+    /// All known members, including this node, sorted by name.
     pub members: Vec<MemberStatus>,
-    /// How many services are declared.
+    /// Number of services.
     pub services: u64,
-    /// How many tasks are wanted.
+    /// Number of desired tasks.
     pub tasks_wanted: u64,
-    /// How many of them run.
+    /// Number of desired tasks that are running.
     pub tasks_running: u64,
-    /// How much of what the nodes have is reserved.
     pub reserved: Reserved,
-    /// How far an upgrade has come.
     #[serde(default)]
     pub upgrade: UpgradeStatus,
 }
 
-/// How far an upgrade has come: which releases run, and what may be written so that all can read it.
+/// The progress of a cluster upgrade, in terms of the data formats that the nodes support.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpgradeStatus {
-    /// The format in force.
+    /// The active format, which nodes use for writing.
     pub in_force: u16,
-    /// The newest that all nodes read.
+    /// The newest format that all nodes can read.
     pub possible: u16,
-    /// The newest that any node reads.
+    /// The newest format that at least one node can read.
     pub newest: u16,
-    /// Whether operators hold the format in force where it is.
+    /// Whether an operator prevents the active format from advancing.
     pub held: bool,
-    /// The nodes that do not read the newest, in order of name.
+    /// The nodes that cannot read the newest format, sorted by name.
     pub behind: Vec<NodeBehind>,
-    /// Services that a later release wrote than the answering node runs: it leaves their tasks as they are.
+    /// Services written by a newer release than this node runs. This node does not change their tasks.
     pub frozen: Vec<String>,
 }
 
-/// A node whose release does not read the newest format.
+/// A node whose release cannot read the newest format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeBehind {
-    /// Its name.
     pub name: String,
-    /// The version of its binary.
+    /// Version of the node's shoal binary.
     pub version: String,
-    /// The newest format that it reads.
+    /// The newest format that the node can read.
     pub format: u16,
-    /// Whether it is up.
     pub up: bool,
 }
 
-/// `POST /shoal/upgrade`: whether the format in force is to stay where it is.
+/// The request body of `POST /shoal/upgrade`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldFormat {
-    /// It is.
+    /// Whether to prevent the active format from advancing.
     pub hold: bool,
 }
 
-/// What services reserve of what the nodes have that take tasks, in percent.
+/// Resources reserved by services, as a percentage of the capacity of the nodes that accept tasks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reserved {
-    /// Of their cpus.
     pub cpu_percent: u64,
-    /// Of their memory.
     pub memory_percent: u64,
 }
 
@@ -89,47 +83,44 @@ impl Reserved {
         Self { cpu_percent, memory_percent }
     }
 
-    /// Says what to do if so much is reserved that placement suffers.
+    /// Returns a warning if reservations are high enough to impair placement.
     pub fn warning(self) -> Option<String> {
         let Self { cpu_percent, memory_percent } = self;
         let max = Load::PERCENT_MAX;
         (cpu_percent.max(memory_percent) > max).then(|| {
             format!(
-                "warning: {cpu_percent}% of cpu and {memory_percent}% of memory are reserved; above {max}% the loss of a node \
-                 moves many tasks, and some may have to wait: add nodes, or reserve less"
+                "warning: {cpu_percent}% of cpu and {memory_percent}% of memory are reserved; above {max}%, a node \
+                 failure moves many tasks and can leave some pending: add nodes or lower the reservations"
             )
         })
     }
 }
 
-/// The node that answers.
+/// The state of the node that handles the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its id, as it is shown everywhere.
     pub id: String,
-    /// Its name.
     pub name: String,
     /// `manager` or `worker`.
     pub role: String,
-    /// The version of its binary.
+    /// Version of the node's shoal binary.
     pub version: String,
-    /// Whether it has caught up with the others, or given up waiting, and acts.
+    /// Whether the node has caught up with the cluster, or timed out waiting, and now applies the plan.
     pub settled: bool,
-    /// When it was started, in milliseconds since the Unix epoch.
+    /// Start time of the daemon, in milliseconds since the Unix epoch.
     pub started_ms: u64,
-    /// Its resident memory in bytes; absent if the system does not tell.
+    /// Resident memory in bytes. Absent if the operating system does not report it.
     pub rss_bytes: Option<u64>,
-    /// What it has sent and received since it was started.
+    /// Traffic since the daemon started.
     pub traffic: TrafficTotals,
-    /// Where its data is.
     pub data_dir: String,
-    /// Where others reach it, as `host:port`.
+    /// The address at which other nodes reach this node, as `host:port`.
     pub advertised: String,
-    /// Where it answers DNS queries besides its overlay address, each as `address:port`.
+    /// DNS listen addresses in addition to the overlay address, each as `address:port`.
     pub dns: Vec<String>,
 }
 
-/// Totals of gossip, admission and image transfer, TLS included; readers take differences for rates.
+/// Byte counters for gossip, admission and image transfer, including TLS overhead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrafficTotals {
     /// Bytes written to sockets.
@@ -138,56 +129,54 @@ pub struct TrafficTotals {
     pub received_bytes: u64,
 }
 
-/// One member as the answering node sees it.
+/// A cluster member as seen by this node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// Its id.
     pub id: String,
-    /// Its name.
     pub name: String,
     /// `alive`, `suspect`, `down` or `left`.
     pub state: String,
-    /// Its incarnation.
+    /// The member's SWIM incarnation number.
     pub incarnation: u64,
     /// `manager` or `worker`.
     pub role: String,
-    /// Where it listens for gossip, as `address:port`.
+    /// The member's gossip address, as `address:port`.
     pub gossip: String,
-    /// Its block of the overlay in IPv4, with prefix length, once it has one.
+    /// The member's IPv4 overlay block in CIDR notation, if it has been assigned.
     pub block_v4: Option<String>,
-    /// Its block of the overlay in IPv6, with prefix length.
+    /// The member's IPv6 overlay block in CIDR notation.
     pub block_v6: Option<String>,
-    /// What it said last of its planes; absent for the answering node and for members that said nothing yet.
+    /// The digests that the member last reported. Absent for this node and for members that have not reported yet.
     pub said: Option<PlaneReport>,
 }
 
-/// What a member said last of its planes.
+/// The digests that a member last reported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlaneReport {
-    /// Digest of its intent plane.
+    /// Digest of the member's intent.
     pub intent: String,
-    /// Digest of its plan.
+    /// Digest of the member's plan.
     pub plan: String,
-    /// Whether both are those of the answering node.
+    /// Whether both digests equal this node's digests.
     pub agrees: bool,
-    /// How many intent writes known to the answering node it did not know then.
+    /// Number of intent writes that this node has and the member lacked at the time of the report.
     pub behind: u64,
-    /// How long ago, in milliseconds.
+    /// Age of the report.
     pub age_ms: u64,
 }
 
-/// What is said of a change that was accepted, in Docker's answers to changes and beside them.
+/// The result of an accepted change. It extends Docker's response bodies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Stored {
-    /// What the operator should know; Docker's client prints it.
+    /// Warnings for the operator. The Docker CLI prints them.
     pub warnings: Option<Vec<String>>,
-    /// On how many nodes' disks the change is, the answering node's included, as far as is known.
+    /// Number of nodes known to have the change on disk, including this node.
     pub stored_on: usize,
 }
 
 impl Stored {
-    /// Adds what else the operator should know.
+    /// Appends the warning, if there is one.
     pub fn and(mut self, warning: Option<String>) -> Self {
         if let Some(warning) = warning {
             self.warnings.get_or_insert_default().push(warning);
@@ -196,27 +185,25 @@ impl Stored {
     }
 }
 
-/// Docker's answer to the creation of a service, and where it is stored.
+/// The response to `POST /services/create`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Created {
-    /// The service's id.
     #[serde(rename = "ID")]
     pub id: String,
-    /// Where it is stored.
     #[serde(flatten)]
     pub stored: Stored,
 }
 
-/// `GET /shoal/conflicts`, and `Conflict` of an inspected service: an object with concurrent writes.
+/// An object with concurrent writes. It appears in `GET /shoal/conflicts` and in the `Conflict` field of an inspected
+/// service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conflict {
-    /// `service`, `node`, `port` and the like, or the number of a kind that this node does not understand.
+    /// The object type, such as `service`, `node` or `port`. A type unknown to this node is shown as its number.
     pub kind: String,
-    /// Its name.
     pub name: String,
-    /// All writes, the one that counts first. Whoever writes again settles it.
+    /// The concurrent writes, with the effective write first. The next write to the object resolves the conflict.
     pub versions: Vec<ConcurrentWrite>,
-    /// Whether none of these counts: their author had been demoted or removed, and did not know.
+    /// Whether these writes are revoked, because their author had been demoted or removed without knowing it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub set_aside: bool,
 }
@@ -224,117 +211,114 @@ pub struct Conflict {
 /// One of several concurrent writes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConcurrentWrite {
-    /// The node on which it was written, by id.
+    /// ID of the node that made the write.
     pub author: String,
-    /// That node's name, if it is still known.
+    /// Name of that node, if it is still known.
     pub author_name: Option<String>,
-    /// When, by that node's hybrid clock, in milliseconds since the Unix epoch.
+    /// Time of the write on the author's hybrid clock, in milliseconds since the Unix epoch.
     pub written_ms: u64,
-    /// What was written: a service's or a node's spec in Docker's form; absent if the object was removed, or if this
-    /// node does not understand it.
+    /// The written spec in Docker's format. Absent if the write removed the object or this node cannot decode it.
     pub spec: Option<Value>,
-    /// Whether the object was removed.
+    /// Whether the write removed the object.
     pub removed: bool,
-    /// The service that wants a port.
+    /// For a port conflict, the service that claims the port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
 }
 
-/// `GET /shoal/join`: how others join.
+/// The response to `GET /shoal/join`: the address and tokens needed to join the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Join {
-    /// Where this node admits others, as `host:port`; any other node that is up will do.
+    /// The address at which this node admits new nodes, as `host:port`. Any other running manager also works.
     pub seed: String,
-    /// The token that admits managers, if this node has it.
+    /// The join token for managers, if this node has it.
     pub manager: Option<String>,
-    /// The token that admits workers, if this node has it.
+    /// The join token for workers, if this node has it.
     pub worker: Option<String>,
 }
 
-/// `POST /shoal/join`: another token for a role.
+/// The request body of `POST /shoal/join`, which creates or rotates a join token.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NewToken {
-    /// Whether for managers.
+    /// Whether the token is for managers instead of workers.
     pub manager: bool,
-    /// Whether all that the role has so far end.
+    /// Whether to revoke all existing tokens for the role.
     pub rotate: bool,
-    /// For how long it is valid, in milliseconds.
+    /// Validity period of the token.
     pub valid_ms: Option<u64>,
-    /// How many machines it admits.
+    /// Maximum number of nodes that can join with the token.
     pub uses: Option<u32>,
 }
 
 impl Join {
-    /// Returns the command that joins with this token.
+    /// Returns the command that joins the cluster with this token.
     pub fn command(&self, token: &str) -> String {
         format!("shoal up --seed {} --token {token}", self.seed)
     }
 }
 
-/// `GET /shoal/plan`: which node runs how much, and what would move if something happened.
+/// The response to `GET /shoal/plan`: task placement after a list of hypothetical changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanAnswer {
-    /// Digest of the assignments as they would be.
+    /// Digest of the resulting assignments.
     pub digest: String,
-    /// Every node, those that would join included.
+    /// All nodes, including the nodes that would join.
     pub nodes: Vec<NodePlan>,
-    /// How many slots would be elsewhere.
+    /// Number of slots that would move.
     pub moved: u64,
-    /// The first of these slots.
+    /// The slots that would move, up to 10,000.
     pub moves: Vec<Moved>,
-    /// How many slots would have no node.
+    /// Number of slots that would have no node.
     pub pending: u64,
-    /// Which node would run each slot, in order of service and slot; the first 100,000.
+    /// The resulting node of each slot, sorted by service and slot, up to 100,000.
     pub assignments: Vec<Assigned>,
-    /// How much would be reserved.
+    /// The resulting reservations.
     pub reserved: Reserved,
 }
 
-/// One slot that would have a node.
+/// A slot and the node that would run it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assigned {
     /// `SERVICE.SLOT`.
     pub slot: String,
-    /// Its node's name.
+    /// Name of the node.
     pub node: String,
 }
 
-/// One node of a plan.
+/// The load of one node before and after the changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodePlan {
-    /// Its name.
     pub name: String,
-    /// How many slots it has.
+    /// Number of slots before the changes.
     pub tasks: u64,
-    /// How many it would have.
+    /// Number of slots after the changes.
     pub then: u64,
 }
 
-/// One slot that would be elsewhere.
+/// A slot that would move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Moved {
     /// `SERVICE.SLOT`.
     pub slot: String,
-    /// Where it is; absent if it is pending.
+    /// The current node. Absent if the slot is pending.
     pub from: Option<String>,
-    /// Where it would be; absent if it would be pending.
+    /// The new node. Absent if the slot would be pending.
     pub to: Option<String>,
-    /// Why it would be there, or pending.
+    /// The reason for the new placement.
     pub why: String,
 }
 
-/// `GET /shoal/why`: why a slot is where it is.
+/// The response to `GET /shoal/why`: the reason for the placement of a slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WhyAnswer {
-    /// The service's name.
+    /// Name of the service.
     pub service: String,
-    /// The slot.
     pub slot: u32,
-    /// Where it is; absent if it is pending.
+    /// The slot's node. Absent if the slot is pending.
     pub node: Option<String>,
-    /// Why it runs there, or is pending.
+    /// The reason why the slot is on that node or is pending.
     pub why: String,
-    /// The nodes that it ranks higher, its first choice first.
+    /// The nodes that the slot prefers but could not use, starting with its first choice.
     pub refused: Vec<String>,
 }

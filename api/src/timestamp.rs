@@ -1,24 +1,24 @@
-//! Points in time: the wall clock, milliseconds since the Unix epoch, and RFC 3339.
+//! Reads the wall clock, and converts between Unix time in milliseconds and RFC 3339.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// The end of the year 9999, the last that RFC 3339 can write.
+/// The end of the year 9999, which is the latest time that RFC 3339 can represent.
 const MS_MAX: u64 = 253_402_300_799_999;
 
-/// Returns the time since the Unix epoch by the wall clock; zero if the clock is set before.
+/// Returns the wall-clock time since the Unix epoch, or zero if the clock is set to an earlier time.
 pub fn since_1970() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
-/// Returns the present time by the wall clock, in milliseconds since the Unix epoch.
+/// Returns the wall-clock time in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
     u64::try_from(since_1970().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns a time as RFC 3339 in UTC, such as `2026-02-28T12:00:00.250Z`.
+/// Formats a time as RFC 3339 in UTC, such as `2026-02-28T12:00:00.250Z`.
 pub fn rfc3339(ms: u64) -> String {
     let at = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(ms.min(MS_MAX));
     let (year, month, day) = at.to_calendar_date();
@@ -26,7 +26,7 @@ pub fn rfc3339(ms: u64) -> String {
     format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z", u8::from(month))
 }
 
-/// Reads RFC 3339; `None` if it is malformed or before 1970. Digits beyond milliseconds are cut off.
+/// Parses an RFC 3339 time, truncated to milliseconds. Returns `None` if it is malformed or before 1970.
 pub fn parse_rfc3339(text: &str) -> Option<u64> {
     let nanos = OffsetDateTime::parse(text, &Rfc3339).ok()?.unix_timestamp_nanos();
     u64::try_from(nanos.div_euclid(1_000_000)).ok()
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_times_are_written_and_read() {
+    fn formats_and_parses_known_times() {
         for (ms, text) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_782_400_000, "2000-02-29T00:00:00.000Z"),
@@ -60,7 +60,7 @@ mod tests {
         }
 
         #[test]
-        fn hostile_times_do_not_panic(text in "[0-9TZ:+.é-]{0,40}") {
+    fn arbitrary_input_does_not_panic(text in "[0-9TZ:+.é-]{0,40}") {
             let _ = parse_rfc3339(&text);
         }
     }

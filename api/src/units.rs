@@ -1,8 +1,8 @@
-//! Durations, sizes, CPUs and file modes, as Docker writes them and as people type them.
+//! Formats and parses durations, sizes, CPU counts and file modes in Docker's notation.
 
 use std::time::Duration;
 
-/// Returns a duration in Docker's rough words.
+/// Formats an approximate duration as Docker does, such as `About an hour`.
 pub fn duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let hours = (seconds + 1_800) / 3_600;
@@ -21,47 +21,56 @@ pub fn duration(duration: Duration) -> String {
     }
 }
 
-/// Returns a progress bar of `chars` characters, and the bytes done of the total, as in `[===>  ] 1.2MB/3MB`.
+/// Formats a progress bar that is `chars` characters wide, followed by byte counts: `[===>  ] 1.2MB/3MB`.
 pub fn progress_bar(done_bytes: u64, total_bytes: u64, chars: u64) -> String {
     let full = done_bytes.min(total_bytes).saturating_mul(chars) / total_bytes.max(1);
-    let (filled, empty) = ("=".repeat(full as usize), " ".repeat((chars - full) as usize));
+    let filled = "=".repeat(full as usize);
+    let empty = " ".repeat((chars - full) as usize);
     format!("[{filled}>{empty}] {}/{}", size(done_bytes), size(total_bytes))
 }
 
-/// Returns a number of bytes with three digits and a decimal unit, as in `12.3MB`.
+/// Formats a byte count with three significant digits and a decimal unit, such as `12.3MB`.
 pub fn size(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 1_000 {
         return format!("{bytes}B");
     }
+
     let mut thousandths = bytes;
     let mut unit = 0;
     while thousandths >= 999_500 && unit + 1 < UNITS.len() {
         thousandths = (thousandths + 500) / 1_000;
         unit += 1;
     }
-    let (whole, rest) = (thousandths / 1_000, thousandths % 1_000);
+
+    let whole = thousandths / 1_000;
+    let rest = thousandths % 1_000;
     let number = match whole {
         0..10 => format!("{whole}.{:02}", (rest + 5).min(999) / 10),
         10..100 => format!("{whole}.{}", (rest + 50).min(999) / 100),
         _ => format!("{}", whole + u64::from(rest >= 500)),
     };
+
     let number = if number.contains('.') { number.trim_end_matches('0').trim_end_matches('.') } else { &number };
     format!("{number}{}", UNITS[unit])
 }
 
-/// Reads a duration in Go's form, as Docker's options take it: `1.5s`, `500ms`, `1m30s`, `0`.
+/// Parses a duration in Go's syntax, which Docker's options use: `1.5s`, `500ms`, `1m30s`, `0`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if text == "0" {
         return Ok(Duration::ZERO);
     }
-    let wrong = || format!("{text:?} is not a duration, expected one like 500ms, 10s or 1m30s");
-    let (mut rest, mut total) = (text, Duration::ZERO);
+
+    let wrong = || format!("{text:?} is not a duration, expected a value like 500ms, 10s or 1m30s");
+    let mut rest = text;
+    let mut total = Duration::ZERO;
+
     while !rest.is_empty() {
         let unit_at = rest.find(|character: char| !character.is_ascii_digit() && character != '.').ok_or_else(wrong)?;
         let (number, tail) = rest.split_at(unit_at);
         let unit_end = tail.find(|character: char| character.is_ascii_digit()).unwrap_or(tail.len());
         let (unit, tail) = tail.split_at(unit_end);
+
         let unit_ns = match unit {
             "ns" => 1,
             "us" | "µs" => 1_000,
@@ -71,15 +80,17 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
             "h" => 3_600_000_000_000,
             _ => return Err(wrong()),
         };
+
         let ns = scaled(number, unit_ns).ok_or_else(wrong)?;
         total = total.checked_add(Duration::from_nanos(ns)).ok_or_else(wrong)?;
         rest = tail;
     }
+
     let within = !text.is_empty() && i64::try_from(total.as_nanos()).is_ok();
     if within { Ok(total) } else { Err(wrong()) }
 }
 
-/// Reads an amount of memory: bytes, or with one of the units b, k, m, g, t (of 1024). As in Docker, zero means no
+/// Parses an amount of memory in bytes, or with one of the binary units b, k, m, g and t. As in Docker, zero means no
 /// limit or reservation.
 pub fn parse_memory(text: &str) -> Result<i64, String> {
     let lower = text.to_ascii_lowercase();
@@ -92,33 +103,36 @@ pub fn parse_memory(text: &str) -> Result<i64, String> {
         "t" => 1 << 40,
         _ => 0,
     };
+
     let bytes = scaled(digits, unit).filter(|_| unit > 0).and_then(|bytes| i64::try_from(bytes).ok());
-    bytes.ok_or_else(|| format!("{text:?} is not an amount of memory, expected one like 512m or 2g"))
+    bytes.ok_or_else(|| format!("{text:?} is not an amount of memory, expected a value like 512m or 2g"))
 }
 
-/// Reads a number of CPUs, such as `0.5`, in billionths; zero as in [`parse_memory`].
+/// Parses a number of CPUs, such as `0.5`, into billionths of a CPU. Zero means no limit or reservation.
 pub fn parse_cpus(text: &str) -> Result<i64, String> {
     let nano = scaled(text, 1_000_000_000).and_then(|nano| i64::try_from(nano).ok());
-    nano.ok_or_else(|| format!("{text:?} is not a number of CPUs, expected one like 0.5 or 2"))
+    nano.ok_or_else(|| format!("{text:?} is not a number of CPUs, expected a value like 0.5 or 2"))
 }
 
-/// Reads the mode of a file: octal where it begins with a zero.
+/// Parses a file mode. The mode is octal if it starts with a zero, and decimal otherwise.
 pub fn parse_mode(text: &str) -> Result<u32, String> {
     let mode = match text.strip_prefix('0').filter(|digits| !digits.is_empty()) {
         Some(octal) => u32::from_str_radix(octal.trim_start_matches('o'), 8).ok(),
         None => text.parse().ok(),
     };
-    mode.filter(|mode| *mode <= 0o7777).ok_or_else(|| format!("{text:?} is not a file mode, expected one like 0444"))
+    mode.filter(|mode| *mode <= 0o7777)
+        .ok_or_else(|| format!("{text:?} is not a file mode, expected a value like 0444"))
 }
 
-/// Returns a decimal number times a unit, without floating point; `None` if the text is no number or the product too
-/// large.
+/// Multiplies a decimal number by `unit` without using floating point. Returns `None` if the text is not a number or
+/// the product overflows.
 fn scaled(text: &str, unit: u64) -> Option<u64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     if (whole.is_empty() && fraction.is_empty()) || !digits(whole) || !digits(fraction) || fraction.len() > 9 {
         return None;
     }
+
     let whole: u64 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
     let fraction = format!("{fraction:0<9}").parse::<u128>().ok()?;
     let below = u64::try_from(fraction * u128::from(unit) / 1_000_000_000).ok()?;
@@ -129,9 +143,9 @@ fn scaled(text: &str, unit: u64) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// The pairs are those of the tests of `docker/go-units`.
+    /// The cases match the tests of `docker/go-units`.
     #[test]
-    fn durations_have_dockers_words() {
+    fn formats_durations_like_docker() {
         const HOUR: u64 = 3_600;
         const DAY: u64 = 24 * HOUR;
         for (seconds, words) in [
@@ -172,17 +186,20 @@ mod tests {
     }
 
     #[test]
-    fn amounts_are_read_as_docker_reads_them() {
+    fn parses_amounts_like_docker() {
         for (text, ms) in [("500ms", 500), ("10s", 10_000), ("1m30s", 90_000), ("1.5s", 1_500), ("0s", 0), ("0", 0)] {
             assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)), "{text}");
         }
+
         for text in ["", "10", "s", "1x", "-1s", "1.2.3s", "99999999999h"] {
             assert!(parse_duration(text).is_err(), "{text}");
         }
+
         for (text, bytes) in [("512m", 512 << 20), ("2G", 2 << 30), ("1024", 1024), ("1.5k", 1536), ("64MiB", 64 << 20)]
         {
             assert_eq!(parse_memory(text), Ok(bytes), "{text}");
         }
+
         for text in ["", "m", "-1m", "1q", "0q", "99999999999t"] {
             assert!(parse_memory(text).is_err(), "{text}");
         }
@@ -192,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_are_octal_where_they_begin_with_a_zero() {
+    fn leading_zero_makes_a_mode_octal() {
         for (text, mode) in [("0440", 0o440), ("288", 0o440), ("0o440", 0o440), ("0", 0), ("01777", 0o1777)] {
             assert_eq!(parse_mode(text), Ok(mode), "{text}");
         }

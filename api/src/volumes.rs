@@ -1,32 +1,30 @@
-//! The bodies of the volume endpoints.
+//! Request and response bodies of the volume endpoints.
 
 use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
-/// A volume as Docker shows it. `Status` says where it lives.
+/// A volume in Docker's format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ShownVolume {
-    /// Its name.
     pub name: String,
-    /// `local`.
+    /// Always `local`.
     pub driver: String,
-    /// Where its contents are on this node.
+    /// Path of the volume's data on this node.
     pub mountpoint: String,
-    /// When it was made.
     pub created_at: String,
-    /// What it was made with.
     pub labels: HashMap<String, String>,
-    /// `local`.
+    /// Always `local`.
     pub scope: String,
-    /// How it is mounted, if it is a share.
+    /// Mount options, if the volume is a network share.
     pub options: HashMap<String, String>,
-    /// `Node`: the name of the node that the shoal knows it on, if that is another; `none`, or of a share `any`.
+    /// The key `Node` names the node that holds the volume. Its value is `none` if no node does and `any` for a share.
+    /// The key is absent if this node holds the volume.
     pub status: BTreeMap<String, String>,
 }
 
-/// What `GET /volumes` answers.
+/// The response to `GET /volumes`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct VolumeList {
@@ -36,9 +34,9 @@ pub struct VolumeList {
     pub warnings: Vec<String>,
 }
 
-/// `POST /shoal/volumes/{name}`: on which node a volume lives, whoever claimed it.
+/// The request body of `POST /shoal/volumes/{name}`, which assigns a volume to a node and overrides any claim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlaceVolume {
-    /// The node, by name or id.
+    /// Name or ID of the node.
     pub node: String,
 }

@@ -1,10 +1,9 @@
-//! The API: the Docker Engine API on a Unix socket, and what Docker has no word for below `/shoal/`.
+//! Serves the Docker Engine API and shoal's own `/shoal/` endpoints on a Unix socket.
 //!
-//! Input: requests of local clients, whose bytes are hostile, and the node through a [`NodeHandle`]. Output: answers
-//! made from one snapshot of the views, and commands for the core. What Docker's engine has and shoal does not is
-//! listed in [`unsupported`], and fields of specs that it does not have in [`spec`]: both are refused by their names.
-//! Knows nothing of transport, of the disk only how much is taken, and of
-//! containers only whether one could be made as a spec says.
+//! Handlers treat requests as untrusted and reach the rest of the node only through a [`NodeHandle`]. They build each
+//! response from one snapshot of the views, and make changes by sending commands to the core. Docker features that
+//! shoal lacks return an error that names the feature: `http::unsupported` lists the endpoints, and `swarm::spec`
+//! checks the spec fields.
 
 mod engine;
 mod http;
@@ -48,118 +47,109 @@ pub use swarm::lock::Unlock;
 pub use swarm::membership::{Endpoints, Enter, Standing};
 pub use swarm::spec::{accept_outline, check_alone, of_models};
 
-/// All that the API needs of the node. Cheap to clone.
+/// The parts of the node that the API uses. Cheap to clone.
 #[derive(Clone)]
 pub struct NodeHandle {
-    /// The present views.
     pub views: watch::Receiver<Arc<Views>>,
-    /// Has them computed if they are late.
+    /// Brings the views up to date if their computation was postponed.
     pub view_refresh: ViewRefresh,
-    /// Where commands for the core go.
+    /// Sends commands to the core.
     pub commands: mpsc::Sender<CommandRequest>,
-    /// What does not change while the node runs.
     pub about: Arc<NodeInfo>,
-    /// What is known of the health of this node's tasks.
+    /// Health check results of this node's tasks.
     pub health: Arc<HealthStates>,
-    /// This node's volumes.
     pub volumes: Arc<Volumes>,
-    /// This node's images.
     pub images: Arc<ImageStore>,
-    /// Told each time the API has changed which images there are.
+    /// Notified whenever the API adds, tags or removes an image.
     pub images_changed: Arc<Notify>,
-    /// Where images come from that are not here.
+    /// Fetches images from other nodes and from registries.
     pub sources: Arc<dyn Sources>,
-    /// The tasks of all nodes.
+    /// Reaches tasks on any node.
     pub task_router: TaskRouter,
-    /// Commands that clients asked for in containers.
+    /// The `docker exec` commands that clients created through this node.
     pub execs: Arc<Execs>,
-    /// What happened lately.
+    /// Recent events, for `docker events`.
     pub events: Arc<Events>,
-    /// Whether it is in a shoal.
+    /// Whether the node is a cluster member, is locked, or waits to create or join a cluster.
     pub standing: Standing,
-    /// Which nodes run on two machines.
+    /// Node identities that are in use on two machines.
     pub copies: Arc<DuplicateNodes>,
     /// The published ports of this node.
     pub ports: Arc<Ports>,
 }
 
-/// What the API says of its node.
+/// Facts about the node that do not change while it runs, and accessors for its counters.
 pub struct NodeInfo {
-    /// Which node this is.
     pub id: NodeId,
-    /// Its name.
     pub name: Name,
-    /// Fingerprint of the shoal's first root.
+    /// Fingerprint of the cluster's first root certificate.
     pub shoal: [u8; 32],
-    /// The certificate of that root, in DER.
+    /// The cluster's first root certificate in DER format.
     pub first_root: Vec<u8>,
-    /// Where its data is.
     pub data_dir: PathBuf,
-    /// Where others reach it for gossip and admission, as `host:port`.
+    /// The address for gossip and admission, as `host:port`.
     pub advertised: String,
-    /// Where it answers DNS queries, each as `address:port`.
+    /// DNS listen addresses, each as `address:port`.
     pub dns: Vec<String>,
-    /// When its shoal was founded, in milliseconds since the Unix epoch.
+    /// Creation time of the cluster, in milliseconds since the Unix epoch.
     pub founded_ms: u64,
-    /// When it was started, in milliseconds since the Unix epoch.
+    /// Start time of the daemon, in milliseconds since the Unix epoch.
     pub started_ms: u64,
-    /// The tokens that admit others before format 5, if this node has them.
+    /// The join tokens used before format 5, if this node has them.
     pub tokens: Tokens,
-    /// Opens configs, and what managers share.
+    /// Decrypts configs and the keys that managers share.
     pub vault: Arc<dyn Signer>,
-    /// Tells which members were read slowly of late.
+    /// Returns the members that were rate limited recently.
     pub throttled: Box<dyn Fn() -> Vec<NodeId> + Send + Sync>,
-    /// Reads the counters of what it has sent and received.
+    /// Returns the node's traffic counters.
     pub traffic: Box<dyn Fn() -> shoal_api::status::TrafficTotals + Send + Sync>,
 }
 
-/// Join tokens; absent where this node does not hold them.
+/// Join tokens. A token is `None` if this node does not have it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tokens {
-    /// Admits managers.
     pub manager: Option<String>,
-    /// Admits workers.
     pub worker: Option<String>,
 }
 
 impl NodeHandle {
-    /// Returns the present views.
+    /// Returns a snapshot of the current views.
     fn views(&self) -> Arc<Views> {
         Arc::clone(&self.views.borrow())
     }
 
-    /// Returns `true` if this node was removed from its shoal.
+    /// Returns `true` if this node was removed from its cluster.
     fn is_removed(&self) -> bool {
         self.views.borrow().removed.contains_key(&self.about.id)
     }
 
-    /// Returns `true` if this node is in no shoal yet, or cannot tell since it is locked.
-    fn waits(&self) -> bool {
+    /// Returns `true` if this node has not joined a cluster yet or is locked.
+    fn is_waiting(&self) -> bool {
         !matches!(self.standing, Standing::Member(_))
     }
 
-    /// Returns `true` if this node waits for the key that unlocks it.
+    /// Returns `true` if this node is waiting for its unlock key.
     fn is_locked(&self) -> bool {
         matches!(self.standing, Standing::Locked(_))
     }
 
-    /// Returns what this node may do now.
+    /// Returns this node's current role. A node that is not an active member counts as a worker.
     pub fn role(&self) -> Role {
         let own = self.views.borrow().member(&self.about.id).map(|own| own.meta.role);
-        own.filter(|_| !self.waits()).unwrap_or(Role::Worker)
+        own.filter(|_| !self.is_waiting()).unwrap_or(Role::Worker)
     }
 
-    /// Returns what managers share, if this node has its key.
+    /// Decrypts a value that managers share, if this node has the key.
     fn unwrap(&self, views: &Views, wrapped: &Wrapped) -> Option<Plain> {
         views.encrypted.unwrap(wrapped, &self.about.id, &*self.about.vault)
     }
 
-    /// Changes who is trusted.
+    /// Applies a change to roles, certificates or tokens.
     pub async fn trust(&self, command: TrustCommand) -> Result<Applied, ApplyError> {
         self.apply(Command::Trust(command)).await
     }
 
-    /// Refuses on a worker.
+    /// Returns an error if this node is a worker.
     fn check_manager(&self) -> Result<(), ApiError> {
         match self.role() {
             Role::Manager => Ok(()),
@@ -167,8 +157,8 @@ impl NodeHandle {
         }
     }
 
-    /// Has the core carry out a command, and returns once that is durable here, and on another node if one is up and
-    /// confirms it soon.
+    /// Sends a command to the core and waits until the change is on this node's disk. If another node is up, this also
+    /// waits briefly for that node to confirm its copy.
     async fn apply(&self, command: Command) -> Result<Applied, ApplyError> {
         commands::apply(&self.commands, command).await
     }
@@ -181,21 +171,21 @@ impl fmt::Debug for NodeHandle {
 }
 
 impl fmt::Debug for NodeInfo {
-    /// Leaves out the tokens: they are secrets.
+    /// Omits the tokens because they are secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("NodeInfo").field("id", &self.id).field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-/// Binds the API's socket, in place of one that a dead node left behind. Only root and the socket's group may use it.
+/// Binds the API socket, replacing a stale socket file. Only root and the socket's group can connect.
 ///
 /// # Errors
-/// [`SocketError::InUse`] if a node listens there, [`SocketError::Io`] if it cannot be made.
+/// Returns [`SocketError::InUse`] if a node is listening there, and [`SocketError::Io`] if binding fails.
 pub async fn bind(path: &Path) -> Result<ApiSocket, SocketError> {
     ApiSocket::bind(path).await
 }
 
-/// Refuses all requests with this message.
+/// Responds to every request with status 503 and this message.
 pub async fn refuse(socket: ApiSocket, message: String) {
     let refuse = move |body: Body| async move {
         http::body::drain(body).await;

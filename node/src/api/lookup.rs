@@ -1,4 +1,4 @@
-//! Lookups: nodes and services by id, by name, or by the beginning of an id that no other shares, as Docker has it.
+//! Finds objects by ID, name or unique ID prefix, as Docker does.
 
 use std::cmp::Reverse;
 
@@ -8,28 +8,28 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, Views};
 
-use super::http::error::{ApiError, shown};
+use super::http::error::{ApiError, abbreviate};
 
-/// Characters of an id that tables show.
+/// Length of the short IDs in tables.
 const SHORT_ID_CHARS: usize = 12;
 
-/// Finds a service.
 pub(super) fn service<'a>(views: &'a Views, text: &str) -> Result<&'a Service, ApiError> {
     let named = views.services.iter().find(|service| service.spec.name.folded() == text.to_ascii_lowercase());
     find("service", text, views.services.iter(), |service| service.id.to_string(), named)
 }
 
-/// Returns the service of a task, if it is still there.
+/// Returns the service of a task, if the service still exists.
 pub(super) fn service_of<'a>(views: &'a Views, task: &TaskView) -> Option<&'a Service> {
     views.services.iter().find(|service| service.id == task.report.service)
 }
 
-/// Finds a node; `self` is the one that answers.
+/// Finds a node. The name `self` means this node.
 pub(super) fn node<'a>(views: &'a Views, own: NodeId, text: &str) -> Result<&'a Member, ApiError> {
     if text == "self" {
         return views.member(&own).ok_or_else(|| ApiError::not_found("node", text));
     }
-    // Names are unique by admission, but a node that was wiped and joined again has the name of its former self.
+
+    // Admission keeps names unique, but a node that was wiped and joined again shares its name with its old identity.
     let named: Vec<_> =
         views.listed().filter(|member| member.meta.name.folded() == text.to_ascii_lowercase()).collect();
     let rank = |member: &Member| (member.state.is_up(), !views.removed.contains_key(&member.id));
@@ -37,25 +37,26 @@ pub(super) fn node<'a>(views: &'a Views, own: NodeId, text: &str) -> Result<&'a 
     if best.is_some_and(|best| rank(best).1 && named.iter().filter(|member| rank(member) == rank(best)).count() > 1) {
         return Err(ambiguous("node", text, named.len()));
     }
+
     find("node", text, views.listed(), |member| member.id.to_string(), best)
 }
 
-/// Returns `true` if a text names a node as tables show it: by its name, or by the beginning of its id.
+/// Returns `true` if `text` is the node's name, or a prefix of its ID that is at least as long as a short ID.
 pub(super) fn is_node(views: &Views, id: &NodeId, text: &str) -> bool {
     text.len() >= SHORT_ID_CHARS && id.to_string().starts_with(text) || node_name(views, id).eq_ignore_ascii_case(text)
 }
 
-/// Returns a node's name, or its id if it is not known any more.
+/// Returns a node's name, or its ID if the node is no longer known.
 pub(super) fn node_name(views: &Views, id: &NodeId) -> String {
     views.member(id).map_or_else(|| id.to_string(), |member| member.meta.name.to_string())
 }
 
-/// Finds a task by its id.
+/// Finds a task by ID or ID prefix.
 pub(super) fn task<'a>(views: &'a Views, text: &str) -> Result<&'a TaskView, ApiError> {
     find("task", text, views.tasks.iter(), |task| task.report.id.to_string(), None)
 }
 
-/// Returns the name of a task's container: service, slot (for a global service its node) and id, as in Swarm.
+/// Returns a task's container name as in Swarm: `SERVICE.SLOT.TASK`, or `SERVICE.NODE.TASK` for a global service.
 pub(super) fn container_name(views: &Views, task: &TaskView) -> String {
     let report = &task.report;
     match service_of(views, task) {
@@ -68,14 +69,14 @@ pub(super) fn container_name(views: &Views, task: &TaskView) -> String {
     }
 }
 
-/// Finds a task by the id or name of its container, or by what they begin with; this node's come first.
+/// Finds a task by the ID or name of its container. Both can be shortened. Tasks on this node have priority.
 pub(super) fn container<'a>(views: &'a Views, own: NodeId, text: &str) -> Result<&'a TaskView, ApiError> {
     let wanted = text.strip_prefix('/').unwrap_or(text);
-    let made = views.tasks.iter().filter(|task| task.report.state > TaskState::Preparing);
-    let (of, place) = wanted.split_once('.').unwrap_or_default();
-    let of = views.services.iter().find(|service| service.spec.name.as_str() == of);
+    let created = views.tasks.iter().filter(|task| task.report.state > TaskState::Preparing);
+    let (service_name, place) = wanted.split_once('.').unwrap_or_default();
+    let service = views.services.iter().find(|service| service.spec.name.as_str() == service_name);
     let named = |task: &&TaskView| {
-        let Some(service) = of.filter(|service| service.id == task.report.service) else {
+        let Some(service) = service.filter(|service| service.id == task.report.service) else {
             return service_of(views, task).is_none() && container_name(views, task) == wanted;
         };
         let (place, id) = place.split_once('.').unwrap_or((place, ""));
@@ -86,21 +87,21 @@ pub(super) fn container<'a>(views: &'a Views, own: NodeId, text: &str) -> Result
         };
         is_there && task.report.id.to_string().starts_with(id)
     };
-    let mut all: Vec<&TaskView> = made.collect();
-    // Without an id a name means the task that runs in the slot, or else the last one that did.
+
+    let mut all: Vec<&TaskView> = created.collect();
+    // A name without a task ID means the slot's running task, or its most recent task if none is running.
     let ended = |task: &TaskView| task.report.state.is_final().then_some(Reverse(task.report.since_ms));
     all.sort_by_key(|task| (!task.reachable, ended(task), task.node != own));
+
     let found = all.iter().copied().find(named);
-    let missing = || ApiError::NotFound(format!("No such container: {}", shown(text)));
-    find("container", wanted, all.iter().copied(), |task| task.report.id.to_string(), found).map_err(
-        |error| match error {
-            ApiError::NotFound(_) => missing(),
-            error => error,
-        },
-    )
+
+    match find("container", wanted, all.iter().copied(), |task| task.report.id.to_string(), found) {
+        Err(ApiError::NotFound(_)) => Err(ApiError::NotFound(format!("No such container: {}", abbreviate(text)))),
+        result => result,
+    }
 }
 
-/// Finds one of `all` by its id, by its name (it is `named` then), or by the beginning of an id that no other shares.
+/// Finds an item by full ID, then by name, then by unique ID prefix. `named` is the caller's match by name, if any.
 pub(super) fn find<'a, T>(
     kind: &str,
     text: &str,
@@ -112,6 +113,7 @@ pub(super) fn find<'a, T>(
     if let Some(found) = exact {
         return Ok(found);
     }
+
     let mut beginning = all.filter(|item| !text.is_empty() && id(item).starts_with(text));
     match (beginning.next(), beginning.count()) {
         (None, _) => Err(ApiError::not_found(kind, text)),
@@ -121,5 +123,5 @@ pub(super) fn find<'a, T>(
 }
 
 fn ambiguous(kind: &str, text: &str, count: usize) -> ApiError {
-    ApiError::BadRequest(format!("{kind} {} is ambiguous ({count} matches found)", shown(text)))
+    ApiError::BadRequest(format!("{kind} {} is ambiguous ({count} matches found)", abbreviate(text)))
 }

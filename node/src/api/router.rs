@@ -1,4 +1,4 @@
-//! The router: which call is answered where, and what all answers have in common.
+//! Routes requests to their handlers, checks the API version and adds the common response headers.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -17,7 +17,7 @@ use super::NodeHandle;
 use super::engine::system::version_text;
 use super::engine::{attach, containers, disk, distribution, events, exec, images, logs, networks, system, volumes};
 use super::http::body::drain;
-use super::http::error::{ApiError, shown};
+use super::http::error::{ApiError, abbreviate};
 use super::http::unsupported;
 use super::shoal::{ca, conflicts, doctor, plan, status, tokens};
 use super::swarm::{data, lock, membership, nodes, ports, rollouts, services, settings, tasks};
@@ -25,25 +25,25 @@ use crate::driver::commands::ApplyError;
 use axum::routing::{delete, get, post, put};
 use shoal_api::{API_VERSION, API_VERSION_MIN};
 
-/// Returns what answers all requests: the paths of [`paths`], with or without a version in front.
+/// Builds the router for all requests. Every path is accepted with or without a version prefix such as `/v1.44`.
 pub(super) fn router(node: NodeHandle) -> Router {
     let paths = paths(node.clone());
     let dispatch = move |mut request: Request| {
-        let (paths, node) = (paths.clone(), node.clone());
+        let paths = paths.clone();
+        let node = node.clone();
         async move {
             node.view_refresh.catch_up().await;
             match without_version(request.uri()) {
-                Ok(uri) if is_of_shoal(uri.path()) && node.is_removed() => {
+                Ok(uri) if is_cluster_path(uri.path()) && node.is_removed() => {
                     drain(request.into_body()).await;
                     ApiError::from(ApplyError::from(CommandError::Removed)).into_response()
                 }
-                Ok(uri) if node.waits() && needs_a_shoal(request.method(), uri.path()) => {
+                Ok(uri) if node.is_waiting() && requires_membership(request.method(), uri.path()) => {
                     drain(request.into_body()).await;
-                    if node.is_locked() { ApiError::Locked } else { ApiError::InNoShoal }.into_response()
+                    if node.is_locked() { ApiError::Locked } else { ApiError::NotInCluster }.into_response()
                 }
                 Ok(uri) => {
                     *request.uri_mut() = uri;
-                    // The router answers everything, errors included.
                     paths.oneshot(request).await.unwrap_or_else(|never| match never {})
                 }
                 Err(error) => {
@@ -53,32 +53,32 @@ pub(super) fn router(node: NodeHandle) -> Router {
             }
         }
     };
+
     Router::new().fallback(dispatch).layer(map_response(add_headers))
 }
 
-/// Returns `true` if a path is about the shoal rather than this machine: a node that was removed knows only what was
-/// once so.
-fn is_of_shoal(path: &str) -> bool {
-    const WHOLE: [&str; 7] = ["nodes", "services", "tasks", "networks", "secrets", "configs", "shoal"];
-    const SAFE: [&str; 2] = ["/shoal/status", "/swarm/leave"];
-    path == "/swarm" || !SAFE.contains(&path) && path.split('/').nth(1).is_some_and(|first| WHOLE.contains(&first))
+/// Returns `true` if a path refers to cluster state instead of this machine. A removed node rejects these paths,
+/// because its copy of the state is out of date.
+fn is_cluster_path(path: &str) -> bool {
+    const PREFIXES: [&str; 7] = ["nodes", "services", "tasks", "networks", "secrets", "configs", "shoal"];
+    const EXCEPTIONS: [&str; 2] = ["/shoal/status", "/swarm/leave"];
+
+    let has_prefix = path.split('/').nth(1).is_some_and(|first| PREFIXES.contains(&first));
+    path == "/swarm" || has_prefix && !EXCEPTIONS.contains(&path)
 }
 
-/// Returns `true` if a node that is in no shoal cannot answer a request. It can say that it has no networks.
-fn needs_a_shoal(method: &Method, path: &str) -> bool {
+/// Returns `true` if only a cluster member can handle the request. Other nodes can still list their (zero) networks.
+fn requires_membership(method: &Method, path: &str) -> bool {
     let asks_for_networks = path.starts_with("/networks") && method == Method::GET || path == "/networks/prune";
-    is_of_shoal(path) && !asks_for_networks || matches!(path, "/shoal/status" | "/swarm/update" | "/swarm/unlockkey")
+    is_cluster_path(path) && !asks_for_networks
+        || matches!(path, "/shoal/status" | "/swarm/update" | "/swarm/unlockkey")
 }
 
 fn paths(node: NodeHandle) -> Router {
-    of_the_shoal()
-        .merge(of_this_machine())
-        .fallback(not_found)
-        .method_not_allowed_fallback(not_allowed)
-        .with_state(node)
+    cluster_routes().merge(local_routes()).fallback(not_found).method_not_allowed_fallback(not_allowed).with_state(node)
 }
 
-fn of_the_shoal() -> Router<NodeHandle> {
+fn cluster_routes() -> Router<NodeHandle> {
     Router::new()
         .route("/swarm", get(settings::inspect))
         .route("/swarm/init", post(membership::init))
@@ -124,7 +124,7 @@ fn of_the_shoal() -> Router<NodeHandle> {
         .route("/shoal/why", get(plan::why))
 }
 
-fn of_this_machine() -> Router<NodeHandle> {
+fn local_routes() -> Router<NodeHandle> {
     Router::new()
         .route("/_ping", get(system::ping))
         .route("/version", get(system::version))
@@ -173,7 +173,7 @@ async fn not_allowed(method: Method, uri: Uri, body: Body) -> ApiError {
     unsupported::refusal(&method, uri.path(), ApiError::MethodNotAllowed)
 }
 
-/// Says which API this is, as Docker's engine does with every answer.
+/// Adds the headers that Docker Engine sends with every response.
 async fn add_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
     if let Ok(version) = HeaderValue::from_str(&version_text(API_VERSION)) {
@@ -185,22 +185,28 @@ async fn add_headers(mut response: Response) -> Response {
     response
 }
 
-/// Takes the version off the front of a path, and refuses versions that are not spoken, in Docker's words.
+/// Strips the version prefix from a path. Unsupported versions are rejected with Docker's error messages.
 fn without_version(uri: &Uri) -> Result<Uri, ApiError> {
     let Some((version, rest)) = uri.path().strip_prefix("/v").and_then(|path| path.split_once('/')) else {
         return Ok(uri.clone());
     };
     let Some((major, minor)) = version.split_once('.') else { return Ok(uri.clone()) };
     let (Ok(major), Ok(minor)) = (major.parse::<u32>(), minor.parse::<u32>()) else { return Ok(uri.clone()) };
-    let (newest, oldest) = (version_text(API_VERSION), version_text(API_VERSION_MIN));
+
+    let newest = version_text(API_VERSION);
+    let oldest = version_text(API_VERSION_MIN);
     if (major, minor) > API_VERSION {
-        let text = format!("client version {} is too new. Maximum supported API version is {newest}", shown(version));
+        let text =
+            format!("client version {} is too new. Maximum supported API version is {newest}", abbreviate(version));
         return Err(ApiError::BadRequest(text));
     }
+
     if (major, minor) < API_VERSION_MIN {
-        let text = format!("client version {} is too old. Minimum supported API version is {oldest}", shown(version));
+        let text =
+            format!("client version {} is too old. Minimum supported API version is {oldest}", abbreviate(version));
         return Err(ApiError::BadRequest(text));
     }
+
     let query = uri.query().map_or_else(String::new, |query| format!("?{query}"));
     let path = PathAndQuery::try_from(format!("/{rest}{query}")).map_err(|_| ApiError::NoSuchPath)?;
     Ok(Uri::from(path))

@@ -1,4 +1,4 @@
-//! The smallest archive that `docker save` could have written: one empty layer.
+//! Builds minimal image archives in `docker save` format. Each image has one empty layer.
 
 use serde_json::json;
 use shoal_images::Digest;
@@ -8,13 +8,13 @@ pub(crate) fn small() -> Vec<u8> {
     named("small:1")
 }
 
-/// Returns an archive of an image with this name, which no other image equals.
+/// Returns an archive of an image with this name. Different names produce different image IDs.
 pub(crate) fn named(name: &str) -> Vec<u8> {
     // An empty tar is two blocks of zeros.
     sized(name, 1024)
 }
 
-/// Returns one whose layer, still empty, has this many bytes.
+/// Returns an archive whose empty layer is padded to `layer_bytes`.
 pub(crate) fn sized(name: &str, layer_bytes: usize) -> Vec<u8> {
     let layer = vec![0; layer_bytes];
     let config = json!({
@@ -25,6 +25,7 @@ pub(crate) fn sized(name: &str, layer_bytes: usize) -> Vec<u8> {
         "rootfs": { "type": "layers", "diff_ids": [Digest::of(&layer).to_string()] },
         "history": [{ "created_by": "a test" }]
     });
+
     let config = config.to_string().into_bytes();
     let config_name = format!("{}.json", Digest::of(&config).hex());
     let manifest = json!([{ "Config": config_name, "RepoTags": [name], "Layers": ["layer.tar"] }]).to_string();
@@ -32,11 +33,12 @@ pub(crate) fn sized(name: &str, layer_bytes: usize) -> Vec<u8> {
     for (name, bytes) in [(config_name.as_str(), &config), ("layer.tar", &layer), ("manifest.json", &manifest.into())] {
         entry(&mut archive, name, bytes);
     }
+
     archive.extend([0; 1024]);
     archive
 }
 
-/// Adds a file in the ustar format (POSIX.1-1988).
+/// Appends a file in the ustar format (POSIX.1-1988).
 fn entry(archive: &mut Vec<u8>, name: &str, bytes: &[u8]) {
     let mut header = [0_u8; 512];
     let mut put = |at: usize, field: &[u8]| header[at..at + field.len()].copy_from_slice(field);
@@ -49,6 +51,7 @@ fn entry(archive: &mut Vec<u8>, name: &str, bytes: &[u8]) {
     put(148, b"        ");
     put(156, b"0");
     put(257, b"ustar\x0000");
+
     let sum: u32 = header.iter().map(|&byte| u32::from(byte)).sum();
     header[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
     archive.extend(header);

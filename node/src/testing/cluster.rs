@@ -56,6 +56,7 @@ fn member(number: u8, name: &str, state: MemberState) -> Member {
         memory_bytes: 4 << 30,
         ..NodeMeta::new(Name::new(name).unwrap(), gossip, Role::Manager)
     };
+
     Member { id: node(number), incarnation: 1, state, meta: meta.into() }
 }
 
@@ -84,6 +85,7 @@ fn task(number: u8, slot: u32, revision: u64, on: u8, state: TaskState) -> TaskV
         held: false,
         exit_code: failed.then_some(1),
     };
+
     let reachable = on != 3;
     TaskView { node: node(on), report, reachable, desired: reachable && !failed }
 }
@@ -97,6 +99,7 @@ fn conflict() -> Conflict {
         stamp: stamp(NOW_MS + u64::from(number)),
         value,
     };
+
     let key = Key::service(&Name::new("web").unwrap());
     Conflict { key, versions: vec![rival(2, Some(b"not a service".to_vec())), rival(9, None)] }
 }
@@ -108,9 +111,11 @@ pub(crate) fn views() -> Views {
         member(2, "node-b", MemberState::Suspect),
         member(3, "node-c", MemberState::Down),
     ];
+
     let blocks: BTreeMap<_, _> =
         members.iter().map(|member| (member.id, Block::derive(&CLUSTER_ID, &member.id, Some(3)))).collect();
     let peer = PeerAgreement { intent: [1; 32], plan: [8; 32], behind: 4, age_ms: 100 };
+
     Views {
         pool: Default::default(),
         node_times: Arc::default(),

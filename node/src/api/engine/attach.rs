@@ -1,4 +1,4 @@
-//! `/containers/{id}/attach`: the streams of a task's own process, on whichever node it runs.
+//! Handles `/containers/{id}/attach`, which connects a client to the main process of a task on any node.
 
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -8,7 +8,7 @@ use shoal_cluster::TaskId;
 use tokio::sync::mpsc;
 
 use super::containers;
-use super::exec::{self, Detach, Manner};
+use super::exec::{self, Detach, StreamOptions};
 use crate::api::NodeHandle;
 use crate::api::http::error::ApiError;
 use crate::api::http::params::{Params, Segment};
@@ -16,10 +16,10 @@ use crate::tasks::{
     AttachRequest, LogEvent, LogRequest, Session, SessionInput, SessionOutput, TaskRequest, TaskResponse,
 };
 
-/// Pieces that wait between a task and its reader.
+/// Maximum number of output chunks queued between a task and the client.
 const WAITING_MAX: usize = 4;
 
-/// Which of a task's output a client wants.
+/// The output streams that a client requested.
 #[derive(Clone, Copy)]
 struct OutputSelection {
     stdout: bool,
@@ -33,49 +33,61 @@ pub(crate) async fn attach(
     params: Params,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    let upgrade = exec::takes_over(&mut request);
+    let upgrade = exec::take_upgrade(&mut request);
     let detach = Detach::read(params.text("detachKeys"))?;
     let task = containers::find(&node, &id)?;
-    containers::check_runs(&task)?;
-    let (there, id) = ((node.task_router)(task.node), task.report.id);
-    let tty = match there.request(id, TaskRequest::Details).await? {
+    containers::check_running(&task)?;
+    let tasks = (node.task_router)(task.node);
+    let id = task.report.id;
+    let tty = match tasks.request(id, TaskRequest::Details).await? {
         TaskResponse::Details(details) => details.spec.tty,
-        _ => return Err(ApiError::Internal("its node gave an answer to another question".to_owned())),
+        _ => return Err(containers::unexpected()),
     };
+
     let wanted = OutputSelection { stdout: params.flag("stdout"), stderr: params.flag("stderr") };
     let has_input = params.flag("stdin");
-    // Joined before its log is read, so that nothing is missed between the two.
-    let session = match params.flag("stream") {
-        true => Some(there.attach(AttachRequest { task: id, stdin: has_input }).await?),
-        false => None,
+
+    // Attach before reading the log, so that no output is lost in between.
+    let session = if params.flag("stream") {
+        Some(tasks.attach(AttachRequest { task: id, stdin: has_input }).await?)
+    } else {
+        None
     };
+
     if let Some(session) = session.as_ref().filter(|_| !has_input || upgrade.is_none()) {
-        // It may have ended.
+        // Sending fails if the process has already exited.
         let _ = session.input.send(SessionInput::End).await;
     }
-    let logs = params.flag("logs").then(|| there.logs(all_so_far(id, wanted)));
-    let session = shown(logs, session, wanted);
-    let manner = Manner { tty, raw: tty, has_input, outputs: [true; 2], detach, stays: false };
-    Ok(exec::answer(upgrade, Box::pin(std::future::ready(session)), manner, |_| {}).await)
+
+    let logs = params.flag("logs").then(|| tasks.logs(existing_logs(id, wanted)));
+    let session = replay_and_follow(logs, session, wanted);
+    let options = StreamOptions { tty, raw: tty, has_input, outputs: [true; 2], detach, keep_session: false };
+    Ok(exec::answer(upgrade, Box::pin(std::future::ready(session)), options, |_| {}).await)
 }
 
-fn all_so_far(task: TaskId, wanted: OutputSelection) -> LogRequest {
+fn existing_logs(task: TaskId, wanted: OutputSelection) -> LogRequest {
     let OutputSelection { stdout, stderr } = wanted;
     LogRequest { tasks: vec![task], tail: None, since: None, until: None, stdout, stderr, follow: false }
 }
 
-/// Returns the session of what a client wants to see: what the log has, then what comes.
-fn shown(logs: Option<mpsc::Receiver<LogEvent>>, session: Option<Session>, wanted: OutputSelection) -> Session {
+/// Returns a session that outputs the existing log first, followed by the live output.
+fn replay_and_follow(
+    logs: Option<mpsc::Receiver<LogEvent>>,
+    session: Option<Session>,
+    wanted: OutputSelection,
+) -> Session {
     let (sender, output) = mpsc::channel(WAITING_MAX);
     let (pid, input, live) = match session {
         Some(Session { pid, input, output }) => (pid, input, Some(output)),
         None => (0, mpsc::channel(1).0, None),
     };
+
     tokio::spawn(async move {
-        // An error means that nobody listens any more.
+        // A send error means that the client has disconnected.
         if let Some(logs) = logs {
-            tell_logs(logs, &sender).await?;
+            forward_logs(logs, &sender).await?;
         }
+
         match live {
             Some(mut live) => {
                 while let Some(piece) = live.recv().await {
@@ -93,30 +105,32 @@ fn shown(logs: Option<mpsc::Receiver<LogEvent>>, session: Option<Session>, wante
             None => sender.send(SessionOutput::Exit(0)).await,
         }
     });
+
     Session { pid, input, output }
 }
 
-async fn tell_logs(
+async fn forward_logs(
     mut logs: mpsc::Receiver<LogEvent>,
     sender: &mpsc::Sender<SessionOutput>,
 ) -> Result<(), mpsc::error::SendError<SessionOutput>> {
-    while let Some(said) = logs.recv().await {
-        match said {
+    while let Some(event) = logs.recv().await {
+        match event {
             LogEvent::Lines(lines) => {
                 for line in lines.into_iter().map(|line| line.line) {
-                    let (is_error, text) = (line.stream == "stderr", Bytes::from(line.log));
-                    sender
-                        .send(if is_error { SessionOutput::Stderr(text) } else { SessionOutput::Stdout(text) })
-                        .await?;
+                    let text = Bytes::from(line.log);
+                    let output =
+                        if line.stream == "stderr" { SessionOutput::Stderr(text) } else { SessionOutput::Stdout(text) };
+                    sender.send(output).await?;
                 }
             }
             LogEvent::Missing(_, error) | LogEvent::Failed(error) => {
-                let text = format!("shoal: its log cannot be read: {error}\r\n");
+                let text = format!("shoal: cannot read the container's log: {error}\r\n");
                 sender.send(SessionOutput::Stderr(text.into())).await?;
             }
             LogEvent::CompleteUntil(_) => {}
         }
     }
+
     Ok(())
 }
 

@@ -1,6 +1,6 @@
-//! Which networks a task is on, in the three forms that Docker has for it: of a task, of a container, of a network.
+//! Shows network attachments in Docker's three formats: for a task, for a container and for a network.
 //!
-//! A task has one address of each family, which is shown on each of its networks.
+//! A task has one IPv4 and one IPv6 address. The same addresses are shown on each of its networks.
 
 use serde_json::{Map, Value, json};
 use shoal_cluster::address::Addresses;
@@ -12,10 +12,10 @@ use shoal_cluster::{NodeId, Views};
 use super::networks;
 use crate::api::lookup;
 
-/// All IPv6 addresses of a shoal share so many bits.
+/// Length of the prefix that all IPv6 addresses in a cluster share.
 const PREFIX_V6: u8 = 32;
 
-/// Returns the names of the networks that a service is on.
+/// Returns the names of a service's networks.
 pub(crate) fn names(views: &Views, service: &Service) -> Vec<String> {
     match service.in_force(views.verdict(&service.id).is_back()).networks.as_slice() {
         [] => vec![BUILT_IN.to_owned()],
@@ -23,12 +23,13 @@ pub(crate) fn names(views: &Views, service: &Service) -> Vec<String> {
     }
 }
 
-/// Returns the first address with the prefix length of its network. Tools make a target of each that they are shown.
+/// Returns the IPv4 address in CIDR notation, or the IPv6 address if there is none. Only one address is shown, because
+/// service discovery tools create a target for every address.
 pub(crate) fn with_prefix(views: &Views, addresses: Addresses) -> String {
     addresses.v4.map_or_else(|| format!("{}/{PREFIX_V6}", addresses.v6), |v4| format!("{v4}/{}", views.pool.prefix()))
 }
 
-/// Returns `NetworksAttachments` of a task. One that has ended has none: its address may be another's.
+/// Returns a task's `NetworksAttachments`. A finished task has none, because its address may have been reused.
 pub(crate) fn of_task(views: &Views, service: &Service, task: &TaskView) -> Vec<Value> {
     let attachment = |name: &String| {
         let network = networks::named(views, name)?;
@@ -43,14 +44,17 @@ pub(crate) fn of_task(views: &Views, service: &Service, task: &TaskView) -> Vec<
             "Addresses": [with_prefix(views, task.report.addresses)],
         }))
     };
+
     names(views, service).iter().filter(|_| !task.report.state.is_final()).filter_map(attachment).collect()
 }
 
 /// Returns `NetworkSettings.Networks` of a task's container.
 pub(crate) fn of_container(views: &Views, task: &TaskView) -> Map<String, Value> {
-    let (addresses, lives) = (task.report.addresses, !task.report.state.is_final());
+    let addresses = task.report.addresses;
+    let lives = !task.report.state.is_final();
     let gateway = views.blocks.get(&task.node).and_then(|block| block.node().v4);
     let text = |address: Option<String>| address.filter(|_| lives).unwrap_or_default();
+
     let endpoint = |name: String| {
         let endpoint = json!({
             "NetworkID": networks::id_of(views, &name), "EndpointID": task.report.id.to_string(), "MacAddress": "",
@@ -60,15 +64,17 @@ pub(crate) fn of_container(views: &Views, task: &TaskView) -> Map<String, Value>
         });
         (name, endpoint)
     };
+
     lookup::service_of(views, task).into_iter().flat_map(|service| names(views, service)).map(endpoint).collect()
 }
 
-/// Returns `Containers` of a network: those of one node.
+/// Returns a network's `Containers` field, which lists the containers of one node.
 pub(crate) fn containers_on(views: &Views, node: NodeId, network: &str) -> Value {
     let is_on = |service| names(views, service).iter().any(|name| name == network);
     let here = views.tasks.iter().filter(|task| task.node == node && !task.report.state.is_final());
     let shown = here.filter(|task| lookup::service_of(views, task).is_some_and(is_on)).map(|task| {
-        let (id, addresses) = (task.report.id.to_string(), task.report.addresses);
+        let id = task.report.id.to_string();
+        let addresses = task.report.addresses;
         let endpoint = json!({
             "Name": lookup::container_name(views, task), "EndpointID": id, "MacAddress": "",
             "IPv4Address": addresses.v4.map(|_| with_prefix(views, addresses)).unwrap_or_default(),
@@ -76,5 +82,6 @@ pub(crate) fn containers_on(views: &Views, node: NodeId, network: &str) -> Value
         });
         (id, endpoint)
     });
+
     shown.collect()
 }

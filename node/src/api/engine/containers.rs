@@ -1,7 +1,8 @@
-//! `/containers`: tasks as the containers that they are. This node's are listed; those of others are found by name or
-//! id.
+//! Handles `/containers`, which presents tasks as containers.
+//!
+//! Lists contain only this node's containers. Containers on other nodes can be addressed by name or ID.
 
-mod act;
+mod control;
 mod filter;
 mod inspect;
 mod list;
@@ -22,21 +23,21 @@ use crate::api::swarm::tasks;
 use crate::api::{NodeHandle, lookup};
 use crate::tasks::{Details, TaskError, TaskRequest, TaskResponse};
 
-pub(crate) use act::{kill, stop, top, wait};
+pub(crate) use control::{kill, stop, top, wait};
 pub(crate) use inspect::inspect;
 pub(crate) use list::{list, summaries};
 pub(crate) use remove::{prune, remove};
 pub(crate) use stats::stats;
 
-/// Returns `true` if the container of a task of this node was started. While its health check was not passed, its
-/// health says so.
+/// Returns `true` if a local task's container has started. A task stays in `Starting` until its health check passes,
+/// so an existing health record also shows that the container has started.
 pub(crate) fn was_started(node: &NodeHandle, task: &TaskView) -> bool {
     let starts = task.report.state == TaskState::Starting && node.health.of(&task.report.id).is_some();
     starts || task.report.state >= TaskState::Running
 }
 
-/// Refuses a task whose container does not run. Whether that of one that starts does, only its node knows.
-pub(crate) fn check_runs(task: &TaskView) -> Result<(), ApiError> {
+/// Returns an error if a task's container is not running. A starting task passes, because only its node can tell.
+pub(crate) fn check_running(task: &TaskView) -> Result<(), ApiError> {
     match task.report.state {
         TaskState::Starting | TaskState::Running | TaskState::Stopping => Ok(()),
         TaskState::Accepted | TaskState::Preparing | TaskState::Complete | TaskState::Failed | TaskState::Shutdown => {
@@ -45,22 +46,22 @@ pub(crate) fn check_runs(task: &TaskView) -> Result<(), ApiError> {
     }
 }
 
-/// Returns what a task runs, which may not be what its service is to run by now; none if the service does not keep it.
+/// Returns the spec that a task runs, which can be older than the service's spec. `None` if it left the history.
 fn spec_of<'a>(views: &'a Views, task: &TaskView) -> Option<&'a TaskSpec> {
     tasks::spec_of(lookup::service_of(views, task)?, task.report.revision)
 }
 
-/// Returns the image of this name, if this node has it.
+/// Returns the named image, if this node has it.
 async fn image_named(node: &NodeHandle, name: &str) -> Option<Image> {
     super::images::find(node, name).await.ok()
 }
 
-/// Finds the task whose container this is.
+/// Finds the task that owns the named container.
 pub(crate) fn find(node: &NodeHandle, text: &str) -> Result<TaskView, ApiError> {
     lookup::container(&node.views(), node.about.id, text).cloned()
 }
 
-/// Asks the task's node how its container was made.
+/// Fetches a container's configuration and state from the task's node.
 pub(crate) async fn details(node: &NodeHandle, task: &TaskView) -> Result<Box<Details>, ApiError> {
     match ask(node, task, TaskRequest::Details).await? {
         TaskResponse::Details(details) => Ok(details),
@@ -70,13 +71,13 @@ pub(crate) async fn details(node: &NodeHandle, task: &TaskView) -> Result<Box<De
     }
 }
 
-/// Asks the task's node.
+/// Sends a request to the task's node.
 async fn ask(node: &NodeHandle, task: &TaskView, request: TaskRequest) -> Result<TaskResponse, ApiError> {
     Ok((node.task_router)(task.node).request(task.report.id, request).await?)
 }
 
-fn unexpected() -> ApiError {
-    ApiError::Internal("the task's node answered another question".to_owned())
+pub(super) fn unexpected() -> ApiError {
+    ApiError::Internal("the task's node sent an unexpected response".to_owned())
 }
 
 impl From<TaskError> for ApiError {
@@ -92,12 +93,13 @@ impl From<TaskError> for ApiError {
     }
 }
 
-/// Returns the labels of a task's container: those of its service, and Swarm's.
+/// Returns a container's labels: the container labels from the service spec, and Swarm's standard labels.
 fn labels(views: &Views, task: &TaskView) -> HashMap<String, String> {
     let report = &task.report;
     let service = lookup::service_of(views, task);
     let own = spec_of(views, task).map(|spec| spec.labels.clone()).unwrap_or_default();
     let name = service.map_or_else(|| report.service.to_string(), |service| service.spec.name.to_string());
+
     let swarm = [
         ("com.docker.swarm.node.id", task.node.to_string()),
         ("com.docker.swarm.service.id", report.service.to_string()),
@@ -106,10 +108,11 @@ fn labels(views: &Views, task: &TaskView) -> HashMap<String, String> {
         ("com.docker.swarm.task.id", report.id.to_string()),
         ("com.docker.swarm.task.name", lookup::container_name(views, task)),
     ];
+
     own.into_iter().chain(swarm.map(|(key, value)| (key.to_owned(), value))).collect()
 }
 
-/// Returns what events say of a task's container: its labels, its name and its image.
+/// Returns the attributes of a container's events: its labels, name and image.
 pub(crate) fn attributes(views: &Views, task: &TaskView) -> BTreeMap<String, String> {
     let image = spec_of(views, task).map_or_else(String::new, |spec| image_text(&spec.image));
     let named = [("name", lookup::container_name(views, task)), ("image", image)];

@@ -1,6 +1,6 @@
-//! `/system/df`: what images, containers and volumes take of this node's disk.
+//! Handles `/system/df`, which reports the disk usage of this node's images, containers and volumes.
 //!
-//! Images count as they are kept, which is packed; a layer that several have counts once in the sum.
+//! Image sizes are the compressed sizes on disk. The total counts each shared layer once.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -23,13 +23,18 @@ use shoal_api::volumes::ShownVolume;
 pub(crate) async fn usage(State(node): State<NodeHandle>, params: Params) -> Result<Json<Value>, ApiError> {
     const KINDS: [&str; 4] = ["image", "container", "volume", "build-cache"];
     if let Some(kind) = params.all("type").find(|kind| !KINDS.contains(kind)) {
-        return Err(ApiError::BadRequest(format!("unknown object type: {}", crate::api::http::error::shown(kind))));
+        return Err(ApiError::BadRequest(format!(
+            "unknown object type: {}",
+            crate::api::http::error::abbreviate(kind)
+        )));
     }
+
     let [image, container, volume, cache] =
         KINDS.map(|kind| params.text("type").is_none() || params.all("type").any(|asked| asked == kind));
     let Json(images) = images::list(State(node.clone()), Params::default()).await?;
     let containers = containers::summaries(&node, &Params::with("all", "1"), container).await?;
     let Json(volumes) = volumes::list(State(node.clone()), Params::default()).await?;
+
     let counted = tokio::task::spawn_blocking(move || {
         let (layers_bytes, images) = image.then(|| of_images(&node, images, &containers)).unzip();
         json!({
@@ -40,24 +45,31 @@ pub(crate) async fn usage(State(node): State<NodeHandle>, params: Params) -> Res
             "BuildCache": cache.then_some(json!([])),
         })
     });
+
     counted.await.map(Json).map_err(|error| ApiError::internal(&error))
 }
 
-/// Returns the bytes of all images together, and each with what it shares with others and how many containers it has.
+/// Returns the total size of all images, and each image with its shared size and container count.
 fn of_images(node: &NodeHandle, shown: Vec<ImageSummary>, containers: &[Value]) -> (u64, Vec<Value>) {
     let found = |shown: &ImageSummary| node.images.image(&node.images.resolve(&shown.id)?).ok();
     let images: Vec<(Image, ImageSummary)> =
         shown.into_iter().filter_map(|shown| Some((found(&shown)?, shown))).collect();
-    // Of each layer its bytes, and how many images have it.
+
+    // Maps each layer to its size and the number of images that use it.
     let mut layers: HashMap<Digest, (u64, usize)> = HashMap::new();
     for (image, _) in &images {
         let own: HashMap<_, _> = image.layers.iter().map(|layer| (layer.blob.digest, layer.blob.size_bytes)).collect();
-        own.into_iter().for_each(|(digest, bytes)| layers.entry(digest).or_insert((bytes, 0)).1 += 1);
+        for (digest, bytes) in own {
+            let (_, image_count) = layers.entry(digest).or_insert((bytes, 0));
+            *image_count += 1;
+        }
     }
+
     let shared = |image: &Image| -> u64 {
         let blobs = image.layers.iter().map(|layer| &layer.blob);
         blobs.filter(|blob| layers[&blob.digest].1 > 1).map(|blob| blob.size_bytes).sum()
     };
+
     let alone: u64 = images.iter().map(|(image, _)| image.size_bytes - shared(image)).sum();
     let common: u64 = layers.values().filter(|(_, images)| *images > 1).map(|(bytes, _)| bytes).sum();
     let shown = images.iter().map(|(image, shown)| {
@@ -68,6 +80,7 @@ fn of_images(node: &NodeHandle, shown: Vec<ImageSummary>, containers: &[Value]) 
         value["VirtualSize"] = value["Size"].clone();
         value
     });
+
     (alone + common, shown.collect())
 }
 
@@ -83,5 +96,6 @@ fn of_volumes(node: &NodeHandle, shown: Vec<ShownVolume>) -> Vec<Value> {
         });
         value
     });
+
     counted.collect()
 }

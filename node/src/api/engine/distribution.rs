@@ -1,4 +1,4 @@
-//! Which image a name means: at its registry, or else at the nodes, so that none must be up.
+//! Resolves image names to digests. If the registry is unavailable, the images on the nodes are used instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,15 +15,15 @@ use tokio::time::timeout;
 
 use super::images::login;
 use crate::api::NodeHandle;
-use crate::api::http::error::{ApiError, shown};
+use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::http::params::Segment;
 use crate::images::sources::{Found, PullError};
 
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
-/// How long a command waits for the pull with its login to begin.
+/// Timeout for an authenticated pull to start.
 const BEGIN_MAX: Duration = Duration::from_secs(15);
 
-/// `GET /distribution/{name}/json`: Docker's client asks so to pin an image before it creates a service.
+/// `GET /distribution/{name}/json`. The Docker CLI calls this to pin an image before it creates a service.
 pub(crate) async fn inspect(
     State(node): State<NodeHandle>,
     Segment(rest): Segment,
@@ -33,9 +33,10 @@ pub(crate) async fn inspect(
     let reference: Reference = name.parse().map_err(|error| invalid(name, &error))?;
     let digest = match reference.digest().filter(|digest| is_known(&node, *digest)) {
         Some(digest) => digest,
-        // Docker's answer has no room for a warning.
+        // Docker's response format has no field for the warning.
         None => find(&node, name, reference, login(&headers)?).await?.0,
     };
+
     let descriptor = OciDescriptor {
         media_type: Some(MANIFEST_TYPE.to_owned()),
         digest: Some(digest.to_string()),
@@ -45,20 +46,23 @@ pub(crate) async fn inspect(
     Ok(Json(DistributionInspect { descriptor, platforms: Vec::new() }))
 }
 
-/// Returns the image pinned to its manifest's digest, so that all nodes run the same bytes even if the name moves. An
-/// image that stays as it is in `present` is not looked for again: the nodes that have it may be away. With it comes
-/// what the operator should know of what its name stands for.
+/// Pins an image to its manifest digest, so that all nodes run the same image even if the tag moves. Also returns a
+/// warning about the resolved name, if there is one.
+///
+/// If the digest equals the digest in `current`, the image is not looked up again, because the nodes that have it may
+/// be down.
 pub(crate) async fn pin(
     node: &NodeHandle,
     image: ImageRef,
-    present: Option<&ImageRef>,
+    current: Option<&ImageRef>,
     login: Option<Login>,
 ) -> Result<(ImageRef, Option<String>), ApiError> {
-    let unchanged = present.is_some_and(|present| image.digest.is_some() && present.digest == image.digest);
+    let unchanged = current.is_some_and(|current| image.digest.is_some() && current.digest == image.digest);
     let is_here = |digest: &String| digest.parse().is_ok_and(|digest| is_known(node, digest));
     if unchanged || image.digest.as_ref().is_some_and(is_here) {
         return Ok((image, None));
     }
+
     let text = crate::api::swarm::spec::image_text(&image);
     let reference: Reference = text.parse().map_err(|error| invalid(&text, &error))?;
     let (digest, warning) = find(node, &text, reference.clone(), login.clone()).await?;
@@ -68,27 +72,32 @@ pub(crate) async fn pin(
     Ok((ImageRef { digest: Some(digest.to_string()), ..image }, warning))
 }
 
-/// The operator's login is good for this request only: this node fetches with it, the others from this node. Returns
-/// once it has the manifest and is at the layers. A task that began before would ask the registry without, and fail.
+/// Starts pulling an image with the operator's credentials, and returns once the layers are being fetched.
+///
+/// The credentials are only available during this request, so this node pulls the image and the other nodes fetch it
+/// from here. A task that started earlier would contact the registry without credentials and fail.
 async fn begin_pull(node: &NodeHandle, reference: Reference, login: Option<Login>) {
-    let (sources, changed) = (Arc::clone(&node.sources), Arc::clone(&node.images_changed));
+    let sources = Arc::clone(&node.sources);
+    let changed = Arc::clone(&node.images_changed);
     let (progress, mut begun) = mpsc::channel(1);
+
     tokio::spawn(async move {
         match sources.pull(reference, login, Arc::new(move |_| _ = progress.try_send(()))).await {
             Ok(_) => changed.notify_one(),
-            Err(error) => tracing::warn!(%error, "cannot fetch the image of a service with its operator's login"),
+            Err(error) => tracing::warn!(%error, "cannot pull a service's image with the operator's credentials"),
         }
     });
     let _ = timeout(BEGIN_MAX, begun.recv()).await;
 }
 
-/// Finds the manifest or index that a name means.
+/// Resolves a name to a manifest or index.
 async fn find(node: &NodeHandle, name: &str, reference: Reference, login: Option<Login>) -> Result<Found, ApiError> {
     let is_name = !name.starts_with("sha256:") && node.images.resolve(&reference.to_string()).is_some();
-    // What is no name here is an id, which no registry knows.
+    // A local match that is not a name is an image ID, which a registry cannot resolve.
     if let Some(digest) = node.images.resolve(name).filter(|_| !is_name) {
         return Ok((node.images.index_of(&digest), None));
     }
+
     node.sources.find(reference, login).await.map_err(|error| match error {
         PullError::Denied(_) | PullError::AtWorkers(_) => ApiError::from(error),
         PullError::NotFound(why) | PullError::Failed(why) => nowhere(name, &why),
@@ -98,19 +107,20 @@ async fn find(node: &NodeHandle, name: &str, reference: Reference, login: Option
 /// Returns `true` if any node that is up has the image with this manifest.
 fn is_known(node: &NodeHandle, digest: Digest) -> bool {
     let views = node.views();
-    // Nodes tell of `reference@digest`, or of the digest alone.
+    // Nodes report either `reference@digest` or only the digest.
     let text = digest.to_string();
     let at_a_node = views.images.iter().any(|(image, nodes)| image.ends_with(&text) && !nodes.is_empty());
     at_a_node || node.images.resolve(&digest.to_string()).is_some()
 }
 
 fn nowhere(name: &str, why: &str) -> ApiError {
-    let name = shown(name);
+    let name = abbreviate(name);
     ApiError::NotFound(format!(
-        "image {name:?} is on no node of this shoal ({why}): load it with \"shoal image load FILE\" (an archive made by docker save), or pull it"
+        "image {name:?} is on no node of this cluster ({why}): pull it, or load an archive from docker save with \
+         \"shoal image load FILE\""
     ))
 }
 
 fn invalid(name: &str, error: &dyn std::error::Error) -> ApiError {
-    ApiError::BadRequest(format!("invalid image name {:?}: {error}", shown(name)))
+    ApiError::BadRequest(format!("invalid image name {:?}: {error}", abbreviate(name)))
 }

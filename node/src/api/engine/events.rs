@@ -1,8 +1,8 @@
-//! `/events`: what happened, as Docker tells it, one JSON object per line.
+//! Handles `/events`, which streams events in Docker's format as one JSON object per line.
 //!
-//! Input: the views, compared with the ones before, and what the API itself does to images. Output: the last
-//! [`EVENTS_MAX`] events, and those that come. Views are levels: of a service that is created and removed within a
-//! moment nothing is told. Containers, images and volumes are this node's; all else is everybody's.
+//! Most events are derived by comparing successive views. Image events come directly from the API handlers. A change
+//! that is undone between two views, such as a service that is created and immediately removed, produces no event.
+//! Container, image and volume events are local to this node. All other events are cluster-wide.
 
 mod compare;
 
@@ -16,7 +16,7 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use shoal_cluster::{NodeId, TaskId, Views};
 use tokio::sync::broadcast::error::RecvError;
@@ -30,7 +30,7 @@ use crate::tasks::{TaskRequest, TaskResponse, TaskRouter};
 use compare::compare;
 use shoal_api::timestamp::since_1970;
 
-/// Events that are kept for those who ask later.
+/// Number of past events kept for requests with `since`.
 const EVENTS_MAX: usize = 1_024;
 const FILTERS: &[&str] = &[
     "type",
@@ -47,7 +47,7 @@ const FILTERS: &[&str] = &[
     "label",
 ];
 
-/// What an event is about.
+/// The type of object that an event refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Container,
@@ -82,14 +82,13 @@ impl Kind {
     }
 }
 
-/// Something that happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Event {
     kind: Kind,
     action: &'static str,
     id: String,
     attributes: BTreeMap<String, String>,
-    /// Since 1970.
+    /// Time since the Unix epoch.
     at: Duration,
 }
 
@@ -108,24 +107,27 @@ impl Event {
             "time": self.at.as_secs(),
             "timeNano": nanos,
         });
+
         if matches!(self.kind, Kind::Container | Kind::Image) {
-            // As the oldest clients know it.
+            // Old clients read these fields.
             shown["status"] = self.action.into();
             shown["id"] = self.id.clone().into();
         }
+
         if self.kind == Kind::Container {
             shown["from"] = self.attributes.get("image").cloned().into();
         }
         shown
     }
 
-    fn fits(&self, filters: &Filters) -> bool {
+    fn matches(&self, filters: &Filters) -> bool {
         let attribute = |name: &str| self.attributes.get(name).map(String::as_str);
         let named = |kind: Kind, text: &str, other: Option<&str>| {
             (self.kind == kind && (self.id.starts_with(text) || attribute("name") == Some(text))) || other == Some(text)
         };
         let image_of = attribute("image").map(|image| image.split('@').next().unwrap_or(image));
         let service_of = attribute("com.docker.swarm.service.name");
+
         filters.any("type", |kind| kind == self.kind.word())
             && filters.any("event", |action| action == self.action)
             && filters.any("scope", |scope| scope == self.kind.scope())
@@ -140,68 +142,63 @@ impl Event {
     }
 }
 
-/// All that happened lately.
+/// The recent events and the channel for new events.
 #[derive(Debug)]
 pub struct Events {
     past: Mutex<VecDeque<Arc<Event>>>,
-    present: broadcast::Sender<Arc<Event>>,
+    live: broadcast::Sender<Arc<Event>>,
 }
 
 impl Default for Events {
     fn default() -> Self {
-        Self { past: Mutex::default(), present: broadcast::Sender::new(EVENTS_MAX) }
+        Self { past: Mutex::default(), live: broadcast::Sender::new(EVENTS_MAX) }
     }
 }
 
 impl Events {
-    fn tell(&self, event: Event) {
+    fn publish(&self, event: Event) {
         let event = Arc::new(event);
-        let mut past = self.past();
+        let mut past = self.past.lock();
         if past.len() == EVENTS_MAX {
             past.pop_front();
         }
         past.push_back(Arc::clone(&event));
-        // Under the lock, so that whoever listens gets each once. It fails if nobody listens.
-        let _ = self.present.send(event);
+        // Sending under the lock gives each subscriber every event exactly once. It fails if there are no subscribers.
+        let _ = self.live.send(event);
     }
 
-    /// Tells what became of an image.
+    /// Publishes an image event.
     pub(crate) fn image(&self, action: &'static str, name: &str) {
         let attributes = BTreeMap::from([("name".to_owned(), name.to_owned())]);
-        self.tell(Event::new(Kind::Image, action, name.to_owned(), attributes));
+        self.publish(Event::new(Kind::Image, action, name.to_owned(), attributes));
     }
 
-    /// Returns what happened since then, and the way to what happens from now on.
-    fn listen(&self, since: Option<Duration>) -> (Vec<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
-        let past = self.past();
+    /// Returns the past events from `since` on, and a receiver for future events.
+    fn subscribe(&self, since: Option<Duration>) -> (Vec<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
+        let past = self.past.lock();
         let wanted = |event: &&Arc<Event>| since.is_some_and(|since| event.at >= since);
-        (past.iter().filter(wanted).cloned().collect(), self.present.subscribe())
-    }
-
-    fn past(&self) -> MutexGuard<'_, VecDeque<Arc<Event>>> {
-        // Every change is one call; a panic elsewhere leaves the queue whole.
-        self.past.lock()
+        (past.iter().filter(wanted).cloned().collect(), self.live.subscribe())
     }
 }
 
-/// Tells what differs between views, until their sender is gone.
+/// Publishes the differences between successive views as events, until the views channel closes.
 pub async fn watch(events: Arc<Events>, own: NodeId, task_router: TaskRouter, mut views: watch::Receiver<Arc<Views>>) {
     let mut before = Arc::clone(&views.borrow_and_update());
     while views.changed().await.is_ok() {
         let after = Arc::clone(&views.borrow_and_update());
         for event in compare(&before, &after, own) {
-            if event.action == "die" && killed_for_memory(&task_router, own, &after, &event.id).await {
+            if event.action == "die" && was_oom_killed(&task_router, own, &after, &event.id).await {
                 let attributes = event.attributes.clone();
-                events.tell(Event::new(Kind::Container, "oom", event.id.clone(), attributes));
+                events.publish(Event::new(Kind::Container, "oom", event.id.clone(), attributes));
             }
-            events.tell(event);
+            events.publish(event);
         }
         before = after;
     }
 }
 
-/// Asks this node's runtime whether the kernel killed a process of a task for want of memory.
-async fn killed_for_memory(task_router: &TaskRouter, own: NodeId, views: &Views, id: &str) -> bool {
+/// Asks this node's runtime whether the kernel's OOM killer stopped a process of the task.
+async fn was_oom_killed(task_router: &TaskRouter, own: NodeId, views: &Views, id: &str) -> bool {
     let task: Option<TaskId> = views.tasks.iter().map(|task| task.report.id).find(|task| task.to_string() == id);
     let Some(task) = task else { return false };
     match task_router(own).request(task, TaskRequest::Details).await {
@@ -213,10 +210,12 @@ async fn killed_for_memory(task_router: &TaskRouter, own: NodeId, views: &Views,
 /// `GET /events`
 pub(crate) async fn events(State(node): State<NodeHandle>, params: Params) -> Result<Response, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
-    let (since, until) = (params.time("since")?, params.time("until")?);
-    let (past, present) = node.events.listen(since);
+    let since = params.time("since")?;
+    let until = params.time("until")?;
+    let (past, live) = node.events.subscribe(since);
     let (sender, lines) = mpsc::channel(1);
-    tokio::spawn(send(past, present, until, filters, sender));
+
+    tokio::spawn(send(past, live, until, filters, sender));
     let stream = futures::stream::unfold(lines, |mut lines| async move {
         let line: Bytes = lines.recv().await?;
         Some((Ok::<_, Infallible>(line), lines))
@@ -224,21 +223,22 @@ pub(crate) async fn events(State(node): State<NodeHandle>, params: Params) -> Re
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(stream)).into_response())
 }
 
-/// Sends what is wanted until the end that was named, or the client is gone.
+/// Sends the matching events until the `until` time is reached or the client disconnects.
 async fn send(
     past: Vec<Arc<Event>>,
-    mut present: broadcast::Receiver<Arc<Event>>,
+    mut live: broadcast::Receiver<Arc<Event>>,
     until: Option<Duration>,
     filters: Filters,
     lines: mpsc::Sender<Bytes>,
 ) {
-    let wanted = |event: &Event| event.fits(&filters) && until.is_none_or(|until| event.at < until);
+    let wanted = |event: &Event| event.matches(&filters) && until.is_none_or(|until| event.at < until);
     let line = |event: &Event| Bytes::from(format!("{}\n", event.show()));
     for event in past.iter().filter(|event| wanted(event)) {
         if lines.send(line(event)).await.is_err() {
             return;
         }
     }
+
     let left = until.map(|until| until.saturating_sub(since_1970()));
     let end = async {
         match left {
@@ -246,20 +246,22 @@ async fn send(
             None => std::future::pending().await,
         }
     };
+
     let mut end = std::pin::pin!(end);
     loop {
         let event = tokio::select! {
-            event = present.recv() => event,
+            event = live.recv() => event,
             () = &mut end => return,
             () = lines.closed() => return,
         };
+
         match event {
             Ok(event) if wanted(&event) => {
                 if lines.send(line(&event)).await.is_err() {
                     return;
                 }
             }
-            // A client too slow for this many has missed some, as with Docker.
+            // As in Docker, a client that falls too far behind misses events.
             Ok(_) | Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => return,
         }

@@ -1,7 +1,7 @@
-//! `/containers/{id}/exec` and `/exec/{id}`: further commands in the containers of tasks, on whichever node they run.
+//! Handles `/containers/{id}/exec` and `/exec/{id}`, which run commands in a task's container on any node.
 //!
-//! A command is announced, started, and asked for its exit status, as Docker has it. What was announced is kept by
-//! the node that was asked, in memory, in bounded number, and forgotten a while after its end.
+//! As in Docker, a client creates an exec instance, starts it, and then inspects it for the exit code. The node that
+//! received the request keeps a limited number of instances in memory, and drops each a few minutes after it exits.
 
 mod detach;
 mod instances;
@@ -34,12 +34,12 @@ use crate::tasks::{ExecRequest, Session, SessionInput, SessionOutput, TaskError,
 pub use detach::Detach;
 use instances::Instance;
 pub use instances::Instances;
-pub(crate) use pump::Manner;
+pub(crate) use pump::StreamOptions;
 
-/// What a client announces.
+/// The request body of `POST /containers/{id}/exec`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Announced {
+pub(crate) struct CreateBody {
     user: Option<String>,
     privileged: bool,
     tty: bool,
@@ -53,10 +53,10 @@ pub(crate) struct Announced {
     cmd: Option<Vec<String>>,
 }
 
-/// How a client starts it.
+/// The request body of `POST /exec/{id}/start`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct Start {
+pub(crate) struct StartBody {
     detach: bool,
     tty: bool,
     console_size: Option<[u16; 2]>,
@@ -70,29 +70,31 @@ fn window([rows, columns]: [u16; 2]) -> WindowSize {
 pub(crate) async fn create(
     State(node): State<NodeHandle>,
     Segment(id): Segment,
-    Parsed(announced): Parsed<Announced>,
+    Parsed(body): Parsed<CreateBody>,
 ) -> Result<Response, ApiError> {
     let task = containers::find(&node, &id)?;
-    // Of a start that is refused, Docker's clients do not say why.
+    // Check access now, because Docker clients do not show the reason when the start request fails.
     check_access(&node.views(), &node.about.id, &task.node)?;
-    containers::check_runs(&task)?;
-    let detach = Detach::read(announced.detach_keys.as_deref())?;
-    let args = announced.cmd.unwrap_or_default();
+    containers::check_running(&task)?;
+    let detach = Detach::read(body.detach_keys.as_deref())?;
+
+    let args = body.cmd.unwrap_or_default();
     if args.is_empty() {
         return Err(ApiError::BadRequest("No exec command specified".to_owned()));
     }
+
     let spec = ExecSpec {
         args,
-        env: announced.env.unwrap_or_default(),
-        cwd: announced.working_dir.unwrap_or_default(),
-        user: announced.user.unwrap_or_default(),
-        tty: announced.tty,
-        privileged: announced.privileged,
+        env: body.env.unwrap_or_default(),
+        cwd: body.working_dir.unwrap_or_default(),
+        user: body.user.unwrap_or_default(),
+        tty: body.tty,
+        privileged: body.privileged,
     };
-    let ask = ExecRequest { task: task.report.id, spec, size: announced.console_size.map(window) };
-    let outputs = [announced.attach_stdout, announced.attach_stderr];
-    let id =
-        node.execs.announce(Instance { on: task.node, ask, has_input: announced.attach_stdin, outputs, detach })?;
+
+    let ask = ExecRequest { task: task.report.id, spec, size: body.console_size.map(window) };
+    let outputs = [body.attach_stdout, body.attach_stderr];
+    let id = node.execs.create(Instance { on: task.node, ask, has_input: body.attach_stdin, outputs, detach })?;
     Ok((StatusCode::CREATED, Json(json!({ "Id": id }))).into_response())
 }
 
@@ -102,42 +104,50 @@ pub(crate) async fn start(
     Segment(id): Segment,
     mut request: Request,
 ) -> Result<Response, ApiError> {
-    let upgrade = takes_over(&mut request);
-    let Parsed(start) = Parsed::<Start>::from_request(request, &()).await?;
+    let upgrade = take_upgrade(&mut request);
+    let Parsed(start) = Parsed::<StartBody>::from_request(request, &()).await?;
     let mut instance = node.execs.take(&id)?;
     instance.ask.size = start.console_size.map(window).or(instance.ask.size);
     instance.has_input &= upgrade.is_some() && !start.detach;
+
     let Instance { has_input, outputs, detach, .. } = instance.clone();
-    let manner = Manner { tty: instance.ask.spec.tty, raw: start.tty, has_input, outputs, detach, stays: true };
-    let ended = Ended(Arc::clone(&node.execs), id.clone());
-    node.views().task(&instance.ask.task).map_or(Ok(()), containers::check_runs)?;
-    let begun = begin(node, id, instance);
+    let options =
+        StreamOptions { tty: instance.ask.spec.tty, raw: start.tty, has_input, outputs, detach, keep_session: true };
+
+    let ended = ExitRecorder(Arc::clone(&node.execs), id.clone());
+    if let Some(task) = node.views().task(&instance.ask.task) {
+        containers::check_running(task)?;
+    }
+
+    let started = begin(node, id, instance);
     if start.detach {
-        let mut session = begun.await?;
+        let mut session = started.await?;
         tokio::spawn(async move { ended.with(pump::discard(&mut session.output).await) });
         return Ok(StatusCode::OK.into_response());
     }
+
     let failed = move |error| failed(&error, outputs[1]);
     let session = match upgrade {
-        Some(_) => begun.unwrap_or_else(failed).boxed(),
-        None => match begun.await {
+        Some(_) => started.unwrap_or_else(failed).boxed(),
+        None => match started.await {
             Err(error) if !matches!(error, TaskError::NotRun { .. }) => return Err(error.into()),
-            begun => ready(begun.unwrap_or_else(failed)).boxed(),
+            started => ready(started.unwrap_or_else(failed)).boxed(),
         },
     };
-    Ok(answer(upgrade, session, manner, move |code| ended.with(code)).await)
+
+    Ok(answer(upgrade, session, options, move |code| ended.with(code)).await)
 }
 
-/// Notes how a command ended; dropped before that, it notes that the command was lost.
-struct Ended(Arc<Instances>, String);
+/// Records a command's exit code. If it is dropped first, it records the command as lost.
+struct ExitRecorder(Arc<Instances>, String);
 
-impl Ended {
+impl ExitRecorder {
     fn with(&self, code: i32) {
         self.0.ended(&self.1, code);
     }
 }
 
-impl Drop for Ended {
+impl Drop for ExitRecorder {
     fn drop(&mut self) {
         self.with(pump::LOST);
     }
@@ -146,51 +156,54 @@ impl Drop for Ended {
 /// Starts the process.
 async fn begin(node: NodeHandle, id: String, instance: Instance) -> Result<Session, TaskError> {
     let session = (node.task_router)(instance.on).exec(instance.ask).await?;
-    // It may have ended, and takes neither.
+    // Sending fails if the process has already exited.
     if let Some(size) = node.execs.runs(&id, session.pid, session.input.clone()) {
         let _ = session.input.send(SessionInput::Resize(size)).await;
     }
+
     if !instance.has_input {
         let _ = session.input.send(SessionInput::End).await;
     }
     Ok(session)
 }
 
-/// Takes the connection out of a request whose client wants it for itself.
-pub(crate) fn takes_over(request: &mut Request) -> Option<OnUpgrade> {
+/// Takes the upgrade handle from a request, if the client asked to upgrade the connection.
+pub(crate) fn take_upgrade(request: &mut Request) -> Option<OnUpgrade> {
     let upgrade = request.extensions_mut().remove::<OnUpgrade>();
     upgrade.filter(|_| request.headers().contains_key(header::UPGRADE))
 }
 
-/// Returns the answer that carries a session: over the connection that was taken over, or its output alone as the
-/// body. A client that takes the connection has read the head of the answer before the session begins.
+/// Returns the response that carries a session.
+///
+/// An upgraded connection carries input and output, and the session starts only after the client has read the response
+/// headers. Without an upgrade, the response body carries only the output.
 pub(crate) async fn answer(
     upgrade: Option<OnUpgrade>,
     session: BoxFuture<'static, Session>,
-    manner: Manner,
+    options: StreamOptions,
     ended: impl Fn(i32) + Send + 'static,
 ) -> Response {
-    let kind = [(header::CONTENT_TYPE, HeaderValue::from_static(content_type(manner.raw)))];
+    let kind = [(header::CONTENT_TYPE, HeaderValue::from_static(content_type(options.raw)))];
     match upgrade {
         Some(upgrade) => {
-            tokio::spawn(pump::upgraded(upgrade, session, manner, ended));
+            tokio::spawn(pump::upgraded(upgrade, session, options, ended));
             let switch = [
                 (header::CONNECTION, HeaderValue::from_static("Upgrade")),
                 (header::UPGRADE, HeaderValue::from_static("tcp")),
             ];
             (StatusCode::SWITCHING_PROTOCOLS, switch, kind).into_response()
         }
-        None => (kind, Body::from_stream(pump::body(session.await, manner, ended))).into_response(),
+        None => (kind, Body::from_stream(pump::body(session.await, options, ended))).into_response(),
     }
 }
 
-/// Returns the session of a command that could not be run: it says why, and ends.
+/// Returns a session for a command that could not start. It prints the error and exits.
 fn failed(error: &TaskError, has_stderr: bool) -> Session {
     let exit_code = if let TaskError::NotRun { exit_code, .. } = error { *exit_code } else { pump::LOST };
     let (input, _) = mpsc::channel(1);
     let (sender, output) = mpsc::channel(2);
     let text = Bytes::from(format!("shoal: {error}\r\n"));
-    // There is room for both.
+    // The channel has room for both messages.
     let _ = sender.try_send(if has_stderr { SessionOutput::Stderr(text) } else { SessionOutput::Stdout(text) });
     let _ = sender.try_send(SessionOutput::Exit(exit_code));
     Session { pid: 0, input, output }
@@ -204,16 +217,17 @@ pub(crate) async fn resize(
 ) -> Result<StatusCode, ApiError> {
     let size = size(&params)?;
     let Some(input) = node.execs.resize(&id, size)? else { return Ok(StatusCode::OK) };
-    // A command that takes no input for so long does not look at its size either.
+    // A command that does not read its input for this long is unlikely to need the new size.
     let _ = tokio::time::timeout(pump::RESIZE_TIMEOUT, input.send(SessionInput::Resize(size))).await;
     Ok(StatusCode::OK)
 }
 
-/// Reads the size of a terminal.
+/// Parses a terminal size from the `h` and `w` parameters.
 pub(crate) fn size(params: &Params) -> Result<WindowSize, ApiError> {
     let number = |name| {
         let number = params.number(name)?;
-        u16::try_from(number).map_err(|_| ApiError::BadRequest(format!("invalid {name} {number}: at most 65535")))
+        u16::try_from(number)
+            .map_err(|_| ApiError::BadRequest(format!("invalid {name} {number}: the maximum is 65535")))
     };
     Ok(WindowSize { rows: number("h")?, columns: number("w")? })
 }
@@ -223,8 +237,8 @@ pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment
     node.execs.show(&id).map(Json)
 }
 
-/// Returns a text as a frame on standard error, or plainly where the stream is raw.
-fn said(text: &str, raw: bool) -> Bytes {
+/// Encodes text as a standard error frame, or without a frame header if the stream is raw.
+fn stderr_frame(text: &str, raw: bool) -> Bytes {
     let mut out = BytesMut::new();
     frame(&mut out, STDERR, raw, &[text.as_bytes()]);
     out.freeze()

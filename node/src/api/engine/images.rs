@@ -1,6 +1,7 @@
-//! `/images`: this node's images.
+//! Handles `/images` for this node's images.
 //!
-//! Names of images may contain slashes, so one route takes all that lies below `/images/` and looks at the end.
+//! Image names can contain slashes, so a single route matches everything under `/images/` and dispatches on the last
+//! path segment.
 
 mod list;
 mod load;
@@ -22,7 +23,7 @@ use shoal_cluster::view::TaskView;
 use shoal_images::{Digest, Image, ImageStore, Reference, StoreError};
 
 use crate::api::NodeHandle;
-use crate::api::http::error::{ApiError, shown};
+use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::http::params::{Params, Segment};
 use crate::images::space;
 
@@ -32,7 +33,7 @@ pub(crate) use prune::prune;
 pub(crate) use pull::{check_login, create, login};
 pub(crate) use save::save;
 
-/// Runs a call of the image store, which blocks, where that is allowed.
+/// Runs a blocking image store operation on the blocking thread pool.
 async fn blocking<T, F>(node: &NodeHandle, call: F) -> Result<T, ApiError>
 where
     T: Send + 'static,
@@ -43,7 +44,7 @@ where
     done.map_err(|error| ApiError::internal(&error))?
 }
 
-/// Everything below `/images/` that has a name in its path.
+/// Handles the paths under `/images/` that contain an image name.
 pub(crate) async fn named(
     State(node): State<NodeHandle>,
     Segment(rest): Segment,
@@ -65,10 +66,10 @@ pub(crate) async fn named(
 }
 
 fn resolve(images: &ImageStore, name: &str) -> Result<Digest, ApiError> {
-    images.resolve(name).ok_or_else(|| ApiError::NotFound(format!("No such image: {}", shown(name))))
+    images.resolve(name).ok_or_else(|| ApiError::NotFound(format!("No such image: {}", abbreviate(name))))
 }
 
-/// Returns the image of this name or id.
+/// Finds an image by name or ID.
 pub(crate) async fn find(node: &NodeHandle, name: &str) -> Result<Image, ApiError> {
     let name = name.to_owned();
     blocking(node, move |images| images.image(&resolve(images, &name)?).map_err(|error| ApiError::internal(&error)))
@@ -81,40 +82,48 @@ async fn tag(node: &NodeHandle, name: &str, params: &Params) -> Result<Response,
     let wanted = params.text("tag").map_or_else(|| repository.to_owned(), |tag| format!("{repository}:{tag}"));
     let reference: Reference = wanted
         .parse()
-        .map_err(|error| ApiError::BadRequest(format!("invalid image name {:?}: {error}", shown(&wanted))))?;
+        .map_err(|error| ApiError::BadRequest(format!("invalid image name {:?}: {error}", abbreviate(&wanted))))?;
     let name = name.to_owned();
     let tagged = blocking(node, move |images| {
         let digest = resolve(images, &name)?;
         images.tag(&digest, reference).map_err(|error| ApiError::Conflict(crate::api::http::error::with_causes(&error)))
     });
+
     tagged.await?;
     node.images_changed.notify_one();
     node.events.image("tag", &wanted);
     Ok(StatusCode::CREATED.into_response())
 }
 
-/// Takes a name away, and the image with its last name. An image that a task here runs stays unless `force`d.
+/// Removes a tag, and removes the image with its last tag. Removing an image that a local task uses requires `force`.
 async fn remove(node: &NodeHandle, name: &str, force: bool) -> Result<Response, ApiError> {
-    let (in_use, wanted) = (in_use(node), wanted(node));
+    let in_use = in_use(node);
+    let wanted = wanted(node);
     let name = name.to_owned();
     let removed = blocking(node, move |images| {
         let removal = plan_removal(images, &name, &in_use, force)?;
-        carry_out(images, &removal, &wanted).map_err(|error| ApiError::internal(&error))
+        apply_removal(images, &removal, &wanted).map_err(|error| ApiError::internal(&error))
     });
+
     let removed = removed.await?;
     node.images_changed.notify_one();
     for item in &removed {
-        item.untagged.iter().for_each(|name| node.events.image("untag", name));
-        item.deleted.iter().for_each(|digest| node.events.image("delete", digest));
+        if let Some(name) = &item.untagged {
+            node.events.image("untag", name);
+        }
+        if let Some(digest) = &item.deleted {
+            node.events.image("delete", digest);
+        }
     }
+
     Ok(Json(removed).into_response())
 }
 
-/// What removing an image by one of its names means.
+/// The effect of removing an image by one of its names.
 enum Removal {
-    /// It has other names: only this one goes.
+    /// The image has other tags, so only this tag is removed.
     Name(Reference),
-    /// The image goes, with all its names.
+    /// The image and all its names are removed.
     Image(Digest, BTreeSet<Reference>),
 }
 
@@ -128,19 +137,21 @@ fn plan_removal(images: &ImageStore, name: &str, in_use: &BTreeSet<Digest>, forc
     if let Some(reference) = named.filter(|_| tags > 1) {
         return Ok(Removal::Name(reference));
     }
+
     if tags > 1 && !force {
         let why = "(must be forced) - it has several tags: remove them one by one, or use --force";
-        return Err(ApiError::Conflict(format!("conflict: unable to delete {} {why}", shown(name))));
+        return Err(ApiError::Conflict(format!("conflict: unable to delete {} {why}", abbreviate(name))));
     }
+
     if is_used && !force {
-        let why = "a task on this node runs it: remove its service first, or force it";
-        return Err(ApiError::Conflict(format!("conflict: unable to remove image {}: {why}", shown(name))));
+        let why = "a task on this node runs it: remove its service first, or use --force";
+        return Err(ApiError::Conflict(format!("conflict: unable to remove image {}: {why}", abbreviate(name))));
     }
     Ok(Removal::Image(digest, references))
 }
 
-/// Removes what was planned. Other images stay, those without a name too: older tasks may still run them.
-fn carry_out(
+/// Performs a planned removal. Other images are kept even if they are untagged, because older tasks may use them.
+fn apply_removal(
     images: &ImageStore,
     removal: &Removal,
     wanted: &BTreeSet<Digest>,
@@ -154,6 +165,7 @@ fn carry_out(
         }
         Removal::Image(digest, references) => (digest, references),
     };
+
     images.remove(digest)?;
     let kept = images.list().into_iter().map(|image| image.digest).chain(wanted.iter().copied()).collect();
     let pruned = images.prune(&kept)?;
@@ -162,7 +174,7 @@ fn carry_out(
     Ok(references.iter().map(untagged).chain(deleted).collect())
 }
 
-/// Returns the images of this node's tasks.
+/// Returns the images that this node's tasks use.
 fn in_use(node: &NodeHandle) -> BTreeSet<Digest> {
     let views = node.views();
     let here = |service: &&Service| {
@@ -173,12 +185,12 @@ fn in_use(node: &NodeHandle) -> BTreeSet<Digest> {
     specs.filter_map(|spec| spec.task.image.digest.as_ref()?.parse().ok()).collect()
 }
 
-/// Returns the images of all services: their tasks may come here at any time, and the fetch may have begun.
+/// Returns the images of all services. Their tasks can move here at any time, and a fetch may be in progress.
 fn wanted(node: &NodeHandle) -> BTreeSet<Digest> {
     space::wanted(&node.views())
 }
 
-/// Returns the digests that an image goes by.
+/// Returns an image's manifest digest and the digests of the indexes that contain it.
 fn digests(image: &shoal_images::ImageSummary) -> impl Iterator<Item = &Digest> {
     std::iter::once(&image.digest).chain(&image.indexes)
 }

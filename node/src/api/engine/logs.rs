@@ -1,8 +1,8 @@
-//! `/services/{id}/logs`, `/tasks/{id}/logs`, `/containers/{id}/logs`: what tasks print, wherever they run, by time.
+//! Handles the log endpoints of services, tasks and containers. Logs from all nodes are merged by time.
 //!
-//! On the wire as Docker has it: a frame for each line, of a header (stream, three zeros, length as u32 in big-endian)
-//! and the text; without headers where there is a terminal. What cannot be read, because a node is down, is said by a
-//! line on standard error with the label `shoal.note`; everything else goes on.
+//! The stream uses Docker's format. Each line is a frame with an 8-byte header: the stream number, three zero bytes
+//! and the length as a big-endian `u32`. Output from a terminal has no headers. If a node's logs are unavailable, a
+//! line on standard error with the label `shoal.note` reports this, and the other logs continue.
 
 mod follow;
 mod options;
@@ -27,10 +27,10 @@ use crate::api::{NodeHandle, lookup};
 use follow::{Scope, follow};
 use options::Options;
 
-/// Batches of frames that wait for the client.
+/// Maximum number of frame batches queued for the client.
 const WAITING_MAX: usize = 4;
 
-/// Docker's numbers of the two streams.
+/// Docker's stream numbers.
 pub(crate) const STDOUT: u8 = 1;
 pub(crate) const STDERR: u8 = 2;
 
@@ -70,7 +70,7 @@ pub(crate) async fn container(
 }
 
 async fn of_task(node: NodeHandle, task: &TaskView, options: Options) -> Result<Response, ApiError> {
-    // What is not there has a status of its own; and whether it has a terminal must be known before the first line.
+    // Fetch the details first, to return 404 for a missing container and to learn whether it has a terminal.
     let details = containers::details(&node, task).await?;
     Ok(answer(node, Scope::Task(task.report.id), options, details.spec.tty))
 }
@@ -85,12 +85,12 @@ fn answer(node: NodeHandle, scope: Scope, options: Options, tty: bool) -> Respon
     ([(header::CONTENT_TYPE, content_type(tty))], Body::from_stream(stream)).into_response()
 }
 
-/// Returns Docker's name for the two forms of streams.
+/// Returns Docker's content type for a raw or multiplexed stream.
 pub(crate) fn content_type(tty: bool) -> &'static str {
     if tty { "application/vnd.docker.raw-stream" } else { "application/vnd.docker.multiplexed-stream" }
 }
 
-/// Whose a line is.
+/// The origin of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Owner {
     task: TaskId,
@@ -105,12 +105,13 @@ impl From<&TaskView> for Owner {
 }
 
 impl Owner {
-    /// Returns the labels as Docker writes them before a line.
+    /// Formats the labels that Docker puts in front of a line when `details` is set.
     fn details(&self, is_note: bool) -> String {
         let mut text = format!(
             "com.docker.swarm.node.id={},com.docker.swarm.service.id={},com.docker.swarm.task.id={}",
             self.node, self.service, self.task
         );
+
         if is_note {
             // Writing to a String cannot fail.
             let _ = write!(text, ",{NOTE_LABEL}=1");
@@ -119,14 +120,16 @@ impl Owner {
     }
 }
 
-/// Appends one frame; without a header if there is a terminal.
+/// Appends one frame to `out`. The header is omitted for a terminal.
 pub(crate) fn frame(out: &mut BytesMut, stream: u8, tty: bool, parts: &[&[u8]]) {
     if !tty {
         let length = parts.iter().map(|part| part.len()).sum::<usize>();
         out.put_slice(&[stream, 0, 0, 0]);
         out.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
     }
-    parts.iter().for_each(|part| out.put_slice(part));
+    for part in parts {
+        out.put_slice(part);
+    }
 }
 
 #[cfg(test)]
@@ -134,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_is_dockers_header_and_the_text() {
+    fn frames_use_dockers_header() {
         let mut out = BytesMut::new();
         frame(&mut out, STDERR, false, &[b"2026 ", b"hello\n"]);
         assert_eq!(&out[..], b"\x02\0\0\0\0\0\0\x0b2026 hello\n");

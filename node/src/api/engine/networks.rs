@@ -1,4 +1,4 @@
-//! `/networks`: those that operators made, and the one that services are on which name none.
+//! Handles `/networks`: user-defined networks, and the built-in network for services that specify none.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPruneResponse};
 use serde_json::{Value, json};
-use shoal_cluster::intent::model::object::{BUILT_IN, Network as Made, NetworkSpec, ObjectName};
+use shoal_cluster::intent::model::object::{BUILT_IN, Network as StoredNetwork, NetworkSpec, ObjectName};
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::verbatim::{VERBATIM_FORMAT, Verbatim};
 use shoal_cluster::{Command, NewObject, ObjectId, Views, hash};
@@ -15,7 +15,7 @@ use shoal_cluster::{Command, NewObject, ObjectId, Views, hash};
 use super::attachments;
 use crate::api::NodeHandle;
 use crate::api::http::body::Parsed;
-use crate::api::http::error::{ApiError, shown};
+use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::http::filters::{Filters, in_map};
 use crate::api::http::params::{Params, Segment};
 use crate::sys::random::random;
@@ -23,21 +23,24 @@ use shoal_api::timestamp::rfc3339;
 
 const FILTERS: &[&str] = &["id", "name", "driver", "scope", "type", "label", "dangling"];
 const PRUNE_FILTERS: &[&str] = &["label", "label!", "until"];
-/// The only driver there is.
+/// The only supported network driver.
 const DRIVER: &str = "overlay";
-/// The fields that are kept and shown, and have no effect.
+/// Fields that are stored and shown but have no effect.
 const SUBNETS: &str = "IPAM.Config";
 const OPTIONS: &str = "Options";
-/// What is said of the first.
-const NO_SUBNETS: &str = "the subnet is kept and shown, but has no effect: tasks have addresses of the shoal's pool";
+/// The warning for a network that specifies a subnet.
+const NO_SUBNETS: &str = "the subnet is stored but has no effect: tasks get their addresses from the cluster's pool";
 
 /// `GET /networks`
 pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<Network>>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let dangling = filters.flag("dangling")?;
-    let (views, named) = (node.views(), filters.patterns("name")?);
+    let views = node.views();
+    let named = filters.patterns("name")?;
+
     let matches = |network: &Network| {
-        let (id, name) = (network.id.as_deref().unwrap_or_default(), network.name.as_deref().unwrap_or_default());
+        let id = network.id.as_deref().unwrap_or_default();
+        let name = network.name.as_deref().unwrap_or_default();
         filters.any("id", |prefix| id.starts_with(prefix))
             && named(name)
             && filters.any("driver", |driver| driver == DRIVER)
@@ -46,13 +49,17 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
             && filters.labels("label", in_map(network.labels.as_ref().unwrap_or(&HashMap::new())))
             && dangling.is_none_or(|dangling| dangling != is_used(&views, name))
     };
+
     let mut networks: Vec<Network> = views.networks.values().map(|network| show(&views, network)).collect();
-    networks.extend((!node.waits()).then(|| built_in(&views)));
+    if !node.is_waiting() {
+        networks.push(built_in(&views));
+    }
+
     networks.retain(matches);
     Ok(Json(networks))
 }
 
-/// `GET /networks/{id or name}`, with this node's containers that are on it.
+/// `GET /networks/{id or name}`. The response lists only this node's containers.
 pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(name): Segment) -> Result<Json<Value>, ApiError> {
     let views = node.views();
     let network = match find(&views, &name) {
@@ -60,6 +67,7 @@ pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(name): Segme
         Err(_) if built_in_id().starts_with(&name) => built_in(&views),
         found => show(&views, found?),
     };
+
     let mut shown = json!(network);
     shown["Containers"] = attachments::containers_on(&views, node.about.id, &network.name.unwrap_or_default());
     Ok(Json(shown))
@@ -73,7 +81,10 @@ pub(crate) async fn create(
     refuse(&request)?;
     let name = ObjectName::new(&request.name).map_err(|error| ApiError::BadRequest(error.to_string()))?;
     let subnets = request.ipam.and_then(|ipam| ipam.config).filter(|subnets| !subnets.is_empty());
-    subnets.iter().flatten().try_for_each(check_subnet)?;
+    for subnet in subnets.iter().flatten() {
+        check_subnet(subnet)?;
+    }
+
     let warning = subnets.as_ref().map_or("", |_| NO_SUBNETS).to_owned();
     let options = request.options.filter(|options| !options.is_empty());
     let keeps = node.views().upgrade.in_force >= VERBATIM_FORMAT;
@@ -81,11 +92,13 @@ pub(crate) async fn create(
         .into_iter()
         .filter(|(_, value)| keeps && !value.is_null());
     let labels: BTreeMap<String, String> = request.labels.unwrap_or_default().into_iter().collect();
+
     let spec = NetworkSpec {
         attachable: request.attachable.unwrap_or_default(),
         internal: request.internal.unwrap_or_default(),
         verbatim: kept.map(|(field, value)| (field.to_owned(), value.to_string())).collect(),
     };
+
     let id = ObjectId(random());
     node.apply(Command::CreateNetwork { new: NewObject { id, name, labels }, spec }).await?;
     let created = NetworkCreateResponse { id: id.to_string(), warning };
@@ -94,23 +107,27 @@ pub(crate) async fn create(
 
 fn check_subnet(config: &IpamConfig) -> Result<(), ApiError> {
     let text = config.subnet.as_deref().unwrap_or_default();
-    let invalid = |_| ApiError::BadRequest(format!("invalid subnet {:?}: expected one like 10.0.1.0/24", shown(text)));
-    text.parse::<ipnet::IpNet>().map(drop).map_err(invalid)
+    let invalid =
+        |_| ApiError::BadRequest(format!("invalid subnet {:?}: expected a value like 10.0.1.0/24", abbreviate(text)));
+    text.parse::<ipnet::IpNet>().map_err(invalid)?;
+    Ok(())
 }
 
-/// Refuses what networks do not have, by its name. Traffic between nodes is always encrypted.
+/// Rejects unsupported network options. `encrypted` is accepted, because traffic between nodes is always encrypted.
 fn refuse(request: &NetworkCreateRequest) -> Result<(), ApiError> {
     let driver = request.driver.as_deref().unwrap_or_default();
     let ipam = request.ipam.clone().unwrap_or_default();
     let options = request.options.iter().flatten().any(|(option, _)| option != "encrypted");
+
     let asked = [
-        (!matches!(driver, "" | "bridge" | DRIVER), "network drivers besides overlay: Driver"),
+        (!matches!(driver, "" | "bridge" | DRIVER), "network drivers other than overlay: Driver"),
         (request.ingress == Some(true), "docker network create --ingress: Ingress"),
         (request.config_only == Some(true), "docker network create --config-only: ConfigOnly"),
         (request.config_from.is_some(), "docker network create --config-from: ConfigFrom"),
         (!matches!(ipam.driver.as_deref(), None | Some("" | "default")), "docker network create --ipam-driver: IPAM"),
-        (options, "docker network create --opt besides encrypted: Options"),
+        (options, "docker network create --opt other than encrypted: Options"),
     ];
+
     match asked.iter().find(|(asked, _)| *asked) {
         Some((_, what)) => Err(ApiError::NotSupported((*what).to_owned())),
         None => Ok(()),
@@ -134,22 +151,25 @@ pub(crate) async fn prune(
 ) -> Result<Json<NetworkPruneResponse>, ApiError> {
     let filters = Filters::read(&params, PRUNE_FILTERS)?;
     let views = node.views();
-    let (until_ms, mut deleted) = (filters.until_ms()?, Vec::new());
+    let until_ms = filters.until_ms()?;
+
+    let mut deleted = Vec::new();
     for network in views.networks.values().filter(|network| !is_used(&views, network.name.as_str())) {
         if network.created_ms < until_ms && filters.prunes(&network.labels.clone().into_iter().collect()) {
             node.apply(Command::RemoveNetwork(network.id)).await?;
             deleted.push(network.name.to_string());
         }
     }
+
     Ok(Json(NetworkPruneResponse { networks_deleted: Some(deleted) }))
 }
 
-/// Returns `true` if this is the name or the id of the built-in network.
+/// Returns `true` if `text` is the name or ID of the built-in network.
 pub(crate) fn is_built_in(text: &str) -> bool {
     text == BUILT_IN || text == built_in_id()
 }
 
-/// Returns the id of the network of this name.
+/// Returns the ID of the named network.
 pub(crate) fn id_of(views: &Views, name: &str) -> Option<String> {
     if name == BUILT_IN {
         return Some(built_in_id());
@@ -157,7 +177,7 @@ pub(crate) fn id_of(views: &Views, name: &str) -> Option<String> {
     Some(views.networks.get(&ObjectName::new(name).ok()?)?.id.to_string())
 }
 
-fn find<'a>(views: &'a Views, text: &str) -> Result<&'a Made, ApiError> {
+fn find<'a>(views: &'a Views, text: &str) -> Result<&'a StoredNetwork, ApiError> {
     let named = views.networks.values().find(|network| network.name.as_str() == text);
     crate::api::lookup::find("network", text, views.networks.values(), |network| network.id.to_string(), named)
 }
@@ -170,12 +190,12 @@ fn is_used(views: &Views, name: &str) -> bool {
     views.services.iter().flat_map(|service| service.in_use(views.verdict(&service.id))).any(on)
 }
 
-/// Returns the built-in network's id, shown like every other.
+/// Returns the built-in network's ID, which has the same format as other network IDs.
 fn built_in_id() -> String {
     ObjectId(hash::id128("network", &[BUILT_IN.as_bytes()])).to_string()
 }
 
-/// Shows the network of this name.
+/// Returns the named network in Docker's format.
 pub(crate) fn named(views: &Views, name: &str) -> Option<Network> {
     match name {
         BUILT_IN => Some(built_in(views)),
@@ -187,8 +207,9 @@ fn kept<T: serde::de::DeserializeOwned>(verbatim: &Verbatim, field: &str) -> Opt
     serde_json::from_str(verbatim.get(field)?).ok()
 }
 
-fn show(views: &Views, network: &Made) -> Network {
-    let (plain, verbatim) = (built_in(views), &network.spec.verbatim);
+fn show(views: &Views, network: &StoredNetwork) -> Network {
+    let plain = built_in(views);
+    let verbatim = &network.spec.verbatim;
     Network {
         ipam: plain.ipam.map(|ipam| Ipam { config: kept(verbatim, SUBNETS).or(ipam.config), ..ipam }),
         options: kept(verbatim, OPTIONS).or(plain.options),
@@ -204,9 +225,10 @@ fn show(views: &Views, network: &Made) -> Network {
 
 fn built_in(views: &Views) -> Network {
     let subnet = |subnet: String| IpamConfig { subnet: Some(subnet), ..IpamConfig::default() };
-    // All blocks of a shoal share the first 32 bits; see `docs/protocol.md#addresses`.
+    // All IPv6 blocks in a cluster share the first 32 bits. See `docs/internals/protocol.md#addresses`.
     let prefix = u128::from(views.routes.own.v6) & !(u128::MAX >> 32);
     let subnets = vec![subnet(views.pool.to_string()), subnet(format!("{}/32", std::net::Ipv6Addr::from(prefix)))];
+
     Network {
         name: Some(BUILT_IN.to_owned()),
         id: Some(built_in_id()),

@@ -1,4 +1,4 @@
-//! `/_ping`, `/version`, `/info`: what clients ask first.
+//! Handles `/_ping`, `/version` and `/info`.
 
 use std::fs;
 
@@ -20,19 +20,20 @@ use crate::api::swarm::settings;
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_api::{API_VERSION, API_VERSION_MIN};
 
-/// Returns a version of the API as clients write it.
-pub(crate) fn version_text((major, minor): (u32, u32)) -> String {
-    format!("{major}.{minor}")
+/// Formats an API version, such as `1.44`.
+pub(crate) fn version_text(version: (u32, u32)) -> String {
+    format!("{}.{}", version.0, version.1)
 }
 
 /// `GET /_ping`
 pub(crate) async fn ping(State(node): State<NodeHandle>) -> Response {
     let swarm = match node.role() {
         _ if node.is_locked() => "locked",
-        _ if node.waits() => "inactive",
+        _ if node.is_waiting() => "inactive",
         Role::Manager => "active/manager",
         Role::Worker => "active/worker",
     };
+
     let headers = [
         (header::CACHE_CONTROL, "no-cache, no-store, must-revalidate"),
         (header::PRAGMA, "no-cache"),
@@ -56,12 +57,14 @@ pub(crate) async fn version(State(node): State<NodeHandle>) -> Json<SystemVersio
         ("BuildTime", String::new()),
         ("Experimental", "false".to_owned()),
     ];
-    // Docker's client shows what it finds under this name as the server.
+
+    // The Docker CLI shows the component with this name as the server.
     let engine = SystemVersionComponents {
         name: "Engine".to_owned(),
         version: software().to_owned(),
         details: Some(details.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()),
     };
+
     Json(SystemVersion {
         platform: Some(SystemVersionPlatform { name: format!("shoal {}", software()) }),
         components: Some(vec![engine]),
@@ -80,12 +83,14 @@ pub(crate) async fn version(State(node): State<NodeHandle>) -> Json<SystemVersio
 
 /// `GET /info`
 pub(crate) async fn info(State(node): State<NodeHandle>) -> Json<SystemInfo> {
-    let (views, about) = (node.views(), &node.about);
+    let views = node.views();
+    let about = &node.about;
     let here = || views.tasks.iter().filter(|task| task.node == about.id && containers::was_started(&node, task));
     let count = |count: usize| Some(i64::try_from(count).unwrap_or(i64::MAX));
     let running = here().filter(|task| !task.report.state.is_final()).count();
     let own = views.member(&about.id);
     let (os, arch) = platform(&views, &node);
+
     Json(SystemInfo {
         id: Some(about.id.to_string()),
         containers: count(here().count()),
@@ -124,28 +129,39 @@ pub(crate) async fn info(State(node): State<NodeHandle>) -> Json<SystemInfo> {
 }
 
 fn swarm_block(views: &Views, node: &NodeHandle) -> SwarmInfo {
-    if node.waits() {
-        let [node_id, node_addr, error] = [(); 3].map(|()| Some(String::new()));
+    if node.is_waiting() {
         let state = if node.is_locked() { LocalNodeState::LOCKED } else { LocalNodeState::INACTIVE };
-        let (local_node_state, control_available) = (Some(state), Some(false));
-        return SwarmInfo { node_id, node_addr, error, local_node_state, control_available, ..SwarmInfo::default() };
+        return SwarmInfo {
+            node_id: Some(String::new()),
+            node_addr: Some(String::new()),
+            error: Some(String::new()),
+            local_node_state: Some(state),
+            control_available: Some(false),
+            ..SwarmInfo::default()
+        };
     }
-    let manages = node.role() == Role::Manager;
+
+    let is_manager = node.role() == Role::Manager;
     let count = |count: usize| Some(i64::try_from(count).unwrap_or(i64::MAX));
     let managers = || views.listed().filter(|member| member.meta.role == Role::Manager);
     let peer =
         |member: &Member| PeerNode { node_id: Some(member.id.to_string()), addr: Some(member.meta.gossip.to_string()) };
-    let (own, is_out) = (views.member(&node.about.id), node.is_removed());
+    let own = views.member(&node.about.id);
+    let is_removed = node.is_removed();
+    let state = if is_removed {
+        LocalNodeState::ERROR
+    } else if views.settled {
+        LocalNodeState::ACTIVE
+    } else {
+        LocalNodeState::PENDING
+    };
+
     SwarmInfo {
         node_id: Some(node.about.id.to_string()),
         node_addr: own.map(|own| own.meta.gossip.ip().to_canonical().to_string()),
-        local_node_state: Some(match views.settled {
-            _ if is_out => LocalNodeState::ERROR,
-            true => LocalNodeState::ACTIVE,
-            false => LocalNodeState::PENDING,
-        }),
-        control_available: Some(manages),
-        error: Some(if is_out { CommandError::Removed.to_string() } else { String::new() }),
+        local_node_state: Some(state),
+        control_available: Some(is_manager),
+        error: Some(if is_removed { CommandError::Removed.to_string() } else { String::new() }),
         remote_managers: Some(managers().map(peer).collect()),
         nodes: count(views.listed().count()),
         managers: count(managers().count()),

@@ -1,4 +1,4 @@
-//! `/volumes`: the named volumes of the node that is asked, and which node each lives on; and shares.
+//! Handles `/volumes`: this node's named volumes, the node that holds each volume, and network shares.
 
 pub(crate) mod archive;
 
@@ -16,7 +16,7 @@ use shoal_containers::{Mount, MountSource};
 
 use super::containers;
 use crate::api::http::body::Parsed;
-use crate::api::http::error::{ApiError, shown};
+use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::http::filters::{Filters, in_map};
 use crate::api::http::params::{Params, Segment};
 use crate::api::swarm::{spec, waits};
@@ -27,15 +27,18 @@ use shoal_api::timestamp::rfc3339;
 
 const FILTERS: &[&str] = &["name", "label", "driver", "dangling"];
 const PRUNE_FILTERS: &[&str] = &["label", "label!", "all"];
-/// The only driver there is.
+/// The only supported volume driver.
 const DRIVER: &str = "local";
 
 /// `GET /volumes`
 pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<VolumeList>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let dangling = filters.flag("dangling")?;
-    let (named, volumes) = (filters.patterns("name")?, listed(&node).await?);
-    let (views, used) = (node.views(), if dangling.is_some() { used(&node).await? } else { BTreeSet::new() });
+    let named = filters.patterns("name")?;
+    let volumes = listed(&node).await?;
+    let views = node.views();
+    let used = if dangling.is_some() { used(&node).await? } else { BTreeSet::new() };
+
     let chosen = volumes.iter().filter(|volume| {
         let labels = volume.about.labels.clone().into_iter().collect();
         named(volume.name.as_str())
@@ -43,6 +46,7 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
             && filters.labels("label", in_map(&labels))
             && dangling.is_none_or(|dangling| dangling != used.contains(&volume.name))
     });
+
     let volumes = chosen.map(|volume| show(&views, &node, volume)).collect();
     Ok(Json(VolumeList { volumes, warnings: Vec::new() }))
 }
@@ -52,44 +56,49 @@ pub(crate) async fn inspect(
     State(node): State<NodeHandle>,
     Segment(name): Segment,
 ) -> Result<Json<ShownVolume>, ApiError> {
-    // `docker inspect` asks for a volume by whatever it was given, and goes on only after "not found".
+    // `docker inspect` tries any argument as a volume name, and continues with other types only after a 404.
     let missing = |error: ApiError| ApiError::NotFound(error.to_string());
     let name = parse(&name).map_err(missing)?;
     let found = blocking(&node, {
         let name = name.clone();
         move |node| Ok(node.volumes.find(&name))
     });
+
     match found.await?.or_else(|| node.views().shares.contains_key(&name).then(|| share(&node, &name))) {
         Some(volume) => Ok(Json(show(&node.views(), &node, &volume))),
         None => Err(missing(not_here(&node.views(), &node, &name))),
     }
 }
 
-/// `POST /volumes/create`: on this node, which claims the volume for itself.
+/// `POST /volumes/create`: creates the volume on this node and claims it for this node.
 pub(crate) async fn create(
     State(node): State<NodeHandle>,
     Parsed(request): Parsed<VolumeCreateRequest>,
 ) -> Result<(StatusCode, Json<ShownVolume>), ApiError> {
     if !matches!(request.driver.as_deref().unwrap_or_default(), "" | DRIVER) {
-        return Err(ApiError::NotSupported("volume drivers besides local: Driver".to_owned()));
+        return Err(ApiError::NotSupported("volume drivers other than local: Driver".to_owned()));
     }
     if request.cluster_volume_spec.is_some() {
         return Err(ApiError::NotSupported("cluster volumes: ClusterVolumeSpec".to_owned()));
     }
+
     let name = match request.name.filter(|name| !name.is_empty()) {
         Some(name) => parse(&name)?,
         None => parse(&shoal_cluster::TaskId(random()).to_string())?,
     };
+
     let labels: BTreeMap<String, String> = request.labels.unwrap_or_default().into_iter().collect();
     if let Some(options) = spec::share_options(request.driver_opts)? {
         create_share(&node, &name, options).await?;
     }
-    if !node.waits()
+
+    if !node.is_waiting()
         && !node.views().shares.contains_key(&name)
         && node.views().volumes.get(&name) != Some(&node.about.id)
     {
         node.apply(Command::ClaimVolume(name.clone())).await?;
     }
+
     let made = blocking(&node, move |node| node.volumes.ensure(&name, &labels)).await?;
     Ok((StatusCode::CREATED, Json(show(&node.views(), &node, &made))))
 }
@@ -98,21 +107,22 @@ async fn create_share(node: &NodeHandle, name: &VolumeName, options: VolumeOptio
     let views = node.views();
     options.check(name).map_err(|error| ApiError::BadRequest(error.to_string()))?;
     match views.shares.get(name) {
-        _ if node.waits() => Err(ApiError::InNoShoal),
-        Some(present) if *present == options => Ok(()),
+        _ if node.is_waiting() => Err(ApiError::NotInCluster),
+        Some(current) if *current == options => Ok(()),
         None if !views.volumes.contains_key(name) && !node.volumes.has_contents(name) => {
-            Ok(node.apply(Command::WriteShare { name: name.clone(), options: Some(options) }).await.map(drop)?)
+            node.apply(Command::WriteShare { name: name.clone(), options: Some(options) }).await?;
+            Ok(())
         }
         _ => Err(ApiError::Conflict(format!("volume {name} exists with other options: remove it first"))),
     }
 }
 
-/// Returns a share as a volume of this node, where it may never have been mounted.
+/// Presents a share as a local volume, even if this node has never mounted it.
 fn share(node: &NodeHandle, name: &VolumeName) -> Volume {
     Volume { name: name.clone(), data: node.volumes.path(name.as_str()), about: About::default() }
 }
 
-/// Returns this node's volumes and all shares, in order of name.
+/// Returns this node's volumes and all shares, sorted by name.
 async fn listed(node: &NodeHandle) -> Result<Vec<Volume>, ApiError> {
     let mut all = local(node).await?;
     all.extend(node.views().shares.keys().map(|name| share(node, name)));
@@ -132,7 +142,7 @@ pub(crate) async fn place(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `DELETE /volumes/{name}?force=1`: here, or with `force` from a node that has been given up.
+/// `DELETE /volumes/{name}?force=1`: removes a local volume. `force` also releases a volume whose node is not up.
 pub(crate) async fn remove(
     State(node): State<NodeHandle>,
     Segment(name): Segment,
@@ -152,24 +162,29 @@ async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<
     if !given_up && used(node).await?.contains(&name) {
         return Err(ApiError::Conflict(format!("remove {name}: volume is in use by a service or a running task")));
     }
+
     let here = blocking(node, {
         let name = name.clone();
         move |node| Ok(node.volumes.find(&name).is_some())
     });
-    let (here, is_share) = (here.await?, views.shares.contains_key(&name));
+
+    let here = here.await?;
+    let is_share = views.shares.contains_key(&name);
     if is_share {
         node.apply(Command::WriteShare { name: name.clone(), options: None }).await?;
     }
+
     match holder {
         Some(holder) if holder != own && !here => {
             if !given_up {
                 return Err(not_here(&views, node, &name));
             }
-            tracing::debug!(volume = %name, node = %holder, "given up");
+            tracing::debug!(volume = %name, node = %holder, "releasing a volume whose node is not up");
         }
         None if !here && !force && !is_share => return Err(ApiError::not_found("volume", name.as_str())),
         Some(_) | None => {}
     }
+
     if here {
         blocking(node, {
             let name = name.clone();
@@ -177,15 +192,16 @@ async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<
         })
         .await?;
     }
-    // A copy that nobody knew of may go without anybody hearing of it.
+
+    // Removing a stray local copy does not release the volume from the node that holds it.
     if holder.is_some_and(|holder| holder == own || !here) {
         node.apply(Command::ReleaseVolume(name)).await?;
     }
     Ok(())
 }
 
-/// `POST /volumes/prune`: of this node's. Without the filter `all` only those without a name would go, as in Docker,
-/// and those go with their tasks here.
+/// `POST /volumes/prune`: removes this node's unused volumes if the `all` filter is set. Without that filter, Docker
+/// prunes only anonymous volumes, which shoal already removes together with their tasks.
 pub(crate) async fn prune(
     State(node): State<NodeHandle>,
     params: Params,
@@ -201,6 +217,7 @@ pub(crate) async fn prune(
             deleted.push(volume.name.to_string());
         }
     }
+
     Ok(Json(VolumePruneResponse { volumes_deleted: Some(deleted), space_reclaimed: Some(0) }))
 }
 
@@ -208,8 +225,8 @@ fn parse(name: &str) -> Result<VolumeName, ApiError> {
     VolumeName::new(name).map_err(|error| ApiError::BadRequest(error.to_string()))
 }
 
-/// Returns the volumes that tasks of services may be given, and those of this node's tasks that have not ended,
-/// whatever their services mount by now.
+/// Returns the volumes in use: all volumes that a service mounts, and the volumes of this node's live tasks, which may
+/// run an older spec.
 async fn used(node: &NodeHandle) -> Result<BTreeSet<VolumeName>, ApiError> {
     let views = node.views();
     let specs = views.services.iter().flat_map(|service| service.in_use(views.verdict(&service.id)));
@@ -219,15 +236,16 @@ async fn used(node: &NodeHandle) -> Result<BTreeSet<VolumeName>, ApiError> {
     for task in live {
         match containers::details(node, task).await {
             Ok(details) => used.extend(details.spec.mounts.iter().filter_map(volume_of)),
-            // It has no container, or none any more.
+            // The container does not exist yet or has been removed.
             Err(ApiError::NotFound(_)) => {}
             Err(error) => return Err(error),
         }
     }
+
     Ok(used)
 }
 
-/// Returns the named volume that a mount is of.
+/// Returns the named volume that a mount uses.
 pub(crate) fn volume_of(mount: &Mount) -> Option<VolumeName> {
     match &mount.source {
         MountSource::Volume { directory, .. } => Volumes::name_at(directory),
@@ -257,10 +275,11 @@ fn not_here(views: &Views, node: &NodeHandle, name: &VolumeName) -> ApiError {
             let state = waits::state_of(views, holder).map(|state| format!(", which {state}")).unwrap_or_default();
             let holder = lookup::node_name(views, holder);
             ApiError::Conflict(format!(
-                "volume {name} lives on node {holder}{state}: ask that node, or run on a manager: shoal volume place {name} NODE"
+                "volume {name} lives on node {holder}{state}: use that node, or run \
+                 `shoal volume place {name} NODE` on a manager"
             ))
         }
-        None => ApiError::NotFound(format!("get {}: no such volume", shown(name.as_str()))),
+        None => ApiError::NotFound(format!("get {}: no such volume", abbreviate(name.as_str()))),
     }
 }
 
@@ -273,6 +292,7 @@ fn show(views: &Views, node: &NodeHandle, volume: &Volume) -> ShownVolume {
         Some(holder) => Some(lookup::node_name(views, holder)),
         None => Some("none".to_owned()),
     };
+
     ShownVolume {
         name: volume.name.to_string(),
         driver: DRIVER.to_owned(),

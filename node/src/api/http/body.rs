@@ -1,4 +1,4 @@
-//! Bodies: JSON within a bound, refused with the place where it stops making sense.
+//! Reads JSON request bodies with limits on size and time. Errors include the position of the invalid value.
 
 use shoal_api::lenient::read_model;
 use std::time::Duration;
@@ -9,16 +9,16 @@ use futures::TryStreamExt;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::error::{ApiError, shown};
-use crate::api::swarm::spec::check_whole;
+use super::error::{ApiError, abbreviate};
+use crate::api::swarm::spec::reject_redacted;
 
-/// Longest JSON body in bytes. The longest is that of a config, in base64.
+/// Maximum size of a JSON body. The largest legitimate body is a base64-encoded config.
 pub(crate) const JSON_BYTES_MAX: usize = 2 << 20;
 
-/// How long a JSON body may take to arrive.
+/// Timeout for receiving a JSON body.
 const ARRIVAL_MAX: Duration = Duration::from_secs(30);
 
-/// A body of JSON. Fields that `T` does not have are ignored, as by Docker's engine.
+/// Extracts a JSON body. Unknown fields are ignored, as in Docker Engine.
 #[derive(Debug)]
 pub(crate) struct Parsed<T>(pub(crate) T);
 
@@ -36,9 +36,9 @@ where
     }
 }
 
-/// Reads a whole body, within the bound.
+/// Reads a whole body of at most [`JSON_BYTES_MAX`] bytes.
 async fn read(body: Body) -> Result<Vec<u8>, ApiError> {
-    let unreadable = |error| ApiError::BadRequest(format!("the request body cannot be read: {error}"));
+    let unreadable = |error| ApiError::BadRequest(format!("cannot read the request body: {error}"));
     let mut chunks = body.into_data_stream();
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.try_next().await.map_err(unreadable)? {
@@ -48,15 +48,17 @@ async fn read(body: Body) -> Result<Vec<u8>, ApiError> {
         }
         bytes.extend_from_slice(&chunk);
     }
+
     Ok(bytes)
 }
 
-/// Reads away what a refused request still sends, within bounds: a client that cannot finish its request reports a
-/// broken connection instead of the answer.
+/// Discards up to 64 MiB of a rejected request's body. A client that cannot finish sending its request reports a
+/// broken connection instead of the error response.
 pub(crate) async fn drain(body: Body) {
     const BYTES_MAX: u64 = 64 << 20;
     let mut chunks = body.into_data_stream();
     let mut bytes = 0;
+
     while let Ok(Ok(Some(chunk))) = tokio::time::timeout(ARRIVAL_MAX, chunks.try_next()).await {
         bytes += chunk.len() as u64;
         if bytes > BYTES_MAX {
@@ -65,12 +67,12 @@ pub(crate) async fn drain(body: Body) {
     }
 }
 
-/// Parses JSON. No body, or `null`, sets no field.
+/// Parses JSON. An empty body and `null` are treated as `{}`.
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
-    let malformed = |error: String| ApiError::BadRequest(format!("malformed JSON: {}", shown(&error)));
+    let malformed = |error: String| ApiError::BadRequest(format!("malformed JSON: {}", abbreviate(&error)));
     let bytes = if matches!(bytes.trim_ascii(), b"" | b"null") { b"{}" } else { bytes };
     let mut given: Value = serde_json::from_slice(bytes).map_err(|error| malformed(error.to_string()))?;
-    check_whole(&mut given)?;
+    reject_redacted(&mut given)?;
     read_model(given).map_err(|error| malformed(error.to_string()))
 }
 
@@ -85,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_json_is_refused_with_its_position() {
+    fn malformed_json_error_has_a_position() {
         assert!(error("{\n  \"Name\": ]").contains("line 2 column 11"));
         assert!(error(r#"{"Mode":{"Replicated":{"Replicas":"three"}}}"#).contains("Mode.Replicated.Replicas"));
         let ports = error(r#"{"EndpointSpec":{"Ports":[{},{"Protocol":"ftp"}]}}"#);
@@ -94,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_are_read_as_dockers_engine_reads_them() {
+    fn parses_bodies_like_docker_engine() {
         let read = |text: &str| parse::<ServiceSpec>(text.as_bytes()).unwrap();
         for (sent, meant) in [
             ("", "{}"),
@@ -112,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn json_that_is_nested_without_end_is_refused() {
+    fn rejects_deeply_nested_json() {
         assert!(error(&"[".repeat(100_000)).contains("malformed JSON"));
     }
 }

@@ -1,7 +1,7 @@
-//! Connections to the API: bounded, so that clients that forget to close cannot exhaust the node, and so that streams
-//! leave room for short requests.
+//! Accepts API connections and enforces the connection limits.
 //!
-//! Input: the API's socket and its router. Output: answers. Who finds no place is told so.
+//! The total limit protects the node from clients that never close their connections. A lower limit for streams keeps
+//! connections available for short requests. Clients beyond either limit get status 503.
 
 use std::convert::Infallible;
 use std::io;
@@ -32,21 +32,21 @@ use tower::ServiceExt;
 use super::error::ApiError;
 use crate::api::ApiSocket;
 
-/// How long a client waits for a place before it is told that there is none.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// How long a session waits for its client to read the head of the answer.
+/// Time that a new connection waits for a permit before it gets status 503.
+const PERMIT_WAIT: Duration = Duration::from_secs(1);
+/// Time that an upgraded connection waits for the client to read the response headers.
 const HEAD_READ_MAX: Duration = Duration::from_secs(5);
-/// How long answers that are under way may take after the node was told to stop.
+/// Grace period for responses in progress when the node stops.
 const DRAIN_MAX: Duration = Duration::from_secs(2);
 
-/// What clients may take.
+/// Limits on API clients.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// Connections that may be open at once. Docker's client opens one or two per command.
+    /// Maximum number of open connections. The Docker CLI opens one or two for each command.
     pub(crate) connections: usize,
-    /// How many of them may be streams, which last as long as their clients like: the others are left for the rest.
+    /// Maximum number of connections that are streams, which stay open for as long as the client wants.
     pub(crate) streams: usize,
-    /// How long a connection may take to send the head of its next request.
+    /// Timeout for receiving the headers of a connection's next request.
     pub(crate) head: Duration,
 }
 
@@ -56,68 +56,75 @@ impl Default for Limits {
     }
 }
 
-/// A place for one connection or stream, kept until it is dropped.
-type Place = Option<OwnedSemaphorePermit>;
+/// The permit of a stream. Dropping it releases the permit.
+type StreamPermit = Option<OwnedSemaphorePermit>;
 
-/// Answers requests until `stopped` is ready; answers that are under way then have a moment to end.
+/// Serves requests until `stopped` completes, then briefly waits for responses in progress.
 pub(crate) async fn serve(socket: ApiSocket, router: Router, limits: Limits, stopped: impl Future<Output = ()>) {
     let connections = Arc::new(Semaphore::new(limits.connections));
     let streams = Arc::new(Semaphore::new(limits.streams));
-    let (open, stopping) = (TaskTracker::new(), CancellationToken::new());
+    let open = TaskTracker::new();
+    let stopping = CancellationToken::new();
+
     let accepting = async {
         loop {
             let stream = match socket.accept().await {
                 Ok(stream) => stream,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot take connections to the API yet");
-                    sleep(PATIENCE).await;
+                    tracing::warn!(%error, "cannot accept an API connection; retrying");
+                    sleep(PERMIT_WAIT).await;
                     continue;
                 }
             };
-            let place = timeout(PATIENCE, Arc::clone(&connections).acquire_owned()).await;
-            let Ok(Ok(place)) = place else {
-                let _ = timeout(PATIENCE, refuse(stream, limits)).await;
+            let permit = timeout(PERMIT_WAIT, Arc::clone(&connections).acquire_owned()).await;
+            let Ok(Ok(permit)) = permit else {
+                let _ = timeout(PERMIT_WAIT, refuse(stream, limits)).await;
                 continue;
             };
-            let connection = Connection { stream, _place: place, long: Arc::default() };
-            open.spawn(answer(connection, router.clone(), Arc::clone(&streams), limits, stopping.clone()));
+            let connection = Connection { stream, _permit: permit, stream_permit: Arc::default() };
+            open.spawn(serve_connection(connection, router.clone(), Arc::clone(&streams), limits, stopping.clone()));
         }
     };
+
     tokio::select! {
         biased;
         () = stopped => {}
         () = accepting => {}
     }
+
     drop(socket);
     stopping.cancel();
     open.close();
     let _ = timeout(DRAIN_MAX, open.wait()).await;
 }
 
-/// Answers the requests of one connection.
-async fn answer(
+/// Serves the requests on one connection.
+async fn serve_connection(
     connection: Connection,
     router: Router,
     streams: Arc<Semaphore>,
     limits: Limits,
     stopping: CancellationToken,
 ) {
-    let long = Arc::clone(&connection.long);
+    let stream_permit = Arc::clone(&connection.stream_permit);
     let service = service_fn(move |request: Request<Incoming>| {
-        let place = is_stream(request.uri()).then(|| Arc::clone(&streams).try_acquire_owned()).transpose();
-        let (router, long) = (router.clone(), Arc::clone(&long));
+        let permit = is_stream(request.uri()).then(|| Arc::clone(&streams).try_acquire_owned()).transpose();
+        let router = router.clone();
+        let stream_permit = Arc::clone(&stream_permit);
         async move {
-            let Ok(place) = place else {
+            let Ok(permit) = permit else {
                 return Ok(too_many(limits.streams, "streams (`logs -f`, `events`, `exec`, …)"));
             };
-            *long.lock() = place;
+            *stream_permit.lock() = permit;
             router.oneshot(request.map(Body::new)).await
         }
     });
+
     let mut serving = http1::Builder::new();
     let serving = serving.timer(TokioTimer::new()).header_read_timeout(limits.head);
     let mut serving = pin!(serving.serve_connection(TokioIo::new(connection), service).with_upgrades());
-    // A client that breaks off is no concern of the node.
+
+    // Errors are ignored, because they only mean that the client disconnected.
     tokio::select! {
         _ = serving.as_mut() => return,
         () = stopping.cancelled() => serving.as_mut().graceful_shutdown(),
@@ -125,33 +132,36 @@ async fn answer(
     let _ = serving.await;
 }
 
-/// Returns both directions of a connection that a client takes over, once the client has read the head of the answer.
-/// Libraries read that through a buffer and what follows past it: they would lose what came with the head.
-pub(crate) async fn take_over(upgraded: Upgraded) -> (impl AsyncRead + Unpin, impl AsyncWrite + Unpin) {
-    let parts = upgraded.downcast::<TokioIo<Connection>>().expect("all connections are made by `serve`");
+/// Splits an upgraded connection into its two halves, after the client has read the response headers.
+///
+/// Some client libraries read the headers through a buffer and then read the socket directly. They would lose any
+/// data that arrived together with the headers.
+pub(crate) async fn split_upgraded(upgraded: Upgraded) -> (impl AsyncRead + Unpin, impl AsyncWrite + Unpin) {
+    let parts = upgraded.downcast::<TokioIo<Connection>>().expect("`serve` creates all connections");
     let connection = parts.io.into_inner();
     let read = async {
         while connection.has_unread() {
             sleep(Duration::from_millis(1)).await;
         }
     };
+
     let _ = timeout(HEAD_READ_MAX, read).await;
     let (reading, writing) = tokio::io::split(connection);
     (io::Cursor::new(parts.read_buf).chain(reading), writing)
 }
 
-/// Tells a client that there is no place for it.
+/// Responds with status 503 and closes the connection.
 async fn refuse(stream: UnixStream, limits: Limits) {
     let service = service_fn(async |_| Ok::<_, Infallible>(too_many(limits.connections, "connections")));
     let _ = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(stream), service).await;
 }
 
 fn too_many(max: usize, what: &str) -> Response {
-    let text = format!("this node's API has {max} {what} open, and takes no more: end some, or ask another node");
+    let text = format!("this node's API has {max} {what} open, which is the limit: close some, or use another node");
     ApiError::Busy(text).into_response()
 }
 
-/// Returns `true` if the answer to a request may last as long as the client likes.
+/// Returns `true` if the response to a request can stay open indefinitely.
 fn is_stream(uri: &Uri) -> bool {
     let follows = |pair: &str| pair.strip_prefix("follow=").is_some_and(|value| !matches!(value, "" | "0" | "false"));
     match uri.path().rsplit('/').next() {
@@ -161,17 +171,17 @@ fn is_stream(uri: &Uri) -> bool {
     }
 }
 
-/// A connection that counts until it is dropped, whichever protocol it speaks by then.
+/// A connection that holds its permits until it is dropped, even after a protocol upgrade.
 #[derive(Debug)]
 struct Connection {
     stream: UnixStream,
-    _place: OwnedSemaphorePermit,
-    /// The place among the streams, if its last request was for one.
-    long: Arc<Mutex<Place>>,
+    _permit: OwnedSemaphorePermit,
+    /// The stream permit, if the latest request was a stream.
+    stream_permit: Arc<Mutex<StreamPermit>>,
 }
 
 nix::ioctl_read_bad!(
-    /// SIOCOUTQ: how much of what was written to a socket its peer has not read.
+/// SIOCOUTQ returns the number of bytes written to a socket that the peer has not read yet.
     unread,
     nix::libc::TIOCOUTQ,
     nix::libc::c_int

@@ -1,4 +1,4 @@
-//! Errors as Docker's clients expect them: a status and `{"message": …}`.
+//! API errors in the form that Docker clients expect: an HTTP status and `{"message": …}`.
 
 use std::fmt::Write as _;
 
@@ -12,89 +12,82 @@ use shoal_cluster::io::TrustError;
 use crate::api::swarm::spec::AcceptError;
 use crate::driver::commands::ApplyError;
 
-/// Why a request was refused. Unless said otherwise, nothing was changed.
+/// A request failed. Nothing was changed, unless the message says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
-    /// The request is malformed or names something impossible.
+    /// The request is malformed or has an invalid value.
     #[error("{0}")]
     BadRequest(String),
-    /// There is no such thing; the text says which.
+    /// The requested object does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// A registry wants a login, or another one.
+    /// A registry requires credentials or rejected them.
     #[error("{0}")]
     Denied(String),
-    /// There is no such path.
     #[error("page not found")]
     NoSuchPath,
-    /// The path exists, but not with this method.
+    /// The path exists, but does not support this method.
     #[error("method not allowed")]
     MethodNotAllowed,
-    /// Only managers may have that; the text says where to go.
+    /// The request requires a manager.
     #[error("{0}")]
     NotManager(String),
-    /// Something else is in the way.
+    /// The request conflicts with the current state.
     #[error("{0}")]
     Conflict(String),
-    /// Others take all that there is; the text says what.
+    /// A limit on connections or streams was reached.
     #[error("{0}")]
     Busy(String),
-    /// The body did not come in time.
     #[error("the request body did not arrive within {} s", .0.as_secs())]
     TooSlow(std::time::Duration),
-    /// The body is longer than it may be.
-    #[error("the request body is longer than the {max_bytes} bytes allowed")]
-    TooLarge {
-        /// The bound.
-        max_bytes: u64,
-    },
-    /// The node is in a shoal already. The first sentence is Docker's.
-    #[error("This node is already part of a swarm. `shoal leave` or `docker swarm leave` leaves it.")]
-    PartOfOne,
-    /// The node waits for a shoal. The first sentence is Docker's.
+    #[error("the request body exceeds the limit of {max_bytes} bytes")]
+    TooLarge { max_bytes: u64 },
+    /// The node is already in a cluster. The first sentence of the message is Docker's.
+    #[error("This node is already part of a swarm. Run `shoal leave` or `docker swarm leave` to leave it.")]
+    AlreadyInCluster,
+    /// The node is not in a cluster. The first sentence of the message is Docker's.
     #[error(
-        "This node is not a swarm manager. It is in no shoal yet: `shoal up` or `docker swarm init` founds one, \
-         `shoal join-token` on a manager prints how to join one."
+        "This node is not a swarm manager. It is not in a cluster yet: run `shoal up` or `docker swarm init` to create \
+         one, or run `shoal join-token` on a manager to see how to join one."
     )]
-    InNoShoal,
-    /// The node waits for the key that unlocks it. The first sentence is Docker's.
+    NotInCluster,
+    /// The node is waiting for its unlock key. The first sentence of the message is Docker's.
     #[error(
-        "Swarm is encrypted and needs to be unlocked before it can be used. Type `shoal unlock` or `docker swarm unlock`, \
-         or start another manager."
+        "Swarm is encrypted and needs to be unlocked before it can be used. Run `shoal unlock` or \
+         `docker swarm unlock`, or start another manager."
     )]
     Locked,
-    /// Docker has it, shoal does not.
+    /// The request uses a Docker feature that shoal lacks.
     #[error("shoal does not support {0} yet")]
     NotSupported(String),
-    /// Docker has it, shoal has something else; the text says what.
+    /// The request uses a Docker feature that shoal replaces. The message describes the alternative.
     #[error("{0}")]
-    Otherwise(&'static str),
-    /// The spec was not understood, or asks for what shoal does not have.
+    UseInstead(&'static str),
+    /// The service spec is invalid or uses an unsupported feature.
     #[error(transparent)]
     Spec(#[from] AcceptError),
-    /// The core refused the command, or it could not be made durable.
+    /// The core rejected the command, or the change could not be written to disk.
     #[error(transparent)]
     Apply(#[from] ApplyError),
-    /// This node is no part of a shoal; the text says why.
+    /// The node cannot handle the request, for example because it is not in a cluster.
     #[error("{0}")]
     Unavailable(String),
-    /// Something failed here.
+    /// An operation failed on this node.
     #[error("{0}")]
     Internal(String),
 }
 
 impl ApiError {
-    /// Returns the error for something that is not there, in Docker's words.
+    /// Creates a "not found" error with Docker's wording.
     pub(crate) fn not_found(kind: &str, name: &str) -> Self {
-        Self::NotFound(format!("{kind} {} not found", shown(name)))
+        Self::NotFound(format!("{kind} {} not found", abbreviate(name)))
     }
 
-    /// Returns the error for something that failed here, its causes included.
+    /// Creates an internal error whose message includes all causes of `error`.
     pub(crate) fn internal(error: &dyn std::error::Error) -> Self {
         Self::Internal(with_causes(error))
     }
 
-    /// Returns the status that the answer has.
     fn status(&self) -> StatusCode {
         match self {
             Self::BadRequest(_) => StatusCode::BAD_REQUEST,
@@ -105,12 +98,12 @@ impl ApiError {
             Self::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             Self::TooSlow(_) => StatusCode::REQUEST_TIMEOUT,
             Self::Busy(_)
-            | Self::PartOfOne
-            | Self::InNoShoal
+            | Self::AlreadyInCluster
+            | Self::NotInCluster
             | Self::Locked
             | Self::NotManager(_)
             | Self::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
-            Self::NotSupported(_) | Self::Otherwise(_) => StatusCode::NOT_IMPLEMENTED,
+            Self::NotSupported(_) | Self::UseInstead(_) => StatusCode::NOT_IMPLEMENTED,
             Self::Spec(error) if error.is_unsupported() => StatusCode::NOT_IMPLEMENTED,
             Self::Spec(error) if error.is_missing() => StatusCode::NOT_FOUND,
             Self::Spec(_) => StatusCode::BAD_REQUEST,
@@ -139,7 +132,7 @@ fn apply_status(error: &ApplyError) -> StatusCode {
             CommandError::NoSuchService(_) | CommandError::NoSuchNode(_) | CommandError::NoSuchObject { .. } => {
                 StatusCode::NOT_FOUND
             }
-            // Swarm answers 500, and clients match the end of the text.
+            // Swarm returns 500, and clients match on the end of the message.
             CommandError::OutOfSequence { .. } => StatusCode::INTERNAL_SERVER_ERROR,
             CommandError::Rename { .. }
             | CommandError::ModeChange(_)
@@ -161,7 +154,7 @@ fn apply_status(error: &ApplyError) -> StatusCode {
     }
 }
 
-/// Returns the error's text and those of its causes.
+/// Formats an error followed by its causes.
 pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -173,8 +166,8 @@ pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Returns what a client sent, cut so that an answer or a log stays readable.
-pub(crate) fn shown(text: &str) -> String {
+/// Shortens client input, so that it can be quoted in a response or a log line.
+pub(crate) fn abbreviate(text: &str) -> String {
     const SHOWN_CHARS_MAX: usize = 200;
     match text.char_indices().nth(SHOWN_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
@@ -184,9 +177,10 @@ pub(crate) fn shown(text: &str) -> String {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let (status, message) = (self.status(), self.to_string());
+        let status = self.status();
+        let message = self.to_string();
         if status.is_server_error() {
-            tracing::debug!(%status, message, "request refused");
+            tracing::debug!(%status, message, "request failed");
         }
         (status, Json(ErrorResponse { message })).into_response()
     }

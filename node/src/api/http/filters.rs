@@ -1,16 +1,16 @@
-//! Filters: `{"name":["web"]}`, or the older `{"name":{"web":true}}`, as lists of Docker's API take them.
+//! Parses the `filters` parameter of Docker's API: `{"name":["web"]}`, or the older form `{"name":{"web":true}}`.
 //!
-//! Values of one filter are alternatives, but labels must all match, as in Docker.
+//! As in Docker, a filter matches if any of its values matches. Label filters are the exception: all must match.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use regex::{RegexBuilder, RegexSetBuilder};
 use serde::Deserialize;
 
-use super::error::{ApiError, shown};
+use super::error::{ApiError, abbreviate};
 use super::params::{self, Params};
 
-/// Memory that the regular expressions of one filter may take.
+/// Memory limit for the compiled regular expressions of one filter.
 const PATTERNS_BYTES_MAX: usize = 1 << 20;
 
 /// The filters of one request.
@@ -25,17 +25,18 @@ enum Values {
 }
 
 impl Filters {
-    /// Reads the filters of a request, and refuses those that are not in `known`.
+    /// Parses the filters of a request. Returns an error for a filter that is not in `known`.
     pub(crate) fn read(params: &Params, known: &[&str]) -> Result<Self, ApiError> {
         params.text("filters").map_or_else(|| Ok(Self::default()), |text| Self::parse(text, known))
     }
 
     fn parse(text: &str, known: &[&str]) -> Result<Self, ApiError> {
         let parsed: BTreeMap<String, Option<Values>> = serde_json::from_str(text)
-            .map_err(|error| ApiError::BadRequest(format!("invalid filters: {}", shown(&error.to_string()))))?;
+            .map_err(|error| ApiError::BadRequest(format!("invalid filters: {}", abbreviate(&error.to_string()))))?;
         if let Some(name) = parsed.keys().find(|name| !known.contains(&name.as_str())) {
-            return Err(ApiError::BadRequest(format!("invalid filter '{}'", shown(name))));
+            return Err(ApiError::BadRequest(format!("invalid filter '{}'", abbreviate(name))));
         }
+
         let values = |values: Option<Values>| match values {
             None => BTreeSet::new(),
             Some(Values::List(list)) => list,
@@ -44,17 +45,16 @@ impl Filters {
         Ok(Self(parsed.into_iter().map(|(name, given)| (name, values(given))).collect()))
     }
 
-    /// Returns the values of a filter.
     pub(crate) fn values(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0.get(name).into_iter().flatten().map(String::as_str)
     }
 
-    /// Returns `true` if one value of the filter matches, or there is no such filter.
+    /// Returns `true` if any value of the filter matches, or if the filter is not set.
     pub(crate) fn any(&self, name: &str, matches: impl Fn(&str) -> bool) -> bool {
         self.0.get(name).is_none_or(|values| values.is_empty() || values.iter().any(|value| matches(value)))
     }
 
-    /// Returns `true` if all label filters with this name match: `key` asks for the key, `key=value` for both.
+    /// Returns `true` if all values of a label filter match. Each value is either `key` or `key=value`.
     pub(crate) fn labels<'a>(&self, name: &str, label: impl Fn(&str) -> Option<&'a str>) -> bool {
         self.values(name).all(|wanted| match wanted.split_once('=') {
             Some((key, value)) => label(key) == Some(value),
@@ -62,7 +62,7 @@ impl Filters {
         })
     }
 
-    /// Returns `true` if something with these labels may be pruned, by the filters `label` and `label!`.
+    /// Returns `true` if the `label` and `label!` filters allow pruning an object with these labels.
     pub(crate) fn prunes(&self, labels: &HashMap<String, String>) -> bool {
         self.labels("label", in_map(labels)) && !(self.has("label!") && self.labels("label!", in_map(labels)))
     }
@@ -72,8 +72,8 @@ impl Filters {
         self.values(name).next().is_some()
     }
 
-    /// Returns what tells whether a text matches the filter, whose values are regular expressions. One that is
-    /// malformed matches nothing, as in Docker.
+    /// Compiles a filter whose values are regular expressions into a predicate. As in Docker, a malformed expression
+    /// matches nothing.
     pub(crate) fn patterns(&self, name: &str) -> Result<impl Fn(&str) -> bool + use<>, ApiError> {
         let malformed = |text| matches!(RegexBuilder::new(text).size_limit(0).build(), Err(regex::Error::Syntax(_)));
         let set = RegexSetBuilder::new(self.values(name).filter(|text| !malformed(text)))
@@ -84,27 +84,29 @@ impl Filters {
         Ok(move |text: &str| !given || set.is_match(text))
     }
 
-    /// Returns before when something must have been created, by the filter `until`, in milliseconds since 1970.
+    /// Returns the earliest time in the `until` filter as Unix milliseconds, or `u64::MAX` if the filter is not set.
     pub(crate) fn until_ms(&self) -> Result<u64, ApiError> {
         self.values("until").try_fold(u64::MAX, |least, text| {
             Ok(least.min(u64::try_from(params::time("until", text)?.as_millis()).unwrap_or(u64::MAX)))
         })
     }
 
-    /// Refuses a value of the filter that is not `valid`.
+    /// Returns an error if `valid` rejects any value of the filter.
     pub(crate) fn check(&self, name: &str, valid: impl Fn(&str) -> bool) -> Result<(), ApiError> {
-        let refused = |value| Err(ApiError::BadRequest(format!("invalid filter '{name}={}'", shown(value))));
-        self.values(name).find(|value| !valid(value)).map_or(Ok(()), refused)
+        match self.values(name).find(|value| !valid(value)) {
+            Some(value) => Err(ApiError::BadRequest(format!("invalid filter '{name}={}'", abbreviate(value)))),
+            None => Ok(()),
+        }
     }
 
-    /// Returns the filter's one truth value, if it is given.
+    /// Parses a boolean filter, if it is set.
     pub(crate) fn flag(&self, name: &str) -> Result<Option<bool>, ApiError> {
         self.check(name, |value| matches!(value, "1" | "true" | "True" | "0" | "false" | "False"))?;
         Ok(self.values(name).next().map(|value| matches!(value, "1" | "true" | "True")))
     }
 }
 
-/// Returns a lookup in labels, for [`Filters::labels`].
+/// Adapts a label map for use with [`Filters::labels`].
 pub(crate) fn in_map<'a>(labels: &'a HashMap<String, String>) -> impl Fn(&str) -> Option<&'a str> {
     |key| labels.get(key).map(String::as_str)
 }
@@ -118,12 +120,12 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_of_filters_are_read() {
+    fn parses_both_filter_forms() {
         for text in [r#"{"name":["web","db"]}"#, r#"{"name":{"web":true,"db":true,"no":false}}"#] {
             let filters = parse(text).unwrap();
             assert_eq!(filters.values("name").collect::<Vec<_>>(), ["db", "web"]);
             assert!(filters.any("name", |value| value == "web") && !filters.any("name", |value| value == "no"));
-            assert!(filters.any("id", |_| false), "a filter that is not given matches all");
+            assert!(filters.any("id", |_| false), "an absent filter matches everything");
         }
     }
 
@@ -141,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_and_malformed_filters_are_refused() {
+    fn rejects_unknown_and_malformed_filters() {
         for (text, error) in [
             (r#"{"colour":["red"]}"#, "invalid filter 'colour'"),
             (r#"{"name":"#, "invalid filters"),

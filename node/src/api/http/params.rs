@@ -1,4 +1,4 @@
-//! Query parameters and path segments, parsed as Docker's engine parses them.
+//! Parses query parameters and path segments as Docker Engine does.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -6,73 +6,72 @@ use std::time::Duration;
 use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::request::Parts;
 
-use super::error::{ApiError, shown};
+use super::error::{ApiError, abbreviate};
 use shoal_api::timestamp::{parse_rfc3339, since_1970};
 use shoal_api::units::parse_duration;
 
-/// The end of the year 9999, the last that RFC 3339 can write.
+/// The end of the year 9999, which is the latest time that RFC 3339 can represent.
 const SECONDS_MAX: u64 = 253_402_300_800;
 
-/// The parameters of a request's query.
+/// The query parameters of a request.
 #[derive(Debug, Default)]
 pub(crate) struct Params(Vec<(String, String)>);
 
-/// The one variable segment of a request's path, decoded.
+/// The single variable segment of a request's path, percent-decoded.
 #[derive(Debug)]
 pub(crate) struct Segment(pub(crate) String);
 
 impl Params {
-    /// Returns this parameter alone, for what one answer takes from another.
+    /// Creates a query with one parameter, so that one handler can call another.
     pub(crate) fn with(name: &str, value: &str) -> Self {
         Self(vec![(name.to_owned(), value.to_owned())])
     }
 
-    /// Returns a parameter, unless it is absent or empty.
+    /// Returns the last value of a parameter, unless it is absent or empty.
     pub(crate) fn text(&self, name: &str) -> Option<&str> {
         self.all(name).last().filter(|text| !text.is_empty())
     }
 
-    /// Returns each value of a parameter that may be repeated.
+    /// Returns all values of a repeated parameter.
     pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// Returns a parameter that bounds a count; none if it is absent or negative.
+    /// Parses a parameter that limits a count. An absent or negative value means no limit.
     pub(crate) fn bound(&self, name: &str) -> Result<Option<u64>, ApiError> {
         let given = self.text(name).filter(|text| !text.parse::<i64>().is_ok_and(i64::is_negative));
         given.map(|_| self.number(name)).transpose()
     }
 
-    /// Returns a parameter as a truth value: everything but Docker's words for no counts as yes.
+    /// Parses a boolean parameter. As in Docker, every value except `0`, `no`, `false` and `none` is true.
     pub(crate) fn flag(&self, name: &str) -> bool {
         self.text(name).is_some_and(|text| !matches!(text.to_ascii_lowercase().as_str(), "0" | "no" | "false" | "none"))
     }
 
-    /// Returns a parameter that must be there as a number.
+    /// Parses a required numeric parameter.
     pub(crate) fn number(&self, name: &str) -> Result<u64, ApiError> {
         let text = self.text(name).unwrap_or_default();
-        text.parse().map_err(|_| ApiError::BadRequest(format!("invalid {name} {:?}: expected a number", shown(text))))
+        text.parse()
+            .map_err(|_| ApiError::BadRequest(format!("invalid {name} {:?}: expected a number", abbreviate(text))))
     }
-}
 
-impl Params {
-    /// Returns a parameter as time since 1970, if it is given.
+    /// Parses an optional time parameter into the time since the Unix epoch.
     pub(crate) fn time(&self, name: &str) -> Result<Option<Duration>, ApiError> {
         self.text(name).map(|text| time(name, text)).transpose()
     }
 }
 
-/// Reads a time as Docker's engine does: seconds since 1970, RFC 3339 or its beginning, or how long ago.
+/// Parses a time as Docker Engine does: a Unix timestamp, a full or partial RFC 3339 time, or a duration before now.
 pub(crate) fn time(name: &str, text: &str) -> Result<Duration, ApiError> {
     let dated = ["", "Z", ":00Z", "T00:00:00Z"].iter().find_map(|rest| parse_rfc3339(&format!("{text}{rest}")));
     let ago = || Some(since_1970().saturating_sub(parse_duration(text).ok()?));
     let time = dated.map(Duration::from_millis).or_else(|| seconds(text)).or_else(ago);
-    let expected = "expected seconds since 1970, a time as RFC 3339, or a duration such as 24h";
-    let invalid = || ApiError::BadRequest(format!("invalid {name} {:?}: {expected}", shown(text)));
+    let expected = "expected a Unix timestamp, an RFC 3339 time, or a duration such as 24h";
+    let invalid = || ApiError::BadRequest(format!("invalid {name} {:?}: {expected}", abbreviate(text)));
     time.filter(|time| time.as_secs() < SECONDS_MAX).ok_or_else(invalid)
 }
 
-/// Reads seconds with up to nine digits of a fraction.
+/// Parses a number of seconds with up to nine decimal places.
 fn seconds(text: &str) -> Option<Duration> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     if fraction.len() > 9 || !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -103,13 +102,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_to_the_nanosecond() {
+    fn parses_times_to_the_nanosecond() {
         let time = |text: &str| Params::with("since", text).time("since").ok();
         assert_eq!(time("1700000000.000000001"), Some(Some(Duration::new(1_700_000_000, 1))));
         assert_eq!(time("1.5"), Some(Some(Duration::from_millis(1_500))));
         assert_eq!(time("1970-01-01T00:00:02Z"), Some(Some(Duration::from_secs(2))));
         assert_eq!(time("1970-01-02"), Some(Some(Duration::from_secs(86_400))));
         assert_eq!(time(""), Some(None));
+
         for text in ["-1", "1.1234567890", "1.x", "x", "99999999999999"] {
             assert_eq!(time(text), None, "{text}");
         }

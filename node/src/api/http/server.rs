@@ -1,4 +1,4 @@
-//! The server: answers at one socket for a daemon's whole life, first for the node that waits, then for the member.
+//! The API server. It keeps one socket open for the daemon's whole life, before and after the node joins a cluster.
 
 use axum::Router;
 use axum::extract::Request;
@@ -11,7 +11,6 @@ use super::connections;
 use crate::api::router::router;
 use crate::api::{ApiSocket, NodeHandle};
 
-/// The server of the API.
 #[derive(Debug)]
 pub struct Server {
     router: watch::Sender<Option<Router>>,
@@ -20,37 +19,39 @@ pub struct Server {
 }
 
 impl Server {
-    /// Takes the socket. Requests wait until there is a node to [answer for](Self::answer_for).
+    /// Starts serving on the socket. Requests wait until [`answer_for`](Self::answer_for) provides a node.
     pub fn start(socket: ApiSocket) -> Self {
-        let (router, present) = watch::channel(None::<Router>);
+        let (router, current) = watch::channel(None::<Router>);
         let dispatch = move |request: Request| {
-            let mut present = present.clone();
+            let mut current = current.clone();
             async move {
-                let router = present.wait_for(Option::is_some).await.ok().and_then(|router| router.clone());
+                let router = current.wait_for(Option::is_some).await.ok().and_then(|router| router.clone());
                 let Some(router) = router else { return std::future::pending().await };
                 router.oneshot(request).await
             }
         };
-        let (stopping, limits) = (CancellationToken::new(), connections::Limits::default());
+
+        let stopping = CancellationToken::new();
+        let limits = connections::Limits::default();
         let serving =
             connections::serve(socket, Router::new().fallback(dispatch), limits, stopping.clone().cancelled_owned());
         Self { router, stopping, serving: tokio::spawn(serving) }
     }
 
-    /// Answers for this node from now on, on open connections too.
+    /// Handles all further requests with this node, including requests on connections that are already open.
     pub fn answer_for(&self, node: NodeHandle) {
         self.router.send_replace(Some(router(node)));
     }
 
-    /// Takes no more requests.
+    /// Stops accepting requests.
     pub fn stop(&self) {
         self.stopping.cancel();
     }
 
-    /// Stops, and gives answers that are under way a moment to end.
+    /// Stops the server and briefly waits for responses in progress.
     pub async fn finish(self) {
         self.stop();
-        // A panic in an answer was logged where it happened.
+        // If the task panicked, the panic has already been logged.
         let _ = self.serving.await;
     }
 }

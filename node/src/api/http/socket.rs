@@ -1,4 +1,4 @@
-//! The socket: made in place of a stale one, never in place of a live one, and removed at the end.
+//! Creates and removes the API's Unix socket. A stale socket file is replaced, but a socket in use is not.
 
 use std::fs;
 use std::io;
@@ -9,31 +9,26 @@ use std::sync::Arc;
 
 use tokio::net::{UnixListener, UnixStream};
 
-/// Who may use the socket: its owner and its group, as with Docker's.
+/// Only the owner and the group can use the socket, as with Docker's socket.
 const MODE: u32 = 0o660;
 
-/// The API's socket, bound. The file is removed when the last clone is dropped.
+/// The bound API socket. The file is removed when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct ApiSocket {
     listener: Arc<UnixListener>,
     _file: Arc<Remove>,
 }
 
-/// Why there is no socket.
+/// The API socket could not be bound.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
-    /// Somebody listens there.
-    #[error("socket {} is in use: another node runs here; stop it, or give this one another --socket", .0.display())]
+    #[error("socket {} is in use: another node is running; stop it, or choose a different --socket", .0.display())]
     InUse(PathBuf),
-    /// There is a file that is no socket.
-    #[error("{} exists and is not a socket: remove it, or give another --socket", .0.display())]
+    #[error("{} exists and is not a socket: remove it, or choose a different --socket", .0.display())]
     NotASocket(PathBuf),
-    /// It cannot be made.
-    #[error("cannot make the socket {}: give another --socket, or run as root", path.display())]
+    #[error("cannot create the socket {}: run as root, or choose a different --socket", path.display())]
     Io {
-        /// Where it should be.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
@@ -45,7 +40,7 @@ struct Remove(PathBuf);
 
 impl Drop for Remove {
     fn drop(&mut self) {
-        // Nothing depends on it: the next node replaces a stale socket.
+        // A failure is harmless, because the next daemon replaces a stale socket.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -56,27 +51,32 @@ impl ApiSocket {
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory).map_err(failed)?;
         }
+
         remove_stale(path).await?;
         let listener = UnixListener::bind(path).map_err(|source| match source.kind() {
             io::ErrorKind::AddrInUse => SocketError::InUse(path.to_owned()),
             _ => failed(source),
         })?;
+
         let file = Remove(path.to_owned());
         fs::set_permissions(path, fs::Permissions::from_mode(MODE)).map_err(failed)?;
         Ok(Self { listener: Arc::new(listener), _file: Arc::new(file) })
     }
 
-    /// Returns the socket at `path` if standard input is that: a node that has left its shoal starts anew so.
+    /// Returns the socket at `path` if it was passed as standard input. After a node leaves its cluster, the daemon
+    /// restarts itself and passes the socket this way.
     pub fn inherited(path: &Path) -> Option<Self> {
         let listener = std::os::unix::net::UnixListener::from(io::stdin().as_fd().try_clone_to_owned().ok()?);
-        listener.local_addr().ok().filter(|address| address.as_pathname() == Some(path))?;
-        // Or children of this process would keep it open.
+        if listener.local_addr().ok()?.as_pathname() != Some(path) {
+            return None;
+        }
+        // Replace standard input, so that child processes do not keep the socket open.
         nix::unistd::dup2_stdin(fs::File::open("/dev/null").ok()?).ok()?;
         let listener = Arc::new(UnixListener::from_std(listener).ok()?);
         Some(Self { listener, _file: Arc::new(Remove(path.to_owned())) })
     }
 
-    /// Returns a descriptor of it, to be [inherited](Self::inherited).
+    /// Duplicates the socket's descriptor, so that another process can [inherit](Self::inherited) it.
     pub fn descriptor(&self) -> io::Result<OwnedFd> {
         self.listener.as_fd().try_clone_to_owned()
     }
@@ -87,7 +87,7 @@ impl ApiSocket {
     }
 }
 
-/// Removes the socket that a dead node left behind.
+/// Removes the socket file if no process is listening on it.
 async fn remove_stale(path: &Path) -> Result<(), SocketError> {
     let failed = |source| SocketError::Io { path: path.to_owned(), source };
     match fs::symlink_metadata(path) {
@@ -96,6 +96,7 @@ async fn remove_stale(path: &Path) -> Result<(), SocketError> {
         Ok(found) if !found.file_type().is_socket() => return Err(SocketError::NotASocket(path.to_owned())),
         Ok(_) => {}
     }
+
     match UnixStream::connect(path).await {
         Ok(_) => Err(SocketError::InUse(path.to_owned())),
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => fs::remove_file(path).map_err(failed),

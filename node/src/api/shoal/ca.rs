@@ -1,4 +1,4 @@
-//! `/shoal/ca`: the root, its rotation, and how far that has come.
+//! Handles `/shoal/ca`, which shows and rotates the cluster's root certificate.
 
 use std::time::Duration;
 
@@ -20,20 +20,23 @@ use crate::identity::{authority, fingerprint};
 use shoal_api::status::Stored;
 use shoal_api::timestamp::{now_ms, rfc3339};
 
-/// How long certificates of nodes must be valid at least.
+/// Minimum validity period of node certificates.
 const LIFETIME_MIN: Duration = Duration::from_secs(10);
-/// How long before the root's end operators are warned.
-const WARNED_MS: u64 = 30 * 86_400_000;
+/// Operators get a warning when the root certificate expires within this period.
+const EXPIRY_WARNING_MS: u64 = 30 * 86_400_000;
 
 pub(crate) async fn show(State(node): State<NodeHandle>) -> Json<Ca> {
     let views = node.views();
-    let (root, trust) = (root(&node, &views), &views.trust);
+    let root = root(&node, &views);
+    let trust = &views.trust;
+
     let holder = |member: &Member| Holder {
         name: member.meta.name.to_string(),
         up: member.state.is_up(),
         present: trust.shows_root(&member.id),
         until_ms: trust.certificate(&member.id).map(|own| own.until_ms),
     };
+
     let mut nodes: Vec<Holder> = members(&views).map(holder).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
     Json(Ca {
@@ -55,19 +58,20 @@ pub(crate) async fn rotate(
     node.check_manager()?;
     let root = new_root(&node, certificate.as_deref(), key.as_deref())?;
     if distrust && root.certificate() == self::root(&node, &node.views()) {
-        return Err(ApiError::BadRequest("that is the present root: it cannot be distrusted and go on".to_owned()));
+        let message = "cannot distrust the old root: the given certificate is the current root";
+        return Err(ApiError::BadRequest(message.to_owned()));
     }
     Ok(Json(node.trust(root.rotation(distrust)).await?.into()))
 }
 
-/// `POST /shoal/ca/request`: the request in PEM.
+/// `POST /shoal/ca/request`: returns a certificate signing request in PEM format.
 pub(crate) async fn request(State(node): State<NodeHandle>) -> Result<Json<String>, ApiError> {
     let (request, key) = NewRoot::request().map_err(|error| ApiError::internal(&error))?;
     node.trust(TrustCommand::KeepRequest(key)).await?;
     Ok(Json(request))
 }
 
-/// Returns the root that an operator asks for.
+/// Builds a root from the operator's certificate and key, or generates a root if both are absent.
 pub(crate) fn new_root(node: &NodeHandle, certificate: Option<&str>, key: Option<&str>) -> Result<NewRoot, ApiError> {
     let views = node.views();
     let requested = || node.unwrap(&views, views.trust.request()?);
@@ -77,26 +81,30 @@ pub(crate) fn new_root(node: &NodeHandle, certificate: Option<&str>, key: Option
         (Some(pem), None) => requested().ok_or(RootError::OtherKey).and_then(|key| NewRoot::read(pem, key)),
         (Some(pem), Some(key)) => NewRoot::read_key(key).and_then(|key| NewRoot::read(pem, key)),
     };
+
     root.map_err(|error| ApiError::BadRequest(error.to_string()))
 }
 
-/// Returns the command that lets certificates of nodes be valid for so long, or why they cannot.
+/// Returns the command that sets the validity period of node certificates, or an error if the period is too short.
 pub fn lifetime(valid: Duration) -> Result<TrustCommand, String> {
-    let too_short = || format!("certificates must be valid for {} s at least; 2160h are usual", LIFETIME_MIN.as_secs());
-    (valid >= LIFETIME_MIN).then_some(TrustCommand::Lifetime(valid.as_millis() as u64)).ok_or_else(too_short)
+    if valid < LIFETIME_MIN {
+        let seconds = LIFETIME_MIN.as_secs();
+        return Err(format!("certificates must be valid for at least {seconds} s; the default is 2160h"));
+    }
+    Ok(TrustCommand::Lifetime(valid.as_millis() as u64))
 }
 
-/// Returns the certificate of the present root.
+/// Returns the current root certificate.
 pub(crate) fn root<'a>(node: &'a NodeHandle, views: &'a Views) -> &'a [u8] {
     views.trust.root().map_or(&node.about.first_root, |root| &root.certificate)
 }
 
-/// Returns `true` while some node has not taken its certificate by the present root.
+/// Returns `true` if any node does not yet use a certificate signed by the current root.
 pub(crate) fn is_rotating(views: &Views) -> bool {
     members(views).any(|member| !views.trust.shows_root(&member.id))
 }
 
-/// Returns the present root in Docker's words.
+/// Returns the current root in Docker's format.
 pub(crate) fn tls_info(node: &NodeHandle, views: &Views) -> TlsInfo {
     let root = root(node, views);
     let (_, subject, key) = subject_of(root).unwrap_or_default();
@@ -107,16 +115,16 @@ pub(crate) fn tls_info(node: &NodeHandle, views: &Views) -> TlsInfo {
     }
 }
 
-/// Returns that for a node which has its certificate by it.
-pub(crate) fn tls_info_of(present: &TlsInfo, views: &Views, node: &NodeId) -> Option<TlsInfo> {
-    views.trust.shows_root(node).then(|| present.clone())
+/// Returns the current root's `TlsInfo` if the node uses a certificate signed by that root.
+pub(crate) fn tls_info_of(current: &TlsInfo, views: &Views, node: &NodeId) -> Option<TlsInfo> {
+    views.trust.shows_root(node).then(|| current.clone())
 }
 
-/// Says what to type if the root ends soon.
+/// Returns a warning if the root certificate expires soon.
 pub(crate) fn warning(views: &Views) -> Option<String> {
     let until_ms = until_ms(&views.trust.root()?.certificate);
-    (until_ms < now_ms().saturating_add(WARNED_MS))
-        .then(|| format!("the root certificate ends at {}: `shoal ca rotate` replaces it", rfc3339(until_ms)))
+    (until_ms < now_ms().saturating_add(EXPIRY_WARNING_MS))
+        .then(|| format!("the root certificate expires at {}: run `shoal ca rotate` to replace it", rfc3339(until_ms)))
 }
 
 fn members(views: &Views) -> impl Iterator<Item = &Member> {

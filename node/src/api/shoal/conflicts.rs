@@ -1,4 +1,6 @@
-//! `/shoal/conflicts`, and on how many disks a change is: what Docker cannot have, since it refuses to be split.
+//! Reports concurrent writes (`/shoal/conflicts`) and the number of nodes that have stored a change.
+//!
+//! Docker has no equivalent, because Swarm rejects writes without a quorum.
 
 use std::collections::BTreeSet;
 
@@ -21,23 +23,22 @@ use shoal_api::status::{ConcurrentWrite, Conflict, Stored};
 pub(crate) async fn list(State(node): State<NodeHandle>) -> Result<Json<Value>, ApiError> {
     let views = node.views();
     let written = views.conflicts.iter().map(|found| conflict(&views, found));
-    let aside = views.set_aside.iter().map(|found| Conflict { set_aside: true, ..conflict(&views, found) });
-    answer(&node, &written.chain(aside).chain(ports::conflicts(&views)).collect::<Vec<_>>())
+    let revoked = views.set_aside.iter().map(|found| Conflict { set_aside: true, ..conflict(&views, found) });
+    answer(&node, &written.chain(revoked).chain(ports::conflicts(&views)).collect::<Vec<_>>())
 }
 
-/// Returns the conflict about the service with this name, if there is one.
+/// Returns the conflict for the named service, if there is one.
 pub(crate) fn of_service(views: &Views, name: &Name) -> Option<Conflict> {
     let key = Key::service(name);
     views.conflicts.iter().find(|found| found.key == key).map(|found| conflict(views, found))
 }
 
-/// Returns what whoever writes the service with this name should know: that it replaces what others wrote at the same
-/// time.
+/// Returns a warning if a write to the named service would also overwrite concurrent writes from other nodes.
 pub(crate) fn replaced(views: &Views, name: &Name) -> Option<String> {
     let others = of_service(views, name)?.versions.into_iter().skip(1);
     let authors: BTreeSet<String> = others.map(|write| write.author_name.unwrap_or(write.author)).collect();
     let authors = authors.into_iter().collect::<Vec<_>>().join(", ");
-    Some(format!("this also replaces what was written to {name} on {authors} while the nodes were apart"))
+    Some(format!("this also replaces the changes made to {name} on {authors} while the nodes were disconnected"))
 }
 
 fn conflict(views: &Views, found: &Found) -> Conflict {
@@ -57,6 +58,7 @@ fn conflict(views: &Views, found: &Found) -> Conflict {
         Some(Kind::Format) => "format".to_owned(),
         _ => found.key.kind.to_string(),
     };
+
     let versions = found.versions.iter().map(|version| rival(views, found, version)).collect();
     Conflict { kind, name: found.key.name.clone(), versions, set_aside: false }
 }
@@ -108,8 +110,9 @@ mod tests {
     use crate::testing;
 
     #[test]
-    fn whoever_settles_a_conflict_is_told_whose_write_goes() {
-        let (views, name) = (testing::views(), |name: &str| Name::new(name).unwrap());
+    fn warning_names_the_overwritten_author() {
+        let views = testing::views();
+        let name = |name: &str| Name::new(name).unwrap();
         let other = views.conflicts[0].versions[1].author.to_string();
         assert!(replaced(&views, &name("web")).unwrap().contains(&other));
         assert_eq!(replaced(&views, &name("db")), None);

@@ -1,4 +1,4 @@
-//! `/shoal/plan` and `/shoal/why`: what placement decided, what it would decide, and why.
+//! Handles `/shoal/plan` and `/shoal/why`, which forecast and explain task placement.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -8,21 +8,21 @@ use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::{Assignments, Inputs, Placement, Why};
 use shoal_cluster::{NodeId, ServiceId, Views};
 
-use crate::api::http::error::{ApiError, shown};
+use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::http::params::Params;
 use crate::api::swarm::{attempts, conditions, ports, waits};
 use crate::api::{NodeHandle, lookup};
 use shoal_api::status::{Assigned, Moved, NodePlan, PlanAnswer, Reserved, WhyAnswer};
 use shoal_api::timestamp::now_ms;
 
-/// Most changes that one forecast may name, and most nodes that may join in it.
+/// Maximum number of changes in one forecast, and of nodes in one `join` change.
 const CHANGES_MAX: usize = 1_000;
-/// Most moved slots that one answer shows.
+/// Maximum number of moved slots in one response.
 const MOVES_MAX: usize = 10_000;
-/// Most slots of which one answer says where they are.
+/// Maximum number of assignments in one response.
 const ASSIGNED_MAX: usize = 100_000;
-/// What is added to why a slot is where it is while nothing runs in it there.
-const WAITS: &str = "; it waits for room there: a task runs on whose slot no node has";
+/// Appended to the explanation of a slot that has a node but cannot start there yet.
+const WAITS: &str = "; it waits for room there, which a running task of an unassigned slot still occupies";
 
 /// `GET /shoal/plan?change=fail:NODE,drain:NODE,join:N:LABEL=VALUE:…`
 pub(crate) async fn plan(State(node): State<NodeHandle>, params: Params) -> Result<Json<PlanAnswer>, ApiError> {
@@ -31,80 +31,95 @@ pub(crate) async fn plan(State(node): State<NodeHandle>, params: Params) -> Resu
     let changes: Vec<Change> =
         texts.take(CHANGES_MAX).map(|text| change(&views, node.about.id, text)).collect::<Result<_, _>>()?;
     let inputs = Inputs::clone(&views.inputs);
-    // The largest shoals take a second.
+
+    // This takes about a second for the largest clusters.
     let computed = tokio::task::spawn_blocking(move || Forecast::of(inputs, &changes)).await;
     let forecast = computed.map_err(|error| ApiError::internal(&error))?;
     Ok(Json(answer(&views, &forecast)))
 }
 
-/// `GET /shoal/why?service=NAME&slot=N`; of a global service, `slot` may name the node.
+/// `GET /shoal/why?service=NAME&slot=N`. For a global service, `slot` can be a node name.
 pub(crate) async fn why(State(node): State<NodeHandle>, params: Params) -> Result<Json<WhyAnswer>, ApiError> {
     let views = node.views();
     let service = lookup::service(&views, params.text("service").unwrap_or_default())?;
     let named = params.text("slot").filter(|_| service.spec.mode.is_global());
     let on_node =
         named.and_then(|text| views.assignments.slots(&service.id).find(|(_, at)| lookup::is_node(&views, at, text)));
+
     let slot = match on_node {
         Some((slot, _)) => slot,
         None => u32::try_from(params.number("slot")?).unwrap_or(u32::MAX),
     };
-    let (id, name) = (service.id, service.spec.name.to_string());
-    let (fence, alone) = (waits::fence_of(&views, service), waits::alone(service));
-    let (waits, has_slot) = (waits::waits_for(&views, service, slot), service.spec.has_slot(slot));
+
+    let id = service.id;
+    let name = service.spec.name.to_string();
+    let fence = waits::fence_of(&views, service);
+    let alone = waits::host_port_note(service);
+    let waits = waits::waits_for(&views, service, slot);
+
     let inputs = Inputs::clone(&views.inputs);
     let computed = tokio::task::spawn_blocking(move || Placement::of(inputs)).await;
     let placement = computed.map_err(|error| ApiError::internal(&error))?;
     let why = placement.why(&id, slot);
-    let waits = waits.filter(|_| !matches!(&why, Some(why) if !matches!(why, Why::Pending(_))) && has_slot);
-    if let Some(waits) = waits {
+
+    // The slot has no node because it waits for a volume.
+    let is_unplaced = matches!(&why, None | Some(Why::Pending(_)));
+    if is_unplaced
+        && service.spec.has_slot(slot)
+        && let Some(waits) = waits
+    {
         let why = why.map_or_else(|| waits.clone(), |why| format!("{waits}: {why}"));
         return Ok(Json(WhyAnswer { service: name, slot, node: None, why, refused: Vec::new() }));
     }
+
     let why = why.ok_or_else(|| ApiError::not_found("slot", &format!("{name}.{slot}")))?;
     let assignments = placement.assignments();
     let at = assignments.get(&(id, slot)).copied();
+
     let waits = match &why {
         Why::Pending(_) => alone,
         _ if views.waits(&assignments, &(id, slot)) => WAITS,
         _ => "",
     };
+
     let runs = views.tasks.iter().any(|task| {
         (task.report.service, task.report.slot) == (id, slot) && task.reachable && !task.report.state.is_final()
     });
-    let past = views.services.iter().find(|service| service.id == id).filter(|_| !runs);
-    let past = past.and_then(|service| attempts::words(&views, service, slot, now_ms()));
+    let past = if runs { None } else { attempts::words(&views, service, slot, now_ms()) };
     let error = past.as_ref().and_then(|_| attempts::last_error(&views, (id, slot)));
     let fence = fence.filter(|_| !runs).map(str::to_owned);
     let full = at.filter(|at| !runs && waits::full_nodes(&views).contains(at));
     let address = full.map(|at| waits::address_at(&views, &at));
-    let port = views.services.iter().find(|service| service.id == id).and_then(|of| ports::waits_for(&views, of));
-    let waits: String = address
-        .into_iter()
-        .chain(fence)
-        .chain(past)
-        .chain(error)
-        .chain(port)
-        .chain(conditions::blocking(&views, id))
-        .fold(waits.to_owned(), |waits, one| format!("{waits}; {one}"));
+    let port = ports::waits_for(&views, service);
+
+    let mut explanation = format!("{why}{waits}");
+    let details = [address, fence, past, error, port].into_iter().flatten();
+    for detail in details.chain(conditions::blocking(&views, id)) {
+        explanation.push_str("; ");
+        explanation.push_str(&detail);
+    }
+
     let refused = match &why {
         Why::Displaced { refused } => refused.clone(),
         _ => Vec::new(),
     };
+
     Ok(Json(WhyAnswer {
         service: name,
         slot,
         node: at.map(|at| lookup::node_name(&views, &at)),
-        why: format!("{why}{waits}"),
+        why: explanation,
         refused: refused.iter().map(|node| lookup::node_name(&views, node)).collect(),
     }))
 }
 
-/// Reads one change.
+/// Parses one hypothetical change, such as `fail:NODE`.
 fn change(views: &Views, own: NodeId, text: &str) -> Result<Change, ApiError> {
     let wrong = || {
         let expected = "expected fail:NODE, drain:NODE or join:COUNT[:LABEL=VALUE…]";
-        ApiError::BadRequest(format!("invalid change {:?}: {expected}", shown(text)))
+        ApiError::BadRequest(format!("invalid change {:?}: {expected}", abbreviate(text)))
     };
+
     let (kind, rest) = text.split_once(':').ok_or_else(wrong)?;
     match kind {
         "fail" => Ok(Change::Fail(lookup::node(views, own, rest)?.id)),
@@ -121,22 +136,26 @@ fn change(views: &Views, own: NodeId, text: &str) -> Result<Change, ApiError> {
 }
 
 fn answer(views: &Views, forecast: &Forecast) -> PlanAnswer {
-    let (before, after) = (forecast.before.assignments(), forecast.after.assignments());
+    let before = forecast.before.assignments();
+    let after = forecast.after.assignments();
     let moves = forecast.moves();
     let there: HashMap<NodeId, &String> =
         forecast.after.inputs().nodes.iter().map(|input| (input.id, &input.hostname)).collect();
     let named = |node: &NodeId| there.get(node).map_or_else(|| lookup::node_name(views, node), |name| (*name).clone());
+
     let shown = moves.iter().take(MOVES_MAX).map(|one| Moved {
         slot: format!("{}.{}", service_name(views, &one.slot.0), one.slot.1),
         from: one.from.map(|node| named(&node)),
         to: one.to.map(|node| named(&node)),
         why: forecast.why(one).map(|why| why.to_string()).unwrap_or_default(),
     });
+
     let inputs = [forecast.before.inputs(), forecast.after.inputs()];
     let mut ids: Vec<NodeId> = inputs.iter().flat_map(|inputs| inputs.nodes.iter().map(|node| node.id)).collect();
     ids.sort_unstable();
     ids.dedup();
     let nodes = ids.iter().map(|id| NodePlan { name: named(id), tasks: slots(&before, id), then: slots(&after, id) });
+
     PlanAnswer {
         digest: super::status::hex(&after.digest()),
         nodes: nodes.collect(),
@@ -148,7 +167,7 @@ fn answer(views: &Views, forecast: &Forecast) -> PlanAnswer {
     }
 }
 
-/// Returns where each slot would be; the services are in order of name.
+/// Lists the node of each slot, sorted by service name.
 fn assigned(views: &Views, assignments: &Assignments, named: impl Fn(&NodeId) -> String) -> Vec<Assigned> {
     let slots = views.services.iter().flat_map(|service| {
         assignments.slots(&service.id).map(|(slot, node)| (format!("{}.{slot}", service.spec.name), node))
@@ -160,7 +179,7 @@ fn slots(assignments: &Assignments, node: &NodeId) -> u64 {
     assignments.of(node).count() as u64
 }
 
-/// Returns the name of a service, or its id if it is gone.
+/// Returns a service's name, or its ID if the service no longer exists.
 pub(crate) fn service_name(views: &Views, id: &ServiceId) -> String {
     let service = views.services.iter().find(|service| service.id == *id);
     service.map_or_else(|| id.to_string(), |service| service.spec.name.to_string())

@@ -1,4 +1,4 @@
-//! `/shoal/status`, `/shoal/join`, `/shoal/usage` and `/shoal/upgrade`.
+//! Handles `/shoal/status`, `/shoal/usage` and `/shoal/upgrade`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -31,18 +31,20 @@ use shoal_api::status::{
 };
 use shoal_api::timestamp::now_ms;
 
-/// How long other members may take to answer whether they agree.
+/// Timeout for collecting fresh digests from the other members.
 const COMPARE_MAX: Duration = Duration::from_millis(500);
-/// So many are asked first. While plans change they hardly ever agree, and then it would be in vain to ask all.
+/// Number of members to ask first. If these disagree, the plan is still changing and asking the rest is pointless.
 const SAMPLE: usize = 8;
-/// How long a node that has started looks for the others before it says that none answers.
+/// Time after startup before the node warns that no other member responds.
 const SEARCH: Duration = Duration::from_secs(20);
 
 /// `GET /shoal/status`
 pub(crate) async fn status(State(node): State<NodeHandle>) -> Json<Status> {
-    let (views, about) = (compared(&node).await, &node.about);
+    let views = compared(&node).await;
+    let about = &node.about;
     let mut members: Vec<MemberStatus> = views.members.iter().map(|found| member(&views, found)).collect();
     members.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
+
     Json(Status {
         shoal: crate::identity::short(&about.shoal),
         agreed: agreed(&views, about),
@@ -60,36 +62,53 @@ pub(crate) async fn status(State(node): State<NodeHandle>) -> Json<Status> {
 }
 
 fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
-    let removed = node.is_removed().then(|| CommandError::Removed.to_string());
-    let copies = node.copies.known().into_iter().filter_map(|(id, there)| {
-        let Member { meta, .. } = views.member(&id)?;
-        Some(format!("{} runs at {} and was started again at {there}: {WHAT_TO_TYPE}", meta.name, meta.gossip))
-    });
-    let own = ports::warnings(views, node).into_iter().chain(conditions::warnings(views));
-    let throttled = (node.about.throttled)().into_iter().map(|id| {
+    let mut warnings = Vec::new();
+    if node.is_removed() {
+        warnings.push(CommandError::Removed.to_string());
+    }
+
+    for (id, duplicate) in node.copies.known() {
+        if let Some(Member { meta, .. }) = views.member(&id) {
+            warnings.push(format!(
+                "{} runs at {} and was started again at {duplicate}: {WHAT_TO_TYPE}",
+                meta.name, meta.gossip
+            ));
+        }
+    }
+
+    warnings.extend(unanswered(views, &node.about));
+    warnings.extend(ports::warnings(views, node));
+    warnings.extend(conditions::warnings(views));
+
+    for id in (node.about.throttled)() {
         let name = lookup::node_name(views, &id);
-        format!("{name} sends or asks far more than any member needs, and is read slowly: `shoal node rm --force {name}` keeps it out")
-    });
-    let own = own.chain(throttled).chain(ca::warning(views));
-    removed.into_iter().chain(copies).chain(unanswered(views, &node.about)).chain(own).collect()
+        warnings.push(format!(
+            "{name} sends far more traffic than a member needs and is rate limited: run \
+             `shoal node rm --force {name}` to remove it"
+        ));
+    }
+
+    warnings.extend(ca::warning(views));
+    warnings
 }
 
-/// Returns where others reach this node now.
+/// Returns this node's current advertised address.
 pub(crate) fn advertised(views: &Views, about: &NodeInfo) -> String {
     views.member(&about.id).map_or_else(|| about.advertised.clone(), |own| own.meta.gossip.to_string())
 }
 
-/// Says what to type if no other member answers, as when all machines have come back with other addresses.
+/// Returns a warning if no other member responds, which happens when all machines restart with new addresses.
 fn unanswered(views: &Views, about: &NodeInfo) -> Option<String> {
     let is_missed = |member: &&Member| member.id != about.id && !views.removed.contains_key(&member.id);
     let others: Vec<&Member> = views.members.iter().filter(is_missed).collect();
     let are_down = !others.is_empty() && others.iter().all(|member| member.state == MemberState::Down);
     let is_new = now_ms().saturating_sub(about.started_ms) < u64::try_from(SEARCH.as_millis()).unwrap_or(u64::MAX);
+
     (are_down && !is_new).then(|| {
         format!(
-            "none of the other members ({}) answers at its last address. If they have new ones, start this node once \
-             more with one of them: shoal up --seed ADDRESS:7946 (a service: SHOAL_SEED=ADDRESS:7946 in \
-             /etc/default/shoal)",
+            "none of the other members ({}) answers at its last address. If their addresses have changed, restart \
+             this node with one of the new addresses: shoal up --seed ADDRESS:7946 (for the system service, set \
+             SHOAL_SEED=ADDRESS:7946 in /etc/default/shoal)",
             others.len()
         )
     })
@@ -113,9 +132,11 @@ fn upgrade(views: &Views) -> UpgradeStatus {
         format: member.meta.wire_version,
         up: member.state.is_up(),
     });
+
     let mut behind: Vec<NodeBehind> = behind.collect();
     behind.sort_by(|one, other| one.name.cmp(&other.name));
     let frozen = views.services.iter().filter(|service| upgrade.frozen.contains_key(&service.id));
+
     UpgradeStatus {
         in_force: upgrade.in_force,
         possible: upgrade.possible,
@@ -126,12 +147,12 @@ fn upgrade(views: &Views) -> UpgradeStatus {
     }
 }
 
-/// `GET /shoal/usage`: what tasks use, by their ids, as their nodes told last.
+/// `GET /shoal/usage`: returns the last reported resource usage of each task, keyed by task ID.
 pub(crate) async fn usage(State(node): State<NodeHandle>) -> Json<BTreeMap<String, Usage>> {
     Json(node.views().usage.iter().map(|(task, usage)| (task.to_string(), *usage)).collect())
 }
 
-/// Returns the views. What the others said last may be older than the last change: then they are asked first.
+/// Returns the views. If the members' digests differ, they may just be stale, so this first requests fresh digests.
 async fn compared(node: &NodeHandle) -> Arc<Views> {
     let mut views = node.views.clone();
     let ask = async {
@@ -142,22 +163,23 @@ async fn compared(node: &NodeHandle) -> Arc<Views> {
             };
             if !is_enough(&node.views()) {
                 let request = CommandRequest { command: Command::Compare { most }, answer: oneshot::channel().0 };
-                // A driver with that many commands waiting has better things to do.
+                // If the command queue is full, the driver is busy and the comparison can be skipped.
                 let _ = node.commands.try_send(request);
                 let _ = views.wait_for(is_enough).await;
             }
         }
     };
+
     let _ = timeout(COMPARE_MAX, ask).await;
     node.views()
 }
 
-/// Returns `true` if all members that are up have last said what this node would say.
+/// Returns `true` if this node has settled and all members that are up last reported the same digests as this node.
 fn agreed(views: &Views, about: &NodeInfo) -> bool {
     let others = views.members.iter().filter(|member| member.id != about.id && member.state.is_up());
     let agrees = |member: &Member| views.agreement.peers.get(&member.id).is_some_and(|peer| agrees(views, peer));
-    let is_out = views.removed.contains_key(&about.id);
-    views.settled && !is_out && others.into_iter().all(agrees)
+    let is_removed = views.removed.contains_key(&about.id);
+    views.settled && !is_removed && others.into_iter().all(agrees)
 }
 
 fn agrees(views: &Views, peer: &PeerAgreement) -> bool {
@@ -188,6 +210,7 @@ fn member(views: &Views, member: &Member) -> MemberStatus {
         MemberState::Down => "down",
         MemberState::Left => "left",
     };
+
     let block = views.blocks.get(&member.id);
     let said = views.agreement.peers.get(&member.id).map(|peer| PlaneReport {
         intent: hex(&peer.intent),
@@ -196,6 +219,7 @@ fn member(views: &Views, member: &Member) -> MemberStatus {
         behind: peer.behind,
         age_ms: peer.age_ms,
     });
+
     MemberStatus {
         id: member.id.to_string(),
         name: member.meta.name.to_string(),
@@ -217,11 +241,12 @@ fn rss_bytes() -> Option<u64> {
     kib.checked_mul(1024)
 }
 
-/// Returns bytes as hexadecimal digits.
+/// Encodes bytes as lowercase hexadecimal.
 pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
+    let mut text = String::with_capacity(bytes.len() * 2);
+    for byte in bytes {
         // Writing to a String cannot fail.
         let _ = write!(text, "{byte:02x}");
-        text
-    })
+    }
+    text
 }

@@ -1,4 +1,4 @@
-//! `/shoal/join`: the tokens with which machines join.
+//! Handles `/shoal/join`, which shows, creates and rotates join tokens.
 
 use axum::Json;
 use axum::extract::State;
@@ -15,7 +15,7 @@ use crate::sys::random::random;
 use shoal_api::status::{Join, NewToken};
 
 impl NodeHandle {
-    /// Returns the tokens that admit others, as far as this node has them.
+    /// Returns the join tokens that this node has. A worker has none.
     pub fn tokens(&self) -> Tokens {
         let views = self.views();
         let token = |manager, first: &Option<String>| match views.trust.token(manager) {
@@ -41,7 +41,7 @@ pub(crate) async fn show(State(node): State<NodeHandle>) -> Result<Json<Join>, A
     Ok(Json(Join { seed: status::advertised(&node.views(), &node.about), manager, worker }))
 }
 
-/// `POST /shoal/join`: answers as `GET` does, with a token with bounds in the place of its role's.
+/// `POST /shoal/join`: responds like `GET`. A new token with an expiry or use limit replaces its role's token there.
 pub(crate) async fn change(
     State(node): State<NodeHandle>,
     Parsed(NewToken { manager, rotate, valid_ms, uses }): Parsed<NewToken>,
@@ -49,13 +49,16 @@ pub(crate) async fn change(
     if rotate {
         node.trust(TrustCommand::RotateToken { manager }).await?;
     }
+
     let secret = (valid_ms.is_some() || uses.is_some()).then(random::<16>);
     if let Some(secret) = secret {
         node.trust(TrustCommand::AddToken { manager, secret: Plain(secret.into()), valid_ms, uses }).await?;
     }
+
     let mut join = show(State(node.clone())).await?;
     if let Some(secret) = secret {
-        *if manager { &mut join.manager } else { &mut join.worker } = Some(node.token(secret));
+        let token = if manager { &mut join.manager } else { &mut join.worker };
+        *token = Some(node.token(secret));
     }
     Ok(join)
 }

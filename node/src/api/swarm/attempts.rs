@@ -1,5 +1,4 @@
-//! Attempts: in words, what came of a slot whose tasks have ended, and whether another follows. All nodes say the
-//! same.
+//! Describes the restart state of slots whose tasks have exited. Every node produces the same text.
 
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use shoal_cluster::reports::attempts::{Attempts, Next};
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::{ServiceId, Views};
 
-/// Returns what came of a slot in which nothing lives, as the end of a sentence.
+/// Describes the restart state of a slot that has no live task.
 pub(crate) fn words(views: &Views, service: &Service, slot: u32, now_ms: u64) -> Option<String> {
     let past = views.attempts.get(&(service.id, slot))?;
     Some(match past.next {
@@ -26,13 +25,13 @@ pub(crate) fn words(views: &Views, service: &Service, slot: u32, now_ms: u64) ->
     })
 }
 
-/// Returns why the last task of a slot failed.
+/// Returns the error of a slot's last task.
 pub(crate) fn last_error(views: &Views, slot: (ServiceId, u32)) -> Option<String> {
     let last = last_of(views, slot, views.attempts.get(&slot)?)?;
     Some(last.error.clone()).filter(|error| !error.is_empty())
 }
 
-/// Returns Docker's state of a slot in which nothing lives, though tasks did.
+/// Returns the Docker state of a slot whose tasks have all exited.
 pub(crate) fn state(views: &Views, slot: (ServiceId, u32)) -> Option<DockerState> {
     views.attempts.get(&slot).map(|past| match past.next {
         Next::Another => DockerState::READY,
@@ -41,12 +40,12 @@ pub(crate) fn state(views: &Views, slot: (ServiceId, u32)) -> Option<DockerState
     })
 }
 
-/// Returns `true` if no other task follows in a slot, and its last one is still shown.
-pub(crate) fn ends_with_a_task(views: &Views, slot: (ServiceId, u32)) -> bool {
+/// Returns `true` if a slot will not be restarted and its last task is still listed.
+pub(crate) fn is_finished_with_task(views: &Views, slot: (ServiceId, u32)) -> bool {
     views.attempts.get(&slot).is_some_and(|past| past.is_over() && last_of(views, slot, past).is_some())
 }
 
-/// Returns why no other task follows this one, if it failed and none does.
+/// Returns the reason why a failed task will not be restarted, if that is the case.
 pub(crate) fn end_of(views: &Views, task: &TaskReport) -> Option<String> {
     let past = views.attempts.get(&(task.service, task.slot)).filter(|past| is_last(past, task))?;
     (past.next == Next::GivenUp).then(|| given_up(past))

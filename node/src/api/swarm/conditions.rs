@@ -1,4 +1,4 @@
-//! Troubles of nodes, in words: the same on every node.
+//! Formats node conditions as messages. Every node produces the same text.
 
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::{NodeId, ServiceId, Views};
@@ -6,10 +6,10 @@ use shoal_cluster::{NodeId, ServiceId, Views};
 use crate::api::lookup::node_name;
 use crate::api::shoal::plan::service_name;
 
-/// So many services, or nodes, are named.
+/// Maximum number of services or nodes that a message names.
 const NAMED_MAX: usize = 5;
 
-/// Returns a sentence for each trouble of each node.
+/// Returns one warning for each condition of each node.
 pub(crate) fn warnings(views: &Views) -> impl Iterator<Item = String> {
     views
         .conditions
@@ -17,12 +17,14 @@ pub(crate) fn warnings(views: &Views) -> impl Iterator<Item = String> {
         .flat_map(|node| of(views, node).map(|text| format!("node {}: {text}", node_name(views, node))))
 }
 
-/// Returns what is wrong with one node.
+/// Describes the conditions of one node.
 pub(crate) fn of(views: &Views, node: &NodeId) -> impl Iterator<Item = String> {
     views.conditions.get(node).into_iter().flatten().map(|condition| {
         let mut names: Vec<String> =
             condition.blocks.iter().take(NAMED_MAX).map(|id| service_name(views, id)).collect();
-        names.extend((condition.blocks.len() > NAMED_MAX).then(|| "others".to_owned()));
+        if condition.blocks.len() > NAMED_MAX {
+            names.push("others".to_owned());
+        }
         if names.is_empty() {
             text(condition)
         } else {
@@ -31,7 +33,7 @@ pub(crate) fn of(views: &Views, node: &NodeId) -> impl Iterator<Item = String> {
     })
 }
 
-/// Says of each node that cannot start a service why not.
+/// Describes the conditions that prevent nodes from starting a service.
 pub(crate) fn blocking(views: &Views, service: ServiceId) -> impl Iterator<Item = String> {
     let all = views
         .conditions
@@ -41,7 +43,7 @@ pub(crate) fn blocking(views: &Views, service: ServiceId) -> impl Iterator<Item 
     blocking.map(|(node, condition)| format!("node {} cannot start it: {}", node_name(views, node), text(condition)))
 }
 
-/// Another node wrote it, and a terminal shows it.
+/// Replaces control characters, because the text comes from another node and is printed to a terminal.
 fn text(condition: &NodeCondition) -> String {
     condition.text.replace(char::is_control, " ")
 }

@@ -1,4 +1,4 @@
-//! `/secrets` and `/configs`: bytes that tasks get as files.
+//! Handles `/secrets` and `/configs`, whose contents tasks receive as files.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ use shoal_api::timestamp::rfc3339;
 
 const FILTERS: &[&str] = &["id", "name", "names", "label"];
 
-/// A secret or config as Docker shows it.
+/// A secret or config in Docker's format.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Shown {
@@ -49,10 +49,10 @@ struct Index {
 struct ShownSpec {
     name: String,
     labels: BTreeMap<String, String>,
-    /// Base64; of configs only, and only on managers.
+    /// The contents in base64. Only managers return this field, and only for configs.
     #[serde(skip_serializing_if = "Option::is_none")]
     data: Option<String>,
-    /// What is left out of it on a worker.
+    /// On a worker, names the field that was omitted.
     #[serde(skip_serializing_if = "Option::is_none")]
     hidden: Option<&'static str>,
 }
@@ -63,7 +63,7 @@ struct DataCreated {
     id: String,
 }
 
-/// Returns the paths below `/secrets` or `/configs`.
+/// Returns the routes under `/secrets` or `/configs`.
 pub(crate) fn routes(kind: DataKind) -> Router<NodeHandle> {
     Router::new()
         .route("/", get(move |node, params| list(kind, node, params)))
@@ -85,6 +85,7 @@ async fn list(kind: DataKind, State(node): State<NodeHandle>, params: Params) ->
             && filters.any("names", |name| data.name.as_str() == name)
             && filters.labels("label", in_map(&labels))
     };
+
     Ok(Json(views.data(kind).values().filter(matches).map(|data| show(kind, &node, &views, data)).collect()))
 }
 
@@ -103,11 +104,12 @@ async fn create(
     Parsed(spec): Parsed<SecretSpec>,
 ) -> Result<(StatusCode, Json<DataCreated>), ApiError> {
     if spec.driver.is_some() {
-        return Err(ApiError::NotSupported(format!("drivers of {}s: Driver", kind.word())));
+        return Err(ApiError::NotSupported(format!("{} drivers: Driver", kind.word())));
     }
     if spec.templating.is_some() {
         return Err(ApiError::NotSupported(format!("templates in {}s (--template-driver): Templating", kind.word())));
     }
+
     let name = ObjectName::new(&spec.name.unwrap_or_default());
     let name = name.map_err(|error| ApiError::BadRequest(format!("invalid {} name: {error}", kind.word())))?;
     let bytes = decode(kind, &spec.data.unwrap_or_default())?;
@@ -117,15 +119,15 @@ async fn create(
     Ok((StatusCode::CREATED, Json(DataCreated { id: id.to_string() })))
 }
 
-/// Returns the bytes that a client sent. What it sent is in no error.
+/// Decodes and checks the data that a client sent. Error messages never include the data.
 fn decode(kind: DataKind, text: &str) -> Result<Vec<u8>, ApiError> {
     let bytes = BASE64_STANDARD.decode(text);
-    let bytes = bytes.map_err(|_| ApiError::BadRequest(format!("the data of the {} is not base64", kind.word())))?;
+    let bytes = bytes.map_err(|_| ApiError::BadRequest(format!("the {}'s data is not valid base64", kind.word())))?;
     match bytes.len() {
-        0 => Err(ApiError::BadRequest(format!("the {} has no data: give it at least one byte", kind.word()))),
+        0 => Err(ApiError::BadRequest(format!("the {} has no data: it must contain at least one byte", kind.word()))),
         length if length <= kind.bytes_max() => Ok(bytes),
         length => Err(ApiError::BadRequest(format!(
-            "the {} has {length} bytes, more than the {} that one may have: use a volume, or an image",
+            "the {} has {length} bytes, more than the limit of {}: use a volume or an image instead",
             kind.word(),
             kind.bytes_max()
         ))),
@@ -139,9 +141,10 @@ async fn update(
     params: Params,
     Parsed(spec): Parsed<SecretSpec>,
 ) -> Result<StatusCode, ApiError> {
-    // Before the bytes are compared, which would tell a worker whether it has guessed them.
+    // Check the role before comparing the data. Otherwise a worker's client could test guesses of the contents.
     node.check_manager()?;
     let version = params.number("version")?;
+
     let id = {
         let views = node.views();
         let data = find(kind, &views, &id)?;
@@ -159,19 +162,21 @@ async fn update(
         }
         data.id
     };
+
     let labels = spec.labels.unwrap_or_default().into_iter().collect();
     node.apply(Command::LabelData { kind, id, version, labels }).await?;
     Ok(StatusCode::OK)
 }
 
-/// `POST /shoal/secrets/{id or name}`, and the same of configs: gives one the bytes in `Data`.
+/// `POST /shoal/secrets/{id or name}` and `POST /shoal/configs/{id or name}`: replaces the contents with `Data`.
 pub(crate) async fn replace(
     kind: DataKind,
     State(node): State<NodeHandle>,
     Segment(id): Segment,
     Parsed(spec): Parsed<SecretSpec>,
 ) -> Result<Json<Stored>, ApiError> {
-    let (id, plain) = (find(kind, &node.views(), &id)?.id, Plain(decode(kind, &spec.data.unwrap_or_default())?));
+    let id = find(kind, &node.views(), &id)?.id;
+    let plain = Plain(decode(kind, &spec.data.unwrap_or_default())?);
     Ok(Json(node.apply(Command::UpdateData { kind, id, plain }).await?.into()))
 }
 
@@ -204,7 +209,7 @@ fn show(kind: DataKind, node: &NodeHandle, views: &Views, data: &Data) -> Shown 
     }
 }
 
-/// Returns the bytes, if all of them have arrived.
+/// Decrypts the contents. Returns `None` if some parts have not arrived yet.
 fn opened(node: &NodeHandle, views: &Views, data: &Data) -> Option<Vec<u8>> {
     views.encrypted.open(&data.id, &node.about.id, &*node.about.vault).map(|plain| plain.0)
 }

@@ -1,4 +1,4 @@
-//! Jobs as Docker shows them: how many tasks have done their work, and which run of the job it is.
+//! Reports the progress and the iteration of jobs in Docker's format.
 
 use bollard::models::{ObjectVersion, ServiceJobStatus};
 use shoal_cluster::intent::model::service::Service;
@@ -7,16 +7,14 @@ use shoal_cluster::view::Views;
 
 use shoal_api::timestamp::rfc3339;
 
-/// Returns how many slots of a job have done their work; none of what is no job.
+/// Returns the number of completed slots of a job, or zero if the service is not a job.
 pub(crate) fn completed(views: &Views, service: &Service) -> u64 {
-    let done = views.completed.get(&service.id).map_or(0, |slots| match service.spec.mode.is_global() {
-        true => slots.count(),
-        false => slots.below(service.spec.replicas),
-    });
+    let Some(slots) = views.completed.get(&service.id) else { return 0 };
+    let done = if service.spec.mode.is_global() { slots.count() } else { slots.below(service.spec.replicas) };
     u64::from(done)
 }
 
-/// Returns which run of a job this is, and since when.
+/// Returns a job's current iteration and its start time.
 pub(crate) fn status(service: &Service) -> Option<ServiceJobStatus> {
     let started_ms = service.rollout.map_or(service.created_ms, |rollout| rollout.started_ms);
     service.spec.mode.is_job().then(|| ServiceJobStatus {
@@ -25,15 +23,16 @@ pub(crate) fn status(service: &Service) -> Option<ServiceJobStatus> {
     })
 }
 
-/// Returns the number by which clients tell the runs of a job apart; they compare it only.
+/// Derives a job's iteration number from its revision. Clients only compare these numbers for equality.
 pub(crate) fn iteration(revision: u64) -> ObjectVersion {
     const BITS: u32 = 31;
     ObjectVersion { index: Some(revision >> (u64::BITS - BITS)) }
 }
 
-/// Returns the numbers of the slots of a replicated job that are to run now.
+/// Returns the slots of a replicated job that should be running now.
 pub(crate) fn open(views: &Views, service: &Service) -> Vec<u32> {
-    let (done, lanes) = (views.completed.get(&service.id).cloned().unwrap_or_default(), service.spec.runners());
+    let done = views.completed.get(&service.id).cloned().unwrap_or_default();
+    let runners = service.spec.runners();
     let job = Job { slots: service.spec.replicas, done };
-    (1..=lanes).filter_map(|lane| job.turn(lanes, lane)).collect()
+    (1..=runners).filter_map(|runner| job.turn(runners, runner)).collect()
 }

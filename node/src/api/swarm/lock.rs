@@ -1,4 +1,4 @@
-//! `/swarm/unlockkey` and `/swarm/unlock`: the key that locks managers, and a node that waits for it.
+//! Handles `/swarm/unlockkey` and `/swarm/unlock` for autolock, which encrypts the managers' keys on disk.
 
 use axum::Json;
 use axum::extract::State;
@@ -17,13 +17,13 @@ use crate::identity::locked::UnlockKey;
 /// A request to a locked node.
 #[derive(Debug)]
 pub struct Unlock {
-    /// The key; none to give the shoal up.
+    /// The unlock key, or `None` to leave the cluster without unlocking.
     pub key: Option<UnlockKey>,
-    /// Takes whether that is done, and the node acts; or why not.
+    /// Receives the result once the node has handled the request.
     pub answer: oneshot::Sender<Result<(), String>>,
 }
 
-/// `GET /swarm/unlockkey`: empty unless managers are locked.
+/// `GET /swarm/unlockkey`. The key is empty if autolock is off.
 pub(crate) async fn key(State(node): State<NodeHandle>) -> Result<Json<UnlockKeyResponse>, ApiError> {
     node.check_manager()?;
     let views = node.views();
@@ -33,17 +33,18 @@ pub(crate) async fn key(State(node): State<NodeHandle>) -> Result<Json<UnlockKey
     Ok(Json(UnlockKeyResponse { unlock_key: Some(key.unwrap_or_default()) }))
 }
 
-/// `POST /swarm/unlock`. The errors begin with Docker's words.
+/// `POST /swarm/unlock`. The error messages start with Docker's wording.
 pub(crate) async fn unlock(
     State(node): State<NodeHandle>,
     Parsed(body): Parsed<UnlockKeyResponse>,
 ) -> Result<StatusCode, ApiError> {
     let key = body.unlock_key.unwrap_or_default().parse();
-    let wrong = |()| ApiError::BadRequest("invalid key string: it is SWMKEY-1- and 43 characters".to_owned());
+    let wrong =
+        |()| ApiError::BadRequest("invalid key string: expected SWMKEY-1- followed by 43 characters".to_owned());
     ask(&node, Some(key.map_err(wrong)?)).await.map(|()| StatusCode::OK)
 }
 
-/// Hands a locked node its key, or has it give its shoal up.
+/// Sends the unlock key to a locked node. Without a key, the node leaves its cluster.
 pub(crate) async fn ask(node: &NodeHandle, key: Option<UnlockKey>) -> Result<(), ApiError> {
     let is_open = || ApiError::Conflict("swarm is not locked".to_owned());
     let Standing::Locked(daemon) = &node.standing else { return Err(is_open()) };

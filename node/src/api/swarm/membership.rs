@@ -1,6 +1,6 @@
-//! `/swarm/init`, `/swarm/join`, `/swarm/leave`: into a shoal and out of it, as Docker's engine goes.
+//! Handles `/swarm/init`, `/swarm/join` and `/swarm/leave` with the same behaviour as Docker Engine.
 //!
-//! Input: those requests. Output: what the daemon is to do, which answers once it is done.
+//! Each handler validates the request, passes it to the daemon, and responds when the daemon has finished.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{lock, nodes, settings};
 use crate::api::http::body::Parsed;
-use crate::api::http::error::{ApiError, shown};
+use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::http::params::Params;
 use crate::api::{NodeHandle, Unlock};
 use crate::driver::commands::ApplyError;
@@ -27,53 +27,52 @@ use crate::identity::Token;
 use crate::identity::admission::DEFAULT_PORT;
 use crate::sys::host;
 
-/// Where Swarm's managers admit nodes.
+/// The port on which Swarm managers admit nodes.
 const SWARM_PORT: u16 = 2377;
 
-/// Whether a node is in a shoal, and where it is asked to change that.
+/// A node's membership state, with the channel for requests that change it.
 #[derive(Clone, Debug)]
 pub enum Standing {
-    /// It waits to be told to found one or to join one.
+    /// The node waits for a request to create or join a cluster.
     Waits(mpsc::Sender<Enter>),
-    /// It is a manager that waits for the key which unlocks it.
+    /// The node is a manager that waits for its unlock key.
     Locked(mpsc::Sender<Unlock>),
-    /// It is a member, and can be asked to leave for good; the answer comes once it has left.
+    /// The node is a member. A message asks it to leave permanently, and the reply arrives once it has left.
     Member(mpsc::Sender<oneshot::Sender<()>>),
 }
 
-/// A request to found a shoal, or to join one.
+/// A request to create or join a cluster.
 #[derive(Debug)]
 pub struct Enter {
-    /// The seeds and the token, to join.
+    /// The seed addresses and the join token, or `None` to create a cluster.
     pub join: Option<(Vec<String>, Token)>,
-    /// The node's name, if it is not the one that it was started with.
+    /// Overrides the node name that the daemon was started with.
     pub name: Option<Name>,
-    /// Where it is to listen.
     pub endpoints: Endpoints,
-    /// Whether it takes tasks at first.
+    /// The node's initial availability.
     pub availability: Availability,
-    /// The pool of a new shoal, if it is not the one that the node was started with.
+    /// For a new cluster, overrides the address pool that the daemon was started with.
     pub pool: Option<Pool>,
-    /// The settings of a new shoal.
+    /// The settings of a new cluster.
     pub settings: Verbatim,
-    /// Its root, the lifetime of its certificates, and its lock, as far as they are not the usual.
+    /// Non-default settings for a new cluster's root certificate, certificate lifetime and autolock.
     pub trust: Vec<TrustCommand>,
-    /// Takes the node's id once it acts, or why it does not.
+    /// Receives the node's ID once the node is active, or an error message.
     pub answer: oneshot::Sender<Result<NodeId, String>>,
 }
 
-/// The addresses that a node was given as it entered its shoal.
+/// The addresses that a node was given when it created or joined its cluster.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Endpoints {
-    /// Where it admits nodes, if it is a manager, besides its own port.
+    /// An additional address on which a manager admits nodes.
     pub listen: Option<SocketAddr>,
-    /// Where others reach it.
+    /// The address at which other nodes reach this node.
     pub advertise: Option<IpAddr>,
-    /// Where others reach its tunnel.
+    /// The address at which other nodes reach this node's tunnel.
     pub data_path: Option<IpAddr>,
 }
 
-/// The body of both `init` and `join`. `NodeName` is shoal's own.
+/// The request body of both `init` and `join`. `NodeName` is a shoal extension.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct EnterBody {
@@ -95,8 +94,8 @@ pub(crate) async fn init(
     State(node): State<NodeHandle>,
     Parsed(mut body): Parsed<EnterBody>,
 ) -> Result<Json<String>, ApiError> {
-    // It is typed to get a quorum back, and none was lost.
-    if body.force_new_cluster && !node.waits() && !node.is_removed() {
+    // Swarm users pass this flag to recover a lost quorum. shoal has no quorum, so there is nothing to do.
+    if body.force_new_cluster && !node.is_waiting() && !node.is_removed() {
         return node.check_manager().map(|()| Json(node.about.id.to_string()));
     }
     if body.auto_lock_managers {
@@ -110,66 +109,76 @@ pub(crate) async fn join(
     State(node): State<NodeHandle>,
     Parsed(body): Parsed<EnterBody>,
 ) -> Result<StatusCode, ApiError> {
-    if !node.waits() {
-        return Err(ApiError::PartOfOne);
+    if !node.is_waiting() {
+        return Err(ApiError::AlreadyInCluster);
     }
+
     let token = body.join_token.parse::<Token>().map_err(|error| ApiError::BadRequest(error.to_string()))?;
     if body.remote_addrs.is_empty() {
-        return Err(ApiError::BadRequest("RemoteAddrs is empty: name a manager of the shoal".to_owned()));
+        return Err(ApiError::BadRequest("RemoteAddrs is empty: specify the address of a manager".to_owned()));
     }
+
     let seeds = body.remote_addrs.iter().flat_map(|remote| seeds(remote)).collect();
     enter(&node, body, Some((seeds, token))).await.map(|_| StatusCode::OK)
 }
 
 async fn enter(node: &NodeHandle, body: EnterBody, join: Option<(Vec<String>, Token)>) -> Result<NodeId, ApiError> {
-    let Standing::Waits(daemon) = &node.standing else { return Err(ApiError::PartOfOne) };
+    let Standing::Waits(daemon) = &node.standing else { return Err(ApiError::AlreadyInCluster) };
     let trust = if join.is_none() { settings::changes(node, &body.spec, true)? } else { Vec::new() };
     let reachable = |field, text| match address(field, text)? {
         Some(address) if address.ip().is_unspecified() => Err(no_address(field, text)),
         address => Ok(address.map(|address| address.ip())),
     };
+
     let endpoints = Endpoints {
         listen: address("ListenAddr", &body.listen_addr)?,
         advertise: reachable("AdvertiseAddr", &body.advertise_addr)?,
         data_path: reachable("DataPathAddr", &body.data_path_addr)?,
     };
-    let (availability, settings) = (nodes::accept_availability(body.availability), settings::accept(&body.spec)?);
+
+    let availability = nodes::accept_availability(body.availability);
+    let settings = settings::accept(&body.spec)?;
     let pool = match &body.default_addr_pool[..] {
         [] => None,
         [pool] => Some(pool.parse().map_err(|why| ApiError::BadRequest(format!("DefaultAddrPool: {why}")))?),
         _ => return Err(ApiError::NotSupported("more than one --default-addr-pool (DefaultAddrPool)".to_owned())),
     };
+
     let (answer, entered) = oneshot::channel();
-    // The daemon listens no more once it has entered for somebody else.
+    // The daemon closes the channel once another request has made it a member.
     let request = Enter { join, name: body.node_name, endpoints, availability, pool, settings, trust, answer };
-    daemon.send(request).await.map_err(|_| ApiError::PartOfOne)?;
-    entered.await.map_err(|_| ApiError::PartOfOne)?.map_err(ApiError::Unavailable)
+    daemon.send(request).await.map_err(|_| ApiError::AlreadyInCluster)?;
+    entered.await.map_err(|_| ApiError::AlreadyInCluster)?.map_err(ApiError::Unavailable)
 }
 
-/// `POST /swarm/leave`: hands this node's tasks over, and leaves the shoal for good. Answered once it has left.
+/// `POST /swarm/leave`: hands over this node's tasks and leaves the cluster permanently. Responds after leaving.
 pub(crate) async fn leave(State(node): State<NodeHandle>, params: Params) -> Result<impl IntoResponse, ApiError> {
     let Standing::Member(daemon) = &node.standing else {
         if node.is_locked() {
-            params.flag("force").then_some(()).ok_or(ApiError::Locked)?;
+            if !params.flag("force") {
+                return Err(ApiError::Locked);
+            }
             return lock::ask(&node, None).await.map(|()| [(header::CONNECTION, "close")]);
         }
         return Err(ApiError::Unavailable("This node is not part of a swarm".to_owned()));
     };
+
     let others_are_up = node.views().members.iter().any(|member| member.id != node.about.id && member.state.is_up());
     if !others_are_up && !node.is_removed() && node.check_manager().is_ok() && !params.flag("force") {
         return Err(ApiError::Conflict(
-            "no other node of this shoal is up: its services, secrets and configs would go with this one. Start another \
+            "no other node of this cluster is up: leaving could lose its services, secrets and configs. Start another \
              node, or use `--force` to suppress this message."
                 .to_owned(),
         ));
     }
+
     let (answer, left) = oneshot::channel();
     daemon.send(answer).await.map_err(|_| ApplyError::Stopping)?;
     left.await.map_err(|_| ApplyError::Stopping)?;
     Ok([(header::CONNECTION, "close")])
 }
 
-/// Splits `HOST[:PORT]`; an IPv6 address may lack its brackets if there is no port.
+/// Splits `HOST[:PORT]`. An IPv6 address without a port does not need brackets.
 fn split(text: &str) -> Option<(&str, u16)> {
     let text = text.trim_start_matches("tcp://");
     let (host, port) = match text.rsplit_once(':') {
@@ -179,24 +188,29 @@ fn split(text: &str) -> Option<(&str, u16)> {
     Some((host.trim_matches(['[', ']']), port))
 }
 
-/// Reads an address or the name of an interface, with or without a port; none if the text is empty.
+/// Parses an address or interface name with an optional port. Returns `None` if the text is empty.
 fn address(field: &str, text: &str) -> Result<Option<SocketAddr>, ApiError> {
     let read = || {
         let (name, port) = split(text)?;
         let name = if name.is_empty() { "0.0.0.0" } else { name };
         Some(SocketAddr::new(name.parse().ok().or_else(|| host::address_of(name))?, port))
     };
-    (!text.is_empty()).then(|| read().ok_or_else(|| no_address(field, text))).transpose()
+
+    if text.is_empty() {
+        return Ok(None);
+    }
+    read().map(Some).ok_or_else(|| no_address(field, text))
 }
 
 fn no_address(field: &str, text: &str) -> ApiError {
     ApiError::BadRequest(format!(
-        "invalid {field} {:?}: expected an address, or an interface that has one",
-        shown(text)
+        "invalid {field} {:?}: expected an address, or the name of an interface that has an address",
+        abbreviate(text)
     ))
 }
 
-/// Returns where to ask for admission. A manager that `shoal up` made does not listen at Swarm's port.
+/// Returns the addresses to try for admission. For Swarm's port, shoal's default port is tried first, because a
+/// manager started with `shoal up` does not listen on Swarm's port.
 fn seeds(remote: &str) -> Vec<String> {
     let Some((host, port)) = split(remote) else { return vec![remote.to_owned()] };
     let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
@@ -209,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_as_scripts_write_them() {
+    fn parses_addresses_and_interface_names() {
         let read = |text| address("ListenAddr", text).ok().flatten().map(|address| address.to_string());
         for (text, meant) in
             [("lo", "127.0.0.1:2377"), ("lo:5", "127.0.0.1:5"), (":5", "0.0.0.0:5"), ("::1", "[::1]:2377")]

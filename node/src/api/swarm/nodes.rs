@@ -1,4 +1,4 @@
-//! `/nodes`: the members as Docker's nodes.
+//! Handles `/nodes`, which presents cluster members as Docker nodes.
 
 use axum::Json;
 use axum::extract::State;
@@ -23,15 +23,17 @@ use shoal_api::timestamp::rfc3339;
 
 const FILTERS: &[&str] = &["id", "name", "role", "membership", "label", "node.label", "engine.label"];
 
-/// What whoever demotes or removes a manager should know.
-const KNEW_KEYS: &str = "as a manager that node knew the root's key and the join tokens: if its disk may be in other \
-                         hands, type `shoal ca rotate --distrust-old`";
+/// The warning shown when a manager is demoted or removed.
+const FORMER_MANAGER_WARNING: &str = "as a manager, that node had the root key and the join tokens: if \
+                                      someone else may have access to its disk, run \
+                                      `shoal ca rotate --distrust-old`";
 
 /// `GET /nodes`
 pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<Node>>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let views = node.views();
-    let (leader, root) = (leader(&views), ca::tls_info(&node, &views));
+    let leader = leader(&views);
+    let root = ca::tls_info(&node, &views);
     let chosen = views.listed().filter(|member| matches(&filters, member, wanted(&views, member)));
     Ok(Json(chosen.map(|member| show(&views, member, leader, &root)).collect()))
 }
@@ -56,21 +58,24 @@ pub(crate) async fn update(
         let member = lookup::node(&views, node.about.id, &id)?;
         (member.id, member.meta.role)
     };
+
     let change = match (spec.role, role) {
         (Some(NodeSpecRoleEnum::MANAGER), Role::Worker) => Some(TrustCommand::Promote(id)),
         (Some(NodeSpecRoleEnum::WORKER), Role::Manager) => Some(TrustCommand::Demote(id)),
         _ => None,
     };
+
     let availability = accept_availability(spec.availability);
     let spec = IntendedSpec { availability, labels: spec.labels.unwrap_or_default().into_iter().collect() };
-    // First: it checks the version, and a node that demotes itself could not write it afterwards.
+
+    // Update the spec before the role. This checks the version, and a node that demotes itself cannot write later.
     let updated = node.apply(Command::UpdateNode { node: id, version, spec }).await?;
     let Some(change) = change else { return Ok(Json(updated.into())) };
     let stored: Stored = node.trust(change).await?.into();
-    Ok(Json(stored.and((role == Role::Manager).then(|| KNEW_KEYS.to_owned()))))
+    Ok(Json(stored.and((role == Role::Manager).then(|| FORMER_MANAGER_WARNING.to_owned()))))
 }
 
-/// `DELETE /nodes/{id or name}?force=1`: for good; with `force` also of a node that is up.
+/// `DELETE /nodes/{id or name}?force=1`: removes a node permanently. Removing a node that is up requires `force`.
 pub(crate) async fn remove(
     State(node): State<NodeHandle>,
     Segment(id): Segment,
@@ -79,22 +84,22 @@ pub(crate) async fn remove(
     let views = node.views();
     let id = lookup::node(&views, node.about.id, &id)?.id;
     let stored: Stored = node.apply(Command::RemoveNode { node: id, force: params.flag("force") }).await?.into();
-    let knew_keys = views.is_manager(&id).then(|| KNEW_KEYS.to_owned());
+    let knew_keys = views.is_manager(&id).then(|| FORMER_MANAGER_WARNING.to_owned());
     Ok(Json(stored.and(volumes_lost(&views, &id)).and(secrets_known(&views, &id)).and(knew_keys)))
 }
 
-/// Says which secrets a node could read.
+/// Returns a warning that lists the secrets a node could read.
 fn secrets_known(views: &Views, node: &NodeId) -> Option<String> {
-    // Who was admitted since format 5 has a certificate that names its token.
+    // A node admitted with format 5 or later has a certificate that names its token, and never had the data key.
     let had_data_key = views.trust.certificate(node).is_none_or(|own| own.token.is_none());
     let known = views.secrets.values().filter(|secret| views.encrypted.was_open_to(&secret.id, node, had_data_key));
     let names: Vec<&str> = known.map(|secret| secret.name.as_str()).collect();
     (!names.is_empty()).then(|| {
-        format!("that node could read these secrets: {}. `shoal secret update` gives one other bytes", names.join(", "))
+        format!("that node could read these secrets: {}. Run `shoal secret update` to replace them", names.join(", "))
     })
 }
 
-/// `GET /shoal/nodes/{id or name}/data`: what would stay behind if it went, as a sentence, or `null`.
+/// `GET /shoal/nodes/{id or name}/data`: describes the data that only this node has, or returns `null`.
 pub(crate) async fn data(
     State(node): State<NodeHandle>,
     Segment(id): Segment,
@@ -103,7 +108,7 @@ pub(crate) async fn data(
     Ok(Json(volumes_lost(&views, &lookup::node(&views, node.about.id, &id)?.id)))
 }
 
-/// Says which volumes stay behind with a node, and which services with them.
+/// Returns a warning that lists a node's volumes and the services that depend on them.
 fn volumes_lost(views: &Views, node: &NodeId) -> Option<String> {
     let there = views.volumes.iter().filter(|(_, holder)| *holder == node);
     let volumes: Vec<&str> = there.map(|(name, _)| name.as_str()).collect();
@@ -111,6 +116,7 @@ fn volumes_lost(views: &Views, node: &NodeId) -> Option<String> {
         !service.spec.mode.is_global()
             && service.spec.task.container.volumes().any(|name| volumes.contains(&name.as_str()))
     };
+
     let services: Vec<&str> =
         views.services.iter().filter(is_there).map(|service| service.spec.name.as_str()).collect();
     let wait = if services.is_empty() {
@@ -118,17 +124,18 @@ fn volumes_lost(views: &Views, node: &NodeId) -> Option<String> {
     } else {
         format!(" These services wait for them: {}.", services.join(", "))
     };
+
     (!volumes.is_empty()).then(|| {
         format!(
-            "these volumes are on that node alone: {}.{wait} While it is a member, `shoal volume move` takes one \
-             elsewhere; once its machine has joined again, `shoal volume place` uses one there; `shoal volume import` \
-             restores a backup",
+            "these volumes are only on that node: {}.{wait} While the node is a member, `shoal volume move` moves a \
+             volume elsewhere. After its machine has joined again, `shoal volume place` assigns a volume to it. \
+             `shoal volume import` restores a backup",
             volumes.join(", ")
         )
     })
 }
 
-/// Returns what operators want of a member.
+/// Returns a member's desired state.
 fn wanted<'a>(views: &'a Views, member: &Member) -> Option<&'a NodeIntent> {
     views.nodes.get(&member.id)
 }
@@ -143,7 +150,7 @@ fn matches(filters: &Filters, member: &Member, wanted: Option<&NodeIntent>) -> b
         && filters.labels("engine.label", |key: &str| member.meta.labels.get(key).map(String::as_str))
 }
 
-/// Returns Docker's word for a role.
+/// Returns Docker's name for a role.
 pub(crate) fn role_word(role: Role) -> &'static str {
     match role {
         Role::Manager => "manager",
@@ -151,7 +158,7 @@ pub(crate) fn role_word(role: Role) -> &'static str {
     }
 }
 
-/// Reads an availability.
+/// Converts Docker's availability. The default is `active`.
 pub(crate) fn accept_availability(given: Option<NodeSpecAvailabilityEnum>) -> Availability {
     match given {
         None | Some(NodeSpecAvailabilityEnum::EMPTY | NodeSpecAvailabilityEnum::ACTIVE) => Availability::Active,
@@ -160,7 +167,7 @@ pub(crate) fn accept_availability(given: Option<NodeSpecAvailabilityEnum>) -> Av
     }
 }
 
-/// Returns Docker's word for an availability.
+/// Converts an availability to Docker's type.
 pub(crate) fn availability(availability: Availability) -> NodeSpecAvailabilityEnum {
     match availability {
         Availability::Active => NodeSpecAvailabilityEnum::ACTIVE,
@@ -169,23 +176,26 @@ pub(crate) fn availability(availability: Availability) -> NodeSpecAvailabilityEn
     }
 }
 
-/// Returns the manager that is shown as the leader, for scripts that want something done on one node: of those that
-/// are up, the one that came first. It has no more to say than the others.
+/// Returns the manager that is shown as the leader: the oldest manager that is up. It has no special role, but scripts
+/// use the leader flag to run something on exactly one node.
 fn leader(views: &Views) -> Option<NodeId> {
     let manages = |member: &&Member| member.meta.role == Role::Manager && !views.removed.contains_key(&member.id);
-    let came = |id: &NodeId| views.node_times.get(id).map(|times| times.created_ms).filter(|ms| *ms > 0);
+    let joined_ms = |id: &NodeId| views.node_times.get(id).map(|times| times.created_ms).filter(|ms| *ms > 0);
     let up = views.members.iter().filter(manages).filter(|member| member.state.is_up());
-    up.map(|member| member.id).min_by_key(|id| (came(id).unwrap_or(u64::MAX), *id))
+    up.map(|member| member.id).min_by_key(|id| (joined_ms(id).unwrap_or(u64::MAX), *id))
 }
 
 fn show(views: &Views, member: &Member, leader: Option<NodeId>, root: &TlsInfo) -> Node {
-    let (wanted, times) = (wanted(views, member), views.node_times.get(&member.id).copied().unwrap_or_default());
+    let wanted = wanted(views, member);
+    let times = views.node_times.get(&member.id).copied().unwrap_or_default();
     let meta = &member.meta;
     let amount = |amount: u64| Some(i64::try_from(amount).unwrap_or(i64::MAX));
+
     let role = match meta.role {
         Role::Manager => NodeSpecRoleEnum::MANAGER,
         Role::Worker => NodeSpecRoleEnum::WORKER,
     };
+
     let availability = availability(wanted.map(|wanted| wanted.spec.availability).unwrap_or_default());
     let labels = wanted.map(|wanted| &wanted.spec.labels);
     Node {
@@ -222,10 +232,11 @@ fn show(views: &Views, member: &Member, leader: Option<NodeId>, root: &TlsInfo) 
 fn status(views: &Views, member: &Member) -> NodeStatus {
     let (state, message) = match member.state {
         MemberState::Alive => (NodeState::READY, None),
-        MemberState::Suspect => (NodeState::READY, Some("it missed a probe")),
-        MemberState::Down => (NodeState::DOWN, Some("it does not answer")),
-        MemberState::Left => (NodeState::DOWN, Some("it has left")),
+        MemberState::Suspect => (NodeState::READY, Some("missed a probe")),
+        MemberState::Down => (NodeState::DOWN, Some("not responding")),
+        MemberState::Left => (NodeState::DOWN, Some("left the cluster")),
     };
+
     NodeStatus {
         state: Some(state),
         message: message.map(str::to_owned).or_else(|| conditions::of(views, &member.id).next()),
@@ -242,7 +253,7 @@ fn manager_status(member: &Member, leader: Option<NodeId>) -> ManagerStatus {
     }
 }
 
-/// Returns an architecture in the kernel's words, which is what Docker shows of nodes.
+/// Converts an architecture to the kernel's name for it, which Docker shows for nodes.
 pub(crate) fn machine(architecture: &str) -> String {
     match architecture {
         "amd64" => "x86_64",

@@ -1,4 +1,4 @@
-//! Published ports, as clients see them: what is open, and what is not and why.
+//! Reports which published ports are open, and why the others are not.
 
 use std::collections::HashMap;
 
@@ -16,12 +16,12 @@ use crate::api::shoal::plan::service_name;
 use crate::network::ports::shown;
 use shoal_api::status::{ConcurrentWrite, Conflict};
 
-/// `GET /shoal/ports`: what is wrong with published ports, in the shoal and on this node.
+/// `GET /shoal/ports`: lists problems with published ports in the cluster and on this node.
 pub(crate) async fn conditions(State(node): State<NodeHandle>) -> Json<Vec<String>> {
     Json(warnings(&node.views(), &node))
 }
 
-/// Returns what operators should know of published ports, each with what to do.
+/// Returns warnings about published ports, each with a suggested fix.
 pub(crate) fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
     let waiting = views
         .services
@@ -30,14 +30,14 @@ pub(crate) fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
     waiting.chain(node.ports.warnings()).collect()
 }
 
-/// Returns the ports that a service has, as Docker shows them.
+/// Returns the published ports that a service holds, in Docker's format.
 pub(crate) fn held(views: &Views, service: &Service) -> Vec<EndpointPortConfig> {
     let spec = service.in_force(views.verdict(&service.id).is_back());
     let has = |port: &&Port| port.outside().is_some_and(|outside| holder(views, outside) == Some(service.id));
     spec.endpoint.ports.iter().filter(has).map(show_port).collect()
 }
 
-/// Returns the ports that are open where a task runs, as Docker shows them with the task.
+/// Returns a service's host-mode ports, which Docker shows in the status of each task.
 pub(crate) fn of_task(views: &Views, service: &Service) -> Option<PortStatus> {
     let mut ports = held(views, service);
     ports.retain(|port| port.publish_mode == Some(EndpointPortConfigPublishModeEnum::HOST));
@@ -48,7 +48,7 @@ fn holder(views: &Views, outside: Outside) -> Option<ServiceId> {
     views.ports.get(&outside)?.first().map(|claim| claim.service)
 }
 
-/// Says which ports of a service belong to another one.
+/// Describes the ports that a service requests but another service holds.
 pub(crate) fn waits_for(views: &Views, service: &Service) -> Option<String> {
     let spec = service.in_force(views.verdict(&service.id).is_back());
     let others = spec.endpoint.ports.iter().filter_map(|port| {
@@ -57,10 +57,10 @@ pub(crate) fn waits_for(views: &Views, service: &Service) -> Option<String> {
         Some(format!("port {} belongs to service {}", shown(outside), service_name(views, &other)))
     });
     let others: Vec<String> = others.collect();
-    (!others.is_empty()).then(|| format!("{}, which had it first: publish another one", others.join(", ")))
+    (!others.is_empty()).then(|| format!("{}, which published it first: choose another port", others.join(", ")))
 }
 
-/// Returns the ports that several services want, the one that has it first.
+/// Returns the ports that several services claim. Each conflict lists the holder first.
 pub(crate) fn conflicts(views: &Views) -> impl Iterator<Item = Conflict> {
     let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
     let wanted = views.ports.iter().filter(|(_, claims)| claims.len() > 1);
@@ -77,6 +77,7 @@ pub(crate) fn conflicts(views: &Views) -> impl Iterator<Item = Conflict> {
                 service: Some(service.spec.name.to_string()),
             })
         };
+
         Conflict {
             kind: "port".to_owned(),
             name: shown(*outside),
@@ -86,10 +87,10 @@ pub(crate) fn conflicts(views: &Views) -> impl Iterator<Item = Conflict> {
     })
 }
 
-/// Says what of a service is kept and shown, but not served.
+/// Returns a warning if a service publishes SCTP ports, which are stored but not opened.
 pub(crate) fn not_served(ports: &[Port]) -> Option<String> {
     let ports: Vec<String> =
         ports.iter().filter(|port| port.protocol == Protocol::Sctp).map(|port| port.target.to_string()).collect();
-    let text = || format!("ports of SCTP are kept and shown, but not opened: {}", ports.join(", "));
+    let text = || format!("SCTP ports are stored but not opened: {}", ports.join(", "));
     (!ports.is_empty()).then(text)
 }

@@ -1,5 +1,4 @@
-//! Rollouts as clients see them: Docker's `UpdateStatus`, and `/shoal/services/{id}/history`, what a service was and
-//! when.
+//! Reports rollouts: Docker's `UpdateStatus` field and `/shoal/services/{id}/history`.
 
 use std::collections::BTreeSet;
 
@@ -21,9 +20,11 @@ use crate::api::http::params::Segment;
 use crate::api::{NodeHandle, lookup};
 use shoal_api::timestamp::rfc3339;
 
-/// Returns what clients are to know of the rollout of a service: of one that has ended nothing once the service was
-/// written again, as in Swarm. They wait for that write, and would take the old end for its end. A rollout that was
-/// paused is paused still, so its message stays, and its state comes back once nothing else is left to wait for.
+/// Returns a service's `UpdateStatus`.
+///
+/// As in Swarm, a finished rollout is hidden once the service is written again. Otherwise a client that waits for the
+/// new write would mistake the old result for its own. A paused rollout keeps its message, and shows its state again
+/// when the only slots that are not running have failed.
 pub(crate) fn update_status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
     let status = status(views, service)?;
     let view = views.rollouts.get(&service.id)?;
@@ -34,7 +35,7 @@ pub(crate) fn update_status(views: &Views, service: &Service) -> Option<ServiceU
     view.verdict.is_paused().then(|| ServiceUpdateStatus { state: status.state.filter(|_| shown), ..status })
 }
 
-/// Returns `true` if slots of a service have no task that runs, and all of these have failed.
+/// Returns `true` if some slots have no running task and all of those slots have a failed task.
 fn is_held_up(views: &Views, service: &Service) -> bool {
     let tasks = || views.tasks.iter().filter(|task| task.report.service == service.id);
     let runs = |task: &&TaskView| task.reachable && task.desired && task.report.state == TaskState::Running;
@@ -45,24 +46,24 @@ fn is_held_up(views: &Views, service: &Service) -> bool {
     idle.peek().is_some() && idle.all(|slot| failed.contains(&slot))
 }
 
-/// Returns what whoever changes a service should know, if the change leaves an earlier update paused.
+/// Returns a warning if an earlier update or rollback of the service is still paused.
 pub(crate) fn still_paused(views: &Views, service: &ServiceId) -> Option<String> {
     let view = views.rollouts.get(service).filter(|view| view.verdict.is_paused())?;
     let name = &views.services.iter().find(|found| found.id == *service)?.spec.name;
     let what = if view.verdict == Verdict::Paused { "update" } else { "rollback" };
     Some(format!(
-        "an earlier {what} of {name} is still paused, and slots keep what they run: `service update {name}` with no other \
-         option goes on with it, `service rollback {name}` goes back"
+        "an earlier {what} of {name} is still paused, and tasks keep their current version: run \
+         `service update {name}` without other options to resume it, or `service rollback {name}` to roll back"
     ))
 }
 
-/// Returns how far the rollout of a service has come, in Docker's words; none if it never had any.
+/// Returns the progress of a service's rollout in Docker's format, or `None` if it never had a rollout.
 fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
     let rollout = service.rollout?;
     let view = views.rollouts.get(&service.id)?;
     let task = view.task.map(|task| format!(" due to failure or early termination of task {task}"));
     let task = task.unwrap_or_default();
-    let of = format!("{} of {} tasks have arrived", view.arrived, view.slots);
+    let of = format!("{} of {} tasks updated", view.arrived, view.slots);
     let (state, message) = match (view.verdict, rollout.backward) {
         (Verdict::Progressing, false) => (DockerState::UPDATING, format!("update in progress: {of}")),
         (Verdict::Progressing, true) => (DockerState::ROLLBACK_STARTED, format!("manually requested rollback: {of}")),
@@ -76,6 +77,7 @@ fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
             (DockerState::ROLLBACK_PAUSED, format!("rollback paused{task}"))
         }
     };
+
     let completed = matches!(state, DockerState::COMPLETED | DockerState::ROLLBACK_COMPLETED);
     Some(ServiceUpdateStatus {
         state: Some(state),
@@ -85,7 +87,7 @@ fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
     })
 }
 
-/// `GET /shoal/services/{id or name}/history`: the present version first.
+/// `GET /shoal/services/{id or name}/history`: lists the versions, starting with the current version.
 pub(crate) async fn history(
     State(node): State<NodeHandle>,
     Segment(id): Segment,
@@ -103,7 +105,8 @@ pub(crate) async fn history(
         replicas: (!spec.mode.is_global()).then_some(spec.replicas),
         state,
     };
-    let present = past(service.version, service.updated_ms, &service.author, &service.spec, state);
+
+    let current = past(service.version, service.updated_ms, &service.author, &service.spec, state);
     let earlier = service.history.iter().map(|kept| {
         let ended = match kept.ended {
             Ended::Completed => "completed",
@@ -113,7 +116,8 @@ pub(crate) async fn history(
         };
         past(kept.version, kept.written_ms, &kept.author, &kept.spec, ended.to_owned())
     });
-    Ok(Json(std::iter::once(present).chain(earlier).collect()))
+
+    Ok(Json(std::iter::once(current).chain(earlier).collect()))
 }
 
 #[cfg(test)]
@@ -125,13 +129,13 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    /// `web`, of which one slot runs, one has failed beside it, and the third waits, after a rollout with this end.
+    /// Returns views after a rollout of `web`. Slots 1 and 2 run, slot 1 also has a failed task, and slot 3 waits.
     fn after(verdict: Verdict, written_since: bool) -> Views {
         let mut views = testing::views();
         let web = &mut views.services[1];
         web.rollout = Some(Rollout { id: RolloutId(1), started_ms: 1, backward: false });
-        let (task, ruled_ms) = (None, Some(2));
-        let rollout = RolloutView { verdict, task, ruled_ms, written_since, slots: 0, arrived: 0, failed: 0 };
+        let rollout =
+            RolloutView { verdict, task: None, ruled_ms: Some(2), written_since, slots: 0, arrived: 0, failed: 0 };
         views.rollouts.insert(web.id, rollout);
         views
     }
@@ -141,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_ended_is_told_until_the_service_is_written_again() {
+    fn next_write_hides_a_finished_rollout() {
         use Verdict::{Completed, Paused, Progressing, RollbackCompleted};
         for (verdict, told, later) in [
             (Progressing, DockerState::UPDATING, Some(Some(DockerState::UPDATING))),
@@ -154,17 +158,19 @@ mod tests {
         }
     }
 
-    /// Docker's client would wait for ever for the slot that fails.
+    /// Without the paused state, the Docker CLI would wait forever for the failing slot.
     #[test]
-    fn a_pause_is_told_again_when_only_slots_that_failed_do_not_run() {
+    fn pause_reappears_when_only_failures_remain() {
         let mut views = after(Verdict::Paused, true);
         views.services[1].spec.replicas = 2;
-        assert_eq!(state(&views), Some(None), "all run");
+        assert_eq!(state(&views), Some(None), "all slots are running");
+
         let web = views.services[1].id;
         let second = views.tasks.iter_mut().find(|task| task.report.service == web && task.report.slot == 2).unwrap();
         second.report.state = TaskState::Failed;
         assert_eq!(state(&views), Some(Some(DockerState::PAUSED)));
+
         views.services[1].spec.replicas = 3;
-        assert_eq!(state(&views), Some(None), "the third is still to start");
+        assert_eq!(state(&views), Some(None), "the third slot has not started yet");
     }
 }

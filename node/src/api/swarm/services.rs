@@ -1,4 +1,4 @@
-//! `/services`: what operators declare.
+//! Handles `/services`.
 
 use axum::Json;
 use axum::extract::State;
@@ -16,7 +16,7 @@ use shoal_cluster::{Command, Receipt, ServiceId, Views};
 
 use super::rollouts::{still_paused, update_status};
 use super::spec::{
-    Known, accept, answer, answer_each, mode_word, show, show_template_of, with_network_ids, without_effect,
+    KnownObjects, accept, answer, answer_each, mode_word, show, show_template_of, with_network_ids, without_effect,
 };
 use super::virtual_addresses::VirtualAddresses;
 use super::{jobs, ports};
@@ -41,6 +41,7 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
     let filters = Filters::read(&params, FILTERS)?;
     let views = node.views();
     let addresses = VirtualAddresses::of(&views);
+
     let chosen = views.services.iter().filter(|service| matches(&filters, service)).map(|service| Inspected {
         service: DockerService {
             service_status: params.flag("status").then(|| status(&views, service)),
@@ -49,10 +50,15 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
         previous: previous(&views, service),
         conflict: None,
     });
-    answer_each(&node, |show| chosen.for_each(show))
+
+    answer_each(&node, |emit| {
+        for service in chosen {
+            emit(service);
+        }
+    })
 }
 
-/// Returns what a service was before its last write. The history has no write that changed nothing.
+/// Returns the spec before the last write. A write that changed nothing has no history entry, so its spec is reused.
 fn previous(views: &Views, service: &Service) -> Option<DockerSpec> {
     let last = service.history.first().filter(|kept| kept.version.saturating_add(1) == service.version);
     let mut spec = show(last.map(|kept| &kept.spec).or((service.version > 1).then_some(&service.spec))?);
@@ -69,24 +75,26 @@ fn matches(filters: &Filters, service: &Service) -> bool {
         && filters.any("runtime", |runtime| runtime == "container")
 }
 
-/// `GET /services/{id or name}`: Docker's answer, and `Conflict` if there is one.
+/// `GET /services/{id or name}`: returns Docker's response, plus `Conflict` if there are concurrent writes.
 pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Value>, ApiError> {
     let views = node.views();
     let service = lookup::service(&views, &id)?;
+
     // All fields are always filled in, so `insertDefaults` changes nothing.
     let inspected = Inspected {
         service: DockerService {
-            // What our client waits for when it waits for a job.
+            // The shoal CLI reads this field when it waits for a job.
             service_status: service.spec.mode.is_job().then(|| status(&views, service)),
             ..shown(&views, &VirtualAddresses::of(&views), service)
         },
         previous: previous(&views, service),
         conflict: conflicts::of_service(&views, &service.spec.name),
     };
+
     answer(&node, &inspected)
 }
 
-/// A service, what it was before, and the writes that contradict each other.
+/// A service with its previous spec and its concurrent writes.
 #[derive(Debug, Serialize)]
 struct Inspected {
     #[serde(flatten)]
@@ -104,32 +112,38 @@ pub(crate) async fn create(
     Parsed(mut spec): Parsed<DockerSpec>,
 ) -> Result<(StatusCode, Json<Created>), ApiError> {
     if spec.name.as_deref().unwrap_or_default().is_empty() {
-        spec.name = Some(made_up_name(&spec));
+        spec.name = Some(generate_name(&spec));
     }
+
     let ignored = without_effect(&spec);
-    let mut spec = accept(&Known::of(&node.views()), spec)?;
-    let (image, doubt) = pin(&node, spec.task.image, None, login(&headers)?).await?;
+    let mut spec = accept(&KnownObjects::of(&node.views()), spec)?;
+    let (image, image_warning) = pin(&node, spec.task.image, None, login(&headers)?).await?;
     spec.task.image = image;
-    let (name, warning) = (spec.name.clone(), ports::not_served(&spec.endpoint.ports));
-    let socket = about_docker_socket(&spec);
+    let name = spec.name.clone();
+    let warning = ports::not_served(&spec.endpoint.ports);
+    let socket = docker_socket_warning(&spec);
+
     let applied = node.apply(Command::CreateService(spec)).await?;
     match applied.receipt {
         Receipt::Service { id, .. } => {
             let created = Created {
                 id: id.to_string(),
-                stored: Stored::from(applied).and(doubt).and(warning).and(ignored).and(socket),
+                stored: Stored::from(applied).and(image_warning).and(warning).and(ignored).and(socket),
             };
             Ok((StatusCode::CREATED, Json(created)))
         }
-        Receipt::Done => Err(ApiError::Internal(format!("service {name} was created, but its id is not known"))),
+        Receipt::Done => Err(ApiError::Internal(format!("service {name} was created, but its ID is unknown"))),
     }
 }
 
-/// Says what a service gets that binds Docker's socket.
-fn about_docker_socket(spec: &ServiceSpec) -> Option<String> {
+/// Returns a warning if the service mounts Docker's socket.
+fn docker_socket_warning(spec: &ServiceSpec) -> Option<String> {
     let binds = |mount: &Mount| matches!(&mount.source, MountSource::Bind(path) if is_docker_socket(path.as_ref()));
     spec.task.container.mounts.iter().any(binds).then(|| {
-        format!("in place of docker.sock tasks get their node's socket, unless its host has Docker's: bind {SOCKET} to get it there, too")
+        format!(
+            "tasks get their node's shoal socket in place of docker.sock, unless the host has a Docker socket: \
+             mount {SOCKET} to get shoal's socket on every host"
+        )
     })
 }
 
@@ -142,34 +156,41 @@ pub(crate) async fn update(
     Parsed(spec): Parsed<DockerSpec>,
 ) -> Result<Json<Stored>, ApiError> {
     let version = params.number("version")?;
-    let (id, name, present) = {
-        let views = node.views();
-        let service = lookup::service(&views, &id)?;
-        (service.id, service.spec.name.clone(), service.spec.task.image.clone())
-    };
+    let views = node.views();
+    let service = lookup::service(&views, &id)?;
+    let id = service.id;
+    let name = service.spec.name.clone();
+    let current = service.spec.task.image.clone();
+
+    // Do not keep the snapshot alive while waiting for the registry.
+    drop(views);
+
     if let Some(rollback) = params.text("rollback").filter(|rollback| !rollback.is_empty()) {
-        let (to, replaced) = (rolled_back_to(rollback)?, conflicts::replaced(&node.views(), &name));
+        let to = rolled_back_to(rollback)?;
+        let replaced = conflicts::replaced(&node.views(), &name);
         let applied = node.apply(Command::RollbackService { id, version, to }).await?;
         return Ok(Json(Stored::from(applied).and(replaced)));
     }
+
     let ignored = without_effect(&spec);
-    let mut spec = accept(&Known::of(&node.views()), spec)?;
-    let (image, doubt) = pin(&node, spec.task.image, Some(&present), login(&headers)?).await?;
+    let mut spec = accept(&KnownObjects::of(&node.views()), spec)?;
+    let (image, image_warning) = pin(&node, spec.task.image, Some(&current), login(&headers)?).await?;
     spec.task.image = image;
-    let (warning, replaced) = (ports::not_served(&spec.endpoint.ports), conflicts::replaced(&node.views(), &name));
+    let warning = ports::not_served(&spec.endpoint.ports);
+    let replaced = conflicts::replaced(&node.views(), &name);
     let applied = node.apply(Command::UpdateService { id, version, spec }).await?;
     let paused = still_paused(&node.views(), &id);
-    Ok(Json(Stored::from(applied).and(doubt).and(warning).and(ignored).and(replaced).and(paused)))
+    Ok(Json(Stored::from(applied).and(image_warning).and(warning).and(ignored).and(replaced).and(paused)))
 }
 
-/// Returns the version that a service is to go back to: `previous` is Docker's, a number ours.
+/// Parses the `rollback` parameter. Docker defines `previous`, and shoal also accepts a version number.
 fn rolled_back_to(text: &str) -> Result<Option<u64>, ApiError> {
     match text.parse() {
         Ok(version) => Ok(Some(version)),
         Err(_) if text == "previous" => Ok(None),
         Err(_) => Err(ApiError::BadRequest(format!(
-            "unrecognized rollback option {}, expected previous or the number of a version",
-            crate::api::http::error::shown(text)
+            "unrecognized rollback option {}, expected previous or a version number",
+            crate::api::http::error::abbreviate(text)
         ))),
     }
 }
@@ -181,7 +202,7 @@ pub(crate) async fn remove(State(node): State<NodeHandle>, Segment(id): Segment)
 }
 
 fn shown(views: &Views, addresses: &VirtualAddresses, service: &Service) -> DockerService {
-    // What was rolled back runs what it ran before, and says so.
+    // After a rollback, show the earlier spec that the tasks actually run.
     let verdict = views.verdict(&service.id);
     let (_, task) = service.effective(verdict);
     let endpoint = service.in_force(verdict.is_back()).into_owned().endpoint;
@@ -189,6 +210,7 @@ fn shown(views: &Views, addresses: &VirtualAddresses, service: &Service) -> Dock
     let mut template = show_template_of(views, service, task);
     with_network_ids(views, &mut template);
     spec.task_template = Some(template);
+
     DockerService {
         id: Some(service.id.to_string()),
         version: Some(ObjectVersion { index: Some(service.index) }),
@@ -214,8 +236,8 @@ fn status(views: &Views, service: &Service) -> ServiceServiceStatus {
     }
 }
 
-/// Returns how many tasks a service should have at once: of a global one, one for each node that its tasks are on, of
-/// a global job also those that have done their work.
+/// Returns the desired number of concurrent tasks. For a global service, this is the number of assigned nodes. For a
+/// global job, it also includes the completed tasks.
 pub(crate) fn wanted(views: &Views, service: &Service) -> u64 {
     if !service.spec.mode.is_global() {
         return u64::from(service.spec.runners());
@@ -223,7 +245,7 @@ pub(crate) fn wanted(views: &Views, service: &Service) -> u64 {
     views.assignments.slots(&service.id).count() as u64 + jobs::completed(views, service)
 }
 
-/// Returns how many tasks of a service run where they count: on nodes that are up, and wanted there.
+/// Returns the number of a service's desired tasks that are running on reachable nodes.
 pub(crate) fn running(views: &Views, service: ServiceId) -> u64 {
     let tasks = views.tasks.iter().filter(|task| {
         task.report.service == service && task.reachable && task.desired && task.report.state == TaskState::Running
@@ -231,8 +253,8 @@ pub(crate) fn running(views: &Views, service: ServiceId) -> u64 {
     tasks.count() as u64
 }
 
-/// Returns a name for a service that was given none: its image's, and six random characters.
-fn made_up_name(spec: &DockerSpec) -> String {
+/// Generates a name for an unnamed service from its image name and six random characters.
+fn generate_name(spec: &DockerSpec) -> String {
     const RANDOM_CHARS: usize = 6;
     const STEM_CHARS_MAX: usize = 40;
     let image = spec.task_template.as_ref().and_then(|task| task.container_spec.as_ref()?.image.as_deref());
@@ -252,12 +274,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn made_up_names_are_valid_and_differ() {
+    fn generated_names_are_valid_and_unique() {
         for image in ["example.org:5000/a/we_b.c:1@sha256:00", "", "-", &"x".repeat(300)] {
             let container = TaskSpecContainerSpec { image: Some(image.to_owned()), ..Default::default() };
             let task = TaskSpec { container_spec: Some(container), ..Default::default() };
             let spec = DockerSpec { task_template: Some(task), ..Default::default() };
-            let (one, other) = (made_up_name(&spec), made_up_name(&spec));
+            let one = generate_name(&spec);
+            let other = generate_name(&spec);
             assert!(Name::new(&one).is_ok(), "{one}");
             assert_ne!(one, other);
         }

@@ -1,4 +1,4 @@
-//! `/swarm`: the shoal as Docker's swarm.
+//! Handles `/swarm`, which shows and updates the cluster's settings in Docker's format.
 
 use std::time::Duration;
 
@@ -19,10 +19,11 @@ use crate::api::http::params::Params;
 use crate::api::shoal::ca;
 use shoal_api::timestamp::rfc3339;
 
-/// `GET /swarm`: tools tell managers from workers by whether it is answered.
+/// `GET /swarm`. Tools distinguish managers from workers by whether this request succeeds.
 pub(crate) async fn inspect(State(node): State<NodeHandle>) -> Result<Json<Value>, ApiError> {
     node.check_manager()?;
-    let (mut swarm, tokens) = (json!(cluster(&node)), node.tokens());
+    let mut swarm = json!(cluster(&node));
+    let tokens = node.tokens();
     swarm["JoinTokens"] = json!({ "Worker": tokens.worker, "Manager": tokens.manager });
     Ok(Json(swarm))
 }
@@ -33,62 +34,89 @@ pub(crate) async fn update(
     params: Params,
     Parsed(spec): Parsed<SwarmSpec>,
 ) -> Result<StatusCode, ApiError> {
-    let (verbatim, version, views) = (accept(&spec)?, params.number("version")?, node.views());
+    let verbatim = accept(&spec)?;
+    let version = params.number("version")?;
+    let views = node.views();
+
     let mut changes = changes(&node, &spec, false)?;
     for (flag, manager) in [("rotateManagerToken", true), ("rotateWorkerToken", false)] {
-        changes.extend(params.flag(flag).then_some(TrustCommand::RotateToken { manager }));
+        if params.flag(flag) {
+            changes.push(TrustCommand::RotateToken { manager });
+        }
     }
+
     if params.flag("rotateManagerUnlockKey")
         && views.trust.unlock().is_some()
         && !changes.contains(&TrustCommand::Unlock)
     {
         changes.push(TrustCommand::Lock);
     }
-    // Else the settings are refused below, and nothing has changed.
-    for change in changes.into_iter().filter(|_| version == views.settings.index) {
-        node.trust(change).await?;
+
+    // With a stale version, `UpdateSettings` below fails, so nothing may be changed before it.
+    if version == views.settings.index {
+        for change in changes {
+            node.trust(change).await?;
+        }
     }
+
     node.apply(Command::UpdateSettings { verbatim, version }).await?;
     Ok(StatusCode::OK)
 }
 
-/// Returns what a spec changes of the root, the certificates and the lock; what it leaves out stays as it is. The
-/// first root of a shoal that `is_new` is not trusted beside one that is given.
+/// Returns the commands that apply a spec's root certificate, certificate lifetime and autolock settings. Omitted
+/// fields stay unchanged. If the cluster `is_new`, a given root replaces the generated root, which is then distrusted.
 pub(crate) fn changes(node: &NodeHandle, spec: &SwarmSpec, is_new: bool) -> Result<Vec<TrustCommand>, ApiError> {
-    let (views, config, mut changes) = (node.views(), spec.ca_config.clone().unwrap_or_default(), Vec::new());
-    let valid =
+    let views = node.views();
+    let config = spec.ca_config.clone().unwrap_or_default();
+    let mut changes = Vec::new();
+
+    let lifetime =
         config.node_cert_expiry.filter(|ns| *ns != 0).map(|ns| Duration::from_nanos(ns.try_into().unwrap_or(0)));
-    let valid = valid.filter(|valid| valid.as_millis() != views.trust.lifetime_ms().into());
-    changes.extend(valid.map(ca::lifetime).transpose().map_err(ApiError::BadRequest)?);
-    let [certificate, key] =
-        [&config.signing_ca_cert, &config.signing_ca_key].map(|pem| pem.as_deref().filter(|pem| !pem.is_empty()));
+    if let Some(lifetime) = lifetime
+        && lifetime.as_millis() != u128::from(views.trust.lifetime_ms())
+    {
+        changes.push(ca::lifetime(lifetime).map_err(ApiError::BadRequest)?);
+    }
+
+    let certificate = config.signing_ca_cert.as_deref().filter(|pem| !pem.is_empty());
+    let key = config.signing_ca_key.as_deref().filter(|pem| !pem.is_empty());
     let generation = views.trust.root().map_or(0, |root| root.generation);
     if certificate.is_some() || key.is_some() || config.force_rotate.is_some_and(|count| count > generation) {
-        let root =
-            Some(ca::new_root(node, certificate, key)?).filter(|root| root.certificate() != ca::root(node, &views));
-        changes.extend(root.map(|root| root.rotation(is_new)));
+        let root = ca::new_root(node, certificate, key)?;
+        if root.certificate() != ca::root(node, &views) {
+            changes.push(root.rotation(is_new));
+        }
     }
-    let locks = spec.encryption_config.as_ref().and_then(|config| config.auto_lock_managers);
-    let locks = locks.filter(|locks| *locks != views.trust.unlock().is_some());
-    changes.extend(locks.map(|locks| if locks { TrustCommand::Lock } else { TrustCommand::Unlock }));
+
+    let autolock = spec.encryption_config.as_ref().and_then(|config| config.auto_lock_managers);
+    if let Some(autolock) = autolock
+        && autolock != views.trust.unlock().is_some()
+    {
+        changes.push(if autolock { TrustCommand::Lock } else { TrustCommand::Unlock });
+    }
     Ok(changes)
 }
 
-/// Returns the fields of a spec that are kept and shown, and have no effect. Refuses those that would promise more.
+/// Returns the spec fields that are stored but have no effect. Rejects fields that would be misleading to ignore.
 pub(crate) fn accept(spec: &SwarmSpec) -> Result<Verbatim, ApiError> {
-    let (given, defaults) = (json!(spec), defaults());
+    let given = json!(spec);
+    let defaults = defaults();
     let unset = [json!(false), json!(0), json!(""), json!([]), json!({})];
-    let said = |field: &str| {
+    let explicit = |field: &str| {
         given.pointer(field).filter(|value| !unset.contains(value) && Some(*value) != defaults.pointer(field))
     };
-    if said("/CAConfig/ExternalCAs").is_some() {
-        let how = "--external-ca (CAConfig.ExternalCAs) would be a server to lose: have that CA sign what `shoal ca request` \
-                   prints, and give its answer to `shoal ca rotate --ca-cert`";
-        return Err(ApiError::Otherwise(how));
+
+    if explicit("/CAConfig/ExternalCAs").is_some() {
+        let how = "--external-ca (CAConfig.ExternalCAs) is not supported, because the cluster would depend on that \
+                   server: have your CA sign the output of `shoal ca request`, then pass the certificate to \
+                   `shoal ca rotate --ca-cert`";
+        return Err(ApiError::UseInstead(how));
     }
-    if said("/TaskDefaults/LogDriver").is_some() {
-        return Err(ApiError::NotSupported("a log driver for all services (TaskDefaults.LogDriver)".to_owned()));
+
+    if explicit("/TaskDefaults/LogDriver").is_some() {
+        return Err(ApiError::NotSupported("a default log driver (TaskDefaults.LogDriver)".to_owned()));
     }
+
     let kept = [
         "/Name",
         "/Labels",
@@ -100,10 +128,11 @@ pub(crate) fn accept(spec: &SwarmSpec) -> Result<Verbatim, ApiError> {
         "/Raft/ElectionTick",
         "/Raft/HeartbeatTick",
     ];
-    Ok(kept.iter().filter_map(|field| Some(((*field).to_owned(), said(field)?.to_string()))).collect())
+
+    Ok(kept.iter().filter_map(|field| Some(((*field).to_owned(), explicit(field)?.to_string()))).collect())
 }
 
-/// Returns the spec of a shoal on which nobody wrote one. `Raft` and `Dispatcher` are Swarm's defaults.
+/// Returns the default cluster spec. `Raft` and `Dispatcher` have Swarm's default values.
 fn defaults() -> Value {
     json!({
         "Name": "default",
@@ -118,18 +147,22 @@ fn defaults() -> Value {
     })
 }
 
-/// Returns what there is to say of the shoal as a whole.
+/// Returns the cluster's settings and CA state in Docker's format.
 pub(crate) fn cluster(node: &NodeHandle) -> ClusterInfo {
-    let (views, about, mut spec) = (node.views(), &node.about, defaults());
+    let views = node.views();
+    let about = &node.about;
+    let mut spec = defaults();
     for (field, text) in &views.settings.verbatim {
         if let (Some(field), Ok(value)) = (spec.pointer_mut(field), serde_json::from_str(text)) {
             *field = value;
         }
     }
-    let (valid_ns, rotations) =
-        (views.trust.lifetime_ms().saturating_mul(1_000_000), views.trust.root().map(|root| root.generation));
+
+    let valid_ns = views.trust.lifetime_ms().saturating_mul(1_000_000);
+    let rotations = views.trust.root().map(|root| root.generation);
     spec["CAConfig"] = json!({ "NodeCertExpiry": valid_ns, "ForceRotate": rotations.filter(|count| *count > 0) });
     spec["EncryptionConfig"] = json!({ "AutoLockManagers": views.trust.unlock().is_some() });
+
     ClusterInfo {
         id: Some(ServiceId(hash::id128("shoal", &[&about.shoal])).to_string()),
         version: Some(ObjectVersion { index: Some(views.settings.index) }),

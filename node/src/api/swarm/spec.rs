@@ -1,7 +1,7 @@
-//! Specs: Docker's `ServiceSpec` to and from shoal's.
+//! Converts service specs between Docker's format and shoal's.
 //!
-//! What shoal has is carried over in both directions. What shoal does not have is refused by its name when it says
-//! something, and accepted when it is what Docker's client sends for an option that was not given.
+//! Supported fields are converted in both directions. An unsupported field is accepted if it has the value that the
+//! Docker CLI sends by default. Any other value returns an error that names the feature.
 
 mod accept;
 mod answer;
@@ -21,13 +21,13 @@ mod verbatim;
 
 pub(crate) use accept::{AcceptError, accept};
 pub use accept::{accept_outline, check_alone};
-pub(crate) use answer::{answer, answer_each, check_whole};
+pub(crate) use answer::{answer, answer_each, reject_redacted};
 pub(crate) use mode::word as mode_word;
 pub(crate) use mount::{share_options, show_share};
 pub(crate) use place::without_effect;
 pub(crate) use show::{image_text, show, show_template_of};
 pub use spelling::of_models;
-pub(crate) use uses::{Known, show_port, with_network_ids};
+pub(crate) use uses::{KnownObjects, show_port, with_network_ids};
 
-/// Nanoseconds in a millisecond: Docker's durations and shoal's.
+/// Docker's durations are in nanoseconds and shoal's are in milliseconds.
 const NS_PER_MS: i64 = 1_000_000;

@@ -1,7 +1,7 @@
-//! `/tasks`: what runs where, as the nodes report it, and the slots that wait for a task.
+//! Handles `/tasks`, which lists the tasks that nodes report and the slots that have no task yet.
 //!
-//! A slot that no node reports for yet is shown as a pending task with an id derived from the slot, so that it stays
-//! the same between two looks.
+//! A slot without a task is shown as a pending task. Its ID is derived from the slot, so that it stays the same
+//! between requests.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -30,10 +30,10 @@ use crate::api::{NodeHandle, lookup};
 use shoal_api::timestamp::{now_ms, rfc3339};
 
 const FILTERS: &[&str] = &["id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime"];
-/// Most slots without a task that one answer shows, so that a service that cannot be placed stays readable.
+/// Maximum number of pending slots in one response. This keeps the list readable if a service cannot be placed.
 const PENDING_MAX: usize = 10_000;
 
-/// What a list of tasks is narrowed down to.
+/// The parsed filters of a task list request.
 #[derive(Debug, Default)]
 struct TaskFilter {
     services: Option<BTreeSet<ServiceId>>,
@@ -42,9 +42,9 @@ struct TaskFilter {
     filters: Filters,
 }
 
-/// A task, with a field that the models lack.
+/// A task with its `NetworksAttachments` field, which the models lack.
 #[derive(Debug, Serialize)]
-struct Attached {
+struct TaskWithNetworks {
     #[serde(flatten)]
     task: Task,
     #[serde(rename = "NetworksAttachments", skip_serializing_if = "Vec::is_empty")]
@@ -54,8 +54,8 @@ struct Attached {
 /// `GET /tasks`
 pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Response, ApiError> {
     let views = node.views();
-    let wanted = TaskFilter::read(&params, &views, node.about.id)?;
-    answer_each(&node, |show| visit(&views, &wanted, show))
+    let filter = TaskFilter::read(&params, &views, node.about.id)?;
+    answer_each(&node, |show| visit(&views, &filter, show))
 }
 
 /// `GET /tasks/{id}`
@@ -68,7 +68,7 @@ pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment
     answer(&node, &task.ok_or_else(|| ApiError::not_found("task", &id))?)
 }
 
-/// Returns the task with this id; knowing its node makes that quicker.
+/// Returns the task with this ID. Passing the task's node makes the search faster.
 pub(crate) fn find(views: &Views, id: &str, on: Option<NodeId>) -> Option<impl Serialize + use<>> {
     let mut found = None;
     visit(views, &TaskFilter { nodes: on.map(|node| [node].into()), ..TaskFilter::default() }, &mut |shown| {
@@ -86,18 +86,21 @@ impl TaskFilter {
             .values("service")
             .map(|text| Ok(lookup::service(views, text)?.id))
             .collect::<Result<_, ApiError>>()?;
-        // Labels are those of the service, as in Swarm: by them the tasks of a stack are found.
+
+        // As in Swarm, label filters match the service's labels. Clients use this to find the tasks of a stack.
         let labelled = |service: &&Service| {
             let labels = service.spec.labels.clone().into_iter().collect();
             filters.labels("label", in_map(&labels)) && (services.is_empty() || services.contains(&service.id))
         };
+
         let chosen = filters.values("label").next().is_some() || !services.is_empty();
         let services = views.services.iter().filter(labelled).map(|service| service.id).collect();
         let nodes: BTreeSet<_> = filters
             .values("node")
             .map(|text| Ok(lookup::node(views, own, text)?.id))
             .collect::<Result<_, ApiError>>()?;
-        filters.check("desired-state", desired_word)?;
+
+        filters.check("desired-state", is_desired_state)?;
         Ok(Self {
             services: chosen.then_some(services),
             nodes: (!nodes.is_empty()).then_some(nodes),
@@ -110,18 +113,18 @@ impl TaskFilter {
         self.services.as_ref().is_none_or(|services| services.contains(&id))
     }
 
-    /// Returns `true` if a task on this node is wanted; one that waits for a node is on none.
+    /// Returns `true` if the node filter matches. `None` stands for a task that has no node yet.
     fn node(&self, id: Option<NodeId>) -> bool {
         self.nodes.as_ref().is_none_or(|nodes| id.is_some_and(|id| nodes.contains(&id)))
     }
 
     fn revision(&self, views: &Views, revision: u64, service: Option<&Service>) -> bool {
-        // While a rollout is paused slots are to run what they run.
-        let present = |service: &Service| {
+        // While a rollout is paused, every running revision counts as up to date.
+        let is_current = |service: &Service| {
             let verdict = views.verdict(&service.id);
             verdict.is_paused() || service.effective(verdict).0 == revision
         };
-        self.up_to_date.is_none_or(|wanted| wanted == service.is_some_and(present))
+        self.up_to_date.is_none_or(|filter| filter == service.is_some_and(is_current))
     }
 
     fn task(&self, task: &Task, service_name: Option<&str>) -> bool {
@@ -135,8 +138,8 @@ impl TaskFilter {
     }
 }
 
-/// Returns `true` if a text is a state that can be desired of a task.
-fn desired_word(text: &str) -> bool {
+/// Returns `true` if `text` is a valid desired state.
+fn is_desired_state(text: &str) -> bool {
     matches!(text, "running" | "shutdown" | "accepted" | "ready" | "complete" | "remove")
 }
 
@@ -144,33 +147,35 @@ fn word(state: DockerState) -> &'static str {
     match state {
         DockerState::RUNNING => "running",
         DockerState::COMPLETE => "complete",
-        // Nothing else is ever desired here.
+        // shoal produces no other desired state.
         _ => "shutdown",
     }
 }
 
-/// Shows every wanted task, one by one: there may be thousands.
-fn visit(views: &Views, wanted: &TaskFilter, show: &mut dyn FnMut(Attached)) {
+/// Calls `show` for each matching task. There can be thousands, so they are not collected.
+fn visit(views: &Views, filter: &TaskFilter, show: &mut dyn FnMut(TaskWithNetworks)) {
     let mut show = |service: Option<&Service>, task: Task, networks| {
-        if wanted.task(&task, service.map(|service| service.spec.name.as_str())) {
-            show(Attached { task, networks });
+        if filter.task(&task, service.map(|service| service.spec.name.as_str())) {
+            show(TaskWithNetworks { task, networks });
         }
     };
-    visit_reported(views, wanted, &mut show);
-    if wanted.nodes.is_none() {
-        visit_pending(views, wanted, &mut show);
+
+    visit_reported(views, filter, &mut show);
+    if filter.nodes.is_none() {
+        visit_pending(views, filter, &mut show);
     }
 }
 
-/// Takes a task's service, if that is still there, the task, and its networks.
+/// A callback that receives a task's service (if it still exists), the task and its networks.
 type Show<'a> = dyn FnMut(Option<&Service>, Task, Vec<Value>) + 'a;
 
-fn visit_reported(views: &Views, wanted: &TaskFilter, shown: &mut Show<'_>) {
+fn visit_reported(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
     let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
-    // Clients show the tasks of a slot by the time of their creation, which nobody reports: it is made up here so
-    // that the wanted ones come first and the others follow as the views have them, the newest first.
+    // Clients sort a slot's tasks by creation time, which nodes do not report. Synthesize times so that live tasks
+    // come first and the other tasks keep their order from the views, newest first.
     let mut order: Vec<&TaskView> = views.tasks.iter().collect();
     order.sort_by_key(|task| (task.report.service, task.report.slot, !is_live(task)));
+
     let mut last: Option<(ServiceId, u32, u64)> = None;
     for task in order {
         let report = &task.report;
@@ -180,17 +185,19 @@ fn visit_reported(views: &Views, wanted: &TaskFilter, shown: &mut Show<'_>) {
             }
             _ => report.since_ms,
         };
+
         last = Some((report.service, report.slot, created_ms));
         let service = services.get(&report.service).copied();
-        let revision = wanted.revision(views, report.revision, service);
-        if revision && wanted.service(report.service) && wanted.node(Some(task.node)) {
+        let revision = filter.revision(views, report.revision, service);
+
+        if revision && filter.service(report.service) && filter.node(Some(task.node)) {
             let networks = service.map(|service| attachments::of_task(views, service, task));
             shown(service, show(views, task, service, created_ms), networks.unwrap_or_default());
         }
     }
 }
 
-/// Returns `true` if a task is wanted and has not ended.
+/// Returns `true` if a task is desired, reachable and neither stopping nor finished.
 fn is_live(task: &TaskView) -> bool {
     task.desired && task.reachable && !task.report.state.is_final() && task.report.state != TaskState::Stopping
 }
@@ -198,11 +205,14 @@ fn is_live(task: &TaskView) -> bool {
 fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u64) -> Task {
     let report = &task.report;
     let job = service.is_some_and(|service| service.spec.mode.is_job());
-    let desired = match is_live(task) {
-        _ if job && (is_live(task) || report.state == TaskState::Complete) => DockerState::COMPLETE,
-        true => DockerState::RUNNING,
-        false => DockerState::SHUTDOWN,
+    let desired = if job && (is_live(task) || report.state == TaskState::Complete) {
+        DockerState::COMPLETE
+    } else if is_live(task) {
+        DockerState::RUNNING
+    } else {
+        DockerState::SHUTDOWN
     };
+
     Task {
         id: Some(report.id.to_string()),
         version: Some(ObjectVersion { index: Some(report.since_ms) }),
@@ -220,15 +230,14 @@ fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u
     }
 }
 
-/// Returns what the tasks of a revision run. Of those that their service does not keep nobody but the tasks' nodes
-/// know.
+/// Returns the task spec of a revision, or `None` if the revision is no longer in the service's history.
 pub(crate) fn spec_of(service: &Service, revision: u64) -> Option<&TaskSpec> {
     let kept = service.history.iter().map(|kept| (kept.revision, &kept.spec.task));
     let mut all = std::iter::once((service.revision, &service.spec.task)).chain(kept);
     all.find_map(|(number, spec)| (number == revision).then_some(spec))
 }
 
-/// Returns what a task runs as Docker has it, empty if that is not known.
+/// Returns a task's spec in Docker's format, or an empty spec if it is unknown.
 fn task_spec(views: &Views, service: Option<&Service>, revision: u64) -> DockerTaskSpec {
     let spec = service.and_then(|service| Some(show_template_of(views, service, spec_of(service, revision)?)));
     spec.unwrap_or_else(|| DockerTaskSpec {
@@ -249,15 +258,18 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
         TaskState::Failed => (DockerState::FAILED, "started"),
         TaskState::Shutdown => (DockerState::SHUTDOWN, "shutdown"),
     };
+
     let error = match (report.error.as_str(), report.exit_code) {
         _ if !task.reachable && !report.state.is_final() => Some("its node is down".to_owned()),
         ("", Some(code)) if report.state == TaskState::Failed => Some(format!("task: non-zero exit ({code})")),
         ("", _) => None,
         (error, _) => Some(error.to_owned()),
     };
+
     let last = attempts::end_of(views, report);
     let error = error.into_iter().chain(last).reduce(|error, last| format!("{error}; {last}"));
     let started = report.state >= TaskState::Running;
+
     TaskStatus {
         timestamp: Some(rfc3339(report.since_ms)),
         state: Some(state),
@@ -274,45 +286,53 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
     }
 }
 
-/// Shows the slots that have no task now, as tasks that wait; not those whose last task says that none follows.
-fn visit_pending(views: &Views, wanted: &TaskFilter, shown: &mut Show<'_>) {
+/// Shows slots without a task as pending tasks. Skips slots whose last task is listed and will not be restarted.
+fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
     let taken: BTreeSet<(ServiceId, u32)> = views
         .tasks
         .iter()
         .filter(|task| task.desired && task.reachable)
         .map(|task| (task.report.service, task.report.slot))
         .collect();
+
     let mut latest_ms: HashMap<(ServiceId, u32), u64> = HashMap::new();
     for TaskView { report, .. } in &views.tasks {
         let latest = latest_ms.entry((report.service, report.slot)).or_default();
         *latest = report.since_ms.max(*latest);
     }
-    // Later than all others of its slot, so that clients show those as its history.
+
+    // A pending task is dated after the slot's other tasks, so that clients show those as its history.
     let since_ms = |service: &Service, slot: u32| {
         let latest = latest_ms.get(&(service.id, slot)).map_or(0, |latest| latest.saturating_add(1));
         service.updated_ms.max(latest)
     };
+
     let revision = |service: &Service| service.effective(views.verdict(&service.id)).0;
     let services = views
         .services
         .iter()
-        .filter(|service| wanted.service(service.id) && wanted.revision(views, revision(service), Some(service)));
+        .filter(|service| filter.service(service.id) && filter.revision(views, revision(service), Some(service)));
+
     let slots = services.flat_map(|service| numbers(views, service).into_iter().map(move |slot| (service, slot)));
     let free = slots.filter(|(service, slot)| !taken.contains(&(service.id, *slot)));
-    let free = free.filter(|(service, slot)| !attempts::ends_with_a_task(views, (service.id, *slot)));
-    let (now_ms, full) = (now_ms(), waits::full_nodes(views));
-    // The same for all slots of a service, of which there may be thousands.
+    let free = free.filter(|(service, slot)| !attempts::is_finished_with_task(views, (service.id, *slot)));
+    let now_ms = now_ms();
+    let full = waits::full_nodes(views);
+
+    // Obstacles are the same for all slots of a service, and a service can have thousands of slots.
     let mut obstacles: HashMap<ServiceId, Option<String>> = HashMap::new();
     for (service, slot) in free.take(PENDING_MAX) {
         let past = attempts::words(views, service, slot, now_ms);
         let state = past.as_ref().and_then(|_| attempts::state(views, (service.id, slot)));
         let over = matches!(state, Some(DockerState::FAILED | DockerState::COMPLETE));
         let at = views.assignments.get(&(service.id, slot));
+
         let nowhere = || {
             let obstacles = Obstacles::of(&views.inputs, &views.assignments, &service.id)?;
-            let why = format!("{obstacles}{}", waits::alone(service));
+            let why = format!("{obstacles}{}", waits::host_port_note(service));
             Some(conditions::blocking(views, service.id).fold(why, |why, node| format!("{why}; {node}")))
         };
+
         let nowhere = (at.is_none() && !over).then(|| obstacles.entry(service.id).or_insert_with(nowhere).clone());
         let fence = || waits::fence_of(views, service).map(str::to_owned);
         let address = || Some(waits::address_at(views, at.filter(|at| full.contains(at))?));
@@ -320,21 +340,22 @@ fn visit_pending(views: &Views, wanted: &TaskFilter, shown: &mut Show<'_>) {
         let reason = volume.or(nowhere.flatten()).or_else(address);
         let error = reason.or(past).or_else(fence);
         let since = since_ms(service, slot);
-        let task = waiting(views, service, slot, since);
-        // Docker's client looks for the nodes of a global job's tasks once, at first.
+        let task = pending_task(views, service, slot, since);
+
+        // The Docker CLI reads the nodes of a global job's tasks only once, so they must be set from the start.
         let node_id = at.filter(|_| service.spec.mode.is_global() || state.is_some()).map(ToString::to_string);
-        let status = waits(since, state, error);
+        let status = pending_status(since, state, error);
         let desired_state = if over { Some(DockerState::SHUTDOWN) } else { task.desired_state };
         shown(Some(service), Task { status: Some(status), desired_state, node_id, ..task }, Vec::new());
     }
 }
 
-/// Returns a slot as Docker shows it: tasks of global services have none.
+/// Returns the slot number that Docker shows. Tasks of global services have none.
 fn slot_shown(service: &Service, slot: u32) -> Option<i64> {
     (!service.spec.mode.is_global()).then_some(i64::from(slot))
 }
 
-/// Returns the numbers of a service's slots; those of a global one stand for nodes.
+/// Returns a service's slot numbers. For a global service, each slot stands for a node.
 pub(crate) fn numbers(views: &Views, service: &Service) -> Vec<u32> {
     match service.spec.mode {
         Mode::Replicated => (1..=service.spec.replicas).collect(),
@@ -343,7 +364,7 @@ pub(crate) fn numbers(views: &Views, service: &Service) -> Vec<u32> {
     }
 }
 
-fn waits(since_ms: u64, state: Option<DockerState>, error: Option<String>) -> TaskStatus {
+fn pending_status(since_ms: u64, state: Option<DockerState>, error: Option<String>) -> TaskStatus {
     let message = if state.is_some() { "started before" } else { "waiting for a node" };
     TaskStatus {
         timestamp: Some(rfc3339(since_ms)),
@@ -354,10 +375,12 @@ fn waits(since_ms: u64, state: Option<DockerState>, error: Option<String>) -> Ta
     }
 }
 
-fn waiting(views: &Views, service: &Service, slot: u32, since_ms: u64) -> Task {
+fn pending_task(views: &Views, service: &Service, slot: u32, since_ms: u64) -> Task {
     let (revision, task) = service.effective(views.verdict(&service.id));
     let parts: [&[u8]; 3] = [&service.id.0, &slot.to_be_bytes(), &revision.to_be_bytes()];
-    let (since, job) = (rfc3339(since_ms), service.spec.mode.is_job());
+    let since = rfc3339(since_ms);
+    let job = service.spec.mode.is_job();
+
     Task {
         id: Some(TaskId(hash::id128("pending-task", &parts)).to_string()),
         version: Some(ObjectVersion { index: Some(service.index) }),

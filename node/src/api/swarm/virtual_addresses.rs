@@ -1,4 +1,4 @@
-//! Virtual addresses of services, as Docker shows them: one for each of a service's networks.
+//! Shows the virtual IP address of a service in Docker's format, which lists it once for each network.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ impl VirtualAddresses {
         Self(views.virtual_addresses())
     }
 
-    /// Returns that of a service for each of its networks, with the prefix length of the network.
+    /// Returns a service's virtual address in CIDR notation, once for each of its networks.
     pub(crate) fn show(&self, views: &Views, service: &Service) -> Option<Vec<ServiceEndpointVirtualIps>> {
         let address = attachments::with_prefix(views, *self.0.get(&service.id)?);
         let on = |network: &String| ServiceEndpointVirtualIps {
@@ -33,14 +33,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_network_of_a_service_has_its_address() {
+    fn each_network_lists_the_virtual_address() {
         let views = crate::testing::views();
         let all = VirtualAddresses::of(&views);
         for service in views.services.iter() {
-            let shown = all.show(&views, service).expect("it has one");
+            let shown = all.show(&views, service).expect("the service has a virtual address");
             assert_eq!(shown.len(), service.spec.networks.len().max(1));
             assert!(shown.iter().all(|one| one.network_id.is_some()));
-            let address = shown[0].addr.as_deref().expect("an address");
+            let address = shown[0].addr.as_deref().expect("the entry has an address");
             assert!(address.starts_with("10.1") && address.ends_with("/10"), "{address}");
         }
     }

@@ -1,4 +1,4 @@
-//! Waits: in words, why the slots of a service wait for a volume, or for a majority of the members.
+//! Explains why a slot is waiting: for a volume, for an address, or for a majority of the members.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -11,8 +11,7 @@ use shoal_cluster::{NodeId, Views};
 
 use crate::api::lookup::node_name;
 
-/// Returns what a slot of a fenced service that runs nowhere waits for besides a node; nothing if the service is not
-/// fenced.
+/// Explains why fencing keeps a service's slot from starting. Returns `None` if fencing is not the reason.
 pub(crate) fn fence_of(views: &Views, service: &Service) -> Option<&'static str> {
     if !service.spec.is_fenced() {
         return None;
@@ -21,21 +20,21 @@ pub(crate) fn fence_of(views: &Views, service: &Service) -> Option<&'static str>
         return Some("fenced: this side has no majority of the members");
     }
     let down = views.members.iter().any(|member| member.state == MemberState::Down);
-    down.then_some("fenced: waits until a node that is down must have stopped it")
+    down.then_some("fenced: waits until a down node is certain to have stopped its task")
 }
 
-/// Returns what a slot of a service that runs nowhere waits for; none if that is no volume.
+/// Explains why a volume keeps a slot from starting. Returns `None` if the slot does not depend on a volume.
 pub(crate) fn waits_for(views: &Views, service: &Service, slot: u32) -> Option<String> {
     match views.volume_affinities.get(&service.id)? {
-        // This is the one that makes it.
+        // The first slot creates the volume.
         VolumeAffinity::Makes(_) if slot == 1 => None,
         VolumeAffinity::Makes(volume) => {
-            Some(format!("waits for volume {volume}, which the service's first task makes"))
+            Some(format!("waits for volume {volume}, which the service's first task creates"))
         }
         VolumeAffinity::Waits { volume, maker } => {
             let maker = views.services.iter().find(|service| service.id == *maker);
             let maker = maker.map(|maker| maker.spec.name.to_string()).unwrap_or_default();
-            Some(format!("waits for volume {volume}, which service {maker} makes"))
+            Some(format!("waits for volume {volume}, which service {maker} creates"))
         }
         VolumeAffinity::At { volume, node } => {
             let state = state_of(views, node).map(|state| format!(", which {state}"));
@@ -51,19 +50,19 @@ pub(crate) fn waits_for(views: &Views, service: &Service, slot: u32) -> Option<S
     }
 }
 
-/// Returns how many tasks one node may run: as the plan has it, and at most one for each address.
+/// Returns the maximum number of tasks on one node: the plan's limit, capped by the number of task addresses.
 fn tasks_max(views: &Views) -> usize {
     let placed = views.inputs.tasks_per_node_max as usize;
     if placed == 0 { TASK_HOSTS_COUNT } else { placed.min(TASK_HOSTS_COUNT) }
 }
 
-/// Says why a slot without a node may wait although nodes have room, as the end of a sentence.
-pub(crate) fn alone(service: &Service) -> &'static str {
+/// Returns a message suffix if host-mode ports limit the service to one task per node, or else an empty string.
+pub(crate) fn host_port_note(service: &Service) -> &'static str {
     let is_on_hosts = service.spec.endpoint.is_on_hosts();
-    if is_on_hosts { "; a port published with mode=host leaves room for one task on each node" } else { "" }
+    if is_on_hosts { "; a port published with mode=host allows only one task on each node" } else { "" }
 }
 
-/// Returns the nodes that run as many tasks as one may.
+/// Returns the nodes that have reached the task limit.
 pub(crate) fn full_nodes(views: &Views) -> BTreeSet<NodeId> {
     let most = tasks_max(views);
     let mut tasks: HashMap<NodeId, usize> = HashMap::new();
@@ -73,23 +72,26 @@ pub(crate) fn full_nodes(views: &Views) -> BTreeSet<NodeId> {
     tasks.into_iter().filter(|(_, count)| *count >= most).map(|(node, _)| node).collect()
 }
 
-/// Returns what a slot waits for that such a node has.
+/// Explains that a slot waits because its node has reached the task limit.
 pub(crate) fn address_at(views: &Views, node: &NodeId) -> String {
-    let (name, most) = (node_name(views, node), tasks_max(views));
-    format!("waits for an address: node {name} runs {most} tasks, as many as one node may")
+    let name = node_name(views, node);
+    let most = tasks_max(views);
+    format!("waits for an address: node {name} runs {most} tasks, which is the limit for one node")
 }
 
-/// Returns what keeps a node from running tasks, as the end of a sentence; none if nothing does.
+/// Explains why a node cannot run tasks, as a phrase such as "is down". Returns `None` if it can run tasks.
 pub(crate) fn state_of(views: &Views, node: &NodeId) -> Option<&'static str> {
-    let Some(member) = views.member(node) else { return Some("is not a member any more") };
+    let Some(member) = views.member(node) else { return Some("is no longer a member") };
     if views.removed.get(node).is_some_and(|by| by != node) {
         return Some("was removed");
     }
+
     match member.state {
         MemberState::Down => return Some("is down"),
         MemberState::Left => return Some("has left"),
         MemberState::Alive | MemberState::Suspect => {}
     }
+
     match views.nodes.get(node).map(|node| node.spec.availability).unwrap_or_default() {
         Availability::Active => None,
         Availability::Pause => Some("is paused"),

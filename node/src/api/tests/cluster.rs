@@ -1,4 +1,4 @@
-//! A shoal of three nodes that stands still, but carries out commands on services.
+//! A fake cluster with three nodes. Its state changes only through the commands that the API sends.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -27,13 +27,13 @@ use crate::testing::cluster::{CLUSTER_ID, FAR_DIGEST, NOW_MS, new_service, node,
 use crate::volumes::Volumes;
 use shoal_api::status::TrafficTotals;
 
-/// The node that is asked, and what it stands on.
-pub(super) struct Shoal {
+/// The node under test, with its temporary data directory.
+pub(super) struct TestCluster {
     pub(super) handle: NodeHandle,
     _images: tempfile::TempDir,
 }
 
-impl Shoal {
+impl TestCluster {
     pub(super) fn new() -> Self {
         Self::with(views())
     }
@@ -43,8 +43,9 @@ impl Shoal {
         let images = Arc::new(ImageStore::open(&directory.path().join("images")).unwrap());
         let (publish, views) = watch::channel(Arc::new(views));
         let (commands, requests) = mpsc::channel(8);
-        tokio::spawn(carry_out(publish, requests));
-        let sources = Arc::new(Far(Arc::clone(&images)));
+        tokio::spawn(run_commands(publish, requests));
+
+        let sources = Arc::new(FakeSources(Arc::clone(&images)));
         let handle = NodeHandle {
             views,
             view_refresh: crate::driver::view_throttle::ViewThrottle::default().view_refresh(),
@@ -62,11 +63,12 @@ impl Shoal {
             copies: Arc::default(),
             ports: Arc::default(),
         };
+
         Self { handle, _images: directory }
     }
 }
 
-/// What the nodes say of their tasks; one of them is down.
+/// Returns scripted task responses for a node. The third node is down.
 fn tasks(on: NodeId) -> Scripted {
     let logs = match on.0[0] {
         1 => vec![
@@ -74,14 +76,15 @@ fn tasks(on: NodeId) -> Scripted {
             (TaskId([2; 16]), vec![line(2, "stdout", "two\n"), line(4, "stderr", "four\n")]),
         ],
         2 => vec![(TaskId([3; 16]), vec![line(3, "stdout", "three\n")])],
-        _ => panic!("a node that is down is not asked"),
+        _ => panic!("the API sent a request to a node that is down"),
     };
+
     Scripted { logs: logs.into_iter().collect(), refusal: None }
 }
 
-/// Other nodes and registries: they know `far:1`, and `docker.io` takes the password of `anna`. Of the images here
-/// they do not know whether they are the newest.
-struct Far(Arc<ImageStore>);
+/// Fake image sources. They have the image `far:1`, and `docker.io` accepts one password. Resolving a local image
+/// returns a warning that it may be out of date.
+struct FakeSources(Arc<ImageStore>);
 
 fn far(reference: &Reference) -> Result<Digest, PullError> {
     match reference.to_string().as_str() {
@@ -91,7 +94,7 @@ fn far(reference: &Reference) -> Result<Digest, PullError> {
     }
 }
 
-impl Sources for Far {
+impl Sources for FakeSources {
     fn find(&self, reference: Reference, _: Option<Login>) -> BoxFuture<'static, Result<Found, PullError>> {
         let found = match self.0.resolve(&reference.to_string()) {
             Some(here) => Ok((here, Some("may be older".to_owned()))),
@@ -117,19 +120,19 @@ impl Sources for Far {
 
     fn check_login(&self, registry: String, login: Login) -> BoxFuture<'static, Result<(), PullError>> {
         let is_right = (registry.as_str(), login.password.as_str()) == ("docker.io", "geheim");
-        let answer = if is_right { Ok(()) } else { Err(PullError::Denied("refused".to_owned())) };
-        Box::pin(std::future::ready(answer))
+        let response = if is_right { Ok(()) } else { Err(PullError::Denied("refused".to_owned())) };
+        Box::pin(std::future::ready(response))
     }
 }
 
-async fn carry_out(publish: watch::Sender<Arc<Views>>, mut requests: mpsc::Receiver<CommandRequest>) {
+async fn run_commands(publish: watch::Sender<Arc<Views>>, mut requests: mpsc::Receiver<CommandRequest>) {
     let mut intent = Intent::new(Actor { node: node(1), epoch: 1 }, HashSigner::manager());
-    while let Some(CommandRequest { command, answer }) = requests.recv().await {
+    while let Some(CommandRequest { command, answer: response }) = requests.recv().await {
         let mut views = Views::clone(&publish.borrow());
         let result = apply(&mut views, &mut intent, command);
         publish.send_replace(Arc::new(views));
         let applied = |receipt| Applied { receipt, copies: 0, others_up: 0, others: 1 };
-        let _ = answer.send(result.map(applied).map_err(ApplyError::from));
+        let _ = response.send(result.map(applied).map_err(ApplyError::from));
     }
 }
 
@@ -138,9 +141,10 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         Command::CreateService(spec) => create_service(views, spec),
         Command::ClaimVolume(name) => {
             let holder = *views.volumes.entry(name.clone()).or_insert(node(1));
-            match holder == node(1) {
-                true => Ok(Receipt::Done),
-                false => Err(CommandError::VolumeElsewhere { volume: name, node: holder }),
+            if holder == node(1) {
+                Ok(Receipt::Done)
+            } else {
+                Err(CommandError::VolumeElsewhere { volume: name, node: holder })
             }
         }
         Command::PlaceVolume { name, node } => {
@@ -152,11 +156,11 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
             Ok(Receipt::Done)
         }
         Command::UpdateNode { node, version, spec } => {
-            let present = views.nodes.get(&node).map_or(0, |intent| intent.index);
-            if present != version {
+            let current = views.nodes.get(&node).map_or(0, |intent| intent.index);
+            if current != version {
                 return Err(out_of_sequence("node", &node, version));
             }
-            let next = present + 1;
+            let next = current + 1;
             views.nodes.insert(node, NodeIntent { node, version: next, index: next, removed: false, spec });
             Ok(Receipt::Done)
         }
@@ -211,7 +215,9 @@ fn update_service(views: &mut Views, id: ServiceId, version: u64, spec: ServiceS
     if service.index != version {
         return Err(out_of_sequence("service", &service.spec.name, version));
     }
-    (service.version, service.index) = (service.version + 1, service.index + 1);
+
+    service.version += 1;
+    service.index += 1;
     service.spec = spec;
     Ok(Receipt::Service { id, version: service.version })
 }
@@ -231,12 +237,13 @@ fn roll_back_service(views: &mut Views, id: ServiceId, to: Option<u64>) -> Resul
     Ok(Receipt::Service { id, version: service.version })
 }
 
-/// Writes what the core would, had it found nothing against it.
+/// Applies a network, secret or config command to the intent without validating it.
 fn write_object(intent: &mut Intent, command: Command) {
     fn object<T>(NewObject { id, name, labels }: NewObject, spec: T) -> Object<T> {
         let author = node(1);
         Object { id, name, version: 1, index: 0, created_ms: NOW_MS, updated_ms: NOW_MS, author, labels, spec }
     }
+
     match command {
         Command::CreateNetwork { new, spec } => {
             intent.write_network(NOW_MS, &object(new, spec));
@@ -251,14 +258,14 @@ fn write_object(intent: &mut Intent, command: Command) {
             intent.write_data(NOW_MS, kind, &object(new, DataSpec { bytes }));
         }
         Command::LabelData { kind, id, version: _, labels } => {
-            let present = intent.data(kind).values().find(|data| data.id == id).unwrap().clone();
-            intent.write_data(NOW_MS, kind, &Object { version: present.version + 1, labels, ..present });
+            let current = intent.data(kind).values().find(|data| data.id == id).unwrap().clone();
+            intent.write_data(NOW_MS, kind, &Object { version: current.version + 1, labels, ..current });
         }
         Command::RemoveData { kind, id } => {
             let found = intent.data(kind).values().find(|data| data.id == id).map(|data| data.name.clone());
             intent.remove_data(NOW_MS, kind, &found.unwrap());
         }
-        other => panic!("no object is written by {other:?}"),
+        other => panic!("not an object command: {other:?}"),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Clients that take more than their share: over the real socket.
+//! Tests the connection limits over a real socket.
 
 use std::time::Duration;
 
@@ -9,18 +9,18 @@ use super::super::http::connections::{Limits, serve};
 use super::super::{ApiSocket, bind};
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const PING: &str = "GET /_ping HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
 const EVENTS: &str = "GET /events HTTP/1.1\r\nHost: x\r\n\r\n";
 
-/// A node's API with these limits, which serves as long as the test lasts.
+/// An API server with custom limits that runs until the test ends.
 struct Api(tempfile::TempDir);
 
 impl Api {
     async fn start(limits: Limits) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let socket: ApiSocket = bind(&directory.path().join("api")).await.unwrap();
-        tokio::spawn(serve(socket, router(Shoal::new().handle.clone()), limits, std::future::pending()));
+        tokio::spawn(serve(socket, router(TestCluster::new().handle.clone()), limits, std::future::pending()));
         Self(directory)
     }
 
@@ -30,7 +30,7 @@ impl Api {
         stream
     }
 
-    /// Returns the first bytes of an answer; nothing if the connection is closed instead.
+    /// Returns the first bytes of the response, or an empty string if the server closes the connection.
     async fn ask(&self, bytes: &str) -> String {
         first(&mut self.send(bytes).await).await
     }
@@ -38,7 +38,10 @@ impl Api {
 
 async fn first(stream: &mut UnixStream) -> String {
     let mut bytes = vec![0; 4096];
-    let length = tokio::time::timeout(PATIENCE, stream.read(&mut bytes)).await.expect("patience is over").unwrap();
+    let length = tokio::time::timeout(TIMEOUT, stream.read(&mut bytes))
+        .await
+        .expect("timed out waiting for a response")
+        .unwrap();
     String::from_utf8_lossy(&bytes[..length]).into_owned()
 }
 
@@ -49,15 +52,17 @@ async fn streams_leave_room_for_short_requests() {
     for stream in &mut streams {
         assert!(first(stream).await.starts_with("HTTP/1.1 200"));
     }
+
     let refused = api.ask(EVENTS).await;
     assert!(refused.starts_with("HTTP/1.1 503") && refused.contains("has 2 streams"), "{refused}");
     assert!(api.ask(PING).await.starts_with("HTTP/1.1 200"));
+
     drop(streams);
-    assert!(api.ask(EVENTS).await.starts_with("HTTP/1.1 200"), "a stream that has ended leaves its place");
+    assert!(api.ask(EVENTS).await.starts_with("HTTP/1.1 200"), "a closed stream releases its permit");
 }
 
 #[tokio::test]
-async fn half_a_request_is_closed_after_a_time() {
+async fn incomplete_request_times_out() {
     let api = Api::start(Limits { connections: 1, head: Duration::from_millis(200), ..Limits::default() }).await;
     let mut half = api.send("GET /services HTT").await;
     assert!(api.ask(PING).await.starts_with("HTTP/1.1 200"));
@@ -65,7 +70,7 @@ async fn half_a_request_is_closed_after_a_time() {
 }
 
 #[tokio::test]
-async fn who_finds_no_connection_is_told() {
+async fn excess_connections_get_503() {
     let api = Api::start(Limits { connections: 1, ..Limits::default() }).await;
     let _idle = api.send("").await;
     let refused = api.ask(PING).await;

@@ -1,9 +1,9 @@
-//! What Docker's clients before 25 send, word by word.
+//! Tests requests exactly as Docker clients before version 25 send them.
 
 use super::*;
 
 #[tokio::test]
-async fn a_client_that_wants_the_name_of_a_network_checked_makes_one() {
+async fn network_create_accepts_check_duplicate() {
     let body = r#"{"CheckDuplicate":true,"Driver":"overlay","Scope":"","EnableIPv6":false,
         "IPAM":{"Driver":"default","Options":{},"Config":[]},"Internal":false,"Attachable":false,"Ingress":false,
         "ConfigOnly":false,"ConfigFrom":null,"Options":{},"Labels":{},"Name":"back"}"#;

@@ -1,4 +1,4 @@
-//! Our own command line against a served socket.
+//! Runs the shoal CLI against the API.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use axum::http::Method;
 use serde_json::Value;
 
-use super::cluster::Shoal;
+use super::cluster::TestCluster;
 use super::{ask, names};
 use crate::api;
 
@@ -47,14 +47,14 @@ secrets: { key: { file: key.txt } }
 configs: { conf: { content: "a = 1" } }
 "#;
 
-/// A served socket, and a folder in which files may lie.
-struct Own {
-    shoal: Shoal,
+/// A test cluster with a directory for its socket and for input files.
+struct Cli {
+    cluster: TestCluster,
     folder: tempfile::TempDir,
 }
 
-impl Own {
-    /// Runs a command line, in which `DIR` is the folder.
+impl Cli {
+    /// Runs a command line. `DIR` is replaced with the test directory.
     async fn run(&self, line: &str) -> anyhow::Result<ExitCode> {
         let folder = self.folder.path().to_str().unwrap();
         let line = line.replacen("shoal", "shoal --socket DIR/shoal.sock", 1);
@@ -62,18 +62,18 @@ impl Own {
         tokio::task::spawn_blocking(|| shoal_cli::run(words)).await.unwrap()
     }
 
-    async fn does(&self, line: &str) {
+    async fn succeeds(&self, line: &str) {
         let done = self.run(line).await;
         assert_eq!(done.as_ref().ok(), Some(&ExitCode::SUCCESS), "{line}: {done:?}");
     }
 
-    async fn is_refused(&self, line: &str, part: &str) {
+    async fn fails_with(&self, line: &str, part: &str) {
         let error = format!("{:#}", self.run(line).await.unwrap_err());
         assert!(error.contains(part), "{line}: {error}");
     }
 
     async fn get(&self, path: &str) -> Value {
-        ask(&self.shoal, Method::GET, path, "").await.1
+        ask(&self.cluster, Method::GET, path, "").await.1
     }
 
     fn write(&self, name: &str, text: &str) {
@@ -81,20 +81,20 @@ impl Own {
     }
 }
 
-async fn served(test: impl AsyncFnOnce(&Own)) {
-    let own = Own { shoal: Shoal::new(), folder: tempfile::tempdir().unwrap() };
-    let socket: &Path = &own.folder.path().join("shoal.sock");
+async fn served(test: impl AsyncFnOnce(&Cli)) {
+    let cli = Cli { cluster: TestCluster::new(), folder: tempfile::tempdir().unwrap() };
+    let socket: &Path = &cli.folder.path().join("shoal.sock");
     let bound = api::bind(socket).await.unwrap();
-    let serving = tokio::spawn(super::serve(bound, own.shoal.handle.clone()));
-    test(&own).await;
+    let serving = tokio::spawn(super::serve(bound, cli.cluster.handle.clone()));
+    test(&cli).await;
     serving.abort();
 }
 
 #[tokio::test]
-async fn networks_secrets_and_configs_are_made_used_and_removed() {
-    served(async |own| {
-        own.write("key", "hunter2");
-        own.write("conf", "a = 1");
+async fn cli_manages_networks_secrets_configs() {
+    served(async |cli| {
+        cli.write("key", "hunter2");
+        cli.write("conf", "a = 1");
         for line in [
             "shoal network create --attachable --label a=b back",
             "shoal network create front",
@@ -106,115 +106,128 @@ async fn networks_secrets_and_configs_are_made_used_and_removed() {
             "shoal service create -d --name new --network back,alias=db --secret key,target=/k,uid=7,mode=0400 \
              --config conf -p 8080:80 -p 53:53/udp far:1",
         ] {
-            own.does(line).await;
+            cli.succeeds(line).await;
         }
-        assert_eq!(own.get("/secrets/key").await["Spec"]["Labels"]["a"], "b");
-        let spec = own.get("/services/new").await["Spec"].take();
+        assert_eq!(cli.get("/secrets/key").await["Spec"]["Labels"]["a"], "b");
+
+        let spec = cli.get("/services/new").await["Spec"].take();
         let task = &spec["TaskTemplate"];
-        assert_eq!(task["Networks"][0]["Target"], own.get("/networks/back").await["Id"]);
+        assert_eq!(task["Networks"][0]["Target"], cli.get("/networks/back").await["Id"]);
         assert_eq!(task["Networks"][0]["Aliases"][0], "db");
-        assert_eq!(task["ContainerSpec"]["Secrets"][0]["SecretID"], own.get("/secrets/key").await["ID"]);
+        assert_eq!(task["ContainerSpec"]["Secrets"][0]["SecretID"], cli.get("/secrets/key").await["ID"]);
         assert_eq!(task["ContainerSpec"]["Secrets"][0]["File"]["Mode"], 0o400);
         assert_eq!(task["ContainerSpec"]["Configs"][0]["File"]["Name"], "/conf");
-        own.does(
+
+        cli.succeeds(
             "shoal service update -d --network-add front --network-rm back --secret-rm key --config-rm conf \
              --publish-rm 80 --endpoint-mode vip new",
         )
         .await;
-        let spec = own.get("/services/new").await["Spec"].take();
-        let virtual_service = own.get("/networks/front").await["Id"].take();
-        assert_eq!(names(&spec["TaskTemplate"]["Networks"], "/Target"), [virtual_service.as_str().unwrap()]);
+
+        let spec = cli.get("/services/new").await["Spec"].take();
+        let front_id = cli.get("/networks/front").await["Id"].take();
+        assert_eq!(names(&spec["TaskTemplate"]["Networks"], "/Target"), [front_id.as_str().unwrap()]);
         assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Secrets"], Value::Null);
         assert_eq!(spec["EndpointSpec"]["Ports"].as_array().unwrap().len(), 1);
-        own.does("shoal secret rm key").await;
-        own.does("shoal config rm conf").await;
-        own.does("shoal network rm back").await;
-        own.is_refused("shoal service create -d --secret key far:1", "secret key not found").await;
-        own.is_refused("shoal network rm back", "network back not found").await;
+
+        cli.succeeds("shoal secret rm key").await;
+        cli.succeeds("shoal config rm conf").await;
+        cli.succeeds("shoal network rm back").await;
+        cli.fails_with("shoal service create -d --secret key far:1", "secret key not found").await;
+        cli.fails_with("shoal network rm back", "network back not found").await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_volume_is_where_a_manager_says() {
-    served(async |own| {
-        own.does("shoal volume place data node-b").await;
-        own.is_refused("shoal volume inspect data", "lives on node node-b").await;
-        own.is_refused("shoal volume create data", "shoal volume place data NODE").await;
-        own.does("shoal volume place data node-a").await;
-        own.does("shoal volume create data").await;
-        own.is_refused("shoal volume place data nowhere", "node nowhere not found").await;
-        own.is_refused("shoal volume place .x node-a", "not a valid name").await;
+async fn volume_place_assigns_the_node() {
+    served(async |cli| {
+        cli.succeeds("shoal volume place data node-b").await;
+        cli.fails_with("shoal volume inspect data", "lives on node node-b").await;
+        cli.fails_with("shoal volume create data", "shoal volume place data NODE").await;
+        cli.succeeds("shoal volume place data node-a").await;
+        cli.succeeds("shoal volume create data").await;
+        cli.fails_with("shoal volume place data nowhere", "node nowhere not found").await;
+        cli.fails_with("shoal volume place .x node-a", "not a valid name").await;
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_stack_is_deployed_left_alone_changed_pruned_and_removed() {
-    served(async |own| {
-        own.write("key.txt", "hunter2");
-        own.write("shop.yml", SHOP);
-        own.does("shoal stack deploy -c DIR/shop.yml --dry-run shop").await;
-        assert_eq!(own.get("/services/shop_web").await["Spec"], Value::Null, "a plan does nothing");
-        own.does("shoal stack deploy -c DIR/shop.yml -d shop").await;
-        let (web, db) = (own.get("/services/shop_web").await, own.get("/services/shop_db").await);
+async fn stack_lifecycle() {
+    served(async |cli| {
+        cli.write("key.txt", "hunter2");
+        cli.write("shop.yml", SHOP);
+        cli.succeeds("shoal stack deploy -c DIR/shop.yml --dry-run shop").await;
+        assert_eq!(cli.get("/services/shop_web").await["Spec"], Value::Null, "a dry run changes nothing");
+
+        cli.succeeds("shoal stack deploy -c DIR/shop.yml -d shop").await;
+        let web = cli.get("/services/shop_web").await;
+        let db = cli.get("/services/shop_db").await;
         let secrets = &web["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"];
-        assert_eq!(secrets[0]["SecretID"], own.get("/secrets/shop_key").await["ID"]);
-        own.does("shoal stack deploy -c DIR/shop.yml -d shop").await;
-        assert_eq!(own.get("/services/shop_web").await, web, "what is as it should be is not written again");
+        assert_eq!(secrets[0]["SecretID"], cli.get("/secrets/shop_key").await["ID"]);
 
-        own.write("key.txt", "other");
+        cli.succeeds("shoal stack deploy -c DIR/shop.yml -d shop").await;
+        assert_eq!(cli.get("/services/shop_web").await, web, "an unchanged service is not written again");
+
+        cli.write("key.txt", "other");
         let other = "the secret shop_key is there already with other bytes";
-        own.is_refused("shoal stack deploy -c DIR/shop.yml -d shop", other).await;
-        own.write("key.txt", "hunter2");
-        own.write("shop.yml", &SHOP.replace("a = 1", "a = 2"));
-        own.is_refused("shoal stack deploy -c DIR/shop.yml -d shop", "`name: shop_conf-2`").await;
+        cli.fails_with("shoal stack deploy -c DIR/shop.yml -d shop", other).await;
+        cli.write("key.txt", "hunter2");
+        cli.write("shop.yml", &SHOP.replace("a = 1", "a = 2"));
+        cli.fails_with("shoal stack deploy -c DIR/shop.yml -d shop", "`name: shop_conf-2`").await;
 
-        own.write(
+        cli.write(
             "shop.yml",
             &SHOP.replace("LEVEL: 3", "LEVEL: 4").replace("key.txt }", "key.txt, labels: { c: d } }"),
         );
-        own.does("shoal stack deploy -c DIR/shop.yml -d shop").await;
-        let changed = own.get("/services/shop_web").await;
-        assert_eq!(changed["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"][0], "LEVEL=4");
-        assert_eq!(own.get("/secrets/shop_key").await["Spec"]["Labels"]["c"], "d");
-        assert_eq!(own.get("/services/shop_db").await, db);
 
-        own.write("shop.yml", "services: { db: { image: far:1, deploy: { mode: global } } }");
-        own.does("shoal stack deploy -c DIR/shop.yml -d shop").await;
-        assert_eq!(own.get("/services/shop_web").await, changed);
-        // It waits for the services of the file, which want no tasks here.
-        own.does("shoal stack deploy -c DIR/shop.yml --prune shop").await;
-        assert_eq!(names(&own.get("/networks").await, "/Name"), ["shop_default", "shoal"]);
+        cli.succeeds("shoal stack deploy -c DIR/shop.yml -d shop").await;
+        let changed = cli.get("/services/shop_web").await;
+        assert_eq!(changed["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"][0], "LEVEL=4");
+        assert_eq!(cli.get("/secrets/shop_key").await["Spec"]["Labels"]["c"], "d");
+        assert_eq!(cli.get("/services/shop_db").await, db);
+
+        cli.write("shop.yml", "services: { db: { image: far:1, deploy: { mode: global } } }");
+        cli.succeeds("shoal stack deploy -c DIR/shop.yml -d shop").await;
+        assert_eq!(cli.get("/services/shop_web").await, changed);
+
+        // Without `-d`, the command waits for the services. They have no desired tasks here, so it returns.
+        cli.succeeds("shoal stack deploy -c DIR/shop.yml --prune shop").await;
+        assert_eq!(names(&cli.get("/networks").await, "/Name"), ["shop_default", "shoal"]);
+
         for gone in ["/services/shop_web", "/secrets/shop_key", "/configs/shop_conf"] {
-            assert_eq!(own.get(gone).await["ID"], Value::Null, "{gone}");
+            assert_eq!(cli.get(gone).await["ID"], Value::Null, "{gone}");
         }
+
         for line in ["ls", "services shop", "ps shop", "ps none", "rm shop none"] {
-            own.does(&format!("shoal stack {line}")).await;
+            cli.succeeds(&format!("shoal stack {line}")).await;
         }
-        assert_eq!(own.get("/services/shop_db").await["ID"], Value::Null);
-        assert_eq!(names(&own.get("/networks").await, "/Name"), ["shoal"]);
+        assert_eq!(cli.get("/services/shop_db").await["ID"], Value::Null);
+        assert_eq!(names(&cli.get("/networks").await, "/Name"), ["shoal"]);
     })
     .await;
 }
 
 #[tokio::test]
-async fn what_belongs_to_others_is_refused_before_anything_is_done() {
-    served(async |own| {
-        own.write("key.txt", "hunter2");
-        own.write("shop.yml", SHOP);
-        own.write("key", "x");
-        own.does("shoal secret create shop_key DIR/key").await;
-        own.is_refused("shoal stack deploy -c DIR/shop.yml -d shop", "belongs to no stack").await;
-        assert_eq!(names(&own.get("/networks").await, "/Name"), ["shoal"]);
-        own.write(
+async fn stack_deploy_checks_before_changing() {
+    served(async |cli| {
+        cli.write("key.txt", "hunter2");
+        cli.write("shop.yml", SHOP);
+        cli.write("key", "x");
+        cli.succeeds("shoal secret create shop_key DIR/key").await;
+        cli.fails_with("shoal stack deploy -c DIR/shop.yml -d shop", "belongs to no stack").await;
+        assert_eq!(names(&cli.get("/networks").await, "/Name"), ["shoal"]);
+
+        cli.write(
             "shop.yml",
             "services: { web: { image: far:1, networks: [n] } }\nnetworks: { n: { external: true } }",
         );
-        own.is_refused("shoal stack deploy -c DIR/shop.yml -d shop", "shoal network create n").await;
-        own.does("shoal network create n").await;
-        own.does("shoal stack deploy -c DIR/shop.yml -d shop").await;
-        own.is_refused("shoal stack deploy -c DIR/shop.yml -d ../shop", "begin with a letter").await;
+
+        cli.fails_with("shoal stack deploy -c DIR/shop.yml -d shop", "shoal network create n").await;
+        cli.succeeds("shoal network create n").await;
+        cli.succeeds("shoal stack deploy -c DIR/shop.yml -d shop").await;
+        cli.fails_with("shoal stack deploy -c DIR/shop.yml -d ../shop", "begin with a letter").await;
     })
     .await;
 }

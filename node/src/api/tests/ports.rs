@@ -1,4 +1,4 @@
-//! What is said of published ports, and of one that two services want.
+//! Tests how published ports and port conflicts are reported.
 
 use std::sync::Arc;
 
@@ -12,11 +12,12 @@ use super::*;
 const DB: ServiceId = ServiceId([20; 16]);
 const WEB: ServiceId = ServiceId([21; 16]);
 
-/// Both services publish port 8080, and `web` another one where its tasks run.
+/// Returns views in which both services publish port 8080, and `web` also publishes 8081 in host mode.
 fn contested() -> Views {
     let mut views = views();
     views.inputs = Arc::new(Inputs::new(vec![ServiceInput::plain(WEB, 3)], Vec::new()));
-    let (name, protocol) = (String::new(), Protocol::Tcp);
+    let name = String::new();
+    let protocol = Protocol::Tcp;
     let shared = Port { name, protocol, target: 80, published: 8080, mode: PublishMode::Ingress };
     let own = Port { published: 8081, mode: PublishMode::Host, ..shared.clone() };
     let claim = |service, port: &Port, since_ms| Claim { service, target: port.target, mode: port.mode, since_ms };
@@ -28,13 +29,13 @@ fn contested() -> Views {
 }
 
 async fn asked(path: &str) -> Value {
-    let (status, body) = ask(&Shoal::with(contested()), Method::GET, path, "").await;
+    let (status, body) = ask(&TestCluster::with(contested()), Method::GET, path, "").await;
     assert_eq!(status, StatusCode::OK, "{path}: {body}");
     body
 }
 
 #[tokio::test]
-async fn a_service_shows_the_ports_that_it_has_and_who_has_the_others() {
+async fn reports_held_and_conflicting_ports() {
     let services = asked("/services").await;
     let shown = |number: usize| {
         let ports = services[number]["Endpoint"]["Ports"].as_array().unwrap();
@@ -42,6 +43,7 @@ async fn a_service_shows_the_ports_that_it_has_and_who_has_the_others() {
     };
     assert_eq!((shown(0), shown(1)), (vec![8080], vec![8081]));
     assert_eq!(services[1]["Spec"]["EndpointSpec"]["Ports"].as_array().unwrap().len(), 2);
+
     let tasks = asked(r#"/tasks?filters={"service":["web"],"desired-state":["running"]}"#).await;
     let ports = json!([{ "Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8081, "PublishMode": "host" }]);
     let running: Vec<&Value> =
@@ -51,10 +53,11 @@ async fn a_service_shows_the_ports_that_it_has_and_who_has_the_others() {
         "{tasks:#}"
     );
 
-    let why = "port 8080/tcp belongs to service db, which had it first: publish another one";
+    let why = "port 8080/tcp belongs to service db, which published it first: choose another port";
     assert_eq!(asked("/shoal/ports").await, json!([format!("service web: {why}")]));
     assert!(asked("/shoal/status").await["warnings"].to_string().contains(why));
     assert!(asked("/shoal/why?service=web&slot=1").await["why"].as_str().unwrap().ends_with(why));
+
     let conflicts = asked("/shoal/conflicts").await;
     let port = conflicts.as_array().unwrap().iter().find(|conflict| conflict["kind"] == "port").unwrap();
     assert_eq!(

@@ -33,7 +33,7 @@ const FILTERS: &[&str] = &[
 ];
 const STATES: [&str; 7] = ["created", "restarting", "running", "removing", "paused", "exited", "dead"];
 
-/// What a list of containers is narrowed down to.
+/// The parsed filters of a container list request.
 pub(super) struct ContainerFilter {
     filters: Filters,
     named: Box<dyn Fn(&str) -> bool + Send + Sync>,
@@ -48,39 +48,51 @@ impl ContainerFilter {
         filters.check("status", |state| STATES.contains(&state))?;
         filters.check("exited", |code| code.parse::<i32>().is_ok())?;
         filters.check("health", |word| matches!(word, "starting" | "healthy" | "unhealthy" | "none"))?;
-        ["expose", "publish"].iter().try_for_each(|name| filters.check(name, |text| port_range(text).is_some()))?;
+        for name in ["expose", "publish"] {
+            filters.check(name, |text| port_range(text).is_some())?;
+        }
+
         let mut ancestors = Vec::new();
         for name in filters.values("ancestor").collect::<Vec<_>>() {
-            ancestors.extend(image_named(node, name).await);
+            if let Some(image) = image_named(node, name).await {
+                ancestors.push(image);
+            }
         }
+
         let order_of = |text: &str| {
             let id = find(node, text)?.report.id;
             let here = all.iter().find(|container| container.task.report.id == id);
             here.map(Container::order).ok_or_else(|| ApiError::not_found("container", text))
         };
+
         let bound = |name| filters.values(name).next().or(params.text(name)).map(order_of).transpose();
-        let (before, since) = (bound("before")?, bound("since")?);
+        let before = bound("before")?;
+        let since = bound("since")?;
         Ok(Self { named: Box::new(filters.patterns("name")?), filters, ancestors, before, since })
     }
 
-    /// Returns `true` if containers that have ended count without `all`.
+    /// Returns `true` if the filters select by state. Exited containers are then included even without `all`.
     pub(super) fn asks_for_states(&self) -> bool {
         self.filters.has("status")
     }
 
     pub(super) fn matches(&self, views: &Views, container: &Container<'_>) -> bool {
         let Container { task, details, image } = container;
-        let (filters, name) = (&self.filters, lookup::container_name(views, task));
+        let filters = &self.filters;
+        let name = lookup::container_name(views, task);
+
         let has_port = |text: &str, number: fn(&Port) -> Option<i64>| {
             let Some((numbers, protocol)) = port_range(text) else { return false };
             let fits = |port: &Port| port.0 == protocol && number(port).is_some_and(|number| numbers.contains(&number));
             container.runs() && container.ports(views).iter().any(fits)
         };
+
         let is_on = |text: &str| {
             let has_id =
                 |endpoint: &serde_json::Value| endpoint["NetworkID"].as_str().is_some_and(|id| id.starts_with(text));
             attachments::of_container(views, task).iter().any(|(name, endpoint)| name == text || has_id(endpoint))
         };
+
         let mounts = |text: &str| {
             details
                 .spec
@@ -89,6 +101,7 @@ impl ContainerFilter {
                 .map(mount)
                 .any(|one| ["Name", "Source", "Destination"].iter().any(|key| one[key] == text))
         };
+
         let descends = |image: &Image| self.ancestors.iter().any(|ancestor| is_built_on(image, ancestor));
         filters.any("id", |prefix| container.id().starts_with(prefix))
             && ((self.named)(&name) || (self.named)(&format!("/{name}")))
@@ -109,14 +122,14 @@ impl ContainerFilter {
     }
 }
 
-/// Reads `80`, `80/udp` or `8000-8080/tcp`.
+/// Parses `80`, `80/udp` or `8000-8080/tcp`.
 fn port_range(text: &str) -> Option<(RangeInclusive<i64>, &str)> {
     let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (first, last) = numbers.split_once('-').unwrap_or((numbers, numbers));
     Some((first.parse().ok()?..=last.parse().ok()?, protocol))
 }
 
-/// Returns `true` if an image is the other one, or adds layers to it.
+/// Returns `true` if `image` is `base` or adds layers on top of it.
 fn is_built_on(image: &Image, base: &Image) -> bool {
     let begins_alike = image.layers.iter().zip(&base.layers).all(|(one, other)| one.diff_id == other.diff_id);
     image.config_digest == base.config_digest || begins_alike && image.layers.len() > base.layers.len()

@@ -1,4 +1,4 @@
-//! `GET /containers/{id}/json`: one container, as its node knows it.
+//! Handles `GET /containers/{id}/json` with the details from the container's node.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use crate::executor::health::{Health, OUTPUT_BYTES_MAX, PROBES_KEPT, Probe};
 use crate::tasks::Details;
 use shoal_api::timestamp::rfc3339;
 
-/// What Docker writes for a time that has not come.
+/// Docker's placeholder for a time that is not set.
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// `GET /containers/{id}/json`
@@ -33,11 +33,17 @@ pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment
     let name = spec_of(&views, &task).map(|spec| image_text(&spec.image)).unwrap_or_default();
     let image = image_named(&node, &name).await.map(Arc::new);
     let mut shown = show(&views, &Container { task: &task, details, image });
-    // `docker inspect TASK` asks for a container first, and both have one id.
+
+    // `docker inspect TASK` tries containers first, and a task shares its container's ID. Add the task's fields.
     let as_task = tasks::find(&views, &task.report.id.to_string(), Some(task.node));
     if let Some(Json(Value::Object(fields))) = as_task.map(|task| answer(&node, &task)).transpose()? {
-        fields.into_iter().filter(|(name, _)| name != "Name").for_each(|(name, value)| shown[name] = value);
+        for (name, value) in fields {
+            if name != "Name" {
+                shown[name] = value;
+            }
+        }
     }
+
     Ok(Json(shown))
 }
 
@@ -47,50 +53,52 @@ fn show(views: &Views, container: &Container<'_>) -> Value {
     let image = spec_of(views, task).map(|spec| &spec.image);
     let digest = container.image_id().or_else(|| image?.digest.clone()).unwrap_or_default();
     let networks = attachments::of_container(views, task);
+
     let port = |(protocol, number, published): Port| {
         let bound = published.map(|public| json!([{ "HostIp": "0.0.0.0", "HostPort": public.to_string() }]));
         (format!("{number}/{protocol}"), bound)
     };
+
     let node = views.member(&task.node).map_or_else(String::new, |member| member.meta.name.to_string());
     json!({
-        "Id": spec.id,
-        "Name": format!("/{}", lookup::container_name(views, task)),
-        "Created": time(details.started_at_ms),
-        "Path": spec.args.first(),
-        "Args": spec.args.get(1..),
-        "State": state(details),
-        "Image": digest,
-        "RestartCount": 0,
-        "Driver": "overlayfs",
-        "Platform": "linux",
-        "ExecIDs": null,
-        "HostConfig": host_config(spec, networks.keys().next().map_or(BUILT_IN, String::as_str)),
-        "Mounts": spec.mounts.iter().map(mount).collect::<Vec<_>>(),
-        "Config": {
-            "Hostname": spec.hostname,
-            "User": spec.user,
-            "Tty": spec.tty,
-            "OpenStdin": spec.stdin,
-            "AttachStdin": false,
-            "AttachStdout": false,
-            "AttachStderr": false,
-            "Env": spec.env,
-            "Cmd": spec.args,
-            "Entrypoint": null,
-            "Image": image.map(image_text).unwrap_or_default(),
-            "WorkingDir": spec.cwd,
-            "Labels": labels(views, task),
-        },
-        "NetworkSettings": {
-            "Ports": container.ports(views).into_iter().map(port).collect::<Value>(),
-            "Networks": networks,
-        },
-        // Docker's engine knows containers of its own machine only.
-        "Node": { "ID": task.node.to_string(), "Name": node },
-    })
+            "Id": spec.id,
+            "Name": format!("/{}", lookup::container_name(views, task)),
+            "Created": time(details.started_at_ms),
+            "Path": spec.args.first(),
+            "Args": spec.args.get(1..),
+            "State": state(details),
+            "Image": digest,
+            "RestartCount": 0,
+            "Driver": "overlayfs",
+            "Platform": "linux",
+            "ExecIDs": null,
+            "HostConfig": host_config(spec, networks.keys().next().map_or(BUILT_IN, String::as_str)),
+            "Mounts": spec.mounts.iter().map(mount).collect::<Vec<_>>(),
+            "Config": {
+                "Hostname": spec.hostname,
+                "User": spec.user,
+                "Tty": spec.tty,
+                "OpenStdin": spec.stdin,
+                "AttachStdin": false,
+                "AttachStdout": false,
+                "AttachStderr": false,
+                "Env": spec.env,
+                "Cmd": spec.args,
+                "Entrypoint": null,
+                "Image": image.map(image_text).unwrap_or_default(),
+                "WorkingDir": spec.cwd,
+                "Labels": labels(views, task),
+            },
+            "NetworkSettings": {
+                "Ports": container.ports(views).into_iter().map(port).collect::<Value>(),
+                "Networks": networks,
+            },
+    // This field is shoal's own. Docker Engine only knows about local containers.
+            "Node": { "ID": task.node.to_string(), "Name": node },
+        })
 }
 
-/// Shows where it is in its life and, if it has a check, how it is.
+/// Builds a container's `State`, including its health if it has a health check.
 fn state(details: &Details) -> Value {
     let exit = details.exit.as_ref();
     let status = match (details.pid, exit) {
@@ -98,6 +106,7 @@ fn state(details: &Details) -> Value {
         (None, Some(_)) => "exited",
         (None, None) => "created",
     };
+
     let mut state = json!({
         "Status": status,
         "Running": details.pid.is_some(),
@@ -111,13 +120,14 @@ fn state(details: &Details) -> Value {
         "StartedAt": time(details.started_at_ms),
         "FinishedAt": time(exit.map_or(0, |exit| exit.finished_at_ms)),
     });
+
     if let Some(health) = &details.health {
         state["Health"] = show_health(health);
     }
     state
 }
 
-/// Shows the last tries, within Docker's bounds whatever another node says.
+/// Shows the latest health probes. Docker's limits are applied again, because the data can come from another node.
 fn show_health(health: &Health) -> Value {
     let probe = |probe: &Probe| {
         json!({
@@ -127,6 +137,7 @@ fn show_health(health: &Health) -> Value {
             "Output": &probe.output[..probe.output.floor_char_boundary(OUTPUT_BYTES_MAX)],
         })
     };
+
     let older = health.probes.len().saturating_sub(PROBES_KEPT);
     json!({
         "Status": health.status.word(),
@@ -147,6 +158,7 @@ fn host_config(spec: &ContainerSpec, network: &str) -> Value {
             tmpfs.insert(mount.target.clone(), Value::from(""));
         }
     }
+
     json!({
         "NetworkMode": network,
         "RestartPolicy": { "Name": "", "MaximumRetryCount": 0 },
@@ -176,6 +188,7 @@ pub(super) fn mount(mount: &Mount) -> Value {
         MountSource::Volume { directory, .. } => ("volume", directory.display().to_string()),
         MountSource::Tmpfs { .. } => ("tmpfs", String::new()),
     };
+
     let mut shown = json!({
         "Type": kind,
         "Source": source,
@@ -184,8 +197,10 @@ pub(super) fn mount(mount: &Mount) -> Value {
         "RW": !mount.readonly,
         "Propagation": if kind == "bind" { "rprivate" } else { "" },
     });
+
     if let Some(name) = volumes::volume_of(mount) {
-        (shown["Name"], shown["Driver"]) = (name.as_str().into(), "local".into());
+        shown["Name"] = name.as_str().into();
+        shown["Driver"] = "local".into();
     }
     shown
 }

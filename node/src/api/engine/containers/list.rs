@@ -1,4 +1,4 @@
-//! `GET /containers/json`: the containers of this node.
+//! Handles `GET /containers/json`, which lists this node's containers.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -31,18 +31,17 @@ use crate::tasks::Details;
 use shoal_api::timestamp::now_ms;
 use shoal_api::units::duration;
 
-/// Lists that are made at once: each holds all containers while it waits for the disk.
+/// Limits concurrent list requests, because each holds all containers in memory while it waits for the disk.
 static LISTS: Semaphore = Semaphore::const_new(2);
 
-/// A container, with all that is known of it here.
+/// A local container with its task and image.
 pub(super) struct Container<'a> {
     pub(super) task: &'a TaskView,
     pub(super) details: Box<Details>,
     pub(super) image: Option<Arc<Image>>,
 }
 
-/// A port that an image names or a service publishes where the container runs: its protocol and number, and the
-/// host's.
+/// A port that the image exposes or the service publishes on the host: protocol, container port and host port.
 pub(super) type Port = (String, i64, Option<i64>);
 
 /// `GET /containers/json?all&limit&size&filters`
@@ -50,19 +49,20 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
     summaries(&node, &params, params.flag("size")).await.map(Json)
 }
 
-/// Returns the containers that are asked for, the newest first; `sized` adds what they take of the disk.
+/// Lists the requested containers, newest first. If `sized` is set, each entry includes its disk usage.
 pub(crate) async fn summaries(node: &NodeHandle, params: &Params, sized: bool) -> Result<Vec<Value>, ApiError> {
     let limit = params.bound("limit")?.filter(|limit| *limit > 0);
-    let _turn = LISTS.acquire().await;
+    let _permit = LISTS.acquire().await;
     let views = node.views();
     let containers = all(node, &views).await?;
     let filter = ContainerFilter::read(node, params, &containers).await?;
     let ended_too = params.flag("all") || limit.is_some() || filter.asks_for_states();
     let chosen = containers.iter().filter(|one| (ended_too || one.runs()) && filter.matches(&views, one));
+    let limit = limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX);
+    let chosen: Vec<_> = chosen.take(limit).collect();
+
     let mut shown = Vec::new();
-    for container in
-        chosen.take(limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX)).collect::<Vec<_>>()
-    {
+    for container in chosen {
         let mut summary = container.summary(&views);
         if sized {
             let bytes = container.written_bytes(node).await;
@@ -71,23 +71,27 @@ pub(crate) async fn summaries(node: &NodeHandle, params: &Params, sized: bool) -
         }
         shown.push(summary);
     }
+
     Ok(shown)
 }
 
-/// Returns all containers of this node, the newest first.
+/// Returns all containers on this node, newest first.
 pub(super) async fn all<'a>(node: &NodeHandle, views: &'a Views) -> Result<Vec<Container<'a>>, ApiError> {
-    let (mut containers, mut images) = (Vec::new(), BTreeMap::new());
+    let mut containers = Vec::new();
+    let mut images = BTreeMap::new();
     for task in &views.tasks {
         if task.node != node.about.id || !was_started(node, task) {
             continue;
         }
+
         let mut details = match details(node, task).await {
             Ok(details) => details,
-            // It was removed, or is being removed just now.
+            // The container has been removed or is being removed.
             Err(ApiError::NotFound(_)) => continue,
             Err(_) if task.report.state >= TaskState::Stopping => continue,
             Err(error) => return Err(error),
         };
+
         details.health = node.health.of(&task.report.id);
         let name = spec_of(views, task).map(|spec| image_text(&spec.image)).unwrap_or_default();
         if !images.contains_key(&name) {
@@ -95,6 +99,7 @@ pub(super) async fn all<'a>(node: &NodeHandle, views: &'a Views) -> Result<Vec<C
         }
         containers.push(Container { task, details, image: images[&name].clone() });
     }
+
     containers.sort_by_key(|container| Reverse(container.order()));
     Ok(containers)
 }
@@ -120,7 +125,7 @@ impl Container<'_> {
         Some(self.details.started_at_ms).filter(|ms| *ms > 0).unwrap_or(self.task.report.since_ms)
     }
 
-    /// Returns its place among the others: later ones have greater ones.
+    /// Returns a key that sorts containers by creation time.
     pub(super) fn order(&self) -> (u64, [u8; 16]) {
         (self.created_ms(), self.task.report.id.0)
     }
@@ -135,18 +140,21 @@ impl Container<'_> {
         let mut ports: Vec<Port> = published
             .filter_map(|port| Some((port.protocol?.to_string(), port.target_port?, port.published_port)))
             .collect();
+
         let exposed = self.image.as_ref().and_then(|image| image.config.config().as_ref()?.exposed_ports().as_ref());
         for text in exposed.into_iter().flatten() {
             let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
             let is_new = |number: &i64| !ports.iter().any(|port| port.0 == protocol && port.1 == *number);
-            let number = number.parse().ok().filter(is_new);
-            ports.extend(number.map(|number| (protocol.to_owned(), number, None)));
+            if let Some(number) = number.parse().ok().filter(is_new) {
+                ports.push((protocol.to_owned(), number, None));
+            }
         }
+
         ports.sort();
         ports
     }
 
-    /// Returns how much it has written beside its image.
+    /// Returns the size of the container's writable layer.
     pub(super) async fn written_bytes(&self, node: &NodeHandle) -> u64 {
         let written = Runtime::written(&node.about.data_dir.join(CONTAINERS), &self.id());
         tokio::task::spawn_blocking(move || tree_bytes(&written)).await.unwrap_or_default()
@@ -169,7 +177,9 @@ impl Container<'_> {
             Some(public) => json!({ "Type": protocol, "PrivatePort": number, "IP": "0.0.0.0", "PublicPort": public }),
             None => json!({ "Type": protocol, "PrivatePort": number }),
         };
-        let (spec, networks) = (&self.details.spec, attachments::of_container(views, self.task));
+
+        let spec = &self.details.spec;
+        let networks = attachments::of_container(views, self.task);
         json!({
             "Id": self.id(),
             "Names": [format!("/{}", lookup::container_name(views, self.task))],

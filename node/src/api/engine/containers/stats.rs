@@ -1,4 +1,4 @@
-//! `GET /containers/{id}/stats`: what a container uses, once or each second, as `docker stats` reads it.
+//! Handles `GET /containers/{id}/stats`, which reports a container's resource usage once or every second.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use shoal_api::timestamp::rfc3339;
 
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// What Docker writes for a time that has not come.
+/// Docker's placeholder for a time that is not set.
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// `GET /containers/{id}/stats?stream=BOOL&one-shot=BOOL`
@@ -35,6 +35,7 @@ pub(crate) async fn stats(
     let task = find(&node, &id)?;
     let name = lookup::container_name(&node.views(), &task);
     let first = sample(&node, &task).await?;
+
     let streams = params.text("stream").is_none() || params.flag("stream");
     if !streams {
         if params.flag("one-shot") {
@@ -44,6 +45,7 @@ pub(crate) async fn stats(
         let second = sample(&node, &task).await?;
         return Ok(Json(show(&task, &name, &second, Some(&first))).into_response());
     }
+
     let (sender, lines) = mpsc::channel(1);
     tokio::spawn(follow(node, task, name, first, sender));
     let stream = futures::stream::unfold(lines, |mut lines| async move {
@@ -53,13 +55,14 @@ pub(crate) async fn stats(
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(stream)).into_response())
 }
 
-/// Samples until the container or the client is gone.
+/// Sends samples until the container exits or the client disconnects.
 async fn follow(node: NodeHandle, task: TaskView, name: String, first: Box<Sample>, lines: mpsc::Sender<Bytes>) {
     let line = |value: Value| Bytes::from(format!("{value}\n"));
     let mut last = first;
     if lines.send(line(show(&task, &name, &last, None))).await.is_err() {
         return;
     }
+
     loop {
         tokio::select! {
             () = tokio::time::sleep(INTERVAL) => {}
@@ -86,33 +89,34 @@ fn show(task: &TaskView, name: &str, sample: &Sample, before: Option<&Sample>) -
     let stats = &sample.stats;
     let networks: Map<String, Value> =
         stats.networks.iter().map(|network| (network.name.clone(), show_network(network))).collect();
+
     json!({
-        "id": task.report.id.to_string(),
-        "name": format!("/{name}"),
-        "read": rfc3339(stats.read_at_ms),
-        "preread": before.map_or_else(|| NEVER.to_owned(), |before| rfc3339(before.stats.read_at_ms)),
-        "num_procs": 0,
-        "cpu_stats": cpu(sample),
-        "precpu_stats": before.map_or_else(|| cpu(&Sample::default()), cpu),
-        "memory_stats": {
-            "usage": stats.memory_bytes,
-            "max_usage": stats.memory_peak_bytes,
-            "limit": stats.memory_limit_bytes.unwrap_or(sample.memory_bytes),
-            "failcnt": stats.oom_kills,
-            // The names of both versions of cgroups: clients look for either.
-            "stats": {
-                "inactive_file": stats.memory_inactive_file_bytes,
-                "total_inactive_file": stats.memory_inactive_file_bytes,
+            "id": task.report.id.to_string(),
+            "name": format!("/{name}"),
+            "read": rfc3339(stats.read_at_ms),
+            "preread": before.map_or_else(|| NEVER.to_owned(), |before| rfc3339(before.stats.read_at_ms)),
+            "num_procs": 0,
+            "cpu_stats": cpu(sample),
+            "precpu_stats": before.map_or_else(|| cpu(&Sample::default()), cpu),
+            "memory_stats": {
+                "usage": stats.memory_bytes,
+                "max_usage": stats.memory_peak_bytes,
+                "limit": stats.memory_limit_bytes.unwrap_or(sample.memory_bytes),
+                "failcnt": stats.oom_kills,
+    // Clients look for either the cgroup v2 name or the cgroup v1 name.
+                "stats": {
+                    "inactive_file": stats.memory_inactive_file_bytes,
+                    "total_inactive_file": stats.memory_inactive_file_bytes,
+                },
             },
-        },
-        "pids_stats": { "current": stats.pids, "limit": stats.pids_limit.unwrap_or_default() },
-        "networks": networks,
-        "blkio_stats": {
-            "io_service_bytes_recursive": blocks(stats, 0),
-            "io_serviced_recursive": blocks(stats, 1),
-        },
-        "storage_stats": {},
-    })
+            "pids_stats": { "current": stats.pids, "limit": stats.pids_limit.unwrap_or_default() },
+            "networks": networks,
+            "blkio_stats": {
+                "io_service_bytes_recursive": blocks(stats, 0),
+                "io_serviced_recursive": blocks(stats, 1),
+            },
+            "storage_stats": {},
+        })
 }
 
 fn cpu(sample: &Sample) -> Value {
@@ -133,7 +137,7 @@ fn cpu(sample: &Sample) -> Value {
     })
 }
 
-/// Returns the bytes (0) or requests (1) of each block device; nothing where there are none, as Docker does.
+/// Returns bytes (`which` = 0) or requests (`which` = 1) per block device, or `None` if there are no devices.
 fn blocks(stats: &Stats, which: usize) -> Option<Vec<Value>> {
     let entry = |block: &BlockStats, op: &str, counts: [u64; 2]| {
         let (major, minor) = block.device;
@@ -144,8 +148,8 @@ fn blocks(stats: &Stats, which: usize) -> Option<Vec<Value>> {
 }
 
 fn show_network(network: &NetworkStats) -> Value {
-    let ([rx_bytes, rx_packets, rx_errors, rx_dropped], [tx_bytes, tx_packets, tx_errors, tx_dropped]) =
-        (network.received, network.sent);
+    let [rx_bytes, rx_packets, rx_errors, rx_dropped] = network.received;
+    let [tx_bytes, tx_packets, tx_errors, tx_dropped] = network.sent;
     json!({
         "rx_bytes": rx_bytes, "rx_packets": rx_packets, "rx_errors": rx_errors, "rx_dropped": rx_dropped,
         "tx_bytes": tx_bytes, "tx_packets": tx_packets, "tx_errors": tx_errors, "tx_dropped": tx_dropped,

@@ -1,4 +1,4 @@
-//! What happened between two looks at the shoal. Pure.
+//! Derives events from the difference between two views. This module has no side effects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -19,13 +19,14 @@ use crate::api::swarm::spec::image_text;
 
 type Attributes = BTreeMap<String, String>;
 
-/// Returns the events that lie between two views: nodes first, then what services use and the services, then this
-/// node's volumes and containers.
+/// Returns the events that lead from `before` to `after`. The order is nodes, networks, secrets, configs and services,
+/// followed by this node's volumes and containers.
 pub(super) fn compare(before: &Views, after: &Views, own: NodeId) -> Vec<Event> {
     let mut events = Vec::new();
     if (&before.members, &before.nodes) != (&after.members, &after.nodes) {
         nodes(before, after, &mut events);
     }
+
     objects(Kind::Network, &before.networks, &after.networks, &mut events);
     objects(Kind::Secret, &before.secrets, &after.secrets, &mut events);
     objects(Kind::Config, &before.configs, &after.configs, &mut events);
@@ -55,16 +56,18 @@ fn nodes(before: &Views, after: &Views, events: &mut Vec<Event>) {
                 ("update", state || availability)
             }
         };
+
         if differs {
             events.push(Event::new(Kind::Node, action, member.id.to_string(), attributes));
         }
     }
+
     for member in before.members.iter().filter(|member| after.member(&member.id).is_none()) {
         events.push(Event::new(Kind::Node, "remove", member.id.to_string(), named(&member.meta.name)));
     }
 }
 
-/// Notes a difference as Docker writes it.
+/// Records a changed value in Docker's `.old` and `.new` attributes. Returns `true` if the value changed.
 fn changed(attributes: &mut Attributes, what: &str, old: &str, new: &str) -> bool {
     if old != new {
         attributes.insert(format!("{what}.old"), old.to_owned());
@@ -75,7 +78,7 @@ fn changed(attributes: &mut Attributes, what: &str, old: &str, new: &str) -> boo
 
 fn state(member: &Member) -> &'static str {
     match member.state {
-        // A suspicion is not news: it is refuted or becomes true within seconds.
+        // Suspicion produces no event, because it is refuted or confirmed within seconds.
         MemberState::Alive | MemberState::Suspect => "ready",
         MemberState::Down => "down",
         MemberState::Left => "disconnected",
@@ -94,10 +97,13 @@ fn objects<T>(kind: Kind, before: &Objects<T>, after: &Objects<T>, events: &mut 
     if Arc::ptr_eq(before, after) {
         return;
     }
+
     let by_id = |objects: &Objects<T>| -> BTreeMap<String, (u64, Attributes)> {
         objects.values().map(|object| (object.id.to_string(), (object.index, named(&object.name)))).collect()
     };
-    let (mut old, new) = (by_id(before), by_id(after));
+    let mut old = by_id(before);
+
+    let new = by_id(after);
     for (id, (version, attributes)) in new {
         let action = match old.remove(&id) {
             None => "create",
@@ -106,7 +112,10 @@ fn objects<T>(kind: Kind, before: &Objects<T>, after: &Objects<T>, events: &mut 
         };
         events.push(Event::new(kind, action, id, attributes));
     }
-    events.extend(old.into_iter().map(|(id, (_, attributes))| Event::new(kind, "remove", id, attributes)));
+
+    for (id, (_, attributes)) in old {
+        events.push(Event::new(kind, "remove", id, attributes));
+    }
 }
 
 fn services(before: &Views, after: &Views, events: &mut Vec<Event>) {
@@ -118,7 +127,8 @@ fn services(before: &Views, after: &Views, events: &mut Vec<Event>) {
             None => "create",
             Some(old) => {
                 let rolls = before.rollouts.get(id) != after.rollouts.get(id);
-                let moved = rolls && update_state(&mut attributes, (before, old), (after, service));
+                let moved =
+                    rolls && update_state(&mut attributes, rollout_state(before, old), rollout_state(after, service));
                 if old.index == service.index && !moved {
                     continue;
                 }
@@ -126,14 +136,16 @@ fn services(before: &Views, after: &Views, events: &mut Vec<Event>) {
                 "update"
             }
         };
+
         events.push(Event::new(Kind::Service, action, id.to_string(), attributes));
     }
+
     for (id, service) in old.iter().filter(|(id, _)| !new.contains_key(id)) {
         events.push(Event::new(Kind::Service, "remove", id.to_string(), named(&service.spec.name)));
     }
 }
 
-/// Notes what Swarm tells of an update: the image, and how many replicas.
+/// Records the changes that Swarm reports for a service update: the image and the replica count.
 fn differences(attributes: &mut Attributes, old: &ServiceSpec, new: &ServiceSpec) {
     changed(attributes, "image", &image_text(&old.task.image), &image_text(&new.task.image));
     if !new.mode.is_global() {
@@ -141,31 +153,38 @@ fn differences(attributes: &mut Attributes, old: &ServiceSpec, new: &ServiceSpec
     }
 }
 
-/// Notes how far the update of a service has come, if that has changed.
-fn update_state(attributes: &mut Attributes, old: (&Views, &Service), new: (&Views, &Service)) -> bool {
-    let state = |(views, service)| Some(update_status(views, service)?.state?.to_string());
-    let (old, new) = (state(old), state(new));
+fn rollout_state(views: &Views, service: &Service) -> Option<String> {
+    Some(update_status(views, service)?.state?.to_string())
+}
+
+/// Records a change of a service's update state. Returns `true` if the state changed.
+fn update_state(attributes: &mut Attributes, old: Option<String>, new: Option<String>) -> bool {
     let Some(new) = new.filter(|new| old.as_ref() != Some(new)) else { return false };
-    attributes.extend(old.map(|old| ("updatestate.old".to_owned(), old)));
+    if let Some(old) = old {
+        attributes.insert("updatestate.old".to_owned(), old);
+    }
     attributes.insert("updatestate.new".to_owned(), new);
     true
 }
 
-/// The named volumes that live on this node; those of global services live on each and are not told.
+/// Adds events for the named volumes on this node. Volumes of global services exist on every node and are skipped.
 fn volumes(before: &Views, after: &Views, own: NodeId, events: &mut Vec<Event>) {
     let here = |views: &Views| -> BTreeSet<String> {
         views.volumes.iter().filter(|(_, node)| **node == own).map(|(name, _)| name.to_string()).collect()
     };
-    let (old, new) = (here(before), here(after));
+    let old = here(before);
+    let new = here(after);
+
     let event = |action: &'static str, name: &String| {
         let attributes = Attributes::from([("driver".to_owned(), "local".to_owned())]);
         Event::new(Kind::Volume, action, name.clone(), attributes)
     };
+
     events.extend(new.difference(&old).map(|name| event("create", name)));
     events.extend(old.difference(&new).map(|name| event("destroy", name)));
 }
 
-/// How far a container has come: not made, running, ended.
+/// Returns a container's lifecycle stage: 0 before it starts, 1 while it runs, and 2 after it exits.
 fn stage(task: &TaskView) -> u8 {
     match task.report.state {
         TaskState::Accepted | TaskState::Preparing | TaskState::Starting => 0,
@@ -179,21 +198,27 @@ fn containers(before: &Views, after: &Views, own: NodeId, events: &mut Vec<Event
         let here = views.tasks.iter().filter(|task| task.node == own);
         here.map(|task| (task.report.id, task.clone())).collect()
     };
-    let (old, new) = (here(before), here(after));
+
+    let old = here(before);
+    let new = here(after);
     for (id, task) in &new {
-        let (was, is) = (old.get(id).map_or(0, stage), stage(task));
-        // One that ended before anybody looked has been there all the same, unless it never started.
+        let was = old.get(id).map_or(0, stage);
+        let is = stage(task);
+
+        // A container that started and exited between two views still gets its `create` and `start` events.
         if was == 0 && (is == 1 || (is == 2 && task.report.exit_code.is_some())) {
             for action in ["create", "start"] {
                 events.push(Event::new(Kind::Container, action, id.to_string(), containers::attributes(after, task)));
             }
         }
+
         if was < 2 && is == 2 {
             let mut attributes = containers::attributes(after, task);
             attributes.insert("exitCode".to_owned(), task.report.exit_code.unwrap_or(137).to_string());
             events.push(Event::new(Kind::Container, "die", id.to_string(), attributes));
         }
     }
+
     for (id, task) in old.iter().filter(|(id, _)| !new.contains_key(id)) {
         events.push(Event::new(Kind::Container, "destroy", id.to_string(), containers::attributes(before, task)));
     }
@@ -214,7 +239,7 @@ mod tests {
     use super::*;
     use crate::testing::views;
 
-    fn words(before: &Views, after: &Views) -> Vec<(String, String)> {
+    fn actions(before: &Views, after: &Views) -> Vec<(String, String)> {
         let own = before.members[0].id;
         let events = compare(before, after, own);
         events.into_iter().map(|event| (event.kind.word().to_owned(), event.action.to_owned())).collect()
@@ -225,91 +250,112 @@ mod tests {
     }
 
     #[test]
-    fn each_difference_is_told_once_and_no_difference_is_silence() {
+    fn each_difference_produces_one_event() {
         let before = views();
-        assert_eq!(words(&before, &before), []);
+        assert_eq!(actions(&before, &before), []);
 
         let mut after = before.clone();
         after.services[0].index += 1;
         let gone = after.services[1].clone();
         after.services.retain(|service| service.id != gone.id);
-        assert_eq!(words(&before, &after), [pair("service", "update"), pair("service", "remove")]);
-        assert_eq!(words(&after, &before)[1], pair("service", "create"));
+        assert_eq!(actions(&before, &after), [pair("service", "update"), pair("service", "remove")]);
+        assert_eq!(actions(&after, &before)[1], pair("service", "create"));
         assert_eq!(gone.spec.name.to_string(), "web");
 
         let mut after = before.clone();
         after.members[1].state = MemberState::Alive;
-        assert_eq!(words(&before, &after), [], "a suspicion is not news");
+        assert_eq!(actions(&before, &after), [], "a refuted suspicion produces no event");
+
         after.members[1].state = MemberState::Down;
         let events = compare(&before, &after, before.members[0].id);
         assert_eq!(events[0].attributes["state.new"], "down");
     }
 
     #[test]
-    fn a_change_of_a_service_says_what_changed_and_how_far_it_is() {
+    fn service_update_lists_changes_and_state() {
         let before = views();
         let mut after = before.clone();
         let web = &mut after.services[1];
-        (web.index, web.spec.replicas) = (8, 5);
+        web.index = 8;
+        web.spec.replicas = 5;
         web.spec.task.image.reference = "web:2".to_owned();
         web.rollout = Some(Rollout { id: RolloutId(1), started_ms: 1, backward: false });
-        let (id, task, ruled_ms) = (web.id, None, None);
+
+        let id = web.id;
         let verdict = Verdict::Progressing;
-        let view = RolloutView { verdict, task, ruled_ms, written_since: false, slots: 3, arrived: 0, failed: 0 };
+        let view =
+            RolloutView { verdict, task: None, ruled_ms: None, written_since: false, slots: 3, arrived: 0, failed: 0 };
         after.rollouts.insert(id, view);
-        let told = |before: &Views, after: &Views| {
+
+        let describe = |before: &Views, after: &Views| {
             let events = compare(before, after, before.members[0].id);
             assert!(events.len() == 1 && events[0].action == "update", "{events:?}");
             let attributes = events[0].attributes.iter().map(|(key, value)| format!("{key}={value}"));
             attributes.collect::<Vec<_>>().join(" ")
         };
+
         let digest = before.services[1].spec.task.image.digest.clone().unwrap();
         let expected = format!(
             "image.new=web:2@{digest} image.old=web:latest@{digest} name=web replicas.new=5 replicas.old=3 \
              updatestate.new=updating"
         );
-        assert_eq!(told(&before, &after), expected);
+        assert_eq!(describe(&before, &after), expected);
+
         let mut later = after.clone();
         later.rollouts.insert(id, RolloutView { arrived: 1, ..view });
-        assert_eq!(words(&after, &later), [], "one of the tasks has arrived");
+        assert_eq!(actions(&after, &later), [], "progress within a state produces no event");
+
         later.rollouts.insert(id, RolloutView { verdict: Verdict::Completed, ruled_ms: Some(2), ..view });
-        assert_eq!(told(&after, &later), "name=web updatestate.new=completed updatestate.old=updating");
+        assert_eq!(describe(&after, &later), "name=web updatestate.new=completed updatestate.old=updating");
     }
 
     #[test]
-    fn what_services_use_comes_and_goes_too() {
+    fn secrets_and_volumes_produce_events() {
         let none = views();
         let own = none.members[0].id;
         let mut some = none.clone();
         let mut intent = Intent::new(Actor { node: own, epoch: 1 }, HashSigner::manager());
         let name = ObjectName::new("key").unwrap();
-        let (version, created_ms, updated_ms, labels) = (1, 1, 1, Default::default());
         let spec = DataSpec { bytes: 1 };
-        let mut key =
-            Data { id: ObjectId([1; 16]), name, version, index: 0, created_ms, updated_ms, author: own, labels, spec };
+
+        let mut key = Data {
+            id: ObjectId([1; 16]),
+            name,
+            version: 1,
+            index: 0,
+            created_ms: 1,
+            updated_ms: 1,
+            author: own,
+            labels: Default::default(),
+            spec,
+        };
+
         intent.write_data(1, DataKind::Secret, &key);
         some.secrets = intent.data(DataKind::Secret).clone();
         some.volumes.insert(VolumeName::new("data").unwrap(), own);
         some.volumes.insert(VolumeName::new("elsewhere").unwrap(), none.members[1].id);
-        assert_eq!(words(&none, &some), [pair("secret", "create"), pair("volume", "create")]);
-        assert_eq!(words(&some, &none), [pair("secret", "remove"), pair("volume", "destroy")]);
+        assert_eq!(actions(&none, &some), [pair("secret", "create"), pair("volume", "create")]);
+        assert_eq!(actions(&some, &none), [pair("secret", "remove"), pair("volume", "destroy")]);
+
         key.version = 2;
         intent.write_data(1, DataKind::Secret, &key);
         let mut later = some.clone();
         later.secrets = intent.data(DataKind::Secret).clone();
-        assert_eq!(words(&some, &later), [pair("secret", "update")]);
+        assert_eq!(actions(&some, &later), [pair("secret", "update")]);
     }
 
     #[test]
-    fn a_containers_life_is_told_even_if_it_was_missed() {
+    fn short_lived_container_gets_all_events() {
         let full = views();
         let mut none = full.clone();
         none.tasks.clear();
-        // Of this node's two, one runs and one has failed; those of other nodes are not told.
-        let begun = words(&none, &full);
+
+        // This node has one running and one failed task. Tasks on other nodes produce no events.
+        let begun = actions(&none, &full);
         let expected = ["create", "start", "die", "create", "start"].map(|action| pair("container", action));
         assert_eq!(begun, expected);
-        assert_eq!(words(&full, &none), [pair("container", "destroy"), pair("container", "destroy")]);
+        assert_eq!(actions(&full, &none), [pair("container", "destroy"), pair("container", "destroy")]);
+
         let mut ended = full.clone();
         ended.tasks[1].report.state = TaskState::Shutdown;
         ended.tasks[1].report.exit_code = Some(143);

@@ -1,16 +1,15 @@
-//! The keys by which an operator lets go of a terminal and leaves what runs in it alone. Docker's: ctrl-p, ctrl-q.
+//! Detects the key sequence that detaches a client from a terminal and leaves the process running.
 //!
-//! Input: what was typed. Output: what of it is for the terminal, and whether the keys were among it. A beginning of
-//! them is held back until it is known to be one or not.
+//! Input that matches the start of the sequence is held back until the sequence is either completed or broken.
 
-use crate::api::http::error::{ApiError, shown};
+use crate::api::http::error::{ApiError, abbreviate};
 
-/// What is meant where a client says nothing.
+/// Docker's default detach keys.
 const DEFAULT: &str = "ctrl-p,ctrl-q";
-/// Most keys.
+/// Maximum length of a detach sequence.
 const KEYS_MAX: usize = 16;
 
-/// The keys, and how many of them were just typed.
+/// A detach sequence and the number of its keys that have been matched so far.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Detach {
     keys: Vec<u8>,
@@ -18,21 +17,21 @@ pub struct Detach {
 }
 
 impl Detach {
-    /// Reads what a client asks for: characters and `ctrl-X`, with commas between them.
+    /// Parses a comma-separated list of characters and `ctrl-X` keys.
     pub(crate) fn read(text: Option<&str>) -> Result<Self, ApiError> {
         let text = text.filter(|text| !text.is_empty()).unwrap_or(DEFAULT);
         let keys: Option<Vec<u8>> = text.split(',').map(key).collect();
         match keys.filter(|keys| keys.len() <= KEYS_MAX) {
             Some(keys) => Ok(Self { keys, typed: 0 }),
             None => Err(ApiError::BadRequest(format!(
-                "Invalid escape keys ({}) provided: name characters, and control keys as ctrl-X, with commas between them, at \
-                 most {KEYS_MAX}",
-                shown(text)
+                "Invalid escape keys ({}) provided: expected a comma-separated list of at most {KEYS_MAX} characters \
+                 or ctrl-X keys",
+                abbreviate(text)
             ))),
         }
     }
 
-    /// Returns what goes to the terminal, and whether the keys are complete; what follows them is dropped.
+    /// Returns the bytes to forward, and whether the sequence is complete. Input after the sequence is dropped.
     pub(super) fn pass(&mut self, piece: &[u8]) -> (Vec<u8>, bool) {
         let mut out = Vec::with_capacity(piece.len());
         for byte in piece {
@@ -40,14 +39,18 @@ impl Detach {
                 out.extend_from_slice(&self.keys[..self.typed]);
                 self.typed = 0;
             }
-            match self.keys[self.typed] == *byte {
-                true => self.typed += 1,
-                false => out.push(*byte),
+
+            if self.keys[self.typed] == *byte {
+                self.typed += 1;
+            } else {
+                out.push(*byte);
             }
+
             if self.typed == self.keys.len() {
                 return (out, true);
             }
         }
+
         (out, false)
     }
 }
@@ -68,9 +71,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_found_across_pieces_and_their_beginnings_are_given_back() {
+    fn matches_keys_across_chunks() {
         let mut detach = Detach::read(None).unwrap();
-        assert_eq!(detach.pass(b"a\x10b"), (b"a\x10b".to_vec(), false), "one of the two is typing");
+        assert_eq!(detach.pass(b"a\x10b"), (b"a\x10b".to_vec(), false), "a partial match is forwarded");
         assert_eq!(detach.pass(b"\x10"), (Vec::new(), false));
         assert_eq!(detach.pass(b"\x10"), (b"\x10".to_vec(), false));
         assert_eq!(detach.pass(b"\x11after"), (Vec::new(), true));
@@ -79,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_key_is_refused() {
+    fn rejects_invalid_keys() {
         for bad in ["ctrl-", "ctrl-1", "ctrl-ab", "ab", ",", "a,", "ü", "a,a,a,a,a,a,a,a,a,a,a,a,a,a,a,a,a"] {
             assert!(Detach::read(Some(bad)).is_err(), "{bad}");
         }

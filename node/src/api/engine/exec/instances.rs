@@ -1,4 +1,4 @@
-//! Commands that were announced: what they are, whether they run, how they ended.
+//! Tracks exec instances from creation until shortly after they exit.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -10,33 +10,33 @@ use shoal_containers::WindowSize;
 use tokio::sync::mpsc;
 
 use super::Detach;
-use crate::api::http::error::{ApiError, shown};
+use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::shoal::status::hex;
 use crate::sys::random::random;
 use crate::tasks::{ExecRequest, SessionInput};
 
-/// Commands that are kept. Beyond that those go early that have ended, then those that were never started.
+/// Maximum number of instances. At the limit, exited instances are evicted first, then instances that never started.
 const INSTANCES_MAX: usize = 2_000;
-/// How long one is kept that was not started, or has ended.
-const KEPT: Duration = Duration::from_secs(5 * 60);
+/// Retention time for instances that have exited or were never started.
+const RETENTION: Duration = Duration::from_secs(5 * 60);
 
-/// All commands that this node was asked for and has not forgotten.
+/// The exec instances that clients created through this node.
 #[derive(Debug, Default)]
-pub struct Instances(Mutex<HashMap<String, Kept>>);
+pub struct Instances(Mutex<HashMap<String, Entry>>);
 
-/// One command.
+/// The configuration of one exec instance.
 #[derive(Clone, Debug)]
 pub(super) struct Instance {
     pub(super) on: NodeId,
     pub(super) ask: ExecRequest,
     pub(super) has_input: bool,
-    /// Whether standard output was asked for, and standard error.
+    /// Whether the client requested standard output and standard error, in that order.
     pub(super) outputs: [bool; 2],
     pub(super) detach: Detach,
 }
 
 #[derive(Debug)]
-struct Kept {
+struct Entry {
     instance: Instance,
     since: Instant,
     state: State,
@@ -44,62 +44,63 @@ struct Kept {
 
 #[derive(Debug)]
 enum State {
-    /// Entered by `create`, ended by `start` or time.
-    Announced,
-    /// Entered by `start`, ended by the answer of the task's node. A new size of its terminal waits here.
+    /// The instance waits for `start`, and expires if that does not come.
+    Created,
+    /// The task's node has not responded yet. A terminal resize is stored here in the meantime.
     Starting { size: Option<WindowSize> },
-    /// Entered when it runs, ended by its end or the loss of its node.
+    /// The command runs until it exits or its node is lost.
     Running { pid: i32, input: mpsc::Sender<SessionInput> },
-    /// Ended by time.
+    /// The exit code is kept until the instance expires.
     Ended { code: i32 },
 }
 
-impl Kept {
+impl Entry {
     fn is_idle(&self) -> bool {
-        matches!(self.state, State::Announced | State::Ended { .. })
+        matches!(self.state, State::Created | State::Ended { .. })
     }
 }
 
 impl Instances {
-    /// Keeps a new one, and returns its id.
-    pub(super) fn announce(&self, instance: Instance) -> Result<String, ApiError> {
-        self.announce_at(Instant::now(), instance)
+    /// Stores a new instance and returns its ID.
+    pub(super) fn create(&self, instance: Instance) -> Result<String, ApiError> {
+        self.create_at(Instant::now(), instance)
     }
 
-    fn announce_at(&self, now: Instant, instance: Instance) -> Result<String, ApiError> {
+    fn create_at(&self, now: Instant, instance: Instance) -> Result<String, ApiError> {
         let mut all = self.lock();
-        all.retain(|_, kept| !kept.is_idle() || now.saturating_duration_since(kept.since) <= KEPT);
+        all.retain(|_, entry| !entry.is_idle() || now.saturating_duration_since(entry.since) <= RETENTION);
         if all.len() >= INSTANCES_MAX {
-            let idle = all.iter().filter(|(_, kept)| kept.is_idle());
-            let oldest = idle.min_by_key(|(_, kept)| (matches!(kept.state, State::Announced), kept.since));
+            let idle = all.iter().filter(|(_, entry)| entry.is_idle());
+            let oldest = idle.min_by_key(|(_, entry)| (matches!(entry.state, State::Created), entry.since));
             let full =
-                || format!("{INSTANCES_MAX} commands run for clients of this node: end some, or ask another node");
+                || format!("this node runs its limit of {INSTANCES_MAX} exec commands: stop some, or use another node");
             let oldest = oldest.ok_or_else(|| ApiError::Conflict(full()))?.0.clone();
             all.remove(&oldest);
         }
+
         let id = hex(&random::<32>());
-        all.insert(id.clone(), Kept { instance, since: Instant::now(), state: State::Announced });
+        all.insert(id.clone(), Entry { instance, since: Instant::now(), state: State::Created });
         Ok(id)
     }
 
-    /// Takes one that is about to start.
+    /// Marks an instance as starting and returns its configuration.
     pub(super) fn take(&self, id: &str) -> Result<Instance, ApiError> {
         let mut all = self.lock();
-        let kept = all.get_mut(id).ok_or_else(|| missing(id))?;
-        if !matches!(kept.state, State::Announced) {
-            return Err(ApiError::Conflict(format!("exec {} has been started before", shown(id))));
+        let entry = all.get_mut(id).ok_or_else(|| missing(id))?;
+        if !matches!(entry.state, State::Created) {
+            return Err(ApiError::Conflict(format!("exec {} has already been started", abbreviate(id))));
         }
-        kept.state = State::Starting { size: None };
-        Ok(kept.instance.clone())
+        entry.state = State::Starting { size: None };
+        Ok(entry.instance.clone())
     }
 
-    /// Notes that one runs. Returns the size that its terminal was given while it started.
+    /// Marks an instance as running. Returns the terminal size that was requested while it was starting.
     pub(super) fn runs(&self, id: &str, pid: i32, input: mpsc::Sender<SessionInput>) -> Option<WindowSize> {
         let before = std::mem::replace(&mut self.lock().get_mut(id)?.state, State::Running { pid, input });
         if let State::Starting { size } = before { size } else { None }
     }
 
-    /// Notes how one ended. The first word counts.
+    /// Records an instance's exit code. Only the first call has an effect.
     pub(super) fn ended(&self, id: &str, code: i32) {
         if let Some(instance) = self.lock().get_mut(id)
             && !matches!(instance.state, State::Ended { .. })
@@ -109,7 +110,7 @@ impl Instances {
         }
     }
 
-    /// Returns where to send the new size of a terminal; of a command that still starts, it is kept instead.
+    /// Returns the channel to send a terminal resize to. If the instance is still starting, stores the size instead.
     pub(super) fn resize(&self, id: &str, new: WindowSize) -> Result<Option<mpsc::Sender<SessionInput>>, ApiError> {
         match &mut self.lock().get_mut(id).ok_or_else(|| missing(id))?.state {
             State::Running { input, .. } => Ok(Some(input.clone())),
@@ -117,22 +118,23 @@ impl Instances {
                 *size = Some(new);
                 Ok(None)
             }
-            State::Announced | State::Ended { .. } => {
-                Err(ApiError::Conflict(format!("exec {} is not running", shown(id))))
+            State::Created | State::Ended { .. } => {
+                Err(ApiError::Conflict(format!("exec {} is not running", abbreviate(id))))
             }
         }
     }
 
-    /// Shows one as Docker does.
+    /// Returns an instance in Docker's format.
     pub(super) fn show(&self, id: &str) -> Result<Value, ApiError> {
         let all = self.lock();
-        let Kept { instance, state, .. } = all.get(id).ok_or_else(|| missing(id))?;
+        let Entry { instance, state, .. } = all.get(id).ok_or_else(|| missing(id))?;
         let (running, code, pid) = match state {
-            State::Announced => (false, None, 0),
+            State::Created => (false, None, 0),
             State::Starting { .. } => (true, None, 0),
             State::Running { pid, .. } => (true, None, *pid),
             State::Ended { code } => (false, Some(*code), 0),
         };
+
         let spec = &instance.ask.spec;
         Ok(json!({
             "ID": id,
@@ -155,14 +157,13 @@ impl Instances {
         }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Kept>> {
-        // Every change is one call; a panic elsewhere leaves the map whole.
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Entry>> {
         self.0.lock()
     }
 }
 
 fn missing(id: &str) -> ApiError {
-    ApiError::NotFound(format!("No such exec instance: {}", shown(id)))
+    ApiError::NotFound(format!("No such exec instance: {}", abbreviate(id)))
 }
 
 #[cfg(test)]
@@ -178,25 +179,29 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_bounded_and_forgotten_and_started_once() {
+    fn instances_start_once_and_expire() {
         let all = Instances::default();
-        let id = all.announce(instance()).unwrap();
+        let id = all.create(instance()).unwrap();
         assert!(all.take(&id).is_ok());
         assert!(matches!(all.take(&id), Err(ApiError::Conflict(_))));
+
         all.runs(&id, 7, mpsc::channel(1).0);
         assert_eq!(all.show(&id).unwrap()["Running"], true);
-        let waits = all.announce(instance()).unwrap();
+        let waits = all.create(instance()).unwrap();
         for _ in 0..INSTANCES_MAX + 10 {
-            all.ended(&all.announce(instance()).unwrap(), 0);
+            all.ended(&all.create(instance()).unwrap(), 0);
         }
-        assert!(all.lock().len() == INSTANCES_MAX && all.show(&waits).is_ok(), "those that have ended make room");
-        let later = Instant::now() + KEPT * 2;
-        all.announce_at(later, instance()).unwrap();
-        assert_eq!(all.lock().len(), 2, "the one that runs is kept");
+        assert!(all.lock().len() == INSTANCES_MAX && all.show(&waits).is_ok(), "exited instances are evicted first");
+
+        let later = Instant::now() + RETENTION * 2;
+        all.create_at(later, instance()).unwrap();
+        assert_eq!(all.lock().len(), 2, "the running instance is kept");
+
         all.ended(&id, 3);
         all.ended(&id, 4);
         assert_eq!(all.show(&id).unwrap()["ExitCode"], 3);
-        all.announce_at(later, instance()).unwrap();
+
+        all.create_at(later, instance()).unwrap();
         assert!(matches!(all.show(&id), Err(ApiError::NotFound(_))));
     }
 }

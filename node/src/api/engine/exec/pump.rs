@@ -1,4 +1,4 @@
-//! Bytes between a client's connection and the session of a command.
+//! Copies data between a client's connection and a command's session.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -10,17 +10,17 @@ use hyper::upgrade::OnUpgrade;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
-use super::{Detach, said};
+use super::{Detach, stderr_frame};
 use crate::api::engine::logs::{STDERR, STDOUT, frame};
-use crate::api::http::connections::take_over;
+use crate::api::http::connections::split_upgraded;
 use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput};
 
 /// The exit status of a command whose node was lost, as with `ssh`.
 pub(super) const LOST: i32 = 255;
-/// How long a new size may wait behind input that is not taken.
+/// Timeout for queueing a terminal resize behind input that the command has not read.
 pub(super) const RESIZE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reads away what a command prints, and returns its exit status.
+/// Discards a command's output and returns its exit status.
 pub(super) async fn discard(output: &mut mpsc::Receiver<SessionOutput>) -> i32 {
     while let Some(output) = output.recv().await {
         if let SessionOutput::Exit(code) = output {
@@ -30,76 +30,78 @@ pub(super) async fn discard(output: &mut mpsc::Receiver<SessionOutput>) -> i32 {
     LOST
 }
 
-/// Returns a piece of output as the client gets it, or the exit status.
-fn rendered(output: Option<SessionOutput>, manner: &Manner) -> Result<Bytes, Option<i32>> {
+/// Encodes a chunk of output for the client. At the end of the session, returns the exit status, if known, as `Err`.
+fn rendered(output: Option<SessionOutput>, options: &StreamOptions) -> Result<Bytes, Option<i32>> {
     let (stream, piece) = match output {
         Some(SessionOutput::Stdout(piece)) => (STDOUT, piece),
         Some(SessionOutput::Stderr(piece)) => (STDERR, piece),
         Some(SessionOutput::Exit(code)) => return Err(Some(code)),
         None => return Err(None),
     };
+
     let mut out = BytesMut::new();
     // A client that names neither stream gets both.
-    if manner.outputs != [stream != STDOUT, stream != STDERR] {
-        frame(&mut out, stream, manner.raw, &[&piece]);
+    if options.outputs != [stream != STDOUT, stream != STDERR] {
+        frame(&mut out, stream, options.raw, &[&piece]);
     }
     Ok(out.freeze())
 }
 
-/// What is said when the node is lost.
+/// Returns the message for a lost connection to the task's node.
 fn lost(raw: bool) -> Bytes {
-    said("shoal: the node of this task was lost, or the way to it; the command may still run\r\n", raw)
+    stderr_frame("shoal: lost the connection to this task's node; the command may still be running\r\n", raw)
 }
 
-/// How a client is connected with a process.
+/// Describes how a client is connected to a process.
 #[derive(Clone, Debug)]
-pub(crate) struct Manner {
-    /// Whether by a terminal.
+pub(crate) struct StreamOptions {
+    /// Whether the process has a terminal.
     pub(crate) tty: bool,
-    /// Whether it reads the output as it is, without frames.
+    /// Whether the output is sent without frame headers.
     pub(crate) raw: bool,
-    /// Whether it asked for standard output, and for standard error.
+    /// Whether the client requested standard output and standard error, in that order.
     pub(crate) outputs: [bool; 2],
-    /// Whether it types.
+    /// Whether the client sends input.
     pub(crate) has_input: bool,
-    /// What lets go of a terminal.
     pub(crate) detach: Detach,
-    /// Whether the session has to stay when the client lets go, because the process would lose its terminal.
-    pub(crate) stays: bool,
+    /// Whether to keep the session open after the client detaches, so that the process does not lose its terminal.
+    pub(crate) keep_session: bool,
 }
 
-/// Carries both directions over a connection that was taken over, until the command's end, the client's loss or its
-/// letting go. `ended` is told the exit status before the client can know.
+/// Copies input and output over an upgraded connection until the command exits or the client disconnects or detaches.
+/// Calls `ended` with the exit status before the client can see the end of the stream.
 pub(super) async fn upgraded(
     upgrade: OnUpgrade,
     session: BoxFuture<'static, Session>,
-    manner: Manner,
+    options: StreamOptions,
     ended: impl Fn(i32),
 ) {
     let Ok(upgraded) = upgrade.await else { return ended(LOST) };
-    let Manner { tty, has_input, detach, stays, .. } = manner.clone();
-    let (reading, mut writing) = take_over(upgraded).await;
+    let StreamOptions { tty, has_input, detach, keep_session, .. } = options.clone();
+    let (reading, mut writing) = split_upgraded(upgraded).await;
     let Session { input, mut output, .. } = session.await;
-    // A terminal whose operator is gone is hung up; a pipe that has ended still wants the answer.
+
+    // A terminal is hung up when its input ends. Without a terminal, the client still expects the remaining output.
     let hangs_up = tty && has_input;
-    let mut hearing = tokio::spawn(hear(reading, input, has_input, tty.then_some(detach)));
+    let mut input_task = tokio::spawn(forward_input(reading, input, has_input, tty.then_some(detach)));
+
     let code = loop {
         let received = tokio::select! {
             received = output.recv() => received,
-            lets_go = &mut hearing, if hangs_up => {
-                if stays && lets_go.unwrap_or_default() {
+            detached = &mut input_task, if hangs_up => {
+                if keep_session && detached.unwrap_or_default() {
                     let _ = writing.shutdown().await;
                     break discard(&mut output).await;
                 }
                 break LOST;
             }
         };
-        let bytes = match rendered(received, &manner) {
+        let bytes = match rendered(received, &options) {
             Ok(bytes) => bytes,
             Err(Some(code)) => break code,
             Err(None) => {
-                // Whoever is gone need not be told.
-                let _ = writing.write_all(&lost(manner.raw)).await;
+                // The write fails if the client has disconnected too.
+                let _ = writing.write_all(&lost(options.raw)).await;
                 break LOST;
             }
         };
@@ -107,62 +109,63 @@ pub(super) async fn upgraded(
             break LOST;
         }
     };
+
     ended(code);
     let _ = writing.shutdown().await;
-    hearing.abort();
+    input_task.abort();
 }
 
-/// Hands input on until its end, which is that of the client's half of the connection, or the keys that let go of a
-/// terminal: returns `true` if it was these.
-async fn hear(
+/// Forwards client input until it ends or the client types the detach keys. Returns `true` if the client detached.
+async fn forward_input(
     mut reading: impl AsyncRead + Unpin,
     input: mpsc::Sender<SessionInput>,
     has_input: bool,
     mut detach: Option<Detach>,
 ) -> bool {
-    let mut lets_go = false;
+    let mut detached = false;
     let mut buffer = vec![0; PIECE_BYTES_MAX];
     loop {
         match reading.read(&mut buffer).await {
             Ok(0) | Err(_) => break,
-            // Nobody waits for it.
+            // Discard input that the process does not expect.
             Ok(_) if !has_input => {}
             Ok(read) => {
                 let typed = &buffer[..read];
                 let piece;
-                (piece, lets_go) = match &mut detach {
+                (piece, detached) = match &mut detach {
                     Some(detach) => detach.pass(typed),
                     None => (typed.to_vec(), false),
                 };
-                // A command that has ended takes no more; its output may still be on its way.
+                // Sending fails if the command has exited. Its output may still be in transit.
                 let _ = input.send(SessionInput::Data(piece.into())).await;
-                if lets_go {
+                if detached {
                     break;
                 }
             }
         }
     }
+
     let _ = input.send(SessionInput::End).await;
-    lets_go
+    detached
 }
 
-/// Returns the output alone, for clients that do not take over the connection.
+/// Returns only the output, for clients that do not upgrade the connection.
 pub(super) fn body(
     session: Session,
-    manner: Manner,
+    options: StreamOptions,
     ended: impl Fn(i32) + Send + 'static,
 ) -> impl Stream<Item = Result<Bytes, Infallible>> + Send + 'static {
-    futures::stream::unfold(Some((session, manner, ended)), move |state| async move {
-        let (mut session, manner, ended) = state?;
-        match rendered(session.output.recv().await, &manner) {
-            Ok(bytes) => Some((Ok(bytes), Some((session, manner, ended)))),
+    futures::stream::unfold(Some((session, options, ended)), move |state| async move {
+        let (mut session, options, ended) = state?;
+        match rendered(session.output.recv().await, &options) {
+            Ok(bytes) => Some((Ok(bytes), Some((session, options, ended)))),
             Err(Some(code)) => {
                 ended(code);
                 None
             }
             Err(None) => {
                 ended(LOST);
-                Some((Ok(lost(manner.raw)), None))
+                Some((Ok(lost(options.raw)), None))
             }
         }
     })

@@ -1,4 +1,4 @@
-//! `POST /images/load`: an archive that is streamed into the store.
+//! Handles `POST /images/load`, which streams an image archive into the store.
 
 use std::io::{self, Read};
 use std::time::Instant;
@@ -18,10 +18,10 @@ use crate::api::NodeHandle;
 use crate::api::http::error::{ApiError, with_causes};
 use crate::api::http::params::Params;
 
-/// Longest archive in bytes as it is sent, which is the longest single blob that the store takes by default.
+/// Maximum size of an uploaded archive. It equals the store's default limit for a single blob.
 const ARCHIVE_BYTES_MAX: u64 = 16 << 30;
 
-/// Reads an archive as `docker save` writes it, and says how far it is and what was in it, as Docker's engine does.
+/// Loads an archive in `docker save` format. Reports progress and the loaded images as Docker Engine does.
 pub(crate) async fn load(
     State(node): State<NodeHandle>,
     params: Params,
@@ -31,38 +31,44 @@ pub(crate) async fn load(
     if length.is_some_and(|bytes: u64| bytes > ARCHIVE_BYTES_MAX) {
         return Err(ApiError::TooLarge { max_bytes: ARCHIVE_BYTES_MAX });
     }
+
     let (sender, lines) = mpsc::unbounded_channel();
     let archive = SyncIoBridge::new(StreamReader::new(bounded(request.into_body())));
     let watcher = (!params.flag("quiet")).then(|| sender.clone());
-    drop(tokio::task::spawn_blocking(move || {
-        let mut archive = Watched { archive, read_bytes: 0, total_bytes: length, last: None, watcher };
+    tokio::task::spawn_blocking(move || {
+        let mut archive = ProgressReader { archive, read_bytes: 0, total_bytes: length, last: None, watcher };
         let loaded = node.images.load(&mut archive);
-        // The client reads the end of the answer once it has sent all; a broken archive may be refused at its first
-        // bytes. What cannot be read any more has been told already.
+
+        // Loading can fail on the first bytes, but the client reads the response only after it has sent everything.
+        // A read error can be ignored here, because `loaded` already contains the result.
         let _ = io::copy(&mut archive.archive, &mut io::sink());
         node.images_changed.notify_one();
-        for message in loaded.map_or_else(
-            |error| vec![ProgressMessage::Failed(refused(&error))],
-            |loaded| loaded_messages(&node, &loaded),
-        ) {
-            // A client that went away need not be told.
+
+        let messages = match loaded {
+            Ok(loaded) => loaded_messages(&node, &loaded),
+            Err(error) => vec![ProgressMessage::Failed(refused(&error))],
+        };
+
+        for message in messages {
+            // Sending fails if the client has disconnected.
             let _ = sender.send(message);
         }
-    }));
+    });
+
     answer(lines).await
 }
 
-/// An archive that says how far it was read, from time to time.
-struct Watched<R> {
+/// Wraps an archive reader and periodically reports its progress.
+struct ProgressReader<R> {
     archive: R,
     read_bytes: u64,
     total_bytes: Option<u64>,
-    /// When it was told last, or the first byte came.
+    /// Time of the last report, or of the first read.
     last: Option<Instant>,
     watcher: Option<mpsc::UnboundedSender<ProgressMessage>>,
 }
 
-impl<R: Read> Read for Watched<R> {
+impl<R: Read> Read for ProgressReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.archive.read(buffer)?;
         self.read_bytes += count as u64;
@@ -73,11 +79,12 @@ impl<R: Read> Read for Watched<R> {
             let _ = watcher
                 .send(ProgressMessage::Line(json!({ "id": "archive", "status": "Loading", "progressDetail": detail })));
         }
+
         Ok(count)
     }
 }
 
-/// Returns the body's bytes, with an error in place of those beyond the bound.
+/// Returns the body as a stream that fails when it exceeds [`ARCHIVE_BYTES_MAX`].
 fn bounded(body: Body) -> impl futures::Stream<Item = io::Result<bytes::Bytes>> + Unpin + Send {
     let mut left = ARCHIVE_BYTES_MAX;
     body.into_data_stream().map_err(io::Error::other).and_then(move |chunk| {
@@ -85,21 +92,21 @@ fn bounded(body: Body) -> impl futures::Stream<Item = io::Result<bytes::Bytes>> 
         left = within.unwrap_or_default();
         std::future::ready(match within {
             Some(_) => Ok(chunk),
-            None => Err(io::Error::other(format!("it is longer than the {ARCHIVE_BYTES_MAX} bytes allowed"))),
+            None => Err(io::Error::other(format!("the archive exceeds the limit of {ARCHIVE_BYTES_MAX} bytes"))),
         })
     })
 }
 
-/// What the archive is to blame for is the client's error, what the disk is to blame for is ours.
+/// Maps an invalid archive to a client error and a disk failure to a server error.
 fn refused(error: &LoadError) -> ApiError {
     let text = format!("cannot load the image: {}", with_causes(error));
-    match matches!(error, LoadError::Store(_) | LoadError::Io(_)) {
-        true => ApiError::Internal(text),
-        false => ApiError::BadRequest(text),
+    match error {
+        LoadError::Store(_) | LoadError::Io(_) => ApiError::Internal(text),
+        _ => ApiError::BadRequest(text),
     }
 }
 
-/// Says what was loaded, to those who watch the node's events too.
+/// Returns a message for each loaded image and publishes the `load` events.
 fn loaded_messages(node: &NodeHandle, loaded: &[Loaded]) -> Vec<ProgressMessage> {
     let line = |text: String| ProgressMessage::Line(json!({ "stream": text }));
     let mut lines = Vec::new();
@@ -112,5 +119,6 @@ fn loaded_messages(node: &NodeHandle, loaded: &[Loaded]) -> Vec<ProgressMessage>
             lines.push(line(format!("Loaded image ID: {}\n", image.digest)));
         }
     }
+
     lines
 }

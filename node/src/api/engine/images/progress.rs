@@ -1,6 +1,4 @@
-//! Progress of long operations on images, as the JSON lines that Docker's clients read.
-//!
-//! Input: messages, the last an error if the operation failed. Output: a response that begins with the first message.
+//! Streams the progress of long image operations as the JSON lines that Docker clients read.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -14,10 +12,10 @@ use tokio::sync::mpsc;
 
 use crate::api::http::error::ApiError;
 
-/// Time between two lines about one thing.
+/// Minimum time between two progress lines for the same item.
 pub(super) const LINE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A message to the client.
+/// A message to the client. If the operation fails, the last message is `Failed`.
 pub(super) enum ProgressMessage {
     Line(Value),
     Failed(ApiError),
@@ -35,13 +33,14 @@ impl ProgressMessage {
     }
 }
 
-/// Responds with the messages as they come. An error that comes first sets the status of the response.
+/// Streams the messages as they arrive. If the first message is an error, it sets the response status.
 pub(super) async fn answer(mut lines: mpsc::UnboundedReceiver<ProgressMessage>) -> Result<Response, ApiError> {
     let first = match lines.recv().await {
         Some(ProgressMessage::Failed(error)) => return Err(error),
         Some(first) => first,
-        None => return Err(ApiError::Internal("it ended without a word; the node's log says more".to_owned())),
+        None => return Err(ApiError::Internal("the operation stopped unexpectedly: see the node's log".to_owned())),
     };
+
     let stream = futures::stream::unfold((Some(first), lines), |(next, mut lines)| async move {
         let line = next?.line();
         let next = lines.recv().await;

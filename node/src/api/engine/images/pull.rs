@@ -1,4 +1,4 @@
-//! `POST /images/create`: an image from its registry, or from the nodes that have it, told as it comes.
+//! Handles `POST /images/create`, which pulls an image from its registry or other nodes and streams the progress.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,19 +21,19 @@ use tokio::sync::mpsc;
 use super::progress::{LINE_INTERVAL, ProgressMessage, answer};
 use crate::api::NodeHandle;
 use crate::api::http::body::Parsed;
-use crate::api::http::error::{ApiError, shown};
+use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::http::params::Params;
 use crate::images::sources::PullError;
 use shoal_api::units::progress_bar;
 
-/// Longest header with a login, in bytes.
+/// Maximum size of the `X-Registry-Auth` header.
 const LOGIN_BYTES_MAX: usize = 64 << 10;
-/// Characters of the bar that Docker's client shows.
+/// Width of the progress bar that the Docker CLI shows.
 const BAR_CHARS: u64 = 50;
-/// Characters of a digest by which Docker names a layer.
+/// Number of digest characters that Docker uses as a layer ID.
 const ID_CHARS: usize = 12;
 
-/// A login as Docker's clients send it.
+/// Registry credentials in the format that Docker clients send.
 #[derive(Deserialize, serde::Serialize)]
 pub(crate) struct DockerLogin {
     #[serde(default)]
@@ -64,11 +64,12 @@ impl DockerLogin {
     }
 }
 
-/// Returns the login of a request's `X-Registry-Auth`, if it has one.
+/// Returns the credentials in a request's `X-Registry-Auth` header, if there are any.
 pub(crate) fn login(headers: &HeaderMap) -> Result<Option<Login>, ApiError> {
-    let wrong = || ApiError::BadRequest("invalid X-Registry-Auth: expected base64url of a JSON object".to_owned());
+    let wrong = || ApiError::BadRequest("invalid X-Registry-Auth: expected a base64url-encoded JSON object".to_owned());
     let Some(value) = headers.get("x-registry-auth") else { return Ok(None) };
-    // Clients differ in padding.
+
+    // Some clients pad the base64 and some do not.
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent);
     let engine = GeneralPurpose::new(&URL_SAFE, config);
     let bytes = Some(value.as_bytes()).filter(|bytes| bytes.len() <= LOGIN_BYTES_MAX).ok_or_else(wrong)?;
@@ -76,10 +77,11 @@ pub(crate) fn login(headers: &HeaderMap) -> Result<Option<Login>, ApiError> {
     if bytes.is_empty() {
         return Ok(None);
     }
+
     serde_json::from_slice::<DockerLogin>(&bytes).map_err(|_| wrong())?.login()
 }
 
-/// `POST /auth`: whether a registry takes a login.
+/// `POST /auth`: checks whether a registry accepts the credentials.
 pub(crate) async fn check_login(
     State(node): State<NodeHandle>,
     Parsed(asked): Parsed<DockerLogin>,
@@ -90,8 +92,9 @@ pub(crate) async fn check_login(
         Some("") | None => "docker.io",
         Some(registry) => registry,
     };
+
     let login =
-        asked.login()?.ok_or_else(|| ApiError::BadRequest("a user name and a password are needed".to_owned()))?;
+        asked.login()?.ok_or_else(|| ApiError::BadRequest("a user name and a password are required".to_owned()))?;
     node.sources.check_login(registry.to_owned(), login).await.map_err(ApiError::from)?;
     Ok(Json(json!({ "Status": "Login Succeeded", "IdentityToken": "" })))
 }
@@ -105,10 +108,12 @@ pub(crate) async fn create(
     if params.text("fromSrc").is_some() {
         return Err(ApiError::NotSupported("docker import".to_owned()));
     }
+
     let reference = reference(&params)?;
     if let Some(platform) = params.text("platform").filter(|platform| !is_ours(platform)) {
-        return Err(ApiError::NotSupported(format!("pulling for another platform ({})", shown(platform))));
+        return Err(ApiError::NotSupported(format!("pulling for another platform ({})", abbreviate(platform))));
     }
+
     let login = login(&headers)?;
     let (sender, lines) = mpsc::unbounded_channel();
     tokio::spawn(pull(node, reference, login, sender));
@@ -122,7 +127,10 @@ fn reference(params: &Params) -> Result<Reference, ApiError> {
         Some(tag) => format!("{name}:{tag}"),
         None => name.to_owned(),
     };
-    wanted.parse().map_err(|error| ApiError::BadRequest(format!("invalid image name {:?}: {error}", shown(&wanted))))
+
+    wanted
+        .parse()
+        .map_err(|error| ApiError::BadRequest(format!("invalid image name {:?}: {error}", abbreviate(&wanted))))
 }
 
 fn is_ours(platform: &str) -> bool {
@@ -136,32 +144,34 @@ async fn pull(
     login: Option<Login>,
     lines: mpsc::UnboundedSender<ProgressMessage>,
 ) {
-    // A client that went away need not be told; the pull goes on, as with Docker's engine.
-    let tell = {
-        let lines = lines.clone();
-        move |value: Value| drop(lines.send(ProgressMessage::Line(value)))
+    // Send errors are ignored. As in Docker Engine, the pull continues after the client disconnects.
+    let send = move |message| {
+        let _ = lines.send(message);
     };
-    let report_times = Arc::new(parking_lot::Mutex::new(ReportTimes::default()));
+
+    let report_times = parking_lot::Mutex::new(ReportTimes::default());
     let progress = {
-        let (tell, report_times) = (tell.clone(), Arc::clone(&report_times));
+        let send = send.clone();
         Arc::new(move |step: Step| {
             let mut report_times = report_times.lock();
-            report_times.message(step).into_iter().for_each(&tell);
+            if let Some(line) = report_times.message(step) {
+                send(ProgressMessage::Line(line));
+            }
         })
     };
+
     let pulled = node.sources.pull(reference.clone(), login, progress).await;
     node.images_changed.notify_one();
     match pulled {
         Ok((digest, is_newer)) => {
             node.events.image("pull", &reference.to_string());
-            tell(json!({ "status": format!("Digest: {digest}") }));
+            send(ProgressMessage::Line(json!({ "status": format!("Digest: {digest}") })));
             let what = if is_newer { "Downloaded newer image for" } else { "Image is up to date for" };
-            tell(json!({ "status": format!("Status: {what} {reference}") }));
+            send(ProgressMessage::Line(json!({ "status": format!("Status: {what} {reference}") })));
         }
-        // As Docker's engine has it. At a 401 its clients would ask for a name and a password, and wait for them for
-        // ever where nobody is.
-        Err(PullError::Denied(text)) => drop(lines.send(ProgressMessage::Failed(ApiError::NotFound(text)))),
-        Err(error) => drop(lines.send(ProgressMessage::Failed(error.into()))),
+        // Return 404 as Docker Engine does. On a 401, clients prompt for credentials, which makes scripts hang.
+        Err(PullError::Denied(text)) => send(ProgressMessage::Failed(ApiError::NotFound(text))),
+        Err(error) => send(ProgressMessage::Failed(error.into())),
     }
 }
 
@@ -175,12 +185,12 @@ impl From<PullError> for ApiError {
     }
 }
 
-/// When progress of each blob was last reported.
+/// The time of the last progress report for each blob.
 #[derive(Default)]
 struct ReportTimes(HashMap<Digest, Instant>);
 
 impl ReportTimes {
-    /// Returns Docker's words for what happened, unless the last ones are too recent.
+    /// Returns Docker's progress line for a step, or `None` if the previous line for the blob is too recent.
     fn message(&mut self, step: Step) -> Option<Value> {
         let line = |digest: Digest, status: &str| json!({ "status": status, "progressDetail": {}, "id": id(digest) });
         match step {
@@ -211,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_is_read_whatever_the_padding() {
+    fn login_padding_is_optional() {
         let headers = |text: &str| HeaderMap::from_iter([("x-registry-auth".parse().unwrap(), text.parse().unwrap())]);
         // {"username":"a","password":"b"} and {}
         for text in ["eyJ1c2VybmFtZSI6ImEiLCJwYXNzd29yZCI6ImIifQ==", "eyJ1c2VybmFtZSI6ImEiLCJwYXNzd29yZCI6ImIifQ"] {
@@ -220,13 +230,14 @@ mod tests {
         }
         assert_eq!(login(&headers("e30=")).unwrap(), None);
         assert_eq!(login(&HeaderMap::new()).unwrap(), None);
+
         for text in ["!", "AAAA", &"e".repeat(100_000)] {
             assert!(login(&headers(text)).is_err());
         }
     }
 
     #[test]
-    fn an_identity_token_counts_before_the_name_beside_it_and_a_registrys_is_refused() {
+    fn accepts_identity_but_not_registry_tokens() {
         let login = |text: Value| serde_json::from_value::<DockerLogin>(text).unwrap().login();
         let token = login(json!({ "username": "a", "password": "", "identitytoken": "t" })).unwrap();
         assert_eq!(token, Some(Login::identity_token("t".to_owned())));
@@ -237,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_told_as_dockers_client_expects_it() {
+    fn progress_lines_match_dockers_format() {
         let mut report_times = ReportTimes::default();
         let digest = Digest::of(b"x");
         let step = |done_bytes| Step::Downloading { digest, done_bytes, total_bytes: 1000 };
@@ -245,7 +256,7 @@ mod tests {
         assert_eq!(line["progressDetail"], json!({ "current": 500, "total": 1000 }));
         assert_eq!(line["id"].as_str().unwrap().len(), ID_CHARS);
         assert!(line["progress"].as_str().unwrap().starts_with(&format!("[{}>{}] ", "=".repeat(25), " ".repeat(25))));
-        assert!(report_times.message(step(501)).is_none(), "not more often than somebody can read");
+        assert!(report_times.message(step(501)).is_none(), "progress lines are rate limited");
         assert!(report_times.message(step(1000)).is_some());
     }
 }

@@ -1,4 +1,4 @@
-//! `GET /images/get?names=…` and `GET /images/{name}/get`: images as an archive, as `docker save` writes it.
+//! Handles `GET /images/get?names=…` and `GET /images/{name}/get`, which export images in `docker save` format.
 
 use std::io;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use tokio_util::io::{ReaderStream, SyncIoBridge};
 use crate::api::NodeHandle;
 use crate::api::http::error::{ApiError, with_causes};
 
-/// Bytes that wait for the client.
+/// Size of the output buffer.
 const BUFFER_BYTES: usize = 1 << 20;
-/// Images that one archive may hold, which is what loading it allows.
+/// Maximum number of images in one archive. Loading has the same limit.
 const IMAGES_MAX: usize = 256;
 
-/// Docker repeats the parameter for several images.
+/// `GET /images/get`. Docker repeats the `names` parameter for each image.
 pub(crate) async fn save(State(node): State<NodeHandle>, uri: Uri) -> Result<Response, ApiError> {
     let axum::extract::Query(pairs): axum::extract::Query<Vec<(String, String)>> =
         axum::extract::Query::try_from_uri(&uri).map_err(|error| ApiError::BadRequest(error.body_text()))?;
@@ -28,11 +28,12 @@ pub(crate) async fn save(State(node): State<NodeHandle>, uri: Uri) -> Result<Res
     answer(&node, names.collect()).await
 }
 
-/// Streams the archive. All images are looked for before anything is sent.
+/// Streams the archive. All images are resolved before the first byte is sent.
 pub(super) async fn answer(node: &NodeHandle, names: Vec<String>) -> Result<Response, ApiError> {
     if names.is_empty() || names.len() > IMAGES_MAX {
-        return Err(ApiError::BadRequest(format!("name 1 to {IMAGES_MAX} images to save")));
+        return Err(ApiError::BadRequest(format!("specify between 1 and {IMAGES_MAX} images to save")));
     }
+
     let chosen: Vec<(Digest, Option<Reference>)> = super::blocking(node, move |images| {
         let chosen = names.iter().map(|name| {
             let digest = super::resolve(images, name)?;
@@ -43,25 +44,28 @@ pub(super) async fn answer(node: &NodeHandle, names: Vec<String>) -> Result<Resp
         chosen.collect()
     })
     .await?;
+
     let images = Arc::clone(&node.images);
     let (archive, sender) = tokio::io::duplex(BUFFER_BYTES);
     let (done, end) = oneshot::channel();
-    drop(tokio::task::spawn_blocking(move || {
-        // Whoever removes or prunes them meanwhile.
+    tokio::task::spawn_blocking(move || {
+        // Protect the images from concurrent removal and pruning.
         let _held: Vec<ImageHold> = chosen.iter().map(|(digest, _)| ImageHold::new(&images, *digest)).collect();
         let mut writer = io::BufWriter::with_capacity(BUFFER_BYTES, SyncIoBridge::new(sender));
         let saved = images.save(&chosen, &mut writer).and_then(|()| Ok(io::Write::flush(&mut writer)?));
         if let Err(error) = &saved {
-            tracing::warn!(error = with_causes(error), "an image was not saved to its end");
+            tracing::warn!(error = with_causes(error), "cannot finish saving an image");
         }
-        // A client that went away need not be told.
+        // Sending fails if the client has disconnected.
         let _ = done.send(saved.map_err(io::Error::other));
-    }));
-    // An error in place of the end breaks the transfer: what came until then must not pass for the whole.
+    });
+
+    // End the stream with the error, so that the client does not mistake a partial archive for a complete one.
     let end = futures::stream::once(end).filter_map(|end| {
         let failure = end.unwrap_or_else(|gone| Err(io::Error::other(gone))).err();
         std::future::ready(failure.map(Err::<bytes::Bytes, _>))
     });
+
     let body = Body::from_stream(ReaderStream::with_capacity(archive, BUFFER_BYTES).chain(end));
     Ok(([(header::CONTENT_TYPE, "application/x-tar")], body).into_response())
 }

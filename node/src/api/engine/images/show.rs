@@ -1,4 +1,4 @@
-//! Images as Docker shows them.
+//! Converts images to Docker's response formats.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use shoal_images::{Digest, Image, ImageSummary as Stored, Reference};
 
 use shoal_api::timestamp::parse_rfc3339;
 
-/// Returns when an image was built, in milliseconds since 1970.
+/// Returns an image's build time in milliseconds since the Unix epoch.
 pub(super) fn created_ms(image: &Stored) -> u64 {
     image.created.as_deref().and_then(parse_rfc3339).unwrap_or_default()
 }
@@ -21,7 +21,7 @@ pub(super) fn summary(image: Stored) -> ImageSummary {
         repo_digests: digests(&image.references, image.indexes.first().copied().unwrap_or(image.digest)),
         created: i64::try_from(created / 1_000).unwrap_or_default(),
         size: size(image.size_bytes),
-        // Docker's words for "not counted".
+        // Docker uses -1 for values that were not calculated.
         shared_size: -1,
         containers: -1,
         labels: image.config.labels_of_config().cloned().unwrap_or_default(),
@@ -49,12 +49,12 @@ pub(super) fn inspect(image: &Image) -> ImageInspect {
     }
 }
 
-/// Returns an image's settings: OCI writes them as Docker does, so they are carried over as JSON.
+/// Converts an image's configuration by way of JSON, where OCI and Docker use the same format.
 fn container_config(config: Option<&impl serde::Serialize>) -> Option<ImageConfig> {
     serde_json::to_value(config?).and_then(serde_json::from_value).ok()
 }
 
-/// The lines of `docker history`.
+/// Returns the rows of `docker history`.
 pub(super) fn history(image: &Image) -> Vec<Value> {
     let mut sizes = image.layers.iter().map(|layer| layer.blob.size_bytes);
     let steps = image.config.history().iter().flatten().map(|step| {
@@ -65,12 +65,14 @@ pub(super) fn history(image: &Image) -> Vec<Value> {
             "Comment": step.comment().as_deref().unwrap_or_default(),
         })
     });
+
     let mut steps: Vec<Value> = steps.collect();
     if let Some(last) = steps.last_mut() {
         last["Id"] = image.config_digest.to_string().into();
         last["Tags"] = tags(&image.references).into();
     }
-    // Docker's order: the newest first.
+
+    // Docker lists the newest step first.
     steps.reverse();
     steps
 }
@@ -79,7 +81,7 @@ fn tags(references: &BTreeSet<Reference>) -> Vec<String> {
     references.iter().filter(|reference| reference.tag().is_some()).map(ToString::to_string).collect()
 }
 
-/// Returns the image's repositories with its digest, each once.
+/// Returns `repository@digest` once for each of the image's repositories.
 fn digests(references: &BTreeSet<Reference>, digest: Digest) -> Vec<String> {
     let names: BTreeSet<String> = references.iter().map(Reference::familiar_name).collect();
     names.into_iter().map(|name| format!("{name}@{digest}")).collect()

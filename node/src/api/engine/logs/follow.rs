@@ -1,7 +1,7 @@
-//! The logs of a service or a task, gathered from the nodes that have them.
+//! Collects the logs of a service or task from the nodes that have them.
 //!
-//! Each node is asked once for all of its tasks. When following, tasks that begin later are added as the views show
-//! them, and a node that was lost is asked again when it is back, from the last line on that it said.
+//! Each node gets one request for all of its tasks. In follow mode, new tasks are added when they appear in the views.
+//! If a node becomes unreachable, its logs resume from the last received line when it returns.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -22,10 +22,10 @@ use crate::tasks::merge::{LogMerger, MergeOrder, Merged, REORDER_WINDOW};
 use crate::tasks::{LOG_TASKS_MAX, LogRequest, TaskError, TaskLine};
 use shoal_api::timestamp::now_ms;
 
-/// How soon a node whose logs failed is asked again.
+/// Delay before a failed log request is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Whose logs.
+/// The service or task whose logs were requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     Service(ServiceId),
@@ -40,7 +40,7 @@ impl Scope {
         }
     }
 
-    /// Returns `true` if there may be more than is known now.
+    /// Returns `true` if new tasks can still appear in this scope.
     fn lasts(self, views: &Views) -> bool {
         match self {
             Self::Service(id) => views.services.iter().any(|service| service.id == id),
@@ -49,41 +49,41 @@ impl Scope {
     }
 }
 
-/// One request for logs.
-struct Gathering {
+/// The state of one log request.
+struct LogCollector {
     node: NodeHandle,
     scope: Scope,
     options: Options,
     tty: bool,
     begun_ms: u64,
     merger: LogMerger,
-    tasks: BTreeMap<TaskId, Seen>,
-    /// What each source of the feed is.
+    tasks: BTreeMap<TaskId, LogCursor>,
+    /// The node and tasks behind each source of the merger.
     sources: BTreeMap<u64, (NodeId, Vec<TaskId>)>,
-    /// Nodes that failed, and when they may be asked again.
+    /// Nodes whose request failed, with the earliest time for a retry.
     failed: HashMap<NodeId, Instant>,
-    /// Nodes that were said to be missing.
+    /// Nodes that have already been reported to the client as unavailable.
     noted: BTreeSet<NodeId>,
     out: BytesMut,
 }
 
-/// A task that was asked for.
-struct Seen {
+/// The read position in one task's log.
+struct LogCursor {
     owner: Owner,
-    /// Whether its source failed before it had said all.
+    /// Whether the task's source failed before the end of the log.
     is_lost: bool,
-    /// The time of its last line, and how many lines have that time.
+    /// The timestamp of the last line, and the number of lines with that timestamp.
     last: (String, usize),
-    /// What was said before its source failed, as `last`, and comes again.
+    /// The value of `last` at the time of a retry. The source sends these lines again, and they must be skipped.
     repeated: (String, usize),
 }
 
-impl Seen {
+impl LogCursor {
     fn new(task: &TaskView) -> Self {
         Self { owner: task.into(), is_lost: false, last: Default::default(), repeated: Default::default() }
     }
 
-    /// Notes a line. Returns `true` if it was sent before.
+    /// Records a line. Returns `true` if the client has already received it.
     fn is_repeated(&mut self, line: &TaskLine) -> bool {
         let time = &line.line.time;
         match time.cmp(&self.repeated.0) {
@@ -94,6 +94,7 @@ impl Seen {
             }
             Ordering::Equal | Ordering::Greater => {}
         }
+
         if *time == self.last.0 {
             self.last.1 += 1;
         } else {
@@ -103,11 +104,11 @@ impl Seen {
     }
 }
 
-/// Sends frames until all is said, or the client is gone.
+/// Sends frames until the logs end or the client disconnects.
 pub(super) async fn follow(node: NodeHandle, scope: Scope, options: Options, tty: bool, frames: mpsc::Sender<Bytes>) {
     let order = if options.follow { MergeOrder::Following(REORDER_WINDOW) } else { MergeOrder::Strict };
     let mut views = node.views.clone();
-    let mut gathering = Gathering {
+    let mut collector = LogCollector {
         node,
         scope,
         options,
@@ -120,30 +121,36 @@ pub(super) async fn follow(node: NodeHandle, scope: Scope, options: Options, tty
         noted: BTreeSet::new(),
         out: BytesMut::new(),
     };
+
     loop {
-        let present = Arc::clone(&views.borrow_and_update());
-        gathering.begin(&present);
-        if !gathering.out.is_empty() && frames.send(gathering.out.split().freeze()).await.is_err() {
+        let current = Arc::clone(&views.borrow_and_update());
+        collector.begin(&current);
+        if !collector.out.is_empty() && frames.send(collector.out.split().freeze()).await.is_err() {
             return;
         }
-        let lasts = gathering.options.follow && (scope.lasts(&present) || !gathering.failed.is_empty());
-        if gathering.merger.is_over() && !lasts {
+
+        let lasts = collector.options.follow && (scope.lasts(&current) || !collector.failed.is_empty());
+        if collector.merger.is_over() && !lasts {
             return;
         }
-        let retry = gathering.failed.values().min().copied();
+
+        let retry = collector.failed.values().min().copied();
         let more = async {
             tokio::select! {
                 changed = views.changed() => changed.is_ok(),
                 () = sleep_until(retry) => true,
             }
         };
+
         tokio::select! {
-            merged = gathering.merger.next(), if !gathering.merger.is_over() => {
-                merged.into_iter().for_each(|merged| gathering.take(merged));
-            }
-            goes_on = more, if lasts => if !goes_on { return },
-            () = frames.closed() => return,
+                    merged = collector.merger.next(), if !collector.merger.is_over() => {
+        if let Some(merged) = merged {
+        collector.take(merged);
         }
+                    }
+                    is_open = more, if lasts => if !is_open { return },
+                    () = frames.closed() => return,
+                }
     }
 }
 
@@ -154,21 +161,22 @@ async fn sleep_until(at: Option<Instant>) {
     }
 }
 
-impl Gathering {
-    /// Asks for the tasks that were not asked for yet and can be: a node once for all of them.
+impl LogCollector {
+    /// Requests the logs of new tasks and retries failed requests, with one request per node.
     fn begin(&mut self, views: &Views) {
         let now = Instant::now();
         let mut wanted: BTreeMap<(NodeId, bool), Vec<&TaskView>> = BTreeMap::new();
         for task in views.tasks.iter().filter(|task| self.scope.holds(task) && has_log(task)) {
             match self.tasks.get(&task.report.id) {
                 None => wanted.entry((task.node, false)).or_default().push(task),
-                Some(seen) if seen.is_lost && self.options.follow => {
+                Some(cursor) if cursor.is_lost && self.options.follow => {
                     wanted.entry((task.node, true)).or_default().push(task);
                 }
                 Some(_) => {}
             }
         }
-        // Or the time to ask again would be over for ever.
+
+        // Forget nodes that have nothing to retry. Their expired timers would otherwise fire in a busy loop.
         self.failed.retain(|node, _| [false, true].iter().any(|again| wanted.contains_key(&(*node, *again))));
         for ((node, again), tasks) in wanted {
             if !tasks[0].reachable {
@@ -180,22 +188,25 @@ impl Gathering {
                 if self.failed.remove(&node).is_some() {
                     self.noted.remove(&node);
                 }
-                tasks.chunks(LOG_TASKS_MAX).for_each(|tasks| self.ask(node, tasks, again));
+                for batch in tasks.chunks(LOG_TASKS_MAX) {
+                    self.ask(node, batch, again);
+                }
             }
         }
     }
 
-    /// Asks a node for tasks that are new, or again for those whose source failed, from where it was.
+    /// Requests logs from a node. A retry (`again`) resumes from the last received line.
     fn ask(&mut self, node: NodeId, tasks: &[&TaskView], again: bool) {
         let mut since = None;
         for task in tasks {
-            let seen = self.tasks.entry(task.report.id).or_insert_with(|| Seen::new(task));
-            seen.is_lost = false;
-            seen.repeated = seen.last.clone();
-            let last = (!seen.last.0.is_empty()).then(|| seen.last.0.clone());
+            let cursor = self.tasks.entry(task.report.id).or_insert_with(|| LogCursor::new(task));
+            cursor.is_lost = false;
+            cursor.repeated = cursor.last.clone();
+            let last = (!cursor.last.0.is_empty()).then(|| cursor.last.0.clone());
             since = if task.report.id == tasks[0].report.id { last } else { last.min(since) };
         }
-        // What begins later is wanted from its beginning.
+
+        // `tail` does not apply to tasks that started after the client's request.
         let is_old = tasks.iter().all(|task| task.report.since_ms < self.begun_ms);
         let ids: Vec<TaskId> = tasks.iter().map(|task| task.report.id).collect();
         let ask = LogRequest {
@@ -207,6 +218,7 @@ impl Gathering {
             stderr: self.options.stderr,
             follow: self.options.follow,
         };
+
         let number = self.sources.keys().next_back().map_or(0, |last| last + 1);
         self.merger.add(number, (self.node.task_router)(node).logs(ask), ids.len() == 1);
         self.sources.insert(number, (node, ids));
@@ -214,15 +226,19 @@ impl Gathering {
 
     fn take(&mut self, merged: Merged) {
         match merged {
-            Merged::Lines(lines) => lines.iter().for_each(|line| self.line(line)),
+            Merged::Lines(lines) => {
+                for line in &lines {
+                    self.line(line);
+                }
+            }
             Merged::Missing(task, TaskError::Missing(_)) => self.await_container(task),
             Merged::Missing(..) | Merged::CompleteUntil(_) => {}
             Merged::Failed(number, error) => {
                 let Some((node, tasks)) = self.sources.get(&number).cloned() else { return };
-                // To ask again would not help a worker.
+                // A retry cannot succeed if the request was denied because this node is a worker.
                 let is_lost = !matches!(error, TaskError::NotManager(_));
                 for id in &tasks {
-                    self.tasks.entry(*id).and_modify(|seen| seen.is_lost = is_lost);
+                    self.tasks.entry(*id).and_modify(|cursor| cursor.is_lost = is_lost);
                 }
                 if self.options.follow && is_lost {
                     self.failed.insert(node, Instant::now() + RETRY);
@@ -238,26 +254,29 @@ impl Gathering {
         }
     }
 
-    /// Asks again soon for a task whose container is being made. One that is removed by now has no more to say:
-    /// whoever asked for it alone was told before.
+    /// Schedules a retry for a task whose container is still being created. A finished task without a container has no
+    /// log. A client that requested only that task has already received an error.
     fn await_container(&mut self, id: TaskId) {
         let views = self.node.views();
         let task = views.task(&id).filter(|task| !task.report.state.is_final());
         let Some(task) = task.filter(|_| self.options.follow) else { return };
-        self.sources.values_mut().for_each(|(_, tasks)| tasks.retain(|task| *task != id));
-        self.tasks.entry(id).and_modify(|seen| seen.is_lost = true);
+        for (_, tasks) in self.sources.values_mut() {
+            tasks.retain(|task| *task != id);
+        }
+        self.tasks.entry(id).and_modify(|cursor| cursor.is_lost = true);
         self.failed.insert(task.node, Instant::now() + RETRY);
     }
 
     fn line(&mut self, line: &TaskLine) {
-        let Some(seen) = self.tasks.get_mut(&line.task) else { return };
-        if !seen.is_repeated(line) {
-            let (owner, stream) = (seen.owner, if line.line.stream == "stderr" { STDERR } else { STDOUT });
+        let Some(cursor) = self.tasks.get_mut(&line.task) else { return };
+        if !cursor.is_repeated(line) {
+            let owner = cursor.owner;
+            let stream = if line.line.stream == "stderr" { STDERR } else { STDOUT };
             self.render(stream, &owner, &line.line.time, line.line.log.as_bytes(), false);
         }
     }
 
-    /// Says that the logs of a node are missing, as a line of one of its tasks.
+    /// Reports that a node's logs are unavailable, in a line attributed to one of its tasks.
     fn note(&mut self, views: &Views, task: &TaskView, error: &TaskError) {
         let name =
             views.member(&task.node).map_or_else(|| task.node.to_string(), |member| member.meta.name.to_string());
@@ -273,7 +292,7 @@ impl Gathering {
     }
 }
 
-/// Returns `true` if a task may have a container, and so a log.
+/// Returns `true` if a task may have a container, and therefore a log.
 fn has_log(task: &TaskView) -> bool {
     match task.report.state {
         TaskState::Accepted | TaskState::Preparing => false,

@@ -1,4 +1,4 @@
-//! What a client asks of logs, as Docker's engine reads it.
+//! Parses the query parameters of the log endpoints as Docker Engine does.
 
 use std::time::UNIX_EPOCH;
 
@@ -7,7 +7,6 @@ use shoal_containers::log::rfc3339;
 use crate::api::http::error::ApiError;
 use crate::api::http::params::Params;
 
-/// The options of one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Options {
     pub(super) tail: Option<u64>,
@@ -22,10 +21,12 @@ pub(super) struct Options {
 
 impl Options {
     pub(super) fn read(params: &Params) -> Result<Self, ApiError> {
-        let (stdout, stderr) = (params.flag("stdout"), params.flag("stderr"));
+        let stdout = params.flag("stdout");
+        let stderr = params.flag("stderr");
         if !stdout && !stderr {
             return Err(ApiError::BadRequest("Bad parameters: you must choose at least one stream".to_owned()));
         }
+
         Ok(Self {
             tail: tail(params)?,
             since: time(params, "since")?,
@@ -46,7 +47,7 @@ fn tail(params: &Params) -> Result<Option<u64>, ApiError> {
     }
 }
 
-/// Returns a parameter as the text of a time; 0 is none.
+/// Converts a time parameter to RFC 3339. Zero means that it is not set.
 fn time(params: &Params, name: &str) -> Result<Option<String>, ApiError> {
     let time = params.time(name)?.filter(|time| !time.is_zero());
     Ok(time.and_then(|time| UNIX_EPOCH.checked_add(time)).map(rfc3339))

@@ -1,6 +1,6 @@
-//! `/shoal/volumes/{name}/archive` and `/move`: the contents of a volume of any node, as a tar archive.
+//! Exports, imports and moves the contents of a volume on any node as a tar archive.
 //!
-//! A volume is written only while no task has it, and the shoal is told where it is only once all of it is there.
+//! A volume is written only while no task uses it. Its new location is recorded only after all data has arrived.
 
 use std::io;
 
@@ -23,24 +23,25 @@ use crate::api::{NodeHandle, lookup};
 use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, VolumeRequest};
 use shoal_api::volumes::PlaceVolume;
 
-/// Nodes of an older format do not know the requests.
+/// Nodes with an older format do not support these requests.
 const FORMAT_MIN: u16 = 4;
 
-/// `GET /shoal/volumes/{name}/archive?node=NODE`: from the volume's node unless another is named.
+/// `GET /shoal/volumes/{name}/archive?node=NODE`. The default source is the node that holds the volume.
 pub(crate) async fn export(
     State(node): State<NodeHandle>,
     Segment(name): Segment,
     params: Params,
 ) -> Result<impl IntoResponse, ApiError> {
-    let (name, views) = (parse(&name)?, node.views());
+    let name = parse(&name)?;
+    let views = node.views();
     let at = named(&node, &params)?.or(views.volumes.get(&name).copied()).unwrap_or(node.about.id);
     let session = open(&node, at, VolumeRequest::Export(name)).await?;
-    // An answer that has begun can only be broken off.
+    // Once the response has started, an error can only abort it.
     let archive = output(session).inspect_err(|error| tracing::warn!(%error, "the export of a volume failed"));
     Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)))
 }
 
-/// `PUT /shoal/volumes/{name}/archive?node=NODE&force=1`: to the volume's node if that is up, else to this one.
+/// `PUT /shoal/volumes/{name}/archive?node=NODE&force=1`. Defaults to the volume's node if it is up, else this node.
 pub(crate) async fn import(
     State(node): State<NodeHandle>,
     Segment(name): Segment,
@@ -49,7 +50,8 @@ pub(crate) async fn import(
 ) -> Result<StatusCode, ApiError> {
     let mut archive = body.into_data_stream();
     let imported = async {
-        let (name, views) = (parse(&name)?, node.views());
+        let name = parse(&name)?;
+        let views = node.views();
         let holder = views.volumes.get(&name).copied();
         let live = holder.filter(|holder| views.member(holder).is_some_and(|member| member.state.is_up()));
         let at = named(&node, &params)?.or(live).unwrap_or(node.about.id);
@@ -61,12 +63,13 @@ pub(crate) async fn import(
         }
         write(&node, &name, at, params.flag("force"), (&mut archive).map_err(io::Error::other)).await
     };
+
     let imported = imported.await;
     drain(Body::from_stream(archive)).await;
     imported.map(|()| StatusCode::NO_CONTENT)
 }
 
-/// `POST /shoal/volumes/{name}/move`: the old directory goes last.
+/// `POST /shoal/volumes/{name}/move`. The source directory is removed only after the copy has succeeded.
 pub(crate) async fn relocate(
     State(node): State<NodeHandle>,
     Segment(name): Segment,
@@ -74,7 +77,8 @@ pub(crate) async fn relocate(
     Parsed(PlaceVolume { node: to }): Parsed<PlaceVolume>,
 ) -> Result<StatusCode, ApiError> {
     node.check_manager()?;
-    let (name, views) = (parse(&name)?, node.views());
+    let name = parse(&name)?;
+    let views = node.views();
     let to = lookup::node(&views, node.about.id, &to)?.id;
     let from = *views.volumes.get(&name).ok_or_else(|| ApiError::not_found("volume", name.as_str()))?;
     if from != to {
@@ -82,6 +86,7 @@ pub(crate) async fn relocate(
         write(&node, &name, to, params.flag("force"), archive).await?;
         finish(open(&node, from, VolumeRequest::Remove(name)).await?).await?;
     }
+
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -94,12 +99,12 @@ async fn open(node: &NodeHandle, at: NodeId, request: VolumeRequest) -> Result<S
     let views = node.views();
     let refused = |why: String| ApiError::Conflict(format!("node {}: {why}", lookup::node_name(&views, &at)));
     if at != node.about.id && views.member(&at).is_some_and(|member| member.meta.wire_version < FORMAT_MIN) {
-        return Err(refused("its release cannot send or take volumes: upgrade it".to_owned()));
+        return Err(refused("its release does not support volume transfers: upgrade it".to_owned()));
     }
     (node.task_router)(at).volume(request).await.map_err(|error| refused(error.to_string()))
 }
 
-/// Gives a volume the contents of an archive on a node, and says that it lives there.
+/// Extracts an archive into a volume on node `at`, and records that node as the volume's location.
 async fn write(
     node: &NodeHandle,
     name: &VolumeName,
@@ -108,13 +113,15 @@ async fn write(
     archive: impl Stream<Item = io::Result<Bytes>>,
 ) -> Result<(), ApiError> {
     check_unused(&node.views(), name)?;
-    let is_placed = node.waits() || node.views().volumes.get(name) == Some(&at);
+    let is_placed = node.is_waiting() || node.views().volumes.get(name) == Some(&at);
     if !is_placed && node.views().volumes.contains_key(name) {
         node.check_manager()?;
     }
+
     let session = open(node, at, VolumeRequest::Import { name: name.clone(), replace }).await?;
     let mut archive = std::pin::pin!(archive);
-    // The last bytes are held back, so that an archive whose source fails at its end is not taken for whole.
+
+    // Hold back the last bytes, so that an archive whose source fails at the very end is not accepted as complete.
     let mut held = Bytes::new();
     while let Some(piece) = archive.try_next().await.map_err(|why| ApiError::Conflict(why.to_string()))? {
         held = [held, piece].concat().into();
@@ -124,35 +131,46 @@ async fn write(
             }
         }
     }
-    // A task may have started meanwhile, and written what is not in the archive.
+
+    // A task may have started in the meantime and written data that the archive lacks.
     check_unused(&node.views(), name)?;
     let last = held.chunks(PIECE_BYTES_MAX).map(|piece| SessionInput::Data(held.slice_ref(piece)));
     for input in last.chain([SessionInput::End]) {
-        // If it takes no more, its output says why.
+        // If sending fails, the session's output contains the reason.
         let _ = session.input.send(input).await;
     }
+
     finish(session).await?;
-    match node.check_manager() {
-        _ if is_placed => Ok(()),
-        Ok(()) => Ok(node.apply(Command::PlaceVolume { name: name.clone(), node: at }).await.map(drop)?),
-        Err(_) => Ok(node.apply(Command::ClaimVolume(name.clone())).await.map(drop)?),
+
+    if !is_placed {
+        let command = match node.check_manager() {
+            Ok(()) => Command::PlaceVolume { name: name.clone(), node: at },
+            Err(_) => Command::ClaimVolume(name.clone()),
+        };
+        node.apply(command).await?;
     }
+
+    Ok(())
 }
 
-/// Refuses a volume that a task has, or may get at any moment.
+/// Returns an error if the volume is a share, or if a task uses it or is about to.
 fn check_unused(views: &Views, name: &VolumeName) -> Result<(), ApiError> {
     if views.shares.contains_key(name) {
-        return Err(ApiError::Conflict(format!("volume {name} is a share: its data is on no node")));
+        return Err(ApiError::Conflict(format!("volume {name} is a share: its data is not stored on a node")));
     }
+
     let mounts = |task: &TaskSpec| task.container.volumes().any(|mounted| mounted == name);
     let live = views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final());
     let running = live.filter_map(|task| {
         lookup::service_of(views, task).filter(|of| tasks::spec_of(of, task.report.revision).is_some_and(mounts))
     });
+
     let wanted =
         views.services.iter().filter(|it| mounts(&it.spec.task) && views.assignments.slots(&it.id).next().is_some());
     match running.chain(wanted).next().map(|service| &service.spec.name) {
-        Some(user) => Err(ApiError::Conflict(format!("volume {name} is in use: `shoal service scale {user}=0` first"))),
+        Some(user) => {
+            Err(ApiError::Conflict(format!("volume {name} is in use: run `shoal service scale {user}=0` first")))
+        }
         None => Ok(()),
     }
 }
@@ -161,13 +179,13 @@ async fn finish(session: Session) -> Result<(), ApiError> {
     output(session).try_for_each(async |_| Ok(())).await.map_err(|why| ApiError::Conflict(why.to_string()))
 }
 
-/// Returns what a session sends, and in the end why it failed, if it did.
+/// Returns a session's output as a stream, which ends with an error if the session failed.
 fn output(session: Session) -> impl Stream<Item = io::Result<Bytes>> {
     let next = async |mut session: Session| match session.output.recv().await {
         Some(SessionOutput::Stdout(piece)) => Ok(Some((piece, session))),
         Some(SessionOutput::Exit(0)) => Ok(None),
         Some(SessionOutput::Stderr(why)) => Err(io::Error::other(String::from_utf8_lossy(&why).into_owned())),
-        Some(SessionOutput::Exit(_)) | None => Err(io::Error::other("the connection to the volume's node broke")),
+        Some(SessionOutput::Exit(_)) | None => Err(io::Error::other("lost the connection to the volume's node")),
     };
     futures::stream::try_unfold(session, next).boxed()
 }

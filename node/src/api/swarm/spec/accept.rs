@@ -1,4 +1,4 @@
-//! Accepts a spec of Docker's as one of shoal's.
+//! Validates a Docker service spec and converts it to shoal's format.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,108 +14,105 @@ use shoal_cluster::intent::model::verbatim::VERBATIM_FORMAT;
 use shoal_cluster::name::{Name, NameError};
 use shoal_images::{Reference, ReferenceError};
 
-use super::uses::{self, Known};
+use super::uses::{self, KnownObjects};
 use super::{NS_PER_MS, container as options, health, mode, mount, place, refuse, rolling, show, verbatim};
 use crate::executor;
 use crate::executor::template::{self, HOSTNAME_BYTES_MAX};
 use crate::network::{policy, ports};
 
-/// Why a spec was not accepted.
+/// The reason why a spec was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum AcceptError {
-    /// It asks for something that shoal does not have.
+    /// The spec uses an unsupported feature.
     #[error("shoal does not support {option} yet: {field}")]
     Unsupported {
-        /// What people know it by, mostly an option of Docker's client.
+        /// The name that users know, usually a Docker CLI option.
         option: &'static str,
-        /// The field.
         field: &'static str,
     },
-    /// A field has a value that is impossible.
+    /// A field has an invalid value.
     #[error("invalid {field}: {reason}")]
-    Invalid {
-        /// The field.
-        field: &'static str,
-        /// Why it is impossible.
-        reason: String,
-    },
-    /// It uses something that is not there.
+    Invalid { field: &'static str, reason: String },
+    /// The spec refers to an object that does not exist.
     #[error("{what} {name} not found: create it first")]
     Missing {
-        /// What it is.
+        /// The object type.
         what: &'static str,
-        /// Its name or id.
+        /// The object's name or ID.
         name: String,
     },
-    /// It wants the network of its host.
+    /// The spec uses the host network.
     #[error("shoal does not support the network `host`: publish the ports with mode=host instead")]
     HostNetwork,
-    /// The service name is invalid.
     #[error("invalid service name: {0}")]
     Name(#[from] NameError),
-    /// The image's name is invalid.
     #[error("invalid image name: {0}")]
     Image(#[from] ReferenceError),
-    /// A constraint or preference is invalid.
+    /// A placement constraint or preference is invalid.
     #[error("invalid placement: {0}")]
     Placement(#[from] ConstraintError),
-    /// No container could be made like that.
+    /// The runtime cannot create a container with these options.
     #[error("{0}")]
     Container(String),
-    /// It exceeds a bound.
+    /// The spec exceeds a limit or fails another check of the core.
     #[error(transparent)]
     Spec(#[from] SpecError),
 }
 
 impl AcceptError {
-    /// Returns `true` if Docker would have accepted it.
+    /// Returns `true` if the spec is valid for Docker but not supported by shoal.
     pub(crate) fn is_unsupported(&self) -> bool {
         matches!(self, Self::Unsupported { .. } | Self::HostNetwork)
     }
 
-    /// Returns `true` if it uses something that is not there.
+    /// Returns `true` if the spec refers to an object that does not exist.
     pub(crate) fn is_missing(&self) -> bool {
         matches!(self, Self::Missing { .. })
     }
 }
 
-/// Returns the spec as shoal has it. Its image is pinned only if the client has pinned it.
-pub(crate) fn accept(known: &Known, spec: DockerSpec) -> Result<ServiceSpec, AcceptError> {
+/// Validates and converts a spec. The image has a digest only if the client provided it.
+pub(crate) fn accept(known: &KnownObjects, spec: DockerSpec) -> Result<ServiceSpec, AcceptError> {
     refuse::service(&spec)?;
-    let (given, outline) = (spec.clone(), accept_outline(&spec)?);
+    let given = spec.clone();
+    let outline = accept_outline(&spec)?;
     check_rolling(&spec, outline.mode)?;
     let mut template = spec.task_template.unwrap_or_default();
     let networks = uses::networks(known, template.networks.take(), spec.networks)?;
     let endpoint = uses::endpoint(spec.endpoint_spec)?;
+
     ports::check_labels(&outline.labels).map_err(|(field, reason)| AcceptError::Invalid { field, reason })?;
-    let (update, rollback) = (rolling::update(spec.update_config)?, rolling::rollback(spec.rollback_config)?);
+    let update = rolling::update(spec.update_config)?;
+    let rollback = rolling::rollback(spec.rollback_config)?;
     let mut task = task(known, outline.mode, template)?;
     let shares = task.container.volumes().filter_map(|name| Some((name.clone(), known.shares.get(name)?.clone())));
     let shares: Vec<_> = shares.collect();
     task.container.volume_options.extend(shares);
+
     let mut spec = ServiceSpec { networks, endpoint, update, rollback, task, ..outline };
     if known.format >= VERBATIM_FORMAT {
         spec.verbatim = verbatim::keep(&given, &show(&spec));
     }
+
     spec.check()?;
     executor::check(&spec.task).map_err(AcceptError::Container)?;
     policy::check(&spec.labels).map_err(|reason| AcceptError::Invalid { field: "Labels", reason })?;
     Ok(spec)
 }
 
-/// Makes all checks of a spec that need no node: what it uses is taken to be there.
+/// Validates a spec without a node, assuming that all referenced networks, secrets and configs exist.
 ///
 /// # Errors
-/// Why any node would refuse it.
+/// Returns the error that every node would return.
 pub fn check_alone(spec: &DockerSpec) -> Result<(), AcceptError> {
-    accept(&Known::everything(), spec.clone()).map(drop)
+    accept(&KnownObjects::everything(), spec.clone())?;
+    Ok(())
 }
 
-/// Returns what placement needs to know of a spec: how many tasks, what they reserve, where they may run, and with
-/// which volumes.
+/// Converts only the fields that affect placement: mode, replicas, reservations, constraints and volumes.
 ///
 /// # Errors
-/// What of that shoal does not have, or what is impossible.
+/// Returns an error if one of these fields is invalid or unsupported.
 pub fn accept_outline(spec: &DockerSpec) -> Result<ServiceSpec, AcceptError> {
     let (mode, replicas) = mode::accept(spec.mode.as_ref())?;
     let template = spec.task_template.as_ref();
@@ -125,6 +122,7 @@ pub fn accept_outline(spec: &DockerSpec) -> Result<ServiceSpec, AcceptError> {
     let mounts = container.and_then(|container| container.mounts.clone()).unwrap_or_default();
     let mut task = TaskSpec::new(image);
     task.container.mounts = mounts.into_iter().map(mount::accept).collect::<Result<_, _>>()?;
+
     Ok(ServiceSpec {
         labels: map("Labels", spec.labels.clone())?,
         mode,
@@ -134,16 +132,19 @@ pub fn accept_outline(spec: &DockerSpec) -> Result<ServiceSpec, AcceptError> {
     })
 }
 
-/// Refuses a configuration of updates of a job: it begins anew instead.
+/// Rejects update and rollback settings for jobs, which restart instead of rolling.
 fn check_rolling(spec: &DockerSpec, mode: Mode) -> Result<(), AcceptError> {
     let field = if spec.update_config.is_some() { "UpdateConfig" } else { "RollbackConfig" };
-    match mode.is_job() && (spec.update_config.is_some() || spec.rollback_config.is_some()) {
-        true => Err(AcceptError::Invalid { field, reason: "a job is not updated, it begins anew".to_owned() }),
-        false => Ok(()),
+    if mode.is_job() && (spec.update_config.is_some() || spec.rollback_config.is_some()) {
+        return Err(AcceptError::Invalid {
+            field,
+            reason: "a job has no rolling updates, it restarts instead".to_owned(),
+        });
     }
+    Ok(())
 }
 
-fn task(known: &Known, mode: Mode, spec: DockerTaskSpec) -> Result<TaskSpec, AcceptError> {
+fn task(known: &KnownObjects, mode: Mode, spec: DockerTaskSpec) -> Result<TaskSpec, AcceptError> {
     let limits = spec.resources.and_then(|resources| resources.limits);
     let container = container(known, spec.container_spec.unwrap_or_default(), spec.log_driver)?;
     Ok(TaskSpec {
@@ -155,7 +156,7 @@ fn task(known: &Known, mode: Mode, spec: DockerTaskSpec) -> Result<TaskSpec, Acc
 }
 
 fn container(
-    known: &Known,
+    known: &KnownObjects,
     mut spec: TaskSpecContainerSpec,
     log_driver: Option<TaskSpecLogDriver>,
 ) -> Result<TaskSpec, AcceptError> {
@@ -163,6 +164,7 @@ fn container(
     let image = image(spec.image.as_deref().unwrap_or_default())?;
     let defaults = TaskSpec::new(image);
     let grace = spec.stop_grace_period.map(|ns| milliseconds("ContainerSpec.StopGracePeriod", ns)).transpose()?;
+
     Ok(TaskSpec {
         command: texts("ContainerSpec.Command", spec.command)?,
         args: texts("ContainerSpec.Args", spec.args)?,
@@ -180,11 +182,12 @@ fn container(
     })
 }
 
-/// Splits `name[:tag][@digest]`, and brings the name into Docker's familiar form.
+/// Splits `name[:tag][@digest]` and normalises the name to Docker's short form.
 fn image(text: &str) -> Result<ImageRef, AcceptError> {
     if text.is_empty() {
         return Err(SpecError::NoImage.into());
     }
+
     let reference: Reference = text.parse()?;
     let digest = reference.digest().map(|digest| digest.to_string());
     let name = match (reference.without_digest(), &digest) {
@@ -192,6 +195,7 @@ fn image(text: &str) -> Result<ImageRef, AcceptError> {
         (None, Some(_)) => reference.familiar_name(),
         (None, None) => reference.to_string(),
     };
+
     Ok(ImageRef { reference: name, digest })
 }
 
@@ -201,6 +205,7 @@ fn resources(limits: &Limit) -> Result<Resources, AcceptError> {
         Ok(amount) => Ok(Some(amount)),
         Err(_) => Err(AcceptError::Invalid { field, reason: "it is negative".to_owned() }),
     };
+
     Ok(Resources {
         nano_cpus: amount("Resources.Limits.NanoCPUs", limits.nano_cpus)?,
         memory_bytes: amount("Resources.Limits.MemoryBytes", limits.memory_bytes)?,
@@ -216,11 +221,13 @@ fn restart(mode: Mode, policy: &TaskSpecRestartPolicy) -> Result<RestartPolicy, 
         Some(DockerCondition::ON_FAILURE) => RestartCondition::OnFailure,
         Some(DockerCondition::NONE) => RestartCondition::None,
     };
+
     let field = "RestartPolicy.MaxAttempts";
     let attempts = u64::try_from(policy.max_attempts.unwrap_or_default())
         .map_err(|_| AcceptError::Invalid { field, reason: "it is negative".to_owned() })?;
     let delay = policy.delay.map(|ns| milliseconds("RestartPolicy.Delay", ns)).transpose()?;
     let window = policy.window.map(|ns| milliseconds("RestartPolicy.Window", ns)).transpose()?;
+
     Ok(RestartPolicy {
         condition,
         delay_ms: delay.unwrap_or(defaults.delay_ms),
@@ -229,29 +236,33 @@ fn restart(mode: Mode, policy: &TaskSpecRestartPolicy) -> Result<RestartPolicy, 
     })
 }
 
-/// Returns nanoseconds as milliseconds, rounded up so that a wait never becomes none.
+/// Converts nanoseconds to milliseconds. Rounds up, so that a non-zero duration stays non-zero.
 pub(super) fn milliseconds(field: &'static str, ns: i64) -> Result<u64, AcceptError> {
     let ns = u64::try_from(ns).map_err(|_| AcceptError::Invalid { field, reason: "it is negative".to_owned() })?;
     Ok(ns.div_ceil(NS_PER_MS.unsigned_abs()))
 }
 
-/// Refuses what no process can be given.
+/// Rejects zero bytes, which cannot be passed to a process.
 fn check_text(field: &'static str, text: &str) -> Result<(), AcceptError> {
-    match text.contains('\0') {
-        true => Err(AcceptError::Invalid { field, reason: "it contains a zero byte".to_owned() }),
-        false => Ok(()),
+    if text.contains('\0') {
+        return Err(AcceptError::Invalid { field, reason: "it contains a zero byte".to_owned() });
     }
+    Ok(())
 }
 
 pub(super) fn text(field: &'static str, text: Option<String>) -> Result<Option<String>, AcceptError> {
     let text = text.filter(|text| !text.is_empty());
-    text.iter().try_for_each(|text| check_text(field, text))?;
+    if let Some(text) = &text {
+        check_text(field, text)?;
+    }
     Ok(text)
 }
 
 pub(super) fn texts(field: &'static str, list: Option<Vec<String>>) -> Result<Vec<String>, AcceptError> {
     let list = list.unwrap_or_default();
-    list.iter().try_for_each(|text| check_text(field, text))?;
+    for text in &list {
+        check_text(field, text)?;
+    }
     Ok(list)
 }
 
@@ -260,10 +271,10 @@ pub(super) fn map(
     map: Option<HashMap<String, String>>,
 ) -> Result<BTreeMap<String, String>, AcceptError> {
     let map: BTreeMap<_, _> = map.unwrap_or_default().into_iter().collect();
-    match map.contains_key("") {
-        true => Err(AcceptError::Invalid { field, reason: "a label has no key".to_owned() }),
-        false => Ok(map),
+    if map.contains_key("") {
+        return Err(AcceptError::Invalid { field, reason: "a label has no key".to_owned() });
     }
+    Ok(map)
 }
 
 fn env(list: Option<Vec<String>>) -> Result<Vec<String>, AcceptError> {
@@ -272,10 +283,11 @@ fn env(list: Option<Vec<String>>) -> Result<Vec<String>, AcceptError> {
     for entry in &list {
         sample(field, entry)?;
         if entry.is_empty() || entry.starts_with('=') {
-            let reason = format!("{:?} is neither NAME=value nor NAME", crate::api::http::error::shown(entry));
+            let reason = format!("{:?} is neither NAME=value nor NAME", crate::api::http::error::abbreviate(entry));
             return Err(AcceptError::Invalid { field, reason });
         }
     }
+
     Ok(list)
 }
 
@@ -295,17 +307,19 @@ fn hostname(name: Option<String>) -> Result<Option<String>, AcceptError> {
     let name = text(field, name)?;
     let Some(given) = &name else { return Ok(None) };
     let given = sample(field, given)?;
+
     let label = |label: &str| {
         let inner = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
         !label.is_empty() && label.len() <= 63 && !label.starts_with('-') && label.bytes().all(inner)
     };
+
     if given.len() > HOSTNAME_BYTES_MAX || !given.split('.').all(label) {
         return Err(AcceptError::Invalid { field, reason: "it is not a host name".to_owned() });
     }
     Ok(name)
 }
 
-/// Returns a text with a letter for each of its templates, which the task's node fills in.
+/// Replaces each template with a placeholder letter for validation. The task's node expands the real values.
 pub(super) fn sample(field: &'static str, text: &str) -> Result<String, AcceptError> {
     template::sample(text).map_err(|reason| AcceptError::Invalid { field, reason })
 }
@@ -318,10 +332,12 @@ fn signal(name: Option<String>) -> Result<Option<String>, AcceptError> {
     let full = if upper.starts_with("SIG") { upper } else { format!("SIG{upper}") };
     let known = full.parse::<nix::sys::signal::Signal>().is_ok()
         || given.parse::<u8>().is_ok_and(|number| (1..=64).contains(&number));
-    match known {
-        true => Ok(name),
-        false => {
-            Err(AcceptError::Invalid { field, reason: "it is not a signal, expected one like SIGTERM".to_owned() })
-        }
+
+    if !known {
+        return Err(AcceptError::Invalid {
+            field,
+            reason: "it is not a signal, expected a name like SIGTERM".to_owned(),
+        });
     }
+    Ok(name)
 }

@@ -1,4 +1,4 @@
-//! The container's options, between Docker's words and shoal's.
+//! Converts container options between Docker's format and shoal's.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,20 +14,20 @@ use shoal_cluster::intent::model::service::container::{
 
 use super::accept::{AcceptError, map, texts};
 use super::mount;
-use super::uses::{self, Known};
-use crate::api::http::error::shown;
+use super::uses::{self, KnownObjects};
+use crate::api::http::error::abbreviate;
 use shoal_api::extra_hosts::parse_address;
 
-/// The label of a container by which clients that know Docker's words only let set-uid programs raise privileges:
-/// Docker's `NoNewPrivileges: false` is what they send when nobody asked for anything.
+/// The container label that allows set-uid programs to gain privileges. `NoNewPrivileges: false` cannot express this,
+/// because Docker clients send that value by default.
 const NEW_PRIVILEGES: &str = "shoal.new-privileges";
 
-/// The driver whose options shoal has.
+/// The only supported log driver.
 const LOG_DRIVER: &str = "json-file";
 
-/// Accepts the options of a container; what has a place of its own there is taken out of its labels.
+/// Converts a container's options. Labels that stand for an option are removed from `spec`.
 pub(super) fn options(
-    known: &Known,
+    known: &KnownObjects,
     spec: &mut TaskSpecContainerSpec,
     log_driver: Option<LogDriver>,
 ) -> Result<ContainerOptions, AcceptError> {
@@ -37,6 +37,7 @@ pub(super) fn options(
     let mounts = spec.mounts.take().unwrap_or_default();
     let volume_options = volume_options(&mounts)?;
     let mounts = mounts.into_iter().map(mount::accept);
+
     Ok(ContainerOptions {
         groups: texts("ContainerSpec.Groups", spec.groups.take())?,
         init: spec.init.unwrap_or_default(),
@@ -57,7 +58,7 @@ pub(super) fn options(
     })
 }
 
-/// Returns how those volumes are mounted that live elsewhere. One that is mounted twice is mounted in one way.
+/// Collects the mount options of network shares. A share that is mounted twice must have the same options each time.
 fn volume_options(mounts: &[Mount]) -> Result<BTreeMap<VolumeName, VolumeOptions>, AcceptError> {
     let mut all = BTreeMap::new();
     for mount in mounts {
@@ -67,6 +68,7 @@ fn volume_options(mounts: &[Mount]) -> Result<BTreeMap<VolumeName, VolumeOptions
             return Err(AcceptError::Invalid { field: "DriverConfig.Options", reason });
         }
     }
+
     Ok(all)
 }
 
@@ -83,20 +85,21 @@ fn new_privileges(spec: &mut TaskSpecContainerSpec, privileges: &Privileges) -> 
     }
 }
 
-/// Reads `ADDRESS NAME…`.
+/// Parses a hosts entry of the form `ADDRESS NAME…`.
 fn host(line: &str) -> Result<ExtraHost, AcceptError> {
     let mut words = line.split_whitespace();
     let address = words.next().unwrap_or_default();
     let invalid = |reason| AcceptError::Invalid { field: "ContainerSpec.Hosts", reason };
-    let address = parse_address(&shown(address)).map_err(invalid)?;
+    let address = parse_address(&abbreviate(address)).map_err(invalid)?;
     Ok(ExtraHost { address, names: words.map(str::to_owned).collect() })
 }
 
 fn dns(config: DnsConfig) -> Result<Dns, AcceptError> {
     let address = |text: &String| {
-        let reason = || format!("{:?} is not an IP address", shown(text));
+        let reason = || format!("{:?} is not an IP address", abbreviate(text));
         text.parse().map_err(|_| AcceptError::Invalid { field: "DNSConfig.Nameservers", reason: reason() })
     };
+
     Ok(Dns {
         nameservers: config.nameservers.iter().flatten().map(address).collect::<Result<_, _>>()?,
         search: texts("DNSConfig.Search", config.search)?,
@@ -112,15 +115,16 @@ fn ulimit(given: ResourcesUlimits) -> Ulimit {
     }
 }
 
-/// Reads the options of Docker's `json-file` driver that bound what is kept.
+/// Parses the size and file count limits of Docker's `json-file` log driver.
 fn log(driver: LogDriver) -> Result<Log, AcceptError> {
     let name = driver.name.unwrap_or_default();
     if !matches!(name.as_str(), "" | LOG_DRIVER) {
         return Err(AcceptError::Unsupported {
-            option: "log drivers besides json-file",
+            option: "log drivers other than json-file",
             field: "TaskTemplate.LogDriver",
         });
     }
+
     let mut log = Log::default();
     for (option, value) in driver.options.unwrap_or_default() {
         let field = "LogDriver.Options";
@@ -131,18 +135,19 @@ fn log(driver: LogDriver) -> Result<Log, AcceptError> {
                     Some(decimal_size(&value).ok_or_else(|| invalid("expected a size like 10m".to_owned()))?)
             }
             "max-file" => {
-                let count = value.parse().map_err(|_| invalid(format!("{:?} is not a number", shown(&value))))?;
+                let count = value.parse().map_err(|_| invalid(format!("{:?} is not a number", abbreviate(&value))))?;
                 log.files_max = Some(count);
             }
             _ => {
-                return Err(AcceptError::Unsupported { option: "--log-opt besides max-size and max-file", field });
+                return Err(AcceptError::Unsupported { option: "--log-opt other than max-size and max-file", field });
             }
         }
     }
+
     Ok(log)
 }
 
-/// Reads a size as Docker reads that of a log: units of 1,000.
+/// Parses a log size. As in Docker, the units are powers of 1,000.
 fn decimal_size(text: &str) -> Option<u64> {
     let lower = text.to_ascii_lowercase();
     let digits = lower.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
@@ -153,16 +158,18 @@ fn decimal_size(text: &str) -> Option<u64> {
         "g" => 1_000_000_000,
         _ => return None,
     };
+
     digits.parse::<u64>().ok()?.checked_mul(unit)
 }
 
-/// Shows the options of a container, except for its log's.
+/// Writes a container's options, except for the log options, into Docker's spec.
 pub(super) fn show(options: &ContainerOptions, shown: &mut TaskSpecContainerSpec) {
     let list = |items: &[String]| (!items.is_empty()).then(|| items.to_vec());
     let host = |host: &ExtraHost| format!("{} {}", host.address, host.names.join(" "));
     let hosts: Vec<String> = options.hosts.iter().map(host).collect();
     let mounts: Vec<_> = options.mounts.iter().map(|mount| mount::show(mount, &options.volume_options)).collect();
     let ulimits: Vec<_> = options.ulimits.iter().map(show_ulimit).collect();
+
     shown.groups = list(&options.groups);
     shown.init = options.init.then_some(true);
     shown.tty = options.tty.then_some(true);
@@ -174,6 +181,7 @@ pub(super) fn show(options: &ContainerOptions, shown: &mut TaskSpecContainerSpec
     shown.capability_add = list(&options.capabilities_added);
     shown.capability_drop = list(&options.capabilities_dropped);
     shown.ulimits = (!ulimits.is_empty()).then_some(ulimits);
+
     let sysctls = options.sysctls.iter().map(|(key, value)| (key.clone(), value.clone()));
     shown.sysctls = (!options.sysctls.is_empty()).then(|| sysctls.collect());
     let seccomp = || Seccomp { mode: Some(SeccompMode::UNCONFINED), profile: None };
@@ -182,6 +190,7 @@ pub(super) fn show(options: &ContainerOptions, shown: &mut TaskSpecContainerSpec
         no_new_privileges: Some(!options.new_privileges),
         ..Privileges::default()
     });
+
     if options.new_privileges {
         shown.labels.get_or_insert_default().insert(NEW_PRIVILEGES.to_owned(), true.to_string());
     }
@@ -201,7 +210,7 @@ fn show_ulimit(ulimit: &Ulimit) -> ResourcesUlimits {
     ResourcesUlimits { name: Some(ulimit.name.clone()), soft: Some(ulimit.soft), hard: Some(ulimit.hard) }
 }
 
-/// Shows how much output is kept, if that was asked for.
+/// Converts the log limits to Docker's format, if they are set.
 pub(super) fn show_log(log: Option<&Log>) -> Option<LogDriver> {
     let log = log?;
     let size = log.file_bytes_max.map(|bytes| ("max-size".to_owned(), bytes.to_string()));

@@ -1,25 +1,27 @@
-//! Health checks, between Docker's words and shoal's.
+//! Converts health checks between Docker's format and shoal's.
 //!
-//! Docker's tests are `NONE`, `CMD` and `CMD-SHELL`. Ours beside them: `["HTTP", PORT, PATH]` and `["TCP", PORT]`.
+//! Docker defines the tests `NONE`, `CMD` and `CMD-SHELL`. shoal adds `["HTTP", PORT, PATH]` and `["TCP", PORT]`.
 
 use bollard::models::HealthConfig;
 use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 
 use super::accept::{AcceptError, milliseconds, texts};
 use super::show::nanoseconds;
-use crate::api::http::error::shown;
+use crate::api::http::error::abbreviate;
 
-/// Accepts a health check; one that says nothing is none.
+/// Converts a health check. Returns `None` if no field is set.
 pub(crate) fn accept(config: HealthConfig) -> Result<Option<HealthCheck>, AcceptError> {
     let time = |field, ns: Option<i64>| {
         let ms = milliseconds(field, ns.unwrap_or_default())?;
         Ok::<_, AcceptError>((ms > 0).then_some(ms))
     };
+
     let retries = u32::try_from(config.retries.unwrap_or_default());
     let retries = retries.map_err(|_| AcceptError::Invalid {
         field: "Healthcheck.Retries",
-        reason: "it is negative, or too great".to_owned(),
+        reason: "it is negative or too large".to_owned(),
     })?;
+
     let check = HealthCheck {
         test: test(texts("Healthcheck.Test", config.test)?)?,
         interval_ms: time("Healthcheck.Interval", config.interval)?,
@@ -28,13 +30,15 @@ pub(crate) fn accept(config: HealthConfig) -> Result<Option<HealthCheck>, Accept
         start_interval_ms: time("Healthcheck.StartInterval", config.start_interval)?,
         retries: (retries > 0).then_some(retries),
     };
+
     Ok((check != HealthCheck::new(HealthTest::Image)).then_some(check))
 }
 
 fn test(words: Vec<String>) -> Result<HealthTest, AcceptError> {
     let invalid = |reason: String| AcceptError::Invalid { field: "Healthcheck.Test", reason };
-    let port = |text: &str| text.parse().map_err(|_| invalid(format!("{:?} is not a port", shown(text))));
+    let port = |text: &str| text.parse().map_err(|_| invalid(format!("{:?} is not a port", abbreviate(text))));
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
+
     match &words[..] {
         [] => Ok(HealthTest::Image),
         ["NONE"] => Ok(HealthTest::None),
@@ -50,7 +54,7 @@ fn test(words: Vec<String>) -> Result<HealthTest, AcceptError> {
     }
 }
 
-/// Shows a health check.
+/// Converts a health check to Docker's format.
 pub(crate) fn show(check: &HealthCheck) -> HealthConfig {
     let words = |words: &[&str]| words.iter().map(|&word| word.to_owned()).collect::<Vec<_>>();
     let test = match &check.test {
@@ -61,6 +65,7 @@ pub(crate) fn show(check: &HealthCheck) -> HealthConfig {
         HealthTest::Http { port, path } => words(&["HTTP", &port.to_string(), path]),
         HealthTest::Tcp { port } => words(&["TCP", &port.to_string()]),
     };
+
     HealthConfig {
         test: (!test.is_empty()).then_some(test),
         interval: check.interval_ms.map(nanoseconds),

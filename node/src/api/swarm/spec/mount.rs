@@ -1,4 +1,4 @@
-//! Mounts, between Docker's words and shoal's.
+//! Converts mounts between Docker's format and shoal's.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -10,12 +10,12 @@ use shoal_cluster::intent::model::service::container::{Mount, MountSource, Volum
 
 use super::accept::{AcceptError, map, sample, text};
 use super::refuse::{check, some};
-use crate::api::http::error::shown;
+use crate::api::http::error::abbreviate;
 
-/// The field with the options of a share.
+/// The field that holds the options of a network share.
 const OPTIONS: &str = "DriverConfig.Options";
 
-/// Accepts one mount.
+/// Validates and converts a mount.
 pub(super) fn accept(mount: DockerMount) -> Result<Mount, AcceptError> {
     refuse(&mount)?;
     let invalid = |field, reason: &str| AcceptError::Invalid { field, reason: reason.to_owned() };
@@ -42,21 +42,22 @@ pub(super) fn accept(mount: DockerMount) -> Result<Mount, AcceptError> {
         Some(MountType::TMPFS) if source.is_some() => return Err(invalid("Mounts.Source", "a tmpfs has no source")),
         Some(MountType::TMPFS) => tmpfs(&mount.tmpfs_options.unwrap_or_default())?,
         Some(MountType::CLUSTER | MountType::IMAGE | MountType::NPIPE) | None => {
-            return Err(invalid("Mounts.Type", "it is none of bind, volume and tmpfs"));
+            return Err(invalid("Mounts.Type", "expected bind, volume or tmpfs"));
         }
     };
+
     Ok(Mount { target, read_only: mount.read_only.unwrap_or_default(), source })
 }
 
 fn tmpfs(options: &MountTmpfsOptions) -> Result<MountSource, AcceptError> {
-    let negative = |field| move |_| AcceptError::Invalid { field, reason: "it is negative, or too great".to_owned() };
+    let negative = |field| move |_| AcceptError::Invalid { field, reason: "it is negative or too large".to_owned() };
     let bytes = u64::try_from(options.size_bytes.unwrap_or_default()).map_err(negative("TmpfsOptions.SizeBytes"))?;
     let mode = options.mode.map(u32::try_from).transpose().map_err(negative("TmpfsOptions.Mode"))?;
-    // Docker's client sends neither when they were not given.
+    // Zero means that the option is not set.
     Ok(MountSource::Tmpfs { bytes_max: (bytes > 0).then_some(bytes), mode: mode.filter(|mode| *mode > 0) })
 }
 
-/// Refuses by name what shoal's mounts cannot do.
+/// Rejects unsupported mount options, and options that belong to another mount type.
 fn refuse(mount: &DockerMount) -> Result<(), AcceptError> {
     let bind = mount.bind_options.clone().unwrap_or_default();
     let volume = mount.volume_options.clone().unwrap_or_default();
@@ -71,9 +72,9 @@ fn refuse(mount: &DockerMount) -> Result<(), AcceptError> {
         (is(MountType::IMAGE), "--mount type=image", "Mounts.Type"),
         (is(MountType::NPIPE), "--mount type=npipe", "Mounts.Type"),
         (!matches!(consistency, "" | "default"), "--mount consistency", "Mounts.Consistency"),
-        (!one_way, "--mount bind-propagation besides rprivate and rslave", "BindOptions.Propagation"),
+        (!one_way, "--mount bind-propagation other than rprivate and rslave", "BindOptions.Propagation"),
         (bind.non_recursive == Some(true), "--mount bind-recursive=disabled", "BindOptions.NonRecursive"),
-        (bind.create_mountpoint == Some(true), "making the source of a bind mount", "BindOptions.CreateMountpoint"),
+        (bind.create_mountpoint == Some(true), "creating the source of a bind mount", "BindOptions.CreateMountpoint"),
         (
             bind.read_only_non_recursive == Some(true),
             "--mount bind-recursive=writable",
@@ -86,39 +87,42 @@ fn refuse(mount: &DockerMount) -> Result<(), AcceptError> {
         ),
         (
             is(MountType::VOLUME) && mount.source.as_deref().is_some_and(|name| name.contains("{{")),
-            "templates in the name of a volume, since a volume lives on one node",
+            "templates in volume names (a volume lives on one node)",
             "Mounts.Source",
         ),
         (volume.subpath.is_some_and(|path| !path.is_empty()), "--mount volume-subpath", "VolumeOptions.Subpath"),
         (
             !matches!(driver.name.as_deref().unwrap_or_default(), "" | "local"),
-            "volume drivers besides local",
+            "volume drivers other than local",
             "DriverConfig.Name",
         ),
         (some(&tmpfs.options), "--mount tmpfs-options", "TmpfsOptions.Options"),
         (mount.image_options.is_some(), "--mount image-subpath", "ImageOptions"),
     ])?;
+
     let misplaced = (mount.bind_options.is_some() && !is(MountType::BIND))
         || (mount.volume_options.is_some() && !is(MountType::VOLUME))
         || (mount.tmpfs_options.is_some() && !is(MountType::TMPFS));
-    match misplaced {
-        true => {
-            Err(AcceptError::Invalid { field: "Mounts", reason: "it has options of another type of mount".to_owned() })
-        }
-        false => Ok(()),
+
+    if misplaced {
+        return Err(AcceptError::Invalid {
+            field: "Mounts",
+            reason: "it has options for another mount type".to_owned(),
+        });
     }
+    Ok(())
 }
 
-/// Reads how the volume of a mount is mounted, if it lives elsewhere: the options of Docker's driver `local`.
+/// Returns the name and `local` driver options of a mount's volume, if the volume is a network share.
 pub(super) fn volume_options(mount: &DockerMount) -> Result<Option<(VolumeName, VolumeOptions)>, AcceptError> {
     let invalid = |reason: String| AcceptError::Invalid { field: OPTIONS, reason };
     let driver = mount.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
     let Some(options) = share_options(driver.and_then(|driver| driver.options.clone()))? else { return Ok(None) };
-    let name = mount.source.as_deref().ok_or_else(|| invalid("only a volume with a name has options".to_owned()))?;
+    let name = mount.source.as_deref().ok_or_else(|| invalid("only named volumes can have options".to_owned()))?;
     Ok(Some((VolumeName::new(name).map_err(|error| invalid(error.to_string()))?, options)))
 }
 
-/// Reads the options of Docker's driver `local`; none if there are none.
+/// Parses the options of Docker's `local` volume driver. Returns `None` if there are no options.
 pub(crate) fn share_options(given: Option<HashMap<String, String>>) -> Result<Option<VolumeOptions>, AcceptError> {
     let mut share: Option<VolumeOptions> = None;
     for (option, value) in map(OPTIONS, given)? {
@@ -128,15 +132,16 @@ pub(crate) fn share_options(given: Option<HashMap<String, String>>) -> Result<Op
             "device" => options.device = value,
             "o" => options.options = value,
             _ => {
-                let reason = format!("{:?} is none of type, device and o", shown(&option));
+                let reason = format!("unknown option {:?}, expected type, device or o", abbreviate(&option));
                 return Err(AcceptError::Invalid { field: OPTIONS, reason });
             }
         }
     }
+
     Ok(share)
 }
 
-/// Returns the options of a share as Docker has them.
+/// Converts the options of a share to Docker's format.
 pub(crate) fn show_share(options: &VolumeOptions) -> HashMap<String, String> {
     let VolumeOptions { kind, device, options } = options.clone();
     let given = [("type", kind), ("device", device), ("o", options)].into_iter().filter(|(_, value)| !value.is_empty());
@@ -147,13 +152,14 @@ fn show_driver(options: &VolumeOptions) -> MountVolumeOptionsDriverConfig {
     MountVolumeOptionsDriverConfig { name: Some("local".to_owned()), options: Some(show_share(options)) }
 }
 
-/// Shows one mount, and how its volume is mounted if it lives elsewhere.
+/// Converts a mount to Docker's format, including the driver options if its volume is a share.
 pub(super) fn show(mount: &Mount, elsewhere: &BTreeMap<VolumeName, VolumeOptions>) -> DockerMount {
     let shown = DockerMount {
         target: Some(mount.target.clone()),
         read_only: mount.read_only.then_some(true),
         ..DockerMount::default()
     };
+
     match &mount.source {
         MountSource::Bind(path) => DockerMount { typ: Some(MountType::BIND), source: Some(path.clone()), ..shown },
         MountSource::BindSlave(path) => {

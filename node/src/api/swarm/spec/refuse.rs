@@ -1,4 +1,4 @@
-//! Refuses what shoal does not have, by its name: nothing that an operator asked for is ignored silently.
+//! Rejects unsupported spec fields with an error that names the feature, so that no option is silently ignored.
 
 use bollard::models::{
     ServiceSpec, TaskSpec, TaskSpecContainerSpec, TaskSpecContainerSpecIsolationEnum as Isolation,
@@ -10,10 +10,10 @@ use bollard::models::{
 
 use super::accept::AcceptError;
 
-/// One thing that shoal does not have: whether the spec asks for it, what people call it, and its field.
+/// An unsupported feature: whether the spec uses it, the name that users know, and its field.
 type Check = (bool, &'static str, &'static str);
 
-/// Refuses a spec that asks for something that shoal does not have.
+/// Returns an error if the spec uses an unsupported feature.
 pub(super) fn service(spec: &ServiceSpec) -> Result<(), AcceptError> {
     spec.task_template.as_ref().map_or(Ok(()), task)
 }
@@ -30,7 +30,7 @@ fn task(task: &TaskSpec) -> Result<(), AcceptError> {
     check(&[
         (task.plugin_spec.is_some(), "plugins as services", "TaskTemplate.PluginSpec"),
         (task.network_attachment_spec.is_some(), "network attachments", "TaskTemplate.NetworkAttachmentSpec"),
-        (!matches!(runtime, "" | "container"), "other runtimes than containers", "TaskTemplate.Runtime"),
+        (!matches!(runtime, "" | "container"), "runtimes other than container", "TaskTemplate.Runtime"),
     ])?;
     task.resources.as_ref().map_or(Ok(()), resources)?;
     task.container_spec.as_ref().map_or(Ok(()), container)
@@ -60,8 +60,9 @@ fn privileges(privileges: &Privileges) -> Result<(), AcceptError> {
     let app_armor = privileges.app_armor.as_ref().and_then(|app_armor| app_armor.mode);
     let credentials = privileges.credential_spec.clone().unwrap_or_default();
     let context = privileges.se_linux_context.clone().unwrap_or_default();
+
     check(&[
-        (profile || seccomp.mode == Some(SeccompMode::CUSTOM), "a seccomp profile of one's own", "Privileges.Seccomp"),
+        (profile || seccomp.mode == Some(SeccompMode::CUSTOM), "custom seccomp profiles", "Privileges.Seccomp"),
         (!matches!(app_armor, None | Some(AppArmorMode::EMPTY)), "AppArmor", "Privileges.AppArmor"),
         (credentials != CredentialSpec::default(), "--credential-spec", "Privileges.CredentialSpec"),
         (context != SeLinuxContext::default(), "SELinux", "Privileges.SELinuxContext"),

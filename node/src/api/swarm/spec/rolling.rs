@@ -1,4 +1,4 @@
-//! How services are rolled out: Docker's `UpdateConfig` and `RollbackConfig` to and from shoal's.
+//! Converts `UpdateConfig` and `RollbackConfig` between Docker's format and shoal's.
 
 use bollard::models::{
     ServiceSpecRollbackConfig as Rollback, ServiceSpecRollbackConfigFailureActionEnum as RollbackAction,
@@ -12,7 +12,7 @@ use super::accept::AcceptError;
 
 const MILLION: f64 = 1_000_000.0;
 
-/// What Docker says in two types, field by field.
+/// The fields that Docker's update and rollback types have in common.
 struct RolloutConfig {
     parallelism: Option<i64>,
     delay: Option<i64>,
@@ -22,7 +22,7 @@ struct RolloutConfig {
     order: UpdateOrder,
 }
 
-/// Returns an update configuration as shoal has it; Docker's defaults where there is none.
+/// Converts an update configuration. Uses Docker's defaults if it is absent.
 pub(super) fn update(config: Option<Update>) -> Result<UpdateConfig, AcceptError> {
     let Some(config) = config else { return Ok(UpdateConfig::default()) };
     let action = match config.failure_action {
@@ -30,25 +30,29 @@ pub(super) fn update(config: Option<Update>) -> Result<UpdateConfig, AcceptError
         Some(Action::CONTINUE) => FailureAction::Continue,
         Some(Action::ROLLBACK) => FailureAction::Rollback,
     };
+
     let order = match config.order {
         None | Some(Order::EMPTY | Order::STOP_FIRST) => UpdateOrder::StopFirst,
         Some(Order::START_FIRST) => UpdateOrder::StartFirst,
     };
+
     let Update { parallelism, delay, monitor, max_failure_ratio: ratio, .. } = config;
     RolloutConfig { parallelism, delay, monitor, ratio, action, order }.accept("UpdateConfig")
 }
 
-/// Returns a rollback configuration as shoal has it; Docker's defaults where there is none.
+/// Converts a rollback configuration. Uses Docker's defaults if it is absent.
 pub(super) fn rollback(config: Option<Rollback>) -> Result<UpdateConfig, AcceptError> {
     let Some(config) = config else { return Ok(UpdateConfig::default()) };
     let action = match config.failure_action {
         None | Some(RollbackAction::EMPTY | RollbackAction::PAUSE) => FailureAction::Pause,
         Some(RollbackAction::CONTINUE) => FailureAction::Continue,
     };
+
     let order = match config.order {
         None | Some(RollbackOrder::EMPTY | RollbackOrder::STOP_FIRST) => UpdateOrder::StopFirst,
         Some(RollbackOrder::START_FIRST) => UpdateOrder::StartFirst,
     };
+
     let Rollback { parallelism, delay, monitor, max_failure_ratio: ratio, .. } = config;
     RolloutConfig { parallelism, delay, monitor, ratio, action, order }.accept("RollbackConfig")
 }
@@ -58,15 +62,18 @@ impl RolloutConfig {
         let wrong = |reason: &str| AcceptError::Invalid { field, reason: reason.to_owned() };
         let parallelism = u32::try_from(self.parallelism.unwrap_or_default())
             .map_err(|_| wrong("Parallelism is negative or too large"))?;
+
         let milliseconds = |ns: i64| {
             let ms = u64::try_from(ns).ok().map(|ns| ns.div_ceil(NS_PER_MS.unsigned_abs()));
             ms.filter(|ms| *ms <= DELAY_MS_MAX).ok_or_else(|| wrong("Delay and Monitor must be between 0 and 30 days"))
         };
+
         let ratio = self.ratio.unwrap_or_default();
         if !(0.0..=1.0).contains(&ratio) {
             return Err(wrong("MaxFailureRatio must be between 0 and 1"));
         }
-        // As with Docker, no monitor time is the default one.
+
+        // As in Docker, a monitor period of zero selects the default.
         let monitor = self.monitor.filter(|ns| *ns != 0).map(milliseconds).transpose()?;
         Ok(UpdateConfig {
             parallelism,
@@ -79,7 +86,7 @@ impl RolloutConfig {
     }
 }
 
-/// Returns an update configuration as Docker has it.
+/// Converts an update configuration to Docker's format.
 pub(super) fn show_update(config: &UpdateConfig) -> Update {
     Update {
         parallelism: Some(i64::from(config.parallelism)),
@@ -98,13 +105,13 @@ pub(super) fn show_update(config: &UpdateConfig) -> Update {
     }
 }
 
-/// Returns a rollback configuration as Docker has it.
+/// Converts a rollback configuration to Docker's format.
 pub(super) fn show_rollback(config: &UpdateConfig) -> Rollback {
     Rollback {
         parallelism: Some(i64::from(config.parallelism)),
         delay: Some(nanoseconds(config.delay_ms)),
         failure_action: Some(match config.failure_action {
-            // A spec with a rollback that rolls back is never accepted.
+            // `Rollback` cannot occur here, because validation rejects it as the failure action of a rollback.
             FailureAction::Pause | FailureAction::Rollback => RollbackAction::PAUSE,
             FailureAction::Continue => RollbackAction::CONTINUE,
         }),
@@ -126,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_docker_sends_is_shown_as_it_was_sent_and_nothing_means_its_defaults() {
+    fn update_config_round_trip_and_defaults() {
         let config = Update {
             parallelism: Some(2),
             delay: Some(10_000_000_000),
@@ -136,15 +143,20 @@ mod tests {
             order: Some(Order::START_FIRST),
         };
         assert_eq!(show_update(&update(Some(config.clone())).unwrap()), config);
+
         let none = update(None).unwrap();
         assert_eq!((none.parallelism, none.monitor_ms, none.failure_action), (1, 5_000, FailureAction::Pause));
         let zero = Update { parallelism: Some(0), monitor: Some(0), ..Update::default() };
         let zero = update(Some(zero)).unwrap();
-        assert_eq!((zero.parallelism, zero.monitor_ms), (0, 5_000), "all at once, and the default monitor time");
+        assert_eq!(
+            (zero.parallelism, zero.monitor_ms),
+            (0, 5_000),
+            "zero means unlimited parallelism and the default monitor period"
+        );
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn rejects_out_of_range_values() {
         let with = |edit: fn(&mut Update)| {
             let mut config = Update::default();
             edit(&mut config);

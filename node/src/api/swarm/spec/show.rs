@@ -1,4 +1,4 @@
-//! Shows a spec of shoal's as one of Docker's.
+//! Converts shoal's service spec to Docker's format.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,7 +13,6 @@ use shoal_cluster::intent::model::service::{
 
 use super::{NS_PER_MS, container as options, health, mode, place, rolling, uses, verbatim};
 
-/// Returns the spec as Docker has it.
 pub(crate) fn show(spec: &ServiceSpec) -> DockerSpec {
     let rolls = !spec.mode.is_job();
     let shown = DockerSpec {
@@ -26,10 +25,11 @@ pub(crate) fn show(spec: &ServiceSpec) -> DockerSpec {
         endpoint_spec: Some(uses::show_endpoint(&spec.endpoint)),
         ..DockerSpec::default()
     };
+
     verbatim::restore(shown, "", &spec.verbatim)
 }
 
-/// Returns what those tasks of a service are made from that run this, one of its revisions.
+/// Returns the task template for `task`, which is one of the service's revisions.
 pub(crate) fn show_template_of(views: &Views, service: &Service, task: &TaskSpec) -> DockerTaskSpec {
     let spec = service.in_force(views.verdict(&service.id).is_back());
     verbatim::restore(template(&spec, task), "/TaskTemplate", &spec.verbatim)
@@ -43,7 +43,7 @@ fn template(spec: &ServiceSpec, task: &TaskSpec) -> DockerTaskSpec {
     template
 }
 
-/// Returns the task's part of a spec as Docker has it.
+/// Converts a task spec to Docker's format.
 fn show_task(task: &TaskSpec) -> DockerTaskSpec {
     let mut container = TaskSpecContainerSpec {
         image: Some(image_text(&task.image)),
@@ -60,6 +60,7 @@ fn show_task(task: &TaskSpec) -> DockerTaskSpec {
         health_check: task.health.as_ref().map(health::show),
         ..TaskSpecContainerSpec::default()
     };
+
     options::show(&task.container, &mut container);
     DockerTaskSpec {
         container_spec: Some(container),
@@ -72,7 +73,7 @@ fn show_task(task: &TaskSpec) -> DockerTaskSpec {
     }
 }
 
-/// Returns an image as Docker writes it: `web:latest@sha256:…` once it is pinned.
+/// Formats an image reference as Docker does. A pinned image looks like `web:latest@sha256:…`.
 pub(crate) fn image_text(image: &ImageRef) -> String {
     match &image.digest {
         Some(digest) => format!("{}@{digest}", image.reference),
@@ -112,6 +113,7 @@ fn restart(policy: &RestartPolicy) -> TaskSpecRestartPolicy {
         RestartCondition::OnFailure => DockerCondition::ON_FAILURE,
         RestartCondition::Any => DockerCondition::ANY,
     };
+
     TaskSpecRestartPolicy {
         condition: Some(condition),
         delay: Some(nanoseconds(policy.delay_ms)),

@@ -1,24 +1,24 @@
-//! Spelling: one field that Docker's engine and the models we parse with write differently.
+//! Translates the one field name that differs between Docker Engine and the `bollard` models.
 //!
-//! Docker's clients say `Healthcheck`, as its engine does; the models follow the API's description, `HealthCheck`.
-//! Without this, a health check would be lost by programs that look for Docker's.
+//! Docker Engine and its clients write `Healthcheck`. The models follow the API specification, which has
+//! `HealthCheck`. Without the translation, clients that look for Docker's spelling would miss the health check.
 
 use serde_json::{Map, Value};
 
-/// As Docker's engine and clients write it.
+/// The spelling of Docker Engine and its clients.
 const DOCKER: &str = "Healthcheck";
-/// As the models write it.
+/// The spelling of the models.
 const MODELS: &str = "HealthCheck";
-/// The fields below which there are containers' specs, also those of a conflict. Nowhere else: a label may have any
-/// name.
+/// The fields that can contain container specs, including the specs in a conflict. Other fields are not searched,
+/// because a label can have any name.
 const PARENTS: [&str; 6] = ["Spec", "PreviousSpec", "TaskTemplate", "Conflict", "versions", "spec"];
 
-/// Spells a service or task, its spec, or a list of them as Docker does. Returns `true` if anything changed.
+/// Applies Docker's spelling to a service, a task, a spec or a list of them. Returns `true` if anything changed.
 pub(super) fn of_docker(value: &mut Value) -> bool {
     rename(value, MODELS, DOCKER)
 }
 
-/// Spells the same as the models do.
+/// Applies the models' spelling to a service, a task, a spec or a list of them. Returns `true` if anything changed.
 pub fn of_models(value: &mut Value) -> bool {
     rename(value, DOCKER, MODELS)
 }
@@ -34,10 +34,14 @@ fn rename(value: &mut Value, from: &str, to: &str) -> bool {
     changed
 }
 
-/// Hands each container's spec in a service or task, its spec, or a list of them to `each`.
+/// Calls `each` for every container spec in a service, a task, a spec or a list of them.
 pub(super) fn containers(value: &mut Value, each: &mut impl FnMut(&mut Map<String, Value>)) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| containers(item, each)),
+        Value::Array(items) => {
+            for item in items {
+                containers(item, each);
+            }
+        }
         Value::Object(fields) => {
             for parent in PARENTS {
                 if let Some(below) = fields.get_mut(parent) {
@@ -59,13 +63,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_health_check_is_spelt_anew() {
+    fn renames_only_the_health_check_field() {
         let service = |spelling: &str| {
             json!({ "Spec": {
                 "Labels": { "Healthcheck": "a", "HealthCheck": "b" },
                 "TaskTemplate": { "ContainerSpec": { "Image": "web", spelling: { "Retries": 2 } } },
             } })
         };
+
         let mut list = json!([service("HealthCheck"), service("Healthcheck"), {}]);
         assert!(of_docker(&mut list));
         assert_eq!(list, json!([service("Healthcheck"), service("Healthcheck"), {}]));

@@ -1,4 +1,4 @@
-//! Round trips between Docker's spec and shoal's, and what is refused.
+//! Tests the conversion between Docker's spec and shoal's, including the rejection of invalid specs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,11 +26,11 @@ use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::{NodeId, ObjectId};
 
-use super::{AcceptError, Known, accept, show};
+use super::{AcceptError, KnownObjects, accept, show};
 
 const DIGEST: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
-/// What Docker's client 28.2 sends for `service create --name web web:1`.
+/// Returns the spec that Docker CLI 28.2 sends for `service create --name web web:1`.
 fn from_docker() -> Value {
     json!({
         "Name": "web",
@@ -53,10 +53,10 @@ fn from_docker() -> Value {
 }
 
 fn accepted(spec: Value) -> Result<ServiceSpec, AcceptError> {
-    accept(&Known::default(), serde_json::from_value(spec).unwrap())
+    accept(&KnownObjects::default(), serde_json::from_value(spec).unwrap())
 }
 
-/// Returns Docker's spec with one value set, `path` being a JSON pointer whose parents are made.
+/// Returns that spec with one value set. `path` is slash-separated, and missing parents are created.
 fn with(path: &str, value: Value) -> Value {
     let mut spec = from_docker();
     let mut at = &mut spec;
@@ -68,7 +68,7 @@ fn with(path: &str, value: Value) -> Value {
 }
 
 #[test]
-fn what_dockers_client_sends_for_options_that_were_not_given_is_accepted() {
+fn accepts_docker_cli_defaults() {
     let spec = accepted(from_docker()).unwrap();
     let task = TaskSpec::new(ImageRef { reference: "web:1".to_owned(), digest: Some(DIGEST.to_owned()) });
     let mut expected = ServiceSpec::new(Name::new("web").unwrap(), 1, task);
@@ -77,7 +77,7 @@ fn what_dockers_client_sends_for_options_that_were_not_given_is_accepted() {
 }
 
 #[test]
-fn what_shoal_does_not_have_is_refused_by_its_name() {
+fn unsupported_features_are_named() {
     let container = "TaskTemplate/ContainerSpec";
     for (path, value, option) in [
         (format!("{container}/Configs"), json!([{ "Runtime": {} }]), "only plugins read"),
@@ -92,11 +92,11 @@ fn what_shoal_does_not_have_is_refused_by_its_name() {
             json!({ "GenericResources": [{ "DiscreteResourceSpec": { "Kind": "gpu", "Value": 1 } }] }),
             "--generic-resource",
         ),
-        ("TaskTemplate/LogDriver".to_owned(), json!({ "Name": "syslog" }), "log drivers besides json-file"),
+        ("TaskTemplate/LogDriver".to_owned(), json!({ "Name": "syslog" }), "log drivers other than json-file"),
         (
             "TaskTemplate/LogDriver".to_owned(),
             json!({ "Name": "json-file", "Options": { "tag": "x" } }),
-            "--log-opt besides",
+            "--log-opt other than",
         ),
         ("TaskTemplate/Networks".to_owned(), json!([{ "Target": "a", "DriverOpts": { "a": "b" } }]), "driver-opt"),
     ] {
@@ -108,31 +108,36 @@ fn what_shoal_does_not_have_is_refused_by_its_name() {
 }
 
 #[test]
-fn a_volume_that_lives_elsewhere_comes_back_as_it_was_and_ties_its_service_to_no_node() {
+fn shares_round_trip_and_pin_no_node() {
     let mount = |target: &str, device: &str| {
         let driver = json!({ "Name": "local", "Options": { "type": "nfs", "o": "addr=192.0.2.9", "device": device } });
         json!({ "Type": "volume", "Source": "films", "Target": target, "VolumeOptions": { "DriverConfig": driver } })
     };
+
     let mounts = |mounts: Value| accepted(with("TaskTemplate/ContainerSpec/Mounts", mounts));
     let given = json!([mount("/a", ":/films"), mount("/b", ":/films")]);
     let spec = mounts(given.clone()).unwrap();
     assert_eq!((spec.check(), spec.task.container.volumes().count()), (Ok(()), 0));
+
     let shown = serde_json::to_value(show(&spec)).unwrap();
     assert_eq!(shown["TaskTemplate"]["ContainerSpec"]["Mounts"], given);
     let error = mounts(json!([mount("/a", ":/films"), mount("/b", ":/other")])).unwrap_err().to_string();
     assert!(error.contains("films is mounted from"), "{error}");
+
     let options = |options: Value| json!([{ "Type": "volume", "Source": "a1", "Target": "/a", "VolumeOptions": { "DriverConfig": { "Options": options } } }]);
     let error = mounts(options(json!({ "size": "1" }))).unwrap_err().to_string();
-    assert!(error.contains("\"size\" is none of type, device and o"), "{error}");
+    assert!(error.contains("unknown option \"size\", expected type, device or o"), "{error}");
+
     let error = mounts(options(json!({ "type": "nfs" }))).unwrap_err().to_string();
     assert!(error.contains("name no device"), "{error}");
 }
 
 #[test]
-fn templates_are_kept_for_the_tasks_node_if_it_knows_their_fields() {
+fn templates_are_validated_and_kept() {
     let container = "TaskTemplate/ContainerSpec";
     let spec = accepted(with(&format!("{container}/Hostname"), json!("{{.Node.Hostname}}-{{ .Task.Slot }}"))).unwrap();
     assert_eq!(spec.task.hostname.as_deref(), Some("{{.Node.Hostname}}-{{ .Task.Slot }}"));
+
     let bind = |source: &str| json!([{ "Type": "bind", "Source": source, "Target": "/a" }]);
     assert!(accepted(with(&format!("{container}/Mounts"), bind("/srv/{{.Task.Slot}}"))).is_ok());
     for (path, value) in [
@@ -149,7 +154,7 @@ fn templates_are_kept_for_the_tasks_node_if_it_knows_their_fields() {
 }
 
 #[test]
-fn what_shoals_mounts_cannot_do_is_refused_by_its_name() {
+fn unsupported_mount_options_are_named() {
     for (mount, option) in [
         (json!({ "Type": "npipe" }), "type=npipe"),
         (json!({ "Type": "image" }), "type=image"),
@@ -157,8 +162,8 @@ fn what_shoals_mounts_cannot_do_is_refused_by_its_name() {
         (json!({ "Type": "bind", "Consistency": "cached" }), "consistency"),
         (json!({ "Type": "bind", "BindOptions": { "Propagation": "rshared" } }), "bind-propagation"),
         (json!({ "Type": "bind", "BindOptions": { "NonRecursive": true } }), "bind-recursive"),
-        (json!({ "Type": "bind", "BindOptions": { "CreateMountpoint": true } }), "making the source"),
-        (json!({ "Type": "volume", "Source": "data-{{.Task.Slot}}" }), "templates in the name of a volume"),
+        (json!({ "Type": "bind", "BindOptions": { "CreateMountpoint": true } }), "creating the source"),
+        (json!({ "Type": "volume", "Source": "data-{{.Task.Slot}}" }), "templates in volume names"),
         (json!({ "Type": "volume", "VolumeOptions": { "Subpath": "a" } }), "volume-subpath"),
         (json!({ "Type": "volume", "VolumeOptions": { "DriverConfig": { "Name": "nfs" } } }), "volume drivers"),
         (json!({ "Type": "tmpfs", "TmpfsOptions": { "Options": [["exec"]] } }), "tmpfs-options"),
@@ -170,23 +175,25 @@ fn what_shoals_mounts_cannot_do_is_refused_by_its_name() {
     }
 }
 
-/// As Docker's clients send it: without a `NoNewPrivileges` of their own, and with Go's names.
+/// Docker clients send `NoNewPrivileges: false` by default, so only the label can allow new privileges.
 #[test]
-fn set_uid_programs_raise_privileges_only_where_a_label_says_so() {
+fn only_the_label_allows_new_privileges() {
     let container = "TaskTemplate/ContainerSpec";
     let plain = accepted(with(&format!("{container}/Privileges"), json!({ "NoNewPrivileges": false }))).unwrap();
     assert!(!plain.task.container.new_privileges);
+
     let labels = json!({ "shoal.new-privileges": "true", "a": "b" });
     let asked = accepted(with(&format!("{container}/Labels"), labels)).unwrap();
     assert!(asked.task.container.new_privileges);
-    assert_eq!(asked.task.labels.len(), 1, "what has a place of its own is no label");
-    assert_eq!(accept(&Known::default(), show(&asked)).unwrap(), asked);
+    assert_eq!(asked.task.labels.len(), 1, "the option is removed from the labels");
+    assert_eq!(accept(&KnownObjects::default(), show(&asked)).unwrap(), asked);
+
     let wrong = accepted(with(&format!("{container}/Labels"), json!({ "shoal.new-privileges": "yes" })));
     assert!(wrong.unwrap_err().to_string().contains("neither true nor false"));
 }
 
 #[test]
-fn log_sizes_are_dockers_and_the_driver_may_be_named_alone() {
+fn parses_log_options_like_docker() {
     let log = |options: Value| {
         let driver = json!({ "Name": "json-file", "Options": options });
         accepted(with("TaskTemplate/LogDriver", driver)).map(|spec| spec.task.container.log.unwrap())
@@ -194,16 +201,17 @@ fn log_sizes_are_dockers_and_the_driver_may_be_named_alone() {
     assert_eq!(log(json!({ "max-size": "10m" })).unwrap().file_bytes_max, Some(10_000_000));
     assert_eq!(log(json!({ "max-size": "64kb", "max-file": "3" })).unwrap().files_max, Some(3));
     assert_eq!(log(json!({})).unwrap(), Log::default());
+
     for wrong in [json!({ "max-size": "much" }), json!({ "max-size": "1" }), json!({ "max-file": "0" })] {
         assert!(!log(wrong).unwrap_err().is_unsupported());
     }
 }
 
 #[test]
-fn placement_is_accepted_and_wrong_constraints_say_what_to_write() {
+fn validates_placement() {
     let spec = accepted(with("Mode", json!({ "Global": {} }))).unwrap();
     assert_eq!(spec.mode, Mode::Global);
-    assert_eq!(accept(&Known::default(), show(&spec)).unwrap(), spec);
+    assert_eq!(accept(&KnownObjects::default(), show(&spec)).unwrap(), spec);
     let wrong = with("TaskTemplate/Placement/Constraints", json!(["node.labels.disk=ssd"]));
     let error = accepted(wrong).unwrap_err();
     assert!(!error.is_unsupported() && error.to_string().contains("write an attribute, == or !="), "{error}");
@@ -212,7 +220,7 @@ fn placement_is_accepted_and_wrong_constraints_say_what_to_write() {
 }
 
 #[test]
-fn impossible_values_are_refused_with_their_field() {
+fn rejects_invalid_values() {
     let container = "TaskTemplate/ContainerSpec";
     for (path, value, part) in [
         ("Name".to_owned(), json!("a b"), "not a valid name"),
@@ -260,7 +268,7 @@ fn impossible_values_are_refused_with_their_field() {
 }
 
 #[test]
-fn what_a_service_uses_must_be_there() {
+fn referenced_objects_must_exist() {
     assert!(accepted(with("TaskTemplate/Networks", json!([{ "Target": "shoal" }]))).is_ok());
     let container = "TaskTemplate/ContainerSpec";
     for (path, value, text) in [
@@ -275,20 +283,24 @@ fn what_a_service_uses_must_be_there() {
 }
 
 #[test]
-fn what_a_service_uses_is_named_by_id_or_name_and_checked() {
+fn resolves_references_by_id_or_name() {
     let known = known();
     let accepted = |path: &str, value: Value| accept(&known, serde_json::from_value(with(path, value)).unwrap());
-    let (secret, network) = (known_id(1).to_string(), known_id(3).to_string());
+    let secret = known_id(1).to_string();
+
+    let network = known_id(3).to_string();
     for target in ["back", &network] {
         let spec = accepted("TaskTemplate/Networks", json!([{ "Target": target, "Aliases": ["db"] }])).unwrap();
         let aliases = vec![Name::new("db").unwrap()];
         assert_eq!(spec.networks, [Attachment { network: ObjectName::new("back").unwrap(), aliases }]);
     }
+
     for reference in [json!([{ "SecretID": secret, "SecretName": "x" }]), json!([{ "SecretName": "key" }])] {
         let spec = accepted("TaskTemplate/ContainerSpec/Secrets", reference).unwrap();
-        let [file] = spec.task.container.files.as_slice() else { panic!("one file") };
+        let [file] = spec.task.container.files.as_slice() else { panic!("expected exactly one file") };
         assert_eq!((file.path().as_str(), file.uid, file.mode), ("/run/secrets/key", 0, 0o444));
     }
+
     for (path, value, part) in [
         ("TaskTemplate/Networks", json!([{ "Target": "back", "Aliases": ["a.b"] }]), "not a valid name"),
         ("TaskTemplate/ContainerSpec/Secrets", json!([{ "SecretName": "key", "File": { "UID": "web" } }]), "a number"),
@@ -301,7 +313,7 @@ fn what_a_service_uses_is_named_by_id_or_name_and_checked() {
 }
 
 #[test]
-fn images_are_kept_in_dockers_familiar_form() {
+fn normalises_image_names() {
     for (given, reference, digest) in [
         ("web", "web:latest", None),
         ("docker.io/library/web:1", "web:1", None),
@@ -360,7 +372,8 @@ prop_compose! {
         restart in restart(),
         force_update: u64,
     ) -> TaskSpec {
-        let ((command, args, env), (workdir, user, hostname)) = (lists, texts);
+        let (command, args, env) = lists;
+        let (workdir, user, hostname) = texts;
         TaskSpec {
             image, command, args, env, labels, workdir, user, hostname, read_only, stop_signal, stop_grace_ms,
             container, health, limits, restart, force_update,
@@ -375,6 +388,7 @@ fn mount() -> impl Strategy<Value = Mount> {
         "/[a-z]{1,8}".prop_map(MountSource::BindSlave),
         tmpfs.prop_map(|(bytes_max, mode)| MountSource::Tmpfs { bytes_max, mode }),
     ];
+
     ("/[a-z]{4,8}/[a-z]{0,8}", any::<bool>(), source).prop_map(|(target, read_only, source)| Mount {
         target,
         read_only,
@@ -408,11 +422,13 @@ prop_compose! {
         log in option::of((option::of(4_096..1_000_000_u64), option::of(1..=100_u32))),
     ) -> ContainerOptions {
         let (nameservers, search, options) = dns;
-        // No two mounts have one target.
+        // Give each mount a unique target.
         let mounts = mounts.into_iter().map(|(top, mount)| Mount { target: format!("/{top}{}", mount.target), ..mount });
-        // The secrets come first, as Docker has two lists.
+
+        // Docker has separate lists for secrets and configs, so a round trip puts the secrets first.
         let mut files: Vec<FileMount> = files;
         files.sort_by_key(|file| file.kind);
+
         ContainerOptions {
             groups, init, tty, open_stdin, new_privileges, unfiltered, mounts: mounts.collect(),
             files: files.into_iter().enumerate().map(|(n, file)| FileMount { target: format!("{n}"), ..file }).collect(),
@@ -447,20 +463,28 @@ fn known_id(number: u8) -> ObjectId {
     ObjectId([number; 16])
 }
 
-/// Objects that specs may use: a secret, a config and a network.
-fn known() -> Known {
+/// Returns a secret, a config and a network that specs can use.
+fn known() -> KnownObjects {
     let mut intent = Intent::new(Actor { node: NodeId([1; 32]), epoch: 1 }, HashSigner::manager());
     fn object<T>(number: u8, name: &str, spec: T) -> Object<T> {
-        let (name, author) = (ObjectName::new(name).unwrap(), NodeId([1; 32]));
+        let name = ObjectName::new(name).unwrap();
+        let author = NodeId([1; 32]);
         let labels = BTreeMap::new();
         Object { id: known_id(number), name, version: 1, index: 0, created_ms: 1, updated_ms: 1, author, labels, spec }
     }
+
     intent.write_data(1, DataKind::Secret, &object(1, "key", DataSpec { bytes: 1 }));
-    // Another half of a split shoal made it under the same name.
+    // The other side of a network partition created a secret with the same name.
     intent.write_parts(1, known_id(4), b"rival");
     intent.write_data(1, DataKind::Config, &object(2, "conf", DataSpec { bytes: 1 }));
     intent.write_network(1, &object(3, "back", NetworkSpec::default()));
-    Known::new(intent.networks(), intent.data(DataKind::Secret), intent.data(DataKind::Config), intent.encrypted())
+
+    KnownObjects::new(
+        intent.networks(),
+        intent.data(DataKind::Secret),
+        intent.data(DataKind::Config),
+        intent.encrypted(),
+    )
 }
 
 prop_compose! {
@@ -468,10 +492,8 @@ prop_compose! {
         (secret, rival) in any::<(bool, bool)>(),
         (uid, gid, mode) in (any::<u32>(), any::<u32>(), 0..=0o7777_u32),
     ) -> FileMount {
-        let (kind, number, name) = match secret {
-            true => (DataKind::Secret, if rival { 4 } else { 1 }, "key"),
-            false => (DataKind::Config, 2, "conf"),
-        };
+        let (kind, number, name) =
+            if secret { (DataKind::Secret, if rival { 4 } else { 1 }, "key") } else { (DataKind::Config, 2, "conf") };
         let name = ObjectName::new(name).unwrap();
         FileMount { kind, id: known_id(number), name, target: String::new(), uid, gid, mode }
     }
@@ -500,7 +522,8 @@ prop_compose! {
         aliases.dedup();
         let on = |name: &str, aliases| Attachment { network: ObjectName::new(name).unwrap(), aliases };
         let networks = [back.then(|| on("back", aliases)), built_in.then(|| on("shoal", Vec::new()))];
-        // No two ports are one outside.
+
+        // Give each port a unique published number.
         let published = ports.into_iter().zip(first..).map(|(port, published)| Port { published, ..port });
         let ports = published.filter(|port| !round_robin || port.mode == PublishMode::Host).collect();
         let mode = if round_robin { EndpointMode::DnsRr } else { EndpointMode::Vip };
@@ -521,9 +544,9 @@ fn placement() -> impl Strategy<Value = PlacementSpec> {
 }
 
 proptest! {
-    /// An update that changes one thing sends all the others back as they were shown.
+    /// A client that updates one field sends all other fields back as it received them.
     #[test]
-    fn specs_survive_the_way_to_docker_and_back(
+    fn specs_survive_a_round_trip(
         name in "[a-zA-Z][a-z0-9]{0,8}",
         labels in labels(),
         replicas in 0..=REPLICAS_MAX,
@@ -536,7 +559,9 @@ proptest! {
         spec.labels = labels;
         spec.reserved = reserved;
         spec.placement = placement;
-        (spec.networks, spec.endpoint) = (networks, endpoint);
+        spec.networks = networks;
+        spec.endpoint = endpoint;
+
         let json = serde_json::to_string(&show(&spec)).unwrap();
         let back = accept(&known(), serde_json::from_str(&json).unwrap()).unwrap();
         prop_assert_eq!(back.name.as_str(), name);
@@ -544,7 +569,7 @@ proptest! {
     }
 
     #[test]
-    fn hostile_texts_do_not_panic(image in ".{0,40}", hostname in ".{0,40}", signal in ".{0,10}", dir in ".{0,10}") {
+    fn arbitrary_text_does_not_panic(image in ".{0,40}", hostname in ".{0,40}", signal in ".{0,10}", dir in ".{0,10}") {
         let container = TaskSpecContainerSpec {
             image: Some(image),
             hostname: Some(hostname),
@@ -552,7 +577,8 @@ proptest! {
             dir: Some(dir),
             ..Default::default()
         };
+
         let task_template = Some(DockerTaskSpec { container_spec: Some(container), ..Default::default() });
-        let _ = accept(&Known::default(), DockerSpec { name: Some("web".to_owned()), task_template, ..Default::default() });
+        let _ = accept(&KnownObjects::default(), DockerSpec { name: Some("web".to_owned()), task_template, ..Default::default() });
     }
 }

@@ -1,7 +1,7 @@
-//! What a service uses: its networks, secrets, configs and ports, between Docker's fields and shoal's.
+//! Converts a service's networks, secrets, configs and ports between Docker's format and shoal's.
 //!
-//! Docker's clients name networks by id or name, secrets and configs by both. A spec of shoal's has the network's name
-//! and the id of the secret or config; see `docs/design/0031-networks-secrets-configs-stacks.md`.
+//! Docker clients refer to networks by ID or name, and to secrets and configs by both. shoal's spec stores the name of
+//! a network and the ID of a secret or config. See `docs/internals/design/0031-networks-secrets-configs-stacks.md`.
 
 use std::collections::BTreeMap;
 
@@ -22,28 +22,27 @@ use super::accept::AcceptError;
 use super::refuse::check;
 use crate::api::engine::networks;
 
-/// Docker's name for the network of a task's host.
+/// Docker's name for the host network.
 const HOST: &str = "host";
-/// Mode of a file unless the client says one, as Docker's client has it.
+/// The default file mode, as in the Docker CLI.
 const MODE: u32 = 0o444;
 
-/// The objects that a spec may use.
+/// The objects that a spec can refer to.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct KnownObjects {
     networks: Objects<NetworkSpec>,
     secrets: Objects<DataSpec>,
     configs: Objects<DataSpec>,
     encrypted: Encrypted,
-    /// The format in force.
+    /// The cluster's active format.
     pub(super) format: u16,
-    /// The volumes that were created with options.
+    /// The network shares, which are volumes that were created with options.
     pub(super) shares: BTreeMap<VolumeName, VolumeOptions>,
-    /// Whether every name is taken to be that of an object.
+    /// Whether to assume that every referenced object exists.
     has_everything: bool,
 }
 
-impl Known {
-    /// Returns those of these views.
+impl KnownObjects {
     pub(crate) fn of(views: &Views) -> Self {
         Self {
             format: views.upgrade.in_force,
@@ -52,23 +51,23 @@ impl Known {
         }
     }
 
-    /// Returns these.
     pub(super) fn new(
         networks: &Objects<NetworkSpec>,
         secrets: &Objects<DataSpec>,
         configs: &Objects<DataSpec>,
         encrypted: &Encrypted,
     ) -> Self {
-        let (secrets, configs) = (secrets.clone(), configs.clone());
+        let secrets = secrets.clone();
+        let configs = configs.clone();
         Self { networks: networks.clone(), secrets, configs, encrypted: encrypted.clone(), ..Self::default() }
     }
 
-    /// Returns whatever is asked for.
+    /// Returns a set in which every name exists, for validation without a node.
     pub(super) fn everything() -> Self {
         Self { has_everything: true, ..Self::default() }
     }
 
-    /// Returns the name of the network with this name or id.
+    /// Resolves a network's name or ID to its name.
     fn network(&self, target: &str) -> Option<ObjectName> {
         if networks::is_built_in(target) {
             return Some(ObjectName::built_in());
@@ -80,12 +79,13 @@ impl Known {
         named.or_else(|| Some(&self.networks.values().find(|network| network.id.to_string() == target)?.name)).cloned()
     }
 
-    /// Returns id and name of the secret or config with this id or, if there is none given, this name.
+    /// Finds a secret or config by ID, or by name if the ID is empty. Returns its ID and name.
     fn data(&self, kind: DataKind, id: &str, name: &str) -> Option<(ObjectId, ObjectName)> {
         let objects = match kind {
             DataKind::Secret => &self.secrets,
             DataKind::Config => &self.configs,
         };
+
         let name = ObjectName::new(name).ok();
         if self.has_everything {
             return name.map(|name| (ObjectId(hash::id128("any", &[name.as_str().as_bytes()])), name));
@@ -93,16 +93,18 @@ impl Known {
         if id.is_empty() {
             return objects.get(&name?).map(|object| (object.id, object.name.clone()));
         }
+
         let id = ObjectId::parse(id)?;
         let served = objects.values().find(|object| object.id == id).map(|object| object.name.clone());
-        // Of two that were created under one name at the same time, one is served; services keep the other.
+
+        // If two objects were created concurrently with one name, only one is listed, but services can use both.
         Some((id, served.or_else(|| name.filter(|_| self.encrypted.has(&id)))?))
     }
 }
 
-/// Returns the networks that a service names, whichever of Docker's two places it names them in.
+/// Converts a service's networks, which Docker accepts in either the task template or the service spec.
 pub(super) fn networks(
-    known: &Known,
+    known: &KnownObjects,
     task: Option<Vec<NetworkAttachmentConfig>>,
     service: Option<Vec<NetworkAttachmentConfig>>,
 ) -> Result<Vec<Attachment>, AcceptError> {
@@ -110,7 +112,7 @@ pub(super) fn networks(
     configs.into_iter().map(|config| attachment(known, config)).collect()
 }
 
-fn attachment(known: &Known, config: NetworkAttachmentConfig) -> Result<Attachment, AcceptError> {
+fn attachment(known: &KnownObjects, config: NetworkAttachmentConfig) -> Result<Attachment, AcceptError> {
     let options = config.driver_opts.as_ref().is_some_and(|options| !options.is_empty());
     check(&[(options, "--network driver-opt", "Networks.DriverOpts")])?;
     let target = config.target.unwrap_or_default();
@@ -126,7 +128,7 @@ fn attachment(known: &Known, config: NetworkAttachmentConfig) -> Result<Attachme
     Ok(Attachment { network, aliases })
 }
 
-/// Returns the networks as Docker has them.
+/// Converts network attachments to Docker's format.
 pub(super) fn show_networks(attachments: &[Attachment]) -> Option<Vec<NetworkAttachmentConfig>> {
     let shown = |attachment: &Attachment| NetworkAttachmentConfig {
         target: Some(attachment.network.to_string()),
@@ -136,7 +138,7 @@ pub(super) fn show_networks(attachments: &[Attachment]) -> Option<Vec<NetworkAtt
     (!attachments.is_empty()).then(|| attachments.iter().map(shown).collect())
 }
 
-/// Names networks by their ids, as Docker's client expects of services that are there.
+/// Replaces network names with IDs, which the Docker CLI expects in existing services.
 pub(crate) fn with_network_ids(views: &Views, task: &mut DockerTaskSpec) {
     for attachment in task.networks.iter_mut().flatten() {
         let target = attachment.target.take().unwrap_or_default();
@@ -148,49 +150,55 @@ fn some_texts(texts: Vec<String>) -> Option<Vec<String>> {
     (!texts.is_empty()).then_some(texts)
 }
 
-/// Where a secret or config is put, of either of Docker's types.
-struct Place {
+/// The target file of a secret or config. Docker has a separate but identical type for each.
+#[derive(Default)]
+struct TargetFile {
     name: Option<String>,
     uid: Option<String>,
     gid: Option<String>,
     mode: Option<u32>,
 }
 
-/// Takes the secrets and configs of a container from Docker's spec.
-pub(super) fn files(known: &Known, spec: &mut TaskSpecContainerSpec) -> Result<Vec<FileMount>, AcceptError> {
+/// Takes a container's secrets and configs out of Docker's spec and converts them.
+pub(super) fn files(known: &KnownObjects, spec: &mut TaskSpecContainerSpec) -> Result<Vec<FileMount>, AcceptError> {
     let mut files = Vec::new();
     for secret in spec.secrets.take().unwrap_or_default() {
         let place =
-            secret.file.map(|TaskSpecContainerSpecFile { name, uid, gid, mode }| Place { name, uid, gid, mode });
-        files.push(file(known, DataKind::Secret, (secret.secret_id, secret.secret_name), place)?);
+            secret.file.map(|TaskSpecContainerSpecFile { name, uid, gid, mode }| TargetFile { name, uid, gid, mode });
+        files.push(file(known, DataKind::Secret, secret.secret_id, secret.secret_name, place)?);
     }
+
     for config in spec.configs.take().unwrap_or_default() {
         check(&[(config.runtime.is_some(), "configs that only plugins read", "ContainerSpec.Configs.Runtime")])?;
         let place =
-            config.file.map(|TaskSpecContainerSpecFile1 { name, uid, gid, mode }| Place { name, uid, gid, mode });
-        files.push(file(known, DataKind::Config, (config.config_id, config.config_name), place)?);
+            config.file.map(|TaskSpecContainerSpecFile1 { name, uid, gid, mode }| TargetFile { name, uid, gid, mode });
+        files.push(file(known, DataKind::Config, config.config_id, config.config_name, place)?);
     }
     Ok(files)
 }
 
 fn file(
-    known: &Known,
+    known: &KnownObjects,
     kind: DataKind,
-    (id, name): (Option<String>, Option<String>),
-    place: Option<Place>,
+    id: Option<String>,
+    name: Option<String>,
+    place: Option<TargetFile>,
 ) -> Result<FileMount, AcceptError> {
-    let (id, name) = (id.unwrap_or_default(), name.unwrap_or_default());
+    let id = id.unwrap_or_default();
+    let name = name.unwrap_or_default();
     let found = known.data(kind, &id, &name);
     let (id, name) = found.ok_or_else(|| AcceptError::Missing {
         what: kind.word(),
         name: if name.is_empty() { id.clone() } else { name.clone() },
     })?;
-    let place = place.unwrap_or(Place { name: None, uid: None, gid: None, mode: None });
+
+    let place = place.unwrap_or_default();
     let number = |field: &'static str, text: Option<String>| {
         let text = text.filter(|text| !text.is_empty()).unwrap_or_else(|| "0".to_owned());
-        let reason = "expected a number, as names of users are known to images only".to_owned();
+        let reason = "expected a number, because user names are only known inside the image".to_owned();
         text.parse::<u32>().map_err(|_| AcceptError::Invalid { field, reason })
     };
+
     Ok(FileMount {
         kind,
         id,
@@ -202,12 +210,16 @@ fn file(
     })
 }
 
-/// Writes the secrets and configs of a container into Docker's spec.
+/// Writes a container's secrets and configs into Docker's spec.
 pub(super) fn show_files(files: &[FileMount], spec: &mut TaskSpecContainerSpec) {
     for file in files {
-        let (name, mode) = (Some(file.target.clone()), Some(file.mode));
-        let (uid, gid) = (Some(file.uid.to_string()), Some(file.gid.to_string()));
-        let (id, called) = (Some(file.id.to_string()), Some(file.name.to_string()));
+        let name = Some(file.target.clone());
+        let mode = Some(file.mode);
+        let uid = Some(file.uid.to_string());
+        let gid = Some(file.gid.to_string());
+        let id = Some(file.id.to_string());
+
+        let called = Some(file.name.to_string());
         match file.kind {
             DataKind::Secret => spec.secrets.get_or_insert_default().push(TaskSpecContainerSpecSecrets {
                 file: Some(TaskSpecContainerSpecFile { name, uid, gid, mode }),
@@ -224,7 +236,7 @@ pub(super) fn show_files(files: &[FileMount], spec: &mut TaskSpecContainerSpec) 
     }
 }
 
-/// Returns how a service is to be reached.
+/// Converts a service's endpoint mode and published ports.
 pub(super) fn endpoint(spec: Option<EndpointSpec>) -> Result<Endpoint, AcceptError> {
     let spec = spec.unwrap_or_default();
     let mode = match spec.mode {
@@ -237,9 +249,10 @@ pub(super) fn endpoint(spec: Option<EndpointSpec>) -> Result<Endpoint, AcceptErr
 
 fn port(port: EndpointPortConfig) -> Result<Port, AcceptError> {
     let number = |field: &'static str, number: Option<i64>| {
-        let reason = "expected a port, 0 to 65535".to_owned();
+        let reason = "expected a port from 0 to 65535".to_owned();
         u16::try_from(number.unwrap_or_default()).map_err(|_| AcceptError::Invalid { field, reason })
     };
+
     Ok(Port {
         name: port.name.unwrap_or_default(),
         protocol: match port.protocol {
@@ -256,7 +269,7 @@ fn port(port: EndpointPortConfig) -> Result<Port, AcceptError> {
     })
 }
 
-/// Returns how a service is to be reached, as Docker has it.
+/// Converts an endpoint to Docker's format.
 pub(super) fn show_endpoint(endpoint: &Endpoint) -> EndpointSpec {
     let mode = match endpoint.mode {
         EndpointMode::Vip => EndpointSpecModeEnum::VIP,
@@ -266,7 +279,7 @@ pub(super) fn show_endpoint(endpoint: &Endpoint) -> EndpointSpec {
     EndpointSpec { mode: Some(mode), ports: (!ports.is_empty()).then_some(ports) }
 }
 
-/// Returns a port as Docker has it.
+/// Converts a port to Docker's format.
 pub(crate) fn show_port(port: &Port) -> EndpointPortConfig {
     EndpointPortConfig {
         name: (!port.name.is_empty()).then(|| port.name.clone()),

@@ -1,5 +1,7 @@
-//! Fields that are shown as the client wrote them, though shoal has them in other words: `a == b` for `a==b`, `10m`
-//! for so many bytes, 5 ns for 1 ms. A tool that reads back something else writes the service again at each run.
+//! Preserves the client's spelling of fields that shoal normalises.
+//!
+//! For example, shoal stores `a == b` as `a==b`, `10m` as a byte count and 5 ns as 1 ms. A tool that reads back a
+//! value that differs from what it wrote would update the service on every run.
 
 use bollard::models::ServiceSpec as DockerSpec;
 use serde::Serialize;
@@ -7,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use shoal_cluster::intent::model::verbatim::Verbatim;
 
-/// Those fields, as JSON pointers. None may be a secret, since workers show them too.
+/// The preserved fields, as JSON pointers. They must not contain secrets, because workers show them too.
 const FIELDS: [&str; 14] = [
     "/UpdateConfig/Delay",
     "/UpdateConfig/Monitor",
@@ -25,23 +27,27 @@ const FIELDS: [&str; 14] = [
     "/TaskTemplate/Placement/Preferences",
 ];
 
-/// Returns the fields that would be shown otherwise than they were given, each in both ways.
+/// Returns the fields whose normalised value differs from the given value, each with both values.
 pub(super) fn keep(given: &DockerSpec, shown: &DockerSpec) -> Verbatim {
-    let (given, shown) = (json!(given), json!(shown));
+    let given = json!(given);
+    let shown = json!(shown);
     let unset = [json!(0), json!([]), json!({})];
     let differs = |field: &str| {
-        let (given, shown) = (given.pointer(field).filter(|given| !unset.contains(given))?, shown.pointer(field));
+        let given = given.pointer(field).filter(|given| !unset.contains(given))?;
+        let shown = shown.pointer(field);
         (Some(given) != shown).then(|| (field.to_owned(), json!([shown, given]).to_string()))
     };
+
     FIELDS.into_iter().filter_map(differs).collect()
 }
 
-/// Puts them back into the part of a spec at `prefix`. A field that says something else by now, as after a rollback,
-/// stays as it is.
+/// Restores the given values in the part of a spec at `prefix`. A field whose normalised value has changed since, for
+/// example after a rollback, is left unchanged.
 pub(super) fn restore<T: Serialize + DeserializeOwned>(part: T, prefix: &str, verbatim: &Verbatim) -> T {
     if verbatim.is_empty() {
         return part;
     }
+
     let mut value = json!(part);
     for (field, both) in verbatim {
         if let Some((parent, name)) = field.strip_prefix(prefix).and_then(|field| field.rsplit_once('/'))
@@ -52,5 +58,6 @@ pub(super) fn restore<T: Serialize + DeserializeOwned>(part: T, prefix: &str, ve
             parent.insert(name.to_owned(), given);
         }
     }
+
     shoal_api::lenient::read_model(value).unwrap_or(part)
 }

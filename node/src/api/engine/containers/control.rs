@@ -1,6 +1,6 @@
-//! What is done to a container of a task: signals, its end, waiting for it, its processes.
+//! Handles `kill`, `stop`, `wait` and `top` for a task's container.
 //!
-//! A task that ends is followed by another as its service's restart policy says, as in Swarm.
+//! As in Swarm, the service's restart policy decides whether a stopped task is replaced.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -20,21 +20,21 @@ use tokio::time::timeout;
 
 use super::{ask, find, unexpected};
 use crate::api::NodeHandle;
-use crate::api::http::error::{ApiError, shown};
+use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::http::params::{Params, Segment};
 use crate::tasks::{TaskRequest, TaskResponse};
 
 const KILL: i32 = Signal::SIGKILL as i32;
-/// How long the report of an end may take to get here.
+/// Timeout for a container's exit to appear in this node's views.
 const REPORT_MAX: Duration = Duration::from_secs(2);
-/// The highest number of a signal, real-time signals included.
+/// The highest signal number, including real-time signals.
 const SIGNAL_MAX: i32 = 64;
-/// How soon an answer comes whole, with the status that goes with it.
-const AT_ONCE: Duration = Duration::from_millis(50);
+/// If `wait` has a result within this time, the response is not streamed and can carry an error status.
+const IMMEDIATE_MAX: Duration = Duration::from_millis(50);
 /// The exit status of a container whose node was lost.
-const NOT_KNOWN: i32 = 255;
-/// The grace of a client that wants to wait for ever.
-const FOR_EVER_S: u64 = 24 * 60 * 60;
+const EXIT_CODE_UNKNOWN: i32 = 255;
+/// The grace period used when a client asks to wait indefinitely.
+const UNLIMITED_GRACE_S: u64 = 24 * 60 * 60;
 
 /// `POST /containers/{id}/kill?signal=NAME`
 pub(crate) async fn kill(
@@ -44,25 +44,26 @@ pub(crate) async fn kill(
 ) -> Result<StatusCode, ApiError> {
     let signal = signal(&params)?.unwrap_or(KILL);
     let task = find(&node, &id)?;
-    match signal {
-        KILL => kill_and_wait(&node, &task).await?,
-        _ => drop(ask(&node, &task, TaskRequest::Signal(signal)).await?),
+    if signal == KILL {
+        kill_and_wait(&node, &task).await?;
+    } else {
+        ask(&node, &task, TaskRequest::Signal(signal)).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Kills a container, and returns once it has ended.
+/// Kills a container and waits until it has exited.
 pub(super) async fn kill_and_wait(node: &NodeHandle, task: &TaskView) -> Result<(), ApiError> {
     ask(node, task, TaskRequest::Signal(KILL)).await?;
     match ask(node, task, TaskRequest::Wait).await {
-        Ok(_) | Err(ApiError::NotFound(_)) => end_is_known(node, task).await,
+        Ok(_) | Err(ApiError::NotFound(_)) => wait_for_exit_report(node, task).await,
         Err(error) => return Err(error),
     }
     Ok(())
 }
 
-/// Waits until lists show that a container has ended: the client's next request may be for one.
-async fn end_is_known(node: &NodeHandle, task: &TaskView) {
+/// Waits until the views show the container as exited, because the client may list containers next.
+async fn wait_for_exit_report(node: &NodeHandle, task: &TaskView) {
     let mut views = node.views.clone();
     let known = views.wait_for(|views| views.task(&task.report.id).is_none_or(|task| task.report.state.is_final()));
     let _ = timeout(REPORT_MAX, known).await;
@@ -76,46 +77,51 @@ pub(crate) async fn stop(
 ) -> Result<StatusCode, ApiError> {
     let grace_s = match params.text("t") {
         None => None,
-        Some("-1") => Some(FOR_EVER_S),
+        Some("-1") => Some(UNLIMITED_GRACE_S),
         Some(_) => Some(params.number("t")?),
     };
+
     let request = TaskRequest::Stop { signal: signal(&params)?, grace_ms: grace_s.map(|s| s.saturating_mul(1_000)) };
     let task = find(&node, &id)?;
     if task.report.state.is_final() {
         return Ok(StatusCode::NOT_MODIFIED);
     }
+
     ended(ask(&node, &task, request).await?)?;
-    end_is_known(&node, &task).await;
+    wait_for_exit_report(&node, &task).await;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /containers/{id}/wait`: Docker's client goes on once it has the head of the answer, so that comes before the
-/// end.
+/// `POST /containers/{id}/wait`. The headers are sent before the container exits, because the Docker CLI blocks until
+/// it receives them.
 pub(crate) async fn wait(
     State(node): State<NodeHandle>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
     if let Some(condition) = params.text("condition").filter(|condition| *condition != "not-running") {
-        return Err(ApiError::NotSupported(format!("waiting until a container is {}", shown(condition))));
+        return Err(ApiError::NotSupported(format!("waiting until a container is {}", abbreviate(condition))));
     }
+
     let task = find(&node, &id)?;
     let mut exit = async move { ended(ask(&node, &task, TaskRequest::Wait).await?) }.boxed();
-    if let Ok(exit) = timeout(AT_ONCE, &mut exit).await {
-        return Ok(Json(waited(exit?.code, None)).into_response());
+    if let Ok(exit) = timeout(IMMEDIATE_MAX, &mut exit).await {
+        return Ok(Json(wait_response(exit?.code, None)).into_response());
     }
-    let said = async move {
-        let said = match exit.await {
-            Ok(exit) => waited(exit.code, None),
-            Err(error) => waited(NOT_KNOWN, Some(error.to_string())),
+
+    let body = async move {
+        let body = match exit.await {
+            Ok(exit) => wait_response(exit.code, None),
+            Err(error) => wait_response(EXIT_CODE_UNKNOWN, Some(error.to_string())),
         };
-        Ok::<_, Infallible>(Bytes::from(said.to_string()))
+        Ok::<_, Infallible>(Bytes::from(body.to_string()))
     };
-    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(said.into_stream())).into_response())
+
+    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(body.into_stream())).into_response())
 }
 
-/// Says how a container ended, or why that is not known.
-fn waited(code: i32, error: Option<String>) -> Value {
+/// Builds the response body of `wait`. `error` explains why the exit code is unknown.
+fn wait_response(code: i32, error: Option<String>) -> Value {
     match error {
         None => json!({ "StatusCode": code }),
         Some(message) => json!({ "StatusCode": code, "Error": { "Message": message } }),
@@ -129,8 +135,9 @@ pub(crate) async fn top(
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
     if let Some(wanted) = params.text("ps_args").filter(|wanted| *wanted != "-ef") {
-        return Err(ApiError::NotSupported(format!("docker top with options of ps ({})", shown(wanted))));
+        return Err(ApiError::NotSupported(format!("docker top with ps options ({})", abbreviate(wanted))));
     }
+
     let task = find(&node, &id)?;
     match ask(&node, &task, TaskRequest::Processes).await? {
         TaskResponse::Processes(processes) => Ok(Json(json!({
@@ -164,13 +171,13 @@ fn ended(answer: TaskResponse) -> Result<Exit, ApiError> {
     }
 }
 
-/// Reads a signal by number or name, with or without `SIG`.
+/// Parses the `signal` parameter: a number, or a name with or without `SIG`.
 fn signal(params: &Params) -> Result<Option<i32>, ApiError> {
     let Some(text) = params.text("signal") else { return Ok(None) };
     let upper = text.to_ascii_uppercase();
     let name = if upper.starts_with("SIG") { upper } else { format!("SIG{upper}") };
     let number = text.parse().ok().filter(|number| (1..=SIGNAL_MAX).contains(number));
     let number = number.or_else(|| name.parse::<Signal>().ok().map(|signal| signal as i32));
-    let wrong = || ApiError::BadRequest(format!("invalid signal: {}", shown(text)));
+    let wrong = || ApiError::BadRequest(format!("invalid signal: {}", abbreviate(text)));
     number.map(Some).ok_or_else(wrong)
 }
