@@ -44,7 +44,7 @@ pub(super) struct LastNames {
     #[serde(default)]
     clients: Vec<(IpAddr, String, Vec<IpAddr>)>,
     /// The process that keeps the sockets, if one does.
-    #[serde(default)]
+    #[serde(default, rename = "keeper")]
     socket_holder: Option<i32>,
 }
 
