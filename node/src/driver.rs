@@ -1,7 +1,8 @@
-//! The driver: one loop that owns the core, hands it what happened and carries out what it says.
+//! The event loop that connects the side-effect-free core ([`Cluster`]) to the rest of the node.
 //!
-//! Input: transport events, task events, image lists, operators' commands, time. Output: durable records, messages,
-//! task commands, and the present [`Views`] in a watch channel, on which the rest of the node depends.
+//! The driver feeds the core with transport events, task events, image lists, operator commands and timeouts. It then
+//! performs the core's actions: it persists records, sends messages and passes task commands to the executor. It also
+//! publishes the current [`Views`] in a watch channel, which the rest of the node follows.
 
 pub(crate) mod commands;
 pub(crate) mod lease;
@@ -26,26 +27,31 @@ use crate::store::{Store, StoreError};
 use crate::transport::{Transport, TransportEvent};
 use shoal_api::timestamp::now_ms;
 
-/// Inputs that share one turn, and so one fsync.
+/// Maximum number of inputs that are handled in one turn and therefore share one fsync.
 const INPUTS_PER_TURN: usize = 64;
 
-/// How long the answer to a command waits for another node to say that it is on its disk. A round trip and an fsync
-/// take milliseconds; a member that has just died is thought to be up for some seconds more.
+/// How long the response to a command waits for another node to confirm that it has stored the write. A round trip and
+/// an fsync take milliseconds, but a member that has just failed is still considered up for a few seconds.
 const CONFIRM_MAX: Duration = Duration::from_secs(2);
 
-/// Where the answer to a command goes, the answer itself, and this node's last write before it.
-type PendingAnswer = (oneshot::Sender<Result<Applied, ApplyError>>, Result<Receipt, CommandError>, u64);
+/// A command that the core has handled but whose writes are not durable yet.
+struct PendingAnswer {
+    sender: oneshot::Sender<Result<Applied, ApplyError>>,
+    result: Result<Receipt, CommandError>,
+    /// The number of this node's last write before the command.
+    previous_write: u64,
+}
 
-/// A command that is durable here and whose answer waits for another node.
+/// A command that is durable on this node and is waiting for confirmation from another node.
 struct UnconfirmedCommand {
     sender: oneshot::Sender<Result<Applied, ApplyError>>,
     receipt: Receipt,
-    /// What the command wrote, a secret in several parts: see [`Cluster::copies`].
+    /// The numbers of the command's writes. A large secret takes several writes. See [`Cluster::copies`].
     writes: RangeInclusive<u64>,
     until: tokio::time::Instant,
 }
 
-/// The monotonic and the wall clock.
+/// The source of monotonic and wall-clock time for the core.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     start: tokio::time::Instant,
@@ -70,21 +76,19 @@ impl Clock {
 
 /// The channels that the driver reads.
 pub struct Inputs {
-    /// Events of the transport.
     pub transport: mpsc::Receiver<TransportEvent>,
-    /// Events of this node's tasks.
     pub tasks: mpsc::UnboundedReceiver<TaskEvent>,
-    /// The images that this node has, complete.
+    /// The full set of images on this node.
     pub images: watch::Receiver<BTreeSet<String>>,
-    /// What this node's tasks use, complete.
+    /// The resource usage of all tasks on this node.
     pub usage: watch::Receiver<BTreeMap<TaskId, Usage>>,
-    /// What is wrong with this node's host, complete.
+    /// All current node conditions.
     pub conditions: watch::Receiver<Vec<NodeCondition>>,
-    /// Commands of operators.
+    /// Operator commands from the API.
     pub commands: mpsc::Receiver<CommandRequest>,
 }
 
-/// The loop and all that it owns.
+/// The event loop's state.
 pub struct Driver {
     core: Cluster,
     clock: Clock,
@@ -92,13 +96,13 @@ pub struct Driver {
     transport: Transport,
     tasks: mpsc::UnboundedSender<TaskCommand>,
     views: watch::Sender<Arc<Views>>,
-    pace: ViewThrottle,
+    throttle: ViewThrottle,
     waiting: Vec<UnconfirmedCommand>,
     lease: Lease,
 }
 
 impl Driver {
-    /// Makes the driver of a restored core, and the channel of its views.
+    /// Creates a driver for a restored core. Also returns the receiver for the views.
     pub fn new(
         mut core: Cluster,
         clock: Clock,
@@ -108,71 +112,74 @@ impl Driver {
         lease: Lease,
     ) -> (Self, watch::Receiver<Arc<Views>>) {
         let (views, watched) = watch::channel(core.shared_views());
-        let (pace, waiting) = (ViewThrottle::default(), Vec::new());
-        (Self { core, clock, store, transport, tasks, views, pace, waiting, lease }, watched)
+        let throttle = ViewThrottle::default();
+        (Self { core, clock, store, transport, tasks, views, throttle, waiting: Vec::new(), lease }, watched)
     }
 
-    /// Returns the way to views that are not late.
+    /// Returns a handle that lets readers request up-to-date views.
     pub fn view_refresh(&self) -> ViewRefresh {
-        self.pace.view_refresh()
+        self.throttle.view_refresh()
     }
 
-    /// Runs until the commands' senders are gone; ends early only if the disk fails, since nothing may be promised
-    /// then.
+    /// Runs until the command channel or the transport closes. Returns an error if the store fails, because the node
+    /// can then no longer acknowledge writes.
     pub async fn run(mut self, mut inputs: Inputs) -> Result<(), StoreError> {
-        // The core has not heard what these began with.
+        // The core has not seen the initial values of these channels yet.
         inputs.images.mark_changed();
         inputs.conditions.mark_changed();
         self.turn(Vec::new())?;
+
         loop {
             self.lease.keep();
-            let core = self.clock.deadline(self.core.poll_timeout());
-            let deadline = self.waiting.iter().map(|waiting| waiting.until).fold(core, std::cmp::Ord::min);
+            let core_deadline = self.clock.deadline(self.core.poll_timeout());
+            let deadline = self.waiting.iter().map(|waiting| waiting.until).fold(core_deadline, std::cmp::Ord::min);
+
             let answers = tokio::select! {
-                event = inputs.transport.recv() => {
-                    let Some(event) = event else { return Ok(()) };
-                    self.handle_transport_event(event);
-                    self.drain_events(&mut inputs.transport);
-                    Vec::new()
-                }
-                Some(event) = inputs.tasks.recv() => {
-                    self.core.handle(self.clock.now(), Input::Task(event));
-                    // When a hundred tasks start at once, their events come in bursts.
-                    for _ in 1..INPUTS_PER_TURN {
-                        let Ok(event) = inputs.tasks.try_recv() else { break };
-                        self.core.handle(self.clock.now(), Input::Task(event));
-                    }
-                    Vec::new()
-                }
-                Ok(()) = inputs.images.changed() => {
-                    let images = inputs.images.borrow_and_update().clone();
-                    self.core.handle(self.clock.now(), Input::Images(images));
-                    Vec::new()
-                }
-                Ok(()) = inputs.usage.changed() => {
-                    let usage = inputs.usage.borrow_and_update().clone();
-                    self.core.handle(self.clock.now(), Input::Usage(usage));
-                    Vec::new()
-                }
-                Ok(()) = inputs.conditions.changed() => {
-                    let conditions = inputs.conditions.borrow_and_update().clone();
-                    self.core.handle(self.clock.now(), Input::Conditions(conditions));
-                    Vec::new()
-                }
-                request = inputs.commands.recv() => {
-                    let Some(CommandRequest { command, answer }) = request else { return Ok(()) };
-                    let before = self.core.written();
-                    vec![(answer, self.core.apply(self.clock.now(), command), before)]
-                }
-                () = self.pace.due() => {
-                    self.publish();
-                    continue;
-                }
-                () = tokio::time::sleep_until(deadline) => {
-                    self.core.handle(self.clock.now(), Input::Timeout);
-                    Vec::new()
-                }
-            };
+                            event = inputs.transport.recv() => {
+                                let Some(event) = event else { return Ok(()) };
+                                self.handle_transport_event(event);
+                                self.drain_events(&mut inputs.transport);
+                                Vec::new()
+                            }
+                            Some(event) = inputs.tasks.recv() => {
+                                self.core.handle(self.clock.now(), Input::Task(event));
+            // Events arrive in bursts when many tasks start at once.
+                                for _ in 1..INPUTS_PER_TURN {
+                                    let Ok(event) = inputs.tasks.try_recv() else { break };
+                                    self.core.handle(self.clock.now(), Input::Task(event));
+                                }
+                                Vec::new()
+                            }
+                            Ok(()) = inputs.images.changed() => {
+                                let images = inputs.images.borrow_and_update().clone();
+                                self.core.handle(self.clock.now(), Input::Images(images));
+                                Vec::new()
+                            }
+                            Ok(()) = inputs.usage.changed() => {
+                                let usage = inputs.usage.borrow_and_update().clone();
+                                self.core.handle(self.clock.now(), Input::Usage(usage));
+                                Vec::new()
+                            }
+                            Ok(()) = inputs.conditions.changed() => {
+                                let conditions = inputs.conditions.borrow_and_update().clone();
+                                self.core.handle(self.clock.now(), Input::Conditions(conditions));
+                                Vec::new()
+                            }
+                            request = inputs.commands.recv() => {
+                                let Some(CommandRequest { command, answer }) = request else { return Ok(()) };
+            let previous_write = self.core.written();
+                                let result = self.core.apply(self.clock.now(), command);
+                                vec![PendingAnswer { sender: answer, result, previous_write }]
+                            }
+                            () = self.throttle.due() => {
+                                self.publish();
+                                continue;
+                            }
+                            () = tokio::time::sleep_until(deadline) => {
+                                self.core.handle(self.clock.now(), Input::Timeout);
+                                Vec::new()
+                            }
+                        };
             self.turn(answers)?;
         }
     }
@@ -196,17 +203,20 @@ impl Driver {
             TransportEvent::Message { from, bytes } => Input::Received { from, message: bytes },
             TransportEvent::Closed(_) | TransportEvent::DialFailed { refused: false, .. } => return,
             TransportEvent::SeedFailed { address, reason } => {
-                return tracing::warn!(%address, %reason, "a seed cannot be reached");
+                tracing::warn!(%address, %reason, "cannot reach a seed");
+                return;
             }
-            // The transport has logged it; the core knows nothing of nodes without a certificate of this shoal.
+            // The transport has already logged this. The core only deals with members of the cluster.
             TransportEvent::Refused { .. } => return,
         };
         self.core.handle(self.clock.now(), input);
     }
 
-    /// Carries out all that the core wants: first what must be durable, with one fsync, then the rest.
+    /// Performs all pending actions of the core. Records are persisted first, with a single fsync.
     fn turn(&mut self, answers: Vec<PendingAnswer>) -> Result<(), StoreError> {
-        let (mut records, mut orders, mut others) = (Vec::new(), Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut orders = Vec::new();
+        let mut others = Vec::new();
         while let Some(action) = self.core.poll() {
             match action {
                 Action::Persist(record) => records.push(record),
@@ -214,57 +224,65 @@ impl Driver {
                 other => others.push(other),
             }
         }
-        // Operators and the executor read the views at once. That they are late is known before any peer hears more.
+
+        // Operators and the executor read the views immediately, so their updates are never throttled. Otherwise the
+        // throttle may mark the views as late, which must happen before any message goes to a peer.
         let is_awaited = !answers.is_empty() || !orders.is_empty();
-        let publishes = !self.core.has_views() && (is_awaited || self.pace.allows(tokio::time::Instant::now()));
-        let durable = self.persist(&records);
-        if durable.is_ok() {
-            others.into_iter().for_each(|action| self.execute(action));
+        let publishes = !self.core.has_views() && (is_awaited || self.throttle.allows(tokio::time::Instant::now()));
+
+        // Sending a response fails only if the client has disconnected.
+        if let Err(error) = self.persist(&records) {
+            for answer in answers {
+                let _ = answer.sender.send(Err(ApplyError::Store(error.to_string())));
+            }
+            return Err(error);
         }
-        let (write, until) = (self.core.written(), tokio::time::Instant::now() + CONFIRM_MAX);
-        for (sender, answer, before) in answers {
-            let failed = durable.as_ref().err().map(|error| ApplyError::Store(error.to_string()));
-            match failed.map_or_else(|| answer.map_err(ApplyError::from), Err) {
+        for action in others {
+            self.execute(action);
+        }
+
+        let last_write = self.core.written();
+        let until = tokio::time::Instant::now() + CONFIRM_MAX;
+        for PendingAnswer { sender, result, previous_write } in answers {
+            match result {
                 Ok(receipt) => {
-                    self.waiting.push(UnconfirmedCommand {
-                        sender,
-                        receipt,
-                        writes: write.min(before + 1)..=write,
-                        until,
-                    });
+                    let writes = last_write.min(previous_write + 1)..=last_write;
+                    self.waiting.push(UnconfirmedCommand { sender, receipt, writes, until });
                 }
-                // The operator may have gone away.
-                Err(error) => drop(sender.send(Err(error))),
+                Err(error) => {
+                    let _ = sender.send(Err(error.into()));
+                }
             }
         }
-        durable?;
-        // Before orders and answers: the executor judges an order by the views, and an operator who has created a
-        // network creates a service in it at once.
+
+        // Publish before sending task commands and responses. The executor checks each command against the views, and
+        // a client that has just created a network may immediately create a service on it.
         if publishes {
             self.publish();
         }
         for order in orders {
-            // The executor lives as long as the node; at the end its work is not needed.
+            // The executor only stops during shutdown, when the command is no longer needed.
             let _ = self.tasks.send(order);
         }
         self.confirm();
         Ok(())
     }
 
-    /// Answers the commands that another node has on its disk, that no other node can have, or that waited long
-    /// enough.
+    /// Responds to each waiting command once another node has stored it, no other node is up, or the wait timed out.
     fn confirm(&mut self) {
         if self.waiting.is_empty() {
             return;
         }
-        let (now, others_up) = (tokio::time::Instant::now(), self.core.others_up_count());
+
+        let now = tokio::time::Instant::now();
+        let others_up = self.core.others_up_count();
         let others = self.core.others_count();
         for waiting in std::mem::take(&mut self.waiting) {
             let copies = waiting.writes.clone().map(|write| self.core.copies(write)).min().unwrap_or_default();
             if copies == 0 && others_up > 0 && now < waiting.until {
                 self.waiting.push(waiting);
             } else {
-                // The operator may have gone away; the command stands.
+                // The command stays applied even if the client has disconnected.
                 let _ = waiting.sender.send(Ok(Applied { receipt: waiting.receipt, copies, others_up, others }));
             }
         }
@@ -274,16 +292,19 @@ impl Driver {
         if records.is_empty() {
             return Ok(());
         }
-        let (store, core) = (&mut self.store, &self.core);
+
         tokio::task::block_in_place(|| {
-            store.append(records)?;
-            if store.should_rewrite() { store.rewrite(&core.snapshot()) } else { Ok(()) }
+            self.store.append(records)?;
+            if self.store.should_rewrite() {
+                self.store.rewrite(&self.core.snapshot())?;
+            }
+            Ok(())
         })
     }
 
     fn execute(&self, action: Action) {
         match action {
-            Action::Persist(_) | Action::Task(_) => unreachable!("taken out above"),
+            Action::Persist(_) | Action::Task(_) => unreachable!("`turn` handles these actions itself"),
             Action::Send { to, message } => self.transport.send(to, message),
             Action::Notify(event) => crate::telemetry::notify(&event, &self.core),
         }
@@ -294,7 +315,7 @@ impl Driver {
         let views = self.core.shared_views();
         let took = begun.elapsed();
         self.views.send_replace(views);
-        self.pace.computed(begun, took);
+        self.throttle.computed(begun, took);
     }
 }
 
@@ -313,31 +334,39 @@ mod tests {
     use crate::store::DataDirectory;
     use crate::transport::tests::Node;
 
-    /// An executor that is quicker than the driver: it reads the views the moment that it is woken.
-    struct Quick(watch::Receiver<Arc<Views>>, OnceLock<usize>);
+    /// Stands in for an executor that reads the views at the moment it is woken.
+    struct EagerExecutor {
+        views: watch::Receiver<Arc<Views>>,
+        services_seen: OnceLock<usize>,
+    }
 
-    impl Wake for Quick {
+    impl Wake for EagerExecutor {
         fn wake(self: Arc<Self>) {
-            self.1.get_or_init(|| self.0.borrow().services.len());
+            self.services_seen.get_or_init(|| self.views.borrow().services.len());
         }
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn an_order_is_never_ahead_of_the_views() {
-        let (folder, clock, name) = (tempfile::tempdir().unwrap(), Clock::start(), |text| Name::new(text).unwrap());
+    async fn views_are_published_before_task_commands() {
+        let folder = tempfile::tempdir().unwrap();
+        let clock = Clock::start();
+        let name = |text| Name::new(text).unwrap();
         let (store, _) = Store::open(&DataDirectory::open(folder.path()).unwrap(), [3; 32]).unwrap();
         let meta = NodeMeta::new(name("one"), ([127, 0, 0, 1], 7946).into(), Role::Manager);
         let config = Config::new([3; 32], 1, meta, Vec::new(), HashSigner::manager());
         let mut core = Cluster::restore(NodeId([1; 32]), config, [1; 32], clock.now(), std::iter::empty()).unwrap();
         core.handle(clock.now(), Input::Task(TaskEvent::Recovered(Vec::new())));
-        let ((tasks, mut orders), lease) = (mpsc::unbounded_channel(), Lease::new(folder.path().join("lease")));
+
+        let (tasks, mut orders) = mpsc::unbounded_channel();
+        let lease = Lease::new(folder.path().join("lease"));
         let (mut driver, views) = Driver::new(core, clock, store, Node::founder().transport, tasks, lease);
 
-        let executor = Arc::new(Quick(views, OnceLock::new()));
+        let executor = Arc::new(EagerExecutor { views, services_seen: OnceLock::new() });
         assert!(orders.poll_recv(&mut Context::from_waker(&Waker::from(Arc::clone(&executor)))).is_pending());
+
         let task = TaskSpec::new(ImageRef { reference: "web".to_owned(), digest: None });
         driver.core.apply(clock.now(), Command::CreateService(ServiceSpec::new(name("web"), 1, task))).unwrap();
         driver.turn(Vec::new()).unwrap();
-        assert_eq!(executor.1.get(), Some(&1));
+        assert_eq!(executor.services_seen.get(), Some(&1));
     }
 }

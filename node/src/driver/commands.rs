@@ -1,49 +1,49 @@
-//! Commands of operators on their way to the driver, and what becomes of them.
+//! Sends operator commands to the driver and returns their results.
 
 use shoal_cluster::{Command, CommandError, Receipt};
 use tokio::sync::{mpsc, oneshot};
 
-/// A command for the core, and where the answer goes once it is durable.
+/// A command for the core, with the channel for its result.
 #[derive(Debug)]
 pub struct CommandRequest {
-    /// What the operator wants.
     pub command: Command,
-    /// Where to say what became of it.
+    /// Receives the result once the command is durable.
     pub answer: oneshot::Sender<Result<Applied, ApplyError>>,
 }
 
-/// A command that was carried out and is durable here.
+/// A command that was applied and is durable on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// What came of it.
     pub receipt: Receipt,
-    /// On how many other nodes' disks it is, as far as is known here.
+    /// The number of other nodes that are known to have stored the command's writes.
     pub copies: usize,
-    /// How many other members are up.
+    /// The number of other members that are up.
     pub others_up: usize,
-    /// How many other members there are, up or not; those that left do not count.
+    /// The number of other members, up or down, excluding members that have left.
     pub others: usize,
 }
 
-/// Why a command was not carried out.
+/// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// The core refused it. Nothing was changed.
+    /// The core rejected the command. Nothing was changed.
     #[error(transparent)]
     Refused(#[from] CommandError),
-    /// The node is about to stop. Nothing was changed.
-    #[error("this node is stopping: ask another node, or start this one again")]
+    /// The node is shutting down. Nothing was changed.
+    #[error("this node is stopping: send the command to another node, or start this node again")]
     Stopping,
-    /// It could not be made durable, so it may or may not be there after a restart.
-    #[error("the change could not be stored ({0}): see the node's log, free its disk, and start it again")]
+    /// The write to disk failed, so the change may or may not be present after a restart.
+    #[error(
+        "the change could not be stored ({0}): check the node's log, free some disk space, and start the node again"
+    )]
     Store(String),
 }
 
-/// Has the core carry out a command, and returns once that is durable here, and on another node if one is up and
-/// confirms it soon.
+/// Applies a command and returns once it is durable on this node. If other nodes are up, this also waits briefly for
+/// one of them to confirm the write.
 ///
 /// # Errors
-/// [`ApplyError`] says whether anything was changed.
+/// Each variant of [`ApplyError`] documents whether anything was changed.
 pub async fn apply(driver: &mpsc::Sender<CommandRequest>, command: Command) -> Result<Applied, ApplyError> {
     let (answer, answered) = oneshot::channel();
     driver.send(CommandRequest { command, answer }).await.map_err(|_| ApplyError::Stopping)?;

@@ -1,7 +1,8 @@
-//! The lease of the tasks of fenced services: a file that the driver touches as long as it takes turns.
+//! The lease for tasks of fenced services.
 //!
-//! Output: the file's modification time, each second. The shims of those tasks read it, and end them once it has stood
-//! still for too long (`docs/scheduling.md#fenced-services`).
+//! The lease is a file whose modification time the driver updates every second while its loop is running. The shim of
+//! a fenced task stops the task when the file has not been updated for too long. See
+//! `docs/internals/scheduling.md#fenced-services`.
 
 use std::fs::File;
 use std::io;
@@ -14,10 +15,9 @@ use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use tokio::time::Instant;
 
-/// Time between two touches.
-const TOUCH: Duration = Duration::from_secs(1);
+const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The file, and when it was touched last.
+/// The lease file and the time of its last renewal.
 #[derive(Debug)]
 pub struct Lease {
     file: PathBuf,
@@ -25,24 +25,25 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Returns the lease that this file is, which is made with the first touch.
+    /// Creates a lease. The file is created by the first renewal.
     pub fn new(file: PathBuf) -> Self {
         Self { file, touched: None }
     }
 
-    /// Touches the file if it is time.
+    /// Renews the lease if a renewal is due.
     pub fn keep(&mut self) {
         let now = Instant::now();
-        if self.touched.is_some_and(|touched| now - touched < TOUCH) {
+        if self.touched.is_some_and(|touched| now - touched < TOUCH_INTERVAL) {
             return;
         }
+
         self.touched = Some(now);
         if let Err(error) = self.touch() {
-            tracing::warn!(%error, file = %self.file.display(), "cannot touch the lease of fenced tasks: they end soon");
+            tracing::warn!(%error, file = %self.file.display(), "cannot renew the lease; fenced tasks will stop soon");
         }
     }
 
-    /// Touches the file by its path: where it exists, this works without a free descriptor.
+    /// Updates the file's timestamps by path. If the file exists, this needs no free file descriptor.
     fn touch(&self) -> io::Result<()> {
         let now = TimeSpec::UTIME_NOW;
         match utimensat(AT_FDCWD, &self.file, &now, &now, UtimensatFlags::FollowSymlink) {
@@ -61,20 +62,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lease_is_kept_when_no_descriptor_is_left() {
+    fn renewal_needs_no_file_descriptor() {
         let directory = tempfile::tempdir().unwrap();
         let lease = Lease::new(directory.path().join("lease"));
         lease.touch().unwrap();
         let file = File::options().write(true).open(&lease.file).unwrap();
         file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
 
-        // From here on this thread has a table of descriptors of its own, and fills it.
+        // Give this thread its own file descriptor table, and fill it.
         unshare(CloneFlags::CLONE_FILES).unwrap();
         let mut taken = Vec::new();
         while let Ok(another) = file.try_clone() {
             taken.push(another);
         }
-        assert!(File::open("/").is_err(), "there is a descriptor left after {}", taken.len());
+        assert!(File::open("/").is_err(), "a descriptor is still free after opening {}", taken.len());
+
         lease.touch().unwrap();
         assert!(std::fs::metadata(&lease.file).unwrap().modified().unwrap() > SystemTime::UNIX_EPOCH);
     }

@@ -1,8 +1,9 @@
-//! The pace of the views: in a long burst of changes, many share one computation.
+//! Limits how often the views are computed during a long burst of changes.
 //!
-//! Input: what computing them takes, and who wants to read them. Output: when the driver computes them next. All that
-//! follows the views works anew at each, on every node and for every report of any node: without a pace that takes the
-//! processor from the tasks whose start is being reported. A few changes, and whoever [hurries](Hurry), never wait.
+//! Any report from any node can change the views, and every component that follows the views then runs again. Without
+//! a limit, that work takes CPU time from the very tasks whose start is being reported. The throttle adds a pause in
+//! proportion to the time that the last computation took. Short bursts are not delayed, and a reader can end a pause
+//! with [`ViewRefresh`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,25 +11,25 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// A computation earns a pause that is so many times as long.
+/// Each computation adds a pause of this many times its duration.
 const PAUSE_FACTOR: u32 = 200;
-/// The longest pause: well below the time for which a task is drained.
+/// The longest pause for one computation. It is well below the time for which a task is drained.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
-/// So much of pauses may be put off.
+/// Pauses only take effect once they add up to more than this.
 const CREDIT: Duration = Duration::from_secs(2);
-/// How long a reader waits for a driver that waits for its disk.
+/// How long a reader waits for fresh views, for example while the driver is blocked on the disk.
 const REFRESH_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// When the views are computed next.
+/// Decides when the views are computed next.
 #[derive(Debug)]
 pub struct ViewThrottle {
-    /// When all pauses that were earned would be over.
+    /// The time at which all accumulated pauses would end.
     rested: Instant,
     is_late: watch::Sender<bool>,
     asked: Arc<Notify>,
 }
 
-/// The way to have the views computed now, if they are late. Cheap to clone.
+/// A handle that requests an immediate computation of late views. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct ViewRefresh {
     is_late: watch::Receiver<bool>,
@@ -42,12 +43,11 @@ impl Default for ViewThrottle {
 }
 
 impl ViewThrottle {
-    /// Returns the way to cut a pause short.
     pub fn view_refresh(&self) -> ViewRefresh {
         ViewRefresh { is_late: self.is_late.subscribe(), asked: Arc::clone(&self.asked) }
     }
 
-    /// Returns `true` if they may be computed now. If not, they are late, and will be [due](Self::due).
+    /// Returns `true` if the views may be computed now. Otherwise marks them as late, so that [`Self::due`] completes.
     pub fn allows(&mut self, now: Instant) -> bool {
         let allows = self.rested <= now + CREDIT;
         if !allows {
@@ -56,13 +56,13 @@ impl ViewThrottle {
         allows
     }
 
-    /// Notes that they were computed and published, which took so long.
+    /// Records that the views were published and that computing them took `took`.
     pub fn computed(&mut self, now: Instant, took: Duration) {
         self.rested = self.rested.clamp(now, now + CREDIT) + (took * PAUSE_FACTOR).min(PAUSE_MAX);
         self.set_late(false);
     }
 
-    /// Returns when views that are late have to be computed.
+    /// Completes when late views must be computed.
     pub async fn due(&self) {
         if !*self.is_late.borrow() {
             return std::future::pending().await;
@@ -79,7 +79,7 @@ impl ViewThrottle {
 }
 
 impl ViewRefresh {
-    /// Returns once the views show all that the node has heard until now.
+    /// Waits until the views include everything that the node has received so far, or until the wait times out.
     pub async fn catch_up(&self) {
         let mut is_late = self.is_late.clone();
         if *is_late.borrow_and_update() {
@@ -95,30 +95,44 @@ mod tests {
 
     use super::*;
 
-    /// Uses up the credit at one moment, and returns how many computations that took.
-    fn spend(pace: &mut ViewThrottle, now: Instant, each: Duration) -> usize {
-        std::iter::from_fn(|| pace.allows(now).then(|| pace.computed(now, each))).count()
+    /// Uses up the credit at a single instant and returns the number of computations that were allowed.
+    fn spend(throttle: &mut ViewThrottle, now: Instant, each: Duration) -> usize {
+        let mut count = 0;
+        while throttle.allows(now) {
+            throttle.computed(now, each);
+            count += 1;
+        }
+        count
     }
 
     #[test]
-    fn a_few_changes_never_wait_and_a_burst_waits_by_what_it_costs() {
+    fn burst_is_delayed_in_proportion_to_cost() {
         for (each, free, pause) in [(100, 101, 20), (1_000_000, 11, 200)] {
-            let (mut pace, now) = (ViewThrottle::default(), Instant::now());
-            assert_eq!(spend(&mut pace, now, Duration::from_micros(each)), free);
-            assert_eq!([pause - 1, pause].map(|ms| pace.allows(now + Duration::from_millis(ms))), [false, true]);
+            let mut throttle = ViewThrottle::default();
+            let now = Instant::now();
+
+            assert_eq!(spend(&mut throttle, now, Duration::from_micros(each)), free);
+            assert!(!throttle.allows(now + Duration::from_millis(pause - 1)));
+            assert!(throttle.allows(now + Duration::from_millis(pause)));
         }
     }
 
     #[tokio::test]
-    async fn a_reader_gets_late_views_at_once() {
-        let (mut pace, now) = (ViewThrottle::default(), Instant::now() + Duration::from_secs(3_600));
-        let view_refresh = pace.view_refresh();
+    async fn refresh_ends_the_pause() {
+        let mut throttle = ViewThrottle::default();
+        let now = Instant::now() + Duration::from_secs(3_600);
+        let view_refresh = throttle.view_refresh();
         assert_eq!(view_refresh.catch_up().now_or_never(), Some(()));
-        spend(&mut pace, now, PAUSE_MAX);
-        assert_eq!(pace.due().now_or_never(), None);
+
+        spend(&mut throttle, now, PAUSE_MAX);
+        assert_eq!(throttle.due().now_or_never(), None);
+
         let mut read = std::pin::pin!(view_refresh.catch_up());
-        assert_eq!(((&mut read).now_or_never(), pace.due().now_or_never()), (None, Some(())));
-        pace.computed(now, PAUSE_MAX);
-        assert_eq!((read.now_or_never(), pace.due().now_or_never()), (Some(()), None));
+        assert_eq!((&mut read).now_or_never(), None);
+        assert_eq!(throttle.due().now_or_never(), Some(()));
+
+        throttle.computed(now, PAUSE_MAX);
+        assert_eq!(read.now_or_never(), Some(()));
+        assert_eq!(throttle.due().now_or_never(), None);
     }
 }

@@ -1,54 +1,57 @@
-//! Files that are either the old ones or the new ones, whenever the machine stops.
+//! Atomic and durable file writes.
 //!
-//! Input: a path and its bytes. Output: the bytes durable under that name, or an error and the old file untouched.
+//! After a crash, a replaced file has either its old or its new contents.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 
-/// Mode of files that hold a secret: only the owner may read them.
+/// Mode of files that contain a secret.
 pub const SECRET_MODE: u32 = 0o600;
-/// Mode of files that anybody may read.
+/// Mode of world-readable files.
 pub const PUBLIC_MODE: u32 = 0o644;
-/// Mode of every directory we make: only the owner may enter.
+/// Mode of the directories that the daemon creates.
 pub const DIRECTORY_MODE: u32 = 0o700;
 
-/// Writes `bytes` to a new file at `path` and makes them durable. The name itself is durable only after
-/// [`sync_directory`] of its parent. A file that is there already is replaced.
+/// Writes `bytes` to a new file at `path` and syncs it, replacing any existing file. The directory entry is only
+/// durable after [`sync_directory`] on the parent.
 pub fn write_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<File> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         Ok(()) | Err(_) => {}
     }
+
     let mut file = OpenOptions::new().read(true).write(true).create_new(true).mode(mode).open(path)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     Ok(file)
 }
 
-/// Replaces the file at `path` in one step: written beside it, made durable, renamed over it, and the rename made
-/// durable.
+/// Atomically replaces the file at `path`: writes and syncs a temporary file, renames it, and syncs the directory.
 pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<File> {
     let file = draft(path, bytes, mode)?;
     publish(path)?;
     Ok(file)
 }
 
-/// The first half of [`replace`]: what is written beside the file at `path`. If it fails, nothing of it is left.
+/// The first half of [`replace`]: writes the temporary file next to `path`. Removes it if the write fails.
 pub fn draft(path: &Path, bytes: &[u8], mode: u32) -> io::Result<File> {
     let new = path.with_extension("new");
-    write_durably(&new, bytes, mode).inspect_err(|_| drop(fs::remove_file(&new)))
+    let written = write_durably(&new, bytes, mode);
+    if written.is_err() {
+        let _ = fs::remove_file(&new);
+    }
+    written
 }
 
-/// The second half of [`replace`]: puts the draft in the place of the file at `path`.
+/// The second half of [`replace`]: renames the temporary file to `path`.
 pub fn publish(path: &Path) -> io::Result<()> {
     fs::rename(path.with_extension("new"), path)?;
     sync_directory(parent(path))
 }
 
-/// Writes over the beginning of a file, durably. A full disk has room for that, but only few bytes are written in one
-/// step.
+/// Overwrites the start of a file and syncs it. This works on a full disk, but is only atomic for a few bytes.
 pub fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<File> {
     let file = OpenOptions::new().write(true).open(path)?;
     file.write_all_at(bytes, 0)?;
@@ -56,17 +59,17 @@ pub fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// Makes the names in a directory durable.
+/// Makes the entries of a directory durable.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Creates a directory and its parents, closed to everybody but the owner. One that exists is left as it is.
+/// Creates a directory and its parents, accessible only to the owner. Existing directories are not changed.
 pub fn create_directory(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path)
 }
 
-/// Returns the directory that holds `path`.
+/// Returns the directory that contains `path`.
 pub fn parent(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }

@@ -1,4 +1,4 @@
-//! The store on a real directory: restarts, crashes, full disks and damage.
+//! Tests of the store on a real directory, covering restarts, crashes, full disks and damage.
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
@@ -6,17 +6,18 @@ use super::*;
 
 const OWNER: [u8; 32] = [3; 32];
 
-/// A disk of a few megabytes at a directory, gone with the test.
+/// A small tmpfs that is unmounted on drop.
 pub(crate) struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    /// Mounts it, or says why the test is skipped.
+    /// Mounts the tmpfs. Without root, prints why the test is skipped and returns `None`.
     pub(crate) fn mount(at: &Path, megabytes: usize) -> Option<Self> {
         if !nix::unistd::geteuid().is_root() {
             assert!(std::env::var_os("CI").is_none(), "this test needs root, and CI must not skip it");
             println!("skipped: a small disk needs root");
             return None;
         }
+
         let options = format!("size={megabytes}m");
         mount(Some("shoal"), at, Some("tmpfs"), MsFlags::empty(), Some(options.as_str())).expect("a tmpfs");
         Some(Self(at.to_owned()))
@@ -41,6 +42,7 @@ fn filled(path: &Path) -> Vec<Vec<u8>> {
     let (_directory, opened) = reopen(path);
     let (mut store, records) = opened.expect("a new store opens");
     assert!(records.is_empty());
+
     store.append(&["one", "two"]).expect("append");
     store.append(&["three"]).expect("append");
     store.append(&["", "five"]).expect("append");
@@ -48,30 +50,35 @@ fn filled(path: &Path) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn records_come_back_in_order_after_a_restart() {
+fn records_survive_restart_in_order() {
     let folder = tempfile::tempdir().expect("tempdir");
     let written = filled(folder.path());
+
     let (_directory, opened) = reopen(folder.path());
     let (mut store, records) = opened.expect("opens again");
     assert_eq!(records, written);
+
     store.append(&["six"]).expect("append");
     drop((store, _directory));
     assert_eq!(reopen(folder.path()).1.expect("opens").1.len(), 6);
 }
 
 #[test]
-fn a_log_cut_anywhere_opens_with_a_prefix_and_takes_new_records() {
+fn truncated_log_opens_and_accepts_writes() {
     let folder = tempfile::tempdir().expect("tempdir");
     let written = filled(folder.path());
     let log = folder.path().join("state/log");
     let whole = fs::read(&log).expect("read");
+
     for length in log::HEADER_BYTES..whole.len() {
         fs::write(&log, &whole[..length]).expect("write");
         let (directory, opened) = reopen(folder.path());
         let (mut store, records) = opened.expect("a torn log opens");
         assert!(written.starts_with(&records), "cut at {length}");
+
         store.append(&["after"]).expect("append");
         drop((store, directory));
+
         let (_, again) = reopen(folder.path());
         let mut expected = records;
         expected.push(b"after".to_vec());
@@ -80,21 +87,22 @@ fn a_log_cut_anywhere_opens_with_a_prefix_and_takes_new_records() {
 }
 
 #[test]
-fn damage_before_acknowledged_records_is_an_error_that_names_the_place() {
+fn damage_is_reported_with_its_offset() {
     let folder = tempfile::tempdir().expect("tempdir");
     filled(folder.path());
     let log = folder.path().join("state/log");
     let mut bytes = fs::read(&log).expect("read");
     bytes[log::HEADER_BYTES + 30] ^= 4;
     fs::write(&log, &bytes).expect("write");
-    let error = reopen(folder.path()).1.expect_err("damage must not pass");
+
+    let error = reopen(folder.path()).1.expect_err("the damage is detected");
     assert!(matches!(error, StoreError::Damaged { at: log::HEADER_BYTES, .. }), "{error}");
     assert!(error.to_string().contains("restore the file from a backup"));
-    assert_eq!(fs::read(&log).expect("read"), bytes, "a damaged log is left as it is");
+    assert_eq!(fs::read(&log).expect("read"), bytes, "a damaged log is not modified");
 }
 
 #[test]
-fn a_damaged_header_or_foreign_file_is_not_overwritten() {
+fn invalid_header_is_not_overwritten() {
     let folder = tempfile::tempdir().expect("tempdir");
     filled(folder.path());
     let log = folder.path().join("state/log");
@@ -106,27 +114,28 @@ fn a_damaged_header_or_foreign_file_is_not_overwritten() {
 }
 
 #[test]
-fn a_log_of_a_later_version_is_left_alone_and_both_versions_are_told() {
+fn newer_log_version_is_rejected() {
     let folder = tempfile::tempdir().expect("tempdir");
     filled(folder.path());
     let log = folder.path().join("state/log");
     let bytes = [b"shoal log, v.2\n\0", &fs::read(&log).expect("read")[16..]].concat();
     fs::write(&log, &bytes).expect("write");
-    let error = reopen(folder.path()).1.expect_err("it is not read");
+
+    let error = reopen(folder.path()).1.expect_err("the version is unknown");
     assert!(error.to_string().contains("is a log of version 2, and shoal"), "{error}");
     assert_eq!(fs::read(&log).expect("read"), bytes);
 }
 
 #[test]
-fn the_state_of_another_shoal_is_refused() {
+fn state_of_another_cluster_is_rejected() {
     let folder = tempfile::tempdir().expect("tempdir");
     filled(folder.path());
     let directory = DataDirectory::open(folder.path()).expect("free");
-    assert!(matches!(Store::open(&directory, [4; 32]), Err(StoreError::OtherShoal { .. })));
+    assert!(matches!(Store::open(&directory, [4; 32]), Err(StoreError::OtherCluster { .. })));
 }
 
 #[test]
-fn a_second_process_is_told_that_the_directory_is_in_use() {
+fn directory_cannot_be_opened_twice() {
     let folder = tempfile::tempdir().expect("tempdir");
     let held = DataDirectory::open(folder.path()).expect("free");
     let error = DataDirectory::open(folder.path()).expect_err("held");
@@ -136,28 +145,32 @@ fn a_second_process_is_told_that_the_directory_is_in_use() {
 }
 
 #[test]
-fn a_holder_that_still_dies_is_waited_for() {
+fn open_waits_for_previous_holder() {
     let folder = tempfile::tempdir().expect("tempdir");
     let mut holder = std::process::Command::new("sleep").arg("60").spawn().expect("sleep");
     let started = fs::read_to_string(format!("/proc/{}/stat", holder.id())).expect("it runs");
     let started = started.split(' ').nth(21).expect("proc(5)").to_owned();
-    // Its lock is free already, its ports may not be.
+
+    // The holder has released the lock but may still have its ports.
     fs::write(folder.path().join("lock"), format!("{} {started}", holder.id())).expect("write");
     assert!(matches!(DataDirectory::open(folder.path()), Err(StoreError::Locked { .. })), "its holder is alive");
+
     holder.kill().expect("it runs");
-    // Nobody has waited for it yet, so it is a zombie now: nothing of it is left but its number.
+    // The child has not been reaped, so it is a zombie that holds no resources.
     DataDirectory::open(folder.path()).expect("free");
-    holder.wait().expect("it has ended");
+    holder.wait().expect("the holder has exited");
+
     fs::write(folder.path().join("lock"), format!("{} 1", std::process::id() + 1)).expect("write");
-    DataDirectory::open(folder.path()).expect("another process has the number of the old one now");
+    DataDirectory::open(folder.path()).expect("the pid now belongs to another process");
 }
 
 #[test]
-fn a_crash_between_writing_and_renaming_a_snapshot_keeps_the_old_records() {
+fn crash_during_rewrite_keeps_old_records() {
     let folder = tempfile::tempdir().expect("tempdir");
     let written = filled(folder.path());
     let unfinished = folder.path().join("state/log.new");
     fs::write(&unfinished, b"half a snapshot").expect("write");
+
     let (_directory, opened) = reopen(folder.path());
     let (mut store, records) = opened.expect("opens");
     assert_eq!(records, written);
@@ -166,19 +179,22 @@ fn a_crash_between_writing_and_renaming_a_snapshot_keeps_the_old_records() {
 }
 
 #[test]
-fn a_grown_log_is_rewritten_and_appended_to() {
+fn large_log_is_rewritten() {
     let folder = tempfile::tempdir().expect("tempdir");
     {
         let (_directory, opened) = reopen(folder.path());
         let (mut store, _) = opened.expect("opens");
         assert!(!store.should_rewrite());
+
         store.append(&[vec![7; 2 << 20]]).expect("append");
         assert!(store.should_rewrite());
+
         let snapshot: Vec<Vec<u8>> = (0..5u8).map(|byte| vec![byte; 600 << 10]).collect();
         store.rewrite(&snapshot).expect("rewrite");
         assert!(!store.should_rewrite());
         store.append(&["after"]).expect("append");
     }
+
     let (_directory, opened) = reopen(folder.path());
     let records = opened.expect("opens").1;
     assert_eq!(records.len(), 6);
@@ -187,44 +203,52 @@ fn a_grown_log_is_rewritten_and_appended_to() {
 }
 
 #[test]
-fn a_full_disk_is_an_error_and_nothing_is_acknowledged_after_it() {
+fn failed_write_blocks_later_writes() {
     let folder = tempfile::tempdir().expect("tempdir");
     let written = filled(folder.path());
+
     {
         let (_directory, opened) = reopen(folder.path());
         let (mut store, _) = opened.expect("opens");
         store.file = OpenOptions::new().write(true).open("/dev/full").expect("/dev/full");
+
         let error = store.append(&["lost"]).expect_err("the disk is full");
         assert!(matches!(error, StoreError::Write { .. }), "{error}");
         assert!(matches!(store.append(&["later"]), Err(StoreError::Failed { .. })));
         assert!(matches!(store.rewrite(&["later"]), Err(StoreError::Failed { .. })));
     }
+
     assert_eq!(reopen(folder.path()).1.expect("opens").1, written);
 }
 
 #[test]
-fn a_disk_that_containers_have_filled_still_takes_records() {
+fn full_disk_uses_reserved_space() {
     let folder = tempfile::tempdir().expect("tempdir");
     let Some(_disk) = SmallDisk::mount(folder.path(), 32) else { return };
     let mut records = filled(folder.path());
+
     let filler = folder.path().join("filler");
     let mut file = File::create(&filler).expect("create");
     while file.write_all(&[1; 4096]).is_ok() {}
+
     let large = vec![7; 6 << 20];
     {
         let (_directory, opened) = reopen(folder.path());
         let (mut store, _) = opened.expect("opens");
-        assert_eq!(store.bump_epoch().expect("a number fits"), 1);
-        store.append(&[&large]).expect("there is room ahead");
+        assert_eq!(store.bump_epoch().expect("the epoch is overwritten in place"), 1);
+        store.append(&[&large]).expect("space was reserved");
         assert!(store.is_full && store.should_rewrite());
-        store.rewrite(&["a snapshot"]).expect("the long log stays");
-        assert!(!store.should_rewrite(), "it was tried just now");
-        store.append(&[&large]).expect("there is room ahead");
-        let error = store.append(&[&large]).expect_err("no more");
+        store.rewrite(&["a snapshot"]).expect("the old log stays in use");
+        assert!(!store.should_rewrite(), "a failed rewrite is not retried at once");
+
+        store.append(&[&large]).expect("space was reserved");
+        let error = store.append(&[&large]).expect_err("the reserved space is used up");
         assert!(error.to_string().contains("No space left"), "{error}");
     }
+
     drop(file);
     fs::remove_file(&filler).expect("remove");
+
     let (_directory, opened) = reopen(folder.path());
     let (mut store, found) = opened.expect("opens");
     records.extend([large.clone(), large]);
@@ -235,7 +259,7 @@ fn a_disk_that_containers_have_filled_still_takes_records() {
 }
 
 #[test]
-fn records_that_are_too_long_are_refused_and_the_store_stays_usable() {
+fn oversized_record_leaves_store_usable() {
     let folder = tempfile::tempdir().expect("tempdir");
     let (_directory, opened) = reopen(folder.path());
     let (mut store, _) = opened.expect("opens");
@@ -245,12 +269,13 @@ fn records_that_are_too_long_are_refused_and_the_store_stays_usable() {
 }
 
 #[test]
-fn every_start_has_a_greater_epoch() {
+fn epoch_increases_with_every_start() {
     let folder = tempfile::tempdir().expect("tempdir");
     for expected in 1..=3 {
         let (_directory, opened) = reopen(folder.path());
         assert_eq!(opened.expect("opens").0.bump_epoch().expect("epoch"), expected);
     }
+
     fs::remove_file(folder.path().join("state/epoch")).expect("remove");
     assert!(matches!(reopen(folder.path()).1, Err(StoreError::Epoch { .. })));
 }

@@ -1,6 +1,6 @@
-//! Errors as one line of text, causes included.
+//! Formats an error and its causes as one line of text.
 
-/// Returns an error with its causes in one line, each said once.
+/// Joins an error and its causes with colons. Skips a cause that the previous message already ends with.
 pub fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
