@@ -1,7 +1,7 @@
-//! `shoal up`: puts one node together, runs it, and takes it apart again.
+//! Implements `shoal up`, which assembles a node, runs it and shuts it down.
 //!
-//! Order matters twice: nothing listens before this node may act under its identity, and at the end the others are
-//! told before the tasks are stopped.
+//! The order matters in two places. At startup, the node does not listen for peers until it may use its identity. At
+//! shutdown, it notifies the other nodes before it stops its tasks.
 
 mod address;
 mod args;
@@ -26,11 +26,12 @@ use anyhow::Context;
 pub use self::args::UpArgs;
 use self::bootstrap::Entered;
 pub use self::bootstrap::check_port;
+use self::components::{EarlyServices, Stores};
 use self::dns_cache::LastNames;
 use self::duplicate::RunsElsewhere;
 use self::node::{End, Node};
 pub use self::token::to_join as token_to_join;
-use self::unlock::Waited;
+use self::unlock::UnlockOutcome;
 use crate::api::{self, ApiSocket, Server};
 use crate::identity::{Identity, IdentityError};
 use crate::network::ports::Ports;
@@ -38,88 +39,108 @@ use crate::store::DataDirectory;
 use crate::sys::host;
 use crate::{executor, telemetry};
 
-/// Readies this process to be a node, before it has a second thread. It starts anew if it shows a token.
+/// Prepares the process while it has only one thread. Re-executes the process if it must hide a join token.
 pub fn prepare(args: &UpArgs) -> anyhow::Result<()> {
     token::hide(args)?;
     host::keep_out_of_core_files()?;
-    // Within the hard limit this is never refused.
+    // Raising the soft limit to the hard limit is always permitted.
     let _ = host::allow_open_files();
     Ok(())
 }
 
-/// Runs a node until it is told to stop, or until it cannot go on.
+/// Runs a node until it is stopped or fails.
 pub fn run(args: UpArgs) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let done = runtime.block_on(run_here(args));
-    // Nothing that still waits for a peer or a file may hold up the exit.
+    let done = runtime.block_on(run_daemon(args));
+    // Tasks that are still waiting for a peer or a file must not delay the exit.
     runtime.shutdown_background();
     done
 }
 
-async fn run_here(mut args: UpArgs) -> anyhow::Result<()> {
+async fn run_daemon(mut args: UpArgs) -> anyhow::Result<()> {
     telemetry::start(args.log_format, &args.log)?;
-    if let Some(kept) = restart::keep(&args.socket, &args.data_dir) {
-        return kept;
+    if let Some(result) = restart::run_if_socket_holder(&args.socket, &args.data_dir) {
+        return result;
     }
+
     anyhow::ensure!(
         nix::unistd::geteuid().is_root(),
-        "`shoal up` must run as root, because it makes network interfaces and containers: try `sudo shoal up`"
+        "`shoal up` must run as root, because it creates network interfaces and containers: try `sudo shoal up`"
     );
-    if let Some(elsewhere) = RunsElsewhere::noted(&args.data_dir) {
-        return elsewhere.stand_aside(&args).await;
+    if let Some(elsewhere) = RunsElsewhere::load(&args.data_dir) {
+        return elsewhere.stay_inactive(&args).await;
     }
+
     match run_node(&mut args).await {
-        Err(error) => error.downcast::<RunsElsewhere>()?.stand_aside(&args).await,
+        Err(error) => error.downcast::<RunsElsewhere>()?.stay_inactive(&args).await,
         Ok(()) => Ok(()),
     }
 }
 
 async fn run_node(args: &mut UpArgs) -> anyhow::Result<()> {
-    let last = LastNames::take(&args.data_dir, &args.dns_listen);
-    let (sockets, ports) = last.sockets();
-    let ports = Arc::new(Ports::new(ports));
+    // The socket holder releases its sockets as soon as the data directory is opened, so take them first.
+    let last_names = LastNames::take(&args.data_dir, &args.dns_listen);
+    let (dns_sockets, port_sockets) = last_names.sockets();
+    let ports = Arc::new(Ports::new(port_sockets));
     let directory = DataDirectory::open(&args.data_dir)?;
+
     let dns = components::new_dns(args);
-    last.answer(&dns, sockets).await;
+    last_names.answer(&dns, dns_sockets).await;
+    let early = EarlyServices { dns, ports, last_names };
+
     let socket = match ApiSocket::inherited(&args.socket) {
         Some(socket) => {
-            // They lead into the shoal that it has just left.
-            (args.seed, args.token_file) = (Vec::new(), None);
+            // The node has just left a cluster, and these flags would make it join that cluster again.
+            args.seed.clear();
+            args.token_file = None;
             socket
         }
         None => api::bind(&args.socket).await?,
     };
     let server = Server::start(socket.clone());
-    let ran = async {
-        let stores =
-            (components::open_images(directory.path()).await?, components::open_runtime(args, directory.path()).await?);
-        let (identity, entered) = match bootstrap::by_flags(args).await {
-            Ok(Some(found)) => found,
-            Ok(None) => match engine::wait(args, &stores, &server).await? {
-                Some((identity, asked)) => (identity, Entered::Asked(asked.into())),
-                None => return Ok(false),
-            },
-            Err(error) if matches!(error.downcast_ref(), Some(IdentityError::Locked)) => {
-                match unlock::wait(args, &stores, &server).await? {
-                    Waited::Unlocked(identity, asked) => (*identity, Entered::Unlocked(asked)),
-                    waited => return Ok(matches!(waited, Waited::Left)),
-                }
-            }
-            Err(error) => return Err(error),
-        };
-        engine::recall(args);
-        let (identity, is_new) = (Arc::new(identity), matches!(entered, Entered::Founded(_)));
-        let node = Node::start(args, &directory, Arc::clone(&identity), stores, (dns, ports, last)).await;
-        let node = finish_entering(node, &identity, entered, &server).await?;
-        node_info::announce(args, &identity, &node.handle, is_new);
-        run_member(args, &directory, &node, &server).await
-    };
-    let has_left = ran.await;
+
+    let has_left = enter_and_run(args, &directory, early, &server).await;
     server.finish().await;
-    if has_left? && args.engine { Err(engine::start_anew(&socket)) } else { Ok(()) }
+
+    if has_left? && args.engine { Err(engine::re_execute(&socket)) } else { Ok(()) }
 }
 
-/// Does the rest of what was asked, lets the API answer for the node, and tells whoever waits.
+/// Obtains an identity, starts the node and runs it. Returns `true` if the node has permanently left its cluster.
+async fn enter_and_run(
+    args: &mut UpArgs,
+    directory: &DataDirectory,
+    early: EarlyServices,
+    server: &Server,
+) -> anyhow::Result<bool> {
+    let stores = Stores::open(args, directory.path()).await?;
+
+    let (identity, entered) = match bootstrap::from_flags(args).await {
+        Ok(Some(found)) => found,
+        Ok(None) => match engine::wait(args, &stores, server).await? {
+            Some((identity, request)) => (identity, Entered::ByRequest(request.into())),
+            None => return Ok(false),
+        },
+        Err(error) if matches!(error.downcast_ref(), Some(IdentityError::Locked)) => {
+            match unlock::wait(args, &stores, server).await? {
+                UnlockOutcome::Unlocked(identity, request) => (*identity, Entered::Unlocked(request)),
+                UnlockOutcome::Left => return Ok(true),
+                UnlockOutcome::Stopped => return Ok(false),
+            }
+        }
+        Err(error) => return Err(error),
+    };
+    let identity = Arc::new(identity);
+    let is_new = matches!(entered, Entered::Created(_));
+
+    engine::load_endpoints(args);
+    let node = Node::start(args, directory, Arc::clone(&identity), stores, early).await;
+    let node = finish_entering(node, &identity, entered, server).await?;
+    node_info::announce(args, &identity, &node.handle, is_new);
+
+    run_member(args, directory, &node, server).await
+}
+
+/// Applies a new cluster's initial settings, connects the API to the node, and responds to any waiting client.
 async fn finish_entering(
     node: anyhow::Result<Node>,
     identity: &Identity,
@@ -128,57 +149,62 @@ async fn finish_entering(
 ) -> anyhow::Result<Node> {
     if let Ok(Node { handle, .. }) = &node {
         bootstrap::await_keys(handle, identity).await;
-        if let Entered::Founded(wishes) = &mut entered {
-            for wish in wishes.drain(..) {
-                handle.trust(wish).await?;
+        if let Entered::Created(commands) = &mut entered {
+            for command in commands.drain(..) {
+                handle.trust(command).await?;
             }
         }
         server.answer_for(handle.clone());
     }
+
     match entered {
-        Entered::Asked(asked) => engine::answer(*asked, node.as_ref().map(|node| &node.handle)).await,
-        // Whoever asked may have gone.
-        Entered::Unlocked(Some(asked)) => {
-            drop(asked.answer.send(node.as_ref().map(drop).map_err(|error| format!("{error:#}"))))
+        Entered::ByRequest(request) => engine::answer(*request, node.as_ref().map(|node| &node.handle)).await,
+        Entered::Unlocked(Some(request)) => {
+            let result = node.as_ref().map(|_| ()).map_err(|error| format!("{error:#}"));
+            // The client may have disconnected.
+            let _ = request.answer.send(result);
         }
-        Entered::Quietly | Entered::Founded(_) | Entered::Unlocked(None) => {}
+        Entered::Member | Entered::Created(_) | Entered::Unlocked(None) => {}
     }
     node
 }
 
-/// Runs a member to its end. Returns `true` if it has left for good.
+/// Runs a cluster member until it stops. Returns `true` if it has permanently left the cluster.
 async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, server: &Server) -> anyhow::Result<bool> {
-    let (ended, asker) = match node.wait().await {
-        Ok(End::Leaves(asker)) => {
+    let failure = match node.wait().await {
+        Ok(End::Leave(done)) => {
             stop::stop(&node.handle, &node.executor, true).await;
             node.executor.overlay.remove_rules().await;
             let forgotten = Identity::forget(&args.data_dir);
-            (forgotten.with_context(|| format!("cannot forget the shoal in {}", args.data_dir.display())), Some(asker))
+
+            server.stop();
+            // The client may have disconnected.
+            let _ = done.send(());
+            forgotten.with_context(|| format!("cannot delete the cluster state in {}", args.data_dir.display()))?;
+            return Ok(true);
         }
-        Ok(End::Told) => (Ok(()), None),
-        Ok(End::Restarts) => {
+        Ok(End::Stop) => {
+            server.stop();
+            stop::stop(&node.handle, &node.executor, false).await;
+            return Ok(false);
+        }
+        Ok(End::Restart) => {
             let dns = &node.executor.dns;
             let socket_holder = restart::hand_over(dns, &node.handle.ports).await;
             LastNames::write(directory.path(), &node.handle, dns, socket_holder);
-            // Nothing says goodbye: neither to peers, nor to containers.
+            // Exit without running destructors, so that neither peers nor containers notice a shutdown.
             std::process::exit(0)
         }
-        Ok(End::Elsewhere(address)) => {
-            // The others are to hear of one node only.
+        Ok(End::Duplicate(address)) => {
+            // Disconnect first, so that the other members only hear from the original node.
             node.transport.end();
             executor::stop_all(&node.executor).await;
             let members = node.handle.views.borrow().members.iter().map(|member| member.meta.gossip).collect();
-            (Err(RunsElsewhere::note(directory.path(), address, members).into()), None)
+            RunsElsewhere::save(directory.path(), address, members).into()
         }
-        Err(error) => (Err(error.context("the node ends, its tasks run on")), None),
+        Err(error) => error.context("the daemon is exiting, but its tasks keep running"),
     };
+
     server.stop();
-    let has_left = asker.is_some();
-    match asker {
-        // Whoever asked may have gone.
-        Some(asker) => drop(asker.send(())),
-        None if ended.is_ok() => stop::stop(&node.handle, &node.executor, false).await,
-        None => {}
-    }
-    ended.map(|()| has_left)
+    Err(failure)
 }

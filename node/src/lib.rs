@@ -1,9 +1,13 @@
-//! The daemon: one node of a shoal, and all of it that touches the world.
+//! The shoal daemon: one node of a cluster, including all code that has side effects.
 //!
-//! Input: the flags of `shoal up`. Output: a node that runs until it is stopped. What else is public is what the
-//! command line shares with it: the answers of the API, its checks, and how numbers, times and files are read.
+//! [`run`] starts a node from the flags of `shoal up` and runs it until it is stopped. The other exports are checks
+//! and conversions that the command line shares with the daemon.
+//!
+//! The modules form layers, and a module only imports from the layers below it. From the bottom, they are `sys`,
+//! `store`, `telemetry`, `identity`, `transport`, `driver`, `volumes`, `images`, `network`, `executor`, `tasks`,
+//! `diagnostics`, `api` and `daemon`.
 
-#![allow(unreachable_pub, reason = "in a program, `pub` marks what a module offers to the others")]
+#![allow(unreachable_pub, reason = "`pub` marks the items that a module offers to the other modules")]
 
 mod api;
 mod daemon;

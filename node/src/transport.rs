@@ -1,17 +1,17 @@
-//! The transport: messages and blobs between the nodes of one shoal, over libp2p and mutual TLS.
+//! Carries messages and blobs between the nodes of a cluster, over libp2p with mutual TLS.
 //!
-//! Input: this node's identity, where to listen, the members' addresses, messages to send. Output: messages, and who
-//! came and went. Strangers are refused inside TLS; joiners are handed to admission, on the same port. Delivery is
-//! best effort: the core repairs what is lost. Membership is not decided here: a connection is only evidence.
+//! Peers without a certificate from the cluster are rejected during the TLS handshake. Joining nodes connect to the
+//! same port and are passed to admission. Delivery is best effort, because the core repairs any loss. The transport
+//! does not decide membership: it reports connection events, which the core treats as evidence.
 
 pub(crate) mod blobs;
-mod bounds;
 mod counted;
 pub(crate) mod duplicates;
 mod event_loop;
 mod failure;
 mod handshake;
 pub mod hello;
+mod limit_log;
 mod message;
 mod peer_state;
 mod removed_peers;
@@ -46,83 +46,61 @@ use message::SendQueue;
 use removed_peers::RemovedPeers;
 pub(crate) use serve::serve_streams;
 
-/// Longest message, in bytes.
+/// Maximum size of a message.
 pub const PAYLOAD_BYTES_MAX: usize = 1 << 20;
-/// Events that wait for the driver before peers are slowed down.
+/// Capacity of the event queue to the driver. When it is full, the transport stops reading from peers.
 const EVENTS_WAITING_MAX: usize = 1024;
-/// Time for a TCP connection to come up, TLS and hello included.
+/// Timeout for an outgoing connection, including TLS and the hello.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Incoming connections in their handshake, from all addresses. More than there are places, so that the oldest make
-/// way before the newest is refused.
+/// libp2p's limit on incoming handshakes. It is higher than [`ALL_MAX`], so that the oldest pending connection is
+/// evicted before libp2p rejects the newest.
 const PENDING_INCOMING_MAX: u32 = 2 * ALL_MAX as u32;
-/// Connections at a time, in both directions.
+/// Maximum number of established connections, incoming and outgoing.
 const ESTABLISHED_MAX: u32 = 4096;
 
-/// Why the transport cannot start.
+/// The reason why the transport cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
-    /// Somebody else listens there.
-    #[error("{address} is in use; stop what listens there, or choose another address with --listen")]
-    InUse {
-        /// The address.
-        address: SocketAddr,
-    },
-    /// The system does not let us listen there.
+    #[error("{address} is in use; stop the program that listens there, or choose another address with --listen")]
+    InUse { address: SocketAddr },
     #[error("cannot listen on {address}: {source}; choose another address with --listen")]
-    Listen {
-        /// The address.
-        address: SocketAddr,
-        /// What the system said.
-        source: io::Error,
-    },
-    /// TLS cannot be set up.
+    Listen { address: SocketAddr, source: io::Error },
+    /// The TLS configuration cannot be built.
     #[error(transparent)]
     Identity(#[from] IdentityError),
 }
 
-/// An event for the driver. `Connected` comes before the messages of a connection; messages that were
-/// read already may come after `Lost` or `Closed`.
+/// An event for the driver. `Connected` precedes a connection's messages. Messages that were already read can still
+/// arrive after `Lost` or `Closed`.
 #[derive(Debug, PartialEq, Eq)]
 pub enum TransportEvent {
-    /// A member is connected: TLS and hellos went both ways. With the address where it listens, as far as is known.
+    /// A member has completed TLS and the hello exchange. The address is the best guess of where it listens.
     Connected(NodeId, SocketAddr),
-    /// The last connection to a member broke: evidence that it may be gone. It is dialled again at once if its
-    /// address is known, and [`TransportEvent::DialFailed`] tells more.
+    /// The last connection to a member broke, which suggests that the member has failed. If its address is known, it
+    /// is dialled again immediately, and a failure is reported as [`TransportEvent::DialFailed`].
     Lost(NodeId),
-    /// The last connection to a member was closed because it was idle, or on command. No evidence of its health.
+    /// The last connection to a member was closed on request or because it was idle. This does not indicate a failure.
     Closed(NodeId),
-    /// A message.
     Message {
-        /// The node whose certificate the connection has.
+        /// The sender, as authenticated by TLS.
         from: NodeId,
-        /// At most [`PAYLOAD_BYTES_MAX`] bytes, of whatever content.
+        /// At most [`PAYLOAD_BYTES_MAX`] bytes. The contents have not been validated.
         bytes: Vec<u8>,
     },
-    /// A member could not be dialled. The messages that waited for it are dropped.
+    /// Dialling a member failed. Its queued messages were dropped.
     DialFailed {
-        /// The member.
         to: NodeId,
-        /// Its machine answered that nothing listens there (or another node does): the process is gone. Otherwise
-        /// silence or a broken handshake.
+        /// `true` if the host refused the connection or another node answered, which means that the process is gone.
+        /// `false` after a timeout or a failed handshake.
         refused: bool,
     },
-    /// An address given to [`Transport::dial`] could not be dialled.
-    SeedFailed {
-        /// The address.
-        address: SocketAddr,
-        /// Why, in words.
-        reason: String,
-    },
-    /// Somebody without a certificate of this shoal was refused, or refused us. At most one a minute per address.
-    Refused {
-        /// Where the other is.
-        address: SocketAddr,
-        /// Why, in words.
-        reason: String,
-    },
+    /// Dialling an address that was passed to [`Transport::dial`] failed.
+    SeedFailed { address: SocketAddr, reason: String },
+    /// One side rejected the other in the handshake. Reported at most once a minute for each address.
+    Refused { address: SocketAddr, reason: String },
 }
 
-/// A handle to the transport. Cheap to clone; when the last one is gone, all connections close. No method blocks.
+/// A handle to the transport. It is cheap to clone and never blocks. Dropping the last handle closes all connections.
 #[derive(Clone)]
 pub struct Transport {
     commands: mpsc::UnboundedSender<TransportCommand>,
@@ -135,10 +113,10 @@ impl fmt::Debug for Transport {
     }
 }
 
-/// Receives the streams of one protocol that peers open.
+/// The channel that receives incoming streams of one protocol, once a server is registered.
 type StreamAcceptor = Option<mpsc::Sender<(NodeId, Stream)>>;
 
-/// State that the handles and the tasks of the transport share.
+/// State that is shared by the transport's handles and tasks.
 struct Shared {
     listen: SocketAddr,
     node: NodeId,
@@ -147,20 +125,20 @@ struct Shared {
     blobs: Mutex<StreamAcceptor>,
     tasks: Mutex<StreamAcceptor>,
     counters: Arc<Counters>,
-    bounds: bounds::Bounds,
+    limit_log: limit_log::LimitLog,
     removed_peers: Arc<RemovedPeers>,
-    copies: Arc<DuplicateNodes>,
+    duplicates: Arc<DuplicateNodes>,
     handshake: Arc<Handshake>,
 }
 
 impl Shared {
-    /// Returns the send queue of a peer, made on first use.
+    /// Returns a peer's send queue, creating it on first use.
     fn queue(&self, node: NodeId) -> Arc<SendQueue> {
         self.queues.lock().entry(node).or_insert_with(|| Arc::new(SendQueue::new())).clone()
     }
 }
 
-/// The behaviours of our swarm.
+/// The behaviours of the libp2p swarm.
 #[derive(NetworkBehaviour)]
 #[behaviour(prelude = "libp2p::swarm::derive_prelude")]
 struct Behaviour {
@@ -168,30 +146,41 @@ struct Behaviour {
     limits: connection_limits::Behaviour,
 }
 
-/// Makes the kind of a TCP failure downcastable behind libp2p's boxed errors.
+/// Keeps a TCP error in the source chain of libp2p's boxed errors, so that it can be downcast.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct TcpFailure(#[source] io::Error);
 
-/// Makes the reason of a failed handshake downcastable behind libp2p's boxed errors.
+/// Keeps a handshake error in the source chain of libp2p's boxed errors, so that it can be downcast.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct HandshakeFailure(#[source] HandshakeError);
 
 impl Transport {
-    /// Starts to listen on `listen` (port 0 takes a free one). Joiners go to `admissions`, see
-    /// [`crate::identity::admission::serve`]. Must be called inside a tokio runtime.
+    /// Starts the transport and listens on `listen`. Port 0 selects a free port. Must be called inside a tokio
+    /// runtime.
+    ///
+    /// Connections from joining nodes are sent to `admissions`; see [`crate::identity::admission::serve`].
     pub fn start(
         identity: &Identity,
         listen: SocketAddr,
         admissions: mpsc::Sender<Joiner>,
-        copies: Arc<DuplicateNodes>,
+        duplicates: Arc<DuplicateNodes>,
     ) -> Result<(Self, mpsc::Receiver<TransportEvent>), TransportError> {
         let listen = find_port(listen)?;
         let (events, receiver) = mpsc::channel(EVENTS_WAITING_MAX);
-        let (counters, removed_peers) = (Arc::new(Counters::default()), Arc::new(RemovedPeers::default()));
-        let shared_parts = (counters.clone(), removed_peers.clone(), copies.clone());
-        let handshake = Arc::new(Handshake::new(identity, listen.port(), admissions, events.clone(), shared_parts)?);
+        let counters = Arc::new(Counters::default());
+        let removed_peers = Arc::new(RemovedPeers::default());
+        let handshake = Arc::new(Handshake::new(
+            identity,
+            listen.port(),
+            admissions,
+            events.clone(),
+            counters.clone(),
+            removed_peers.clone(),
+            duplicates.clone(),
+        )?);
+
         let mut swarm = new_swarm(identity, handshake.clone());
         swarm
             .listen_on(multiaddress(listen))
@@ -199,6 +188,7 @@ impl Transport {
         if listen.ip() == Ipv6Addr::UNSPECIFIED {
             listen_too(&mut swarm, (Ipv4Addr::UNSPECIFIED, listen.port()).into());
         }
+
         let shared = Arc::new(Shared {
             listen,
             node: identity.node_id(),
@@ -207,37 +197,39 @@ impl Transport {
             blobs: Mutex::default(),
             tasks: Mutex::default(),
             counters,
-            bounds: bounds::Bounds::default(),
+            limit_log: limit_log::LimitLog::default(),
             removed_peers,
-            copies,
+            duplicates,
             handshake: handshake.clone(),
         });
+
         let (commands, requests) = mpsc::unbounded_channel();
         tokio::spawn(EventLoop::new(swarm, handshake, shared.clone(), events, requests).run());
         Ok((Self { commands, shared }, receiver))
     }
 
-    /// Returns where this node listens.
     pub fn listen_address(&self) -> SocketAddr {
         self.shared.listen
     }
 
-    /// Listens at a further address, if it is free.
+    /// Listens on an additional address. Logs a warning if that address is not available.
     pub fn listen(&self, address: SocketAddr) {
         if address.port() != self.shared.listen.port() {
-            // Fails only if the transport has ended.
-            let _ = self.commands.send(TransportCommand::Listen(address));
+            self.command(TransportCommand::Listen(address));
         }
     }
 
-    /// Sends a message, connecting first where necessary. Dropped and counted if it is longer than
-    /// [`PAYLOAD_BYTES_MAX`], if the peer cannot be reached, or, oldest first, if too much waits for it.
+    /// Sends a message, connecting first if necessary.
+    ///
+    /// The message is dropped and counted if it exceeds [`PAYLOAD_BYTES_MAX`] or the peer is unreachable. If the
+    /// peer's queue is full, the oldest messages are dropped.
     pub fn send(&self, to: NodeId, bytes: Vec<u8>) {
         if to == self.shared.node || bytes.len() > PAYLOAD_BYTES_MAX {
-            debug_assert!(bytes.len() <= PAYLOAD_BYTES_MAX, "the core makes messages that fit");
+            debug_assert!(bytes.len() <= PAYLOAD_BYTES_MAX, "the core never produces oversized messages");
             Counters::add(&self.shared.counters.dropped_messages, 1);
             return;
         }
+
         let queue = self.shared.queue(to);
         Counters::add(&self.shared.counters.dropped_messages, queue.push(bytes));
         if !queue.connected.load(Ordering::Acquire) && !queue.connect_requested.swap(true, Ordering::AcqRel) {
@@ -245,75 +237,76 @@ impl Transport {
         }
     }
 
-    /// Sets where all members listen, complete. Other peers are forgotten once they are not connected.
+    /// Replaces the addresses at which members are dialled. Other peers are forgotten once they are disconnected.
     pub fn set_addresses(&self, addresses: BTreeMap<NodeId, Vec<SocketAddr>>) {
         self.command(TransportCommand::SetAddresses(addresses));
     }
 
-    /// Connects to the member that listens at an address: for seeds whose id is not known.
+    /// Connects to whichever member listens at `address`. This is used for seeds, whose node id is unknown.
     pub fn dial(&self, address: SocketAddr) {
         self.command(TransportCommand::Dial(address));
     }
 
-    /// Sets which nodes are out of the shoal, complete, with their names. Their connections close within a second, and
-    /// new ones carry nothing but what the core has to tell them.
+    /// Replaces the set of removed nodes, given with their names. Their connections close within a second. New
+    /// connections last only long enough for the core to notify the node of its removal.
     pub fn set_removed(&self, names: BTreeMap<NodeId, String>) {
         for node in self.shared.removed_peers.set_removed(names) {
             removed_peers::dismiss(node, self.commands.clone());
         }
     }
 
-    /// Sets where all members listen, this node included.
+    /// Replaces the advertised addresses of all members, including this node. They are used to detect duplicates.
     pub fn set_listed(&self, listed: BTreeMap<NodeId, SocketAddr>) {
-        self.shared.copies.set_listed(listed);
+        self.shared.duplicates.set_listed(listed);
     }
 
-    /// Returns `true` if this node's identity runs at this address since before this process began.
+    /// Returns `true` if an older process with this node's identity is running at `address`.
     pub async fn runs_elsewhere(&self, address: SocketAddr) -> bool {
         self.shared.handshake.runs_elsewhere(Some(address)).await
     }
 
-    /// Makes all connections anew: they are from an address that this host has no more.
+    /// Reconnects to all peers after the host's address has changed.
     pub fn moved(&self) {
-        self.shared.copies.leave(&self.shared.node);
+        self.shared.duplicates.leave(&self.shared.node);
         for node in self.peers().into_keys() {
             self.command(TransportCommand::Close(node));
             self.command(TransportCommand::Connect(node));
         }
     }
 
-    /// Closes all connections, and takes no others.
+    /// Closes all connections and stops listening.
     pub fn end(&self) {
         self.command(TransportCommand::End);
     }
 
-    /// Closes all connections to a member. It may come back.
+    /// Closes all connections to a member. The member may reconnect.
     pub fn close(&self, node: NodeId) {
         self.command(TransportCommand::Close(node));
     }
 
-    /// Returns who is connected, and where they listen.
+    /// Returns the connected peers and their listen addresses.
     pub fn peers(&self) -> BTreeMap<NodeId, SocketAddr> {
         self.shared.peers.lock().clone()
     }
 
-    /// Returns who was read slowly in the last minute.
+    /// Returns the peers that were throttled during the last minute.
     pub fn throttled(&self) -> Vec<NodeId> {
-        let (queues, now) = (self.shared.queues.lock(), std::time::Instant::now());
+        let queues = self.shared.queues.lock();
+        let now = std::time::Instant::now();
         queues.iter().filter(|(_, queue)| queue.throttle.lock().is_held(now)).map(|(node, _)| *node).collect()
     }
 
-    /// Returns what has been carried since the start.
+    /// Returns the traffic totals since the transport started.
     pub fn traffic(&self) -> Traffic {
         self.shared.counters.read()
     }
 
-    /// Opens a stream for one blob, connecting first where necessary.
+    /// Opens a stream for one blob, connecting first if necessary.
     pub(crate) async fn open_blob_stream(&self, to: NodeId) -> io::Result<Stream> {
         self.open_stream(to, streams::BLOBS).await
     }
 
-    /// Opens a stream for one request about a task, connecting first where necessary.
+    /// Opens a stream for one request about a task, connecting first if necessary.
     pub(crate) async fn open_task_stream(&self, to: NodeId) -> io::Result<Stream> {
         self.open_stream(to, streams::TASKS).await
     }
@@ -324,18 +317,18 @@ impl Transport {
         opened.await.unwrap_or_else(|_| Err(io::ErrorKind::NotConnected.into()))
     }
 
-    /// Returns the streams for blobs that peers open from now on; `waiting_max` may wait, more are closed.
+    /// Returns a queue of incoming blob streams. Streams beyond `waiting_max` are closed.
     pub(crate) fn accept_blob_streams(&self, waiting_max: usize) -> mpsc::Receiver<(NodeId, Stream)> {
         accept(&self.shared.blobs, waiting_max)
     }
 
-    /// Returns the streams about tasks that peers open from now on; `waiting_max` may wait, more are closed.
+    /// Returns a queue of incoming task streams. Streams beyond `waiting_max` are closed.
     pub(crate) fn accept_task_streams(&self, waiting_max: usize) -> mpsc::Receiver<(NodeId, Stream)> {
         accept(&self.shared.tasks, waiting_max)
     }
 
     fn command(&self, command: TransportCommand) {
-        // Fails only if the event loop is gone, which happens when the runtime ends.
+        // This fails only if the event loop has stopped.
         let _ = self.commands.send(command);
     }
 }
@@ -346,7 +339,7 @@ fn accept(acceptor: &Mutex<StreamAcceptor>, waiting_max: usize) -> mpsc::Receive
     receiver
 }
 
-/// Finds out whether the address is free, because libp2p shares ports and would not notice. Chooses a port for port 0.
+/// Checks that `address` is free and resolves port 0. libp2p enables port reuse, so it would not notice a conflict.
 fn find_port(address: SocketAddr) -> Result<SocketAddr, TransportError> {
     match TcpListener::bind(address).and_then(|listener| listener.local_addr()) {
         Ok(address) => Ok(address),
@@ -357,11 +350,11 @@ fn find_port(address: SocketAddr) -> Result<SocketAddr, TransportError> {
 
 fn listen_too(swarm: &mut Swarm<Behaviour>, address: SocketAddr) {
     if !find_port(address).is_ok_and(|address| swarm.listen_on(multiaddress(address)).is_ok()) {
-        tracing::warn!(%address, "cannot listen there: nodes join at the address that `shoal join-token` prints");
+        tracing::warn!(%address, "cannot listen on this additional address; nodes can still join at the address that `shoal join-token` prints");
     }
 }
 
-/// Builds a swarm from TCP, handshake and behaviours.
+/// Builds the libp2p swarm from the TCP transport, the handshake and the behaviours.
 fn new_swarm(identity: &Identity, handshake: Arc<Handshake>) -> Swarm<Behaviour> {
     let tcp = tcp::tokio::Transport::new(tcp::Config::new().nodelay(true)).map_err(TcpFailure);
     let upgraded = tcp.and_then(move |socket, point| {
@@ -371,6 +364,7 @@ fn new_swarm(identity: &Identity, handshake: Arc<Handshake>) -> Swarm<Behaviour>
     let boxed = TransportTimeout::with_outgoing_timeout(upgraded, DIAL_TIMEOUT)
         .map(|(peer, connection), _| (peer, libp2p::core::muxing::StreamMuxerBox::new(connection)))
         .boxed();
+
     let limits = connection_limits::ConnectionLimits::default()
         .with_max_pending_incoming(Some(PENDING_INCOMING_MAX))
         .with_max_established(Some(ESTABLISHED_MAX));

@@ -1,4 +1,4 @@
-//! The node's address: which one others are told, and telling them when its interface gets another, as by DHCP.
+//! Chooses the address that the node advertises, and updates it when the interface's address changes (as with DHCP).
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -12,36 +12,52 @@ use crate::identity::Identity;
 use crate::sys::host;
 use crate::transport::Transport;
 
-/// How often the address is looked for: others miss a node after some seconds.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the address is checked. Other nodes consider this node down after a few seconds.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Returns where the node listens, and the address that others are told.
-pub(super) fn choose(args: &UpArgs, identity: &Identity) -> (SocketAddr, IpAddr) {
+pub(super) struct NodeAddresses {
+    pub(super) listen: SocketAddr,
+    /// The address that other nodes use to reach this node.
+    pub(super) advertise: IpAddr,
+}
+
+pub(super) fn choose(args: &UpArgs, identity: &Identity) -> NodeAddresses {
     if !args.listen.ip().is_unspecified() {
-        return (args.listen, args.advertise_addr.unwrap_or(args.listen.ip()));
+        return NodeAddresses { listen: args.listen, advertise: args.advertise_addr.unwrap_or(args.listen.ip()) };
     }
+
     let seed = args.seed.iter().find_map(|seed| seed.parse().ok());
     let admitter = identity.contacts().iter().find_map(|(_, addresses)| addresses.first().copied());
     let towards = seed.or(admitter.filter(SocketAddr::is_ipv6));
-    let address = args.advertise_addr.unwrap_or_else(|| host::address(towards, &args.interface));
-    (if address.is_ipv6() { (Ipv6Addr::UNSPECIFIED, args.listen.port()).into() } else { args.listen }, address)
+    let advertise = args.advertise_addr.unwrap_or_else(|| host::address(towards, &args.interface));
+
+    let listen = if advertise.is_ipv6() { (Ipv6Addr::UNSPECIFIED, args.listen.port()).into() } else { args.listen };
+    NodeAddresses { listen, advertise }
 }
 
-/// Follows the interface that has the address now, if one does and the node listens on all.
+/// Watches the interface that has the advertised address, and notifies the cluster when the address changes. Does
+/// nothing if no interface has that address or if the node listens on a specific address.
 pub(super) async fn follow(mut from: IpAddr, transport: Transport, commands: mpsc::Sender<CommandRequest>) {
-    let can_move = transport.listen_address().ip().is_unspecified();
-    let Some(first) = host::assigned().find(|one| one.address == from && can_move) else { return };
+    if !transport.listen_address().ip().is_unspecified() {
+        return;
+    }
+    let Some(initial) = host::assigned().find(|entry| entry.address == from) else { return };
+
     loop {
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         if UdpSocket::bind((from, 0)).is_ok() {
             continue;
         }
-        let there = host::assigned().filter(|one| one.interface == first.interface).map(|one| one.address);
-        let there: Vec<_> = there.filter(|address| address.is_ipv4() == from.is_ipv4()).collect();
-        let Some(&to) = there.first().filter(|_| !there.contains(&from)) else { continue };
-        tracing::info!(%from, %to, "this host has another address: telling the others");
+
+        let candidates: Vec<_> = host::assigned()
+            .filter(|entry| entry.interface == initial.interface && entry.address.is_ipv4() == from.is_ipv4())
+            .map(|entry| entry.address)
+            .collect();
+        let Some(&to) = candidates.first().filter(|_| !candidates.contains(&from)) else { continue };
+
+        tracing::info!(%from, %to, "this host's address has changed; notifying the other nodes");
         transport.moved();
-        // A node that stops, or was removed, has nothing to tell.
+        // This fails only if the node is stopping or was removed, and then no notification is needed.
         let _ = commands::apply(&commands, Command::Move { from, to }).await;
         from = to;
     }

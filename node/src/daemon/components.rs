@@ -1,4 +1,4 @@
-//! The parts of a node that work on the host: images, containers, names, and links between tasks.
+//! Creates the components that work on the host: the image store, the container runtime, DNS and the overlay.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,28 +10,49 @@ use shoal_images::ImageStore;
 use shoal_overlay::{Overlay, OverlayConfig};
 
 use super::UpArgs;
+use super::dns_cache::LastNames;
 use crate::executor;
 use crate::identity::authority::{node_id_of, pool_of};
 use crate::identity::{self, Identity};
+use crate::network::ports::Ports;
 
-/// What a node has with and without a shoal.
-pub(super) type Stores = (Arc<ImageStore>, Runtime);
+/// The components that a node has whether or not it is in a cluster.
+pub(super) struct Stores {
+    pub(super) images: Arc<ImageStore>,
+    pub(super) runtime: Runtime,
+}
 
-pub(super) async fn open_images(data: &std::path::Path) -> anyhow::Result<Arc<ImageStore>> {
+/// The services that start before the rest of the node, so that a restart does not interrupt their clients.
+pub(super) struct EarlyServices {
+    pub(super) dns: Arc<DnsServer>,
+    pub(super) ports: Arc<Ports>,
+    pub(super) last_names: LastNames,
+}
+
+impl Stores {
+    pub(super) async fn open(args: &UpArgs, data: &std::path::Path) -> anyhow::Result<Self> {
+        let images = open_images(data).await?;
+        let runtime = open_runtime(args, data).await?;
+        Ok(Self { images, runtime })
+    }
+}
+
+async fn open_images(data: &std::path::Path) -> anyhow::Result<Arc<ImageStore>> {
     let path = data.join("images");
     let opened = tokio::task::spawn_blocking(move || ImageStore::open(&path)).await?;
     Ok(Arc::new(opened?))
 }
 
-/// Opens the runtime, whose shims are processes of this executable.
-pub(super) async fn open_runtime(args: &UpArgs, data: &std::path::Path) -> anyhow::Result<Runtime> {
-    // Not by its path, where the next release may be before this daemon ends.
+/// Opens the container runtime. Its shims are processes of this executable.
+async fn open_runtime(args: &UpArgs, data: &std::path::Path) -> anyhow::Result<Runtime> {
+    // Do not use the executable's path, because an upgrade may replace that file while this daemon runs.
     let exe = format!("/proc/{}/exe", std::process::id()).into();
     let absolute = |path: &std::path::PathBuf| {
         std::fs::canonicalize(path).with_context(|| {
-            format!("cannot use {} to make containers: install it, or leave --runtime out", path.display())
+            format!("cannot use {} as the container runtime: install it, or omit --runtime", path.display())
         })
     };
+
     let shim = ShimCommand { exe, runtime: args.runtime.as_ref().map(absolute).transpose()? };
     Ok(Runtime::open(data.join(executor::CONTAINERS), shim).await?)
 }
@@ -43,7 +64,7 @@ pub(super) fn start_overlay(args: &UpArgs, identity: &Identity, listen: SocketAd
         pool: pool_of(identity.ca()),
         interface: args.interface.clone(),
         mtu: shoal_overlay::MTU,
-        // The other half of the processors make and take what is carried.
+        // Leave half of the CPUs for the tasks that send and receive the traffic.
         threads: std::thread::available_parallelism().map_or(1, |processors| processors.get() / 2),
         server: identity.tunnel_server()?,
         client: identity.tunnel_client()?,

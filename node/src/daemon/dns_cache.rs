@@ -1,8 +1,8 @@
-//! What DNS answers while a daemon starts: what the one before it answered last.
+//! Passes the DNS records from one daemon to the next across a restart.
 //!
-//! Input: the present views. Output: the same, with addresses for services of which nobody has told this daemon yet.
-//! Without them it would deny, for a moment after each restart, names of services that run
-//! (`docs/protocol.md#reports`).
+//! A new daemon does not know the addresses of services until it has received the other nodes' reports
+//! (`docs/internals/protocol.md#reports`). Until then it answers with the previous daemon's records. Otherwise lookups
+//! of running services would briefly fail after every restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,35 +24,35 @@ use tokio::time::{Instant, timeout_at};
 use super::restart;
 use crate::api::NodeHandle;
 
-/// The file in the data directory.
+/// The name of the cache file in the data directory.
 const FILE: &str = "names";
-/// What was noted longer ago than this is believed no more.
+/// A cache file that is older than this is ignored.
 const AGE_MAX: Duration = Duration::from_secs(10);
-/// For how long after its start a daemon answers so: as long as it may wait for news of the others.
+/// How long a new daemon uses the cached records. This matches the longest wait for the other nodes' reports.
 const USE_MAX: Duration = Duration::from_secs(5);
 
-/// What the last daemon answered, and where.
+/// The previous daemon's DNS records and listen addresses. The field names are part of the file format.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct LastNames {
     services: BTreeMap<String, Vec<(Option<Ipv4Addr>, Ipv6Addr)>>,
     networks: BTreeMap<String, BTreeMap<String, BTreeSet<String>>>,
     listening: Vec<SocketAddr>,
-    /// Those of them that `--dns-listen` named.
+    /// The addresses in `listening` that came from `--dns-listen`.
     #[serde(default)]
     asked_for: Vec<SocketAddr>,
-    /// The tasks of this node, as the DNS server knows them. Without them it would not understand their aliases.
+    /// This node's tasks as DNS clients. The server needs them to resolve network aliases.
     #[serde(default)]
     clients: Vec<(IpAddr, String, Vec<IpAddr>)>,
-    /// The process that keeps the sockets, if one does.
+    /// The pid of the socket holder, if there is one.
     #[serde(default, rename = "keeper")]
     socket_holder: Option<i32>,
 }
 
 impl LastNames {
-    /// Notes them for the next daemon, and which process keeps the sockets for it.
+    /// Writes the cache file for the next daemon.
     pub(super) fn write(data: &Path, node: &NodeHandle, dns: &DnsServer, socket_holder: Option<i32>) {
         let names = &node.views.borrow().names;
-        let addresses = |all: &Vec<Addresses>| all.iter().map(|one| (one.v4, one.v6)).collect();
+        let addresses = |all: &Vec<Addresses>| all.iter().map(|addresses| (addresses.v4, addresses.v6)).collect();
         let last = Self {
             services: names.services.iter().map(|(name, all)| (name.clone(), addresses(all))).collect(),
             networks: names.networks.clone(),
@@ -61,44 +61,52 @@ impl LastNames {
             clients: dns.clients(),
             socket_holder,
         };
+
         let written = serde_json::to_vec(&last).map_err(Into::into).and_then(|json| fs::write(data.join(FILE), json));
         if let Err(error) = written {
-            tracing::warn!(%error, "cannot note the names: the next daemon learns them from the others");
+            tracing::warn!(%error, "cannot save the DNS records; the next daemon will learn them from the other nodes");
         }
     }
 
-    /// Reads what the last daemon noted, if that was just now, for one that is to listen on these addresses.
+    /// Reads and deletes the cache file, ignoring it unless it is recent. Drops any previous `--dns-listen` address
+    /// that is not in `asked_for`.
     pub(super) fn take(data: &Path, asked_for: &[SocketAddr]) -> Self {
         let path = data.join(FILE);
         let read = || {
             let age = SystemTime::now().duration_since(fs::metadata(&path).ok()?.modified().ok()?);
             let is_fresh = age.is_ok_and(|age| age < AGE_MAX);
-            is_fresh.then(|| serde_json::from_slice(&fs::read(&path).ok()?).ok()).flatten()
+            if !is_fresh {
+                return None;
+            }
+            serde_json::from_slice(&fs::read(&path).ok()?).ok()
         };
+
         let mut last: Self = read().unwrap_or_default();
         last.listening.retain(|address| asked_for.contains(address) || !last.asked_for.contains(address));
-        // What stays is too old the next time.
+
+        // If this fails, the file will be too old at the next start.
         let _ = fs::remove_file(&path);
         last
     }
 
-    /// Returns the sockets at which the last daemon answered, with the questions that have come since, and those of
-    /// published ports. They are kept until somebody opens the data directory.
+    /// Takes the DNS sockets and the sockets of published ports from the socket holder, including their queued queries
+    /// and clients. Call this before opening the data directory.
     pub(super) fn sockets(&self) -> (Vec<OwnedFd>, Vec<OwnedFd>) {
         let local = |file: &OwnedFd| SockRef::from(file).local_addr().ok()?.as_socket();
-        let is_for_names = |file: &OwnedFd| local(file).is_some_and(|address| self.listening.contains(&address));
-        self.socket_holder.map(restart::kept_by).unwrap_or_default().into_iter().partition(is_for_names)
+        let is_dns = |file: &OwnedFd| local(file).is_some_and(|address| self.listening.contains(&address));
+        self.socket_holder.map(restart::held_sockets).unwrap_or_default().into_iter().partition(is_dns)
     }
 
-    /// Answers as before at once, to the host and to its containers: first what waits in these sockets.
+    /// Starts answering the host and its containers from the cached records, beginning with queued queries.
     pub(super) async fn answer(&self, dns: &DnsServer, sockets: Vec<OwnedFd>) {
         dns.set_names(&self.names());
         for (address, service, resolvers) in &self.clients {
             dns.set_client(*address, service, resolvers);
         }
+
         dns.take_over(&self.listening, sockets);
         for address in &self.listening {
-            // If it is not the node's any more, nobody asks there.
+            // If the node no longer has this address, no queries arrive there anyway.
             let _ = dns.listen(*address).await;
         }
     }
@@ -109,12 +117,14 @@ impl LastNames {
         Names { services, networks: self.networks.clone() }
     }
 
-    /// Returns the views with these names where the present ones have no address yet.
+    /// Returns a views channel that, for a short time, adds the cached addresses to services that have none yet.
     pub(super) fn fill(self, mut views: watch::Receiver<Arc<Views>>) -> watch::Receiver<Arc<Views>> {
         if self.services.is_empty() {
             return views;
         }
-        let (last, end) = (self.names(), Instant::now() + USE_MAX);
+
+        let last = self.names();
+        let end = Instant::now() + USE_MAX;
         let filled = move |views: &Arc<Views>| {
             let mut views = Views::clone(views);
             for (name, addresses) in views.names.services.iter_mut().filter(|(_, addresses)| addresses.is_empty()) {
@@ -122,14 +132,15 @@ impl LastNames {
             }
             Arc::new(views)
         };
+
         let (sender, receiver) = watch::channel(filled(&views.borrow_and_update()));
         tokio::spawn(async move {
             while let Ok(Ok(())) = timeout_at(end, views.changed()).await {
                 let _ = sender.send(filled(&views.borrow_and_update()));
             }
             loop {
-                let present = Arc::clone(&views.borrow_and_update());
-                if sender.send(present).is_err() || views.changed().await.is_err() {
+                let current = Arc::clone(&views.borrow_and_update());
+                if sender.send(current).is_err() || views.changed().await.is_err() {
                     return;
                 }
             }
@@ -143,14 +154,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_that_the_next_daemon_is_not_to_listen_on_are_left() {
+    fn stale_listen_addresses_are_dropped() {
         let data = tempfile::tempdir().unwrap();
         let [tasks, kept, left, new] =
             ["10.1.2.1:53", "127.0.0.1:53", "0.0.0.0:5353", "127.0.0.1:5353"].map(|text| text.parse().unwrap());
         let last =
             LastNames { listening: vec![tasks, kept, left], asked_for: vec![kept, left], ..LastNames::default() };
         fs::write(data.path().join(FILE), serde_json::to_vec(&last).unwrap()).unwrap();
+
         assert_eq!(LastNames::take(data.path(), &[kept, new]).listening, [tasks, kept]);
-        assert_eq!(LastNames::take(data.path(), &[kept, new]).listening, [], "it was for one start");
+        assert_eq!(LastNames::take(data.path(), &[kept, new]).listening, [], "the file is only used once");
+    }
+
+    /// Released daemons write and read this name, and an upgrade hands the sockets over between releases.
+    #[test]
+    fn socket_holder_keeps_its_name_on_disk() {
+        let released = r#"{"services":{},"networks":{},"listening":[],"keeper":42}"#;
+        let last: LastNames = serde_json::from_str(released).unwrap();
+
+        assert_eq!(last.socket_holder, Some(42));
+        assert_eq!(serde_json::to_value(&last).unwrap()["keeper"], 42);
     }
 }

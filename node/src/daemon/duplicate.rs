@@ -1,7 +1,8 @@
-//! A copied machine: what a daemon does whose identity runs elsewhere since before it started.
+//! Handles a daemon whose identity is already running on another machine, for example after a disk was cloned.
 //!
-//! It runs nothing and is no member. It stays, so that operators learn of it here and on all other nodes. A file in
-//! the data directory tells the next daemon, which must not take over as soon as the other one is away.
+//! The daemon stays inactive: it runs no tasks and does not act as a member. It keeps running so that it can report
+//! the problem on this machine and to all other nodes. A file in the data directory keeps later daemons inactive too,
+//! so that they do not take over while the original machine is briefly down.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -13,17 +14,17 @@ use super::{UpArgs, stop};
 use crate::api;
 use crate::identity::Identity;
 use crate::transport::Transport;
-use crate::transport::duplicates::{DuplicateNodes, SAID_EVERY, WHAT_TO_TYPE};
+use crate::transport::duplicates::{ANNOUNCE_INTERVAL, DuplicateNodes, WHAT_TO_TYPE};
 use crate::transport::hello::{Hello, ask};
 
-/// The file in the data directory: where the identity runs, then where other members listen, one a line.
+/// The marker file. Its first line is the original machine's address, and the other lines are members' addresses.
 const FILE: &str = "runs-elsewhere";
 
-/// This node's identity runs on another machine.
+/// An older process with this node's identity is running on another machine.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the identity of this node runs at {address} since before this daemon started, so nothing runs here: {WHAT_TO_TYPE}. \
-     If this is the right machine, stop the other one, remove {}, and start this one again",
+"this node's identity already runs at {address} in a daemon that started earlier, so this machine stays inactive: \
+     {WHAT_TO_TYPE}. If this is the right machine, stop the other machine, remove {}, and restart shoal here",
     file.display()
 )]
 pub(super) struct RunsElsewhere {
@@ -33,54 +34,56 @@ pub(super) struct RunsElsewhere {
 }
 
 impl RunsElsewhere {
-    /// Notes it for the next daemon.
-    pub(super) fn note(data: &Path, address: SocketAddr, members: Vec<SocketAddr>) -> Self {
-        let (file, all) = (data.join(FILE), [address].iter().chain(&members).map(|one| format!("{one}\n")).collect());
-        let written: std::io::Result<()> = fs::write(&file, String::as_bytes(&all));
-        if let Err(error) = written {
-            tracing::warn!(%error, "cannot note where this identity runs: the next daemon has to find out");
+    /// Creates the error and writes the marker file for later daemons.
+    pub(super) fn save(data: &Path, address: SocketAddr, members: Vec<SocketAddr>) -> Self {
+        let file = data.join(FILE);
+        let text: String = [address].iter().chain(&members).map(|address| format!("{address}\n")).collect();
+        if let Err(error) = fs::write(&file, text) {
+            tracing::warn!(%error, "cannot record the duplicate identity; the next daemon must detect it again");
         }
         Self { address, members, file }
     }
 
-    /// Asks at the address that this node had before, if it had another: it may have been copied, and not moved.
+    /// Probes this node's previous address if the address has changed, because the machine may be a clone.
     pub(super) async fn check(data: &Path, core: &Cluster, transport: &Transport) -> Result<(), Self> {
         match core.moved_from() {
             Some(address) if transport.runs_elsewhere(address).await => {
                 let members = core.membership().members().values().map(|member| member.meta.gossip);
-                Err(Self::note(data, address, members.collect()))
+                Err(Self::save(data, address, members.collect()))
             }
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Returns what an earlier daemon noted.
-    pub(super) fn noted(data: &Path) -> Option<Self> {
+    /// Reads the marker file of an earlier daemon.
+    pub(super) fn load(data: &Path) -> Option<Self> {
         let file = data.join(FILE);
         let text = fs::read_to_string(&file).ok()?;
         let mut addresses = text.lines().filter_map(|line| line.parse().ok());
         Some(Self { address: addresses.next()?, members: addresses.collect(), file })
     }
 
-    /// Says so on the socket, in the log and to all members, until the daemon is told to stop.
-    pub(super) async fn stand_aside(&self, args: &UpArgs) -> anyhow::Result<()> {
+    /// Reports the duplicate in the log, on the API socket and to all members, until a stop signal arrives.
+    pub(super) async fn stay_inactive(&self, args: &UpArgs) -> anyhow::Result<()> {
         tracing::error!("{self}");
         let socket = api::bind(&args.socket).await?;
+
         let client = Identity::load(&args.data_dir)?.gossip_client()?;
-        let born_us = DuplicateNodes::default().born_us();
-        let hello = Hello { port: args.listen.port(), born_us, stands_aside: true, listed: None };
-        let tell = async {
+        let started_us = DuplicateNodes::default().started_us();
+        let hello = Hello { port: args.listen.port(), started_us, is_inactive: true, listed: None };
+        let announce = async {
             loop {
                 for member in self.members.iter().chain([&self.address]) {
-                    let _heard = ask(client.clone(), *member, hello).await;
+                    ask(client.clone(), *member, hello).await;
                 }
-                tokio::time::sleep(SAID_EVERY).await;
+                tokio::time::sleep(ANNOUNCE_INTERVAL).await;
             }
         };
+
         tokio::select! {
             () = api::refuse(socket, self.to_string()) => {}
-            () = tell => {}
-            () = stop::told_to_stop() => {}
+            () = announce => {}
+            () = stop::stop_signal() => {}
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The members, as admission needs to know them, from the views.
+//! Implements admission's [`MemberDirectory`] on top of the views.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -17,18 +17,15 @@ use crate::driver::commands::{self, ApplyError, CommandRequest};
 use crate::identity::admission::{Admits, MemberDirectory, Refusal};
 use crate::identity::locked::UnlockKey;
 
-/// Releases before this format know the default pool only.
+/// Releases before this format only support the default address pool.
 const FORMAT_OF_POOLS: u16 = 4;
 
-/// The members in the views.
 pub(super) struct ViewsDirectory {
-    /// The node itself, which comes first among the members.
+    /// This node, which is listed first among the members.
     pub(super) own: NodeId,
-    /// The present views.
     pub(super) views: watch::Receiver<Arc<Views>>,
-    /// Where commands for the core go.
     pub(super) commands: mpsc::Sender<CommandRequest>,
-    /// Opens what managers share.
+    /// Decrypts the keys that managers share.
     pub(super) vault: Arc<dyn Signer>,
 }
 
@@ -51,15 +48,18 @@ impl MemberDirectory for ViewsDirectory {
 
     fn format(&self) -> u16 {
         let views = self.views.borrow();
-        views.upgrade.in_force.max(if views.pool == Default::default() { 0 } else { FORMAT_OF_POOLS })
+        let needed_for_pool = if views.pool == Default::default() { 0 } else { FORMAT_OF_POOLS };
+        views.upgrade.in_force.max(needed_for_pool)
     }
 
     fn admits(&self) -> Admits {
         let views = self.views.borrow();
-        match views.upgrade.in_force {
-            _ if !views.is_manager(&self.own) => Admits::Nobody,
-            ..ROLE_LOG_FORMAT => Admits::ByFiles,
-            _ => Admits::ByIntent(Arc::clone(&views.trust)),
+        if !views.is_manager(&self.own) {
+            Admits::Nobody
+        } else if views.upgrade.in_force < ROLE_LOG_FORMAT {
+            Admits::ByFiles
+        } else {
+            Admits::ByIntent(Arc::clone(&views.trust))
         }
     }
 
@@ -78,12 +78,15 @@ impl MemberDirectory for ViewsDirectory {
 
     fn unlock_keys(&self, node: &NodeId, address: IpAddr) -> Vec<UnlockKey> {
         let views = Arc::clone(&self.views.borrow());
-        let is_there =
-            views.member(node).is_some_and(|it| it.meta.gossip.ip().to_canonical() == address.to_canonical());
-        // A node that has just started may not have heard of a removal.
-        let may = is_there && views.settled && views.is_manager(node) && views.is_manager(&self.own);
-        let keys =
-            views.trust.unlock().filter(|_| may).and_then(|keys| views.encrypted.unwrap(keys, &self.own, &*self.vault));
+        let is_at_address =
+            views.member(node).is_some_and(|member| member.meta.gossip.ip().to_canonical() == address.to_canonical());
+        // A node that has not settled yet may not know about a recent removal.
+        let is_allowed = is_at_address && views.settled && views.is_manager(node) && views.is_manager(&self.own);
+        if !is_allowed {
+            return Vec::new();
+        }
+
+        let keys = views.trust.unlock().and_then(|keys| views.encrypted.unwrap(keys, &self.own, &*self.vault));
         keys.as_ref().map(UnlockKey::all).unwrap_or_default()
     }
 }

@@ -1,4 +1,4 @@
-//! A member of a shoal: all its parts, started and joined to each other.
+//! Starts the components of a cluster member and connects them to each other.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use shoal_cluster::name::Name;
 use shoal_cluster::{Cluster, Config, Views, record};
 use shoal_dns::DnsServer;
 use shoal_images::registry::Registries;
-use shoal_overlay::HostNetworks;
+use shoal_overlay::{HostNetworks, Overlay};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::dns_cache::LastNames;
+use super::components::{EarlyServices, Stores};
 use super::duplicate::RunsElsewhere;
 use super::members::ViewsDirectory;
 use super::seeds::Seeds;
@@ -39,23 +39,23 @@ use crate::store::{DataDirectory, Store};
 use crate::sys::host;
 use crate::sys::random::random;
 use crate::tasks::{self, TaskRouter, Tasks};
-use crate::transport::Transport;
 use crate::transport::duplicates::DuplicateNodes;
+use crate::transport::{Transport, TransportEvent};
 use crate::volumes::Volumes;
 
-/// Commands of operators that may wait for the driver.
+/// Maximum number of operator commands that are queued for the driver.
 const COMMANDS_WAITING_MAX: usize = 256;
 
-/// Why a node ends.
+/// The reason why a node stops running.
 pub(super) enum End {
-    /// It was told to stop, and will be back.
-    Told,
-    /// It was told to make way for the next daemon, which takes over what runs.
-    Restarts,
-    /// Its identity runs at this address since before it started.
-    Elsewhere(SocketAddr),
-    /// It was asked to leave the shoal for good; whoever asked waits until it has.
-    Leaves(oneshot::Sender<()>),
+    /// The daemon received a stop signal. The node stays a member and may return.
+    Stop,
+    /// The daemon received the restart signal. The next daemon takes over the running tasks.
+    Restart,
+    /// An older process with this node's identity is running at this address.
+    Duplicate(SocketAddr),
+    /// A client asked the node to leave the cluster permanently, and waits on the channel.
+    Leave(oneshot::Sender<()>),
 }
 
 /// A running node.
@@ -72,48 +72,51 @@ impl Node {
         args: &UpArgs,
         directory: &DataDirectory,
         identity: Arc<Identity>,
-        (images, runtime): components::Stores,
-        (dns, ports, last): (Arc<DnsServer>, Arc<Ports>, LastNames),
+        stores: Stores,
+        early: EarlyServices,
     ) -> anyhow::Result<Self> {
-        let (mut store, records) = Store::open(directory, identity.ca_fingerprint())?;
-        records.iter().try_for_each(|record| record::check_format(record))?;
-        let epoch = store.bump_epoch()?;
-        let (joiners, admissions) = admission::channel();
-        let (copies, (listen, address)) = (Arc::new(DuplicateNodes::default()), address::choose(args, &identity));
-        let (transport, events) = Transport::start(&identity, listen, joiners, Arc::clone(&copies))?;
+        let EarlyServices { dns, ports, last_names } = early;
         let data = directory.path();
-        args.endpoints.listen.iter().filter(|_| identity.is_called_manager()).for_each(|at| transport.listen(*at));
-        let overlay = Arc::new(components::start_overlay(args, &identity, transport.listen_address())?);
-        restart::take_interface();
-        let dns_addresses = listen_for_names(&dns, &args.dns_listen).await?;
+        let own = identity.node_id();
 
-        let advertised = SocketAddr::new(address, transport.listen_address().port());
-        let (own, clock, config) = (identity.node_id(), Clock::start(), configure(args, &identity, epoch, advertised)?);
+        // Open the stored state and start listening.
+        let (mut store, records) = open_store(directory, &identity)?;
+        let epoch = store.bump_epoch()?;
+        let listeners = PeerListeners::start(args, &identity)?;
+        let PeerListeners { transport, overlay, duplicates, advertised, .. } = listeners;
+        let dns_addresses = listen_for_dns(&dns, &args.dns_listen).await?;
+
+        // Restore the core, and make sure that no other machine is running with this identity.
+        let clock = Clock::start();
+        let config = configure(args, &identity, epoch, advertised)?;
         let vault = Arc::clone(&config.signer);
         let mut core = Cluster::restore(own, config, random(), clock.now(), records.into_iter())?;
         identity.follow(core.views());
-
         transport.set_listed([(own, advertised)].into());
         RunsElsewhere::check(data, &core, &transport).await?;
 
-        let (task_commands, commanded) = mpsc::unbounded_channel();
-        let (task_events, happened) = mpsc::unbounded_channel();
-        let (commands, requests) = mpsc::channel::<CommandRequest>(COMMANDS_WAITING_MAX);
-        let (list, listed) = watch::channel(images::list_of(&images));
-        let (driver, views) =
-            Driver::new(core, clock, store, transport.clone(), task_commands, Lease::new(data.join("lease")));
+        // Create the driver and its channels. It starts last, but the other components need its views.
+        let (task_command_sender, task_commands) = mpsc::unbounded_channel();
+        let (task_event_sender, task_events) = mpsc::unbounded_channel();
+        let (commands, command_requests) = mpsc::channel::<CommandRequest>(COMMANDS_WAITING_MAX);
+        let (list_sender, image_list) = watch::channel(images::list_of(&stores.images));
+        let lease = Lease::new(data.join("lease"));
+        let (driver, views) = Driver::new(core, clock, store, transport.clone(), task_command_sender, lease);
         reconcile::follow_members(&transport, &own, &views.borrow());
+
+        // Create the executor and the stores that it uses.
         let registries = Registries::new(args.registries())?;
-        let images = Arc::new(Images::new(own, images, Some(transport.clone()), registries, views.clone(), list));
+        let images = Images::new(own, stores.images, Some(transport.clone()), registries, views.clone(), list_sender);
+        let images = Arc::new(images);
         run_images(&images, args.image_high_water);
-        let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the notes on health")?);
+        let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the health check state")?);
         let volumes = Arc::new(Volumes::open(data.join("volumes")).context("cannot open the volumes")?);
         let executor = Arc::new(Executor {
             node: own,
             node_name: identity.name().to_owned(),
             cgroup_parent: format!("shoal/{own}"),
             limits_where_possible: args.limits_where_possible,
-            runtime,
+            runtime: stores.runtime,
             overlay: Arc::clone(&overlay),
             images: Arc::clone(&images),
             dns: Arc::clone(&dns),
@@ -124,64 +127,142 @@ impl Node {
             files: args.data_dir.join("files"),
             socket: std::path::absolute(&args.socket)?,
             views: views.clone(),
-            events: task_events,
+            events: task_event_sender,
             stopping: CancellationToken::new(),
             supervisors: TaskTracker::new(),
         });
-        serve_peers(&transport, &images);
+
+        // Serve requests from other nodes.
+        serve_blobs(&transport, &images);
         let task_router = serve_tasks(&executor, &transport);
         let members = ViewsDirectory { own, views: views.clone(), commands: commands.clone(), vault: vault.clone() };
-        serve_identity(data, &identity, members, admissions)?;
-        tokio::spawn(executor::run(Arc::clone(&executor), commanded));
+        serve_identity(data, &identity, members, listeners.joiners)?;
+
+        // Start the background tasks.
+        tokio::spawn(executor::run(Arc::clone(&executor), task_commands));
         let targets = Targets { own, transport: transport.clone(), overlay, dns, ports: Arc::clone(&ports) };
-        tokio::spawn(reconcile::run(targets, last.fill(views.clone())));
+        tokio::spawn(reconcile::run(targets, last_names.fill(views.clone())));
         tokio::spawn(Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
-        tokio::spawn(address::follow(address, transport.clone(), commands.clone()));
-        let (usage, conditions) = (usage::watch(&executor), conditions::watch(&executor, data, &transport, &ports));
-        let inputs =
-            Inputs { transport: events, tasks: happened, images: listed, usage, conditions, commands: requests };
-        let (view_refresh, driver) = (driver.view_refresh(), tokio::sync::Mutex::new(tokio::spawn(driver.run(inputs))));
-        let about = node_info::about(args, &identity, advertised, dns_addresses, (&transport, vault))?;
-        let ((leave, leaves), shared) = (mpsc::channel(1), (health, volumes, copies, ports));
-        let handle =
-            handle((views, view_refresh), (commands, Standing::Member(leave)), about, &images, shared, task_router);
-        let events = Arc::clone(&handle.events);
-        tokio::spawn(api::watch_events(events, own, Arc::clone(&handle.task_router), handle.views.clone()));
-        Ok(Self { handle, executor, driver, leaves: tokio::sync::Mutex::new(leaves), transport })
+        tokio::spawn(address::follow(advertised.ip(), transport.clone(), commands.clone()));
+
+        // Start the driver.
+        let inputs = Inputs {
+            transport: listeners.events,
+            tasks: task_events,
+            images: image_list,
+            usage: usage::watch(&executor),
+            conditions: conditions::watch(&executor, data, &transport, &ports),
+            commands: command_requests,
+        };
+        let view_refresh = driver.view_refresh();
+        let driver = tokio::spawn(driver.run(inputs));
+
+        // Build the handle through which the API uses the node.
+        let about = node_info::about(args, &identity, advertised, dns_addresses, &transport, vault)?;
+        let (leave_sender, leaves) = mpsc::channel(1);
+        let standing = Standing::Member(leave_sender);
+        let handle = HandleParts {
+            views,
+            view_refresh,
+            commands,
+            standing,
+            about,
+            images,
+            health,
+            volumes,
+            duplicates,
+            ports,
+            task_router,
+        }
+        .into_handle();
+        tokio::spawn(api::watch_events(handle.events.clone(), own, handle.task_router.clone(), handle.views.clone()));
+
+        let driver = tokio::sync::Mutex::new(driver);
+        let leaves = tokio::sync::Mutex::new(leaves);
+        Ok(Self { handle, executor, driver, leaves, transport })
     }
 
-    /// Waits until somebody wants the node to stop, or its disk fails.
+    /// Waits until the node must stop. Returns an error if the driver fails, for example because of the disk.
     pub(super) async fn wait(&self) -> anyhow::Result<End> {
-        let (mut driver, mut leaves) = (self.driver.lock().await, self.leaves.lock().await);
+        let mut driver = self.driver.lock().await;
+        let mut leaves = self.leaves.lock().await;
+
         tokio::select! {
             ended = &mut *driver => {
-                ended.context("the driver panicked; see the log above")?.map(|()| End::Told).map_err(Into::into)
+                ended.context("the driver panicked; see the log above")??;
+                Ok(End::Stop)
             }
-            Some(asker) = leaves.recv() => Ok(End::Leaves(asker)),
-            () = stop::told_to_stop() => Ok(End::Told),
-            () = restart::told_to() => Ok(End::Restarts),
-            address = self.handle.copies.first() => Ok(End::Elsewhere(address)),
+            Some(done) = leaves.recv() => Ok(End::Leave(done)),
+            () = stop::stop_signal() => Ok(End::Stop),
+            () = restart::restart_signal() => Ok(End::Restart),
+            address = self.handle.copies.first() => Ok(End::Duplicate(address)),
         }
     }
 }
 
-fn configure(args: &UpArgs, identity: &Identity, epoch: u64, address: SocketAddr) -> anyhow::Result<Config> {
-    let (meta, pool) = (describe(args, identity, address)?, authority::pool_of(identity.ca()));
-    if let Some(asked) = args.address_pool.filter(|asked| *asked != pool) {
-        tracing::warn!("--address-pool {asked} has no effect: this shoal was founded with {pool}, and keeps it");
+/// The components that accept connections from other nodes.
+struct PeerListeners {
+    transport: Transport,
+    events: mpsc::Receiver<TransportEvent>,
+    joiners: mpsc::Receiver<admission::Joiner>,
+    duplicates: Arc<DuplicateNodes>,
+    overlay: Arc<Overlay>,
+    /// The address that other nodes use to reach this node.
+    advertised: SocketAddr,
+}
+
+impl PeerListeners {
+    fn start(args: &UpArgs, identity: &Identity) -> anyhow::Result<Self> {
+        let addresses = address::choose(args, identity);
+        let duplicates = Arc::new(DuplicateNodes::default());
+        let (joiner_sender, joiners) = admission::channel();
+
+        let (transport, events) = Transport::start(identity, addresses.listen, joiner_sender, Arc::clone(&duplicates))?;
+        if let Some(address) = args.endpoints.listen
+            && identity.is_called_manager()
+        {
+            transport.listen(address);
+        }
+
+        let overlay = Arc::new(components::start_overlay(args, identity, transport.listen_address())?);
+        restart::take_interface();
+
+        let advertised = SocketAddr::new(addresses.advertise, transport.listen_address().port());
+        Ok(Self { transport, events, joiners, duplicates, overlay, advertised })
     }
+}
+
+/// Opens the store and checks that this release can read all its records.
+fn open_store(directory: &DataDirectory, identity: &Identity) -> anyhow::Result<(Store, Vec<Vec<u8>>)> {
+    let (store, records) = Store::open(directory, identity.ca_fingerprint())?;
+    for record in &records {
+        record::check_format(record)?;
+    }
+    Ok((store, records))
+}
+
+fn configure(args: &UpArgs, identity: &Identity, epoch: u64, address: SocketAddr) -> anyhow::Result<Config> {
+    let meta = describe(args, identity, address)?;
+    let pool = authority::pool_of(identity.ca());
+    if let Some(asked) = args.address_pool.filter(|asked| *asked != pool) {
+        tracing::warn!(
+            "--address-pool {asked} has no effect: the cluster was created with {pool}, which cannot be changed"
+        );
+    }
+
     let config = Config::new(identity.ca_fingerprint(), epoch, meta, contacts_of(identity), identity.signer()?);
     Ok(Config { pool, shunned_blocks: HostNetworks::read(pool, &args.interface).blocks(pool), ..config })
 }
 
-/// Returns what this node tells all others of itself.
+/// Returns the metadata that this node advertises to the other members.
 fn describe(args: &UpArgs, identity: &Identity, address: SocketAddr) -> anyhow::Result<NodeMeta> {
     let label_bytes: usize = args.label.iter().map(|(key, value)| key.len() + value.len()).sum();
     anyhow::ensure!(
         label_bytes <= ENGINE_LABELS_BYTES_MAX,
-        "the engine labels have {label_bytes} bytes, at most {ENGINE_LABELS_BYTES_MAX} are allowed: every node keeps \
-         them; use node labels (`shoal node update --label-add`) for the rest"
+        "the engine labels have {label_bytes} bytes, but at most {ENGINE_LABELS_BYTES_MAX} are allowed because every node \
+         stores them; use node labels (`shoal node update --label-add`) for the rest"
     );
+
     let role = if identity.signer()?.is_manager() { Role::Manager } else { Role::Worker };
     Ok(NodeMeta {
         tunnel: SocketAddr::new(args.endpoints.data_path.unwrap_or(address.ip()), address.port()),
@@ -190,7 +271,7 @@ fn describe(args: &UpArgs, identity: &Identity, address: SocketAddr) -> anyhow::
     })
 }
 
-/// Returns what any node on this host says of itself.
+/// Returns node metadata with this host's platform and resources.
 pub(super) fn of_this_host(name: Name, address: SocketAddr, role: Role) -> NodeMeta {
     NodeMeta {
         software: env!("CARGO_PKG_VERSION").to_owned(),
@@ -202,8 +283,8 @@ pub(super) fn of_this_host(name: Name, address: SocketAddr, role: Role) -> NodeM
     }
 }
 
-/// Returns where DNS is answered, besides the overlay.
-async fn listen_for_names(dns: &DnsServer, wanted: &[SocketAddr]) -> anyhow::Result<Vec<SocketAddr>> {
+/// Starts DNS on the `--dns-listen` addresses and returns the addresses that were bound.
+async fn listen_for_dns(dns: &DnsServer, wanted: &[SocketAddr]) -> anyhow::Result<Vec<SocketAddr>> {
     let mut addresses = Vec::new();
     for address in wanted {
         addresses.push(dns.listen(*address).await?);
@@ -211,37 +292,40 @@ async fn listen_for_names(dns: &DnsServer, wanted: &[SocketAddr]) -> anyhow::Res
     Ok(addresses)
 }
 
-/// Keeps the identity up to date, and admits others.
+/// Starts the tasks that keep the identity up to date and admit joining nodes.
 fn serve_identity(
     data: &std::path::Path,
     identity: &Arc<Identity>,
     members: ViewsDirectory,
     joiners: mpsc::Receiver<admission::Joiner>,
 ) -> anyhow::Result<()> {
-    tokio::spawn(Follower::new(data, Arc::clone(identity), Arc::clone(&members.vault))?.run(members.views.clone()));
+    let follower = Follower::new(data, Arc::clone(identity), Arc::clone(&members.vault))?;
+    tokio::spawn(follower.run(members.views.clone()));
     tokio::spawn(admission::serve(Arc::clone(identity), Arc::new(members), joiners));
     Ok(())
 }
 
-/// Keeps room for images, and fetches them ahead.
+/// Starts the tasks that remove unused images and prefetch images.
 fn run_images(images: &Arc<Images>, high_water: u8) {
     tokio::spawn(images::space::watch(Arc::clone(images), high_water));
     tokio::spawn(images::prefetch::run(Arc::clone(images), high_water));
 }
 
-/// Lets managers ask for this node's tasks, and returns the way to those of all nodes.
+/// Serves managers' requests about this node's tasks, and returns a router to the tasks of all nodes.
 fn serve_tasks(executor: &Executor, transport: &Transport) -> TaskRouter {
-    let (runtime, health, volumes) =
-        (executor.runtime.clone(), Arc::clone(&executor.health), Arc::clone(&executor.volumes));
+    let runtime = executor.runtime.clone();
+    let health = Arc::clone(&executor.health);
+    let volumes = Arc::clone(&executor.volumes);
     let doctor = Doctor::new(Arc::clone(&executor.overlay), executor.views.clone());
     let examine: tasks::Examine = Arc::new(move || doctor.examine());
     let local: Arc<dyn Tasks> = Arc::new(tasks::LocalTasks::new(runtime, health, volumes, Some(examine)));
+
     tasks::serve(executor.node, transport, Arc::clone(&local), executor.views.clone());
     tasks::router(executor.node, local, transport.clone(), executor.views.clone())
 }
 
-/// Lets peers read this node's blobs.
-fn serve_peers(transport: &Transport, images: &Images) {
+/// Serves this node's image blobs to its peers.
+fn serve_blobs(transport: &Transport, images: &Images) {
     let store = Arc::clone(images.store());
     transport.serve_blobs(Arc::new(move |digest: &str| {
         let digest = digest.parse().ok()?;
@@ -250,43 +334,56 @@ fn serve_peers(transport: &Transport, images: &Images) {
     }));
 }
 
-pub(super) fn handle(
-    (views, view_refresh): (watch::Receiver<Arc<Views>>, ViewRefresh),
-    (commands, standing): (mpsc::Sender<CommandRequest>, Standing),
-    about: NodeInfo,
-    images: &Arc<Images>,
-    (health, volumes, copies, ports): (Arc<HealthStates>, Arc<Volumes>, Arc<DuplicateNodes>, Arc<Ports>),
-    task_router: TaskRouter,
-) -> NodeHandle {
-    let images_changed = Arc::new(Notify::new());
-    let (changed, publishing) = (Arc::clone(&images_changed), Arc::clone(images));
-    tokio::spawn(async move {
-        loop {
-            changed.notified().await;
-            publishing.changed();
+/// The components from which a [`NodeHandle`] is built.
+pub(super) struct HandleParts {
+    pub(super) views: watch::Receiver<Arc<Views>>,
+    pub(super) view_refresh: ViewRefresh,
+    pub(super) commands: mpsc::Sender<CommandRequest>,
+    pub(super) standing: Standing,
+    pub(super) about: NodeInfo,
+    pub(super) images: Arc<Images>,
+    pub(super) health: Arc<HealthStates>,
+    pub(super) volumes: Arc<Volumes>,
+    pub(super) duplicates: Arc<DuplicateNodes>,
+    pub(super) ports: Arc<Ports>,
+    pub(super) task_router: TaskRouter,
+}
+
+impl HandleParts {
+    /// Builds the handle, and starts the task that publishes the image list after the API has changed it.
+    pub(super) fn into_handle(self) -> NodeHandle {
+        let images_changed = Arc::new(Notify::new());
+        let changed = Arc::clone(&images_changed);
+        let images = Arc::clone(&self.images);
+        tokio::spawn(async move {
+            loop {
+                changed.notified().await;
+                images.changed();
+            }
+        });
+
+        NodeHandle {
+            views: self.views,
+            view_refresh: self.view_refresh,
+            commands: self.commands,
+            about: Arc::new(self.about),
+            volumes: self.volumes,
+            health: self.health,
+            images: Arc::clone(self.images.store()),
+            images_changed,
+            sources: Arc::new(ImageSources(self.images)),
+            task_router: self.task_router,
+            execs: Arc::default(),
+            events: Arc::default(),
+            standing: self.standing,
+            copies: self.duplicates,
+            ports: self.ports,
         }
-    });
-    NodeHandle {
-        views,
-        view_refresh,
-        commands,
-        about: Arc::new(about),
-        volumes,
-        health,
-        images: Arc::clone(images.store()),
-        images_changed,
-        sources: Arc::new(ImageSources(Arc::clone(images))),
-        task_router,
-        execs: Arc::default(),
-        events: Arc::default(),
-        standing,
-        copies,
-        ports,
     }
 }
 
-/// Returns whom to ask for the way into the shoal, with one address each. A node killed right after joining knows
-/// no member but those that its admission named.
+/// Returns the members that were listed at admission, with one address each. A node that was killed right after
+/// joining knows no other members.
 fn contacts_of(identity: &Identity) -> Contacts {
     identity.contacts().iter().filter_map(|(id, addresses)| Some((*id, *addresses.first()?))).collect()
 }

@@ -1,4 +1,4 @@
-//! What a node says of itself: to its API, and to whoever started it.
+//! Describes the node to the API, and prints a summary at startup.
 
 use std::io::IsTerminal;
 use std::net::SocketAddr;
@@ -14,16 +14,19 @@ use crate::identity::authority;
 use crate::transport::Transport;
 use shoal_api::timestamp::now_ms;
 
-/// Returns what the API tells of this node.
+/// Collects the information about this node that the API reports.
 pub(super) fn about(
     args: &UpArgs,
     identity: &Identity,
     advertised: SocketAddr,
     dns: Vec<SocketAddr>,
-    (transport, vault): (&Transport, Arc<dyn Signer>),
+    transport: &Transport,
+    vault: Arc<dyn Signer>,
 ) -> anyhow::Result<NodeInfo> {
-    let (transport, watched) = (transport.clone(), transport.clone());
+    let throttle_source = transport.clone();
+    let traffic_source = transport.clone();
     let token = |role| identity.token(role).map(|token| token.to_string());
+
     Ok(NodeInfo {
         id: identity.node_id(),
         name: Name::new(identity.name())?,
@@ -36,39 +39,42 @@ pub(super) fn about(
         started_ms: now_ms(),
         tokens: Tokens { manager: token(authority::Role::Manager), worker: token(authority::Role::Worker) },
         vault,
-        throttled: Box::new(move || watched.throttled()),
-        traffic: Box::new(move || traffic(&transport)),
+        throttled: Box::new(move || throttle_source.throttled()),
+        traffic: Box::new(move || traffic(&traffic_source)),
     })
 }
 
 fn traffic(transport: &Transport) -> shoal_api::status::TrafficTotals {
-    let carried = transport.traffic();
-    shoal_api::status::TrafficTotals { sent_bytes: carried.sent_bytes, received_bytes: carried.received_bytes }
+    let totals = transport.traffic();
+    shoal_api::status::TrafficTotals { sent_bytes: totals.sent_bytes, received_bytes: totals.received_bytes }
 }
 
-/// Prints what the operator needs to know first; the token once, when the shoal `is_new`.
+/// Prints the startup summary. The join token is only included for a new cluster, and only on a terminal.
 #[expect(clippy::print_stdout, reason = "the command's output")]
 pub(super) fn announce(args: &UpArgs, identity: &Identity, node: &NodeHandle, is_new: bool) {
     let about = &node.about;
     if is_new {
-        println!("Founded a new shoal. Other machines join it: they found none of their own.");
+        println!("Created a new cluster. Other machines must join it instead of creating their own.");
     }
+
     println!("node    {} ({})", about.id, about.name);
     println!("shoal   {}", crate::identity::short(&identity.ca_fingerprint()));
     println!("socket  {}", args.socket.display());
     println!("dns     {}", about.dns.join(", "));
+
     match node.tokens().manager {
         Some(token) if is_new && std::io::stdout().is_terminal() => {
             println!("join    shoal up --seed {} --token {token}", about.advertised);
         }
-        // A journal is read by more people than may let machines in.
-        Some(_) => println!("join    `shoal join-token` prints how"),
+        // Keep the token out of the journal, which more people can read than should be able to add nodes.
+        Some(_) => println!("join    run `shoal join-token` to print the join command"),
         None => {}
     }
     if is_new && args.autolock {
         println!(
-            "unlock  `shoal unlock-key` prints the key: keep it elsewhere, this node cannot start alone without it"
+            "unlock  run `shoal unlock-key` and store the key elsewhere; this node needs it to restart on its own"
         );
     }
+
     println!("\nTry: docker -H unix://{} node ls", args.socket.display());
 }

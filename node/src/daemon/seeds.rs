@@ -1,12 +1,12 @@
-//! Seeds: where a node was told to find its shoal. It remembers them, and tries them as long as a member is missing:
-//! when all machines come back with other addresses, the names of seeds lead them together again.
+//! Remembers the node's seeds in `identity/seeds`, and dials them while any member is down.
 //!
-//! Input: the flags, and the file `identity/seeds`. Output: addresses to dial, names resolved anew at each try.
+//! Seed names are resolved again for every attempt. The nodes can therefore find each other even if all machines come
+//! back with new addresses.
 
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use shoal_cluster::membership::member::MemberState;
 use shoal_cluster::{NodeId, Views};
@@ -15,19 +15,19 @@ use tokio::sync::watch;
 use crate::store::file;
 use crate::transport::Transport;
 
-/// Time between the first two tries; it doubles up to the longest.
+/// The initial delay between attempts. It doubles up to [`RETRY_MAX`].
 const RETRY: Duration = Duration::from_secs(15);
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
 /// The seeds of a node, each as `HOST:PORT`.
 pub(super) struct Seeds {
-    /// Those that it was started with are tried at once.
+    /// Whether the seeds come from this start's flags. If so, they are dialled immediately.
     given: bool,
     seeds: Vec<String>,
 }
 
 impl Seeds {
-    /// Returns the seeds that were given, and remembers them; if none were, those that were given last.
+    /// Saves and returns the given seeds. If there are none, returns the seeds that were saved last.
     pub(super) fn of(data: &Path, given: &[String]) -> Self {
         let path = data.join("identity").join("seeds");
         let known = fs::read_to_string(&path).unwrap_or_default();
@@ -35,24 +35,30 @@ impl Seeds {
         if given.is_empty() {
             return Self { given: false, seeds: known };
         }
+
         if given != known {
-            let written: io::Result<_> = file::replace(&path, (given.join("\n") + "\n").as_bytes(), file::PUBLIC_MODE);
-            if let Err(error) = written {
-                tracing::warn!(%error, path = %path.display(), "the next start will not know the seeds");
+            let text = given.join("\n") + "\n";
+            if let Err(error) = file::replace(&path, text.as_bytes(), file::PUBLIC_MODE) {
+                tracing::warn!(%error, path = %path.display(), "cannot save the seeds for the next start");
             }
         }
         Self { given: true, seeds: given.to_vec() }
     }
 
-    /// Dials the seeds while a member is missing, until the node ends.
+    /// Dials the seeds whenever a member is down. Runs until the node stops.
     pub(super) async fn dial(self, own: NodeId, transport: Transport, views: watch::Receiver<Arc<Views>>) {
-        let (mut due, mut wait) = (self.given, RETRY);
+        let mut due = self.given;
+        let mut wait = RETRY;
+
         while !self.seeds.is_empty() {
-            for seed in self.seeds.iter().filter(|_| due) {
-                dial(seed, &transport).await;
+            if due {
+                for seed in &self.seeds {
+                    dial(seed, &transport).await;
+                }
             }
+
             tokio::time::sleep(wait).await;
-            due = misses_any(&views.borrow(), own);
+            due = any_member_down(&views.borrow(), own);
             wait = if due { RETRY_MAX.min(wait * 2) } else { RETRY };
         }
     }
@@ -62,17 +68,21 @@ async fn dial(seed: &str, transport: &Transport) {
     match tokio::net::lookup_host(seed).await {
         Ok(addresses) => {
             let peers = transport.peers();
-            let apart = addresses.filter(|address| !peers.values().any(|peer| peer == address));
-            apart.for_each(|address| transport.dial(address));
+            for address in addresses {
+                let is_connected = peers.values().any(|peer| *peer == address);
+                if !is_connected {
+                    transport.dial(address);
+                }
+            }
         }
         Err(error) => tracing::warn!(seed, %error, "cannot resolve a seed"),
     }
 }
 
-/// Returns `true` if a member is down and was not removed.
-fn misses_any(views: &Views, own: NodeId) -> bool {
-    let others = views.members.iter().filter(|member| member.id != own && !views.removed.contains_key(&member.id));
-    others.into_iter().any(|member| member.state == MemberState::Down)
+/// Returns `true` if another member is down and has not been removed.
+fn any_member_down(views: &Views, own: NodeId) -> bool {
+    let mut others = views.members.iter().filter(|member| member.id != own && !views.removed.contains_key(&member.id));
+    others.any(|member| member.state == MemberState::Down)
 }
 
 #[cfg(test)]
@@ -80,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_seeds_that_were_given_last_are_remembered() {
+    fn latest_seeds_are_remembered() {
         let data = tempfile::tempdir().unwrap();
         fs::create_dir(data.path().join("identity")).unwrap();
         let of = |given: &[&str]| {
@@ -88,6 +98,7 @@ mod tests {
             let Seeds { given, seeds } = Seeds::of(data.path(), &given);
             (given, seeds.join(" "))
         };
+
         assert_eq!(of(&[]), (false, String::new()));
         assert_eq!(of(&["a.example:7946", "[::1]:2"]), (true, "a.example:7946 [::1]:2".to_owned()));
         assert_eq!(of(&[]), (false, "a.example:7946 [::1]:2".to_owned()));

@@ -1,8 +1,7 @@
-//! The join token on its way into the daemon.
+//! Reads the join token and hides it from other processes.
 //!
-//! A command line can be read by everybody, for as long as its process lives, and an environment is inherited by all
-//! that the process starts. So a daemon that finds the token in either starts anew, as the same process, and has it
-//! from standard input.
+//! Every user can read a process's command line, and child processes inherit its environment. A daemon that finds the
+//! token in either place therefore re-executes itself and passes the token on standard input.
 
 use std::env;
 use std::fs::File;
@@ -17,52 +16,54 @@ use anyhow::{Context, bail};
 use super::UpArgs;
 use crate::identity::Token;
 
-/// More than any token has.
+/// The read limit for a token file. It is far longer than a token.
 const LINE_BYTES_MAX: u64 = 4096;
-/// Stands for standard input.
+/// The file name that means standard input.
 const STDIN: &str = "-";
-/// The bits of a mode that let others than the owner read, write or run.
+/// The permission bits for the group and for other users.
 const OTHERS: u32 = 0o077;
 
-/// Starts this program anew if its command line or environment shows the token. Returns only if they do not.
+/// Re-executes this program if the token is on its command line or in its environment. Otherwise returns `Ok`.
 pub(super) fn hide(args: &UpArgs) -> anyhow::Result<()> {
     let Some(text) = args.token.as_deref() else { return Ok(()) };
     text.parse::<Token>()?;
+
     let (reader, mut writer) = io::pipe()?;
     writer.write_all(text.as_bytes())?;
+
     let mut words = env::args_os();
     let name = words.next().unwrap_or_default();
     let mut command = Command::new(env::current_exe()?);
-    command.arg0(name).args(words.filter(|word| !word.to_str().is_some_and(|word| shows(word, text))));
+    command.arg0(name).args(words.filter(|word| !word.to_str().is_some_and(|word| is_token_argument(word, text))));
     command.env_remove("SHOAL_TOKEN").env("SHOAL_TOKEN_FILE", STDIN).stdin(reader);
-    Err(command.exec()).context("cannot take the token off the command line: use --token-file")
+    Err(command.exec()).context("cannot remove the token from the command line: use --token-file instead")
 }
 
-/// Returns `true` if a word of the command line belongs to `--token`.
-fn shows(word: &str, token: &str) -> bool {
+/// Returns `true` if a command-line argument is the `--token` flag or its value.
+fn is_token_argument(word: &str, token: &str) -> bool {
     word == "--token" || word.strip_prefix("--token=").unwrap_or(word) == token
 }
 
-/// Reads the token, if there is one to read.
+/// Reads the token from `--token-file`, if that flag is set.
 pub(super) fn read(args: &UpArgs) -> anyhow::Result<Option<Token>> {
     let Some(path) = &args.token_file else { return Ok(None) };
-    let source: Box<dyn Read> = match path == Path::new(STDIN) {
-        true => Box::new(io::stdin()),
-        false => Box::new(open(path).with_context(|| format!("cannot read the token in {}", path.display()))?),
+    let source: Box<dyn Read> = if path == Path::new(STDIN) {
+        Box::new(io::stdin())
+    } else {
+        Box::new(open(path).with_context(|| format!("cannot read the token in {}", path.display()))?)
     };
+
     let mut line = String::new();
     BufReader::new(source.take(LINE_BYTES_MAX)).read_line(&mut line)?;
     Ok(Some(line.parse()?))
 }
 
-/// Returns the token of a new node that is to join; none if it is to found a shoal.
+/// Returns the token with which a new node joins, or `None` if the node should create a cluster.
 pub fn to_join(args: &UpArgs) -> anyhow::Result<Option<Token>> {
     match (read(args)?, args.seed.is_empty()) {
-        (Some(_), true) => bail!("a token needs --seed HOST:PORT: the address of any node of the shoal to join"),
+        (Some(_), true) => bail!("a token needs --seed HOST:PORT with the address of a manager in the cluster to join"),
         (None, false) => {
-            bail!(
-                "--seed needs --token-file FILE or --token TOKEN: `shoal join-token` on a manager of the shoal prints it"
-            )
+            bail!("--seed needs --token-file FILE or --token TOKEN: run `shoal join-token` on a manager to get a token")
         }
         (token, _) => Ok(token),
     }
@@ -73,7 +74,7 @@ fn open(path: &Path) -> io::Result<File> {
     let mode = file.metadata()?.permissions().mode();
     if mode & OTHERS != 0 {
         let path = path.display();
-        tracing::warn!("{path} holds a join token and may be read by others: chmod 600 {path}");
+        tracing::warn!("{path} contains a join token and is accessible to other users; run: chmod 600 {path}");
     }
     Ok(file)
 }
@@ -92,21 +93,23 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_the_first_line_of_its_file() {
+    fn token_is_the_first_line_of_the_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let token = Token { fingerprint: [7; 32], secret: Secret::generate() };
         fs::write(file.path(), format!("{token}\nfor the new machines\n")).unwrap();
         assert_eq!(read_from(file.path()).unwrap(), Some(token));
+
         fs::write(file.path(), "a".repeat(1 << 20)).unwrap();
         assert!(read_from(file.path()).unwrap_err().to_string().contains("not a join token"));
+
         let missing = read_from(Path::new("/nowhere/token")).unwrap_err();
         assert!(format!("{missing:#}").starts_with("cannot read the token in /nowhere/token: "), "{missing:#}");
     }
 
     #[test]
-    fn only_the_token_goes_from_the_command_line() {
+    fn only_token_arguments_are_removed() {
         let words = ["up", "--seed", "a:1", "--token", "SHOAL-1-x", "--token=SHOAL-1-x", "--token-file", "--name=x"];
-        let left: Vec<&str> = words.into_iter().filter(|word| !shows(word, "SHOAL-1-x")).collect();
+        let left: Vec<&str> = words.into_iter().filter(|word| !is_token_argument(word, "SHOAL-1-x")).collect();
         assert_eq!(left, ["up", "--seed", "a:1", "--token-file", "--name=x"]);
     }
 }

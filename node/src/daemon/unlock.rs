@@ -1,55 +1,60 @@
-//! A locked manager: it answers its API and nobody else, until a person or another manager has unlocked it.
+//! Waits until an operator or another manager unlocks a locked manager. Until then the node only serves its API.
 
 use anyhow::Context;
 use tokio::sync::mpsc;
 
-use super::{UpArgs, components, engine, restart, stop};
+use super::components::Stores;
+use super::{UpArgs, engine, restart, stop};
 use crate::api::{Server, Standing, Unlock};
 use crate::identity::locked::Locked;
 use crate::identity::{Identity, admission};
 
-/// How the wait has ended.
-pub(super) enum Waited {
-    /// With the identity, and with the request of the client that gave the key.
+/// The error for a wrong unlock key. The first sentence is Docker's text.
+const WRONG_KEY: &str = "swarm could not be unlocked: invalid key provided. If the key was rotated while this node was \
+                         down, use the previous key";
+
+pub(super) enum UnlockOutcome {
+    /// The node is unlocked. Includes the request if an API client supplied the key.
     Unlocked(Box<Identity>, Option<Unlock>),
-    /// The key is lost, and the shoal was given up.
+    /// The operator made the node leave the cluster without unlocking it.
     Left,
-    /// The daemon is to end.
-    Told,
+    /// The daemon received a stop or restart signal.
+    Stopped,
 }
 
-/// Waits until the node is unlocked.
-pub(super) async fn wait(args: &UpArgs, stores: &components::Stores, server: &Server) -> anyhow::Result<Waited> {
-    let (data, (asking, mut requests)) = (&args.data_dir, mpsc::channel(1));
+/// Waits until the node is unlocked, leaves the cluster or is stopped.
+pub(super) async fn wait(args: &UpArgs, stores: &Stores, server: &Server) -> anyhow::Result<UnlockOutcome> {
+    let data = &args.data_dir;
     let locked = Locked::read(data)?;
-    server.answer_for(engine::handle(args, stores, Standing::Locked(asking))?);
-    tracing::warn!("this manager is locked: it goes on after `shoal unlock`, or once another manager answers");
-    let by_person = async {
+    let (request_sender, mut requests) = mpsc::channel(1);
+    server.answer_for(engine::handle(args, stores, Standing::Locked(request_sender))?);
+    tracing::warn!("this manager is locked: run `shoal unlock`, or wait until another manager unlocks it");
+
+    // Sending a response fails only if the client has disconnected.
+    let by_operator = async {
         loop {
-            let asked = requests.recv().await.context("the API has ended")?;
-            let Some(key) = &asked.key else {
-                for container in stores.1.list() {
-                    stores.1.remove(&container.id).await?;
+            let request = requests.recv().await.context("the API server has stopped")?;
+            let Some(key) = &request.key else {
+                for container in stores.runtime.list() {
+                    stores.runtime.remove(&container.id).await?;
                 }
-                Identity::forget(data).with_context(|| format!("cannot forget the shoal in {}", data.display()))?;
-                // Whoever asked may have gone.
-                let _ = asked.answer.send(Ok(()));
-                return Ok(Waited::Left);
+                Identity::forget(data)
+                    .with_context(|| format!("cannot delete the cluster state in {}", data.display()))?;
+                let _ = request.answer.send(Ok(()));
+                return Ok(UnlockOutcome::Left);
             };
-            match locked.open(data, key) {
-                Some(identity) => return Ok(Waited::Unlocked(identity?.into(), Some(asked))),
-                None => drop(asked.answer.send(Err(WRONG.to_owned()))),
+
+            if let Some(identity) = locked.open(data, key) {
+                return Ok(UnlockOutcome::Unlocked(identity?.into(), Some(request)));
             }
+            let _ = request.answer.send(Err(WRONG_KEY.to_owned()));
         }
     };
+
     tokio::select! {
-        waited = by_person => waited,
-        identity = admission::ask_managers(data, &locked) => Ok(Waited::Unlocked(identity?.into(), None)),
-        () = stop::told_to_stop() => Ok(Waited::Told),
-        () = restart::told_to() => Ok(Waited::Told),
+        outcome = by_operator => outcome,
+        identity = admission::ask_managers(data, &locked) => Ok(UnlockOutcome::Unlocked(identity?.into(), None)),
+        () = stop::stop_signal() => Ok(UnlockOutcome::Stopped),
+        () = restart::restart_signal() => Ok(UnlockOutcome::Stopped),
     }
 }
-
-/// Docker's words come first.
-const WRONG: &str = "swarm could not be unlocked: invalid key provided. If the key was rotated while this node was down, it \
-                     takes the one before";

@@ -1,8 +1,7 @@
-//! Certificates: the root CA that the founder makes, and the leaves that any holder of its key issues.
+//! Creates and parses X.509 certificates: the root CA of a cluster and the leaf certificates of its nodes.
 //!
-//! Input: keys and signing requests. Output: certificates in DER, and what the leaf of a verified peer says.
-//! A leaf names the node (CN), the shoal (O) and the role (OU), and carries one fixed DNS name, so that the stock
-//! verifiers of rustls can be used on both sides.
+//! Any holder of the CA's key can issue a leaf. A leaf's subject contains the node id (CN), the name `shoal` (O) and
+//! the role (OU). Every leaf has the same DNS name, so that the standard verifiers of rustls work on both sides.
 
 use std::time::Duration;
 
@@ -25,26 +24,26 @@ use super::IdentityError;
 use crate::sys::random::random;
 use shoal_api::timestamp::since_1970;
 
-/// The DNS name in every leaf, and the server name that every client asks for.
+/// The DNS name in every leaf, and the server name that every client requests.
 pub const SERVER_NAME: &str = "node.shoal.internal";
-/// How far the root reaches back, so that a tool whose clock is a little behind takes it.
+/// How far a root is backdated, so that tools with a slow clock accept it.
 const BACKDATED: Duration = Duration::from_secs(3600);
-/// How long a leaf is valid before format 5, where nothing renews it.
+/// The lifetime of a leaf before format 5, when certificates are not renewed.
 const LEAF_VALID: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// How long a root is valid that is made here.
+/// The lifetime of a root that shoal generates.
 const ROOT_VALID: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 
-/// What a node may do.
+/// The role of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// May write intent and admit nodes. All managers are equals.
+    /// May write intent and admit nodes. All managers are equal.
     Manager,
     /// Runs tasks.
     Worker,
 }
 
 impl Role {
-    /// Returns the word in the certificate.
+    /// Returns the role's name as it appears in a certificate.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Manager => "manager",
@@ -57,19 +56,22 @@ impl Role {
     }
 }
 
-/// Makes a root CA: a new key and its self-signed certificate, which names the pool unless that is the default.
-pub(super) fn found_root(pool: Pool) -> Result<(CertificateDer<'static>, KeyPair), IdentityError> {
+/// Generates a key and a self-signed root certificate. The certificate records a non-default address pool.
+pub(super) fn generate_root(pool: Pool) -> Result<(CertificateDer<'static>, KeyPair), IdentityError> {
     let key = KeyPair::generate_for(&PKCS_ED25519)?;
     let mut params = root_params(&key);
     if pool != Pool::default() {
         params.distinguished_name.push(DnType::LocalityName, pool.to_string());
     }
+
     let now = date_time_ymd(1970, 1, 1) + Duration::from_secs(since_1970().as_secs());
-    (params.not_before, params.not_after, params.serial_number) = (now - BACKDATED, now + ROOT_VALID, Some(serial()));
+    params.not_before = now - BACKDATED;
+    params.not_after = now + ROOT_VALID;
+    params.serial_number = Some(serial());
     Ok((params.self_signed(&key)?.der().clone(), key))
 }
 
-/// Returns what a root with this key says of itself.
+/// Returns the subject and constraints of a root certificate for `key`.
 pub(super) fn root_params(key: &KeyPair) -> CertificateParams {
     let short = super::token::base32(&Sha256::digest(key.public_key_raw())[..5]);
     let mut params = CertificateParams::default();
@@ -79,29 +81,30 @@ pub(super) fn root_params(key: &KeyPair) -> CertificateParams {
     params
 }
 
-/// Returns the node whose key has signed a request. Nothing else is taken from it.
+/// Verifies a signing request and returns the node whose key signed it. All other fields are ignored.
 pub(super) fn requester(request: &[u8]) -> Result<NodeId, IdentityError> {
     let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request))?;
     let key = Some(&request.public_key).filter(|key| key.algorithm() == &PKCS_ED25519);
     key.and_then(|key| key.der_bytes().try_into().ok()).map(NodeId).ok_or(IdentityError::NotEd25519)
 }
 
-/// Returns what a leaf says that nothing will renew.
-pub(super) fn lasting(node: NodeId, role: Role) -> Subject {
-    // The issuer's clock may be wrong, and be set right later.
+/// Returns the subject for a long-lived leaf that will not be renewed.
+pub(super) fn long_lived_subject(node: NodeId, role: Role) -> Subject {
+    // A fixed minimum protects against an issuer whose clock is far behind and is corrected later.
     const YEAR_2036_MS: u64 = 2_082_758_400_000;
     let until_ms = ((since_1970() + LEAF_VALID).as_millis() as u64).max(YEAR_2036_MS);
     Subject { node, manager: role == Role::Manager, until_ms }
 }
 
-/// Issues a leaf. It counts for all time before, since clocks may be wrong.
+/// Issues a leaf certificate. It is valid from 1970, because clocks may be wrong.
 pub(super) fn issue_leaf(
     root: &CertificateDer<'_>,
     key: &KeyPair,
     Subject { node, manager, until_ms }: Subject,
 ) -> Result<CertificateDer<'static>, IdentityError> {
-    /// The last second of the year 9999, where the dates of certificates end.
+    /// The last second of the year 9999, which is the latest date that a certificate can hold.
     const LAST_S: u64 = 253_402_300_799;
+
     let mut params = CertificateParams::default();
     params.not_before = date_time_ymd(1970, 1, 1);
     params.not_after = params.not_before + Duration::from_secs((until_ms / 1_000).min(LAST_S));
@@ -111,10 +114,11 @@ pub(super) fn issue_leaf(
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
+
     Ok(params.signed_by(&PublicKey(node), &Issuer::from_ca_cert_der(root, key)?)?.der().clone())
 }
 
-/// A node's id as the key that it is.
+/// Presents a node id to rcgen as an ed25519 public key.
 struct PublicKey(NodeId);
 
 impl PublicKeyData for PublicKey {
@@ -127,25 +131,27 @@ impl PublicKeyData for PublicKey {
     }
 }
 
-/// Returns the fingerprint of a certificate: SHA-256 of its DER.
+/// Returns the SHA-256 hash of a certificate's DER encoding.
 pub fn fingerprint(certificate: &CertificateDer<'_>) -> [u8; 32] {
     Sha256::digest(certificate).into()
 }
 
-/// Returns the node that the first certificate, the leaf, was issued to. Nothing if it is for anything else than a
-/// node that talks to others, or names another than the one whose key it has. Says nothing about who signed it: only
-/// for chains that TLS has verified.
+/// Returns the node that the leaf (the first certificate) was issued to.
+///
+/// Returns `None` if the leaf is not a node certificate, or if its name does not match its key. The signature is not
+/// checked, so only pass chains that TLS has verified.
 pub fn node_id_of(chain: &[CertificateDer<'_>]) -> Option<NodeId> {
     let certificate = chain.first()?;
     let (_, leaf) = X509Certificate::from_der(certificate).ok()?;
     let node = key_in(&leaf).map(NodeId)?;
     let name = leaf.subject().iter_common_name().next()?.as_str().ok()?;
     let purposes = leaf.extended_key_usage().ok()??.value;
-    let talks = purposes.client_auth && purposes.server_auth && !leaf.is_ca();
-    (talks && name == node.to_string() && role_of(certificate).is_some()).then_some(node)
+
+    let is_for_node = purposes.client_auth && purposes.server_auth && !leaf.is_ca();
+    (is_for_node && name == node.to_string() && role_of(certificate).is_some()).then_some(node)
 }
 
-/// Returns the ed25519 key in a certificate; nothing if its key is of another kind.
+/// Returns the ed25519 public key of a certificate, or `None` if the key uses another algorithm.
 pub(super) fn key_of(certificate: &CertificateDer<'_>) -> Option<[u8; 32]> {
     key_in(&X509Certificate::from_der(certificate).ok()?.1)
 }
@@ -158,7 +164,7 @@ fn key_in(certificate: &X509Certificate<'_>) -> Option<[u8; 32]> {
     key.subject_public_key.data.as_ref().try_into().ok()
 }
 
-/// Returns the pool of the shoal with this root.
+/// Returns the address pool that is recorded in a root certificate, or the default pool.
 pub fn pool_of(root: &CertificateDer<'_>) -> Pool {
     let named =
         || X509Certificate::from_der(root).ok()?.1.subject().iter_locality().next()?.as_str().ok()?.parse().ok();
@@ -171,7 +177,7 @@ pub fn role_of(leaf: &CertificateDer<'_>) -> Option<Role> {
     leaf.subject().iter_organizational_unit().next().and_then(|unit| Role::parse(unit.as_str().ok()?))
 }
 
-/// Returns a certificate as PEM (RFC 7468), for people and for the Docker API.
+/// Encodes a certificate as PEM (RFC 7468).
 pub fn pem(certificate: &CertificateDer<'_>) -> String {
     let encoded = BASE64_STANDARD.encode(certificate);
     let mut text = String::from("-----BEGIN CERTIFICATE-----\n");
@@ -183,7 +189,7 @@ pub fn pem(certificate: &CertificateDer<'_>) -> String {
     text
 }
 
-/// Returns from when and until when a certificate is valid, in seconds since 1970.
+/// Returns the start and end of a certificate's validity, in seconds since 1970.
 pub fn validity(certificate: &CertificateDer<'_>) -> Option<(i64, i64)> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let validity = certificate.validity();

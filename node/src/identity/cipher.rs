@@ -1,4 +1,4 @@
-//! Ciphers: bytes under a key, and keys that are sealed for one node. See `docs/protocol.md#encryption`.
+//! Symmetric encryption, and sealing of keys for a single node. See `docs/internals/protocol.md#encryption`.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::agreement::{PrivateKey, UnparsedPublicKey, X25519, agree};
@@ -10,16 +10,17 @@ use shoal_cluster::signer::vault::SecretKey;
 use super::NodeKey;
 use crate::sys::random::random;
 
-/// Encrypts with AES-256-GCM. A random nonce comes first; the bytes cannot be passed off as those of another `name`.
+/// Encrypts with AES-256-GCM and prepends the random nonce. `name` is authenticated as associated data.
 pub(super) fn encrypt(key: &SecretKey, name: &[u8], bytes: &[u8]) -> Vec<u8> {
-    let (nonce, mut body) = (random::<NONCE_LEN>(), bytes.to_vec());
+    let nonce = random::<NONCE_LEN>();
+    let mut body = bytes.to_vec();
     cipher(key)
         .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(name), &mut body)
-        .expect("a megabyte is far below the bound of the cipher");
+        .expect("the input is far below the size limit of AES-GCM");
     [&nonce[..], &body].concat()
 }
 
-/// Returns what was encrypted, or nothing if these are other bytes, another name or another key.
+/// Decrypts the output of [`encrypt`]. Returns `None` if the data was modified or the name or key is wrong.
 pub(super) fn decrypt(key: &SecretKey, name: &[u8], encrypted: &[u8]) -> Option<Vec<u8>> {
     let (nonce, body) = encrypted.split_first_chunk::<NONCE_LEN>()?;
     let mut body = body.to_vec();
@@ -29,16 +30,16 @@ pub(super) fn decrypt(key: &SecretKey, name: &[u8], encrypted: &[u8]) -> Option<
     Some(body)
 }
 
-/// Seals a key for a node: the public half of an X25519 key that is used once, then the key, encrypted.
+/// Encrypts a key so that only `node` can read it. The result is an ephemeral X25519 public key and the ciphertext.
 pub(super) fn seal(node: &NodeId, key: &SecretKey) -> Option<Vec<u8>> {
     let theirs = VerifyingKey::from_bytes(&node.0).ok()?.to_montgomery().to_bytes();
-    let once = PrivateKey::generate(&X25519).ok()?;
-    let public = once.compute_public_key().ok()?;
-    let shared = agreed(&once, &theirs, [public.as_ref(), &node.0])?;
+    let ephemeral = PrivateKey::generate(&X25519).ok()?;
+    let public = ephemeral.compute_public_key().ok()?;
+    let shared = agreed(&ephemeral, &theirs, [public.as_ref(), &node.0])?;
     Some([public.as_ref(), &encrypt(&shared, &[], &key.0)].concat())
 }
 
-/// Opens what was sealed for the node with this key.
+/// Decrypts a key that was sealed for this node.
 pub(super) fn unseal(own: &NodeKey, sealed: &[u8]) -> Option<SecretKey> {
     let (public, encrypted) = sealed.split_first_chunk::<32>()?;
     let private =
@@ -47,7 +48,7 @@ pub(super) fn unseal(own: &NodeKey, sealed: &[u8]) -> Option<SecretKey> {
     decrypt(&shared, &[], encrypted)?.try_into().ok().map(SecretKey)
 }
 
-/// Returns the key that two sides arrive at, bound to the public halves of both.
+/// Derives the shared key from an X25519 key agreement and both public keys.
 fn agreed(private: &PrivateKey, theirs: &[u8], both: [&[u8]; 2]) -> Option<SecretKey> {
     let derive = |secret: &[u8]| {
         let mut key = [0; 32];
@@ -62,7 +63,7 @@ fn agreed(private: &PrivateKey, theirs: &[u8], both: [&[u8]; 2]) -> Option<Secre
 }
 
 fn cipher(key: &SecretKey) -> LessSafeKey {
-    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key.0).expect("the key has as many bytes as the cipher takes"))
+    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &key.0).expect("the key has the length that AES-256 requires"))
 }
 
 #[cfg(test)]
@@ -72,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_encrypted_is_decrypted_with_the_same_key_for_the_same_name_only() {
+    fn decryption_needs_same_key_and_name() {
         let key = SecretKey(random());
         for bytes in [&b""[..], b"pass", &[3; CONFIG_BYTES_MAX]] {
             let encrypted = encrypt(&key, b"one", bytes);
@@ -82,20 +83,24 @@ mod tests {
             assert_eq!(decrypt(&key, b"other", &encrypted), None);
             assert_eq!(decrypt(&SecretKey(random()), b"one", &encrypted), None);
         }
+
         assert_eq!(decrypt(&key, b"one", &[0; 5]), None);
         assert!(!encrypt(&key, b"one", b"password").windows(8).any(|part| part == b"password"));
     }
 
     #[test]
-    fn a_sealed_key_opens_for_its_node_alone_and_only_unharmed() {
-        let (node, key) = (NodeKey::generate(), SecretKey(random()));
+    fn sealed_key_needs_its_node_and_intact_data() {
+        let node = NodeKey::generate();
+        let key = SecretKey(random());
         let sealed = seal(&node.node_id(), &key).unwrap();
         assert_eq!(unseal(&node, &sealed), Some(key));
         assert_eq!(unseal(&NodeKey::generate(), &sealed), None);
+
         for at in 0..sealed.len() {
-            let mut harmed = sealed.clone();
-            harmed[at] ^= 1;
-            assert_eq!((unseal(&node, &harmed), unseal(&node, &sealed[..at])), (None, None), "at {at}");
+            let mut corrupted = sealed.clone();
+            corrupted[at] ^= 1;
+            assert_eq!(unseal(&node, &corrupted), None, "bit flip at {at}");
+            assert_eq!(unseal(&node, &sealed[..at]), None, "truncated at {at}");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Credentials: the certificate that this node shows in TLS, and whose it takes. Both follow intent while it runs.
+//! The certificate that this node presents in TLS, and the peers that it accepts. Both follow intent at run time.
 //!
-//! A peer is let in by its key if intent has a certificate for it, whatever the date and the root; any other needs one
-//! that is valid now, by a root that is trusted. See `docs/protocol.md#certificates`.
+//! If intent contains a certificate for a peer, the peer is accepted by its key, regardless of dates and issuer. Any
+//! other peer needs a currently valid certificate from a trusted root. See `docs/internals/protocol.md#certificates`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,81 +20,86 @@ use shoal_cluster::intent::trust::credentials::Trust;
 
 use super::{IdentityError, NodeKey, node_id_of, provider, tls};
 
-/// What TLS asks for in every handshake.
+/// The certificate resolver and verifier that rustls calls in every handshake.
 #[derive(Debug)]
 pub(super) struct Credentials {
     key: Arc<dyn SigningKey>,
-    present: Mutex<Present>,
+    current: Mutex<Current>,
 }
 
 #[derive(Clone, Debug)]
-struct Present {
-    /// The node's certificate, and the root that issued it.
+struct Current {
+    /// The node's certificate and the root that issued it.
     chain: [CertificateDer<'static>; 2],
     roots: Arc<RootCertStore>,
     trust: Arc<Trust>,
-    /// Whose keys are let in until intent has come.
+    /// The nodes that are accepted by key until intent has arrived.
     contacts: Arc<BTreeSet<NodeId>>,
 }
 
 impl Credentials {
-    /// Makes those of a node that knows nothing but its own root, and these members.
+    /// Creates the credentials of a node that so far trusts only its own root and `contacts`.
     pub(super) fn new(
         key: &NodeKey,
         chain: [CertificateDer<'static>; 2],
         contacts: BTreeSet<NodeId>,
     ) -> Result<Self, IdentityError> {
-        let (roots, key) = (tls::roots(&chain[1])?, provider().key_provider.load_private_key(key.pkcs8().into())?);
-        let present = Present { chain, roots: roots.into(), trust: Arc::default(), contacts: contacts.into() };
-        Ok(Self { key, present: Mutex::new(present) })
+        let roots = tls::roots(&chain[1])?;
+        let key = provider().key_provider.load_private_key(key.pkcs8().into())?;
+        let current = Current { chain, roots: roots.into(), trust: Arc::default(), contacts: contacts.into() };
+        Ok(Self { key, current: Mutex::new(current) })
     }
 
-    /// Returns the certificate that is shown, and its root.
+    /// Returns the node's current certificate and its root.
     pub(super) fn chain(&self) -> [CertificateDer<'static>; 2] {
-        self.present.lock().chain.clone()
+        self.current.lock().chain.clone()
     }
 
-    /// Shows another certificate from the next handshake on.
-    pub(super) fn show(&self, chain: [CertificateDer<'static>; 2]) {
-        self.present.lock().chain = chain;
+    /// Replaces the certificate for all future handshakes.
+    pub(super) fn set_chain(&self, chain: [CertificateDer<'static>; 2]) {
+        self.current.lock().chain = chain;
     }
 
-    /// Takes whom intent trusts, once it has a root.
+    /// Adopts the trust state from intent. Does nothing until that state has a root.
     pub(super) fn trust(&self, trust: &Arc<Trust>) {
         let Some(root) = trust.root() else { return };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(root.earlier.iter().chain([&root.certificate]).map(|root| root[..].into()));
-        let mut present = self.present.lock();
-        (present.roots, present.trust, present.contacts) = (roots.into(), Arc::clone(trust), Arc::default());
+
+        let mut current = self.current.lock();
+        current.roots = roots.into();
+        current.trust = Arc::clone(trust);
+        current.contacts = Arc::default();
     }
 
     fn check(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
-        let Present { roots, trust, contacts, .. } = self.present.lock().clone();
+        let Current { roots, trust, contacts, .. } = self.current.lock().clone();
         let node = node_id_of(std::slice::from_ref(leaf));
         if node.is_some_and(|node| trust.certificate(&node).is_some() || contacts.contains(&node)) {
             return Ok(());
         }
+
         let algorithms = provider().signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&ParsedCertificate::try_from(leaf)?, &roots, &[], now, algorithms)
     }
 
-    /// Returns so many certificates of the chain, with the key.
-    fn shown(&self, count: usize) -> Option<Arc<CertifiedKey>> {
+    /// Returns the first `count` certificates of the chain together with the signing key.
+    fn certified_key(&self, count: usize) -> Option<Arc<CertifiedKey>> {
         Some(Arc::new(CertifiedKey::new(self.chain()[..count].to_vec(), Arc::clone(&self.key))))
     }
 }
 
 impl ResolvesServerCert for Credentials {
-    /// A joiner knows the root only by its fingerprint, so it is shown, too.
+    /// Also sends the root to a joining node, which knows only the root's fingerprint.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let joins = hello.alpn().is_some_and(|mut names| names.any(|name| name == tls::ADMIT_ALPN));
-        self.shown(1 + usize::from(joins))
+        self.certified_key(if joins { 2 } else { 1 })
     }
 }
 
 impl ResolvesClientCert for Credentials {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.shown(1)
+        self.certified_key(1)
     }
 
     fn has_certs(&self) -> bool {
@@ -102,7 +107,7 @@ impl ResolvesClientCert for Credentials {
     }
 }
 
-/// Writes the methods by which a verifier of either side checks that a peer has the key of its certificate.
+/// Generates the handshake signature checks that the client and server verifiers share.
 macro_rules! checks_signatures {
     () => {
         fn verify_tls12_signature(
@@ -152,11 +157,11 @@ impl tls::Verifier for Credentials {
     }
 }
 
-/// Makes rustls ask one of our verifiers about servers.
+/// Adapts a [`tls::Verifier`] to the server certificate verifier of rustls.
 #[derive(Debug)]
-pub(super) struct OfServers(pub(super) Arc<dyn tls::Verifier>);
+pub(super) struct ServerVerifier(pub(super) Arc<dyn tls::Verifier>);
 
-impl ServerCertVerifier for OfServers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,

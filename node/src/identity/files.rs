@@ -1,16 +1,16 @@
-//! The identity on disk: `<data>/identity/`, written as a whole and renamed into place.
+//! Reads and writes `<data>/identity/`. The directory is written under a temporary name and renamed into place.
 //!
-//! | file | mode | holds |
+//! | File | Mode | Contents |
 //! |---|---|---|
-//! | `node.key` | 0600 | the node key, PKCS#8 in PEM |
-//! | `node.crt`, `ca.crt` | 0644 | the leaf and the first root, DER |
-//! | `roots` | 0644 | later roots that have issued a leaf of this node, PEM |
-//! | `ca.key`, `tokens` | 0600 | the key of the first root, and the first tokens (two lines), until it is rotated |
-//! | `data.key` | 0600 | the key of secrets and configs before format 5, 32 bytes |
-//! | `locked`, `managers` | 0600 | in place of those four: see [`super::locked`] |
-//! | `name` | 0644 | the node's name |
-//! | `contacts` | 0644 | the members named at admission: a line each, key in hex and addresses |
-//! | `seeds` | 0644 | the seeds that the node was started with last, a line each; see `up/seeds.rs` |
+//! | `node.key` | 0600 | The node key as PKCS#8 PEM |
+//! | `node.crt`, `ca.crt` | 0644 | The node's certificate and the first root, as DER |
+//! | `roots` | 0644 | Later roots that have issued a certificate to this node, as PEM |
+//! | `ca.key`, `tokens` | 0600 | The first root's key and the first two join tokens, until the root is rotated |
+//! | `data.key` | 0600 | The 32-byte key that encrypts secrets and configs before format 5 |
+//! | `locked`, `managers` | 0600 | Replace the four secret files on a locked manager; see [`super::locked`] |
+//! | `name` | 0644 | The node's name |
+//! | `contacts` | 0644 | The members listed at admission, one per line, as a hex key followed by addresses |
+//! | `seeds` | 0644 | The most recent `--seed` values, one per line; see `daemon/seeds.rs` |
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,31 +31,35 @@ use super::root::holds_key_of;
 use super::{Authority, Contacts, Identity, IdentityError, NodeKey, Secret, Secrets, Token, authority, locked, tls};
 use crate::store::file;
 
-/// What `data.key` holds once the key was dropped.
+/// The contents of `data.key` after the key has been erased.
 pub(super) const NO_DATA_KEY: [u8; 32] = [0; 32];
 
-/// The files that hold secrets. Where the last is, all are that should be.
+/// The files that contain secrets. `node.key` is written last and removed first, so it marks a complete set.
 pub(super) const SECRET: [&str; 4] = ["ca.key", "tokens", "data.key", "node.key"];
 
-/// The bytes of those, by their names.
+/// The contents of the secret files, by file name.
 pub(super) type SecretFiles = BTreeMap<String, Vec<u8>>;
 
-/// Returns the folder of the identity in a data directory.
+/// Returns the path of the identity directory.
 pub(super) fn folder(data: &Path) -> PathBuf {
     data.join("identity")
 }
 
-/// Forgets who the node is and what it knows of its shoal; images and volumes stay.
+/// Deletes the identity and the cluster state. Images and volumes are kept.
 pub(super) fn forget(data: &Path) -> io::Result<()> {
-    let (identity, state, old) = (folder(data), data.join("state"), data.join("identity.old"));
-    // Without an identity the rest means nothing, so that goes first, at once.
+    let identity = folder(data);
+    let state = data.join("state");
+    let old = data.join("identity.old");
+
+    // Remove the identity first and atomically. The state is meaningless without it.
     fs::rename(&identity, &old)?;
     file::sync_directory(data)?;
+
     fs::remove_dir_all(&state)?;
     fs::remove_dir_all(&old)
 }
 
-/// Writes all files to a folder beside the final one and renames it into place, so that no half identity is seen.
+/// Writes all files to a temporary directory and renames it, so that a partial identity is never visible.
 pub(super) fn save(data: &Path, identity: &Identity) -> Result<(), IdentityError> {
     let target = folder(data);
     if target.exists() {
@@ -64,12 +68,14 @@ pub(super) fn save(data: &Path, identity: &Identity) -> Result<(), IdentityError
     if data.join("state").join("log").exists() {
         return Err(IdentityError::Orphaned { path: data.to_path_buf() });
     }
+
     let new = data.join("identity.new");
     let failed = |source| IdentityError::Unwritable { path: new.clone(), source };
     match fs::remove_dir_all(&new) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
         Ok(()) | Err(_) => {}
     }
+
     let secrets = secret_files(identity)?;
     let public = [
         ("node.crt", identity.leaf().to_vec()),
@@ -78,6 +84,7 @@ pub(super) fn save(data: &Path, identity: &Identity) -> Result<(), IdentityError
         ("name", format!("{}\n", identity.name).into_bytes()),
         ("contacts", write_contacts(&identity.contacts).into_bytes()),
     ];
+
     let write = || -> io::Result<()> {
         file::create_directory(&new)?;
         for (name, bytes) in &secrets {
@@ -93,7 +100,7 @@ pub(super) fn save(data: &Path, identity: &Identity) -> Result<(), IdentityError
     write().map_err(failed)
 }
 
-/// Returns the files that hold its secrets.
+/// Encodes the secrets of an identity as files.
 pub(super) fn secret_files(identity: &Identity) -> Result<SecretFiles, IdentityError> {
     let token = |secret| Token { fingerprint: identity.ca_fingerprint(), secret };
     let bytes = [
@@ -105,7 +112,7 @@ pub(super) fn secret_files(identity: &Identity) -> Result<SecretFiles, IdentityE
     Ok(SECRET.into_iter().zip(bytes).filter_map(|(name, bytes)| Some((name.to_owned(), bytes?))).collect())
 }
 
-/// Reads the files that hold secrets; one that others may read is refused.
+/// Reads the secret files. Returns an error if other users can access any of them.
 pub(super) fn read_secrets(folder: &Path) -> Result<SecretFiles, IdentityError> {
     match fs::symlink_metadata(folder) {
         Ok(_) => {}
@@ -117,28 +124,36 @@ pub(super) fn read_secrets(folder: &Path) -> Result<SecretFiles, IdentityError> 
     if !folder.join("node.key").exists() && folder.join(locked::FILE).exists() {
         return Err(IdentityError::Locked);
     }
-    let there = SECRET.into_iter().filter(|name| *name == "node.key" || folder.join(name).exists());
-    there
-        .map(|name| check_hidden(&folder.join(name)).and_then(|()| Ok((name.to_owned(), read(&folder.join(name))?))))
-        .collect()
+
+    let mut secrets = SecretFiles::new();
+    for name in SECRET {
+        let path = folder.join(name);
+        if name == "node.key" || path.exists() {
+            check_private(&path)?;
+            secrets.insert(name.to_owned(), read(&path)?);
+        }
+    }
+    Ok(secrets)
 }
 
-/// Reads the other files, and checks that all fit together.
+/// Reads the public files, combines them with the secret files, and checks that they all match.
 pub(super) fn load(data: &Path, secret: &SecretFiles) -> Result<Identity, IdentityError> {
     let folder = folder(data);
     let damaged = |file: &str, what| IdentityError::Damaged { path: folder.join(file), what };
     let pkcs8 = |name: &str| PrivatePkcs8KeyDer::from_pem_slice(secret.get(name)?).ok();
+
     let key = pkcs8("node.key").and_then(|der| NodeKey::from_pkcs8(der.secret_pkcs8_der()));
     let key = key.ok_or_else(|| damaged("node.key", NO_KEY))?;
     let authority = match (secret.contains_key("ca.key"), secret.get("tokens")) {
         (true, Some(tokens)) => Some(Authority {
             ca_key: pkcs8("ca.key").ok_or_else(|| damaged("ca.key", NO_KEY))?.secret_pkcs8_der().to_vec(),
-            secrets: parse_tokens(tokens).ok_or_else(|| damaged("tokens", "does not hold two tokens"))?,
+            secrets: parse_tokens(tokens).ok_or_else(|| damaged("tokens", "does not contain two tokens"))?,
         }),
         _ => None,
     };
     let data_key = secret.get("data.key").filter(|bytes| **bytes != NO_DATA_KEY);
     let data_key = data_key.map(|bytes| bytes[..].try_into().map(SecretKey)).transpose();
+
     let roots = if folder.join("roots").exists() { read(&folder.join("roots"))? } else { Vec::new() };
     let admitted = Admitted {
         leaf: read_certificate(&folder.join("node.crt"))?,
@@ -148,12 +163,15 @@ pub(super) fn load(data: &Path, secret: &SecretFiles) -> Result<Identity, Identi
         data_key: data_key.map_err(|_| damaged("data.key", "is not a key of 32 bytes"))?,
         members: read_contacts(&folder.join("contacts"))?,
     };
-    assemble(&folder, String::from_utf8_lossy(&read(&folder.join("name"))?).trim(), key, &admitted)
+
+    let name = read(&folder.join("name"))?;
+    assemble(&folder, String::from_utf8_lossy(&name).trim(), key, &admitted)
 }
 
 const NO_KEY: &str = "is not an ed25519 key in PKCS#8";
 
-/// Checks that key, leaf and roots belong together. That the leaf has expired is no matter: others know the key.
+/// Builds an identity after checking that the key, the leaf and the roots match. An expired leaf is accepted, because
+/// the other members recognise the node by its key.
 pub(super) fn assemble(
     folder: &Path,
     name: &str,
@@ -163,17 +181,19 @@ pub(super) fn assemble(
     let damaged = |file: &str, what| IdentityError::Damaged { path: folder.join(file), what };
     let Admitted { leaf, ca, roots, authority, data_key, members } = admitted;
     if authority::node_id_of(std::slice::from_ref(leaf)) != Some(key.node_id()) {
-        return Err(damaged("node.crt", "is not the certificate of the key in node.key"));
+        return Err(damaged("node.crt", "does not match the key in node.key"));
     }
+
     let issuer = roots.iter().rev().chain([ca]).find(|root| tls::check_issuer(leaf, root).is_ok());
-    let issuer =
-        issuer.ok_or_else(|| damaged("node.crt", "was not issued by the CA in ca.crt, nor by one in roots"))?;
+    let issuer = issuer.ok_or_else(|| damaged("node.crt", "was not issued by any CA in ca.crt or roots"))?;
+
     let read = |it: &Authority| KeyPair::from_pkcs8_der_and_sign_algo(&it.ca_key[..].into(), &PKCS_ED25519);
     let ca_key = authority.as_ref().map(read).transpose().map_err(|_| damaged("ca.key", NO_KEY))?;
     if ca_key.as_ref().is_some_and(|key| !holds_key_of(key, ca)) {
-        return Err(damaged("ca.key", "is not the key of the certificate in ca.crt"));
+        return Err(damaged("ca.key", "does not match the certificate in ca.crt"));
     }
-    // Since format 5 the certificates of members may have expired, or be by another root.
+
+    // Since format 5 a member's certificate may be expired or come from another root, so accept contacts by key.
     let known = members.iter().map(|(node, _)| *node).filter(|_| data_key.is_none()).collect();
     Ok(Identity {
         name: name.to_owned(),
@@ -194,7 +214,7 @@ fn parse_tokens(bytes: &[u8]) -> Option<Secrets> {
     Some(Secrets { manager: next()?, worker: next()? })
 }
 
-/// Returns members and their addresses as lines.
+/// Formats members and their addresses, one member per line.
 pub(super) fn write_contacts(contacts: &[(NodeId, Vec<SocketAddr>)]) -> String {
     let mut text = String::new();
     for (node, addresses) in contacts {
@@ -205,10 +225,11 @@ pub(super) fn write_contacts(contacts: &[(NodeId, Vec<SocketAddr>)]) -> String {
     text
 }
 
-/// Reads such lines.
+/// Reads a file in the format of [`write_contacts`].
 pub(super) fn read_contacts(path: &Path) -> Result<Contacts, IdentityError> {
     let contacts: Option<Contacts> = String::from_utf8_lossy(&read(path)?).lines().map(parse_contact).collect();
-    contacts.ok_or(IdentityError::Damaged { path: path.to_path_buf(), what: "does not hold node keys and addresses" })
+    contacts
+        .ok_or(IdentityError::Damaged { path: path.to_path_buf(), what: "does not contain node keys and addresses" })
 }
 
 fn parse_contact(line: &str) -> Option<(NodeId, Vec<SocketAddr>)> {
@@ -218,21 +239,22 @@ fn parse_contact(line: &str) -> Option<(NodeId, Vec<SocketAddr>)> {
     for (index, byte) in node.0.iter_mut().enumerate() {
         *byte = u8::from_str_radix(&key[index * 2..index * 2 + 2], 16).ok()?;
     }
+
     let addresses = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
     Some((node, addresses))
 }
 
-/// Reads a certificate in DER.
+/// Reads a DER-encoded certificate.
 pub(super) fn read_certificate(path: &Path) -> Result<CertificateDer<'static>, IdentityError> {
     let certificate = CertificateDer::from(read(path)?);
     match authority::validity(&certificate) {
         Some(_) => Ok(certificate),
-        None => Err(IdentityError::Damaged { path: path.to_path_buf(), what: "is not a certificate in DER" }),
+        None => Err(IdentityError::Damaged { path: path.to_path_buf(), what: "is not a DER-encoded certificate" }),
     }
 }
 
-/// Refuses a file that others may read.
-fn check_hidden(path: &Path) -> Result<(), IdentityError> {
+/// Returns an error if the file is accessible to other users.
+fn check_private(path: &Path) -> Result<(), IdentityError> {
     let unreadable = |source| IdentityError::Unreadable { path: path.to_path_buf(), source };
     let mode = fs::metadata(path).map_err(unreadable)?.mode() & 0o777;
     match mode & 0o077 {
@@ -241,7 +263,6 @@ fn check_hidden(path: &Path) -> Result<(), IdentityError> {
     }
 }
 
-/// Reads a file.
 pub(super) fn read(path: &Path) -> Result<Vec<u8>, IdentityError> {
     fs::read(path).map_err(|source| IdentityError::Unreadable { path: path.to_path_buf(), source })
 }

@@ -1,6 +1,6 @@
-//! The node key: one ed25519 key that is the [`NodeId`], the libp2p peer id and the key of the TLS leaf.
+//! The node key and its conversions for rustls, rcgen and libp2p.
 //!
-//! Input: a PEM file, or the system's randomness. Output: the key in the form that each library wants.
+//! One ed25519 key serves as the [`NodeId`], the libp2p peer id and the key of the node's TLS certificate.
 
 use libp2p::PeerId;
 use libp2p::multihash::Multihash;
@@ -11,12 +11,12 @@ use shoal_cluster::id::NodeId;
 use super::IdentityError;
 use crate::sys::random::random;
 
-/// What comes before the 32 secret bytes in PKCS#8 version 1 of an ed25519 key: RFC 8410 §7.
+/// The prefix of the 32 secret bytes in a PKCS#8 v1 ed25519 key (RFC 8410 §7).
 const PKCS8_PREFIX: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
-/// What comes before the 32 bytes of an ed25519 key in libp2p's protobuf encoding of a public key.
+/// The prefix of the 32 key bytes in libp2p's protobuf encoding of an ed25519 public key.
 const PEER_ID_PREFIX: [u8; 4] = [0x08, 0x01, 0x12, 0x20];
-/// Code of the multihash that is no hash: the key itself.
+/// The code of the identity multihash, which contains the key itself instead of a hash.
 const IDENTITY_MULTIHASH: u64 = 0;
 
 /// The secret key of a node.
@@ -33,7 +33,7 @@ impl std::fmt::Debug for NodeKey {
 }
 
 impl NodeKey {
-    /// Makes a new key from the system's randomness.
+    /// Generates a random key.
     pub fn generate() -> Self {
         Self::from_secret(random())
     }
@@ -43,42 +43,40 @@ impl NodeKey {
         self.id
     }
 
-    /// Returns a signing request for this key, in DER. It carries nothing but the key: the CA decides the rest.
+    /// Returns a DER-encoded signing request for this key. The CA uses only the key and chooses all other fields.
     pub fn signing_request(&self) -> Result<Vec<u8>, IdentityError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = super::name_of(&self.id.to_string());
         Ok(params.serialize_request(&self.pair()?)?.der().to_vec())
     }
 
-    /// Returns the secret itself.
     pub(super) fn secret(&self) -> &[u8; 32] {
         &self.secret
     }
 
-    /// Returns the key as rustls and rcgen read it.
+    /// Encodes the key as PKCS#8 DER, for rustls and rcgen.
     pub(super) fn pkcs8(&self) -> PrivatePkcs8KeyDer<'static> {
         [PKCS8_PREFIX.as_slice(), &self.secret].concat().into()
     }
 
-    /// Reads a key from PKCS#8 in DER, as [`NodeKey::pkcs8`] writes it.
+    /// Decodes the output of [`NodeKey::pkcs8`].
     pub(super) fn from_pkcs8(der: &[u8]) -> Option<Self> {
         let secret = der.strip_prefix(&PKCS8_PREFIX)?;
         Some(Self::from_secret(secret.try_into().ok()?))
     }
 
-    /// Returns the key as PEM.
     pub(super) fn to_pem(&self) -> Result<String, IdentityError> {
         Ok(self.pair()?.serialize_pem())
     }
 
-    /// Returns the key as libp2p holds it.
     pub(crate) fn libp2p(&self) -> libp2p::identity::Keypair {
-        libp2p::identity::Keypair::ed25519_from_bytes(self.secret).expect("every 32 bytes are an ed25519 secret")
+        libp2p::identity::Keypair::ed25519_from_bytes(self.secret).expect("any 32 bytes are a valid ed25519 secret")
     }
 
     fn from_secret(secret: [u8; 32]) -> Self {
-        let pair = libp2p::identity::Keypair::ed25519_from_bytes(secret).expect("every 32 bytes are an ed25519 secret");
-        let public = pair.try_into_ed25519().expect("the key was made as ed25519").public().to_bytes();
+        let pair =
+            libp2p::identity::Keypair::ed25519_from_bytes(secret).expect("any 32 bytes are a valid ed25519 secret");
+        let public = pair.try_into_ed25519().expect("the key was created as ed25519").public().to_bytes();
         Self { secret, id: NodeId(public) }
     }
 
@@ -87,7 +85,7 @@ impl NodeKey {
     }
 }
 
-/// Returns the libp2p peer id of a node: the identity multihash of the same key.
+/// Returns the libp2p peer id of a node, which is the identity multihash of its public key.
 pub fn peer_id_of(node: &NodeId) -> PeerId {
     let mut encoded = [0; PEER_ID_PREFIX.len() + 32];
     encoded[..PEER_ID_PREFIX.len()].copy_from_slice(&PEER_ID_PREFIX);
@@ -96,7 +94,7 @@ pub fn peer_id_of(node: &NodeId) -> PeerId {
     PeerId::from_multihash(hash).expect("an identity multihash of 36 bytes is a peer id")
 }
 
-/// Returns the node behind a libp2p peer id, or nothing if that is no ed25519 key.
+/// Returns the node id for a libp2p peer id, or `None` if the peer id is not an ed25519 key.
 pub fn node_id_of_peer(peer: &PeerId) -> Option<NodeId> {
     let hash: &Multihash<64> = peer.as_ref();
     let key = hash.digest().strip_prefix(&PEER_ID_PREFIX)?;
@@ -111,17 +109,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_id_peer_id_and_key_are_one() {
+    fn node_id_and_peer_id_match_the_key() {
         let key = NodeKey::generate();
         let peer = key.libp2p().public().to_peer_id();
         assert_eq!(peer, peer_id_of(&key.node_id()));
         assert_eq!(node_id_of_peer(&peer), Some(key.node_id()));
-        let again = NodeKey::from_pkcs8(key.pkcs8().secret_pkcs8_der()).expect("reads its own form");
+
+        let again = NodeKey::from_pkcs8(key.pkcs8().secret_pkcs8_der()).expect("the encoding round-trips");
         assert_eq!(again.node_id(), key.node_id());
     }
 
     #[test]
-    fn a_peer_id_that_is_no_ed25519_key_is_no_node() {
+    fn hashed_peer_id_is_not_a_node_id() {
         let hashed = Multihash::wrap(0x12, &[7; 32]).expect("fits");
         assert_eq!(node_id_of_peer(&PeerId::from_multihash(hashed).expect("a sha-256 peer id")), None);
     }

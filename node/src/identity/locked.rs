@@ -1,6 +1,7 @@
-//! A locked identity: the files that hold a manager's secrets, as one that is encrypted under the unlock key.
+//! A locked identity, in which a manager's secret files are replaced by one file encrypted with the unlock key.
 //!
-//! Beside it, `managers` says whom the node can ask for help. See `docs/security.md#locking-managers`.
+//! The `managers` file next to it lists the managers that can unlock this node. See
+//! `docs/guides/security.md#locking-managers`.
 
 use std::fmt;
 use std::path::Path;
@@ -14,39 +15,38 @@ use shoal_cluster::{NodeId, wire};
 use super::files::{self, SecretFiles};
 use super::{Contacts, Identity, IdentityError, cipher, node_id_of};
 
-/// The name of the file.
+/// The name of the encrypted file.
 pub(super) const FILE: &str = "locked";
-/// The name of the file with the managers and their addresses.
+/// The name of the file that lists the managers and their addresses.
 pub(super) const MANAGERS: &str = "managers";
-/// What an unlock key begins with, as in Docker.
+/// The prefix of an unlock key, as in Docker.
 const PREFIX: &str = "SWMKEY-1-";
 
-/// The key that unlocks all managers of a shoal.
+/// The key that unlocks all managers of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnlockKey(SecretKey);
 
-/// What can be read of a locked identity.
+/// The parts of a locked identity that can be read without the unlock key.
 #[derive(Debug)]
 pub struct Locked {
-    /// Whose it is.
     pub node: NodeId,
-    /// The managers, this one among them.
+    /// The managers, including this node.
     pub managers: Contacts,
     pub(super) encrypted: Vec<u8>,
 }
 
 impl UnlockKey {
-    /// Returns the keys in what managers share, the present one first.
+    /// Splits the list of unlock keys that managers share. The current key comes first.
     pub fn all(keys: &Plain) -> Vec<Self> {
         keys.0.as_chunks().0.iter().map(|key| Self(SecretKey(*key))).collect()
     }
 
-    /// Returns the files of a node, encrypted.
+    /// Encrypts a node's secret files.
     pub(super) fn lock(&self, node: &NodeId, files: &SecretFiles) -> Vec<u8> {
         cipher::encrypt(&self.0, &node.0, &wire::encode(files))
     }
 
-    /// Returns the files of a node, if this key has locked them.
+    /// Decrypts a node's secret files. Returns `None` if they were locked with another key.
     pub(super) fn open(&self, node: &NodeId, encrypted: &[u8]) -> Option<SecretFiles> {
         wire::decode(&cipher::decrypt(&self.0, &node.0, encrypted)?).ok()
     }
@@ -68,16 +68,18 @@ impl FromStr for UnlockKey {
 }
 
 impl Locked {
-    /// Reads it from a data directory.
+    /// Reads the locked identity from a data directory.
     pub fn read(data: &Path) -> Result<Self, IdentityError> {
-        let (folder, what) = (files::folder(data), "is not the certificate of a node");
+        let folder = files::folder(data);
         let path = folder.join("node.crt");
-        let node = node_id_of(&[files::read_certificate(&path)?]).ok_or(IdentityError::Damaged { path, what })?;
+        let leaf = files::read_certificate(&path)?;
+        let node = node_id_of(&[leaf]).ok_or(IdentityError::Damaged { path, what: "is not a node certificate" })?;
+
         let managers = files::read_contacts(&folder.join(MANAGERS)).unwrap_or_default();
         Ok(Self { node, managers, encrypted: files::read(&folder.join(FILE))? })
     }
 
-    /// Returns the identity, if this is the key.
+    /// Decrypts and loads the identity. Returns `None` if the key is wrong.
     pub fn open(&self, data: &Path, key: &UnlockKey) -> Option<Result<Identity, IdentityError>> {
         Some(files::load(data, &key.open(&self.node, &self.encrypted)?))
     }

@@ -1,8 +1,8 @@
-//! Connections of which it is not known yet whose they are: bounded, and the oldest makes way for the newest.
+//! Limits the number of connections that have not authenticated yet.
 //!
-//! Input: connections as they come, by address. Output: a place for each, and a word to those that have to go. A
-//! member or a joiner needs milliseconds to say who it is; so whoever holds many places without a word loses them
-//! first, and keeps nobody out, not even others at its own address.
+//! Each pending connection holds a [`Permit`]. When a limit is reached, the oldest connection loses its permit to the
+//! newest. A member or a joining node authenticates within milliseconds, so a client that holds many silent
+//! connections only evicts its own. It cannot lock out other clients, not even clients at the same address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,12 +11,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Places that one address may have.
+/// Maximum number of pending connections from one address.
 const PER_ADDRESS_MAX: usize = 32;
-/// Places in all.
+/// Maximum number of pending connections in total.
 pub const ALL_MAX: usize = 512;
 
-/// The places that are taken.
+/// The set of pending connections.
 #[derive(Clone, Debug, Default)]
 pub struct PendingConnections(Arc<Mutex<Permits>>);
 
@@ -27,31 +27,33 @@ struct Permits {
     by_address: BTreeMap<IpAddr, BTreeSet<u64>>,
 }
 
-/// The place of one connection, free again once this is dropped.
+/// The permit of one pending connection. Dropping it frees the capacity.
 #[derive(Debug)]
 pub struct Permit {
     number: u64,
     lost: CancellationToken,
-    places: PendingConnections,
+    pending: PendingConnections,
 }
 
 impl PendingConnections {
-    /// Takes a place for a connection from this address. If there is none, the oldest connection loses its own.
+    /// Issues a permit for a connection from `address`. At a limit, this revokes the oldest connection's permit.
     pub fn enter(&self, address: IpAddr) -> Permit {
-        let mut places = self.0.lock();
-        let of_address = places.by_address.get(&address).filter(|of| of.len() >= PER_ADDRESS_MAX);
-        let oldest_there = of_address.and_then(|of| of.first().copied());
-        let oldest = || places.all.keys().next().copied().filter(|_| places.all.len() >= ALL_MAX);
-        if let Some(loser) = oldest_there.or_else(oldest)
-            && let Some(lost) = places.remove(loser)
+        let mut permits = self.0.lock();
+        let same_address = permits.by_address.get(&address).filter(|numbers| numbers.len() >= PER_ADDRESS_MAX);
+        let oldest_of_address = same_address.and_then(|numbers| numbers.first().copied());
+        let oldest = || permits.all.keys().next().copied().filter(|_| permits.all.len() >= ALL_MAX);
+        if let Some(evicted) = oldest_of_address.or_else(oldest)
+            && let Some(lost) = permits.remove(evicted)
         {
             lost.cancel();
         }
-        places.last += 1;
-        let (number, lost) = (places.last, CancellationToken::new());
-        places.all.insert(number, (address, lost.clone()));
-        places.by_address.entry(address).or_default().insert(number);
-        Permit { number, lost, places: self.clone() }
+
+        permits.last += 1;
+        let number = permits.last;
+        let lost = CancellationToken::new();
+        permits.all.insert(number, (address, lost.clone()));
+        permits.by_address.entry(address).or_default().insert(number);
+        Permit { number, lost, pending: self.clone() }
     }
 }
 
@@ -69,7 +71,7 @@ impl Permits {
 }
 
 impl Permit {
-    /// Returns what is ready once the connection has to make way.
+    /// Returns a future that completes when the permit is revoked.
     pub fn lost(&self) -> impl Future<Output = ()> + Send + use<> {
         self.lost.clone().cancelled_owned()
     }
@@ -77,7 +79,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.places.0.lock().remove(self.number);
+        self.pending.0.lock().remove(self.number);
     }
 }
 
@@ -85,31 +87,34 @@ impl Drop for Permit {
 mod tests {
     use super::*;
 
-    fn kept(places: &[Permit]) -> Vec<usize> {
-        (0..places.len()).filter(|place| !places[*place].lost.is_cancelled()).collect()
+    fn kept(permits: &[Permit]) -> Vec<usize> {
+        (0..permits.len()).filter(|index| !permits[*index].lost.is_cancelled()).collect()
     }
 
     #[test]
-    fn the_oldest_of_an_address_makes_way_and_others_stay() {
-        let unfinished = PendingConnections::default();
-        let (one, other) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
-        let quiet = unfinished.enter(other);
-        let mut places: Vec<Permit> = (0..PER_ADDRESS_MAX + 3).map(|_| unfinished.enter(one)).collect();
-        assert_eq!(kept(&places), (3..PER_ADDRESS_MAX + 3).collect::<Vec<_>>());
+    fn address_limit_evicts_its_own_oldest() {
+        let pending = PendingConnections::default();
+        let busy_address = IpAddr::from([192, 0, 2, 1]);
+        let quiet = pending.enter(IpAddr::from([192, 0, 2, 2]));
+
+        let mut permits: Vec<Permit> = (0..PER_ADDRESS_MAX + 3).map(|_| pending.enter(busy_address)).collect();
+        assert_eq!(kept(&permits), (3..PER_ADDRESS_MAX + 3).collect::<Vec<_>>());
         assert!(!quiet.lost.is_cancelled());
-        drop(places.pop());
-        places.push(unfinished.enter(one));
-        assert_eq!(kept(&places).len(), PER_ADDRESS_MAX, "a free place is used first");
+
+        permits.pop();
+        permits.push(pending.enter(busy_address));
+        assert_eq!(kept(&permits).len(), PER_ADDRESS_MAX, "free capacity is used first");
     }
 
     #[test]
-    fn of_a_flood_from_many_addresses_the_oldest_make_way() {
-        let unfinished = PendingConnections::default();
-        let places: Vec<Permit> =
-            (0..ALL_MAX as u32 + 9).map(|number| unfinished.enter(IpAddr::from(number.to_be_bytes()))).collect();
-        assert_eq!(kept(&places), (9..ALL_MAX + 9).collect::<Vec<_>>());
-        drop(places);
-        let places = unfinished.0.lock();
-        assert!(places.all.is_empty() && places.by_address.is_empty());
+    fn total_limit_evicts_the_oldest() {
+        let pending = PendingConnections::default();
+        let permits: Vec<Permit> =
+            (0..ALL_MAX as u32 + 9).map(|number| pending.enter(IpAddr::from(number.to_be_bytes()))).collect();
+        assert_eq!(kept(&permits), (9..ALL_MAX + 9).collect::<Vec<_>>());
+
+        drop(permits);
+        let permits = pending.0.lock();
+        assert!(permits.all.is_empty() && permits.by_address.is_empty());
     }
 }

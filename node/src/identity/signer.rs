@@ -1,7 +1,8 @@
-//! The node's signer and vault: computes for the core what takes a key or a cipher.
+//! Implements the core's [`Signer`] and [`Vault`] traits with real keys and ciphers.
 //!
-//! The shared key is that of the first root, whose public half everybody has. No statement is one that a root signs
-//! for a certificate, or a node in TLS: those begin with other bytes. See `docs/protocol.md#authority`.
+//! The managers' shared key is the key of the first root, so every node has its public half. Statements start with a
+//! domain prefix and therefore cannot be confused with certificates or TLS handshakes that the same keys sign. See
+//! `docs/internals/protocol.md#authority`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,14 +16,17 @@ use shoal_cluster::{NodeId, ObjectId};
 use super::{Identity, IdentityError, NodeKey, authority, cipher};
 use crate::sys::random::random;
 
-/// What every signed statement begins with, before the fingerprint of the shoal's first root.
+/// The prefix of every signed statement. The fingerprint of the cluster's first root follows it.
 const DOMAIN: &[u8] = b"shoal statement 1";
 
 struct Keys {
-    shoal: [u8; 32],
+    ca_fingerprint: [u8; 32],
+    /// The public half of the managers' shared key.
     managers: [u8; 32],
+    /// The managers' shared key, if this node has it.
     shared: Option<Ed25519KeyPair>,
-    own: (NodeKey, Ed25519KeyPair),
+    node_key: NodeKey,
+    node_pair: Ed25519KeyPair,
     data_key: Option<SecretKey>,
     founding: Option<Founding>,
 }
@@ -31,7 +35,7 @@ impl Identity {
     /// Returns the signer of this node.
     ///
     /// # Errors
-    /// A key is none for ed25519.
+    /// Fails if a key is not an ed25519 key.
     pub fn signer(&self) -> Result<Arc<dyn Signer>, IdentityError> {
         let pair = |der: &[u8]| Ed25519KeyPair::from_pkcs8(der).map_err(|_| IdentityError::NotEd25519);
         let founding = self.authority().map(|authority| Founding {
@@ -40,11 +44,13 @@ impl Identity {
             manager: Plain(authority.secrets.manager.bytes().into()),
             worker: Plain(authority.secrets.worker.bytes().into()),
         });
+
         Ok(Arc::new(Keys {
-            shoal: self.ca_fingerprint(),
+            ca_fingerprint: self.ca_fingerprint(),
             managers: authority::key_of(&self.ca).ok_or(IdentityError::NotEd25519)?,
             shared: self.authority.as_ref().map(|key| pair(&key.serialize_der())).transpose()?,
-            own: (self.key.clone(), pair(self.key.pkcs8().secret_pkcs8_der())?),
+            node_key: self.key.clone(),
+            node_pair: pair(self.key.pkcs8().secret_pkcs8_der())?,
             data_key: self.data_key,
             founding,
         }))
@@ -57,7 +63,7 @@ impl Signer for Keys {
     }
 
     fn sign(&self, holder: &KeyHolder, statement: &[u8]) -> Signature {
-        let key = self.shared.as_ref().filter(|_| *holder == KeyHolder::Managers).unwrap_or(&self.own.1);
+        let key = self.shared.as_ref().filter(|_| *holder == KeyHolder::Managers).unwrap_or(&self.node_pair);
         let signature = key.sign(&self.signed(statement));
         <[u8; 64]>::try_from(signature.as_ref()).expect("an ed25519 signature has 64 bytes").into()
     }
@@ -81,7 +87,7 @@ impl Vault for Keys {
     }
 
     fn unseal(&self, sealed: &[u8]) -> Option<SecretKey> {
-        cipher::unseal(&self.own.0, sealed)
+        cipher::unseal(&self.node_key, sealed)
     }
 
     fn encrypt(&self, key: &SecretKey, id: &ObjectId, plain: &[u8]) -> Vec<u8> {
@@ -94,9 +100,13 @@ impl Vault for Keys {
 
     fn issue(&self, root: &[u8], root_key: &Plain, subject: Subject) -> Option<Vec<u8>> {
         let issue = || authority::issue_leaf(&root.into(), &KeyPair::try_from(&root_key.0[..])?, subject);
-        let leaf =
-            issue().inspect_err(|error| tracing::error!(node = %subject.node, %error, "cannot issue a certificate"));
-        leaf.ok().map(|leaf| leaf.to_vec())
+        match issue() {
+            Ok(leaf) => Some(leaf.to_vec()),
+            Err(error) => {
+                tracing::error!(node = %subject.node, %error, "cannot issue a certificate");
+                None
+            }
+        }
     }
 
     fn data_key(&self) -> Option<SecretKey> {
@@ -110,7 +120,7 @@ impl Vault for Keys {
 
 impl Keys {
     fn signed(&self, statement: &[u8]) -> Vec<u8> {
-        [DOMAIN, &self.shoal, statement].concat()
+        [DOMAIN, &self.ca_fingerprint, statement].concat()
     }
 }
 

@@ -1,7 +1,7 @@
-//! The join token: which shoal to trust, and the secret that shows one was invited.
+//! Join tokens, which identify a cluster and prove that their holder may join it.
 //!
-//! `SHOAL-1-<CA fingerprint>-<secret and check>`, both in lower-case base 32. Input and output: that text.
-//! What role a token gives is known only to the shoal: each role has its own secret, as in Docker Swarm.
+//! The format is `SHOAL-1-<CA fingerprint>-<secret and checksum>`, with both parts in lower-case base 32. The text
+//! does not reveal the role that a token grants. As in Docker Swarm, each role has its own secret.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +10,6 @@ use sha2::{Digest, Sha256};
 
 use crate::sys::random::random;
 
-/// Length in bytes of a secret.
 pub const SECRET_BYTES: usize = 16;
 const PREFIX: &str = "SHOAL-1-";
 const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
@@ -18,46 +17,41 @@ const FINGERPRINT_TEXT: usize = 52;
 const CHECK_BYTES: usize = 4;
 const SECRET_TEXT: usize = 32;
 
-/// The secret half of a token. Compared in constant time, and never shown by `Debug`.
+/// The secret part of a token. It is compared in constant time and hidden in `Debug` output.
 #[derive(Clone, Copy)]
 pub struct Secret(pub(super) [u8; SECRET_BYTES]);
 
 /// A join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Token {
-    /// SHA-256 of the certificate of the CA to trust.
+    /// The SHA-256 fingerprint of the CA certificate to trust.
     pub fingerprint: [u8; 32],
-    /// Shows that its bearer was invited.
+    /// Proves that the holder may join.
     pub secret: Secret,
 }
 
-/// Why a text is not a token.
+/// The reason why a token cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// It does not look like one at all.
-    #[error("not a join token: it must begin with SHOAL-1-; `shoal join-token` on a manager prints it")]
+    #[error("not a join token: a token starts with SHOAL-1-; run `shoal join-token` on a manager to get one")]
     NotAToken,
-    /// It has the look of another version of tokens.
-    #[error("the token is of a version that this shoal does not know; use the same version of shoal on all nodes")]
+    #[error("this release does not support the token's version; use the same version of shoal on all nodes")]
     Version,
-    /// Its end is missing.
-    #[error("the token is cut short; copy all of it")]
+    #[error("the token is cut short; copy the whole token")]
     CutShort,
-    /// It goes on behind its end.
-    #[error("the token is too long; copy it alone")]
+    #[error("the token is too long; copy only the token")]
     TooLong,
-    /// A character is wrong.
-    #[error("the token has a typing error; copy it rather than typing it")]
+    #[error("the token contains a typing error; copy and paste it instead of typing it")]
     Mistyped,
 }
 
 impl Secret {
-    /// Makes a new secret from the system's randomness.
+    /// Generates a random secret.
     pub fn generate() -> Self {
         Self(random())
     }
 
-    /// Returns the bytes, to send them to a shoal that proved to be ours.
+    /// Returns the raw bytes. Only send them to a seed that has been verified.
     pub(super) fn bytes(&self) -> [u8; SECRET_BYTES] {
         self.0
     }
@@ -70,9 +64,10 @@ impl From<[u8; SECRET_BYTES]> for Secret {
 }
 
 impl PartialEq for Secret {
-    /// Compares hashes, all bytes of them, so that the time it takes says nothing about the secret.
+    /// Compares every byte of the two hashes, so that the timing reveals nothing about the secret.
     fn eq(&self, other: &Self) -> bool {
-        let (ours, theirs) = (Sha256::digest(self.0), Sha256::digest(other.0));
+        let ours = Sha256::digest(self.0);
+        let theirs = Sha256::digest(other.0);
         let difference = ours.iter().zip(theirs).fold(0, |difference, (a, b)| difference | (a ^ b));
         std::hint::black_box(difference) == 0
     }
@@ -106,16 +101,19 @@ impl FromStr for Token {
                 None => TokenError::NotAToken,
             });
         };
+
         if rest.len() < FINGERPRINT_TEXT + 1 + SECRET_TEXT {
             return Err(TokenError::CutShort);
         }
         if rest.len() > FINGERPRINT_TEXT + 1 + SECRET_TEXT {
             return Err(TokenError::TooLong);
         }
+
         let (fingerprint, secret) = rest.split_once('-').ok_or(TokenError::Mistyped)?;
         let fingerprint = unbase32(fingerprint).and_then(|bytes| bytes.try_into().ok()).ok_or(TokenError::Mistyped)?;
         let bytes = unbase32(secret).ok_or(TokenError::Mistyped)?;
         let (secret, check) = bytes.split_first_chunk::<SECRET_BYTES>().ok_or(TokenError::Mistyped)?;
+
         let token = Self { fingerprint, secret: Secret(*secret) };
         if check == token.check() { Ok(token) } else { Err(TokenError::Mistyped) }
     }
@@ -130,10 +128,12 @@ impl Token {
     }
 }
 
-/// Returns the bytes in base 32 (RFC 4648 §6) in lower case without padding.
+/// Encodes bytes as lower-case base 32 without padding (RFC 4648 §6).
 pub(super) fn base32(bytes: &[u8]) -> String {
     let mut text = String::new();
-    let (mut bits, mut held) = (0u32, 0u32);
+    let mut bits = 0u32;
+    let mut held = 0u32;
+
     for &byte in bytes {
         bits = (bits << 8 | u32::from(byte)) & 0xfff;
         held += 8;
@@ -142,16 +142,19 @@ pub(super) fn base32(bytes: &[u8]) -> String {
             text.push(char::from(ALPHABET[(bits >> held) as usize & 31]));
         }
     }
+
     if held > 0 {
         text.push(char::from(ALPHABET[(bits << (5 - held)) as usize & 31]));
     }
     text
 }
 
-/// Reads what [`base32`] writes; the bits that fill up the last character must be zero.
+/// Decodes the output of [`base32`]. The unused bits of the last character must be zero.
 fn unbase32(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
-    let (mut bits, mut held) = (0u32, 0u32);
+    let mut bits = 0u32;
+    let mut held = 0u32;
+
     for byte in text.bytes() {
         let value = ALPHABET.iter().position(|&character| character == byte)?;
         bits = (bits << 5 | u32::try_from(value).ok()?) & 0xfff;
@@ -161,6 +164,7 @@ fn unbase32(text: &str) -> Option<Vec<u8>> {
             bytes.push((bits >> held) as u8);
         }
     }
+
     (bits & ((1 << held) - 1) == 0).then_some(bytes)
 }
 
@@ -173,28 +177,30 @@ mod tests {
     }
 
     #[test]
-    fn a_token_survives_being_written_and_read() {
+    fn token_round_trips() {
         let token = token();
         assert_eq!(format!(" {token}\n").parse(), Ok(token));
     }
 
     #[test]
-    fn every_shortening_is_called_cut_short_and_every_slip_is_noticed() {
+    fn truncations_and_typos_are_detected() {
         let text = token().to_string();
         for length in "SHOAL-1".len()..text.len() {
             assert_eq!(text[..length].parse::<Token>(), Err(TokenError::CutShort), "at {length}");
         }
+
         for at in PREFIX.len()..text.len() {
-            let mut slip = text.clone().into_bytes();
-            slip[at] = if slip[at] == b'a' { b'b' } else { b'a' };
-            let slip = String::from_utf8(slip).expect("ascii");
-            assert_eq!(slip.parse::<Token>(), Err(TokenError::Mistyped), "at {at}");
+            let mut typo = text.clone().into_bytes();
+            typo[at] = if typo[at] == b'a' { b'b' } else { b'a' };
+            let typo = String::from_utf8(typo).expect("ascii");
+            assert_eq!(typo.parse::<Token>(), Err(TokenError::Mistyped), "at {at}");
         }
+
         assert_eq!(format!("{text}x").parse::<Token>(), Err(TokenError::TooLong));
     }
 
     #[test]
-    fn other_texts_are_named_for_what_they_are() {
+    fn other_input_gets_a_specific_error() {
         assert_eq!("SWMTKN-1-abc-def".parse::<Token>(), Err(TokenError::NotAToken));
         assert_eq!("".parse::<Token>(), Err(TokenError::NotAToken));
         assert_eq!("SHOAL-2-abc-def".parse::<Token>(), Err(TokenError::Version));
@@ -202,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_not_shown_by_debug() {
+    fn debug_hides_the_secret() {
         let token = Token { fingerprint: [0; 32], secret: Secret([0x41; SECRET_BYTES]) };
         assert!(!format!("{token:?}").contains("65"), "{token:?}");
     }

@@ -1,11 +1,12 @@
-//! Blobs between nodes: any node that has a piece of an image serves it to the others, by digest.
+//! Transfers image blobs between nodes. Any node that has a blob serves it to the others by digest.
 //!
-//! Input: a digest and an offset. Output: the bytes from there on, as a stream; nothing is held in memory as a whole.
-//! A blob that is still coming is served as far as it is there, and on as it comes.
-//! Who fetches must check the digest: a peer of this shoal is trusted to gossip, not to have good disks.
+//! Blobs are streamed from a given offset and are never held in memory in full. A blob that is still being downloaded
+//! is served as its bytes arrive. The receiver must verify the digest, because a trusted peer can still have a faulty
+//! disk.
 //!
-//! On the wire, one stream each: digest length (u16), digest, offset (u64); then status (u8), length of the whole
-//! blob (u64), and the bytes from the offset to the end. Numbers are big-endian.
+//! Each transfer uses one stream. The request is the digest's length (u16), the digest and the offset (u64). The
+//! response is a status (u8), the blob's total length (u64) and the bytes from the offset to the end. All numbers are
+//! big-endian.
 
 use std::fmt;
 use std::fs::File;
@@ -27,17 +28,17 @@ use tracing::warn;
 
 use crate::transport::{Transport, serve_streams};
 
-/// Longest digest text, in bytes; `sha256:` and 64 digits are 71.
+/// Maximum length of a digest. A SHA-256 digest with its prefix has 71 bytes.
 const DIGEST_BYTES_MAX: usize = 255;
-/// Blobs served at a time.
+/// Maximum number of blobs that are served concurrently.
 const SERVES_MAX: usize = 16;
-/// Of those, for one peer.
+/// Maximum number of blobs that are served concurrently to one peer.
 const SERVES_EACH_MAX: usize = 12;
-/// Requests that wait for one of those; more are turned away.
+/// Maximum number of queued requests. Further streams are closed.
 const WAITING_MAX: usize = 64;
-/// Bytes read from disk at a time.
+/// The size of one disk read.
 const CHUNK_BYTES: usize = 128 << 10;
-/// Time for the request, for the answer, and for each chunk.
+/// Timeout for the request, for the response header and for each chunk.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 const FOUND: u8 = 0;
@@ -45,52 +46,28 @@ const NOT_FOUND: u8 = 1;
 const BUSY: u8 = 2;
 const FAILED: u8 = 3;
 
-/// Why a blob was not fetched from this peer; another may have it.
+/// The reason why a blob could not be fetched from a peer. Another peer may still have it.
 #[derive(Debug, thiserror::Error)]
 pub enum BlobFetchError {
-    /// The peer does not have it.
     #[error("node {from} does not have blob {digest}")]
-    NotFound {
-        /// The peer that was asked.
-        from: NodeId,
-        /// The digest of the blob.
-        digest: String,
-    },
-    /// The peer serves as many blobs as it can; ask again later, or somebody else.
-    #[error("node {from} serves too many blobs at the moment")]
-    Busy {
-        /// The peer that was asked.
-        from: NodeId,
-    },
-    /// The peer has it but cannot read it, or the offset is behind its end.
+    NotFound { from: NodeId, digest: String },
+    /// The peer has reached its concurrency limit. Retry later or try another peer.
+    #[error("node {from} is busy serving other blobs")]
+    Busy { from: NodeId },
+    /// The peer cannot read the blob, or the offset is past its end.
     #[error("node {from} cannot serve blob {digest} from byte {offset}")]
-    Failed {
-        /// The peer that was asked.
-        from: NodeId,
-        /// The digest of the blob.
-        digest: String,
-        /// The first byte that was asked for.
-        offset: u64,
-    },
-    /// The digest is too long to be one.
+    Failed { from: NodeId, digest: String, offset: u64 },
+    /// The digest is too long.
     #[error("{digest:.80} is not a digest")]
-    NotADigest {
-        /// The text that was given.
-        digest: String,
-    },
-    /// The peer cannot be reached, or the connection broke.
+    NotADigest { digest: String },
+    /// The peer is unreachable, or the connection broke.
     #[error("cannot fetch from node {from}: {source}")]
-    Io {
-        /// The peer that was asked.
-        from: NodeId,
-        /// What the transport said.
-        source: io::Error,
-    },
+    Io { from: NodeId, source: io::Error },
 }
 
-/// Finds blobs that this node has. Called on a blocking thread.
+/// Looks up this node's blobs. It is called on a blocking thread.
 pub trait BlobSource: Send + Sync + 'static {
-    /// Opens the blob with this digest, which comes from a peer and may be any text.
+    /// Opens a blob. The digest comes from a peer and has not been validated.
     fn open(&self, digest: &str) -> Option<ServedBlob>;
 }
 
@@ -100,12 +77,12 @@ impl<F: Fn(&str) -> Option<ServedBlob> + Send + Sync + 'static> BlobSource for F
     }
 }
 
-/// A blob that is served: whole, or as far as it has come and on as it comes.
+/// An open blob that is either complete or still being downloaded.
 #[derive(Clone, Debug)]
 pub struct ServedBlob {
     file: Arc<File>,
     bytes: u64,
-    /// How many bytes are there; absent if all are.
+    /// The number of bytes written so far, or `None` if the blob is complete.
     written: Option<watch::Receiver<u64>>,
 }
 
@@ -122,19 +99,19 @@ impl From<UnfinishedBlob> for ServedBlob {
 }
 
 impl ServedBlob {
-    /// Waits until there is a byte at `offset`; fails if it will never come.
+    /// Waits until the byte at `offset` is available, and returns the number of available bytes.
     async fn wait_for(&mut self, offset: u64) -> io::Result<u64> {
         let Some(written) = &mut self.written else { return Ok(self.bytes) };
         let reached = timeout(STEP_TIMEOUT, written.wait_for(|written| *written > offset)).await?;
-        // Otherwise the writer is gone before it wrote so far.
+        // An error means that the writer stopped before it reached the offset.
         reached.map(|written| *written).map_err(|_| io::ErrorKind::UnexpectedEof.into())
     }
 }
 
-/// A blob on its way from a peer. Reading it fails if the connection breaks before its end.
+/// A blob that is being received from a peer. Reading fails if the connection breaks before the end.
 pub struct IncomingBlob {
     stream: Stream,
-    /// Bytes that are still to come.
+    /// The number of bytes that have not been read yet.
     left: u64,
 }
 
@@ -150,6 +127,7 @@ impl tokio::io::AsyncRead for IncomingBlob {
         if wanted == 0 {
             return Poll::Ready(Ok(()));
         }
+
         let space = &mut buffer.initialize_unfilled()[..wanted];
         match Pin::new(&mut self.stream).poll_read(cx, space) {
             Poll::Ready(Ok(0)) => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
@@ -165,22 +143,24 @@ impl tokio::io::AsyncRead for IncomingBlob {
 }
 
 impl IncomingBlob {
-    /// Returns how many bytes are still to come.
+    /// Returns the number of bytes that have not been read yet.
     pub fn left_bytes(&self) -> u64 {
         self.left
     }
 }
 
 impl Transport {
-    /// Fetches a blob from a peer, from byte `offset` on, connecting first where necessary.
+    /// Fetches a blob from a peer, starting at byte `offset`. Connects first if necessary.
     pub async fn fetch_blob(&self, from: NodeId, digest: &str, offset: u64) -> Result<IncomingBlob, BlobFetchError> {
         let too_long = |_| BlobFetchError::NotADigest { digest: digest.to_owned() };
         let length = u8::try_from(digest.len()).map_err(too_long)?;
+
         let failed = |source| BlobFetchError::Io { from, source };
         let mut stream = self.open_blob_stream(from).await.map_err(failed)?;
         let request = [&u16::from(length).to_be_bytes(), digest.as_bytes(), &offset.to_be_bytes()].concat();
         let answered = timeout(STEP_TIMEOUT, ask(&mut stream, &request)).await;
         let (status, length) = answered.map_err(|_| failed(io::ErrorKind::TimedOut.into()))?.map_err(failed)?;
+
         match status {
             FOUND if offset <= length => Ok(IncomingBlob { stream, left: length - offset }),
             NOT_FOUND => Err(BlobFetchError::NotFound { from, digest: digest.to_owned() }),
@@ -189,7 +169,7 @@ impl Transport {
         }
     }
 
-    /// Serves blobs to peers until the transport ends.
+    /// Serves blobs to peers until the transport stops.
     pub fn serve_blobs(&self, source: Arc<dyn BlobSource>) {
         let streams = self.accept_blob_streams(WAITING_MAX);
         tokio::spawn(serve_streams(streams, (SERVES_MAX, SERVES_EACH_MAX), WAITING_MAX, move |_, stream, has_slot| {
@@ -207,12 +187,13 @@ async fn ask(stream: &mut Stream, request: &[u8]) -> io::Result<(u8, u64)> {
     Ok((status, u64::from_be_bytes(length)))
 }
 
-/// Answers one request, with [`BUSY`] if there is no slot for it.
+/// Serves one request. Responds with [`BUSY`] if a concurrency limit is reached.
 async fn serve(mut stream: Stream, source: Arc<dyn BlobSource>, has_slot: bool) -> io::Result<()> {
     let (digest, offset) = timeout(STEP_TIMEOUT, read_request(&mut stream)).await??;
     if !has_slot {
         return answer(&mut stream, BUSY, 0).await;
     }
+
     let opened = tokio::task::spawn_blocking(move || {
         let Some(served) = source.open(&digest) else { return Ok(None) };
         if offset > served.bytes { Err(io::Error::from(io::ErrorKind::InvalidInput)) } else { Ok(Some(served)) }
@@ -224,7 +205,7 @@ async fn serve(mut stream: Stream, source: Arc<dyn BlobSource>, has_slot: bool) 
         }
         Ok(None) => answer(&mut stream, NOT_FOUND, 0).await,
         Err(error) => {
-            warn!(%error, "cannot read a blob that a peer asked for");
+            warn!(%error, "cannot read a blob that a peer requested");
             answer(&mut stream, FAILED, 0).await
         }
     }
@@ -237,10 +218,12 @@ async fn read_request(stream: &mut (impl futures::AsyncRead + Unpin)) -> io::Res
     if length > DIGEST_BYTES_MAX {
         return Err(io::ErrorKind::InvalidData.into());
     }
+
     let mut digest = vec![0; length];
     stream.read_exact(&mut digest).await?;
     let mut offset = [0; 8];
     stream.read_exact(&mut offset).await?;
+
     let digest = String::from_utf8(digest).map_err(|_| io::Error::from(io::ErrorKind::InvalidData))?;
     Ok((digest, u64::from_be_bytes(offset)))
 }
@@ -253,12 +236,13 @@ async fn answer(stream: &mut Stream, status: u8, length: u64) -> io::Result<()> 
     .await?
 }
 
-/// Sends the blob from `offset` on, chunk by chunk, as fast as it is there.
+/// Sends the blob from `offset` in chunks, waiting for bytes that are not available yet.
 async fn copy(mut served: ServedBlob, mut offset: u64, stream: &mut Stream) -> io::Result<()> {
     let mut chunk = vec![0; CHUNK_BYTES];
     while offset < served.bytes {
-        let there = served.wait_for(offset).await?.min(served.bytes) - offset;
-        let wanted = usize::try_from(there).unwrap_or(usize::MAX).min(CHUNK_BYTES);
+        let available = served.wait_for(offset).await?.min(served.bytes) - offset;
+        let wanted = usize::try_from(available).unwrap_or(usize::MAX).min(CHUNK_BYTES);
+
         let file = Arc::clone(&served.file);
         let read = tokio::task::spawn_blocking(move || {
             let read = file.read_at(&mut chunk[..wanted], offset);
@@ -270,9 +254,11 @@ async fn copy(mut served: ServedBlob, mut offset: u64, stream: &mut Stream) -> i
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         timeout(STEP_TIMEOUT, stream.write_all(&chunk[..read])).await??;
         offset += read as u64;
     }
+
     timeout(STEP_TIMEOUT, stream.close()).await?
 }
 
@@ -281,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn harmed_requests_are_bounded_or_errors() {
+    fn corrupted_requests_do_not_panic() {
         let read = |mut bytes: &[u8]| futures::executor::block_on(read_request(&mut bytes)).ok();
         let good = b"\0\x09sha256:00\0\0\0\0\0\0\0\x07";
         assert_eq!(read(good), Some(("sha256:00".to_owned(), 7)));

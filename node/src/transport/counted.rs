@@ -1,4 +1,4 @@
-//! Counts the bytes that really cross a socket, TLS and multiplexing included.
+//! Counts the bytes that cross the transport's sockets, including TLS and multiplexing overhead.
 
 use std::io;
 use std::pin::Pin;
@@ -8,18 +8,18 @@ use std::task::{Context, Poll};
 
 use futures::{AsyncRead, AsyncWrite};
 
-/// What the transport has carried since it was started. Totals: the reader takes differences for rates.
+/// Traffic totals since the transport started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Bytes read from sockets, TLS included, TCP and IP headers not.
+    /// Bytes read from sockets. Includes TLS overhead but not TCP and IP headers.
     pub received_bytes: u64,
-    /// Bytes written to sockets, TLS included, TCP and IP headers not.
+    /// Bytes written to sockets. Includes TLS overhead but not TCP and IP headers.
     pub sent_bytes: u64,
-    /// Messages handed to the core.
+    /// Messages passed to the core.
     pub received_messages: u64,
     /// Messages written to a connection.
     pub sent_messages: u64,
-    /// Messages given up because a peer was slow, gone, or in its pause between dials.
+    /// Messages dropped because the peer was slow or unreachable, or because dialling was backing off.
     pub dropped_messages: u64,
 }
 
@@ -34,12 +34,10 @@ pub(super) struct Counters {
 }
 
 impl Counters {
-    /// Adds to one counter.
     pub(super) fn add(counter: &AtomicU64, amount: usize) {
         counter.fetch_add(amount as u64, Ordering::Relaxed);
     }
 
-    /// Returns all counters as they are now.
     pub(super) fn read(&self) -> Traffic {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         Traffic {
@@ -52,7 +50,7 @@ impl Counters {
     }
 }
 
-/// A stream whose bytes are counted.
+/// Wraps a stream and counts the bytes that are read and written.
 #[derive(Debug)]
 pub(super) struct CountedStream<S> {
     inner: S,

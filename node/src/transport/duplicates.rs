@@ -1,8 +1,8 @@
-//! Copies: whether one identity runs on two machines, as after the disk of one was copied.
+//! Detects a node identity that is running on two machines, for example after a disk was cloned.
 //!
-//! Input: who shows the key of a node that listens elsewhere. Output: who was met so, for operators, and whether this
-//! process has to stand aside. Of two that run at once the one that started first counts: its tasks and volumes are
-//! those that are in use.
+//! The handshake reports peers that present the key of a node that is listed at another address. This module records
+//! them for the operator and decides whether this process must become inactive. The process that started first wins,
+//! because its tasks and volumes are already in use.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -14,88 +14,90 @@ use tokio::sync::watch;
 
 use shoal_api::timestamp::since_1970;
 
-/// How often a machine that stands aside says so to the others.
-pub const SAID_EVERY: Duration = Duration::from_secs(60);
-/// For how long it is shown after it was met.
-const SHOWN: Duration = Duration::from_secs(3 * SAID_EVERY.as_secs());
+/// How often an inactive duplicate announces itself to the members.
+pub const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a duplicate is reported after it was last seen.
+const REPORT_DURATION: Duration = Duration::from_secs(3 * ANNOUNCE_INTERVAL.as_secs());
 
-/// What an operator does about it.
-pub const WHAT_TO_TYPE: &str = "if that machine was made from a copy of the other's disk, stop shoal on it, delete its \
-                                data directory, and let it join with a token (`shoal join-token`)";
+/// Tells the operator how to resolve a duplicate.
+pub const WHAT_TO_TYPE: &str = "if that machine was cloned from the other machine's disk, stop shoal on it, \
+                                delete its data directory, and join it with a token (`shoal join-token`)";
 
-/// What this process knows of copies.
+/// The duplicates that this process knows about.
 #[derive(Debug)]
 pub struct DuplicateNodes {
-    /// When this process began, in microseconds since 1970: tells it from others with its identity.
-    born_us: u64,
-    /// Where each node listens by the list of members.
+    /// The start time of this process in microseconds since 1970. It distinguishes processes that share an identity.
+    started_us: u64,
+    /// The advertised address of each member.
     listed: Mutex<BTreeMap<NodeId, SocketAddr>>,
-    /// Where this very process was listed before its host got another address.
+    /// This process's advertised address before the host's address changed.
     left: Mutex<Option<SocketAddr>>,
-    met: Mutex<HashMap<NodeId, (SocketAddr, Instant)>>,
+    /// The address of each duplicate, and when it was last seen.
+    seen: Mutex<HashMap<NodeId, (SocketAddr, Instant)>>,
+    /// The address of an older process with this node's identity, once one is found.
     first: watch::Sender<Option<SocketAddr>>,
 }
 
 impl Default for DuplicateNodes {
     fn default() -> Self {
-        let born_us = u64::try_from(since_1970().as_micros()).unwrap_or(u64::MAX);
+        let started_us = u64::try_from(since_1970().as_micros()).unwrap_or(u64::MAX);
         Self {
-            born_us,
+            started_us,
             listed: Mutex::default(),
             left: Mutex::default(),
-            met: Mutex::default(),
+            seen: Mutex::default(),
             first: watch::Sender::default(),
         }
     }
 }
 
 impl DuplicateNodes {
-    /// Returns what tells this process from others with its identity.
-    pub fn born_us(&self) -> u64 {
-        self.born_us
+    /// Returns the start time of this process in microseconds since 1970.
+    pub fn started_us(&self) -> u64 {
+        self.started_us
     }
 
-    /// Sets where all members listen, this node included.
+    /// Replaces the advertised addresses of all members, including this node.
     pub fn set_listed(&self, listed: BTreeMap<NodeId, SocketAddr>) {
         *self.listed.lock() = listed;
     }
 
-    /// Returns where a node listens by the list of members.
+    /// Returns the advertised address of a member.
     pub fn listed(&self, node: &NodeId) -> Option<SocketAddr> {
         self.listed.lock().get(node).copied()
     }
 
-    /// Takes in that this node has left the address at which it is listed.
+    /// Records that this node no longer has its advertised address.
     pub fn leave(&self, own: &NodeId) {
         *self.left.lock() = self.listed(own);
     }
 
-    /// Returns `true` if it is this process that listens at this address, or did until it moved.
+    /// Returns `true` if `address` is this process's current or previous address.
     pub fn is_own(&self, own: &NodeId, address: SocketAddr) -> bool {
         self.listed(own) == Some(address) || *self.left.lock() == Some(address)
     }
 
-    /// Takes in that a second machine with the identity of a node listens at this address.
-    pub fn meet(&self, node: NodeId, address: SocketAddr) {
-        let before = self.met.lock().insert(node, (address, Instant::now()));
-        if before.is_none_or(|(_, at)| at.elapsed() > SHOWN) {
-            tracing::warn!(%node, %address, "this node runs a second time, there: {WHAT_TO_TYPE}");
+    /// Records that a second machine with the identity of `node` listens at `address`.
+    pub fn record_duplicate(&self, node: NodeId, address: SocketAddr) {
+        let before = self.seen.lock().insert(node, (address, Instant::now()));
+        if before.is_none_or(|(_, at)| at.elapsed() > REPORT_DURATION) {
+            tracing::warn!(%node, %address, "a second machine is running with this node's identity: {WHAT_TO_TYPE}");
         }
     }
 
-    /// Takes in that another process with this identity, which began at that time, listens at this address. Returns
-    /// `true` if this one has to stand aside.
-    pub fn meet_own(&self, own: NodeId, address: SocketAddr, born_us: u64) -> bool {
-        let is_first = born_us < self.born_us;
+    /// Records another process with this node's own identity, which started at `started_us`. Returns `true` if that
+    /// process is older, in which case this process must become inactive.
+    pub fn record_own_duplicate(&self, own: NodeId, address: SocketAddr, started_us: u64) -> bool {
+        let is_first = started_us < self.started_us;
         if is_first {
             self.first.send_replace(Some(address));
         } else {
-            self.meet(own, address);
+            self.record_duplicate(own, address);
         }
         is_first
     }
 
-    /// Returns where this identity runs since before this process began, once that is known.
+    /// Waits until an older process with this node's identity is found, and returns its address.
     pub async fn first(&self) -> SocketAddr {
         let mut first = self.first.subscribe();
         let found = first.wait_for(Option::is_some).await.ok().and_then(|address| *address);
@@ -106,10 +108,11 @@ impl DuplicateNodes {
         }
     }
 
-    /// Returns the second addresses of the nodes that run twice.
+    /// Returns the addresses of recently seen duplicates.
     pub fn known(&self) -> BTreeMap<NodeId, SocketAddr> {
-        let met = self.met.lock();
-        met.iter().filter(|(_, (_, at))| at.elapsed() < SHOWN).map(|(node, (address, _))| (*node, *address)).collect()
+        let seen = self.seen.lock();
+        let recent = seen.iter().filter(|(_, (_, at))| at.elapsed() < REPORT_DURATION);
+        recent.map(|(node, (address, _))| (*node, *address)).collect()
     }
 }
 
@@ -118,13 +121,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn of_two_processes_with_one_identity_the_later_one_stands_aside() {
-        let (own, there) = (NodeId([1; 32]), SocketAddr::from(([192, 0, 2, 9], 7946)));
-        let copies = DuplicateNodes::default();
-        assert!(!copies.meet_own(own, there, copies.born_us() + 1));
-        assert_eq!(copies.known(), BTreeMap::from([(own, there)]));
-        assert!(tokio::time::timeout(Duration::from_millis(10), copies.first()).await.is_err());
-        assert!(copies.meet_own(own, there, copies.born_us() - 1));
-        assert_eq!(copies.first().await, there);
+    async fn younger_process_becomes_inactive() {
+        let own = NodeId([1; 32]);
+        let there = SocketAddr::from(([192, 0, 2, 9], 7946));
+        let duplicates = DuplicateNodes::default();
+
+        assert!(!duplicates.record_own_duplicate(own, there, duplicates.started_us() + 1));
+        assert_eq!(duplicates.known(), BTreeMap::from([(own, there)]));
+        assert!(tokio::time::timeout(Duration::from_millis(10), duplicates.first()).await.is_err());
+
+        assert!(duplicates.record_own_duplicate(own, there, duplicates.started_us() - 1));
+        assert_eq!(duplicates.first().await, there);
     }
 }

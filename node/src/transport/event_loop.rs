@@ -1,7 +1,7 @@
-//! The event loop: the one task that owns the libp2p swarm and knows who is connected.
+//! The task that owns the libp2p swarm and tracks the connections to each peer.
 //!
-//! Input: commands of the driver and of the tasks that write, events of the swarm. Output: [`TransportEvent`]s, and
-//! streams for who asked. Messages do not pass through it.
+//! It handles commands from [`super::Transport`] handles and writer tasks, opens streams on request, and turns swarm
+//! events into [`TransportEvent`]s. Messages do not pass through this task.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -32,30 +32,30 @@ use crate::identity::{node_id_of_peer, peer_id_of};
 
 /// A connection without streams is closed after this time.
 pub(super) const CONNECTION_IDLE: Duration = Duration::from_secs(120);
-/// A connection that ends although it was used within this time was lost; otherwise the peer closed it as idle.
+/// A connection that ends within this time of its last use is reported as lost. Otherwise it is treated as idle.
 const IN_USE: Duration = Duration::from_secs(90);
-/// Message streams of all peers at a time.
+/// Maximum number of incoming message streams from all peers.
 const READERS_MAX: usize = 4096;
-/// Addresses tried for one peer.
+/// Maximum number of addresses that are dialled for one peer.
 const ADDRESSES_MAX: usize = 8;
 
 const _: () = assert!(IN_USE.as_secs() < CONNECTION_IDLE.as_secs());
 
 /// A command for the event loop.
 pub(super) enum TransportCommand {
-    /// These are the members and where they listen.
+    /// Replace the addresses of all members.
     SetAddresses(BTreeMap<NodeId, Vec<SocketAddr>>),
     /// Dial an address, whichever node listens there.
     Dial(SocketAddr),
-    /// Listen at a further address.
+    /// Listen on an additional address.
     Listen(SocketAddr),
     /// Close all connections to a peer.
     Close(NodeId),
-    /// Messages wait for a peer that is not connected.
+    /// Connect to a peer because messages are queued for it.
     Connect(NodeId),
-    /// Close everything.
+    /// Close all connections and stop the event loop.
     End,
-    /// Open a stream; if `dial` is set, connect first where necessary.
+    /// Open a stream. If `dial` is set, connect first if necessary.
     Open { to: NodeId, protocol: StreamProtocol, dial: bool, reply: OpenReply },
     /// A write to this peer timed out.
     WriteTimedOut(NodeId),
@@ -68,7 +68,9 @@ pub(super) struct EventLoop {
     pub(super) shared: Arc<Shared>,
     pub(super) events: mpsc::Sender<TransportEvent>,
     pub(super) commands: mpsc::UnboundedReceiver<TransportCommand>,
-    internal: (mpsc::UnboundedSender<TransportCommand>, mpsc::UnboundedReceiver<TransportCommand>),
+    /// Commands from the loop's own tasks. The separate channel lets `commands` close when the last handle is dropped.
+    internal_sender: mpsc::UnboundedSender<TransportCommand>,
+    internal_commands: mpsc::UnboundedReceiver<TransportCommand>,
     peers: BTreeMap<NodeId, PeerState>,
     addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
     seeds: HashMap<ConnectionId, SocketAddr>,
@@ -84,13 +86,15 @@ impl EventLoop {
         events: mpsc::Sender<TransportEvent>,
         commands: mpsc::UnboundedReceiver<TransportCommand>,
     ) -> Self {
+        let (internal_sender, internal_commands) = mpsc::unbounded_channel();
         Self {
             swarm,
             handshake,
             shared,
             events,
             commands,
-            internal: mpsc::unbounded_channel(),
+            internal_sender,
+            internal_commands,
             peers: BTreeMap::new(),
             addresses: BTreeMap::new(),
             seeds: HashMap::new(),
@@ -99,7 +103,7 @@ impl EventLoop {
         }
     }
 
-    /// Works until all handles of the transport are gone; then all connections close.
+    /// Runs until all transport handles are dropped or one sends `End`. Returning closes all connections.
     pub(super) async fn run(mut self) {
         loop {
             while self.tasks.try_join_next().is_some() {}
@@ -109,7 +113,7 @@ impl EventLoop {
                     Some(TransportCommand::End) | None => return,
                     Some(command) => self.handle_command(command).await,
                 },
-                Some(command) = self.internal.1.recv() => self.handle_command(command).await,
+                Some(command) = self.internal_commands.recv() => self.handle_command(command).await,
                 event = self.swarm.select_next_some() => self.handle_event(event).await,
             }
         }
@@ -134,23 +138,25 @@ impl EventLoop {
                 self.abandon(node, &before).await;
             }
         }
+
         let now = Instant::now();
-        let (known, shared) = (&self.addresses, &self.shared);
+
         self.peers.retain(|node, state| {
-            let keep = known.contains_key(node) || !state.is_idle(now);
+            let keep = self.addresses.contains_key(node) || !state.is_idle(now);
             if !keep {
-                shared.queues.lock().remove(node);
+                self.shared.queues.lock().remove(node);
             }
             keep
         });
     }
 
-    /// Closes the connections to addresses that a peer has left: they would take minutes to fail.
+    /// Closes connections to addresses that a peer no longer has, because they would take minutes to time out.
     async fn abandon(&mut self, node: NodeId, left: &[SocketAddr]) {
         let Some(state) = self.peers.get_mut(&node) else { return };
         if state.connections.iter().all(|(_, address)| left.contains(address)) {
             return self.close(node, true).await;
         }
+
         let dead: Vec<_> = state.connections.extract_if(.., |(_, address)| left.contains(address)).collect();
         for (connection, _) in dead {
             self.swarm.close_connection(connection);
@@ -158,11 +164,14 @@ impl EventLoop {
         }
     }
 
-    /// Has messages for a peer written to its newest connection.
+    /// Starts the task that writes a peer's messages to its newest connection, replacing any previous writer.
     fn start_writer(&mut self, node: NodeId) {
         let Some(state) = self.peers.get_mut(&node) else { return };
-        let writing = write_messages(node, state.queue.clone(), self.internal.0.clone(), self.shared.counters.clone());
-        state.writer.replace(self.tasks.spawn(writing)).inspect(|before| before.abort());
+        let writing =
+            write_messages(node, state.queue.clone(), self.internal_sender.clone(), self.shared.counters.clone());
+        if let Some(previous) = state.writer.replace(self.tasks.spawn(writing)) {
+            previous.abort();
+        }
     }
 
     fn dial_seed(&mut self, address: SocketAddr) {
@@ -176,7 +185,7 @@ impl EventLoop {
         }
     }
 
-    /// Closes all connections to a peer. It counts as gone at once: it may be back before they have ended.
+    /// Closes all connections to a peer. Reports this immediately, because the peer may reconnect before they end.
     async fn close(&mut self, node: NodeId, planned: bool) {
         let Some(state) = self.peers.get_mut(&node).filter(|state| !state.connections.is_empty()) else { return };
         for (connection, _) in std::mem::take(&mut state.connections) {
@@ -190,6 +199,7 @@ impl EventLoop {
         if !state.connections.is_empty() || state.dialling {
             return;
         }
+
         if state.may_dial(Instant::now()) {
             self.dial(node).await;
         } else {
@@ -206,11 +216,12 @@ impl EventLoop {
             .addresses(addresses.into_iter().map(multiaddress).collect())
             .allocate_new_port()
             .build();
+
         if let Some(state) = self.peers.get_mut(&node) {
             state.dialling = true;
         }
         if let Err(error) = self.swarm.dial(options) {
-            // Without an address the swarm does not even begin, and no event follows.
+            // The swarm emits no event for a dial that fails immediately, for example because there is no address.
             self.handle_unreachable(node, &error).await;
         }
     }
@@ -242,12 +253,12 @@ impl EventLoop {
                 self.handle_dial_failed(connection_id, peer_id, error).await;
             }
             SwarmEvent::IncomingConnectionError { send_back_addr, error, .. } => {
-                debug!(address = %send_back_addr, %error, "an incoming connection came to nothing");
+                debug!(address = %send_back_addr, %error, "an incoming connection failed");
             }
             SwarmEvent::NewListenAddr { address, .. } => info!(%address, "listening for gossip and admission"),
             SwarmEvent::ListenerError { error, .. } => error!(%error, "cannot accept connections"),
             SwarmEvent::ListenerClosed { reason, .. } => error!(?reason, "no longer listening"),
-            // The enum belongs to libp2p and may grow; the rest is of no use here.
+            // The remaining libp2p events are not needed.
             _ => {}
         }
     }
@@ -258,21 +269,25 @@ impl EventLoop {
             self.swarm.close_connection(connection);
             return;
         };
+
         let state = self.peers.entry(node).or_insert_with(|| PeerState::new(self.shared.queue(node)));
         let first = state.connections.is_empty();
         if let Some(oldest) = state.connected(connection, address) {
             self.swarm.close_connection(oldest);
         }
+
         state.queue.record_connection();
         state.queue.connected.store(true, Ordering::Release);
         state.queue.connect_requested.store(false, Ordering::Release);
         for (protocol, reply) in state.take_waiting() {
             self.swarm.behaviour_mut().streams.open(peer, connection, protocol, reply);
         }
+
         self.shared.peers.lock().insert(node, address);
         if self.shared.removed_peers.is_removed(&node) {
-            removed_peers::dismiss(node, self.internal.0.clone());
+            removed_peers::dismiss(node, self.internal_sender.clone());
         }
+
         if first {
             self.start_writer(node);
             debug!(%node, %address, dialled = point.is_dialer(), "connected");
@@ -286,6 +301,7 @@ impl EventLoop {
         if !state.disconnected(connection) {
             return;
         }
+
         let idle = matches!(cause, Some(ConnectionError::KeepAliveTimeout)) || state.queue.idle_for() > IN_USE;
         match cause {
             Some(cause) => debug!(%node, %cause, idle, "disconnected"),
@@ -294,7 +310,7 @@ impl EventLoop {
         self.handle_disconnected(node, idle).await;
     }
 
-    /// Handles the end of the last connection to a peer, planned or not.
+    /// Handles the end of the last connection to a peer. `planned` means that it was idle or closed on request.
     async fn handle_disconnected(&mut self, node: NodeId, planned: bool) {
         let Some(state) = self.peers.get_mut(&node) else { return };
         if let Some(writer) = state.writer.take() {
@@ -302,6 +318,7 @@ impl EventLoop {
         }
         state.queue.connected.store(false, Ordering::Release);
         self.shared.peers.lock().remove(&node);
+
         let dial = !state.dialling && state.may_dial(Instant::now()) && self.addresses.contains_key(&node);
         if planned {
             self.emit(TransportEvent::Closed(node)).await;
@@ -309,7 +326,7 @@ impl EventLoop {
         }
         self.emit(TransportEvent::Lost(node)).await;
         if dial {
-            // Dialling at once tells whether the process is gone or only the connection.
+            // An immediate dial shows whether the process has died or only the connection broke.
             self.dial(node).await;
         }
     }
@@ -321,6 +338,7 @@ impl EventLoop {
             }
             return;
         }
+
         let Some(node) = peer.and_then(|peer| node_id_of_peer(&peer)) else { return };
         self.handle_unreachable(node, &error).await;
     }
@@ -328,16 +346,18 @@ impl EventLoop {
     async fn handle_unreachable(&mut self, node: NodeId, error: &DialError) {
         let Some(state) = self.peers.get_mut(&node) else { return };
         if matches!(error, DialError::DialPeerConditionFalse(_)) {
-            // Another dial of the same peer is under way and will be heard of.
+            // Another dial to this peer is in progress and will report its own result.
             return;
         }
         if !state.connections.is_empty() {
             state.dialling = false;
             return;
         }
+
         state.dial_failed(Instant::now());
         state.queue.connect_requested.store(false, Ordering::Release);
         Counters::add(&self.shared.counters.dropped_messages, state.queue.clear());
+
         let refused = is_refusal(error);
         debug!(%node, refused, reason = reason_of(error), "cannot connect");
         self.emit(TransportEvent::DialFailed { to: node, refused }).await;
@@ -347,33 +367,35 @@ impl EventLoop {
         let Some(node) = node_id_of_peer(&peer) else { return };
         if protocol == BLOBS || protocol == TASKS {
             let server = if protocol == BLOBS { &self.shared.blobs } else { &self.shared.tasks };
-            // Without a server, with too many waiting, or from a removed node, the stream closes by being dropped.
+            // Dropping the stream closes it if there is no server, the queue is full, or the node was removed.
             if let Some(server) = server.lock().as_ref().filter(|_| !self.shared.removed_peers.is_removed(&node)) {
                 let _ = server.try_send((node, stream));
             }
             return;
         }
+
         debug_assert_eq!(protocol, MESSAGES);
         let queue: Arc<SendQueue> = self.shared.queue(node);
         let slot = [&self.readers, &queue.readers].map(|readers| Arc::clone(readers).try_acquire_owned());
         if slot.iter().any(Result::is_err) {
-            return self.shared.bounds.reached(node, "streams of messages");
+            return self.shared.limit_log.reached(node, "message streams");
         }
-        let (events, counters) = (self.events.clone(), self.shared.counters.clone());
+
+        let events = self.events.clone();
+        let counters = self.shared.counters.clone();
         self.tasks.spawn(async move {
             read_messages(node, stream, queue, events, counters).await;
             drop(slot);
         });
     }
 
-    /// Sends an event to the driver, which may be gone.
+    /// Sends an event to the driver, unless the driver has stopped.
     async fn emit(&mut self, event: TransportEvent) {
         let _ = self.events.send(event).await;
     }
 }
 
 impl Behaviour {
-    /// Puts the two behaviours together.
     pub(super) fn new(limits: libp2p::connection_limits::Behaviour) -> Self {
         Self { streams: Streams::default(), limits }
     }

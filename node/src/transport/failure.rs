@@ -1,11 +1,11 @@
-//! What a dial that failed says: whether the node is gone, and why in words.
+//! Classifies and describes failed dials.
 
 use std::error::Error;
 use std::io;
 
 use libp2p::swarm::DialError;
 
-/// Returns `true` if the failure shows that the node's process is not there: nobody listens, or another node does.
+/// Returns `true` if the node's process is gone: either the connection was refused or another node answered.
 pub(super) fn is_refusal(error: &DialError) -> bool {
     match error {
         DialError::WrongPeerId { .. } => true,
@@ -24,7 +24,7 @@ fn is_connection_refused(error: &(dyn Error + 'static)) -> bool {
     error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Returns the innermost causes of a failed dial, in words.
+/// Returns the root causes of a failed dial as text.
 pub(super) fn reason_of(error: &DialError) -> String {
     match error {
         DialError::Transport(failures) => {

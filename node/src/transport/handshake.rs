@@ -1,9 +1,9 @@
-//! The handshake: everything between a TCP connection and a peer of this shoal.
+//! Upgrades a TCP connection to an authenticated, multiplexed connection with a cluster member.
 //!
-//! Input: a TCP stream. Output: the peer whose certificate of our CA TLS has verified, with a multiplexed connection;
-//! or a joiner, handed to admission; or an error, before any behaviour sees the connection. The first bytes
-//! inside TLS are a hello in both directions, because a TLS 1.3 client learns of its rejection only at its first read:
-//! a peer counts as connected after that. See `docs/protocol.md#transport`.
+//! TLS verifies the peer before any libp2p behaviour sees the connection. Joining nodes are passed to admission
+//! instead. Both sides then exchange a hello, and only then is the peer considered connected. The hello is needed
+//! because a TLS 1.3 client only learns at its first read that it was rejected. See
+//! `docs/internals/protocol.md#transport`.
 
 use std::collections::HashMap;
 use std::io;
@@ -38,48 +38,48 @@ use crate::identity::{
 };
 use crate::transport::duplicates::DuplicateNodes;
 
-/// Time for TLS and hello, on both sides.
+/// Timeout for TLS and the hello, on both sides.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Written data that a peer does not acknowledge for this long ends the connection.
+/// A connection is closed if sent data stays unacknowledged for this long (`TCP_USER_TIMEOUT`).
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(8);
-/// An idle connection is probed by TCP after this time.
+/// The idle time before TCP sends keepalive probes.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-/// Refusals of one address are reported at most once in this time.
+/// Rejections are reported at most once in this interval for each address.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// Addresses whose last report is remembered.
+/// Maximum number of addresses whose last report is remembered.
 const REPORTED_MAX: usize = 1024;
-/// The multiplexer's name, which the ALPN implies.
+/// The multiplexer's protocol name. It is implied by the ALPN name and not negotiated.
 const YAMUX: &str = "/yamux/1.0.0";
 
 /// A multiplexed connection to a peer.
 pub(super) type Connection = yamux::Muxer<TlsStream<CountedStream<TcpStream>>>;
 
-/// Why a TCP connection did not become a connection to a peer.
+/// The reason why a TCP connection did not become a peer connection.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum HandshakeError {
-    #[error("a joiner, handed to admission")]
+    #[error("the connection was passed to admission")]
     Joiner,
-    #[error("it said nothing while many others came")]
-    MadeWay,
+    #[error("the peer stayed silent and was disconnected to make room for newer connections")]
+    Evicted,
     #[error("no handshake within {} s", HANDSHAKE_TIMEOUT.as_secs())]
     Timeout,
     #[error("{0}")]
     Tls(String),
     #[error("{0}")]
     Clock(String),
-    #[error("its certificate is not that of a node")]
+    #[error("the peer's certificate is not a node certificate")]
     NotANode,
-    #[error("it was removed from this shoal")]
+    #[error("the peer was removed from this cluster")]
     Removed,
-    #[error("its identity is that of another machine")]
-    Copy,
-    #[error("its hello is too short")]
+    #[error("the same node identity is running on another machine")]
+    Duplicate,
+    #[error("the peer's hello is too short")]
     Hello,
     #[error("the connection broke: {0}")]
     Io(io::Error),
 }
 
-/// What all handshakes share.
+/// The configuration and state that all handshakes share.
 pub(super) struct Handshake {
     gossip_server: Arc<ServerConfig>,
     gossip_client: Arc<ClientConfig>,
@@ -88,13 +88,13 @@ pub(super) struct Handshake {
     events: mpsc::Sender<TransportEvent>,
     counters: Arc<Counters>,
     removed_peers: Arc<RemovedPeers>,
-    copies: Arc<DuplicateNodes>,
+    duplicates: Arc<DuplicateNodes>,
     node: NodeId,
     /// The port on which this node listens, sent to peers.
     port: u16,
-    unfinished: PendingConnections,
+    pending: PendingConnections,
     reported: Mutex<HashMap<IpAddr, Instant>>,
-    /// The port that each peer said it listens on, until its connection is reported.
+    /// The listen port from each peer's hello, kept until the event loop reports the connection.
     ports: Mutex<HashMap<PeerId, u16>>,
 }
 
@@ -104,7 +104,9 @@ impl Handshake {
         port: u16,
         joiners: mpsc::Sender<Joiner>,
         events: mpsc::Sender<TransportEvent>,
-        (counters, removed_peers, copies): (Arc<Counters>, Arc<RemovedPeers>, Arc<DuplicateNodes>),
+        counters: Arc<Counters>,
+        removed_peers: Arc<RemovedPeers>,
+        duplicates: Arc<DuplicateNodes>,
     ) -> Result<Self, IdentityError> {
         Ok(Self {
             gossip_server: identity.gossip_server()?,
@@ -114,16 +116,16 @@ impl Handshake {
             events,
             counters,
             removed_peers,
-            copies,
+            duplicates,
             node: identity.node_id(),
             port,
-            unfinished: PendingConnections::default(),
+            pending: PendingConnections::default(),
             reported: Mutex::default(),
             ports: Mutex::default(),
         })
     }
 
-    /// Upgrades a fresh TCP connection, whoever dialled, to a multiplexed one with a verified peer.
+    /// Upgrades a new incoming or outgoing TCP connection to a multiplexed connection with a verified peer.
     pub(super) async fn upgrade(
         self: Arc<Self>,
         socket: TcpStream,
@@ -132,17 +134,19 @@ impl Handshake {
         let address = socket.0.peer_addr().map_err(HandshakeError::Io)?;
         set_socket_options(&socket);
         let socket = CountedStream::new(socket, self.counters.clone());
+
         let upgraded = match point {
             ConnectedPoint::Dialer { .. } => timeout(HANDSHAKE_TIMEOUT, self.connect(socket, address)).await,
             ConnectedPoint::Listener { .. } => {
-                let place = self.unfinished.enter(address.ip());
-                let lost = place.lost();
+                let permit = self.pending.enter(address.ip());
+                let lost = permit.lost();
                 tokio::select! {
-                    accepted = timeout(HANDSHAKE_TIMEOUT, self.accept(socket, address, place)) => accepted,
-                    () = lost => Ok(Err(HandshakeError::MadeWay)),
+                    accepted = timeout(HANDSHAKE_TIMEOUT, self.accept(socket, address, permit)) => accepted,
+                    () = lost => Ok(Err(HandshakeError::Evicted)),
                 }
             }
         };
+
         let upgraded = upgraded.unwrap_or(Err(HandshakeError::Timeout));
         if let Err(error) = &upgraded {
             self.report_refusal(address, &point, error);
@@ -154,18 +158,19 @@ impl Handshake {
         &self,
         socket: CountedStream<TcpStream>,
         address: SocketAddr,
-        place: Permit,
+        permit: Permit,
     ) -> Result<(PeerId, Connection), HandshakeError> {
         let start = LazyConfigAcceptor::new(Acceptor::default(), socket).await.map_err(tls_error)?;
         let wants = |alpn| start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == alpn));
         let is_locked = wants(UNLOCK_ALPN);
         if is_locked || wants(ADMIT_ALPN) {
             let stream = start.into_stream(self.admit_server.clone()).await.map_err(tls_error)?;
-            if self.joiners.try_send(Joiner { stream: Box::new(stream), address, is_locked, place }).is_err() {
-                warn!(%address, "too many joiners at once; one was turned away");
+            if self.joiners.try_send(Joiner { stream: Box::new(stream), address, is_locked, permit }).is_err() {
+                warn!(%address, "too many nodes are joining at once; closed a connection");
             }
             return Err(HandshakeError::Joiner);
         }
+
         let stream = start.into_stream(self.gossip_server.clone()).await.map_err(tls_error)?;
         let (peer, stream) = self.exchange_hellos(stream.into(), address, true).await?;
         let connection = yamux::Config::default().upgrade_inbound(stream, YAMUX).await.map_err(HandshakeError::Io)?;
@@ -184,38 +189,41 @@ impl Handshake {
         Ok((peer, connection))
     }
 
-    /// Exchanges hellos with a peer at this address that TLS has verified, and reads from its certificate who it is.
-    /// `comes` says that the peer has dialled.
+    /// Identifies a TLS-verified peer by its certificate, exchanges hellos with it, and checks for duplicate
+    /// identities.
     async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         mut stream: TlsStream<S>,
         address: SocketAddr,
-        comes: bool,
+        is_incoming: bool,
     ) -> Result<(PeerId, TlsStream<S>), HandshakeError> {
         let (_, session) = stream.get_ref();
         if session.alpn_protocol() != Some(GOSSIP_ALPN) {
-            return Err(HandshakeError::Tls("it did not ask for gossip".to_owned()));
+            return Err(HandshakeError::Tls("the peer did not request the gossip protocol".to_owned()));
         }
         let node = session.peer_certificates().and_then(node_id_of).ok_or(HandshakeError::NotANode)?;
-        if comes && !self.removed_peers.opens(&node, address, Instant::now()) {
+        if is_incoming && !self.removed_peers.may_connect(&node, address, Instant::now()) {
             return Err(HandshakeError::Removed);
         }
+
         let peer = peer_id_of(&node);
-        let hello = self.hello(self.copies.listed(&node));
+        let hello = self.hello(self.duplicates.listed(&node));
         hello.write(&mut stream).await.map_err(tls_error)?;
         let theirs = Hello::read(&mut stream).await.map_err(tls_error)?.ok_or(HandshakeError::Hello)?;
+
         let there = SocketAddr::new(address.ip(), theirs.port);
-        if node == self.node && theirs.born_us != hello.born_us {
-            self.copies.meet_own(node, there, theirs.born_us);
-            return Err(HandshakeError::Copy);
+        if node == self.node && theirs.started_us != hello.started_us {
+            self.duplicates.record_own_duplicate(node, there, theirs.started_us);
+            return Err(HandshakeError::Duplicate);
         }
-        if theirs.stands_aside {
-            self.copies.meet(node, there);
-            return Err(HandshakeError::Copy);
+        if theirs.is_inactive {
+            self.duplicates.record_duplicate(node, there);
+            return Err(HandshakeError::Duplicate);
         }
         if self.runs_elsewhere(theirs.listed).await {
-            return Err(HandshakeError::Copy);
+            return Err(HandshakeError::Duplicate);
         }
+
         let mut ports = self.ports.lock();
         if ports.len() >= REPORTED_MAX {
             ports.clear();
@@ -226,21 +234,21 @@ impl Handshake {
     }
 
     fn hello(&self, listed: Option<SocketAddr>) -> Hello {
-        Hello { port: self.port, born_us: self.copies.born_us(), stands_aside: false, listed }
+        Hello { port: self.port, started_us: self.duplicates.started_us(), is_inactive: false, listed }
     }
 
-    /// Returns `true` if this node's identity runs since before this process began at this address, where a peer says
-    /// that this node listens. Mostly it has moved, and nobody is there.
+    /// Returns `true` if an older process with this node's identity answers at `listed`, the address that a peer has
+    /// for this node. Usually this node has only changed its address, and nothing answers there.
     pub(super) async fn runs_elsewhere(&self, listed: Option<SocketAddr>) -> bool {
-        let Some(there) = listed.filter(|there| !self.copies.is_own(&self.node, *there)) else { return false };
+        let Some(there) = listed.filter(|there| !self.duplicates.is_own(&self.node, *there)) else { return false };
         let hello = self.hello(None);
         let found = ask(self.gossip_client.clone(), there, hello).await;
-        // Behind a translated address this node may meet itself.
-        let other = found.filter(|(node, other)| *node == self.node && other.born_us != hello.born_us);
-        other.is_some_and(|(_, other)| self.copies.meet_own(self.node, there, other.born_us))
+        // Behind NAT this node may reach itself.
+        let other = found.filter(|(node, other)| *node == self.node && other.started_us != hello.started_us);
+        other.is_some_and(|(_, other)| self.duplicates.record_own_duplicate(self.node, there, other.started_us))
     }
 
-    /// Returns where a peer listens, as far as its hello and the source address of its connection tell.
+    /// Derives a peer's listen address from the connection's remote address and the port in the peer's hello.
     pub(super) fn listen_address(&self, peer: &PeerId, point: &ConnectedPoint) -> Option<SocketAddr> {
         let port = self.ports.lock().remove(peer);
         match point {
@@ -252,33 +260,35 @@ impl Handshake {
         }
     }
 
-    /// Logs and reports a refusal, once a minute for each address.
+    /// Logs and reports a rejected handshake, at most once a minute for each address.
     fn report_refusal(&self, address: SocketAddr, point: &ConnectedPoint, error: &HandshakeError) {
         match error {
-            // These were logged where they were found.
-            HandshakeError::Joiner | HandshakeError::Removed | HandshakeError::Copy => return,
+            // These cases were already logged where they were detected.
+            HandshakeError::Joiner | HandshakeError::Removed | HandshakeError::Duplicate => return,
             HandshakeError::Io(_) | HandshakeError::Timeout => {
-                debug!(%address, %error, "a connection came to nothing");
+                debug!(%address, %error, "a connection failed during the handshake");
                 return;
             }
             HandshakeError::Tls(_)
             | HandshakeError::Clock(_)
             | HandshakeError::NotANode
             | HandshakeError::Hello
-            | HandshakeError::MadeWay => {}
+            | HandshakeError::Evicted => {}
         }
+
         if !self.may_report(address.ip()) {
             debug!(%address, %error, "refused again");
             return;
         }
+
         if matches!(error, HandshakeError::Clock(_)) {
-            warn!(%address, reason = %error, "a node's clock is wrong, or this one's: set it, and they connect");
+            warn!(%address, reason = %error, "cannot connect because this node's or the peer's clock is wrong; set the correct time on both");
         } else if point.is_dialer() {
-            warn!(%address, reason = %error, "this address does not lead to a node of this shoal");
+            warn!(%address, reason = %error, "this address does not belong to a node of this cluster");
         } else {
-            warn!(%address, reason = %error, "refused a stranger on the gossip port");
+            warn!(%address, reason = %error, "rejected an unknown peer on the gossip port");
         }
-        // The event is for counting; when the driver is behind, the log line has to do.
+        // The event may be dropped if the driver is busy, because the rejection is already logged.
         let _ = self.events.try_send(TransportEvent::Refused { address, reason: error.to_string() });
     }
 
@@ -294,39 +304,46 @@ impl Handshake {
     }
 }
 
-/// Returns an error that tells an operator what TLS found wrong.
+/// Translates a TLS failure into a message for the operator.
 fn tls_error(error: io::Error) -> HandshakeError {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
         return HandshakeError::Io(error);
     };
+
     HandshakeError::Tls(match tls {
         rustls::Error::InvalidCertificate(
             CertificateError::Expired
             | CertificateError::ExpiredContext { .. }
             | CertificateError::NotValidYet
             | CertificateError::NotValidYetContext { .. },
-        ) => return HandshakeError::Clock(format!("by this node's clock its certificate is not valid now ({tls})")),
-        rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
-            return HandshakeError::Clock(format!("by its clock this node's certificate is not valid now ({tls})"));
+        ) => {
+            return HandshakeError::Clock(format!(
+                "the peer's certificate is not valid according to this node's clock ({tls})"
+            ));
         }
-        rustls::Error::InvalidCertificate(_) => format!("its certificate is not of this shoal ({tls})"),
-        rustls::Error::NoCertificatesPresented => "it shows no certificate".to_owned(),
+        rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
+            return HandshakeError::Clock(format!(
+                "this node's certificate is not valid according to the peer's clock ({tls})"
+            ));
+        }
+        rustls::Error::InvalidCertificate(_) => format!("the peer's certificate is not from this cluster ({tls})"),
+        rustls::Error::NoCertificatesPresented => "the peer presented no certificate".to_owned(),
         rustls::Error::AlertReceived(
             AlertDescription::UnknownCA
             | AlertDescription::BadCertificate
             | AlertDescription::DecryptError
             | AlertDescription::CertificateUnknown
             | AlertDescription::CertificateRequired,
-        ) => format!("it refuses our certificate, so it belongs to another shoal ({tls})"),
+        ) => format!("the peer rejected this node's certificate, so it belongs to another cluster ({tls})"),
         rustls::Error::NoApplicationProtocol
         | rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol) => {
-            "it does not speak our gossip".to_owned()
+            "the peer does not support shoal's gossip protocol".to_owned()
         }
-        _ => format!("it does not speak our TLS ({tls})"),
+        _ => format!("the TLS handshake failed ({tls})"),
     })
 }
 
-/// Makes TCP notice a silent death in seconds; the defaults of the system are minutes to hours.
+/// Configures TCP to detect a dead peer within seconds. The system defaults take minutes to hours.
 fn set_socket_options(socket: &TcpStream) {
     let socket = socket2::SockRef::from(&socket.0);
     let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 3);
@@ -360,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_whose_clock_is_wrong_is_no_stranger() {
+    fn clock_errors_are_distinguished() {
         for tls in [
             rustls::Error::InvalidCertificate(CertificateError::NotValidYet),
             rustls::Error::InvalidCertificate(CertificateError::Expired),
@@ -369,6 +386,7 @@ mod tests {
             let error = tls_error(io::Error::other(tls));
             assert!(matches!(error, HandshakeError::Clock(_)), "{error}");
         }
+
         let stranger = rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer);
         assert!(matches!(tls_error(io::Error::other(stranger)), HandshakeError::Tls(_)));
     }

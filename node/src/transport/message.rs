@@ -1,8 +1,7 @@
-//! Messages on streams: a bounded queue for each peer, one task that writes it out, one that reads.
+//! Sends and receives the core's messages. Each peer has a bounded send queue, a writer task and reader tasks.
 //!
-//! Input: messages of the core. Output: the same bytes at the peer, in order, at most once or rarely twice, perhaps
-//! not at all: a slow peer loses the oldest first, and the core repairs. On the wire each is a length (u32,
-//! big-endian) and its bytes.
+//! Messages arrive in order, but can be lost or, rarely, duplicated. If a peer is slow, the oldest queued messages are
+//! dropped and the core repairs the loss. On the wire, each message has a big-endian u32 length prefix.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,37 +22,37 @@ use super::event_loop::TransportCommand;
 use super::throttle::Throttle;
 use super::{PAYLOAD_BYTES_MAX, TransportEvent, streams};
 
-/// Messages that wait for one peer.
+/// Maximum number of queued messages for one peer.
 const QUEUE_MESSAGES_MAX: usize = 1024;
-/// Bytes that wait for one peer.
+/// Maximum size of the queued messages for one peer.
 const QUEUE_BYTES_MAX: usize = 8 << 20;
-/// Bytes that are gathered for one write.
+/// Small messages are batched into writes of about this size.
 const WRITE_BYTES: usize = 64 << 10;
-/// A write that takes longer means that the peer is gone.
+/// The peer is considered unreachable if a write takes longer than this.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A stream on which nothing was sent for this long is closed; another is opened when needed.
+/// A stream is closed after this long without a message. A new stream is opened when needed.
 const STREAM_IDLE: Duration = Duration::from_secs(60);
 
-/// Message streams of one peer at a time: one for each of its two connections, and those that have just ended.
+/// Maximum number of incoming message streams from one peer. This allows for two connections and closing streams.
 const READERS_MAX: usize = 8;
 
 const _: () = assert!(PAYLOAD_BYTES_MAX + 4 <= QUEUE_BYTES_MAX);
 
-/// The messages that wait for one peer, and what its writer and readers share.
+/// The send queue of one peer, and the state that its writer and readers share.
 pub(super) struct SendQueue {
     queue: Mutex<Queue>,
     filled: Notify,
-    /// Whether a writer takes from the queue.
+    /// Whether a writer is draining the queue.
     pub(super) connected: AtomicBool,
-    /// Whether the event loop was asked already to connect.
+    /// Whether the event loop has already been asked to connect.
     pub(super) connect_requested: AtomicBool,
-    /// Counts connections, so that the writer moves to the newest.
+    /// Incremented for each new connection, so that the writer switches to the newest.
     connection: AtomicU64,
-    /// When a message last went either way, in milliseconds after `started`.
+    /// When a message was last sent or received, in milliseconds after `started`.
     used_ms: AtomicU64,
     started: Instant,
     pub(super) throttle: Mutex<Throttle>,
-    /// The streams on which it may send at a time.
+    /// Limits the peer's concurrent incoming streams.
     pub(super) readers: Arc<Semaphore>,
 }
 
@@ -78,7 +77,7 @@ impl SendQueue {
         }
     }
 
-    /// Puts a message last; if the queue is full, the oldest go. Returns how many went.
+    /// Queues a message. Drops the oldest messages if the queue is full, and returns how many were dropped.
     pub(super) fn push(&self, message: Vec<u8>) -> usize {
         let mut queue = self.queue.lock();
         let mut dropped = 0;
@@ -87,6 +86,7 @@ impl SendQueue {
             queue.bytes -= oldest.len();
             dropped += 1;
         }
+
         queue.bytes += message.len();
         queue.messages.push_back(message);
         drop(queue);
@@ -94,17 +94,19 @@ impl SendQueue {
         dropped
     }
 
-    /// Forgets all messages and returns how many there were.
+    /// Drops all queued messages and returns how many there were.
     pub(super) fn clear(&self) -> usize {
         let mut queue = self.queue.lock();
         queue.bytes = 0;
         std::mem::take(&mut queue.messages).len()
     }
 
-    /// Takes what one write carries, with lengths in front, and how many messages that are.
+    /// Removes the next batch from the queue. Returns the length-prefixed messages and their number.
     fn take(&self) -> Option<(Vec<u8>, usize)> {
         let mut queue = self.queue.lock();
-        let (mut bytes, mut count) = (Vec::new(), 0);
+        let mut bytes = Vec::new();
+        let mut count = 0;
+
         while let Some(message) = queue.messages.front() {
             if count > 0 && bytes.len() + message.len() > WRITE_BYTES {
                 break;
@@ -115,6 +117,7 @@ impl SendQueue {
             bytes.extend_from_slice(&message);
             count += 1;
         }
+
         (count > 0).then_some((bytes, count))
     }
 
@@ -127,7 +130,7 @@ impl SendQueue {
         }
     }
 
-    /// Notes that there is a new connection to this peer.
+    /// Records a new connection to this peer.
     pub(super) fn record_connection(&self) {
         self.connection.fetch_add(1, Ordering::Relaxed);
         self.record_use();
@@ -138,7 +141,7 @@ impl SendQueue {
         self.used_ms.store(now, Ordering::Relaxed);
     }
 
-    /// Returns for how long no message went either way.
+    /// Returns the time since a message was last sent or received.
     pub(super) fn idle_for(&self) -> Duration {
         self.started.elapsed().saturating_sub(Duration::from_millis(self.used_ms.load(Ordering::Relaxed)))
     }
@@ -162,6 +165,7 @@ pub(super) async fn write_messages(
                 queue.next().await
             }
         };
+
         match write_batch(to, &queue, &commands, &mut open, &bytes).await {
             Ok(()) => {
                 queue.record_use();
@@ -169,7 +173,7 @@ pub(super) async fn write_messages(
                 Counters::add(&counters.sent_messages, count);
             }
             Err(error) => {
-                debug!(node = %to, %error, count, "messages could not be sent");
+                debug!(node = %to, %error, count, "cannot send messages");
                 Counters::add(&counters.dropped_messages, count);
                 if error.kind() == io::ErrorKind::TimedOut {
                     let _ = commands.send(TransportCommand::WriteTimedOut(to));
@@ -179,7 +183,7 @@ pub(super) async fn write_messages(
     }
 }
 
-/// Writes once; a stream that turns out to be dead is replaced by a new one and the write repeated.
+/// Writes one batch. If the open stream fails or is on an old connection, writes the batch to a new stream.
 async fn write_batch(
     to: NodeId,
     queue: &SendQueue,
@@ -195,12 +199,14 @@ async fn write_batch(
         *open = Some((connection, stream));
         return Ok(());
     }
+
     let (reply, opened) = oneshot::channel();
     let gone = || io::Error::from(io::ErrorKind::NotConnected);
     commands
         .send(TransportCommand::Open { to, protocol: streams::MESSAGES, dial: false, reply })
         .map_err(|_| gone())?;
     let mut stream = timeout(WRITE_TIMEOUT, opened).await?.map_err(|_| gone())??;
+
     write_all(&mut stream, bytes).await?;
     *open = Some((newest, stream));
     Ok(())
@@ -214,7 +220,7 @@ async fn write_all(stream: &mut Stream, bytes: &[u8]) -> io::Result<()> {
     .await?
 }
 
-/// Reads the messages that one peer sends on one stream, until it ends.
+/// Reads a peer's messages from one stream until the stream ends.
 pub(super) async fn read_messages(
     from: NodeId,
     mut stream: Stream,
@@ -227,41 +233,46 @@ pub(super) async fn read_messages(
             Ok(Some(bytes)) => bytes,
             Ok(None) => return,
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                warn!(node = %from, %error, "a peer breaks the protocol; closing its stream");
+                warn!(node = %from, %error, "a peer violated the protocol; closing its stream");
                 return;
             }
             Err(error) => {
-                debug!(node = %from, %error, "a stream of a peer ended");
+                debug!(node = %from, %error, "a peer's stream ended");
                 return;
             }
         };
+
         queue.record_use();
         Counters::add(&counters.received_messages, 1);
-        let held = queue.throttle.lock().read(bytes.len(), Instant::now());
-        if let Some((wait, is_news)) = held {
-            if is_news {
-                warn!(node = %from, "a member sends or asks far more than any needs; it is read slowly");
+
+        let delay = queue.throttle.lock().read(bytes.len(), Instant::now());
+        if let Some((wait, should_log)) = delay {
+            if should_log {
+                warn!(node = %from, "a member is sending or requesting too much data; throttling it");
             }
             tokio::time::sleep(wait).await;
         }
+
         if events.send(TransportEvent::Message { from, bytes }).await.is_err() {
             return;
         }
     }
 }
 
-/// Reads one message, or nothing at the end of the stream. Memory grows with what arrives, not with what is announced.
+/// Reads one message, or returns `None` at the end of the stream. Allocates only for bytes that actually arrive.
 async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Vec<u8>>> {
     let mut length = [0; 4];
     if stream.read(&mut length[..1]).await? == 0 {
         return Ok(None);
     }
     stream.read_exact(&mut length[1..]).await?;
+
     let length = u32::from_be_bytes(length) as usize;
     if length > PAYLOAD_BYTES_MAX {
-        let what = format!("a message of {length} bytes, the most is {PAYLOAD_BYTES_MAX}");
+        let what = format!("a message of {length} bytes exceeds the limit of {PAYLOAD_BYTES_MAX}");
         return Err(io::Error::new(io::ErrorKind::InvalidData, what));
     }
+
     let mut bytes = Vec::new();
     (&mut *stream).take(length as u64).read_to_end(&mut bytes).await?;
     if bytes.len() < length { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(Some(bytes)) }
@@ -279,13 +290,15 @@ mod tests {
     }
 
     #[test]
-    fn hostile_lengths_and_cut_messages_are_errors() {
+    fn oversized_and_truncated_messages_fail() {
         for bytes in crate::testing::corrupt::harmed(b"\0\0\0\x05hello") {
             assert!(read(&bytes).ok().flatten().is_none_or(|message| bytes[4..].starts_with(&message)), "{bytes:?}");
         }
+
         assert_eq!(read(b"").expect("the end of a stream"), None);
         assert_eq!(read(b"\0\0\0\x02ab").expect("whole"), Some(b"ab".to_vec()));
         assert_eq!(read(b"\0\0\0\0").expect("empty"), Some(Vec::new()));
+
         let too_long = (PAYLOAD_BYTES_MAX as u32 + 1).to_be_bytes();
         assert_eq!(read(&too_long).expect_err("too long").kind(), io::ErrorKind::InvalidData);
         assert_eq!(read(&[0xff; 64]).expect_err("far too long").kind(), io::ErrorKind::InvalidData);
@@ -295,13 +308,14 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_loses_the_oldest_and_stays_within_its_bytes() {
+    fn full_queue_drops_oldest_messages() {
         let queue = SendQueue::new();
         for number in 0..QUEUE_MESSAGES_MAX {
             assert_eq!(queue.push(vec![number as u8]), 0);
         }
         assert_eq!(queue.push(vec![0xff]), 1);
         assert_eq!(queue.take().map(|(bytes, count)| (bytes[4], count)), Some((1, QUEUE_MESSAGES_MAX)));
+
         for _ in 0..20 {
             queue.push(vec![0; PAYLOAD_BYTES_MAX]);
         }
@@ -311,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_gathers_small_messages_and_takes_a_large_one_alone() {
+    fn small_messages_are_batched() {
         let queue = SendQueue::new();
         queue.push(vec![1; WRITE_BYTES * 2]);
         queue.push(vec![2; 10]);

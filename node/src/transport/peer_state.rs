@@ -1,6 +1,6 @@
-//! The state of one peer: its connections, and when it may be dialled again.
+//! The connections of one peer and its dial backoff.
 //!
-//! Pure: time is an argument. States: connected (connections not empty), dialling, waiting until `not_before`, idle.
+//! A peer is connected, being dialled, backing off until `not_before`, or idle. The current time is always passed in.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,17 +13,17 @@ use tokio::task::AbortHandle;
 use super::message::SendQueue;
 use super::streams::OpenReply;
 
-/// Pause after the first failed dial; doubled by each further one.
+/// The delay after the first failed dial. It doubles with each further failure.
 const BACKOFF_FIRST: Duration = Duration::from_millis(100);
-/// Longest pause. Whether a silent member is tried at all is for membership to say, so this only stops storms.
+/// The longest delay. Membership decides whether to contact a member at all, so this only prevents dial storms.
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
-/// Streams that wait for one connection to come up.
+/// Maximum number of stream requests that wait for a connection.
 const WAITING_MAX: usize = 32;
 
-/// What the event loop knows of one peer.
+/// The event loop's state for one peer.
 pub(super) struct PeerState {
     pub(super) queue: Arc<SendQueue>,
-    /// Established connections, newest last, with the peer's listen address. Two after dials from both ends.
+    /// Established connections with the peer's listen address, newest last. There are two if both sides dialled.
     pub(super) connections: Vec<(ConnectionId, SocketAddr)>,
     pub(super) writer: Option<AbortHandle>,
     pub(super) dialling: bool,
@@ -45,17 +45,17 @@ impl PeerState {
         }
     }
 
-    /// Returns `true` if nothing is known of this peer that must be kept.
+    /// Returns `true` if this state can be discarded.
     pub(super) fn is_idle(&self, now: Instant) -> bool {
         self.connections.is_empty() && !self.dialling && self.may_dial(now)
     }
 
-    /// Returns `true` if the pause after the last failed dial is over.
+    /// Returns `true` if the backoff after the last failed dial has passed.
     pub(super) fn may_dial(&self, now: Instant) -> bool {
         self.not_before.is_none_or(|at| at <= now)
     }
 
-    /// Notes a failed dial; the next may not come before a pause.
+    /// Records a failed dial and starts the backoff.
     pub(super) fn dial_failed(&mut self, now: Instant) {
         self.dialling = false;
         let pause = BACKOFF_FIRST.saturating_mul(1 << self.failures.min(10)).min(BACKOFF_MAX);
@@ -64,7 +64,7 @@ impl PeerState {
         self.waiting.clear();
     }
 
-    /// Notes a connection; returns the oldest if there is now one too many, to be closed.
+    /// Records a connection. If there are now more than two, returns the oldest for the caller to close.
     pub(super) fn connected(&mut self, connection: ConnectionId, address: SocketAddr) -> Option<ConnectionId> {
         self.dialling = false;
         self.failures = 0;
@@ -73,15 +73,15 @@ impl PeerState {
         if self.connections.len() > 2 { Some(self.connections.remove(0).0) } else { None }
     }
 
-    /// Removes a connection that ended. Returns `true` if it was the last; never for one that this node closed, which
-    /// was removed before.
+    /// Removes a connection that has ended, and returns `true` if it was the last. Returns `false` for a connection
+    /// that this node closed, because that connection was already removed.
     pub(super) fn disconnected(&mut self, connection: ConnectionId) -> bool {
         let before = self.connections.len();
         self.connections.retain(|(id, _)| *id != connection);
         self.connections.len() < before && self.connections.is_empty()
     }
 
-    /// Keeps a request for a stream until a connection is up. One too many is dropped, and its reply with it.
+    /// Queues a stream request until a connection is established. If the queue is full, drops the request.
     pub(super) fn wait(&mut self, protocol: StreamProtocol, reply: OpenReply) {
         self.waiting.retain(|(_, reply)| !reply.is_closed());
         if self.waiting.len() < WAITING_MAX {
@@ -89,7 +89,7 @@ impl PeerState {
         }
     }
 
-    /// Takes the requests that waited.
+    /// Removes and returns the queued stream requests.
     pub(super) fn take_waiting(&mut self) -> Vec<(StreamProtocol, OpenReply)> {
         std::mem::take(&mut self.waiting)
     }
@@ -100,33 +100,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_between_dials_grow_to_a_bound_and_end_with_a_connection() {
+    fn backoff_grows_and_resets_on_connect() {
         let mut state = PeerState::new(Arc::new(SendQueue::new()));
         let now = Instant::now();
         assert!(state.may_dial(now));
+
         state.dial_failed(now);
         assert!(!state.may_dial(now));
         assert!(state.may_dial(now + BACKOFF_FIRST));
+
         for _ in 0..100 {
             state.dial_failed(now);
         }
         assert!(!state.may_dial(now + BACKOFF_MAX / 2));
         assert!(state.may_dial(now + BACKOFF_MAX));
+
         state.connected(ConnectionId::new_unchecked(1), SocketAddr::from(([127, 0, 0, 1], 1)));
         assert!(state.may_dial(now));
     }
 
     #[test]
-    fn a_third_connection_replaces_the_oldest() {
+    fn third_connection_replaces_the_oldest() {
         let mut state = PeerState::new(Arc::new(SendQueue::new()));
         let address = SocketAddr::from(([127, 0, 0, 1], 1));
         let ids = [1, 2, 3].map(ConnectionId::new_unchecked);
         assert_eq!(state.connected(ids[0], address), None);
         assert_eq!(state.connected(ids[1], address), None);
         assert_eq!(state.connected(ids[2], address), Some(ids[0]));
-        assert!(!state.disconnected(ids[0]), "it was given up");
+
+        assert!(!state.disconnected(ids[0]), "this connection was already replaced");
         assert!(!state.disconnected(ids[1]));
         assert!(state.disconnected(ids[2]));
-        assert!(!state.disconnected(ids[2]), "the last ends once");
+        assert!(!state.disconnected(ids[2]), "the last disconnect is reported only once");
     }
 }

@@ -1,9 +1,10 @@
-//! The door: nodes that were removed are let in for a moment now and then, to be told so, and otherwise kept out.
+//! Rejects connections from nodes that were removed from the cluster.
 //!
-//! Input: who was removed, and who connects. Output: whether a connection may begin. Who is out is for the core to
-//! say.
+//! A removed node may connect briefly once a minute, so that the core can notify it of its removal. The core decides
+//! which nodes are removed.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -14,66 +15,65 @@ use tracing::warn;
 
 use super::event_loop::TransportCommand;
 
-/// How often one removed node is let in, and how often its tries are logged.
-const PAUSE: Duration = Duration::from_secs(60);
-/// How long it may stay: enough for the core to tell it what has become of it.
-const TOLD_WITHIN: Duration = Duration::from_secs(1);
+/// How often a removed node may connect, and how often its attempts are logged.
+const INTERVAL: Duration = Duration::from_secs(60);
+/// How long a removed node stays connected. This is enough for the core to notify it.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Who is kept out.
 #[derive(Debug, Default)]
-pub(super) struct RemovedPeers(Mutex<BTreeMap<NodeId, Outsider>>);
+pub(super) struct RemovedPeers(Mutex<BTreeMap<NodeId, RemovedPeer>>);
 
-/// A node that was removed.
 #[derive(Debug)]
-struct Outsider {
+struct RemovedPeer {
     name: String,
-    let_in: Option<Instant>,
-    logged: Option<Instant>,
+    last_accepted: Option<Instant>,
+    last_logged: Option<Instant>,
 }
 
 impl RemovedPeers {
-    /// Keeps these nodes out, given with their names, and no others. Returns those for whom that is new.
+    /// Replaces the set of removed nodes, given with their names. Returns the nodes that were not in the set before.
     pub(super) fn set_removed(&self, names: BTreeMap<NodeId, String>) -> Vec<NodeId> {
-        let mut outsiders = self.0.lock();
-        outsiders.retain(|node, _| names.contains_key(node));
+        let mut removed = self.0.lock();
+        removed.retain(|node, _| names.contains_key(node));
+
         let mut new = Vec::new();
         for (node, name) in names {
-            outsiders.entry(node).or_insert_with(|| {
+            if let Entry::Vacant(entry) = removed.entry(node) {
+                entry.insert(RemovedPeer { name, last_accepted: None, last_logged: None });
                 new.push(node);
-                Outsider { name, let_in: None, logged: None }
-            });
+            }
         }
         new
     }
 
-    /// Returns `true` if a node was removed.
     pub(super) fn is_removed(&self, node: &NodeId) -> bool {
         self.0.lock().contains_key(node)
     }
 
-    /// Returns `true` if a node that connects from this address may, be it only to hear that it was removed.
-    pub(super) fn opens(&self, node: &NodeId, address: SocketAddr, now: Instant) -> bool {
-        let mut outsiders = self.0.lock();
-        let Some(outsider) = outsiders.get_mut(node) else { return true };
-        if is_due(&mut outsider.logged, now) {
-            warn!(%node, name = outsider.name, %address, "a node that was removed tries to come back; it is kept out");
+    /// Returns `true` if an incoming connection is allowed: always for a member, and once a minute for a removed node.
+    pub(super) fn may_connect(&self, node: &NodeId, address: SocketAddr, now: Instant) -> bool {
+        let mut removed = self.0.lock();
+        let Some(peer) = removed.get_mut(node) else { return true };
+
+        if is_due(&mut peer.last_logged, now) {
+            warn!(%node, name = peer.name, %address, "a node that was removed is trying to reconnect; it cannot rejoin");
         }
-        is_due(&mut outsider.let_in, now)
+        is_due(&mut peer.last_accepted, now)
     }
 }
 
-/// Closes all connections to a removed node once it has been told.
+/// Closes all connections to a removed node after the grace period.
 pub(super) fn dismiss(node: NodeId, commands: mpsc::UnboundedSender<TransportCommand>) {
     tokio::spawn(async move {
-        tokio::time::sleep(TOLD_WITHIN).await;
-        // Fails only if the transport has ended.
+        tokio::time::sleep(GRACE_PERIOD).await;
+        // This fails only if the transport has stopped.
         let _ = commands.send(TransportCommand::Close(node));
     });
 }
 
-/// Returns `true` if the last time is long enough ago, and makes this the last one.
+/// Returns `true` and sets `last` to `now` if [`INTERVAL`] has passed since `last`.
 fn is_due(last: &mut Option<Instant>, now: Instant) -> bool {
-    let due = last.is_none_or(|last| now.duration_since(last) >= PAUSE);
+    let due = last.is_none_or(|last| now.duration_since(last) >= INTERVAL);
     if due {
         *last = Some(now);
     }
@@ -85,18 +85,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_removed_node_is_let_in_once_a_minute_and_members_always() {
-        let (removed_peers, now, address) =
-            (RemovedPeers::default(), Instant::now(), SocketAddr::from(([192, 0, 2, 1], 7946)));
-        let (out, member) = (NodeId([1; 32]), NodeId([2; 32]));
-        assert!(removed_peers.opens(&out, address, now) && !removed_peers.is_removed(&out));
+    fn removed_node_connects_once_a_minute() {
+        let removed_peers = RemovedPeers::default();
+        let now = Instant::now();
+        let address = SocketAddr::from(([192, 0, 2, 1], 7946));
+        let out = NodeId([1; 32]);
+        let member = NodeId([2; 32]);
+        assert!(removed_peers.may_connect(&out, address, now) && !removed_peers.is_removed(&out));
+
         let names = BTreeMap::from([(out, "old".to_owned())]);
         assert_eq!(removed_peers.set_removed(names.clone()), [out]);
         assert_eq!(removed_peers.set_removed(names), []);
-        let opens = |node, seconds| removed_peers.opens(&node, address, now + Duration::from_secs(seconds));
-        assert_eq!([0, 1, 59, 60, 61].map(|seconds| opens(out, seconds)), [true, false, false, true, false]);
-        assert_eq!([0, 1].map(|seconds| opens(member, seconds)), [true; 2]);
+
+        let connects = |node, seconds| removed_peers.may_connect(&node, address, now + Duration::from_secs(seconds));
+        assert_eq!([0, 1, 59, 60, 61].map(|seconds| connects(out, seconds)), [true, false, false, true, false]);
+        assert_eq!([0, 1].map(|seconds| connects(member, seconds)), [true; 2]);
+
         assert_eq!(removed_peers.set_removed(BTreeMap::new()), []);
-        assert!(opens(out, 62), "its removal did not stand");
+        assert!(connects(out, 62), "the removal was reverted");
     }
 }

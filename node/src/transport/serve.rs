@@ -1,4 +1,4 @@
-//! Serving the streams that peers open, a bounded number at a time.
+//! Serves incoming streams with a concurrency limit.
 
 use std::collections::HashMap;
 use std::io;
@@ -10,11 +10,12 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tracing::debug;
 
-use super::bounds::Bounds;
+use super::limit_log::LimitLog;
 
-/// Serves `streams` until the transport ends, `serves_max` at a time, of which one peer has `each_max`. Up to
-/// `refusals_max` streams beyond that are passed to `serve` with `false`, only to be answered that this node is busy;
-/// further ones are closed.
+/// Serves `streams` until the transport stops, at most `serves_max` at a time and at most `each_max` for one peer.
+///
+/// Up to `refusals_max` further streams are passed to `serve` with `false`, so that it can respond that this node is
+/// busy. Any streams beyond that are closed.
 pub(crate) async fn serve_streams<F>(
     mut streams: mpsc::Receiver<(NodeId, Stream)>,
     (serves_max, each_max): (usize, usize),
@@ -24,22 +25,28 @@ pub(crate) async fn serve_streams<F>(
     F: Future<Output = io::Result<()>> + Send + 'static,
 {
     let slots = Arc::new(Semaphore::new(serves_max));
-    let (mut serves, bounds) = (JoinSet::new(), Bounds::default());
-    let mut shares: HashMap<NodeId, Arc<Semaphore>> = HashMap::new();
+    let mut serves = JoinSet::new();
+    let limit_log = LimitLog::default();
+    let mut peer_slots: HashMap<NodeId, Arc<Semaphore>> = HashMap::new();
+
     while let Some((node, stream)) = streams.recv().await {
         while serves.try_join_next().is_some() {}
-        shares.retain(|_, share| share.available_permits() < each_max);
-        let share =
-            shares.entry(node).or_insert_with(|| Arc::new(Semaphore::new(each_max))).clone().try_acquire_owned();
-        let share = share.inspect_err(|_| bounds.reached(node, "requests under way"));
-        let slot = share.ok().zip(slots.clone().try_acquire_owned().ok());
+        peer_slots.retain(|_, slots| slots.available_permits() < each_max);
+
+        let slots_of_peer = peer_slots.entry(node).or_insert_with(|| Arc::new(Semaphore::new(each_max)));
+        let peer_slot = slots_of_peer.clone().try_acquire_owned().ok();
+        if peer_slot.is_none() {
+            limit_log.reached(node, "concurrent requests");
+        }
+        let slot = peer_slot.zip(slots.clone().try_acquire_owned().ok());
         if slot.is_none() && serves.len() >= serves_max + refusals_max {
             continue;
         }
+
         let served = serve(node, stream, slot.is_some());
         serves.spawn(async move {
             if let Err(error) = served.await {
-                debug!(%node, %error, "a request of a peer was not served to its end");
+                debug!(%node, %error, "a peer's request did not complete");
             }
             drop(slot);
         });

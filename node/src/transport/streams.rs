@@ -1,6 +1,7 @@
-//! The one behaviour of our libp2p swarm: opens streams for a protocol and reports those that peers open.
+//! A libp2p behaviour that opens and accepts raw streams.
 //!
-//! Input: requests to open. Output: streams, ours through the reply of the request, theirs as [`InboundStream`].
+//! An outgoing stream is returned through the request's reply channel. An incoming stream is reported as an
+//! [`InboundStream`].
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -21,13 +22,13 @@ use libp2p::swarm::{
 };
 use tokio::sync::oneshot;
 
-/// Messages of the core, one stream in each direction.
+/// The core's messages, with one stream in each direction.
 pub(super) const MESSAGES: StreamProtocol = StreamProtocol::new("/shoal/message/1");
-/// Blobs of images, one stream each.
+/// Image blobs, with one stream for each transfer.
 pub(super) const BLOBS: StreamProtocol = StreamProtocol::new("/shoal/blob/1");
-/// Logs, commands and questions about tasks, one stream each.
+/// Logs, exec sessions and queries about tasks, with one stream for each request.
 pub(super) const TASKS: StreamProtocol = StreamProtocol::new("/shoal/task/1");
-/// Requests to open that wait in one connection at a time.
+/// Maximum number of queued open requests on one connection.
 const WAITING_MAX: usize = 64;
 
 /// Receives the stream that was requested.
@@ -56,7 +57,7 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    /// Opens a stream on this connection; the reply says how it went. A connection that is gone drops the reply.
+    /// Opens a stream on a connection and sends the result to `reply`. If the connection is gone, `reply` is dropped.
     pub(super) fn open(
         &mut self,
         peer_id: PeerId,
@@ -119,7 +120,7 @@ impl NetworkBehaviour for Streams {
     }
 }
 
-/// The part of the behaviour that lives in one connection.
+/// The per-connection part of the behaviour.
 #[derive(Default)]
 pub(super) struct Handler {
     requests: VecDeque<OpenRequest>,
@@ -155,7 +156,7 @@ impl ConnectionHandler for Handler {
     }
 
     fn on_behaviour_event(&mut self, request: OpenRequest) {
-        // A request beyond the limit is dropped with its reply, which the requester sees as a failure.
+        // A request over the limit is dropped together with its reply channel, which the caller sees as a failure.
         if self.requests.len() < WAITING_MAX {
             self.requests.push_back(request);
         }
@@ -169,7 +170,7 @@ impl ConnectionHandler for Handler {
                 self.inbound.push_back((protocol, stream));
             }
             ConnectionEvent::FullyNegotiatedOutbound(FullyNegotiatedOutbound { protocol: (stream, _), info }) => {
-                // Who asked may have given up; the stream then closes by being dropped.
+                // If the caller is no longer waiting, dropping the stream closes it.
                 let _ = info.send(Ok(stream));
             }
             ConnectionEvent::DialUpgradeError(DialUpgradeError { info, error }) => {
@@ -181,13 +182,13 @@ impl ConnectionHandler for Handler {
                 };
                 let _ = info.send(Err(error));
             }
-            // The enum belongs to libp2p and may grow; the rest is of no use here.
+            // The remaining libp2p events are not needed.
             _ => {}
         }
     }
 }
 
-/// Negotiates one of these protocols and hands the bare stream out.
+/// An upgrade that negotiates one of these protocols and returns the stream unchanged.
 #[derive(Clone, Debug)]
 pub(super) struct Protocols(Vec<StreamProtocol>);
 

@@ -1,4 +1,4 @@
-//! Transports on loopback: members, strangers, joiners, crashes and garbage, all over real sockets.
+//! Tests of the transport and admission over real loopback sockets.
 
 use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpStream};
@@ -19,19 +19,20 @@ use crate::identity::admission::{self, AdmissionError, Admitted, MemberDirectory
 use crate::identity::locked::UnlockKey;
 use crate::identity::{NodeKey, Role, Secret, Token};
 
-/// Nothing below takes a fraction of this; it only bounds a hang.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// A generous timeout that only turns a hang into a failure.
+const TIMEOUT: Duration = Duration::from_secs(30);
 const LOOPBACK: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// One node: an identity, a transport, and admission with a directory that knows one name.
+/// A test node with an identity, a transport and an admission server.
 pub(crate) struct Node {
     identity: Arc<Identity>,
     pub(crate) transport: Transport,
     events: mpsc::Receiver<TransportEvent>,
-    copies: Arc<DuplicateNodes>,
+    duplicates: Arc<DuplicateNodes>,
     _data: tempfile::TempDir,
 }
 
+/// A member directory with a single member, in which the name `taken` is in use.
 struct OneName(NodeId, SocketAddr);
 
 impl MemberDirectory for OneName {
@@ -56,7 +57,7 @@ impl MemberDirectory for OneName {
     }
 
     fn admit(&self, _: NodeId, _: Plain) -> futures::future::BoxFuture<'_, Result<Arc<Trust>, Refusal>> {
-        unreachable!("it admits by files")
+        unreachable!("this directory admits with the identity files")
     }
 
     fn unlock_keys(&self, _: &NodeId, _: std::net::IpAddr) -> Vec<UnlockKey> {
@@ -71,24 +72,26 @@ impl Node {
 
     fn start_on(identity: Arc<Identity>, data: tempfile::TempDir, listen: SocketAddr) -> Self {
         let (joiners, queue) = admission::channel();
-        let copies = Arc::new(DuplicateNodes::default());
-        let (transport, events) = Transport::start(&identity, listen, joiners, copies.clone()).expect("starts");
+        let duplicates = Arc::new(DuplicateNodes::default());
+        let (transport, events) = Transport::start(&identity, listen, joiners, duplicates.clone()).expect("starts");
         let directory = Arc::new(OneName(identity.node_id(), transport.listen_address()));
         tokio::spawn(admission::serve(identity.clone(), directory, queue));
-        Self { identity, transport, events, copies, _data: data }
+        Self { identity, transport, events, duplicates, _data: data }
     }
 
     pub(crate) fn founder() -> Self {
         let data = tempfile::tempdir().expect("tempdir");
-        Self::start(Identity::found(data.path(), "founder", Default::default()).expect("founds"), data)
+        Self::start(Identity::found(data.path(), "founder", Default::default()).expect("creates a cluster"), data)
     }
 
-    /// Joins by the real exchange and starts.
+    /// Joins through the admission protocol and starts the node.
     pub(crate) async fn joined(seed: &Self, name: &str) -> Self {
-        let (key, token) = (NodeKey::generate(), seed.token());
+        let key = NodeKey::generate();
+        let token = seed.token();
         let joining = [seed.seed()];
         let joining = admission::join_any(&joining, &token, &key, name, |_, _| {});
-        let admitted = timeout(PATIENCE, joining).await.expect("in time").expect("admitted");
+        let admitted = timeout(TIMEOUT, joining).await.expect("in time").expect("admitted");
+
         let data = tempfile::tempdir().expect("tempdir");
         Self::start(Identity::adopt(data.path(), name, key, &admitted).expect("adopts"), data)
     }
@@ -118,13 +121,13 @@ impl Node {
     }
 
     async fn event(&mut self) -> TransportEvent {
-        timeout(PATIENCE, self.events.recv()).await.expect("an event in time").expect("the transport lives")
+        timeout(TIMEOUT, self.events.recv()).await.expect("an event in time").expect("the transport is running")
     }
 
-    /// Waits for an event that fits, passing over others.
-    async fn until<T>(&mut self, mut fits: impl FnMut(TransportEvent) -> Option<T>) -> T {
+    /// Skips events until `select` returns a value.
+    async fn until<T>(&mut self, mut select: impl FnMut(TransportEvent) -> Option<T>) -> T {
         loop {
-            if let Some(found) = fits(self.event().await) {
+            if let Some(found) = select(self.event().await) {
                 return found;
             }
         }
@@ -143,9 +146,9 @@ impl Node {
     }
 }
 
-/// Sends until it arrives, as the core would.
+/// Resends a message until it arrives, as the core would.
 async fn talk(from: &Node, to: &mut Node, text: &str) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         assert!(Instant::now() < deadline, "{text} never arrived");
         from.transport.send(to.id(), text.as_bytes().to_vec());
@@ -159,10 +162,11 @@ async fn talk(from: &Node, to: &mut Node, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_nodes_exchange_messages_in_order_over_one_connection() {
+async fn messages_arrive_in_order() {
     let mut one = Node::founder();
     let mut two = Node::joined(&one, "two").await;
     one.knows(&[&two]);
+
     for number in 0..500u32 {
         one.transport.send(two.id(), number.to_be_bytes().to_vec());
     }
@@ -170,9 +174,11 @@ async fn two_nodes_exchange_messages_in_order_over_one_connection() {
     for number in 0..500u32 {
         assert_eq!(two.message().await, (one.id(), number.to_be_bytes().to_vec()));
     }
+
     two.transport.send(one.id(), vec![7; PAYLOAD_BYTES_MAX]);
     assert_eq!(one.event().await, TransportEvent::Connected(two.id(), two.address()));
     assert_eq!(one.message().await.1.len(), PAYLOAD_BYTES_MAX);
+
     assert_eq!(one.transport.peers(), BTreeMap::from([(two.id(), two.address())]));
     let traffic = one.transport.traffic();
     assert!(traffic.received_bytes > PAYLOAD_BYTES_MAX as u64 && traffic.sent_bytes > 500 * 8, "{traffic:?}");
@@ -180,32 +186,38 @@ async fn two_nodes_exchange_messages_in_order_over_one_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_never_stops_talking_is_named_and_others_are_heard() {
+async fn flooding_member_is_throttled() {
     let mut one = Node::founder();
-    let (loud, quiet) = (Node::joined(&one, "loud").await, Node::joined(&one, "quiet").await);
+    let loud = Node::joined(&one, "loud").await;
+    let quiet = Node::joined(&one, "quiet").await;
     loud.knows(&[&one]);
     quiet.knows(&[&one]);
+
     for sent in 0.. {
-        (0..500).for_each(|_| loud.transport.send(one.id(), vec![0]));
+        for _ in 0..500 {
+            loud.transport.send(one.id(), vec![0]);
+        }
         for _ in 0..500 {
             assert_eq!(one.message().await, (loud.id(), vec![0]), "nothing is dropped");
         }
         if !one.transport.throttled().is_empty() {
             break;
         }
-        assert!(sent < 1_000, "it is never held back");
+        assert!(sent < 1_000, "the member was never throttled");
     }
+
     talk(&quiet, &mut one, "still here").await;
     assert_eq!(one.transport.throttled(), [loud.id()]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_seed_is_dialled_by_address_and_both_learn_who_the_other_is() {
+async fn seed_is_dialled_by_address() {
     let mut one = Node::founder();
     let mut two = Node::joined(&one, "two").await;
     two.transport.dial(one.address());
     assert_eq!(two.event().await, TransportEvent::Connected(one.id(), one.address()));
     assert_eq!(one.event().await, TransportEvent::Connected(two.id(), two.address()));
+
     let nobody = find_port(LOOPBACK).expect("a free port");
     two.transport.dial(nobody);
     match two.event().await {
@@ -218,13 +230,14 @@ async fn a_seed_is_dialled_by_address_and_both_learn_who_the_other_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dials_from_both_ends_at_once_settle() {
+async fn simultaneous_dials_settle() {
     let mut one = Node::founder();
     let mut two = Node::joined(&one, "two").await;
     one.knows(&[&two]);
     two.knows(&[&one]);
     for round in 0..5 {
-        let (there, back) = (format!("there {round}"), format!("back {round}"));
+        let there = format!("there {round}");
+        let back = format!("back {round}");
         one.transport.send(two.id(), there.clone().into_bytes());
         two.transport.send(one.id(), back.clone().into_bytes());
         talk(&one, &mut two, &there).await;
@@ -235,7 +248,7 @@ async fn dials_from_both_ends_at_once_settle() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_dies_is_lost_at_once_and_its_port_refuses() {
+async fn dead_node_is_lost_and_refuses_dials() {
     let mut one = Node::founder();
     let mut two = Node::joined(&one, "two").await;
     let three = Node::joined(&one, "three").await;
@@ -244,10 +257,12 @@ async fn a_node_that_dies_is_lost_at_once_and_its_port_refuses() {
     for node in [&one, &two] {
         node.transport.send(three.id(), b"hello".to_vec());
     }
+
     let id = three.id();
     for node in [&mut one, &mut two] {
         node.until(|event| matches!(event, TransportEvent::Connected(node, _) if node == id).then_some(())).await;
     }
+
     drop(three);
     for node in [&mut one, &mut two] {
         node.lost(id).await;
@@ -257,108 +272,124 @@ async fn a_node_that_dies_is_lost_at_once_and_its_port_refuses() {
         });
         assert_eq!(refused.await, (id, true));
     }
+
     one.transport.send(id, b"too late".to_vec());
     talk(&one, &mut two, "the others still talk").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_comes_back_on_the_same_port_is_found_again() {
+async fn restarted_node_is_found_again() {
     let mut one = Node::founder();
     let two = Node::joined(&one, "two").await;
     one.knows(&[&two]);
     one.transport.send(two.id(), b"first".to_vec());
     one.until(|event| matches!(event, TransportEvent::Connected(..)).then_some(())).await;
+
     let Node { identity, transport, events, _data, .. } = two;
-    let (id, address) = (identity.node_id(), transport.listen_address());
+    let id = identity.node_id();
+    let address = transport.listen_address();
     drop((transport, events));
     one.lost(id).await;
-    let deadline = Instant::now() + PATIENCE;
+
+    let deadline = Instant::now() + TIMEOUT;
     while TcpListener::bind(address).is_err() {
         assert!(Instant::now() < deadline, "the port stays busy");
         sleep(Duration::from_millis(50)).await;
     }
+
     let mut again = Node::start_on(identity, _data, address);
     talk(&one, &mut again, "welcome back").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_node_is_told_so_and_gets_nothing_else() {
+async fn removed_node_is_notified_and_shut_out() {
     let mut one = Node::founder();
     let mut two = Node::joined(&one, "two").await;
     one.transport.serve_blobs(Arc::new(|_: &str| None));
     one.knows(&[&two]);
     two.knows(&[&one]);
     talk(&one, &mut two, "welcome").await;
+
     one.transport.set_removed(BTreeMap::from([(two.id(), "two".to_owned())]));
     one.transport.send(two.id(), b"you are out".to_vec());
     assert_eq!(two.message().await.1, b"you are out");
     let closed = |event| (event == TransportEvent::Closed(two.id())).then_some(());
-    timeout(Duration::from_secs(3), one.until(closed)).await.expect("it is closed within seconds");
-    // It may come once more, in case it has not heard, and then not for a minute.
-    let blob = timeout(PATIENCE, two.transport.fetch_blob(one.id(), "sha256:abc", 0)).await.expect("in time");
+    timeout(Duration::from_secs(3), one.until(closed)).await.expect("the connection closes within seconds");
+
+    // The node may connect once more in case it missed the notification, and then not for a minute.
+    let blob = timeout(TIMEOUT, two.transport.fetch_blob(one.id(), "sha256:abc", 0)).await.expect("in time");
     assert!(
         blob.is_err_and(|error| !matches!(error, crate::transport::blobs::BlobFetchError::NotFound { .. })),
-        "it is answered"
+        "a removed node's blob request was served"
     );
-    let (deadline, mut alone, mut returned) = (Instant::now() + PATIENCE, 0, 0);
+
+    let deadline = Instant::now() + TIMEOUT;
+    let mut alone = 0;
+    let mut returned = 0;
     while alone < 20 {
-        assert!(Instant::now() < deadline, "it stays connected");
+        assert!(Instant::now() < deadline, "the removed node stays connected");
         two.transport.send(one.id(), b"let me in".to_vec());
         sleep(Duration::from_millis(50)).await;
         if one.transport.peers().contains_key(&two.id()) {
             returned += usize::from(alone > 0);
-            assert!(returned <= 1, "it is let in again and again");
+            assert!(returned <= 1, "the removed node reconnected more than once");
             alone = 0;
         } else {
             alone += 1;
         }
     }
+
     one.transport.set_removed(BTreeMap::new());
     talk(&two, &mut one, "it was a mistake").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_machines_with_one_identity_the_later_one_hears_of_the_first_before_it_is_let_in() {
+async fn duplicate_is_detected_before_connecting() {
     let one = Node::founder();
     let two = Node::joined(&one, "two").await;
     one.transport.set_listed([(two.id(), two.address())].into());
+
     let data = tempfile::tempdir().expect("tempdir");
     let copy = Node::start_on(two.identity.clone(), data, LOOPBACK);
     copy.transport.set_listed([(copy.id(), copy.address())].into());
     copy.transport.dial(one.address());
-    let first = timeout(PATIENCE, copy.copies.first()).await.expect("it is told");
+
+    let first = timeout(TIMEOUT, copy.duplicates.first()).await.expect("the duplicate finds the original");
     assert_eq!(first, two.address());
+
     let noted = async {
-        while two.copies.known().is_empty() {
+        while two.duplicates.known().is_empty() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(PATIENCE, noted).await.expect("the first hears of it too");
-    assert_eq!(two.copies.known(), BTreeMap::from([(two.id(), copy.address())]));
+    timeout(TIMEOUT, noted).await.expect("the original records the duplicate");
+    assert_eq!(two.duplicates.known(), BTreeMap::from([(two.id(), copy.address())]));
     assert!(copy.transport.peers().is_empty());
-    assert!(timeout(Duration::from_millis(100), two.copies.first()).await.is_err());
+    assert!(timeout(Duration::from_millis(100), two.duplicates.first()).await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_of_another_shoal_is_refused_on_both_sides() {
+async fn other_cluster_is_rejected_on_both_sides() {
     let mut ours = Node::founder();
     let friend = Node::joined(&ours, "friend").await;
     let mut theirs = Node::founder();
     theirs.transport.dial(ours.address());
     let reason = |event| match event {
         TransportEvent::Refused { reason, .. } => Some(reason),
-        TransportEvent::Connected(..) | TransportEvent::Message { .. } => panic!("a stranger came in: {event:?}"),
+        TransportEvent::Connected(..) | TransportEvent::Message { .. } => panic!("a foreign node connected: {event:?}"),
         _ => None,
     };
-    let (here, there) = (ours.until(reason).await, theirs.until(reason).await);
-    assert!(here.contains("another shoal"), "{here}");
-    assert!(there.contains("not of this shoal"), "{there}");
+    let here = ours.until(reason).await;
+    let there = theirs.until(reason).await;
+    assert!(here.contains("another cluster"), "{here}");
+    assert!(there.contains("not from this cluster"), "{there}");
+
     friend.knows(&[&ours]);
     talk(&friend, &mut ours, "members are still welcome").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_node_at_the_address_counts_as_refused() {
+async fn wrong_node_at_address_is_a_refusal() {
     let mut one = Node::founder();
     let two = Node::joined(&one, "two").await;
     let ghost = NodeKey::generate().node_id();
@@ -369,6 +400,7 @@ async fn another_node_at_the_address_counts_as_refused() {
         _ => None,
     });
     assert_eq!(failed.await, (ghost, true));
+
     one.transport.send(NodeId([9; 32]), b"without an address".to_vec());
     let failed = one.until(|event| match event {
         TransportEvent::DialFailed { to, refused } => Some((to, refused)),
@@ -378,7 +410,7 @@ async fn another_node_at_the_address_counts_as_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn garbage_and_silence_on_the_port_do_not_keep_members_out() {
+async fn garbage_connections_do_not_block_members() {
     let one = Node::founder();
     let mut silent = Vec::new();
     for _ in 0..100 {
@@ -387,10 +419,11 @@ async fn garbage_and_silence_on_the_port_do_not_keep_members_out() {
     for garbage in [b"GET / HTTP/1.1\r\n\r\n".to_vec(), vec![0; 70_000], vec![0x16, 3, 1, 0xff, 0xff], vec![0xff; 300]]
     {
         let mut socket = TcpStream::connect(one.address()).expect("connects");
-        // The other end may hang up in the middle, which is what it is for.
+        // The server is expected to close the connection during the write.
         let _ = socket.write_all(&garbage);
         silent.push(socket);
     }
+
     let key = NodeKey::generate();
     let (_, leaf) = one.identity.issue(&key.signing_request().expect("request"), Role::Manager).expect("issues");
     let admitted = Admitted {
@@ -405,7 +438,9 @@ async fn garbage_and_silence_on_the_port_do_not_keep_members_out() {
     let identity = Arc::new(Identity::adopt(data.path(), "two", key, &admitted).expect("adopts"));
     let mut two = Node::start_on(identity, data, LOOPBACK);
     one.knows(&[&two]);
+
     talk(&one, &mut two, "through the noise").await;
+
     drop(silent);
     let mut late = Node::joined(&one, "late").await;
     one.knows(&[&two, &late]);
@@ -413,48 +448,56 @@ async fn garbage_and_silence_on_the_port_do_not_keep_members_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn joiners_that_say_nothing_keep_neither_others_nor_members_out() {
+async fn silent_joiners_do_not_block_others() {
     let one = Node::founder();
     let mut silent = Vec::new();
     for _ in 0..100 {
         silent.push(admission::connect(&one.seed(), &one.token()).await.expect("it listens"));
     }
+
     let begun = Instant::now();
     let mut two = Node::joined(&one, "two").await;
     two.transport.dial(one.address());
     assert_eq!(two.event().await, TransportEvent::Connected(one.id(), one.address()));
-    assert!(begun.elapsed() < Duration::from_secs(5), "they waited for those that say nothing: {:?}", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_secs(5), "the silent connections caused a delay: {:?}", begun.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_token_a_foreign_token_and_a_taken_name_are_refused_with_the_reason() {
-    let (one, other) = (Node::founder(), Node::founder());
+async fn bad_tokens_and_names_are_refused() {
+    let one = Node::founder();
+    let other = Node::founder();
     let key = NodeKey::generate();
+
     let wrong = Token { secret: Secret::generate(), ..one.token() };
     match admission::join(&one.seed(), &wrong, &key, "two").await {
         Err(AdmissionError::Refused { refusal: Refusal::WrongToken, .. }) => {}
         other => panic!("{other:?}"),
     }
-    let error = admission::join(&other.seed(), &one.token(), &key, "two").await.expect_err("another shoal");
-    assert!(matches!(error, AdmissionError::OtherShoal { .. }), "{error}");
-    assert!(error.is_definite() && error.to_string().contains("another shoal"));
+
+    let error = admission::join(&other.seed(), &one.token(), &key, "two").await.expect_err("another cluster");
+    assert!(matches!(error, AdmissionError::OtherCluster { .. }), "{error}");
+    assert!(error.is_definite() && error.to_string().contains("another cluster"));
+
     for (name, expected) in [("taken", Refusal::NameTaken { name: "taken".into() }), ("no good", Refusal::BadName)] {
         match one.admit(&key, name).await {
             Err(AdmissionError::Refused { refusal, .. }) => assert_eq!(refusal, expected),
             other => panic!("{other:?}"),
         }
     }
+
     let admitted = one.admit(&key, "two").await.expect("the right token and a free name");
     assert_eq!(admitted.members, [(one.id(), vec![one.address()])]);
     assert!(admitted.authority.is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_joiner_whose_clock_is_far_off_is_told_by_how_much() {
+async fn clock_offset_is_reported_to_the_joiner() {
     let one = Node::founder();
-    let (key, token) = (NodeKey::generate(), one.token());
+    let key = NodeKey::generate();
+    let token = one.token();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970");
     let now_ms = u64::try_from(now.as_millis()).expect("fits");
+
     for (wall_ms, words) in [(now_ms - 7_200_000, "s behind"), (now_ms + 7_200_000, "s ahead of"), (0, "s behind")] {
         let error = admission::join_at(&one.seed(), &token, &key, "two", wall_ms, FORMAT + 1)
             .await
@@ -462,19 +505,21 @@ async fn a_joiner_whose_clock_is_far_off_is_told_by_how_much() {
         assert!(matches!(&error, AdmissionError::Refused { refusal: Refusal::Clock { .. }, .. }), "{error}");
         assert!(error.is_definite() && error.to_string().contains(words), "{error}");
     }
+
     admission::join_at(&one.seed(), &token, &key, "two", now_ms - 30_000, FORMAT + 1)
         .await
         .expect("half a minute is allowed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_worker_token_brings_no_authority() {
+async fn worker_cannot_admit_nodes() {
     let one = Node::founder();
     let token = one.identity.token(Role::Worker).expect("a manager has it");
     let key = NodeKey::generate();
     let admitted = admission::join(&one.seed(), &token, &key, "two").await.expect("admitted");
     assert!(admitted.authority.is_none());
     assert_eq!(crate::identity::authority::role_of(&admitted.leaf), Some(Role::Worker));
+
     let data = tempfile::tempdir().expect("tempdir");
     let worker = Node::start(Identity::adopt(data.path(), "two", key, &admitted).expect("adopts"), data);
     let error = admission::join(&worker.seed(), &token, &NodeKey::generate(), "three").await.expect_err("a worker");
@@ -482,11 +527,12 @@ async fn a_worker_token_brings_no_authority() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn joining_goes_round_the_seeds_until_one_answers_and_ends_when_all_refuse() {
+async fn join_tries_seeds_until_all_refuse() {
     let one = Node::founder();
     let nobody = find_port(LOOPBACK).expect("a free port").to_string();
     let key = NodeKey::generate();
     let mut failures = Vec::new();
+
     let seeds = [nobody.clone(), one.seed()];
     let token = one.token();
     let joined = admission::join_any(&seeds, &token, &key, "two", |seed, error| {
@@ -495,16 +541,18 @@ async fn joining_goes_round_the_seeds_until_one_answers_and_ends_when_all_refuse
     joined.await.expect("the second seed answers");
     assert_eq!(failures.len(), 1);
     assert!(failures[0].1.contains("cannot reach the seed"), "{failures:?}");
+
     let wrong = Token { secret: Secret::generate(), ..one.token() };
     let error = admission::join_any(&[one.seed()], &wrong, &key, "two", |_, _| {}).await.expect_err("all refuse");
     assert!(error.to_string().contains("token is wrong"), "{error}");
+
     let seeds = [nobody];
     let hopeless = admission::join_any(&seeds, &token, &key, "two", |_, _| {});
-    timeout(Duration::from_secs(2), hopeless).await.expect_err("an unreachable seed is tried for ever");
+    timeout(Duration::from_secs(2), hopeless).await.expect_err("an unreachable seed is retried indefinitely");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn something_that_is_no_shoal_is_called_that() {
+async fn join_rejects_a_non_shoal_server() {
     let listener = tokio::net::TcpListener::bind(LOOPBACK).await.expect("listens");
     let address = listener.local_addr().expect("address");
     tokio::spawn(async move {
@@ -512,13 +560,14 @@ async fn something_that_is_no_shoal_is_called_that() {
             let _ = tokio::io::AsyncWriteExt::write_all(&mut socket, b"220 mail.example ESMTP ready\r\n").await;
         }
     });
+
     let token = Token { fingerprint: [1; 32], secret: Secret::generate() };
     let error = admission::join(&address.to_string(), &token, &NodeKey::generate(), "x").await.expect_err("mail");
     assert!(matches!(error, AdmissionError::NotAShoal { .. } | AdmissionError::Unreachable { .. }), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_in_use_is_named_with_the_flag_to_change_it() {
+async fn port_in_use_error_names_the_flag() {
     let one = Node::founder();
     let (joiners, _queue) = admission::channel();
     let error = Transport::start(&one.identity, one.address(), joiners, Arc::default()).expect_err("in use");
@@ -527,35 +576,39 @@ async fn a_port_in_use_is_named_with_the_flag_to_change_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_blob_arrives_whole_from_any_offset_and_a_missing_one_is_said_to_be_missing() {
+async fn blob_is_served_from_any_offset() {
     let one = Node::founder();
     let two = Node::joined(&one, "two").await;
+
     let folder = tempfile::tempdir().expect("tempdir");
     let path = folder.path().join("blob");
     let bytes: Vec<u8> = (0..20u32 << 20).map(|number| (number.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
     std::fs::write(&path, &bytes).expect("writes");
     let length = bytes.len() as u64;
+
     one.transport.serve_blobs(Arc::new(move |digest: &str| {
         (digest == "sha256:abc").then(|| (std::fs::File::open(&path).expect("opens"), length).into())
     }));
     two.knows(&[&one]);
+
     for offset in [0, 1, length - 1, length] {
-        let mut blob = timeout(PATIENCE, two.transport.fetch_blob(one.id(), "sha256:abc", offset))
+        let mut blob = timeout(TIMEOUT, two.transport.fetch_blob(one.id(), "sha256:abc", offset))
             .await
             .expect("in time")
             .expect("found");
         let mut received = Vec::new();
-        timeout(PATIENCE, blob.read_to_end(&mut received)).await.expect("in time").expect("whole");
+        timeout(TIMEOUT, blob.read_to_end(&mut received)).await.expect("in time").expect("whole");
         assert_eq!(Sha256::digest(&received), Sha256::digest(&bytes[offset as usize..]), "from {offset}");
     }
+
     let missing = two.transport.fetch_blob(one.id(), "../../etc/passwd", 0).await.expect_err("missing");
     assert!(matches!(missing, crate::transport::blobs::BlobFetchError::NotFound { .. }), "{missing}");
-    let behind = two.transport.fetch_blob(one.id(), "sha256:abc", length + 1).await.expect_err("behind the end");
-    assert!(matches!(behind, crate::transport::blobs::BlobFetchError::Failed { .. }), "{behind}");
+    let past_end = two.transport.fetch_blob(one.id(), "sha256:abc", length + 1).await.expect_err("past the end");
+    assert!(matches!(past_end, crate::transport::blobs::BlobFetchError::Failed { .. }), "{past_end}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_that_dies_in_the_middle_of_a_blob_is_an_error_and_not_a_short_blob() {
+async fn interrupted_blob_is_an_error() {
     let one = Node::founder();
     let two = Node::joined(&one, "two").await;
     let folder = tempfile::tempdir().expect("tempdir");
@@ -565,17 +618,19 @@ async fn a_peer_that_dies_in_the_middle_of_a_blob_is_an_error_and_not_a_short_bl
     one.transport
         .serve_blobs(Arc::new(move |_: &str| Some((std::fs::File::open(&path).expect("opens"), 1 << 30).into())));
     two.knows(&[&one]);
+
     let mut blob = two.transport.fetch_blob(one.id(), "sha256:big", 0).await.expect("found");
     let mut some = vec![0; 1 << 20];
     blob.read_exact(&mut some).await.expect("the first megabyte");
+
     drop(one);
-    let end = timeout(PATIENCE, tokio::io::copy(&mut blob, &mut tokio::io::sink())).await.expect("in time");
+    let end = timeout(TIMEOUT, tokio::io::copy(&mut blob, &mut tokio::io::sink())).await.expect("in time");
     assert!(end.is_err());
 }
 
-/// A blob that is still coming goes on to the next node at once, and its end is the writer's end: whole or an error.
+/// A blob that is still being written is forwarded immediately. The transfer fails if the writer gives up.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_blob_that_still_grows_is_sent_as_it_comes() {
+async fn growing_blob_is_streamed() {
     let one = Node::founder();
     let two = Node::joined(&one, "two").await;
     let folder = tempfile::tempdir().expect("tempdir");
@@ -584,26 +639,32 @@ async fn a_blob_that_still_grows_is_sent_as_it_comes() {
     one.transport
         .serve_blobs(Arc::new(move |digest: &str| serving.open_unfinished(&digest.parse().ok()?).map(Into::into)));
     two.knows(&[&one]);
+
     for gives_up in [false, true] {
         let bytes: Vec<u8> = (0..4u32 << 20).map(|number| number.wrapping_mul(2_654_435_761) as u8).collect();
         let digest = shoal_images::Digest::of(&bytes);
         let mut writer = store.writer(digest, bytes.len() as u64).expect("a writer");
         writer.share().expect("shared");
         writer.write_all(&bytes[..1 << 20]).expect("writes");
+
         let mut blob = two.transport.fetch_blob(one.id(), &digest.to_string(), 0).await.expect("found");
         assert_eq!(blob.left_bytes(), bytes.len() as u64);
         let mut begin = vec![0; 1 << 20];
-        timeout(PATIENCE, blob.read_exact(&mut begin)).await.expect("in time").expect("the first part");
-        assert!(timeout(std::time::Duration::from_millis(200), blob.read_u8()).await.is_err(), "no more is there yet");
+        timeout(TIMEOUT, blob.read_exact(&mut begin)).await.expect("in time").expect("the first part");
+        assert!(
+            timeout(std::time::Duration::from_millis(200), blob.read_u8()).await.is_err(),
+            "no more bytes are available yet"
+        );
+
         if gives_up {
             drop(writer);
-            let end = timeout(PATIENCE, tokio::io::copy(&mut blob, &mut tokio::io::sink())).await.expect("in time");
+            let end = timeout(TIMEOUT, tokio::io::copy(&mut blob, &mut tokio::io::sink())).await.expect("in time");
             assert!(end.is_err());
         } else {
             writer.write_all(&bytes[1 << 20..]).expect("writes");
             writer.commit().expect("the right bytes");
             let mut rest = Vec::new();
-            timeout(PATIENCE, blob.read_to_end(&mut rest)).await.expect("in time").expect("whole");
+            timeout(TIMEOUT, blob.read_to_end(&mut rest)).await.expect("in time").expect("whole");
             assert_eq!(Sha256::digest([begin, rest].concat()), Sha256::digest(&bytes));
         }
     }

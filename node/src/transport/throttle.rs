@@ -1,51 +1,57 @@
-//! The throttle: how much one member may make this node read and answer.
+//! A rate limit on the traffic that one member can cause on this node.
 //!
-//! Input: the sizes of messages, both ways. Output: how long the next one of that member stays unread. Nothing is
-//! dropped, and TCP holds the sender back.
+//! Both received messages and responses use up the member's allowance. When it is exhausted, the reader waits before
+//! it passes on the next message. Nothing is dropped, because TCP backpressure slows the sender down.
 
 use std::time::{Duration, Instant};
 
-/// Bytes a second, far above what a member needs that catches up.
+/// The rate limit. It is far above what a member needs to catch up.
 const BYTES_PER_SECOND: u64 = 16 << 20;
-/// A shorter message that is read counts as so long: 2,048 a second.
+/// Smaller incoming messages are charged as this size, which limits a member to 2,048 messages per second.
 const MESSAGE_BYTES: usize = 8 << 10;
-/// For how long a member may save up.
+/// Unused allowance accumulates for at most this long.
 const BURST: Duration = Duration::from_secs(4);
-/// How long it waits at most for what was sent to it.
+/// The longest delay that outgoing data can cause.
 const DEBT_MAX: Duration = Duration::from_millis(50);
-/// How often a member is named in the log, and for how long in the status.
-const NAMED: Duration = Duration::from_secs(60);
+/// How often throttling is logged for a member, and how long it is shown in the status.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What one member has used.
+/// The rate limiter for one member.
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
-    /// When all of it is paid for.
+    /// The time at which the traffic so far would have finished at the limited rate.
     paid: Option<Instant>,
-    /// When it last had to wait, and when the log last said so.
+    /// When the member was last delayed.
     held: Option<Instant>,
+    /// When a delay was last logged.
     logged: Option<Instant>,
 }
 
 impl Throttle {
-    /// Counts bytes that were sent to it. They run up no long debt: this node may have much to say unasked.
+    /// Charges outgoing bytes. Their effect is capped, because this node may send much that the member did not
+    /// request.
     pub(super) fn sent(&mut self, bytes: usize, now: Instant) {
-        self.paid = Some(self.after(bytes, now).min(now + BURST + DEBT_MAX).max(self.paid.unwrap_or(now)));
+        let capped = self.after(bytes, now).min(now + BURST + DEBT_MAX);
+        self.paid = Some(capped.max(self.paid.unwrap_or(now)));
     }
 
-    /// Counts a message of it. Returns how long it is to wait, and whether to say so.
+    /// Charges an incoming message. If the member is over its limit, returns the delay and whether to log it.
     pub(super) fn read(&mut self, bytes: usize, now: Instant) -> Option<(Duration, bool)> {
         let paid = self.after(bytes.max(MESSAGE_BYTES), now);
         self.paid = Some(paid);
         let wait = paid.checked_duration_since(now + BURST)?;
+
         self.held = Some(now);
-        let is_news = self.logged.is_none_or(|logged| now.duration_since(logged) >= NAMED);
-        self.logged = if is_news { Some(now) } else { self.logged };
-        Some((wait, is_news))
+        let should_log = self.logged.is_none_or(|logged| now.duration_since(logged) >= REPORT_INTERVAL);
+        if should_log {
+            self.logged = Some(now);
+        }
+        Some((wait, should_log))
     }
 
-    /// Returns `true` if it had to wait lately.
+    /// Returns `true` if the member was delayed recently.
     pub(super) fn is_held(&self, now: Instant) -> bool {
-        self.held.is_some_and(|held| now.duration_since(held) < NAMED)
+        self.held.is_some_and(|held| now.duration_since(held) < REPORT_INTERVAL)
     }
 
     fn after(&self, bytes: usize, now: Instant) -> Instant {
@@ -58,31 +64,40 @@ impl Throttle {
 mod tests {
     use super::*;
 
-    /// Returns how many requests are read in a minute that come without a pause and get answers of this size, and how
-    /// often their sender is named.
+    /// Simulates a minute of back-to-back requests with responses of `answer` bytes. Returns the number of requests
+    /// that were read and the number of log lines.
     fn read_in_a_minute(answer: usize) -> (u64, u64) {
-        let (mut throttle, start) = (Throttle::default(), Instant::now());
-        let (mut now, mut read, mut named) = (start, 0, 0);
-        while now < start + NAMED {
-            let (wait, is_news) = throttle.read(10, now).unwrap_or_default();
-            (now, read, named) = (now + wait, read + 1, named + u64::from(is_news));
+        let mut throttle = Throttle::default();
+        let start = Instant::now();
+        let mut now = start;
+        let mut read = 0;
+        let mut logged = 0;
+
+        while now < start + REPORT_INTERVAL {
+            let (wait, should_log) = throttle.read(10, now).unwrap_or_default();
+            now += wait;
+            read += 1;
+            logged += u64::from(should_log);
             throttle.sent(answer, now);
         }
-        assert!(throttle.is_held(now) && !throttle.is_held(now + NAMED));
-        (read, named)
+
+        assert!(throttle.is_held(now) && !throttle.is_held(now + REPORT_INTERVAL));
+        (read, logged)
     }
 
     #[test]
-    fn who_asks_without_a_pause_gets_its_share_and_is_named_once_a_minute() {
-        let (read, named) = read_in_a_minute(0);
-        assert!((131_000..131_100).contains(&read) && named == 1, "{read} {named}");
+    fn flood_is_limited_and_logged_once() {
+        let (read, logged) = read_in_a_minute(0);
+        assert!((131_000..131_100).contains(&read) && logged == 1, "{read} {logged}");
+
         let (read, _) = read_in_a_minute(64 << 10);
         assert!((14_000..15_000).contains(&read), "{read}");
     }
 
     #[test]
-    fn a_busy_member_never_waits() {
-        let (mut throttle, start) = (Throttle::default(), Instant::now());
+    fn busy_member_is_not_delayed() {
+        let mut throttle = Throttle::default();
+        let start = Instant::now();
         for ms in 0..60_000 {
             let now = start + Duration::from_millis(ms);
             throttle.sent(4_000, now);

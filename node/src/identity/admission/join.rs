@@ -1,8 +1,7 @@
-//! The joining side: finds the seed, makes sure that it belongs to the shoal of the token, asks, and checks the
-//! answer.
+//! The client side of admission.
 //!
-//! Input: seed addresses, a token, the new node's key and name. Output: [`Admitted`], or an error that says whether
-//! trying again can help.
+//! The joining node connects to a seed, verifies that the seed belongs to the token's cluster, sends its request and
+//! checks the response. Every error indicates whether a retry can succeed.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -28,94 +27,63 @@ use crate::identity::{
 };
 use shoal_api::timestamp::now_ms;
 
-/// The port of gossip and admission when a seed names none.
+/// The default port for gossip and admission.
 pub const DEFAULT_PORT: u16 = 7946;
 const BACKOFF_FIRST: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-/// Why a seed did not admit this node. Nothing was kept on either side.
+/// The reason why joining through a seed failed. Neither side has stored anything.
+///
+/// `seed` is always the address as the user wrote it.
 #[derive(Debug, thiserror::Error)]
 pub enum AdmissionError {
-    /// The seed's name has no address.
-    #[error("cannot find the address of the seed {seed}: {source}")]
-    Resolve {
-        /// The seed as it was given.
-        seed: String,
-        /// What the resolver said.
-        source: io::Error,
-    },
-    /// Nobody answers there, or the connection broke.
+    #[error("cannot resolve the seed {seed}: {source}")]
+    Resolve { seed: String, source: io::Error },
+    /// The connection could not be established, or it broke.
     #[error("cannot reach the seed {seed}: {source}")]
-    Unreachable {
-        /// The seed as it was given.
-        seed: String,
-        /// What the system said.
-        source: io::Error,
-    },
-    /// The seed was silent for too long.
-    #[error("the seed {seed} does not answer")]
-    Timeout {
-        /// The seed as it was given.
-        seed: String,
-    },
-    /// What answers there is not a shoal.
-    #[error("what listens at {seed} is not a shoal that admits nodes: {reason}")]
-    NotAShoal {
-        /// The seed as it was given.
-        seed: String,
-        /// What TLS said.
-        reason: String,
-    },
-    /// The seed belongs to another CA than the token.
+    Unreachable { seed: String, source: io::Error },
+    #[error("the seed {seed} did not respond in time")]
+    Timeout { seed: String },
+    /// The TLS handshake failed for a reason other than an unexpected CA.
+    #[error("the server at {seed} is not a shoal node that accepts joins: {reason}")]
+    NotAShoal { seed: String, reason: String },
     #[error(
-        "the seed {seed} belongs to another shoal (CA {found}; the token is for CA {expected}), or its CA was rotated since; check address and token"
+        "the seed {seed} belongs to another cluster, or its CA was rotated (its CA is {found}, but the token is for CA {expected}); check the address and the token"
     )]
-    OtherShoal {
-        /// The seed as it was given.
+    OtherCluster {
         seed: String,
-        /// Begin of the fingerprint of its CA.
+        /// The short fingerprint of the seed's CA.
         found: String,
-        /// Begin of the fingerprint in the token.
+        /// The short fingerprint in the token.
         expected: String,
     },
-    /// The shoal refused, with a reason.
-    #[error("the shoal at {seed} refused this node: {refusal}")]
-    Refused {
-        /// The seed as it was given.
-        seed: String,
-        /// The reason.
-        refusal: Refusal,
-    },
-    /// The answer makes no sense.
-    #[error("the answer of the seed {seed} {what}")]
-    Nonsense {
-        /// The seed as it was given.
-        seed: String,
-        /// What is wrong with it.
-        what: &'static str,
-    },
-    /// This side cannot make its request.
+    #[error("the seed {seed} refused this node: {refusal}")]
+    Refused { seed: String, refusal: Refusal },
+    #[error("the response from the seed {seed} {what}")]
+    InvalidResponse { seed: String, what: &'static str },
+    /// This node could not build its request.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// There is no seed to ask.
-    #[error("no seed to ask; name one with --seed HOST:PORT")]
+    #[error("no seed was given; specify a manager with --seed HOST:PORT")]
     NoSeed,
 }
 
 impl AdmissionError {
-    /// Returns `true` if asking the same seed again cannot help.
+    /// Returns `true` if a retry with the same seed cannot succeed.
     pub fn is_definite(&self) -> bool {
         match self {
             Self::Refused { refusal, .. } => refusal.is_definite(),
-            Self::OtherShoal { .. } | Self::Identity(_) | Self::NoSeed => true,
+            Self::OtherCluster { .. } | Self::Identity(_) | Self::NoSeed => true,
             Self::Resolve { .. } | Self::Unreachable { .. } | Self::Timeout { .. } => false,
-            Self::NotAShoal { .. } | Self::Nonsense { .. } => false,
+            Self::NotAShoal { .. } | Self::InvalidResponse { .. } => false,
         }
     }
 }
 
-/// Asks the seeds in turn, round after round with growing pauses, until one admits this node. Every failure is passed
-/// to `on_failure`. Gives up only when all seeds of one round refused for good; the error is that of the last.
+/// Tries the seeds in turn, with exponential backoff between rounds, until a seed admits this node.
+///
+/// Calls `on_failure` for every failed attempt. Gives up only if every seed in a round fails permanently, and then
+/// returns the last seed's error.
 pub async fn join_any(
     seeds: &[String],
     token: &Token,
@@ -137,19 +105,20 @@ pub async fn join_any(
                 }
             }
         }
-        if let Some(error) = last_error.filter(|_| all_definite) {
+        if all_definite && let Some(error) = last_error {
             return Err(error);
         }
+
         sleep(pause).await;
         pause = (pause * 2).min(BACKOFF_MAX);
     }
 }
 
-/// Asks one seed, `host:port` or `host`, to admit the node that holds `key`. Takes at most some tens of seconds.
+/// Asks one seed (`host:port` or `host`) to admit the node that holds `key`. Every step has a timeout.
 pub async fn join(seed: &str, token: &Token, key: &NodeKey, name: &str) -> Result<Admitted, AdmissionError> {
     let wall_ms = now_ms();
     match join_at(seed, token, key, name, wall_ms, VERSION).await {
-        // The first release insists on its own.
+        // The first release only accepts its own protocol version.
         Err(AdmissionError::Refused { refusal: Refusal::Version { ours: VERSION_FIRST }, .. }) => {
             join_at(seed, token, key, name, wall_ms, VERSION_FIRST).await
         }
@@ -157,7 +126,7 @@ pub async fn join(seed: &str, token: &Token, key: &NodeKey, name: &str) -> Resul
     }
 }
 
-/// Does what [`join`] does with a wall clock that shows `wall_ms`, in one version.
+/// Like [`join`], but with an explicit wall-clock time and protocol version.
 pub(crate) async fn join_at(
     seed: &str,
     token: &Token,
@@ -174,42 +143,46 @@ pub(crate) async fn join_at(
         wall_ms,
     };
     let unreachable = |source| AdmissionError::Unreachable { seed: seed.to_owned(), source };
-    let silent = |_| AdmissionError::Timeout { seed: seed.to_owned() };
-    timeout(STEP_TIMEOUT, write_value(&mut stream, version, &request)).await.map_err(silent)?.map_err(unreachable)?;
-    let nonsense = |what| AdmissionError::Nonsense { seed: seed.to_owned(), what };
-    let answer =
-        timeout(STEP_TIMEOUT, read_value::<AdmissionResponse, ANSWER_BYTES_MAX>(&mut stream)).await.map_err(silent)?;
-    match answer {
+    let timed_out = |_| AdmissionError::Timeout { seed: seed.to_owned() };
+    let invalid = |what| AdmissionError::InvalidResponse { seed: seed.to_owned(), what };
+
+    let writing = write_value(&mut stream, version, &request);
+    timeout(STEP_TIMEOUT, writing).await.map_err(timed_out)?.map_err(unreachable)?;
+
+    let reading = read_value::<AdmissionResponse, ANSWER_BYTES_MAX>(&mut stream);
+    match timeout(STEP_TIMEOUT, reading).await.map_err(timed_out)? {
         Ok((AdmissionResponse::Admitted(grant), _)) => {
             let ahead_ms = i128::from(wall_ms) - i128::from(grant.wall_ms);
-            let admitted = accept(*grant, token, key).map_err(nonsense)?;
-            info!(%address, node = %key.node_id(), clock_ahead_ms = %ahead_ms, "admitted to the shoal");
+            let admitted = accept(*grant, token, key).map_err(invalid)?;
+            info!(%address, node = %key.node_id(), clock_ahead_ms = %ahead_ms, "admitted to the cluster");
             Ok(admitted)
         }
         Ok((AdmissionResponse::Certified(certified), _)) => {
             let Certified { leaf, ca, root, members } = *certified;
-            info!(%address, node = %key.node_id(), "admitted to the shoal");
-            let roots = (root != ca).then(|| root.into()).into_iter().collect();
+            info!(%address, node = %key.node_id(), "admitted to the cluster");
+            let roots = if root == ca { Vec::new() } else { vec![root.into()] };
             Ok(Admitted { leaf: leaf.into(), ca: ca.into(), roots, authority: None, data_key: None, members })
         }
         Ok((AdmissionResponse::Refused(refusal), _)) => Err(AdmissionError::Refused { seed: seed.to_owned(), refusal }),
         Err(ReadError::Version(ours)) => {
             Err(AdmissionError::Refused { seed: seed.to_owned(), refusal: Refusal::Version { ours } })
         }
-        Err(ReadError::Unreadable) => Err(nonsense("cannot be read; use the same version of shoal on all nodes")),
+        Err(ReadError::Unreadable) => Err(invalid("cannot be parsed; use the same version of shoal on all nodes")),
         Err(ReadError::Io(source)) => Err(unreachable(source)),
     }
 }
 
-/// Checks that what was granted is for this key and from the CA in the token.
+/// Checks that a grant is for this node's key and contains the CA from the token.
 fn accept(grant: Grant, token: &Token, key: &NodeKey) -> Result<Admitted, &'static str> {
-    let (leaf, ca) = (CertificateDer::from(grant.leaf), CertificateDer::from(grant.ca));
+    let leaf = CertificateDer::from(grant.leaf);
+    let ca = CertificateDer::from(grant.ca);
     if fingerprint(&ca) != token.fingerprint {
-        return Err("names another CA than the token");
+        return Err("contains a CA that does not match the token");
     }
     if node_id_of(std::slice::from_ref(&leaf)) != Some(key.node_id()) {
-        return Err("holds the certificate of another node");
+        return Err("contains the certificate of another node");
     }
+
     let authority = grant.authority.map(|(ca_key, manager, worker)| Authority {
         ca_key,
         secrets: Secrets { manager: Secret::from(manager), worker: Secret::from(worker) },
@@ -218,11 +191,12 @@ fn accept(grant: Grant, token: &Token, key: &NodeKey) -> Result<Admitted, &'stat
     Ok(Admitted { leaf, ca, roots: Vec::new(), authority, data_key, members: grant.members })
 }
 
-/// Connects to the first address of the seed that answers, by TLS.
+/// Opens a TLS connection to the first of the seed's addresses that accepts a TCP connection.
 pub(crate) async fn connect(seed: &str, token: &Token) -> Result<(TlsStream<TcpStream>, SocketAddr), AdmissionError> {
     let resolved = timeout(STEP_TIMEOUT, tokio::net::lookup_host(with_port(seed))).await;
     let resolved = resolved.map_err(|_| AdmissionError::Timeout { seed: seed.to_owned() })?;
     let addresses = resolved.map_err(|source| AdmissionError::Resolve { seed: seed.to_owned(), source })?;
+
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for address in addresses {
         match timeout(STEP_TIMEOUT, tokio::net::TcpStream::connect(address)).await {
@@ -240,16 +214,17 @@ async fn handshake(
     socket: tokio::net::TcpStream,
 ) -> Result<TlsStream<TcpStream>, AdmissionError> {
     let pinned = Arc::new(PinnedCa { expected: token.fingerprint, found: Mutex::new(None) });
-    let config = tls::nameless_client(pinned.clone(), ADMIT_ALPN)?;
+    let config = tls::anonymous_client(pinned.clone(), ADMIT_ALPN)?;
     let connecting = TlsConnector::from(config).connect(server_name(), TcpStream(socket));
     let error = match timeout(STEP_TIMEOUT, connecting).await {
         Ok(Ok(stream)) => return Ok(stream),
         Ok(Err(error)) => error,
         Err(_) => return Err(AdmissionError::Timeout { seed: seed.to_owned() }),
     };
+
     let found = pinned.found.lock().map(|found| *found).unwrap_or_default();
     Err(match found {
-        Some(found) => AdmissionError::OtherShoal {
+        Some(found) => AdmissionError::OtherCluster {
             seed: seed.to_owned(),
             found: short(&found),
             expected: short(&token.fingerprint),
@@ -261,7 +236,7 @@ async fn handshake(
     })
 }
 
-/// Adds the default port to a seed that names none.
+/// Appends the default port to a seed that has no port.
 fn with_port(seed: &str) -> String {
     if let Ok(address) = seed.parse::<IpAddr>() {
         return SocketAddr::new(address, DEFAULT_PORT).to_string();
@@ -272,7 +247,7 @@ fn with_port(seed: &str) -> String {
     }
 }
 
-/// Trusts exactly the CA whose certificate has the fingerprint in the token, and notes another that was shown.
+/// A verifier that trusts only the CA with the token's fingerprint. It records any other CA that the seed presents.
 #[derive(Debug)]
 struct PinnedCa {
     expected: [u8; 32],
@@ -280,7 +255,7 @@ struct PinnedCa {
 }
 
 impl tls::Verifier for PinnedCa {
-    /// Whatever the date: the shoal's answer says by how much a clock here is off.
+    /// Ignores the current time, so that a node with a wrong clock receives the seed's more helpful clock error.
     fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -293,8 +268,9 @@ impl tls::Verifier for PinnedCa {
             }
             return Err(CertificateError::UnknownIssuer.into());
         };
+
         let is_node = node_id_of(std::slice::from_ref(leaf)).is_some();
-        tls::check_issuer(leaf, ca).ok().filter(|()| is_node).ok_or(CertificateError::BadSignature.into())
+        if is_node && tls::check_issuer(leaf, ca).is_ok() { Ok(()) } else { Err(CertificateError::BadSignature.into()) }
     }
 }
 
@@ -303,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_without_a_port_gets_the_default() {
+    fn seed_without_port_gets_default() {
         for (seed, expected) in [
             ("host", "host:7946"),
             ("host:80", "host:80"),

@@ -1,7 +1,7 @@
-//! The admitting side: decides on each joiner's request and answers once.
+//! The server side of admission.
 //!
-//! Input: TLS streams from the transport. Output: a certificate and the way into the shoal, or a reason, and a log
-//! line.
+//! The transport passes in TLS connections from joining nodes. Each node receives one response, which contains either
+//! its certificate and a list of members, or the reason for the refusal. Both outcomes are logged.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -28,59 +28,62 @@ use crate::identity::locked::UnlockKey;
 use crate::identity::{Identity, Role, Secret, authority};
 use shoal_api::timestamp::now_ms;
 
-/// Joiners that may wait; more are turned away. They do not wait for each other.
+/// Maximum number of queued connections. Further connections are closed. Requests are handled concurrently.
 const WAITING_MAX: usize = 64;
-/// Attempts of one address per second.
+/// Rate limit for each client address.
 const ATTEMPTS_PER_SECOND: u32 = 5;
-/// Addresses whose attempts are counted at a time.
+/// Maximum number of addresses that the rate limiter tracks.
 const COUNTED_MAX: usize = 1024;
 
-/// The members, as admission needs to know them. Called from several tasks; must not block.
+/// The cluster state that admission needs. Several tasks call these methods, so they must not block.
 pub trait MemberDirectory: Send + Sync + 'static {
-    /// Returns `true` if a node other than `node` is called `name`.
+    /// Returns `true` if a node other than `node` is named `name`.
     fn name_taken(&self, name: &str, node: &NodeId) -> bool;
-    /// Returns `true` if a node is out of the shoal for good.
+    /// Returns `true` if the node was permanently removed from the cluster.
     fn is_removed(&self, node: &NodeId) -> bool;
-    /// Returns the members to tell a new node about, this node first.
+    /// Returns the members to send to a new node, beginning with this node.
     fn members(&self) -> Vec<(NodeId, Vec<SocketAddr>)>;
     /// Returns the format that a new node must be able to read.
     fn format(&self) -> u16;
-    /// Returns by what this node admits others.
+    /// Returns how this node admits other nodes.
     fn admits(&self) -> Admits;
-    /// Has the core admit a node, and returns trust as it is then.
+    /// Asks the core to admit a node, and returns the updated trust state.
     fn admit(&self, node: NodeId, secret: Plain) -> BoxFuture<'_, Result<Arc<Trust>, Refusal>>;
-    /// Returns the keys that may have locked a node, if it is a manager and listed at this address.
+    /// Returns the unlock keys to try for a node. Returns none unless the node is a manager listed at `address`.
     fn unlock_keys(&self, node: &NodeId, address: IpAddr) -> Vec<UnlockKey>;
 }
 
-/// By what a node admits others.
+/// The source of the tokens and keys with which a node admits other nodes.
 #[derive(Debug)]
 pub enum Admits {
-    /// By the files of its identity, before format 5.
+    /// The files in the identity directory, before format 5.
     ByFiles,
-    /// By what is in intent.
+    /// The trust state in intent.
     ByIntent(Arc<Trust>),
-    /// It is no manager.
+    /// The node is not a manager.
     Nobody,
 }
 
-/// Returns the queue between the transport's port and [`serve`].
+/// Creates the queue from the transport to [`serve`].
 pub fn channel() -> (mpsc::Sender<Joiner>, mpsc::Receiver<Joiner>) {
     mpsc::channel(WAITING_MAX)
 }
 
-/// Answers joiners until the transport ends.
+/// Handles joining nodes until the transport stops.
 pub async fn serve(identity: Arc<Identity>, directory: Arc<dyn MemberDirectory>, mut joiners: mpsc::Receiver<Joiner>) {
     let attempts = Arc::new(Mutex::new(Attempts::default()));
     let mut handlers = JoinSet::new();
     while let Some(joiner) = joiners.recv().await {
         while handlers.try_join_next().is_some() {}
-        let (identity, directory, attempts) = (identity.clone(), directory.clone(), attempts.clone());
+
+        let identity = identity.clone();
+        let directory = directory.clone();
+        let attempts = attempts.clone();
         handlers.spawn(async move { handle_joiner(&identity, &*directory, joiner, &attempts).await });
     }
 }
 
-/// Reads the request, answers it and says in the log how it went.
+/// Reads one request, sends the response and logs the outcome.
 async fn handle_joiner(
     identity: &Identity,
     directory: &dyn MemberDirectory,
@@ -90,16 +93,22 @@ async fn handle_joiner(
     let address = joiner.address;
     if joiner.is_locked {
         let is_allowed = attempts.lock().allow(address.ip(), Instant::now());
-        return if is_allowed {
-            unlock::serve(directory, joiner).await
-        };
+        if is_allowed {
+            unlock::serve(directory, joiner).await;
+        }
+        return;
     }
+
     let reading = timeout(STEP_TIMEOUT, read_value::<AdmissionRequest, REQUEST_BYTES_MAX>(&mut joiner.stream));
     let read = tokio::select! {
-        read = reading => read,
-        () = joiner.place.lost() => return debug!(%address, "a joiner that sent no request made way for others"),
+            read = reading => read,
+    () = joiner.permit.lost() => return debug!(%address, "closed a silent admission connection to make room"),
+        };
+
+    let version = match &read {
+        Ok(Ok((_, version))) => *version,
+        _ => VERSION_FIRST,
     };
-    let version = read.as_ref().ok().and_then(|read| read.as_ref().ok()).map_or(VERSION_FIRST, |(_, version)| *version);
     let decision = match read {
         Ok(Ok(_)) if !attempts.lock().allow(address.ip(), Instant::now()) => Err(Refusal::TooMany),
         Ok(Ok(_)) if version <= directory.format() => Err(Refusal::Version { ours: directory.format() + 1 }),
@@ -107,14 +116,15 @@ async fn handle_joiner(
         Ok(Err(ReadError::Version(_))) => Err(Refusal::Version { ours: VERSION }),
         Ok(Err(ReadError::Unreadable)) => Err(Refusal::BadRequest),
         Ok(Err(ReadError::Io(error))) => {
-            debug!(%address, %error, "a joiner left without a request");
+            debug!(%address, %error, "a joining node disconnected without sending a request");
             return;
         }
         Err(_) => {
-            debug!(%address, "a joiner sent no request in time");
+            debug!(%address, "timed out waiting for the request of a joining node");
             return;
         }
     };
+
     let answer = match decision {
         Ok(answer) => answer,
         Err(refusal) => {
@@ -122,26 +132,28 @@ async fn handle_joiner(
             AdmissionResponse::Refused(refusal)
         }
     };
+
     let sent = timeout(STEP_TIMEOUT, async {
         write_value(&mut joiner.stream, version.min(VERSION), &answer).await?;
         joiner.stream.close().await
     });
     if !matches!(sent.await, Ok(Ok(()))) {
-        debug!(%address, "a joiner left before its answer");
+        debug!(%address, "a joining node disconnected before the response was sent");
     }
 }
 
-/// Admits or refuses. The secret is checked first: without it nothing else is revealed.
+/// Admits or refuses a node. The secret is checked first, so that a client without it learns nothing else.
 async fn decide(
     identity: &Identity,
     directory: &dyn MemberDirectory,
     request: &AdmissionRequest,
     address: SocketAddr,
 ) -> Result<AdmissionResponse, Refusal> {
-    let (admits, wall_ms) = (directory.admits(), now_ms());
+    let admits = directory.admits();
+    let wall_ms = now_ms();
     let role = match &admits {
         Admits::ByFiles if identity.authority.is_some() => identity.role_for(&Secret::from(request.secret)),
-        // A manager that has joined a moment ago.
+        // This manager has only just joined and has not received the trust state yet.
         Admits::ByIntent(trust) if trust.root().is_none() => return Err(Refusal::Internal),
         Admits::ByIntent(trust) => {
             let id = Token::id_of(&request.secret);
@@ -151,6 +163,7 @@ async fn decide(
         Admits::ByFiles | Admits::Nobody => return Err(Refusal::NotManager),
     };
     let role = role.ok_or(Refusal::WrongToken)?;
+
     check_clock(request.wall_ms, wall_ms)?;
     if !is_name(&request.name) {
         return Err(Refusal::BadName);
@@ -162,7 +175,9 @@ async fn decide(
     if directory.name_taken(&request.name, &node) {
         return Err(Refusal::NameTaken { name: request.name.clone() });
     }
-    let (ca, members) = (identity.ca().to_vec(), members_of(directory));
+
+    let ca = identity.ca().to_vec();
+    let members = members_of(directory);
     let answer = if matches!(admits, Admits::ByFiles) {
         let (_, leaf) = identity.issue(&request.signing_request, role).map_err(|error| {
             error!(%address, %error, "cannot issue a certificate");
@@ -186,6 +201,7 @@ async fn decide(
             members,
         }))
     };
+
     info!(%address, %node, name = request.name, role = role.as_str(), "admitted a node");
     Ok(answer)
 }
@@ -208,7 +224,7 @@ fn check_clock(theirs_ms: u64, ours_ms: u64) -> Result<(), Refusal> {
     Err(Refusal::Clock { ahead_ms, bound_s: CLOCK_BOUND.as_secs() })
 }
 
-/// Counts attempts by address and second, so that a secret cannot be guessed by trying.
+/// A rate limiter for each client address, which prevents brute-force guessing of a secret.
 #[derive(Default)]
 struct Attempts(HashMap<IpAddr, (Instant, u32)>);
 
@@ -221,9 +237,11 @@ impl Attempts {
         if self.0.len() >= COUNTED_MAX && !self.0.contains_key(&address) {
             return false;
         }
+
         let (since, count) = self.0.entry(address).or_insert((now, 0));
         if !fresh(*since) {
-            (*since, *count) = (now, 0);
+            *since = now;
+            *count = 0;
         }
         *count += 1;
         *count <= ATTEMPTS_PER_SECOND
@@ -237,23 +255,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_may_try_a_few_times_a_second() {
-        let (mut attempts, now) = (Attempts::default(), Instant::now());
+    fn attempts_are_rate_limited_per_address() {
+        let mut attempts = Attempts::default();
+        let now = Instant::now();
         let address = IpAddr::from([192, 0, 2, 1]);
         for _ in 0..ATTEMPTS_PER_SECOND {
             assert!(attempts.allow(address, now));
         }
+
         assert!(!attempts.allow(address, now));
         assert!(attempts.allow(IpAddr::from([192, 0, 2, 2]), now));
         assert!(attempts.allow(address, now + Duration::from_secs(1)));
     }
 
     #[test]
-    fn a_flood_from_many_addresses_is_bounded() {
-        let (mut attempts, now) = (Attempts::default(), Instant::now());
+    fn tracked_addresses_are_limited() {
+        let mut attempts = Attempts::default();
+        let now = Instant::now();
         for number in 0..5000u32 {
             attempts.allow(IpAddr::from(number.to_be_bytes()), now);
         }
+
         assert!(attempts.0.len() <= COUNTED_MAX);
         assert!(attempts.allow(IpAddr::from([9, 9, 9, 9]), now + Duration::from_secs(2)));
     }
@@ -263,7 +285,7 @@ mod tests {
         assert_eq!(check_clock(100_000, 160_000), Ok(()));
         assert_eq!(check_clock(160_000, 100_000), Ok(()));
         let refusal = check_clock(0, 3_600_000).expect_err("an hour is too much");
-        assert!(refusal.to_string().contains("3600 s behind the shoal's"), "{refusal}");
+        assert!(refusal.to_string().contains("3600 s behind the cluster's"), "{refusal}");
         assert!(check_clock(u64::MAX, 0).is_err());
     }
 }

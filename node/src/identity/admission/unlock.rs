@@ -1,7 +1,7 @@
-//! Unlocking by another manager: a locked one sends its encrypted keys, and gets them back open.
+//! Unlocking a manager with the help of another manager.
 //!
-//! It must have the file, be a manager still, and ask from the address at which it is listed. The unlock key itself
-//! goes nowhere.
+//! The locked manager sends its encrypted keys and receives them decrypted. It must have the encrypted file, must
+//! still be a manager, and must connect from its listed address. The unlock key itself is never sent.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,66 +23,71 @@ use crate::identity::files::{self, SecretFiles};
 use crate::identity::locked::Locked;
 use crate::identity::{Identity, IdentityError, UNLOCK_ALPN, node_id_of, server_name, tls};
 
-/// How long a manager is waited for, and the pause between two tries of one.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// The timeout for one attempt, and also the pause between attempts.
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
-/// Takes the manager with this key, and no other.
+/// A verifier that accepts only the node with this key.
 #[derive(Debug)]
 struct OnlyKey(NodeId);
 
 impl tls::Verifier for OnlyKey {
     fn verify(&self, leaf: &CertificateDer<'_>, _: &[CertificateDer<'_>], _: UnixTime) -> Result<(), rustls::Error> {
-        let is_it = node_id_of(std::slice::from_ref(leaf)) == Some(self.0);
-        if is_it { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
+        let is_expected = node_id_of(std::slice::from_ref(leaf)) == Some(self.0);
+        if is_expected { Ok(()) } else { Err(CertificateError::UnknownIssuer.into()) }
     }
 }
 
-/// Asks all other managers, again and again, until one has unlocked this node.
+/// Asks all other managers concurrently, and retries until one of them unlocks this node.
 pub async fn ask_managers(data: &Path, locked: &Locked) -> Result<Identity, IdentityError> {
     let all = locked.managers.iter().filter_map(|(node, addresses)| Some((*node, *addresses.first()?)));
     let (own, others): (Vec<_>, Vec<_>) = all.partition(|(node, _)| *node == locked.node);
     let Some((_, from)) = own.first().filter(|_| !others.is_empty()) else { return std::future::pending().await };
-    let insist = async |manager, address| loop {
-        match timeout(PATIENCE, ask(locked, *from, manager, address)).await {
+
+    let ask_until_unlocked = async |manager, address| loop {
+        match timeout(RETRY_INTERVAL, ask(locked, *from, manager, address)).await {
             Ok(Some(secrets)) => break (address, secrets),
-            Ok(None) | Err(_) => sleep(PATIENCE).await,
+            Ok(None) | Err(_) => sleep(RETRY_INTERVAL).await,
         }
     };
-    let asking = others.into_iter().map(|(manager, address)| Box::pin(insist(manager, address)));
+    let asking = others.into_iter().map(|(manager, address)| Box::pin(ask_until_unlocked(manager, address)));
     let ((address, secrets), ..) = futures::future::select_all(asking).await;
-    info!(%address, "another manager has unlocked this one");
+
+    info!(%address, "another manager has unlocked this node");
     files::load(data, &secrets)
 }
 
 async fn ask(locked: &Locked, from: SocketAddr, manager: NodeId, address: SocketAddr) -> Option<SecretFiles> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }.ok()?;
-    // Behind a translated address this host does not have it, and is seen there all the same.
+    // Behind NAT the listed address is not local, so binding fails. The peer still sees that address.
     let _ = socket.bind((from.ip(), 0).into());
-    let connector = TlsConnector::from(tls::nameless_client(Arc::new(OnlyKey(manager)), UNLOCK_ALPN).ok()?);
+
+    let connector = TlsConnector::from(tls::anonymous_client(Arc::new(OnlyKey(manager)), UNLOCK_ALPN).ok()?);
     let mut stream = connector.connect(server_name(), TcpStream(socket.connect(address).await.ok()?)).await.ok()?;
     write_value(&mut stream, VERSION, &(locked.node, &locked.encrypted)).await.ok()?;
     Some(read_value::<SecretFiles, REQUEST_BYTES_MAX>(&mut stream).await.ok()?.0)
 }
 
-/// Answers a locked manager, or closes its connection.
+/// Decrypts the keys of a locked manager, or closes the connection if the request is not allowed.
 pub(super) async fn serve(directory: &dyn MemberDirectory, mut asker: Joiner) {
     let address = asker.address;
     let reading = timeout(STEP_TIMEOUT, read_value::<(NodeId, Vec<u8>), REQUEST_BYTES_MAX>(&mut asker.stream));
-    let Some(((node, encrypted), _)) = (tokio::select! {
+    let request = tokio::select! {
         read = reading => read.ok().and_then(Result::ok),
-        () = asker.place.lost() => None,
-    }) else {
+        () = asker.permit.lost() => None,
+    };
+    let Some(((node, encrypted), _)) = request else { return };
+
+    let keys = directory.unlock_keys(&node, address.ip());
+    let Some(secrets) = keys.iter().find_map(|key| key.open(&node, &encrypted)) else {
+        warn!(%node, %address, "refused to unlock a node: it is not a manager at that address, or it was locked with another key");
         return;
     };
-    let Some(secrets) = directory.unlock_keys(&node, address.ip()).iter().find_map(|key| key.open(&node, &encrypted))
-    else {
-        return warn!(%node, %address, "refused to unlock a node: it is no manager at that address, or has another key");
-    };
+
     info!(%node, %address, "unlocked another manager");
     let sent = async {
         write_value(&mut asker.stream, VERSION, &secrets).await?;
         asker.stream.close().await
     };
-    // If that fails, it asks again.
+    // The locked manager retries if this fails.
     let _ = timeout(STEP_TIMEOUT, sent).await;
 }
