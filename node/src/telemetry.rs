@@ -1,4 +1,6 @@
-//! Telemetry: how the node tells operators what happens, as log lines for people or for machines.
+//! Sets up logging, and logs the core's events.
+
+mod filter;
 
 use std::io::IsTerminal;
 
@@ -6,25 +8,25 @@ use clap::ValueEnum;
 use shoal_cluster::{Cluster, CommandError, Event, NodeId, TaskId};
 use tracing_subscriber::EnvFilter;
 
-/// Always quiet: libraries that say something at every query or packet.
+/// Default levels for libraries that would otherwise log every query or packet.
 const QUIET: &str = "hickory_server=warn,hickory_proto=error,libp2p_swarm=warn,libp2p_core=warn,libp2p_tcp=warn,netlink_proto=warn,netlink_packet_route=error,yamux=warn,multistream_select=warn";
 
-/// How logs are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Human,
-    /// As JSON, one object per line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Starts logging to standard error. `level` is a filter such as `info` or `shoal=debug,info`.
+/// Starts logging to standard error. `level` is a filter such as `info` or `info,shoal_node::transport=debug`.
 pub fn start(format: LogFormat, level: &str) -> anyhow::Result<()> {
-    let filter = EnvFilter::try_new(format!("{QUIET},{level}"))?;
+    let filter = EnvFilter::try_new(format!("{QUIET},{}", filter::translate(level)))?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());
+
     let started = match format {
         LogFormat::Human => builder.with_target(false).try_init(),
         LogFormat::Json => builder.json().try_init(),
@@ -32,29 +34,30 @@ pub fn start(format: LogFormat, level: &str) -> anyhow::Result<()> {
     started.map_err(|error| anyhow::anyhow!("cannot start logging: {error}"))
 }
 
-/// Writes the log line of one event of the core.
+/// Logs one event from the core.
 pub fn notify(event: &Event, core: &Cluster) {
     let name = |node: &NodeId| {
         let member = core.membership().members().get(node);
         member.map(|member| member.meta.name.to_string()).unwrap_or_default()
     };
+
     match event {
         Event::NodeUp(node) => tracing::info!(name = name(node), %node, "node is up"),
         Event::NodeSuspect(node) => tracing::info!(name = name(node), %node, "node is suspected: it missed probes"),
         Event::NodeDown(node) => tracing::warn!(name = name(node), %node, "node is down"),
         Event::NodeLeft(node) => tracing::info!(name = name(node), %node, "node has left"),
         Event::NodeRemoved { node, by } => {
-            tracing::info!(name = name(node), %node, by = name(by), "node is out of the shoal for good");
+            tracing::info!(name = name(node), %node, by = name(by), "node was removed from the cluster");
         }
         Event::Removed(by) => tracing::error!(by = name(by), "{}", CommandError::Removed),
-        Event::Revoked(node) => tracing::info!(name = name(node), %node, "node is no manager any more"),
+        Event::Revoked(node) => tracing::info!(name = name(node), %node, "node is no longer a manager"),
         Event::WritesRevoked(node) => tracing::warn!(
             name = name(node),
             %node,
-            "what that node wrote as a manager after it was demoted or removed does not count: see `shoal conflicts`"
+            "discarded changes that this node made as a manager after its demotion or removal: see `shoal conflicts`"
         ),
         Event::RootRotated => {
-            tracing::info!("every node has a certificate by the new root; the old one is trusted no more")
+            tracing::info!("every node has a certificate from the new root CA; the old root is no longer trusted")
         }
         Event::Refuted(incarnation) => tracing::info!(incarnation, "refuted a suspicion against this node"),
         Event::MessageDropped { from, reason } => tracing::warn!(name = name(from), %from, reason, "dropped a message"),
@@ -62,24 +65,26 @@ pub fn notify(event: &Event, core: &Cluster) {
             name = name(node),
             %node,
             ahead_ms,
-            "that node's clock is far ahead of this one's: set whichever is wrong, or of concurrent writes the wrong one counts"
+            "that node's clock is far ahead of the local clock, so concurrent writes may be ordered incorrectly: set the correct time"
         ),
-        Event::BlockLost { to } => tracing::warn!(%to, "this node's IPv4 block went to another; taking a new one"),
+        Event::BlockLost { to } => {
+            tracing::warn!(%to, "another node has claimed this node's IPv4 block; allocating a new block")
+        }
         Event::TaskFailed { id, retry_ms } => {
             let (slot, reason) = failure(core, id).unwrap_or_default();
             tracing::warn!(slot, reason, task = %id, retry_ms, "task failed");
         }
-        Event::Settled => tracing::info!("settled: this node acts"),
+        Event::Settled => tracing::info!("settled: this node now acts on the cluster state"),
         Event::FormatRaised(format) => {
             tracing::info!(
                 format,
-                "every node reads this format and it is in force: none can go back to an earlier release"
+                "every node supports this format, so it is now in use; nodes can no longer be downgraded to an earlier release"
             );
         }
     }
 }
 
-/// Returns the slot of a task of this node, as `SERVICE.SLOT`, and why it failed.
+/// Returns the slot (`SERVICE.SLOT`) and the error of a failed task on this node.
 fn failure(core: &Cluster, task: &TaskId) -> Option<(String, String)> {
     let report = core.reports().of(&core.intent().actor().node)?.tasks.get(task)?;
     let service = core.intent().service(&report.service);
@@ -98,23 +103,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_that_failed_is_named_by_its_slot_with_the_reason() {
+    fn failure_names_the_slot_and_reason() {
         let now = Now { mono: Instant::from_micros(1), wall_ms: 1_700_000_000_000 };
         let name = |text| Name::new(text).unwrap();
         let meta = NodeMeta::new(name("one"), ([192, 0, 2, 1], 7946).into(), Role::Manager);
         let config = Config::new([3; 32], 1, meta, Vec::new(), HashSigner::manager());
         let mut core = Cluster::restore(NodeId([1; 32]), config, [1; 32], now, std::iter::empty()).unwrap();
         core.handle(now, Input::Task(TaskEvent::Recovered(Vec::new())));
+
         let image = ImageRef { reference: "web".to_owned(), digest: None };
         let spec = ServiceSpec::new(name("web"), 1, TaskSpec::new(image));
         core.apply(now, Command::CreateService(spec)).unwrap();
-        let started = |core: &mut Cluster| match core.poll().expect("a task is started") {
-            Action::Task(TaskCommand::Start(order)) => Some(order.id),
-            _ => None,
+
+        let id = loop {
+            if let Action::Task(TaskCommand::Start(order)) = core.poll().expect("a task is started") {
+                break order.id;
+            }
         };
-        let id = std::iter::repeat_with(|| started(&mut core)).flatten().next().unwrap();
         let error = "no such image".to_owned();
         core.handle(now, Input::Task(TaskEvent::Ended { id, exit_code: None, error: error.clone() }));
+
         assert_eq!(failure(&core, &id), Some(("web.1".to_owned(), error)));
     }
 }
