@@ -1,7 +1,7 @@
-//! The client: asks a node over its socket, as Docker's own client would.
+//! A client for the API that a node serves on its Unix socket.
 //!
-//! Docker's calls go through bollard. What bollard cannot say (below `/shoal/`, and versions of 64 bits) goes through
-//! a connection of our own.
+//! Docker Engine API calls go through bollard where possible. Routes below `/shoal/` and calls with 64-bit version
+//! numbers, which bollard cannot express, use a plain HTTP connection.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,7 @@ use hyper::header::HeaderValue;
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use shoal_api::API_VERSION;
 use tokio::io::AsyncRead;
@@ -24,74 +25,63 @@ use tokio_util::io::ReaderStream;
 
 use crate::logins;
 
-/// Longest answer in bytes that is taken in: a status of the largest shoal has a few megabytes.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// Bytes of an upload that are read at once.
-const UPLOAD_PIECE_BYTES: usize = 256 << 10;
-/// How long one call may take, in seconds. Loading an image is one call.
+/// Maximum size of a response body. The status of the largest supported cluster is a few megabytes.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+/// Size of the read buffer for uploads.
+const UPLOAD_CHUNK_BYTES: usize = 256 << 10;
+/// Timeout of one bollard call. It is long because loading an image is a single call.
 const CALL_TIMEOUT_SECONDS: u64 = 60 * 60;
+/// The characters that are percent-encoded in a path segment or a query value.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b':').remove(b',');
 
-/// A node that answers.
+/// A client for one running node.
 #[derive(Debug)]
 pub struct Client {
     docker: Docker,
     socket: PathBuf,
-    /// The user's login to a registry, as `X-Registry-Auth` has it.
+    /// The user's registry credentials, encoded for the `X-Registry-Auth` header.
     login: Option<HeaderValue>,
 }
 
-/// Why a node did not do as asked.
+/// The reason why a request to a node failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// Nothing listens at the socket.
-    #[error("cannot reach a shoal node at {}: is it running? start one with `shoal up`", .0.display())]
+    #[error("cannot reach a shoal node at {}: is it running? Start a node with `shoal up`", .0.display())]
     NotRunning(PathBuf),
-    /// The socket belongs to others.
-    #[error("no permission to use {}: run the command as root, or as a member of the socket's group", .0.display())]
+    #[error("no permission to use {}: run the command as root or as a member of the socket's group", .0.display())]
     Permission(PathBuf),
-    /// The connection failed.
     #[error("the connection to the node at {} failed", socket.display())]
     Connection {
-        /// The node's socket.
         socket: PathBuf,
-        /// What happened.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The node refused. The text is its own.
+    /// The node responded with an HTTP error status and this message.
     #[error("{message}")]
-    Refused {
-        /// The status, by which callers tell reasons apart.
-        status: u16,
-        /// What the node said.
-        message: String,
-    },
-    /// The answer makes no sense.
-    #[error("the answer of the node at {} is not understood: is it of another version?", socket.display())]
-    Answer {
-        /// The node's socket.
+    Rejected { status: u16, message: String },
+    #[error("invalid response from the node at {} (compare the versions with `shoal version`)", socket.display())]
+    InvalidResponse {
         socket: PathBuf,
-        /// What is wrong with it.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
 }
 
 impl ClientError {
-    /// Returns `true` if the node refused with this status.
+    /// Returns `true` if the node responded with this HTTP status.
     pub fn is_status(&self, wanted: u16) -> bool {
-        matches!(self, Self::Refused { status, .. } if *status == wanted)
+        matches!(self, Self::Rejected { status, .. } if *status == wanted)
     }
 }
 
 impl Client {
-    /// Connects to the node at this socket.
+    /// Creates a client, after checking that a node listens on the socket.
     ///
     /// # Errors
-    /// [`ClientError::NotRunning`] or [`ClientError::Permission`] if nobody can be reached there.
+    /// Returns [`ClientError::NotRunning`] or [`ClientError::Permission`] if the socket cannot be reached.
     pub async fn connect(socket: &Path) -> Result<Self, ClientError> {
-        let client = |source| refused_connection(socket, source);
-        drop(UnixStream::connect(socket).await.map_err(client)?);
+        UnixStream::connect(socket).await.map_err(|error| connect_error(socket, error))?;
+
         let (major, minor) = API_VERSION;
         let version = ClientVersion { major_version: major as usize, minor_version: minor as usize };
         let docker = Docker::connect_with_unix(&socket.to_string_lossy(), CALL_TIMEOUT_SECONDS, &version);
@@ -99,18 +89,22 @@ impl Client {
         Ok(Self { docker, socket: socket.to_owned(), login: None })
     }
 
-    /// Returns a client that shows the user's login to the registry of an image. Without one, the node uses its own.
+    /// Returns a client that sends the user's credentials for the registry of `image`. If the user has no credentials
+    /// for that registry, the node uses its own.
     pub async fn logged_in(&self, image: Option<&str>) -> Self {
-        let login = async { logins::header(image?).await }.await;
+        let login = match image {
+            Some(image) => logins::header(image).await,
+            None => None,
+        };
         Self { docker: self.docker.clone(), socket: self.socket.clone(), login }
     }
 
-    /// Returns what makes Docker's calls.
+    /// Returns the bollard client. Convert its errors with [`Client::error`].
     pub fn docker(&self) -> &Docker {
         &self.docker
     }
 
-    /// Translates an error of one of Docker's calls.
+    /// Converts an error of the bollard client.
     pub fn error(&self, error: bollard::errors::Error) -> ClientError {
         Self::error_at(&self.socket, error)
     }
@@ -120,115 +114,93 @@ impl Client {
         let socket = socket.to_owned();
         match error {
             Error::DockerResponseServerError { status_code, message } => {
-                ClientError::Refused { status: status_code, message }
+                ClientError::Rejected { status: status_code, message }
             }
-            Error::DockerStreamError { error } => ClientError::Refused { status: 500, message: error },
+            Error::DockerStreamError { error } => ClientError::Rejected { status: 500, message: error },
             Error::SocketNotFoundError(_) => ClientError::NotRunning(socket),
             Error::JsonDataError { .. } | Error::JsonSerdeError { .. } => {
-                ClientError::Answer { socket, source: error.into() }
+                ClientError::InvalidResponse { socket, source: error.into() }
             }
             error => ClientError::Connection { socket, source: error.into() },
         }
     }
 
-    /// Asks for what lies below `/shoal/`, or for anything else by its path.
+    /// Sends a GET request and parses the JSON response.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] with the node's words if it refuses; others if the connection or the answer is broken.
+    /// Returns [`ClientError::Rejected`] with the node's message if the node responds with an error status. The other
+    /// variants report a failed connection or an invalid response. All request methods below fail in the same ways.
     pub async fn ask<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         let bytes = self.call(Method::GET, path, Bytes::new()).await?;
-        serde_json::from_slice(&bytes).map_err(|error| self.answer(error.into()))
+        serde_json::from_slice(&bytes).map_err(|error| self.invalid_response(error.into()))
     }
 
-    /// Returns `true` if the node is in no shoal, and waits for one.
-    ///
-    /// # Errors
-    /// As [`Client::ask`].
+    /// Returns `true` if the node is not in a cluster and is waiting to create or join one.
     pub async fn is_waiting(&self) -> Result<bool, ClientError> {
         Ok(self.ask::<serde_json::Value>("/info").await?["Swarm"]["LocalNodeState"] == "inactive")
     }
 
-    /// Posts JSON.
-    ///
-    /// # Errors
-    /// As [`Client::ask`].
+    /// Sends a POST request with a JSON body and parses the JSON response.
     pub async fn post<T: DeserializeOwned>(&self, path: &str, body: &impl serde::Serialize) -> Result<T, ClientError> {
-        let body = serde_json::to_vec(body).map_err(|error| self.answer(error.into()))?;
+        let body = serde_json::to_vec(body).map_err(|error| self.invalid_response(error.into()))?;
         let bytes = self.call(Method::POST, path, body.into()).await?;
-        serde_json::from_slice(&bytes).map_err(|error| self.answer(error.into()))
+        serde_json::from_slice(&bytes).map_err(|error| self.invalid_response(error.into()))
     }
 
-    /// Posts JSON where no answer is expected but that it is done.
-    ///
-    /// # Errors
-    /// As [`Client::ask`].
-    pub async fn tell(&self, path: &str, body: &impl serde::Serialize) -> Result<(), ClientError> {
-        let body = serde_json::to_vec(body).map_err(|error| self.answer(error.into()))?;
+    /// Sends a POST request with a JSON body and ignores the response body.
+    pub async fn post_without_response(&self, path: &str, body: &impl serde::Serialize) -> Result<(), ClientError> {
+        let body = serde_json::to_vec(body).map_err(|error| self.invalid_response(error.into()))?;
         self.call(Method::POST, path, body.into()).await.map(drop)
     }
 
-    /// Puts what is read from `source` at this path.
-    ///
-    /// # Errors
-    /// As [`Client::ask`].
+    /// Sends a PUT request whose body is streamed from `source`.
     pub async fn upload(&self, path: &str, source: impl AsyncRead + Send + 'static) -> Result<(), ClientError> {
-        let body = Body::from_stream(ReaderStream::with_capacity(source, UPLOAD_PIECE_BYTES));
-        let answer = self.send(Method::PUT, path, body, None).await?;
-        if answer.status().is_success() { Ok(()) } else { Err(self.refusal(answer).await) }
+        let body = Body::from_stream(ReaderStream::with_capacity(source, UPLOAD_CHUNK_BYTES));
+        let response = self.send(Method::PUT, path, body, None).await?;
+        if response.status().is_success() { Ok(()) } else { Err(self.read_error(response).await) }
     }
 
-    /// Deletes what lies at this path.
-    ///
-    /// # Errors
-    /// As [`Client::ask`].
+    /// Sends a DELETE request and parses the JSON response.
     pub async fn delete<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         let bytes = self.call(Method::DELETE, path, Bytes::new()).await?;
-        serde_json::from_slice(&bytes).map_err(|error| self.answer(error.into()))
+        serde_json::from_slice(&bytes).map_err(|error| self.invalid_response(error.into()))
     }
 
-    /// Asks for what comes bit by bit.
-    ///
-    /// # Errors
-    /// As [`Client::ask`].
+    /// Sends a GET request and returns the response, so that the caller can stream its body.
     pub async fn open(&self, path: &str) -> Result<Response<Incoming>, ClientError> {
-        let answer = self.send(Method::GET, path, Body::empty(), None).await?;
-        if answer.status().is_success() {
-            return Ok(answer);
+        let response = self.send(Method::GET, path, Body::empty(), None).await?;
+        if response.status().is_success() {
+            return Ok(response);
         }
-        Err(self.refusal(answer).await)
+        Err(self.read_error(response).await)
     }
 
-    /// Posts JSON, and takes over the connection: what is written goes to the node, what is read comes from it.
-    ///
-    /// # Errors
-    /// As [`Client::ask`].
+    /// Sends a POST request with a JSON body and upgrades the connection to a raw two-way stream.
     pub async fn hijack(&self, path: &str, body: &impl serde::Serialize) -> Result<TokioIo<Upgraded>, ClientError> {
-        let body = serde_json::to_vec(body).map_err(|error| self.answer(error.into()))?;
-        let mut answer = self.send(Method::POST, path, body.into(), Some("tcp")).await?;
-        if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(self.refusal(answer).await);
+        let body = serde_json::to_vec(body).map_err(|error| self.invalid_response(error.into()))?;
+        let mut response = self.send(Method::POST, path, body.into(), Some("tcp")).await?;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            return Err(self.read_error(response).await);
         }
-        let upgraded = hyper::upgrade::on(&mut answer).await;
-        upgraded.map(TokioIo::new).map_err(|error| self.answer(error.into()))
+
+        let upgraded = hyper::upgrade::on(&mut response).await;
+        upgraded.map(TokioIo::new).map_err(|error| self.invalid_response(error.into()))
     }
 
-    /// Deletes what lies at this path, and expects no answer but that it is done.
-    ///
-    /// # Errors
-    /// As [`Client::ask`].
-    pub async fn discard(&self, path: &str) -> Result<(), ClientError> {
+    /// Sends a DELETE request and ignores the response body.
+    pub async fn delete_without_response(&self, path: &str) -> Result<(), ClientError> {
         self.call(Method::DELETE, path, Bytes::new()).await.map(drop)
     }
 
     async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, ClientError> {
-        let answer = self.send(method, path, body.into(), None).await?;
-        let status = answer.status();
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-        let bytes = body.map_err(|error| self.answer(error))?.to_bytes();
-        if status.is_success() { Ok(bytes) } else { Err(refused(status, &bytes)) }
+        let response = self.send(method, path, body.into(), None).await?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+        let bytes = body.map_err(|error| self.invalid_response(error))?.to_bytes();
+        if status.is_success() { Ok(bytes) } else { Err(rejected(status, &bytes)) }
     }
 
-    /// Sends a request on a connection of its own, which ends with the answer's body or lives on as another protocol.
+    /// Sends a request on a new connection. The connection closes at the end of the response, unless it is upgraded.
     async fn send(
         &self,
         method: Method,
@@ -236,13 +208,13 @@ impl Client {
         body: Body,
         upgrade: Option<&str>,
     ) -> Result<Response<Incoming>, ClientError> {
-        let broken =
+        let connection_error =
             |error: hyper::Error| ClientError::Connection { socket: self.socket.clone(), source: error.into() };
-        let stream =
-            UnixStream::connect(&self.socket).await.map_err(|error| refused_connection(&self.socket, error))?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        // What ends it early is seen by the call as well.
+        let stream = UnixStream::connect(&self.socket).await.map_err(|error| connect_error(&self.socket, error))?;
+        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(connection_error)?;
+        // If the connection fails, the request fails too and reports the error.
         tokio::spawn(connection.with_upgrades());
+
         let mut request = Request::builder()
             .method(method)
             .uri(path)
@@ -254,36 +226,36 @@ impl Client {
         if let Some(protocol) = upgrade {
             request = request.header(header::CONNECTION, "Upgrade").header(header::UPGRADE, protocol);
         }
-        let request = request.body(body).map_err(|error| self.answer(error.into()))?;
-        sender.send_request(request).await.map_err(broken)
+
+        let request = request.body(body).map_err(|error| self.invalid_response(error.into()))?;
+        sender.send_request(request).await.map_err(connection_error)
     }
 
-    async fn refusal(&self, answer: Response<Incoming>) -> ClientError {
-        let status = answer.status();
-        match Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await {
-            Ok(body) => refused(status, &body.to_bytes()),
-            Err(error) => self.answer(error),
+    async fn read_error(&self, response: Response<Incoming>) -> ClientError {
+        let status = response.status();
+        match Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await {
+            Ok(body) => rejected(status, &body.to_bytes()),
+            Err(error) => self.invalid_response(error),
         }
     }
 
-    fn answer(&self, source: Box<dyn std::error::Error + Send + Sync>) -> ClientError {
-        ClientError::Answer { socket: self.socket.clone(), source }
+    fn invalid_response(&self, source: Box<dyn std::error::Error + Send + Sync>) -> ClientError {
+        ClientError::InvalidResponse { socket: self.socket.clone(), source }
     }
 }
 
-/// Returns text as it may stand in a path or a query.
+/// Percent-encodes text for use as a path segment or a query value.
 pub fn encoded(text: &str) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:,".contains(&byte);
-    text.bytes().map(|byte| if plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
-fn refused(status: StatusCode, body: &[u8]) -> ClientError {
+fn rejected(status: StatusCode, body: &[u8]) -> ClientError {
     let parsed: Option<bollard::models::ErrorResponse> = serde_json::from_slice(body).ok();
-    let message = parsed.map_or_else(|| format!("the node answered {status}"), |error| error.message);
-    ClientError::Refused { status: status.as_u16(), message }
+    let message = parsed.map_or_else(|| format!("the node responded with status {status}"), |error| error.message);
+    ClientError::Rejected { status: status.as_u16(), message }
 }
 
-fn refused_connection(socket: &Path, error: io::Error) -> ClientError {
+fn connect_error(socket: &Path, error: io::Error) -> ClientError {
     let socket = socket.to_owned();
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => ClientError::NotRunning(socket),

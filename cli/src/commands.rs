@@ -1,7 +1,10 @@
-//! The command line: its commands, flags and output.
+//! The commands, flags and output of the command line.
 //!
-//! `shoal up`, `shoal demo`, `shoal simulate` and `shoal stack config` run here and now; all other commands speak to a
-//! node's API over its socket, as Docker's client does, so they work on any node and see what every other client sees.
+//! `shoal up`, `shoal demo`, `shoal simulate` and `shoal stack config` run locally. All other commands call a node's
+//! API over its socket, as the Docker CLI does, so they work on any node and see the same state as any other client.
+//!
+//! Doc comments on clap types are help text. After changing them, update `docs/reference/cli.md` by running this
+//! crate's unit tests with `SHOAL_UPDATE_DOCS=1`.
 
 mod ca;
 mod conflicts;
@@ -9,6 +12,7 @@ mod data;
 mod doctor;
 pub mod enter;
 mod events;
+mod examples;
 mod exec;
 mod format;
 mod image;
@@ -24,6 +28,8 @@ mod objects;
 mod outline;
 mod output;
 mod plan;
+#[cfg(test)]
+mod reference;
 mod service;
 pub mod simulate;
 pub mod stack;
@@ -46,142 +52,165 @@ use crate::client::{Client, ClientError};
 use objects::ObjectKind;
 use output::Output;
 
-/// The cluster you cannot decapitate: one binary per machine, no managers to lose.
+/// Run containers on a cluster that has no leader: a replacement for Docker Swarm.
 #[derive(Debug, Parser)]
-#[command(name = "shoal", version, propagate_version = false, max_term_width = 100)]
+#[command(name = "shoal", version, propagate_version = false, max_term_width = 100, after_help = examples::SHOAL)]
 pub struct Cli {
-    /// The socket of the node's API.
+    /// Path of the node's API socket.
     #[arg(long, global = true, env = "SHOAL_SOCKET", value_name = "PATH", default_value = SOCKET)]
     pub socket: PathBuf,
-    /// The command.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// All commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a node: found a shoal, or join one with --seed and --token.
+    /// Run a node: create a cluster, or join a cluster with --seed and --token.
     Up(Box<UpArgs>),
-    /// Run a shoal of three nodes on this machine and show what it does.
+    /// Run a three-node demo cluster on this machine (requires root).
+    #[command(after_help = examples::DEMO)]
     Demo(DemoArgs),
-    /// Simulate the loss of nodes and show which services would drop below their replicas.
+    /// Simulate node failures and show which services survive them.
+    #[command(after_help = examples::SIMULATE)]
     Simulate(simulate::SimulateArgs),
-    /// Deploy, check, list and remove stacks: what Compose files declare.
+    /// Manage stacks, which are deployed from Compose files.
     #[command(subcommand)]
     Stack(stack::StackCommand),
-    /// Print the script with which a shell completes commands and flags.
+    /// Generate the completion script for a shell.
+    #[command(after_help = examples::COMPLETION)]
     Completion {
-        /// The shell.
+        /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
-    /// Write a manual page for each command into a directory.
+    /// Write a man page for each command to a directory.
     #[command(hide = true)]
     Manual {
-        /// The directory.
+        /// Output directory.
         directory: PathBuf,
     },
-    /// Ask a running node.
     #[command(flatten)]
     Client(ClientCommand),
 }
 
-/// How to run the demo.
 #[derive(Clone, Debug, Args)]
 pub struct DemoArgs {
-    /// Leave the three nodes running, and print how to reach them.
+    /// Leave the three nodes running afterwards, and print how to use them.
     #[arg(long, conflicts_with = "clean")]
     pub keep: bool,
-    /// End a demo that was kept, and remove all of it.
+    /// Stop an earlier demo and remove its containers, namespaces and files.
     #[arg(long)]
     pub clean: bool,
 }
 
-/// What a running node is asked.
+/// The commands that call the API of a running node.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
-    /// Load, pull, list and remove images.
+    /// Manage images.
     #[command(subcommand)]
     Image(image::ImageCommand),
-    /// Create, scale, update and remove services.
+    /// Manage services.
     #[command(subcommand)]
     Service(service::ServiceCommand),
-    /// Show the logs of a task, on whichever node it runs.
+    /// Fetch the logs of a task on any node.
+    #[command(after_help = examples::LOGS)]
     Logs {
         #[command(flatten)]
         lines: logs::LogsArgs,
-        /// The task, by id or as SERVICE.SLOT.
+        /// Task ID, or SERVICE.SLOT.
         #[arg(value_name = "TASK")]
-        of: String,
+        task: String,
     },
-    /// Run a command in a task's container, on whichever node it runs.
+    /// Run a command in the container of a task on any node.
+    #[command(after_help = examples::EXEC)]
     Exec(exec::ExecArgs),
-    /// Show CPU, memory, network and disk usage of tasks.
+    /// Show the CPU, memory, network and disk usage of tasks.
+    #[command(after_help = examples::STATS)]
     Stats(stats::StatsArgs),
-    /// Show events of containers, images, services and nodes as they happen.
+    /// Stream events of containers, images, services and nodes.
+    #[command(after_help = examples::EVENTS)]
     Events(events::EventsArgs),
-    /// Create, list, back up, move and remove volumes.
+    /// Manage, back up and move volumes.
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
-    /// Create, list, inspect and remove networks.
+    /// Manage networks.
     #[command(subcommand)]
     Network(network::NetworkCommand),
-    /// Create, list, update and remove secrets: files for tasks whose contents are never shown.
+    /// Manage secrets: files for tasks whose contents the API never returns.
     #[command(subcommand)]
     Secret(data::DataCommand),
-    /// Create, list, update and remove configs: files for tasks.
+    /// Manage configs: configuration files for tasks.
     #[command(subcommand)]
     Config(data::DataCommand),
-    /// List, update, promote, demote and remove nodes.
+    /// Manage the nodes of the cluster.
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// Show whether all nodes agree, and which are behind.
+    /// Show whether all nodes agree on the cluster state, and which nodes are behind.
+    #[command(after_help = examples::STATUS)]
     Status(status::StatusArgs),
-    /// Show how far an upgrade has come, and keep the way back to the last release or give it up.
+    /// Show the progress of an upgrade, and control whether nodes can still be downgraded.
+    #[command(after_help = examples::UPGRADE)]
     Upgrade(upgrade::UpgradeArgs),
-    /// Show conflicts: concurrent writes by nodes that could not reach each other.
+    /// List conflicting writes made by nodes that could not reach each other.
     Conflicts(conflicts::ConflictsArgs),
-    /// Say what is missing: on this host before `shoal up`, afterwards on every node and between them.
+    /// Check this host or the running cluster for problems.
+    ///
+    /// Before `shoal up`, this command checks that the host has everything a node needs. In a cluster, it checks every
+    /// node and the network between the nodes. It exits with status 1 if it finds a problem.
+    #[command(after_help = examples::DOCTOR)]
     Doctor,
-    /// Show how many tasks each node runs, and which would move if nodes failed, joined or were drained.
+    /// Show where tasks run, and which would move if nodes failed, joined or were drained.
+    #[command(after_help = examples::PLAN)]
     Plan(plan::PlanArgs),
-    /// Show why a task runs on its node, or why it is pending.
+    /// Explain why a task runs on its node, or why it is pending.
+    #[command(after_help = examples::WHY)]
     Why(plan::WhyArgs),
-    /// Show the versions of the client and of the node.
+    /// Show the versions of the client and the node.
     Version {
-        /// Print `json`, or by a Go template such as '{{.Server.Version}}'.
+        /// Format the output: 'json', or a Go template such as '{{.Server.Version}}'.
         #[arg(short, long, value_name = "FORMAT")]
         format: Option<String>,
     },
-    /// Log in to a registry; logins of root are also used by the node on this machine.
+    /// Log in to a registry.
+    ///
+    /// The credentials are stored in the same file as those of `docker login`. The node on this machine also uses the
+    /// credentials of root.
+    #[command(after_help = examples::LOGIN)]
     Login(login::LoginArgs),
-    /// Leave the shoal for good: move this node's tasks to others, and delete its identity.
+    /// Leave the cluster permanently.
+    ///
+    /// The tasks of this node move to other nodes, and the node's identity is deleted.
     Leave {
-        /// Ask nothing, and leave even if no other node is up, which deletes the shoal's last state.
+        /// Do not prompt for confirmation. Leave even if no other node is up, which deletes the last copy of the
+        /// cluster state.
         #[arg(short, long)]
         force: bool,
     },
-    /// Print the command with which another node joins.
+    /// Print the command that joins another machine to the cluster.
+    #[command(after_help = examples::JOIN_TOKEN)]
     JoinToken(join_token::JoinTokenArgs),
-    /// Show and rotate the root of the certificates.
+    /// Show and rotate the root CA.
     #[command(subcommand)]
     Ca(ca::CaCommand),
-    /// Change how long certificates are valid, and whether managers are locked.
+    /// Update the cluster settings: certificate lifetime and autolock.
+    #[command(after_help = examples::UPDATE)]
     Update(lock::UpdateArgs),
-    /// Unlock this manager with the key, which is asked for or read from standard input.
+    /// Unlock this manager.
+    ///
+    /// This command prompts for the unlock key, or reads it from standard input.
     Unlock,
-    /// Print the key that unlocks managers.
+    /// Print or rotate the key that unlocks managers.
     UnlockKey(lock::UnlockKeyArgs),
 }
 
-/// Runs a command that asks a running node, until it is done or interrupted.
+/// Runs a command against a running node until it finishes or is interrupted.
 ///
 /// # Errors
-/// Why the command failed, in words for the operator; see [`report`].
+/// Returns an error that is written for the user. Print it with [`report`].
 pub fn run(command: ClientCommand, socket: &Path) -> anyhow::Result<ExitCode> {
-    wait_for(carry_out(command, socket))
+    wait_for(execute(command, socket))
 }
 
+/// Runs a command to completion. A closed standard output, as with `| head`, is not an error.
 fn wait_for(work: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
     match block_on(work) {
         Err(error) if output::is_closed_pipe(&error) => Ok(ExitCode::SUCCESS),
@@ -192,22 +221,23 @@ fn wait_for(work: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Res
 fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let done = runtime.block_on(work);
-    // A file or pipe that is still being read must not hold up the exit.
+    // A pending read from a file or pipe must not delay the exit.
     runtime.shutdown_background();
     done
 }
 
-async fn carry_out(command: ClientCommand, socket: &Path) -> anyhow::Result<ExitCode> {
+async fn execute(command: ClientCommand, socket: &Path) -> anyhow::Result<ExitCode> {
     let mut output = Output::new();
     let client = match (&command, Client::connect(socket).await) {
         (ClientCommand::Version { format }, _) => return version::run(format.as_deref(), socket, &mut output).await,
         (ClientCommand::Doctor, Err(ClientError::NotRunning(_))) => return doctor::before_up(&mut output),
         (_, client) => client?,
     };
+
     match command {
         ClientCommand::Image(command) => image::run(command, &client, &mut output).await,
         ClientCommand::Service(command) => service::run(command, &client, &mut output).await,
-        ClientCommand::Logs { lines, of } => logs::one(&of, &lines, &client).await,
+        ClientCommand::Logs { lines, task } => logs::task(&task, &lines, &client).await,
         ClientCommand::Exec(args) => exec::run(args, &client).await,
         ClientCommand::Stats(args) => stats::run(&args, &client, &mut output).await,
         ClientCommand::Events(args) => events::run(&args, &client, &mut output).await,
@@ -233,7 +263,7 @@ async fn carry_out(command: ClientCommand, socket: &Path) -> anyhow::Result<Exit
     }
 }
 
-/// Prints an error as `shoal: …` with its causes, and returns the exit status that goes with it.
+/// Prints an error and its causes as `shoal: …`, and returns the exit status for a failure.
 #[expect(clippy::print_stderr, reason = "errors belong on standard error")]
 pub fn report(error: &anyhow::Error) -> ExitCode {
     eprintln!("shoal: {error:#}");
@@ -251,12 +281,12 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_is_well_formed() {
+    fn clap_definitions_are_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn the_socket_may_be_given_before_and_after_the_command() {
+    fn socket_flag_is_global() {
         for line in ["shoal --socket /x service ls", "shoal service ls --socket /x"] {
             assert_eq!(parse(line).unwrap().socket, PathBuf::from("/x"), "{line}");
         }
@@ -267,13 +297,13 @@ mod tests {
     fn arguments_after_the_image_belong_to_the_service() {
         let cli = parse("shoal service create --name web --replicas 3 web:latest --port 80 -x").unwrap();
         let Command::Client(ClientCommand::Service(service::ServiceCommand::Create(args))) = cli.command else {
-            panic!("not a create");
+            panic!("expected `service create`");
         };
         assert_eq!((args.image.as_str(), args.args.join(" ").as_str()), ("web:latest", "--port 80 -x"));
     }
 
     #[test]
-    fn stacks_have_dockers_commands_beside_the_one_that_asks_no_node() {
+    fn docker_style_command_lines_parse() {
         for line in [
             "shoal stack config -c a.yml",
             "shoal stack deploy --compose-file a.yml -c b.yml --prune --detach --with-registry-auth shop",
@@ -294,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_usage_has_status_2() {
+    fn usage_errors_exit_with_status_2() {
         for line in [
             "shoal",
             "shoal fly",

@@ -1,9 +1,10 @@
-//! Compose files: from what people have written to what the Docker API is asked for.
+//! Converts Compose files to the request bodies of the Docker Engine API.
 //!
-//! Input: the text of a Compose file, the variables it may use, and a way to read the files it names. Output: a
-//! [`Stack`], the very bodies of Docker's API, so that a stack deployed by us and one deployed by Docker's client go
-//! the same way and are accepted or refused by the same rules. Pure but for that way to read files. Every key is
-//! taken, refused by name, or told in a warning; none is ignored silently. See `docs/stacks.md`.
+//! [`read`] returns a [`Stack`] of the same bodies that the Docker CLI would send, so a node validates a stack by the
+//! same rules whichever client deploys it. This module does no I/O: it reads variables and files through callbacks.
+//!
+//! Every key is either supported, rejected with an error that names it, or reported in a warning. No key that affects
+//! a service is ignored silently. See `docs/guides/stacks.md`.
 
 mod deploy;
 mod environment;
@@ -29,105 +30,112 @@ use serde_json::Value;
 use shoal_cluster::intent::model::object::DataKind;
 
 pub use environment::{ENV_FILE_BYTES_MAX, env_file};
-pub use files::{FileUse, SecretOrConfig};
+pub use files::{FileReference, SecretOrConfig};
 pub use networks::Network;
 pub use tree::ComposeError;
 
-use tree::{At, wrong};
+use tree::{Located, invalid};
 
-/// The label that says to which stack something belongs, as Docker's client sets it.
+/// The label that names the stack of an object. The Docker CLI sets the same label.
 pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
-/// The label that keeps the image's name as it was written.
+/// The label that stores the image name as it is written in the file.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
-/// The label that lets set-uid programs of a container raise privileges; see `docs/containers.md`.
+/// The container label that lets setuid programs gain privileges. See `docs/guides/containers.md`.
 pub const NEW_PRIVILEGES: &str = "shoal.new-privileges";
-/// Longest Compose file in bytes.
+/// Maximum size of a Compose file.
 pub const FILE_BYTES_MAX: usize = 4 << 20;
 
-/// Everything that a Compose file declares, by the names it has in the shoal.
+/// The objects that a Compose file declares, with the names that they have in the cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Stack {
-    /// The services, in order of name.
+    /// The services, sorted by name.
     pub services: Vec<ServiceSpec>,
     /// The networks that services use.
     pub networks: Vec<Network>,
-    /// The secrets: its own, and the external ones that services use.
+    /// The stack's own secrets, and the external secrets that its services use.
     pub secrets: Vec<SecretOrConfig>,
-    /// The configs, likewise.
+    /// The stack's own configs, and the external configs that its services use.
     pub configs: Vec<SecretOrConfig>,
-    /// What was left out, and why, a sentence each.
+    /// One message for each setting that was ignored, with the reason.
     pub warnings: Vec<String>,
 }
 
-/// What a Compose file may look at beyond its own text.
-pub struct Surroundings<'a> {
-    /// The stack's name, which precedes the name of everything in it.
+/// Everything besides the text of a Compose file that is needed to read it.
+pub struct ReadContext<'a> {
+    /// The stack name, which prefixes the names of the stack's objects.
     pub stack: &'a str,
-    /// The absolute path of the Compose file's folder, from which relative paths on a node are looked for.
+    /// The absolute path of the Compose file's directory. Relative bind mount sources are resolved against it.
     pub folder: &'a Path,
-    /// Variables for `${NAME}`, and for environment entries without a value.
+    /// Looks up a variable for `${NAME}` or for an environment entry without a value.
     pub variables: &'a dyn Fn(&str) -> Option<String>,
-    /// Reads a file that the Compose file names, relative to its folder, of so many bytes at most.
+    /// Reads a file relative to the Compose file's directory, with a size limit in bytes.
     pub read: &'a dyn Fn(&Path, usize) -> io::Result<Vec<u8>>,
-    /// Says why no node would take a service.
+    /// Validates a service, and returns the reason if a node would reject it.
     pub check: &'a dyn Fn(&ServiceSpec) -> Result<(), String>,
 }
 
-impl Surroundings<'_> {
-    /// Returns the name that something of the stack has in the shoal.
+impl ReadContext<'_> {
+    /// Prefixes a name with the stack name.
     fn scoped(&self, name: &str) -> String {
         format!("{}_{name}", self.stack)
     }
 
-    /// Returns `labels` with the one that says to which stack the labelled belongs.
+    /// Adds the stack's namespace label to `labels`.
     fn labelled(&self, mut labels: HashMap<String, String>) -> HashMap<String, String> {
         labels.insert(NAMESPACE_LABEL.to_owned(), self.stack.to_owned());
         labels
     }
 }
 
-/// Reads Compose files as one, each over those before it, and returns what they declare.
+/// Merges Compose files, with later files overriding earlier files, and returns the objects that they declare.
 ///
 /// # Errors
-/// Each place in the file that is wrong, and why.
-pub fn read(texts: &[String], surroundings: &Surroundings<'_>) -> Result<Stack, ComposeError> {
-    let (mut file, mut warnings) = (Value::Object(serde_json::Map::new()), Vec::new());
-    let mut variables = interpolate::Variables::new(surroundings.variables);
+/// The error lists the invalid keys, each with its path in the file.
+pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, ComposeError> {
+    let mut file = Value::Object(serde_json::Map::new());
+    let mut warnings = Vec::new();
+    let mut variables = interpolate::Variables::new(context.variables);
     for text in texts {
         let mut next = tree::parse(text, &mut warnings)?;
         interpolate::values(&mut next, "", &mut variables)?;
         merge::merge(&mut file, next, "");
     }
     warnings.extend(variables.warnings());
-    let (root, mut refused) = (At::root(&file), Vec::new());
-    let mut sections: BTreeMap<&str, Vec<(&str, At<'_>)>> = BTreeMap::new();
-    tree::each(&root, &mut refused, |key, at| match key {
+
+    let root = Located::root(&file);
+    let mut errors = Vec::new();
+    let mut sections: BTreeMap<&str, Vec<(&str, Located<'_>)>> = BTreeMap::new();
+    tree::each(&root, &mut errors, |key, at| match key {
         "services" | "networks" | "volumes" | "secrets" | "configs" => {
-            at.entries().map(|all| drop(sections.insert(key, all)))
+            sections.insert(key, at.entries()?);
+            Ok(())
         }
-        // Says nothing any more; the stack's name is given beside the file, as Docker has it.
+        // `version` is obsolete. As in Docker, the stack name comes from the command line.
         "version" | "name" => Ok(()),
-        "include" => Err(wrong(&at, "is not supported: give each file with -c")),
+        "include" => Err(invalid(&at, "is not supported: pass each file with -c")),
         _ => Err(at.unknown()),
     });
+
     let mut section = |name: &str| sections.remove(name).unwrap_or_default();
-    let mut networks = networks::Networks::read(section("networks"), surroundings, &mut warnings, &mut refused);
-    let volumes = mounts::Volumes::read(section("volumes"), surroundings, &mut refused);
-    let mut secrets = files::Blobs::read(DataKind::Secret, section("secrets"), surroundings, &mut refused);
-    let mut configs = files::Blobs::read(DataKind::Config, section("configs"), surroundings, &mut refused);
-    let mut around = service::Around {
-        surroundings,
+    let mut networks = networks::Networks::read(section("networks"), context, &mut warnings, &mut errors);
+    let volumes = mounts::Volumes::read(section("volumes"), context, &mut errors);
+    let mut secrets = files::DataSection::read(DataKind::Secret, section("secrets"), context, &mut errors);
+    let mut configs = files::DataSection::read(DataKind::Config, section("configs"), context, &mut errors);
+
+    let mut scope = service::ServiceContext {
+        context,
         networks: &mut networks,
         volumes: &volumes,
         secrets: &mut secrets,
         configs: &mut configs,
         warnings: &mut warnings,
     };
-    let services = section("services").into_iter().map(|(name, at)| service::read(name, &at, &mut around));
-    let services = tree::all(refused.into_iter().map(Err).chain(services))?;
+    let services = section("services").into_iter().map(|(name, at)| service::read(name, &at, &mut scope));
+    let services = tree::collect_all(errors.into_iter().map(Err).chain(services))?;
     if services.is_empty() {
-        return Err(wrong(&root, "declares no services: expected a section `services`"));
+        return Err(invalid(&root, "declares no services: expected a section `services`"));
     }
+
     Ok(Stack { services, networks: networks.used(), secrets: secrets.needed(), configs: configs.needed(), warnings })
 }
 

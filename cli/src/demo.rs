@@ -1,21 +1,21 @@
-//! `shoal demo`: a shoal of three nodes on this machine, made from nothing, shown, and taken away again.
+//! `shoal demo` runs a three-node cluster on this machine, shows what it can do, and removes it again.
 //!
-//! Three network namespaces are the hosts; in each runs a real node of this very executable. Nothing is simulated but
-//! the cables. Whatever happens, a failure, Ctrl-C, SIGTERM, nothing stays behind; what a demo left that was killed
-//! itself, the next one removes first.
+//! Each host is a network namespace that runs a real node from this executable. Only the network between the hosts is
+//! virtual. The demo cleans up after a failure, Ctrl-C or SIGTERM. If the demo itself is killed, the next demo removes
+//! its leftovers first.
 
 mod dns;
 pub mod image_builder;
 mod lab;
+mod leftovers;
 mod namespace;
+mod network;
+mod observe;
 pub mod preflight;
+mod printer;
 mod process;
-mod remains;
-mod show;
 mod steps;
-mod view;
 pub mod whoami;
-mod wire;
 
 use std::io;
 use std::process::ExitCode;
@@ -25,22 +25,22 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::commands::DemoArgs;
 use lab::Lab;
-use remains::Remains;
-use show::Show;
+use leftovers::Leftovers;
+use printer::Printer;
 
-/// Exit status after Ctrl-C, as shells have it: 128 and the number of the signal.
+/// The conventional exit status after SIGINT: 128 plus the signal number.
 const INTERRUPTED: u8 = 130;
 
-/// How the steps ended.
-enum End {
+/// The outcome of the demo's steps.
+enum Outcome {
     Done(anyhow::Result<()>),
     Interrupted,
 }
 
-/// Runs the demo, or removes a kept one.
+/// Runs the demo, or removes an earlier demo with `--clean`.
 ///
 /// # Errors
-/// What is missing on this machine, or what did not work; all that was made is removed then.
+/// Fails if a step fails. The demo cleans up before it returns the error.
 pub fn run(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let done = runtime.block_on(demonstrate(args));
@@ -49,79 +49,90 @@ pub fn run(args: &DemoArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn demonstrate(args: &DemoArgs) -> anyhow::Result<ExitCode> {
-    let show = Show::new();
+    let printer = Printer::new();
     if args.clean {
-        let removed = Remains::claim()?.clear()?;
-        show.print(if removed {
-            "The kept demo is gone: nodes, containers, namespaces, files."
+        let removed = Leftovers::claim()?.clear()?;
+        printer.print(if removed {
+            "Removed the demo's nodes, containers, namespaces and files."
         } else {
-            "There is no kept demo."
+            "There is no demo to remove."
         });
         return Ok(ExitCode::SUCCESS);
     }
-    show.step("what the demo needs: root, TUN, overlayfs, cgroups, network namespaces");
+
+    printer.step("checking requirements: root, TUN, overlayfs, cgroups, network namespaces");
     if !nix::unistd::geteuid().is_root() {
-        return Ok(lacking(&show, &preflight::missing(&std::env::temp_dir())));
+        return Ok(report_missing(&printer, &preflight::missing(&std::env::temp_dir())));
     }
+
     let mut stop = Stop::listen().context("cannot listen for signals")?;
-    let mut remains = Remains::claim()?;
-    anyhow::ensure!(!remains.is_kept(), "a kept demo is still up: `shoal demo --clean` ends it");
-    if remains.clear()? {
-        show.detail("(removed what an earlier demo had left)");
+    let mut leftovers = Leftovers::claim()?;
+    anyhow::ensure!(!leftovers.is_kept(), "an earlier demo is still running: remove it with `shoal demo --clean`");
+    if leftovers.clear()? {
+        printer.detail("(removed the leftovers of an earlier demo)");
     }
-    let directory = remains.make_directory()?;
+
+    let directory = leftovers.create_directory()?;
     let missing = preflight::missing(&directory);
     if !missing.is_empty() {
-        remains.clear()?;
-        return Ok(lacking(&show, &missing));
+        leftovers.clear()?;
+        return Ok(report_missing(&printer, &missing));
     }
+
     let mut lab = Lab::new(directory);
     let end = tokio::select! {
-        done = steps::run(&mut lab, &show) => End::Done(done),
-        () = stop.told() => End::Interrupted,
+        done = steps::run(&mut lab, &printer) => Outcome::Done(done),
+        () = stop.received() => Outcome::Interrupted,
     };
-    finish(args, &show, end, &mut lab, remains)
+    finish(args, &printer, end, &mut lab, leftovers)
 }
 
-/// Shows how it ended, and takes everything away unless it is to be kept.
-fn finish(args: &DemoArgs, show: &Show, end: End, lab: &mut Lab, mut remains: Remains) -> anyhow::Result<ExitCode> {
-    if args.keep && matches!(end, End::Done(Ok(()))) {
-        remains.keep()?;
-        lab.explain(show);
+/// Prints the outcome and cleans up, unless the demo succeeded and `--keep` is set.
+fn finish(
+    args: &DemoArgs,
+    printer: &Printer,
+    end: Outcome,
+    lab: &mut Lab,
+    mut leftovers: Leftovers,
+) -> anyhow::Result<ExitCode> {
+    if args.keep && matches!(end, Outcome::Done(Ok(()))) {
+        leftovers.keep()?;
+        lab.explain(printer);
         return Ok(ExitCode::SUCCESS);
     }
+
     match &end {
-        End::Done(Ok(())) => show.step("cleaning up: nodes, containers, namespaces, files"),
-        End::Done(Err(error)) => {
-            show.step(format!("FAILED: {error:#}"));
-            lab.show_logs(show);
-            show.step("cleaning up");
+        Outcome::Done(Ok(())) => printer.step("cleaning up: nodes, containers, namespaces, files"),
+        Outcome::Done(Err(error)) => {
+            printer.step(format!("FAILED: {error:#}"));
+            lab.show_logs(printer);
+            printer.step("cleaning up");
         }
-        End::Interrupted => show.step("stopped: cleaning up"),
+        Outcome::Interrupted => printer.step("interrupted: cleaning up"),
     }
-    remains.clear().context("cleaning up after the demo")?;
+    leftovers.clear().context("cannot clean up after the demo")?;
     lab.reap();
+
     match end {
-        End::Done(Ok(())) => {
-            show.step("nothing is left behind");
+        Outcome::Done(Ok(())) => {
+            printer.step("nothing is left behind");
             Ok(ExitCode::SUCCESS)
         }
-        End::Done(Err(error)) => Err(error.context("the demo failed, and was cleaned up")),
-        End::Interrupted => Ok(ExitCode::from(INTERRUPTED)),
+        Outcome::Done(Err(error)) => Err(error.context("the demo failed and was cleaned up")),
+        Outcome::Interrupted => Ok(ExitCode::from(INTERRUPTED)),
     }
 }
 
-fn lacking(show: &Show, missing: &[String]) -> ExitCode {
-    show.print("The demo cannot run here. It lacks:");
-    for thing in missing {
-        show.print(&format!("  - {thing}"));
+fn report_missing(printer: &Printer, missing: &[String]) -> ExitCode {
+    printer.print("The demo cannot run on this machine. These requirements are missing:");
+    for requirement in missing {
+        printer.print(&format!("  - {requirement}"));
     }
-    show.print("Nothing was started.");
+    printer.print("Nothing was started.");
     ExitCode::FAILURE
 }
 
-/// Ctrl-C and SIGTERM, heard from the moment this is made: the handlers stay, so a second one does not cut the
-/// cleaning short.
+/// Listens for SIGINT and SIGTERM. The handlers stay installed, so a second signal does not interrupt the cleanup.
 struct Stop {
     interrupt: Signal,
     terminate: Signal,
@@ -132,8 +143,8 @@ impl Stop {
         Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
     }
 
-    /// Returns when one of them comes.
-    async fn told(&mut self) {
+    /// Waits for either signal.
+    async fn received(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}

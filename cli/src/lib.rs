@@ -1,8 +1,9 @@
-//! The program `shoal`: decides what this process is, before any thread, runtime or logger exists.
+//! The `shoal` program.
 //!
-//! Input: its arguments. Output: a node, a container's shim, or what a command prints, and the exit status.
+//! One executable serves as the node daemon, the container shim, the demo's web server and the command-line client.
+//! [`main`] selects the role from the arguments before it creates any thread, runtime or logger.
 
-#![allow(unreachable_pub, reason = "in a program, `pub` marks what a module offers to the others")]
+#![allow(unreachable_pub, reason = "in this program, `pub` marks the items that a module offers to other modules")]
 
 pub mod client;
 mod commands;
@@ -19,10 +20,10 @@ use commands::{Cli, Command};
 pub use demo::image_builder;
 use demo::whoami;
 
-/// The first argument with which a node starts a container's shim.
+/// The first argument that a node passes when it starts a container's shim.
 const SHIM: &str = "shim";
 
-/// Does what the arguments say.
+/// Runs the program with the arguments of this process.
 pub fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|word| word == SHIM) {
         return shoal_containers::shim_main(std::env::args_os().skip(2));
@@ -30,18 +31,19 @@ pub fn main() -> ExitCode {
     if let Some(arguments) = whoami::arguments(std::env::args_os()) {
         return whoami::run(&arguments);
     }
-    carry_out(Cli::parse()).unwrap_or_else(|error| commands::report(&error))
+    execute(Cli::parse()).unwrap_or_else(|error| commands::report(&error))
 }
 
-/// Does what a command line says, given as its words.
+/// Runs a command line that is already split into words. Tests use this to run commands in-process.
 ///
 /// # Errors
-/// What is wrong with the words, or why the command failed.
+/// Fails if the command line is invalid or the command fails.
 pub fn run(words: Vec<String>) -> anyhow::Result<ExitCode> {
-    carry_out(Cli::try_parse_from(words)?)
+    execute(Cli::try_parse_from(words)?)
 }
 
-fn carry_out(Cli { socket, command }: Cli) -> anyhow::Result<ExitCode> {
+fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
+    let Cli { socket, command } = cli;
     match command {
         Command::Up(args) => run_node(UpArgs { socket, ..*args }),
         Command::Demo(args) => demo::run(&args),
@@ -55,8 +57,9 @@ fn carry_out(Cli { socket, command }: Cli) -> anyhow::Result<ExitCode> {
 
 fn run_node(args: UpArgs) -> anyhow::Result<ExitCode> {
     shoal_node::prepare(&args)?;
-    match commands::enter::run(&args)? {
-        true => Ok(ExitCode::SUCCESS),
-        false => shoal_node::run(args).map(|()| ExitCode::SUCCESS),
+    let used_waiting_node = commands::enter::run(&args)?;
+    if !used_waiting_node {
+        shoal_node::run(args)?;
     }
+    Ok(ExitCode::SUCCESS)
 }

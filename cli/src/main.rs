@@ -1,4 +1,4 @@
-//! The binary `shoal`. All of it is in the library, which cargo begins to compile before its dependencies are done.
+//! The `shoal` binary. The code is in the library, so that tests in other crates can call it.
 
 fn main() -> std::process::ExitCode {
     shoal_cli::main()

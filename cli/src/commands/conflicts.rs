@@ -1,9 +1,9 @@
-//! `shoal conflicts`: objects that were written on several nodes at once, with authors and times.
+//! `shoal conflicts` lists the objects that were written concurrently on several nodes, with authors and times.
 
 use std::process::ExitCode;
 
 use clap::Args;
-use shoal_api::status::{ConcurrentWrite, Conflict};
+use shoal_api::status::Conflict;
 use shoal_api::timestamp::rfc3339;
 
 use super::output::Output;
@@ -11,10 +11,9 @@ use super::table::table;
 use crate::client::Client;
 use crate::commands::words::ago;
 
-/// How to show conflicts.
 #[derive(Debug, Args)]
 pub struct ConflictsArgs {
-    /// Print JSON, with all concurrent values.
+    /// Print JSON that includes all conflicting values.
     #[arg(long)]
     json: bool,
 }
@@ -25,44 +24,47 @@ pub(super) async fn run(args: &ConflictsArgs, client: &Client, output: &mut Outp
         output.json(&conflicts)?;
         return Ok(ExitCode::SUCCESS);
     }
-    for line in table(["KIND", "NAME", "AUTHOR", "WRITTEN", "WHAT", "COUNTS"], &rows(&conflicts)) {
-        output.line(&line)?;
-    }
+
+    output.lines(&table(["KIND", "NAME", "AUTHOR", "WRITTEN", "WHAT", "COUNTS"], &rows(&conflicts)))?;
     if !conflicts.is_empty() {
         output.note(
-            "a conflict ends when the object is written again, for example by `shoal service update`; one about a port, when \
-             only one service publishes it",
+            "To resolve a conflict, write the object again, for example with `shoal service update`. To resolve a \
+             port conflict, publish the port from only one service.",
         );
     }
     if conflicts.iter().any(|conflict| conflict.set_aside) {
-        output.note("what is set aside was written on a manager after its demotion or removal; --json shows it, to write it anew");
+        output.note(
+            "Writes marked \"set aside\" were revoked because their manager had been demoted or removed. Run \
+             `shoal conflicts --json` to see them, and repeat the writes that you want to keep.",
+        );
     }
     Ok(ExitCode::SUCCESS)
 }
 
+/// Returns one row per write. The first write of a conflict is the one that applies.
 fn rows(conflicts: &[Conflict]) -> Vec<[String; 6]> {
-    let versions = |conflict: &Conflict| {
-        let row = |(number, rival): (usize, &ConcurrentWrite)| {
-            [
+    let mut rows = Vec::new();
+    for conflict in conflicts {
+        for (index, write) in conflict.versions.iter().enumerate() {
+            let change = match &write.service {
+                Some(service) => format!("service {service}"),
+                None if write.removed => "removed".to_owned(),
+                None => "written".to_owned(),
+            };
+            let applies = match index {
+                _ if conflict.set_aside => "set aside",
+                0 => "yes",
+                _ => "no",
+            };
+            rows.push([
                 conflict.kind.clone(),
                 conflict.name.clone(),
-                rival.author_name.clone().unwrap_or_else(|| rival.author.clone()),
-                ago(Some(&rfc3339(rival.written_ms))),
-                match &rival.service {
-                    Some(service) => format!("service {service}"),
-                    None => if rival.removed { "removed" } else { "written" }.to_owned(),
-                },
-                if conflict.set_aside {
-                    "set aside"
-                } else if number == 0 {
-                    "yes"
-                } else {
-                    "no"
-                }
-                .to_owned(),
-            ]
-        };
-        conflict.versions.iter().enumerate().map(row).collect::<Vec<_>>()
-    };
-    conflicts.iter().flat_map(versions).collect()
+                write.author_name.clone().unwrap_or_else(|| write.author.clone()),
+                ago(Some(&rfc3339(write.written_ms))),
+                change,
+                applies.to_owned(),
+            ]);
+        }
+    }
+    rows
 }

@@ -1,4 +1,4 @@
-//! `shoal secret` and `shoal config`: files for tasks. The contents of a secret are never shown again.
+//! `shoal secret` and `shoal config` manage files for tasks. The API never returns the contents of a secret.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use bollard::models::{IdResponse, Secret, SecretSpec};
 use clap::Subcommand;
 use shoal_cluster::limits::{CONFIG_BYTES_MAX, SECRET_BYTES_MAX};
 
+use super::examples;
 use super::format::InspectArgs;
 use super::input;
 use super::objects::{self, ListArgs, ObjectKind};
@@ -19,53 +20,58 @@ use super::service::labels;
 use crate::client::Client;
 use crate::commands::words::{ago, joined};
 
-/// What to do with secrets or configs.
 #[derive(Debug, Subcommand)]
 pub enum DataCommand {
-    /// Create one from a file: a secret of at most 500 KiB, a config of 1,000 KiB.
+    /// Create a secret or config from a file or standard input.
+    ///
+    /// The size limit is 500 KiB for a secret and 1,000 KiB for a config.
+    #[command(after_help = examples::DATA_CREATE)]
     Create {
-        /// Add a label (repeat for several).
+        /// Set a label (repeatable).
         #[arg(short, long, value_name = "KEY=VALUE")]
         label: Vec<String>,
-        /// The name of the secret or config.
+        /// Name of the secret or config.
         name: String,
-        /// The file with its contents, or `-` for standard input.
+        /// File to read the contents from, or `-` for standard input.
         #[arg(value_name = "FILE|-")]
         file: PathBuf,
     },
-    /// Give one other bytes. Services that have it roll, or get the signal that their containers' label
-    /// shoal.reload-signal names.
+    /// Replace the contents of a secret or config.
+    ///
+    /// Services that use it get a rolling update. If a service has the container label shoal.reload-signal, its tasks
+    /// keep running and receive that signal instead.
+    #[command(after_help = examples::DATA_UPDATE)]
     Update {
-        /// The secret or config, by id or name.
+        /// Name or ID of the secret or config.
         name: String,
-        /// The file with its new contents, or `-` for standard input.
+        /// File to read the new contents from, or `-` for standard input.
         #[arg(value_name = "FILE|-")]
         file: PathBuf,
     },
-    /// List all, or those that match a filter.
+    /// List secrets or configs.
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Show details as JSON; the contents of secrets are never shown.
+    /// Show detailed information as JSON. The contents of a secret are never shown.
     Inspect {
-        /// Print in a human-readable form.
+        /// Print the information in a human-readable format.
         #[arg(long, conflicts_with = "format")]
         pretty: bool,
         #[command(flatten)]
         how: InspectArgs,
-        /// Secrets or configs, by id or name.
+        /// Names or IDs of the secrets or configs.
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
     },
-    /// Remove those that no service uses.
+    /// Remove secrets or configs that no service uses.
     #[command(visible_alias = "remove")]
     Rm {
-        /// Secrets or configs, by id or name.
+        /// Names or IDs of the secrets or configs.
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
     },
 }
 
-/// Docker has a type for secrets and one for configs; both look as secrets do in JSON.
+/// Runs a command for either kind. Secrets and configs have the same JSON shape, so the secret types serve for both.
 pub(super) async fn run(
     kind: ObjectKind,
     command: DataCommand,
@@ -80,8 +86,8 @@ pub(super) async fn run(
             Ok(ExitCode::SUCCESS)
         }
         DataCommand::Update { name, file } => {
-            let stored =
-                client.post(&format!("/shoal{}", kind.path(&name)), &spec(name.clone(), &bytes(kind, &file)?)).await?;
+            let spec = spec(name.clone(), &bytes(kind, &file)?);
+            let stored = client.post(&format!("/shoal{}", kind.path(&name)), &spec).await?;
             output.line(&name)?;
             output.stored(&stored);
             Ok(ExitCode::SUCCESS)
@@ -104,34 +110,31 @@ pub(super) async fn run(
 fn bytes(kind: ObjectKind, file: &Path) -> anyhow::Result<Vec<u8>> {
     let word = kind.word();
     let bytes_max = if kind == ObjectKind::Config { CONFIG_BYTES_MAX } else { SECRET_BYTES_MAX };
-    let bytes = input::read(file, bytes_max).with_context(|| format!("cannot take the bytes of the {word}"))?;
-    ensure!(
-        !bytes.is_empty(),
-        "cannot take the bytes of the {word}: {} is empty, and it needs at least one byte",
-        file.display()
-    );
+    let bytes = input::read(file, bytes_max).with_context(|| format!("cannot load the contents of the {word}"))?;
+    ensure!(!bytes.is_empty(), "{} is empty: a {word} must contain at least one byte", file.display());
     Ok(bytes)
 }
 
-/// Returns what the API is asked for, without labels.
+/// Returns the API spec of a secret or config, without labels.
 pub(super) fn spec(name: String, bytes: &[u8]) -> SecretSpec {
     SecretSpec { name: Some(name), data: Some(STANDARD.encode(bytes)), ..SecretSpec::default() }
 }
 
-/// Returns the bytes of a config; `None` for secrets, whose bytes are not shown.
+/// Returns the contents of a config. Returns `None` for a secret, because the API omits its contents.
 pub(super) fn decoded(spec: &SecretSpec) -> Option<Vec<u8>> {
     STANDARD.decode(spec.data.as_deref()?).ok()
 }
 
-/// Creates a secret or config and returns its id.
+/// Creates a secret or config and returns its ID.
 pub(super) async fn create(kind: ObjectKind, spec: &SecretSpec, client: &Client) -> anyhow::Result<String> {
-    let made: IdResponse = client.post(&format!("{}/create", kind.collection()), spec).await?;
-    Ok(made.id)
+    let created: IdResponse = client.post(&format!("{}/create", kind.collection()), spec).await?;
+    Ok(created.id)
 }
 
 async fn list(kind: ObjectKind, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let mut found: Vec<Secret> = client.ask(&args.filter.path(kind)).await?;
     found.sort_by_cached_key(|data| data.spec.as_ref().and_then(|spec| spec.name.clone()));
+
     let id = |data: &Secret| data.id.clone().unwrap_or_default();
     let row = |data: &Secret| {
         let name = data.spec.as_ref().and_then(|spec| spec.name.clone()).unwrap_or_default();
@@ -142,11 +145,12 @@ async fn list(kind: ObjectKind, args: &ListArgs, client: &Client, output: &mut O
     args.print(columns, 0, &found.iter().map(row).collect::<Vec<_>>(), output)
 }
 
-/// Returns a description for people; for a config, with its contents.
+/// Returns a human-readable description. The description of a config includes its contents.
 fn pretty(kind: ObjectKind, data: &Secret) -> anyhow::Result<String> {
     let spec = data.spec.clone().unwrap_or_default();
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     let mut shown = format!("ID:          {}\nName:        {}\n", text(&data.id), text(&spec.name));
+
     let mut labels: Vec<_> = spec.labels.iter().flatten().collect();
     labels.sort_unstable();
     if !labels.is_empty() {
@@ -155,12 +159,12 @@ fn pretty(kind: ObjectKind, data: &Secret) -> anyhow::Result<String> {
     for (key, value) in labels {
         writeln!(shown, " - {key}={value}")?;
     }
+
     write!(shown, "Created at:  {}\nUpdated at:  {}", text(&data.created_at), text(&data.updated_at))?;
     if kind == ObjectKind::Config {
         let bytes = decoded(&spec);
-        let bytes = bytes.context(
-            "the node does not have all bytes of the config yet, or is a worker: try again, or ask a manager",
-        )?;
+        let bytes = bytes
+            .context("this node is a worker or has not received the whole config yet: try again, or use a manager")?;
         write!(shown, "\nData:\n{}", String::from_utf8_lossy(&bytes))?;
     }
     Ok(shown)
@@ -171,22 +175,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_go_as_base64_and_only_a_configs_come_back() {
+    fn only_config_contents_are_shown() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("file");
         std::fs::write(&file, "").unwrap();
         assert!(bytes(ObjectKind::Secret, &file).unwrap_err().to_string().contains("is empty"));
         std::fs::write(&file, vec![7; SECRET_BYTES_MAX + 1]).unwrap();
         assert!(format!("{:#}", bytes(ObjectKind::Secret, &file).unwrap_err()).contains("more than 512000 bytes"));
+
         std::fs::write(&file, "hunter2").unwrap();
         let mut spec = spec("key".to_owned(), &bytes(ObjectKind::Secret, &file).unwrap());
         assert_eq!(spec.data.as_deref(), Some("aHVudGVyMg=="));
         assert_eq!(decoded(&spec).unwrap(), b"hunter2");
+
         spec.labels = Some([("b".to_owned(), "2".to_owned()), ("a".to_owned(), "1".to_owned())].into());
         let mut data = Secret { id: Some("x7".to_owned()), spec: Some(spec), ..Secret::default() };
         let shown = pretty(ObjectKind::Config, &data).unwrap();
         assert!(shown.contains("x7") && shown.contains(" - a=1\n - b=2\n") && shown.ends_with("\nData:\nhunter2"));
         assert!(!pretty(ObjectKind::Secret, &data).unwrap().contains("hunter2"));
+
         data.spec = None;
         assert!(pretty(ObjectKind::Config, &data).unwrap_err().to_string().contains("try again"));
     }

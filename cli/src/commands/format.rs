@@ -1,4 +1,4 @@
-//! `--format`: Go's templates over the rows of a table, or over what `inspect` shows, as Docker's client has them.
+//! Implements `--format` as the Docker CLI does: Go templates over table rows or over the objects of `inspect`.
 
 use std::collections::BTreeMap;
 
@@ -11,37 +11,35 @@ use super::output::Output;
 use super::table::{lines, table};
 use super::words::capitalised;
 
-/// A column: its heading, and the field that templates name it by. Without a heading it is for templates only.
+/// A column's heading and its field name in templates. A column with an empty heading is only visible to templates.
 pub(super) type Column = (&'static str, &'static str);
 
-/// How to show a list.
 #[derive(Clone, Debug, Default, Args)]
 pub struct FormatArgs {
-    /// Print `json`, each row by a Go template such as '{{.Name}}', or a 'table TEMPLATE'.
+    /// Format the output: 'json', a Go template such as '{{.Name}}', or 'table TEMPLATE'.
     #[arg(long, value_name = "FORMAT")]
     pub(super) format: Option<String>,
 }
 
-/// How to show details.
 #[derive(Clone, Debug, Default, Args)]
 pub struct InspectArgs {
-    /// Print `json` on one line, or each by a Go template such as '{{json .Spec}}'.
+    /// Format the output: 'json' for a single line, or a Go template such as '{{json .Spec}}'.
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
 }
 
 impl FormatArgs {
-    /// Prints rows.
+    /// Prints rows in the requested format.
     pub(super) fn table<const N: usize>(
         &self,
         columns: [Column; N],
         rows: &[[String; N]],
         output: &mut Output,
     ) -> anyhow::Result<()> {
-        Ok(self.lines(columns, rows)?.iter().try_for_each(|line| output.line(line))?)
+        Ok(output.lines(&self.lines(columns, rows)?)?)
     }
 
-    /// Returns `true` if the usual table is printed.
+    /// Returns `true` if the default table is printed.
     pub(super) fn is_plain(&self) -> bool {
         matches!(self.format.as_deref(), None | Some("" | "table"))
     }
@@ -49,9 +47,11 @@ impl FormatArgs {
     fn lines<const N: usize>(&self, columns: [Column; N], rows: &[[String; N]]) -> anyhow::Result<Vec<String>> {
         let header = columns.map(|(heading, _)| heading);
         let Some(format) = self.format.as_deref().filter(|_| !self.is_plain()) else { return Ok(table(header, rows)) };
+
         let cells = format.strip_prefix("table");
         let source = cells.unwrap_or(format).trim_matches(' ').replace("\\t", "\t").replace("\\n", "\n");
         let template = parse(&source, MissingKey::Error)?;
+
         let fields = columns.map(|(_, field)| field);
         let fill = |row: [&str; N]| {
             let filled = render(&template, &fields.into_iter().zip(row).collect::<BTreeMap<_, _>>());
@@ -61,6 +61,7 @@ impl FormatArgs {
         if cells.is_none() {
             return rows.collect();
         }
+
         let header =
             columns.map(|(heading, field)| if heading.is_empty() { field.to_uppercase() } else { heading.to_owned() });
         let rows = std::iter::once(fill(header.each_ref().map(String::as_str))).chain(rows);
@@ -70,7 +71,7 @@ impl FormatArgs {
 }
 
 impl InspectArgs {
-    /// Prints objects.
+    /// Prints objects in the requested format.
     pub(super) fn print<T: Serialize>(&self, objects: &[T], output: &mut Output) -> anyhow::Result<()> {
         match self.format.as_deref() {
             None | Some("") => output.json(&objects),
@@ -80,17 +81,20 @@ impl InspectArgs {
     }
 }
 
-/// Prints each object by a template.
+/// Prints each object using a template.
 pub(super) fn each<T: Serialize>(source: &str, objects: &[T], output: &mut Output) -> anyhow::Result<()> {
     let template = parse(source, MissingKey::default())?;
-    objects.iter().try_for_each(|object| Ok(output.line(&render(&template, object)?)?))
+    for object in objects {
+        output.line(&render(&template, object)?)?;
+    }
+    Ok(())
 }
 
 fn render(template: &Template, object: &impl Serialize) -> anyhow::Result<String> {
     Ok(template.execute_to_string(&gotmpl::to_value(&serde_json::to_value(object)?)?)?)
 }
 
-/// Reads a template that may use Docker's functions.
+/// Parses a template that may use Docker's template functions.
 fn parse(source: &str, missing: MissingKey) -> anyhow::Result<Template> {
     type Function = fn(&[Value]) -> Value;
     fn text(arguments: &[Value], at: usize) -> String {
@@ -99,6 +103,7 @@ fn parse(source: &str, missing: MissingKey) -> anyhow::Result<Template> {
     fn number(arguments: &[Value], at: usize) -> usize {
         text(arguments, at).parse::<u16>().unwrap_or_default().into()
     }
+
     let functions: [(&str, Function); 8] = [
         ("json", |given| string(&given.first().map(json).unwrap_or_default().to_string())),
         ("lower", |given| string(&text(given, 0).to_lowercase())),
@@ -114,11 +119,12 @@ fn parse(source: &str, missing: MissingKey) -> anyhow::Result<Template> {
             _ => string(""),
         }),
     ];
+
     ensure!(!source.is_empty(), "--format needs a template, such as 'table {{{{.Name}}}}'");
-    let template = Template::new("--format").missing_key(missing);
-    let template = functions
-        .into_iter()
-        .fold(template, |template, (name, function)| template.func(name, move |given| Ok(function(given))));
+    let mut template = Template::new("--format").missing_key(missing);
+    for (name, function) in functions {
+        template = template.func(name, move |given| Ok(function(given)));
+    }
     Ok(template.parse(if source == "json" { "{{json .}}" } else { source })?)
 }
 
@@ -150,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_formatted_as_dockers_client_does() {
+    fn lists_are_formatted_like_docker() {
         assert_eq!(shown(r"{{upper .Name}}\t{{index (split .Replicas `/`) 1}}").unwrap(), ["WEB\t3"]);
         assert_eq!(shown(r"table {{.Name}}\t{{.Labels}}").unwrap(), ["NAME      LABELS", "web       a=b"]);
         assert_eq!(shown("json").unwrap(), [r#"{"Labels":"a=b","Name":"web","Replicas":"3/3"}"#]);
@@ -160,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn details_keep_their_types() {
+    fn inspect_templates_keep_json_types() {
         let template = parse(
             "{{range .Ports}}{{if gt .Port 80}}{{json .}}{{end}}{{end}} {{join .Env `,`}}",
             MissingKey::default(),

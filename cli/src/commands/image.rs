@@ -1,4 +1,4 @@
-//! `shoal image`: this node's images, from which the other nodes take theirs.
+//! `shoal image` manages the images of this node. Other nodes can fetch these images from it.
 
 mod pull;
 mod save;
@@ -22,6 +22,7 @@ use shoal_images::Reference;
 use tokio::io::AsyncRead;
 use tokio_util::io::ReaderStream;
 
+use super::examples;
 use super::format::InspectArgs;
 use super::input::confirm;
 use super::objects::{self, FilterArgs, ListArgs};
@@ -29,78 +30,82 @@ use super::output::Output;
 use crate::client::{Client, encoded};
 use crate::commands::words::{ago, short_id};
 
-/// Bytes read at once from an archive.
+/// Size of the read buffer for archives.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// Time between two looks at how far a load or save is.
+/// How often the progress of a load or save is updated.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// Width of a progress bar, in characters.
 const BAR_CHARS: u64 = 30;
 
-/// What to do with images.
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
-    /// Load images from an archive of `docker save` or a tar of an OCI layout, optionally gzipped.
+    /// Load images from a tar archive.
+    ///
+    /// The archive can come from `docker save` or contain an OCI layout, and it can be gzipped. Load an image on one
+    /// node only: the other nodes fetch it when they need it.
+    #[command(after_help = examples::IMAGE_LOAD)]
     Load {
-        /// The archive, or `-` for standard input.
+        /// Archive to read, or `-` for standard input.
         #[arg(value_name = "FILE|-")]
         file: PathBuf,
     },
-    /// Pull an image from its registry, or from nodes that have it.
+    /// Pull an image from its registry or from other nodes.
+    #[command(after_help = examples::IMAGE_PULL)]
     Pull {
-        /// The image, by name with a tag or digest.
+        /// Image name, with a tag or digest.
         image: String,
     },
-    /// List the images of this node.
+    /// List the images on this node.
     #[command(visible_alias = "list")]
     Ls {
-        /// Do not truncate ids.
+        /// Do not truncate IDs.
         #[arg(long)]
         no_trunc: bool,
         #[command(flatten)]
         args: ListArgs,
     },
-    /// Show details of images, as JSON.
+    /// Show detailed information about images as JSON.
     Inspect {
         #[command(flatten)]
         how: InspectArgs,
-        /// Images, by name or id.
+        /// Image names or IDs.
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
-    /// Add a name to an image.
+    /// Create a tag that refers to an existing image.
     Tag {
-        /// The image, by name or id.
+        /// Name or ID of the existing image.
         image: String,
-        /// The new name.
+        /// New name, as NAME[:TAG].
         name: String,
     },
-    /// Write images to an archive, as `docker save` does.
+    /// Save images to a tar archive in the format of `docker save`.
+    #[command(after_help = examples::IMAGE_SAVE)]
     Save {
-        /// Write to this file [default: standard output].
+        /// Write to a file instead of standard output.
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
-        /// Images, by name or id.
+        /// Image names or IDs.
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
-    /// Remove untagged images, and data that no image needs.
+    /// Remove untagged images and unused image data.
     Prune {
-        /// Remove all images that no service uses.
+        /// Remove all images that no service uses, not just untagged images.
         #[arg(short, long)]
         all: bool,
-        /// Do not ask.
+        /// Do not prompt for confirmation.
         #[arg(short, long)]
         force: bool,
-        /// Remove only what matches, such as label=tier=web (repeat for several).
+        /// Remove only the images that match a filter such as label=tier=web (repeatable).
         #[arg(long, value_name = "KEY=VALUE", value_parser = objects::filter)]
         filter: Vec<(String, String)>,
     },
-    /// Remove names of images; an image is deleted from this node with its last name.
+    /// Remove image tags. Removing the last tag deletes the image from this node.
     Rm {
-        /// Remove an image even if a task on this node runs it.
+        /// Remove the image even if a task on this node uses it.
         #[arg(short, long)]
         force: bool,
-        /// Images, by name or id.
+        /// Image names or IDs.
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
@@ -113,8 +118,8 @@ pub(super) async fn run(command: ImageCommand, client: &Client, output: &mut Out
         ImageCommand::Tag { image, name } => tag(&image, &name, client).await,
         ImageCommand::Save { output: file, images } => save::save(file.as_deref(), &images, client, output).await,
         ImageCommand::Prune { all, force, filter } => {
-            let which = if all { "that no service uses, also where no other node has them" } else { "without a name" };
-            confirm(force, &format!("This will remove the images of this node {which}"))?;
+            let which = if all { "that no service uses, even if no other node has them" } else { "that have no tag" };
+            confirm(force, &format!("This will remove all images on this node {which}"))?;
             prune(all, FilterArgs { filters: filter }, client, output).await
         }
         ImageCommand::Ls { no_trunc, args } => list(no_trunc, &args, client, output).await,
@@ -129,22 +134,24 @@ async fn load(file: &Path, client: &Client, output: &mut Output) -> anyhow::Resu
     } else {
         let opened = tokio::fs::File::open(file).await.with_context(|| format!("cannot open {}", file.display()))?;
         if opened.metadata().await.is_ok_and(|metadata| metadata.is_dir()) {
-            bail!("{} is a directory: pack it with `tar -C {0} -cf layout.tar .` and load that", file.display());
+            bail!("{} is a directory: run `tar -C {0} -cf layout.tar .` and load layout.tar", file.display());
         }
         Box::new(opened)
     };
+
     let total_bytes = std::fs::metadata(file).ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len());
     let sent_bytes = Arc::new(AtomicU64::new(0));
     let counter = Arc::clone(&sent_bytes);
     let stream = ReaderStream::with_capacity(archive, CHUNK_BYTES).inspect_ok(move |chunk| {
         counter.fetch_add(chunk.len() as u64, Ordering::Relaxed);
     });
+
     let options = ImportImageOptionsBuilder::default().quiet(true).build();
-    let mut answers = std::pin::pin!(client.docker().import_image_stream(options, stream, None));
+    let mut messages = std::pin::pin!(client.docker().import_image_stream(options, stream, None));
     let mut tick = tokio::time::interval(PROGRESS_INTERVAL);
     loop {
-        let answer = tokio::select! {
-            answer = answers.try_next() => answer.map_err(|error| client.error(error))?,
+        let message = tokio::select! {
+            message = messages.try_next() => message.map_err(|error| client.error(error))?,
             _ = tick.tick() => {
                 let sent = sent_bytes.load(Ordering::Relaxed);
                 let sent = total_bytes.map_or_else(|| size(sent), |total| progress_bar(sent, total, BAR_CHARS));
@@ -152,16 +159,17 @@ async fn load(file: &Path, client: &Client, output: &mut Output) -> anyhow::Resu
                 continue;
             }
         };
-        match answer {
-            Some(answer) => answer.stream.map_or(Ok(()), |text| output.line(text.trim_end()))?,
-            None => return Ok(ExitCode::SUCCESS),
+        let Some(message) = message else { return Ok(ExitCode::SUCCESS) };
+        if let Some(text) = message.stream {
+            output.line(text.trim_end())?;
         }
     }
 }
 
 async fn tag(image: &str, name: &str, client: &Client) -> anyhow::Result<ExitCode> {
-    let reference: Reference = name.parse().with_context(|| format!("cannot name an image {name:?}"))?;
-    let (repository, tag) = (reference.familiar_name(), reference.tag().unwrap_or_default());
+    let reference: Reference = name.parse().with_context(|| format!("invalid image name {name:?}"))?;
+    let repository = reference.familiar_name();
+    let tag = reference.tag().unwrap_or_default();
     let options = TagImageOptionsBuilder::default().repo(&repository).tag(tag).build();
     client.docker().tag_image(image, Some(options)).await.map_err(|error| client.error(error))?;
     Ok(ExitCode::SUCCESS)
@@ -171,6 +179,7 @@ async fn prune(all: bool, mut filter: FilterArgs, client: &Client, output: &mut 
     filter.add("dangling", &(!all).to_string());
     let options = PruneImagesOptionsBuilder::default().filters(&filter.map()).build();
     let pruned = client.docker().prune_images(Some(options)).await.map_err(|error| client.error(error))?;
+
     for item in pruned.images_deleted.into_iter().flatten() {
         show_removed(item, output)?;
     }
@@ -183,7 +192,10 @@ fn show_removed(item: ImageDeleteResponseItem, output: &mut Output) -> std::io::
     if let Some(name) = item.untagged {
         output.line(&format!("Untagged: {name}"))?;
     }
-    item.deleted.map_or(Ok(()), |digest| output.line(&format!("Deleted: {digest}")))
+    if let Some(digest) = item.deleted {
+        output.line(&format!("Deleted: {digest}"))?;
+    }
+    Ok(())
 }
 
 async fn list(no_trunc: bool, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
@@ -199,7 +211,7 @@ async fn list(no_trunc: bool, args: &ListArgs, client: &Client, output: &mut Out
     args.print(columns, 2, &rows, output)
 }
 
-/// Returns a row for each name, or one for an image without any.
+/// Returns one row per tag, or a single row for an untagged image.
 fn rows(image: &ImageSummary, no_trunc: bool) -> Vec<[String; 5]> {
     let created = u64::try_from(image.created).ok().filter(|seconds| *seconds > 0);
     let created =
@@ -209,6 +221,7 @@ fn rows(image: &ImageSummary, no_trunc: bool) -> Vec<[String; 5]> {
     let row = |repository: &str, tag: &str| {
         [repository.to_owned(), tag.to_owned(), id.clone(), created.clone(), bytes.clone()]
     };
+
     if image.repo_tags.is_empty() {
         let repository = image.repo_digests.first().and_then(|name| Some(name.split_once('@')?.0));
         return vec![row(repository.unwrap_or("<none>"), "<none>")];

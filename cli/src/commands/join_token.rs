@@ -1,4 +1,4 @@
-//! `shoal join-token`: how another node joins.
+//! `shoal join-token` prints the command that joins another machine to the cluster.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -11,19 +11,18 @@ use shoal_api::units::parse_duration;
 use super::output::Output;
 use crate::client::Client;
 
-/// How to print the token.
 #[derive(Debug, Args)]
 pub struct JoinTokenArgs {
-    /// The role of the new node.
+    /// Role of the new node.
     #[arg(value_enum, default_value_t = Role::Manager)]
     role: Role,
-    /// Replace the token of this role, and end those with bounds. Nodes that have joined stay.
+    /// Replace the token for this role and revoke tokens created with --expires or --uses. Existing nodes stay.
     #[arg(long)]
     rotate: bool,
-    /// Make a token of its own that is valid for so long, such as 1h. It is shown once.
+    /// Create a separate token that expires after this time, such as 1h. The token is shown only once.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     expires: Option<Duration>,
-    /// Make a token of its own that admits so many machines. It is shown once.
+    /// Create a separate token that admits this many nodes. The token is shown only once.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     uses: Option<u32>,
     /// Print only the token.
@@ -31,36 +30,37 @@ pub struct JoinTokenArgs {
     quiet: bool,
 }
 
-/// What a node may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Role {
-    /// Accept commands, admit nodes, and run tasks.
+    /// Accepts commands, admits new nodes and runs tasks.
     Manager,
-    /// Run tasks.
+    /// Only runs tasks.
     Worker,
 }
 
 pub(super) async fn run(args: &JoinTokenArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let (rotate, uses, valid_ms) = (args.rotate, args.uses, args.expires.map(|valid| valid.as_millis() as u64));
-    let join: Join = match rotate || uses.is_some() || valid_ms.is_some() {
-        true => {
-            client
-                .post("/shoal/join", &NewToken { manager: args.role == Role::Manager, rotate, valid_ms, uses })
-                .await?
-        }
-        false => client.ask("/shoal/join").await?,
+    let valid_ms = args.expires.map(|valid| valid.as_millis() as u64);
+    let join: Join = if args.rotate || args.uses.is_some() || valid_ms.is_some() {
+        let request = NewToken { manager: args.role == Role::Manager, rotate: args.rotate, valid_ms, uses: args.uses };
+        client.post("/shoal/join", &request).await?
+    } else {
+        client.ask("/shoal/join").await?
     };
+
     let (token, word) = match args.role {
         Role::Manager => (&join.manager, "manager"),
         Role::Worker => (&join.worker, "worker"),
     };
-    let token = token.as_deref();
-    let token = token.context("this node is a worker and has no tokens: ask a manager (`shoal node ls` shows them)")?;
+    let token = token
+        .as_deref()
+        .context("this node is a worker and has no join tokens: run the command on a manager (see `shoal node ls`)")?;
+
     if args.quiet {
         output.line(token)?;
     } else {
         let command = join.command(token);
-        output.line(&format!("To add a {word} to this shoal, run the following command on it:\n\n    {command}\n"))?;
+        output
+            .line(&format!("To add a {word} to this cluster, run the following command on it:\n\n    {command}\n"))?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `shoal update`, `shoal unlock-key` and `shoal unlock`: as Docker's commands of these names below `docker swarm`.
+//! `shoal update`, `shoal unlock-key` and `shoal unlock` work like the `docker swarm` commands of the same names.
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
@@ -14,23 +14,21 @@ use super::input;
 use super::output::Output;
 use crate::client::Client;
 
-/// What to change of the shoal.
 #[derive(Debug, Args)]
 #[group(required = true)]
 pub struct UpdateArgs {
-    /// Lock the keys of managers on their disks, or not. A locked manager starts only with `shoal unlock`, or beside
-    /// another that runs.
+    /// Encrypt the keys on the managers' disks. A locked manager starts only after `shoal unlock`, or while another
+    /// manager is running.
     #[arg(long, value_name = "true|false", num_args = 0..=1, default_missing_value = "true", hide_possible_values = true)]
     autolock: Option<bool>,
-    /// How long certificates of nodes are valid, such as 2160h. They are renewed in their last third.
+    /// Validity period of node certificates, such as 2160h. Certificates are renewed in the last third of the period.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     cert_expiry: Option<Duration>,
 }
 
-/// How to print the key.
 #[derive(Debug, Default, Args)]
 pub struct UnlockKeyArgs {
-    /// Replace the key. A manager that is down keeps the old one until it is back.
+    /// Replace the unlock key. A manager that is down keeps the old key until it returns.
     #[arg(long)]
     rotate: bool,
     /// Print only the key.
@@ -44,7 +42,8 @@ pub(super) async fn update(args: &UpdateArgs, client: &Client, output: &mut Outp
         spec["CAConfig"] = json!({ "NodeCertExpiry": args.cert_expiry.map(|valid| valid.as_nanos().max(1) as u64) });
     })
     .await?;
-    output.line("Shoal updated.")?;
+
+    output.line("Cluster updated.")?;
     if args.autolock == Some(true) {
         key(&UnlockKeyArgs::default(), client, output).await
     } else {
@@ -56,25 +55,30 @@ pub(super) async fn key(args: &UnlockKeyArgs, client: &Client, output: &mut Outp
     if args.rotate {
         write(client, "&rotateManagerUnlockKey=true", |_| {}).await?;
     }
+
     let key = client.ask::<UnlockKeyResponse>("/swarm/unlockkey").await?.unlock_key.unwrap_or_default();
-    ensure!(!key.is_empty(), "managers are not locked: `shoal update --autolock` locks them");
-    let told = format!(
-        "A manager that starts while no other runs needs `shoal unlock` and this key:\n\n    {key}\n\n\
-         Keep it elsewhere: if it is lost and all managers restart, nothing can be changed in this shoal again."
+    ensure!(!key.is_empty(), "managers are not locked: run `shoal update --autolock` to enable autolock");
+
+    let instructions = format!(
+        "To unlock a manager that starts while no other manager is running, run `shoal unlock` and enter this key:\n\n    \
+         {key}\n\n\
+         Store the key outside the cluster. If you lose it and all managers restart, you can never change the cluster again."
     );
-    output.line(if args.quiet { &key } else { &told })?;
+    output.line(if args.quiet { &key } else { &instructions })?;
     Ok(ExitCode::SUCCESS)
 }
 
 pub(super) async fn unlock(client: &Client) -> anyhow::Result<ExitCode> {
     let key = input::hidden("unlock key", io::stdin().is_terminal())?;
-    client.tell("/swarm/unlock", &UnlockKeyResponse { unlock_key: Some(key) }).await?;
+    client.post_without_response("/swarm/unlock", &UnlockKeyResponse { unlock_key: Some(key) }).await?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads the shoal's spec, changes it, and writes it.
+/// Reads the cluster's spec, applies `change` and writes the spec back.
 async fn write(client: &Client, query: &str, change: impl FnOnce(&mut Value)) -> anyhow::Result<()> {
     let mut swarm: Value = client.ask("/swarm").await?;
     change(&mut swarm["Spec"]);
-    Ok(client.tell(&format!("/swarm/update?version={}{query}", swarm["Version"]["Index"]), &swarm["Spec"]).await?)
+    Ok(client
+        .post_without_response(&format!("/swarm/update?version={}{query}", swarm["Version"]["Index"]), &swarm["Spec"])
+        .await?)
 }

@@ -1,4 +1,4 @@
-//! `shoal login`: shows a login to a registry and keeps it where `docker login` does.
+//! `shoal login` checks credentials with a registry and stores them in the same file as `docker login`.
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
@@ -12,29 +12,29 @@ use super::output::Output;
 use crate::client::Client;
 use crate::logins;
 
-/// The registry and the user.
 #[derive(Debug, Args)]
 pub struct LoginArgs {
-    /// The registry [default: Docker Hub].
+    /// Registry address [default: Docker Hub].
     #[arg(value_name = "HOST[:PORT]", default_value = "docker.io", hide_default_value = true)]
     registry: String,
-    /// User name.
+    /// Username.
     #[arg(short, long)]
     username: String,
-    /// Read the password or access token from standard input [default: ask for it].
+    /// Read the password or access token from standard input instead of prompting for it.
     #[arg(long)]
     password_stdin: bool,
 }
 
 pub(super) async fn run(args: LoginArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let path = logins::file().context("cannot tell where to keep the login: set HOME or DOCKER_CONFIG")?;
-    let password = match args.password_stdin || io::stdin().is_terminal() {
-        true => input::hidden("password", !args.password_stdin)?,
-        false => bail!("there is no terminal to ask for the password: use --password-stdin"),
-    };
-    let asked = json!({ "username": args.username, "password": password, "serveraddress": args.registry });
-    client.post::<serde_json::Value>("/auth", &asked).await?;
-    logins::keep(&path, &args.registry, &args.username, &password)?;
+    let path = logins::file().context("cannot find a place to store the credentials: set HOME or DOCKER_CONFIG")?;
+    if !args.password_stdin && !io::stdin().is_terminal() {
+        bail!("cannot prompt for the password without a terminal: use --password-stdin");
+    }
+    let password = input::hidden("password", !args.password_stdin)?;
+
+    let request = json!({ "username": args.username, "password": password, "serveraddress": args.registry });
+    client.post::<serde_json::Value>("/auth", &request).await?;
+    logins::store(&path, &args.registry, &args.username, &password)?;
     output.line("Login Succeeded")?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `shoal completion` and `shoal manual`: what packages install beside the binary, made from the help.
+//! `shoal completion` and `shoal manual` generate the shell completions and man pages that packages install.
 
 use std::io::Write;
 use std::path::Path;
@@ -10,7 +10,7 @@ use clap_complete::Shell;
 
 use super::Cli;
 
-/// Prints the completions for a shell.
+/// Prints the completion script for a shell.
 pub fn completion(shell: Shell) -> anyhow::Result<ExitCode> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "shoal", &mut script);
@@ -18,7 +18,7 @@ pub fn completion(shell: Shell) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes `shoal.1`, and a page for each command.
+/// Writes `shoal.1` and one man page for each command.
 pub fn pages(directory: &Path) -> anyhow::Result<ExitCode> {
     clap_mangen::generate_to(Cli::command(), directory)
         .with_context(|| format!("cannot write to {}", directory.display()))?;

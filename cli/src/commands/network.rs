@@ -1,4 +1,4 @@
-//! `shoal network`: names that only the services on one network see of each other.
+//! `shoal network` manages networks. Services on the same network can find each other by name.
 
 use std::collections::HashMap;
 use std::process::ExitCode;
@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse};
 use clap::{Args, Subcommand};
 
+use super::examples;
 use super::format::InspectArgs;
 use super::objects::{self, ListArgs, ObjectKind};
 use super::output::Output;
@@ -13,62 +14,61 @@ use super::service::labels;
 use crate::client::Client;
 use crate::commands::words::{joined, short_id};
 
-/// The only driver there is.
+/// The only supported network driver.
 pub(super) const DRIVER: &str = "overlay";
 
-/// What to do with networks.
 #[derive(Debug, Subcommand)]
 pub enum NetworkCommand {
-    /// Create a network; services join it with `service create --network`.
+    /// Create a network. Attach services to it with `shoal service create --network`.
+    #[command(after_help = examples::NETWORK_CREATE)]
     Create(NetworkCreateArgs),
-    /// List the networks.
+    /// List networks.
     #[command(visible_alias = "list")]
     Ls {
-        /// Do not truncate ids.
+        /// Do not truncate IDs.
         #[arg(long)]
         no_trunc: bool,
         #[command(flatten)]
         args: ListArgs,
     },
-    /// Show details of networks, as JSON.
+    /// Show detailed information about networks as JSON.
     Inspect {
         #[command(flatten)]
         how: InspectArgs,
-        /// Networks, by id or name.
+        /// Network names or IDs.
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
     },
     /// Remove networks that no service uses.
     #[command(visible_alias = "remove")]
     Rm {
-        /// Networks, by id or name.
+        /// Network names or IDs.
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
     },
 }
 
-/// The network to create.
 #[derive(Debug, Args)]
 pub struct NetworkCreateArgs {
-    /// The driver: overlay.
+    /// Network driver. Only overlay is supported.
     #[arg(short, long, default_value = DRIVER)]
     driver: String,
-    /// Allow containers without a service to be attached.
+    /// Allow standalone containers to attach to the network.
     #[arg(long)]
     attachable: bool,
-    /// Cut the network off from the outside.
+    /// Restrict external access to and from the network.
     #[arg(long)]
     internal: bool,
-    /// Add a label (repeat for several).
+    /// Set a label (repeatable).
     #[arg(long, value_name = "KEY=VALUE")]
     label: Vec<String>,
-    /// Set an option of the driver (repeat for several).
+    /// Set a driver option (repeatable).
     #[arg(short, long, value_name = "OPTION=VALUE")]
     opt: Vec<String>,
-    /// Subnet (repeat for several): kept and shown, has no effect.
+    /// Subnet in CIDR format. It is stored and shown but has no effect (repeatable).
     #[arg(long, value_name = "CIDR")]
     subnet: Vec<String>,
-    /// The name of the network.
+    /// Network name.
     #[arg(value_name = "NETWORK")]
     name: String,
 }
@@ -101,36 +101,37 @@ fn request(args: NetworkCreateArgs) -> NetworkCreateRequest {
     }
 }
 
-/// Returns subnets as Docker has them.
+/// Converts subnets to Docker's IPAM configuration.
 pub(super) fn ipam(subnets: Vec<String>) -> Option<Ipam> {
     let config = |subnet| IpamConfig { subnet: Some(subnet), ..IpamConfig::default() };
     (!subnets.is_empty()).then(|| Ipam { config: Some(subnets.into_iter().map(config).collect()), ..Ipam::default() })
 }
 
-/// Makes a network and returns its id; what the node warns of is noted.
+/// Creates a network, prints the node's warning if there is one, and returns the network's ID.
 pub(super) async fn create(
     request: &NetworkCreateRequest,
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<String> {
-    let made: NetworkCreateResponse = client.post("/networks/create", request).await?;
-    if !made.warning.is_empty() {
-        output.note(&format!("warning: {}", made.warning));
+    let created: NetworkCreateResponse = client.post("/networks/create", request).await?;
+    if !created.warning.is_empty() {
+        output.note(&format!("warning: {}", created.warning));
     }
-    Ok(made.id)
+    Ok(created.id)
 }
 
 async fn list(no_trunc: bool, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let mut networks: Vec<Network> = client.ask(&args.filter.path(ObjectKind::Network)).await?;
     networks.sort_by(|one, other| one.name.cmp(&other.name));
+
     let id = |network: &Network| {
         let id = network.id.clone().unwrap_or_default();
         if no_trunc { id } else { short_id(&id) }
     };
     let row = |network: &Network| {
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
-        let (internal, labels) =
-            (network.internal.unwrap_or_default().to_string(), joined(network.labels.iter().flatten()));
+        let internal = network.internal.unwrap_or_default().to_string();
+        let labels = joined(network.labels.iter().flatten());
         [
             id(network),
             text(&network.name),
@@ -141,6 +142,7 @@ async fn list(no_trunc: bool, args: &ListArgs, client: &Client, output: &mut Out
             text(&network.created),
         ]
     };
+
     let columns = [
         ("NETWORK ID", "ID"),
         ("NAME", "Name"),
@@ -166,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_is_asked_for_as_docker_asks() {
+    fn create_request_matches_docker() {
         let line = ["x", "--attachable", "--label", "a=b", "-d", "overlay", "--opt", "encrypted", "back"];
         let request = request(Line::parse_from(line).args);
         assert_eq!((request.name.as_str(), request.driver.as_deref()), ("back", Some("overlay")));

@@ -1,5 +1,5 @@
-//! What the commands for networks, secrets, configs and stacks have in common: where the API has the objects, which of
-//! them to list, and how several are shown or removed.
+//! Shared code for the commands that list, inspect and remove objects: API paths, filters, and operations on several
+//! objects at once.
 
 use std::collections::HashMap;
 use std::process::ExitCode;
@@ -13,7 +13,7 @@ use super::outline::outline;
 use super::output::Output;
 use crate::client::{Client, encoded};
 
-/// A kind of object, in the order in which a stack makes them.
+/// A kind of object. The variants are in the order in which a stack creates them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ObjectKind {
     Network,
@@ -23,7 +23,7 @@ pub(super) enum ObjectKind {
 }
 
 impl ObjectKind {
-    /// Returns what people call it.
+    /// Returns the name of the kind, for messages.
     pub(super) fn word(self) -> &'static str {
         match self {
             Self::Network => "network",
@@ -33,7 +33,7 @@ impl ObjectKind {
         }
     }
 
-    /// Returns the path below which the API has all of them.
+    /// Returns the API path that lists all objects of this kind.
     pub(super) fn collection(self) -> &'static str {
         match self {
             Self::Network => "/networks",
@@ -43,24 +43,22 @@ impl ObjectKind {
         }
     }
 
-    /// Returns the path of one of them, by id or name.
+    /// Returns the API path of one object, given its name or ID.
     pub(super) fn path(self, name: &str) -> String {
         format!("{}/{}", self.collection(), encoded(name))
     }
 }
 
-/// Which objects to list.
 #[derive(Clone, Debug, Default, Args)]
 pub struct FilterArgs {
-    /// Filter by label, name or id, such as label=tier=web (repeat for several).
+    /// Filter by label, name or id, for example label=tier=web (repeatable).
     #[arg(short, long = "filter", value_name = "KEY=VALUE", value_parser = filter)]
     pub(super) filters: Vec<(String, String)>,
 }
 
-/// Which objects to list, and how.
 #[derive(Clone, Debug, Args)]
 pub struct ListArgs {
-    /// Print ids only.
+    /// Only show IDs.
     #[arg(short, long)]
     pub(super) quiet: bool,
     #[command(flatten)]
@@ -70,7 +68,7 @@ pub struct ListArgs {
 }
 
 impl ListArgs {
-    /// Prints rows; when quiet, only what they have in the column `id`.
+    /// Prints rows. With `--quiet`, prints only the column with the index `id`.
     pub(super) fn print<const N: usize>(
         &self,
         columns: [Column; N],
@@ -78,48 +76,50 @@ impl ListArgs {
         rows: &[[String; N]],
         output: &mut Output,
     ) -> anyhow::Result<ExitCode> {
-        match self.quiet {
-            true => rows.iter().try_for_each(|row| output.line(&row[id]))?,
-            false => self.format.table(columns, rows, output)?,
+        if self.quiet {
+            for row in rows {
+                output.line(&row[id])?;
+            }
+        } else {
+            self.format.table(columns, rows, output)?;
         }
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Returns `true` if the usual table is printed, for people.
+    /// Returns `true` if the default, human-readable table is printed.
     pub(super) fn is_plain(&self) -> bool {
         !self.quiet && self.format.is_plain()
     }
 }
 
-/// Reads a filter.
+/// Parses a `KEY=VALUE` filter.
 pub(super) fn filter(text: &str) -> Result<(String, String), String> {
     let split = text.split_once('=').filter(|(key, _)| !key.is_empty());
-    let (key, value) = split.ok_or_else(|| format!("{text:?} is no filter, expected one like label=tier=web"))?;
+    let (key, value) =
+        split.ok_or_else(|| format!("invalid filter {text:?}: expected KEY=VALUE, such as label=tier=web"))?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
 impl FilterArgs {
-    /// Returns the filter by this value of a label.
+    /// Returns a filter that matches a label with this value.
     pub(super) fn label(label: &str, value: &str) -> Self {
         Self { filters: vec![("label".to_owned(), format!("{label}={value}"))] }
     }
 
-    /// Narrows it down further.
     pub(super) fn add(&mut self, key: &str, value: &str) {
         self.filters.push((key.to_owned(), value.to_owned()));
     }
 
-    /// Returns the filter by any of these whole names.
+    /// Returns a filter that matches any of these names exactly.
     pub(super) fn names<'a>(names: impl Iterator<Item = &'a str>) -> Self {
         Self { filters: names.map(|name| ("names".to_owned(), name.to_owned())).collect() }
     }
 
-    /// Returns `true` if nothing is left out.
     pub(super) fn is_empty(&self) -> bool {
         self.filters.is_empty()
     }
 
-    /// Returns the values by key, as the API has them.
+    /// Returns the filter values grouped by key, as the API expects them.
     pub(super) fn map(&self) -> HashMap<String, Vec<String>> {
         let mut map: HashMap<String, Vec<String>> = HashMap::new();
         for (key, value) in &self.filters {
@@ -128,12 +128,12 @@ impl FilterArgs {
         map
     }
 
-    /// Returns the path that lists what is left.
+    /// Returns the API path that lists the matching objects.
     pub(super) fn path(&self, kind: ObjectKind) -> String {
         format!("{}{}", kind.collection(), self.query())
     }
 
-    /// Returns the same as the query of a path.
+    /// Returns the filters as a query string that starts with `?`, or an empty string if there are no filters.
     pub(super) fn query(&self) -> String {
         if self.is_empty() {
             String::new()
@@ -143,25 +143,25 @@ impl FilterArgs {
     }
 }
 
-/// Failures of a command that continues with the rest: each but the last is printed at once.
+/// Collects the errors of a command that continues after a failure. Each error is printed when the next one arrives,
+/// and the last error becomes the result of the command.
 #[derive(Debug, Default)]
 pub(super) struct Failures(Option<anyhow::Error>);
 
 impl Failures {
-    /// Adds a failure.
     pub(super) fn add(&mut self, error: impl Into<anyhow::Error>, output: &mut Output) {
         if let Some(earlier) = self.0.replace(error.into()) {
             output.note(&format!("shoal: {earlier:#}"));
         }
     }
 
-    /// Returns the last failure, or else success.
+    /// Returns the last error, or success if there was no error.
     pub(super) fn done(self) -> anyhow::Result<ExitCode> {
         self.0.map_or(Ok(ExitCode::SUCCESS), Err)
     }
 }
 
-/// Returns all that is known of objects below a path.
+/// Fetches the named objects from an API collection.
 pub(super) async fn details(collection: &str, names: &[String], client: &Client) -> anyhow::Result<Vec<Value>> {
     let mut found = Vec::new();
     for name in names {
@@ -170,7 +170,7 @@ pub(super) async fn details(collection: &str, names: &[String], client: &Client)
     Ok(found)
 }
 
-/// Shows all that is known of objects.
+/// Runs `inspect`.
 pub(super) async fn inspect(
     collection: &str,
     names: &[String],
@@ -182,7 +182,7 @@ pub(super) async fn inspect(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Shows the same for people: a line for each field that says something.
+/// Runs `inspect --pretty`, which prints one line for each non-empty field.
 pub(super) async fn pretty(
     collection: &str,
     names: &[String],
@@ -195,7 +195,7 @@ pub(super) async fn pretty(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes objects, and goes on with the others where one is refused.
+/// Removes objects. If one removal fails, the other objects are still removed.
 pub(super) async fn remove(
     kind: ObjectKind,
     names: &[String],
@@ -204,7 +204,7 @@ pub(super) async fn remove(
 ) -> anyhow::Result<ExitCode> {
     let mut failures = Failures::default();
     for name in names {
-        match client.discard(&kind.path(name)).await {
+        match client.delete_without_response(&kind.path(name)).await {
             Ok(()) => output.line(name)?,
             Err(error) => failures.add(error, output),
         }
@@ -212,7 +212,7 @@ pub(super) async fn remove(
     failures.done()
 }
 
-/// The same for what is answered with how the write is stored, below this path, with this query.
+/// Like [`remove`], for routes that respond with [`Stored`]. Prints the warnings in each response.
 pub(super) async fn remove_stored(
     path: &str,
     names: &[String],
@@ -238,9 +238,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_of_one_key_are_alternatives_and_labels_keep_their_equals_sign() {
+    fn filters_are_grouped_by_key() {
         let filters = ["label=a=b", "name=x", "name=y"].iter().map(|text| filter(text).unwrap()).collect();
         let filters = FilterArgs { filters };
+
         assert_eq!(filters.map()["label"], ["a=b"]);
         assert_eq!(filters.map()["name"], ["x", "y"]);
         assert!(filters.path(ObjectKind::Secret).starts_with("/secrets?filters=%7B%22"));
@@ -250,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_failure_is_the_commands() {
+    fn last_failure_becomes_the_result() {
         let mut failures = Failures::default();
         failures.add(anyhow::anyhow!("one"), &mut Output::new());
         failures.add(anyhow::anyhow!("two"), &mut Output::new());

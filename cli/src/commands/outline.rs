@@ -1,19 +1,19 @@
-//! `inspect --pretty` of services and nodes: their JSON as an outline for people.
+//! Formats the JSON of a service or node as an indented outline for `inspect --pretty`.
 
 use std::time::Duration;
 
 use serde_json::Value;
 use shoal_api::units::size;
 
-/// Levels that only the API needs: what is in them moves up.
+/// Top-level objects whose fields are shown without a heading of their own.
 const FLAT: [&str; 4] = ["Spec", "TaskTemplate", "Description", "Engine"];
-/// Fields that repeat others.
+/// Top-level fields that are omitted because they repeat other fields.
 const LEFT_OUT: [&str; 3] = ["PreviousSpec", "Version", "Runtime"];
-/// Fields in nanoseconds.
+/// Fields whose values are in nanoseconds.
 const DURATIONS: [&str; 8] =
     ["Delay", "Monitor", "Window", "StopGracePeriod", "Interval", "Timeout", "StartPeriod", "StartInterval"];
 
-/// Returns a line for each field that says something, id and name first.
+/// Returns one line for each non-empty field, starting with the ID and name.
 pub(super) fn outline(object: &Value) -> String {
     let mut lines = Vec::new();
     fields(object, 0, &mut lines);
@@ -34,15 +34,20 @@ fn fields(object: &Value, depth: usize, lines: &mut Vec<String>) {
             Value::Object(_) => {
                 let mut inner = Vec::new();
                 fields(value, depth + 1, &mut inner);
-                lines.extend((!inner.is_empty()).then_some(heading).into_iter().chain(inner));
+                if !inner.is_empty() {
+                    lines.push(heading);
+                    lines.extend(inner);
+                }
                 continue;
             }
             Value::Array(items) => items.iter().map(|item| text(name, item)).collect(),
             _ => vec![text(name, value)],
         };
+
+        // Only the first item of a list gets the heading.
         let headings = std::iter::once(heading.as_str()).chain(std::iter::repeat(""));
-        let said = items.iter().filter(|item| !item.is_empty());
-        lines.extend(headings.zip(said).map(|(heading, item)| format!("{heading:21} {item}")));
+        let items = items.iter().filter(|item| !item.is_empty());
+        lines.extend(headings.zip(items).map(|(heading, item)| format!("{heading:21} {item}")));
     }
 }
 
@@ -64,10 +69,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outline_has_what_says_something_in_units_for_people() {
+    fn omits_empty_fields_and_formats_units() {
         let task =
             serde_json::json!({ "ContainerSpec": { "Env": ["A=1", "B=2"], "StopGracePeriod": 10_000_000_000_u64 } });
         let spec = serde_json::json!({ "Name": "web", "Labels": {}, "Mode": { "Global": {} }, "TaskTemplate": task });
+
         let shown = outline(&serde_json::json!({ "ID": "x7", "Version": { "Index": 3 }, "Spec": spec }));
         let words: Vec<&str> = shown.split_whitespace().collect();
         assert_eq!(words.join(" "), "ID: x7 Name: web Mode: Global ContainerSpec: Env: A=1 B=2 StopGracePeriod: 10s");

@@ -1,5 +1,6 @@
-//! Where results go: standard output, and progress on standard error.
+//! Writes results to standard output, and progress and warnings to standard error.
 
+use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
@@ -7,16 +8,16 @@ use serde::Serialize;
 use serde_json::ser::{PrettyFormatter, Serializer};
 use shoal_api::status::Stored;
 
-/// Without a terminal, a line of progress follows the last after so long; if only figures differ, five times that.
+/// Minimum time between progress lines without a terminal. It is five times longer if only numbers have changed.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The results of one command.
+/// The output of one command.
 #[derive(Debug)]
 pub(super) struct Output {
-    /// How many lines of progress are shown now.
+    /// Number of progress lines that are currently on the terminal.
     shown_lines: usize,
     terminal: bool,
-    /// Without a terminal: the last line of progress, and when it was written.
+    /// The last progress line and when it was written. Only used without a terminal.
     logged: (String, Instant),
 }
 
@@ -25,7 +26,7 @@ impl Output {
         Self { shown_lines: 0, terminal: io::stderr().is_terminal(), logged: (String::new(), Instant::now()) }
     }
 
-    /// Writes a line of results.
+    /// Writes one line to standard output.
     pub(super) fn line(&mut self, text: &str) -> io::Result<()> {
         self.clear_progress();
         let mut out = io::stdout().lock();
@@ -33,29 +34,40 @@ impl Output {
         out.flush()
     }
 
-    /// Writes a value as JSON with four spaces, as Docker's `inspect` does.
+    /// Writes several lines to standard output.
+    pub(super) fn lines(&mut self, lines: &[String]) -> io::Result<()> {
+        for line in lines {
+            self.line(line)?;
+        }
+        Ok(())
+    }
+
+    /// Writes a value as JSON, indented by four spaces like the output of `docker inspect`.
     pub(super) fn json(&mut self, value: &impl Serialize) -> anyhow::Result<()> {
         let mut bytes = Vec::new();
         value.serialize(&mut Serializer::with_formatter(&mut bytes, PrettyFormatter::with_indent(b"    ")))?;
         Ok(self.line(&String::from_utf8_lossy(&bytes))?)
     }
 
-    /// Writes a line for people beside the results.
+    /// Writes a message for the user to standard error.
     pub(super) fn note(&mut self, text: &str) {
         self.clear_progress();
-        // Nobody can be told if standard error is gone.
+        // If standard error is closed, there is nowhere to report that.
         let _ = writeln!(io::stderr().lock(), "{text}");
     }
 
-    /// Says what the node warns of, as that a change is on its disk only.
+    pub(super) fn warning(&mut self, text: impl Display) {
+        self.note(&format!("warning: {text}"));
+    }
+
+    /// Prints the node's warnings about a write, for example that no other node has stored the change yet.
     pub(super) fn stored(&mut self, stored: &Stored) {
         for warning in stored.warnings.iter().flatten() {
-            self.note(&format!("warning: {warning}"));
+            self.warning(warning);
         }
     }
 
-    /// Shows how far something has come, in place of what was shown before; without a terminal, its first line now and
-    /// then.
+    /// Replaces the progress text on the terminal. Without a terminal, logs the first line of the text periodically.
     pub(super) fn progress(&mut self, text: &str) {
         if self.terminal {
             self.clear_progress();
@@ -66,18 +78,21 @@ impl Output {
             self.shown_lines = text.lines().map(rows).sum();
             return;
         }
-        let (line, (last, since)) = (text.lines().next().unwrap_or_default(), &self.logged);
-        let words = |line: &str| line.replace(|letter: char| letter.is_ascii_digit(), "");
-        if line != last && since.elapsed() >= LOG_INTERVAL * if words(line) == words(last) { 5 } else { 1 } {
+
+        let line = text.lines().next().unwrap_or_default();
+        let (last_line, last_time) = &self.logged;
+        let without_digits = |line: &str| line.replace(|letter: char| letter.is_ascii_digit(), "");
+        let interval = if without_digits(line) == without_digits(last_line) { LOG_INTERVAL * 5 } else { LOG_INTERVAL };
+        if line != last_line && last_time.elapsed() >= interval {
             self.note(line);
             self.logged = (line.to_owned(), Instant::now());
         }
     }
 
-    /// Takes away what progress shows.
+    /// Erases the progress text from the terminal.
     pub(super) fn clear_progress(&mut self) {
         if self.shown_lines > 0 {
-            // Each line is cleared, from the last one up.
+            // Clear each line, from the last line upwards.
             let up = "\x1b[1A\r\x1b[2K".repeat(self.shown_lines - 1);
             let _ = write!(io::stderr().lock(), "\r\x1b[2K{up}");
             self.shown_lines = 0;
@@ -85,7 +100,7 @@ impl Output {
     }
 }
 
-/// Returns `true` if an error only says that nobody reads the results any more, as with `| head`.
+/// Returns `true` if the error means that the reader of our output has exited, as with `| head`.
 pub(super) fn is_closed_pipe(error: &anyhow::Error) -> bool {
     let io = error.chain().find_map(|cause| cause.downcast_ref::<io::Error>());
     io.is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)

@@ -1,4 +1,4 @@
-//! `shoal plan` and `shoal why`: what runs where, what would, and why.
+//! `shoal plan` and `shoal why` show where tasks run, where they would run after a change, and why.
 
 use std::process::ExitCode;
 
@@ -9,33 +9,31 @@ use super::output::Output;
 use super::table::table;
 use crate::client::{Client, encoded};
 
-/// The changes to forecast.
 #[derive(Debug, Args)]
 pub struct PlanArgs {
-    /// Forecast the plan after this node has failed (repeat for several).
+    /// Preview the plan after this node fails (repeatable).
     #[arg(long, value_name = "NODE")]
     fail: Vec<String>,
-    /// Forecast the plan after this node was drained (repeat for several).
+    /// Preview the plan after this node is drained (repeatable).
     #[arg(long, value_name = "NODE")]
     drain: Vec<String>,
-    /// Forecast the plan with this many more nodes, with these labels (repeat for several kinds).
+    /// Preview the plan after COUNT nodes with the given labels join (repeatable).
     #[arg(long, value_name = "COUNT[:KEY=VALUE…]")]
     join: Vec<String>,
-    /// Always show the node of each task [default: only up to 50 tasks].
+    /// List every task with its node, even if there are more than 50 tasks.
     #[arg(long)]
     tasks: bool,
-    /// Print JSON.
+    /// Print the plan as JSON.
     #[arg(long)]
     json: bool,
 }
 
-/// Number of tasks up to which their nodes are shown by default.
+/// Individual tasks are listed by default only if there are at most this many.
 const TASKS_SHOWN: usize = 50;
 
-/// The slot to explain.
 #[derive(Debug, Args)]
 pub struct WhyArgs {
-    /// The slot as `service ps` shows it, such as web.3.
+    /// Task name as shown by `shoal service ps`, such as web.3.
     #[arg(value_name = "SERVICE.SLOT", value_parser = slot)]
     slot: (String, String),
 }
@@ -47,16 +45,16 @@ fn slot(text: &str) -> Result<(String, String), String> {
 }
 
 pub(super) async fn plan(args: PlanArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let changes = [("fail", &args.fail), ("drain", &args.drain), ("join", &args.join)];
-    let changes = changes.iter().flat_map(|(kind, of)| of.iter().map(move |what| format!("{kind}:{what}")));
-    let changes: Vec<String> = changes.collect();
+    let mut changes = Vec::new();
+    for (kind, values) in [("fail", &args.fail), ("drain", &args.drain), ("join", &args.join)] {
+        changes.extend(values.iter().map(|value| format!("{kind}:{value}")));
+    }
     let answer: PlanAnswer = client.ask(&format!("/shoal/plan?change={}", encoded(&changes.join(",")))).await?;
+
     if args.json {
         output.json(&answer)?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    for line in lines(&answer, !changes.is_empty(), args.tasks) {
-        output.line(&line)?;
+    } else {
+        output.lines(&lines(&answer, !changes.is_empty(), args.tasks))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -65,6 +63,7 @@ pub(super) async fn why(args: WhyArgs, client: &Client, output: &mut Output) -> 
     let (service, slot) = args.slot;
     let answer: WhyAnswer =
         client.ask(&format!("/shoal/why?service={}&slot={}", encoded(&service), encoded(&slot))).await?;
+
     let node = answer.node.as_deref().unwrap_or("no node");
     output.line(&format!("{}.{slot} on {node}: {}", answer.service, answer.why))?;
     if !answer.refused.is_empty() {
@@ -77,25 +76,29 @@ fn lines(answer: &PlanAnswer, changed: bool, tasks: bool) -> Vec<String> {
     let rows: Vec<[String; 3]> =
         answer.nodes.iter().map(|node| [node.name.clone(), node.tasks.to_string(), node.then.to_string()]).collect();
     let mut lines = table(["NODE", "TASKS", if changed { "THEN" } else { "" }], &rows);
-    let none = || "pending".to_owned();
+
     if tasks || answer.assignments.len() <= TASKS_SHOWN {
         let rows: Vec<[String; 2]> =
-            answer.assignments.iter().map(|one| [one.slot.clone(), one.node.clone()]).collect();
+            answer.assignments.iter().map(|task| [task.slot.clone(), task.node.clone()]).collect();
         lines.push(String::new());
         lines.extend(table(["TASK", if changed { "NODE THEN" } else { "NODE" }], &rows));
         lines.push(String::new());
     }
+
     if changed {
         lines.push(format!("{} tasks would move", answer.moved));
-        lines.extend(answer.moves.iter().map(|one| {
-            let (from, to) = (one.from.clone().unwrap_or_else(none), one.to.clone().unwrap_or_else(none));
-            format!("  {}: {from} → {to} ({})", one.slot, one.why)
-        }));
+        for moved in &answer.moves {
+            let from = moved.from.as_deref().unwrap_or("pending");
+            let to = moved.to.as_deref().unwrap_or("pending");
+            lines.push(format!("  {}: {from} → {to} ({})", moved.slot, moved.why));
+        }
     }
     if answer.pending > 0 {
         lines.push(format!("{} tasks {} pending", answer.pending, if changed { "would be" } else { "are" }));
     }
-    lines.extend(answer.reserved.warning());
+    if let Some(warning) = answer.reserved.warning() {
+        lines.push(warning);
+    }
     lines
 }
 
@@ -106,15 +109,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slot_is_a_service_and_a_number() {
+    fn slots_parse_as_service_and_number() {
         assert_eq!(slot("web.3"), Ok(("web".to_owned(), "3".to_owned())));
-        for wrong in ["web", "web.", ".", ""] {
-            assert!(slot(wrong).is_err(), "{wrong}");
+        for invalid in ["web", "web.", ".", ""] {
+            assert!(slot(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn the_plan_says_where_each_task_is_and_warns_when_little_room_is_left() {
+    fn lists_tasks_and_warns_about_low_capacity() {
         let assigned = |slot: u32| Assigned { slot: format!("web.{slot}"), node: "a".to_owned() };
         let answer = |count: u32, cpu_percent: u64| PlanAnswer {
             digest: String::new(),
@@ -125,16 +128,19 @@ mod tests {
             assignments: (1..=count).map(assigned).collect(),
             reserved: Reserved { cpu_percent, memory_percent: 10 },
         };
+
         let few = lines(&answer(2, 85), false, false);
         assert_eq!(few[3..6], ["TASK      NODE", "web.1     a", "web.2     a"]);
         assert!(!few.concat().contains("warning"));
+
         let many = lines(&answer(51, 86), false, false);
         assert!(!many.concat().contains("web.1") && many.concat().contains("warning: 86% of cpu"), "{many:?}");
         assert!(lines(&answer(51, 0), true, true).concat().contains("web.51"));
     }
 
     #[test]
-    fn queries_hold_what_was_typed() {
+    fn query_values_are_percent_encoded() {
         assert_eq!(encoded("join:2:zone=a b"), "join:2:zone%3Da%20b");
+        assert_eq!(encoded("a-b_c.d,e/é~%"), "a-b_c.d,e%2F%C3%A9%7E%25");
     }
 }

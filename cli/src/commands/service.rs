@@ -1,4 +1,4 @@
-//! `shoal service`: create, list, update and remove services.
+//! `shoal service` creates, lists, updates and removes services.
 
 mod converge;
 mod create;
@@ -28,96 +28,101 @@ use shoal_api::status::Stored;
 use shoal_api::units::parse_duration;
 use shoal_node::of_models;
 
+use super::examples;
 use super::format::InspectArgs;
 use super::objects::{self, ListArgs, remove_stored};
 use super::output::Output;
 use super::upgrade;
 use crate::client::{Client, encoded};
 use converge::converge;
-pub(super) use list::{HowArgs, all_services, services, tasks_of, tasks_where};
+pub(super) use list::{TaskListArgs, all_services, services, tasks_of, tasks_where};
 pub(super) use mode::is_job;
 use mode::set_replicas;
 pub(super) use options::labels;
 
-/// What to do with services.
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
-    /// Create a service and wait until its tasks run.
+    /// Create a service and wait until its tasks are running.
+    #[command(after_help = examples::SERVICE_CREATE)]
     Create(Box<create::ServiceCreateArgs>),
-    /// List the services.
-    #[command(visible_alias = "list")]
+    /// List services.
+    #[command(visible_alias = "list", after_help = examples::SERVICE_LS)]
     Ls(ListArgs),
-    /// List the tasks of services.
+    /// List the tasks of one or more services.
+    #[command(after_help = examples::SERVICE_PS)]
     Ps(list::PsArgs),
-    /// Show details of services, as JSON.
+    /// Show detailed information about services as JSON.
     Inspect {
-        /// Print in a human-readable form.
+        /// Print the information in a human-readable format.
         #[arg(long, conflicts_with = "format")]
         pretty: bool,
         #[command(flatten)]
         how: InspectArgs,
-        /// Services, by id or name.
+        /// Service names or IDs.
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
     },
-    /// Show the logs of a service: the output of its tasks on all nodes, in order of time.
+    /// Fetch the logs of a service from all nodes, in chronological order.
+    #[command(after_help = examples::SERVICE_LOGS)]
     Logs(super::logs::ServiceLogsArgs),
-    /// Set the number of replicas of services.
+    /// Set the number of replicas of one or more services.
+    #[command(after_help = examples::SERVICE_SCALE)]
     Scale {
         #[command(flatten)]
         wait: WaitArgs,
-        /// Services, by id or name, and their numbers of replicas.
+        /// Service name or ID, and its new number of replicas.
         #[arg(required = true, value_name = "SERVICE=REPLICAS", value_parser = scale)]
         scales: Vec<(String, u32)>,
     },
-    /// Update a service; its tasks are replaced if what they run has changed.
+    /// Update a service. Its tasks are replaced if the change affects them.
+    #[command(after_help = examples::SERVICE_UPDATE)]
     Update(Box<update::ServiceUpdateArgs>),
-    /// Roll a service back to its previous version, or to any version that is kept.
+    /// Revert a service to its previous version, or to any version in its history.
+    #[command(after_help = examples::SERVICE_ROLLBACK)]
     Rollback(rolling::RollbackArgs),
-    /// List the versions of a service, when each was written and on which node.
+    /// List the versions of a service, with the time and node of each change.
     History {
-        /// The service, by id or name.
+        /// Service name or ID.
         #[arg(value_name = "SERVICE")]
         service: String,
     },
-    /// Remove services and their tasks.
+    /// Remove services and stop their tasks.
     #[command(visible_alias = "remove")]
     Rm {
-        /// Services, by id or name.
+        /// Service names or IDs.
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
     },
 }
 
-/// Whether to wait.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct WaitArgs {
-    /// Return at once instead of waiting until the tasks run and are stable.
+    /// Exit immediately instead of waiting until the tasks are running and stable.
     #[arg(short, long)]
     pub(super) detach: bool,
-    /// Show no progress.
+    /// Suppress progress output.
     #[arg(short, long)]
     quiet: bool,
-    /// Stop waiting after this time, such as 90s, and fail; the work goes on [default: no limit].
+    /// Fail after waiting this long, such as 90s. The operation continues in the background [default: no limit].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
 }
 
 impl WaitArgs {
-    /// Returns those that wait without a limit, or not at all.
+    /// Returns arguments that either wait without a timeout or do not wait at all.
     pub(super) fn new(waits: bool) -> Self {
         Self { detach: !waits, quiet: false, timeout: None }
     }
 }
 
-/// Flags of Docker's client that shoal does not need: nodes resolve images and use their logins by themselves.
+/// Flags of the Docker CLI that shoal accepts but does not need.
 #[derive(Clone, Copy, Debug, Args)]
-struct ImageArgs {
-    /// Accepted for compatibility, has no effect: your login is always shown to the node that is asked.
+struct CompatibilityArgs {
+    /// Ignored, for compatibility with Docker. Registry credentials are always sent to the node that runs the command.
     #[arg(long)]
     with_registry_auth: bool,
-    /// Accepted for compatibility, has no effect: the image's registry is asked first, and the shoal's nodes if it
-    /// does not answer.
+    /// Ignored, for compatibility with Docker. The image is always resolved through its registry, or through the other
+    /// nodes if the registry does not respond.
     #[arg(long)]
     no_resolve_image: bool,
 }
@@ -151,30 +156,29 @@ pub(super) async fn run(command: ServiceCommand, client: &Client, output: &mut O
 }
 
 fn scale(text: &str) -> Result<(String, u32), String> {
-    let wrong = || "expected SERVICE=REPLICAS, such as web=5".to_owned();
-    let (name, replicas) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(wrong)?;
+    let invalid = || "expected SERVICE=REPLICAS, such as web=5".to_owned();
+    let (name, replicas) = text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(invalid)?;
     let replicas = replicas.parse().map_err(|_| format!("{replicas:?} is not a number of replicas"))?;
     Ok((name.to_owned(), replicas))
 }
 
-/// Returns a service by id or name.
+/// Fetches a service by name or ID.
 async fn find(client: &Client, name: &str) -> anyhow::Result<Service> {
     ask(client, &format!("/services/{}", encoded(name))).await
 }
 
-/// Asks for services or tasks: those hold specs, in which Docker and the models that we parse with spell differently.
+/// Fetches services or tasks. Docker and bollard spell some fields of a spec differently, so the JSON is adapted.
 pub(super) async fn ask<T: DeserializeOwned>(client: &Client, path: &str) -> anyhow::Result<T> {
     let mut value: Value = client.ask(path).await?;
     of_models(&mut value);
-    read_model(value).context("the answer of the node is not understood: is it of another version?")
+    read_model(value).context("invalid response from the node (compare the versions with `shoal version`)")
 }
 
-/// Returns the image that a service is to run.
 pub(super) fn image_of(spec: &ServiceSpec) -> Option<&str> {
     spec.task_template.as_ref()?.container_spec.as_ref()?.image.as_deref()
 }
 
-/// Changes a service's spec, and once more from the start if somebody else has changed it in between.
+/// Edits a service's spec. Retries from the start if another client changed the service in the meantime.
 async fn change(
     client: &Client,
     output: &mut Output,
@@ -187,7 +191,10 @@ async fn change(
         let mut spec = service.spec.take().context("the node sent a service without a spec")?;
         let before = image_of(&spec).map(str::to_owned);
         edit(&mut spec)?;
-        let client = client.logged_in(image_of(&spec).filter(|image| Some(*image) != before.as_deref())).await;
+
+        // Registry credentials are needed only if the image has changed.
+        let new_image = image_of(&spec).filter(|image| Some(*image) != before.as_deref());
+        let client = client.logged_in(new_image).await;
         let id = service.id.as_deref().unwrap_or(name);
         let version = service.version.as_ref().and_then(|version| version.index).unwrap_or_default();
         match client.post::<Stored>(&format!("/services/{id}/update?version={version}"), &spec).await {
@@ -200,10 +207,10 @@ async fn change(
             Err(error) => return Err(error.into()),
         }
     }
-    bail!("service {name} was changed by others {ATTEMPTS_MAX} times while it was to be changed: try again")
+    bail!("cannot update service {name}: other clients changed it {ATTEMPTS_MAX} times in a row, try again")
 }
 
-/// Sets the replicas of services.
+/// Sets the replica counts of services and waits for them to converge.
 pub(super) async fn run_scale(
     wait: WaitArgs,
     scales: &[(String, u32)],
@@ -219,31 +226,36 @@ pub(super) async fn run_scale(
     converge_all(wait, &scaled, client, output).await
 }
 
-/// Waits for one service after the other; goes on where an update was paused or rolled back, and stops when it is
-/// interrupted.
+/// Waits for each service in turn. A paused or rolled-back update makes the result a failure, but the remaining
+/// services are still awaited. Ctrl-C stops the wait.
 pub(super) async fn converge_all(
     wait: WaitArgs,
     ids: &[String],
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
-    let (mut all, begun) = (ExitCode::SUCCESS, Instant::now());
-    for id in ids.iter().filter(|_| !wait.detach) {
-        let wait = WaitArgs { timeout: wait.timeout.map(|all| all.saturating_sub(begun.elapsed())), ..wait };
+    if wait.detach {
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let started = Instant::now();
+    let mut overall = ExitCode::SUCCESS;
+    for id in ids {
+        let wait = WaitArgs { timeout: wait.timeout.map(|total| total.saturating_sub(started.elapsed())), ..wait };
         match converge(wait, id, client, output).await? {
             ExitCode::SUCCESS => {
                 let service = find(client, id).await?;
                 if was_rolled_back(&service) {
                     let name = service.spec.and_then(|spec| spec.name).unwrap_or_default();
                     output.note(&format!("service {name}: the update failed and was rolled back"));
-                    all = ExitCode::FAILURE;
+                    overall = ExitCode::FAILURE;
                 }
             }
             code if code == converge::INTERRUPTED.into() => return Ok(code),
-            code => all = code,
+            code => overall = code,
         }
     }
-    Ok(all)
+    Ok(overall)
 }
 
 /// Returns `true` if the last update was rolled back. Earlier updates are not reported.
@@ -260,12 +272,12 @@ mod tests {
 
     use super::*;
 
-    /// A task that began to run in a moment that is yet to come: the clock of its node is ahead.
+    /// A task whose start time is in the future because its node's clock is ahead.
     const TASKS: &str = r#"[{
         "DesiredState": "running", "Status": { "State": "running", "Timestamp": "2100-01-01T00:00:00Z" }
     }]"#;
 
-    /// Waits for a service that its node shows so.
+    /// Waits for a service on a mock node that returns this JSON for it.
     async fn converged(service: &'static str) -> ExitCode {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("shoal.sock");
@@ -274,6 +286,7 @@ mod tests {
             .route("/tasks", get(|| async { TASKS }));
         let listener = UnixListener::bind(&socket).unwrap();
         let serving = tokio::spawn(async move { axum::serve(listener, node).await });
+
         let client = Client::connect(&socket).await.unwrap();
         let wait = WaitArgs { detach: false, quiet: true, timeout: None };
         let code = converge_all(wait, &["web".to_owned()], &client, &mut Output::new()).await;
@@ -281,18 +294,18 @@ mod tests {
         code.unwrap()
     }
 
-    /// All tasks run then, but not what was asked for.
+    /// After a rollback all tasks are running, but not with the requested spec.
     #[tokio::test]
-    async fn a_service_that_was_rolled_back_has_not_become_what_was_written() {
+    async fn rolled_back_update_is_a_failure() {
         assert_eq!(converged(r#"{ "UpdateStatus": { "State": "completed" } }"#).await, ExitCode::SUCCESS);
         assert_eq!(converged(r#"{ "UpdateStatus": { "State": "rollback_completed" } }"#).await, ExitCode::FAILURE);
     }
 
     #[tokio::test]
-    async fn tasks_that_run_are_watched_before_their_service_has_converged() {
-        let begun = Instant::now();
+    async fn convergence_waits_for_the_monitor_period() {
+        let started = Instant::now();
         let code = converged(r#"{ "Spec": { "UpdateConfig": { "Monitor": 300000000 } } }"#).await;
         assert_eq!(code, ExitCode::SUCCESS);
-        assert!(begun.elapsed() >= Duration::from_millis(300), "{:?}", begun.elapsed());
+        assert!(started.elapsed() >= Duration::from_millis(300), "{:?}", started.elapsed());
     }
 }

@@ -1,4 +1,4 @@
-//! `shoal stats`: what tasks use, asked of the nodes that run them.
+//! `shoal stats` shows the resource usage of tasks, which it requests from the nodes that run them.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -14,30 +14,28 @@ use super::format::FormatArgs;
 use super::output::Output;
 use crate::client::{Client, ClientError, encoded};
 
-/// Tasks that are asked at once.
-const ASKED_AT_ONCE: usize = 32;
-/// Time between the two samples of which the difference is shown.
+/// Maximum number of concurrent requests.
+const CONCURRENT_REQUESTS_MAX: usize = 32;
+/// Time between the two samples from which CPU usage is computed.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The HTTP status if the task's node did not answer, and on a worker if the task is another node's.
-const NO_ANSWER: [u16; 2] = [500, 503];
+/// The HTTP statuses for a task whose node did not respond, and for another node's task on a worker.
+const UNREACHABLE_STATUSES: [u16; 2] = [500, 503];
 
-/// Which tasks to show.
 #[derive(Debug, Args)]
 pub struct StatsArgs {
-    /// Show the tasks of all nodes [default: those of this node].
+    /// Show the tasks on all nodes instead of only this node.
     #[arg(short, long)]
     all: bool,
     /// Show only the tasks of this service, on all nodes.
     #[arg(long, value_name = "SERVICE")]
     service: Option<String>,
-    /// Accepted for compatibility, has no effect: one sample is printed.
+    /// Ignored, for compatibility with Docker. Only one sample is ever printed.
     #[arg(long)]
     no_stream: bool,
     #[command(flatten)]
     format: FormatArgs,
 }
 
-/// One task.
 struct Row {
     id: String,
     name: String,
@@ -47,22 +45,26 @@ struct Row {
 pub(super) async fn run(args: &StatsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let rows = tasks(args, client).await?;
     output.progress(&format!("measuring {} tasks for a second…", rows.len()));
-    let told = &client.ask::<BTreeMap<String, Usage>>("/shoal/usage").await?;
+    let reported: BTreeMap<String, Usage> = client.ask("/shoal/usage").await?;
     let first = samples(&rows, client).await;
     tokio::time::sleep(INTERVAL).await;
-    let both = first.into_iter().zip(samples(&rows, client).await);
-    let shown = rows.into_iter().zip(both).map(|(row, (first, second))| {
-        let cells = match first.and_then(|first| Ok((first, second?))) {
-            Ok((first, second)) => cells(&first, &second),
-            Err(error) if told.contains_key(&row.id) && NO_ANSWER.iter().any(|status| error.is_status(*status)) => {
-                last_told(&told[&row.id])
-            }
-            Err(error) => [error.to_string(), String::new(), String::new(), String::new(), String::new()],
+    let second = samples(&rows, client).await;
+
+    let mut shown = Vec::new();
+    for (row, samples) in rows.into_iter().zip(first.into_iter().zip(second)) {
+        let cells = match samples {
+            (Ok(first), Ok(second)) => cells(&first, &second),
+            (Err(error), _) | (_, Err(error)) => match reported.get(&row.id) {
+                Some(usage) if UNREACHABLE_STATUSES.iter().any(|status| error.is_status(*status)) => {
+                    last_reported(usage)
+                }
+                _ => [error.to_string(), String::new(), String::new(), String::new(), String::new()],
+            },
         };
         let [cpu, memory, net, block, pids] = cells;
-        [row.name, row.node, cpu, memory, net, block, pids]
-    });
-    let shown: Vec<[String; 7]> = shown.collect();
+        shown.push([row.name, row.node, cpu, memory, net, block, pids]);
+    }
+
     let columns = [
         ("NAME", "Name"),
         ("NODE", "Node"),
@@ -76,12 +78,12 @@ pub(super) async fn run(args: &StatsArgs, client: &Client, output: &mut Output) 
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns what each task has used so far.
+/// Fetches the current counters of each task.
 async fn samples(rows: &[Row], client: &Client) -> Vec<Result<Value, ClientError>> {
-    let asked = rows.iter().map(|row| async move {
+    let requests = rows.iter().map(|row| async move {
         client.ask::<Value>(&format!("/containers/{}/stats?stream=0&one-shot=1", encoded(&row.id))).await
     });
-    futures::stream::iter(asked).buffered(ASKED_AT_ONCE).collect().await
+    futures::stream::iter(requests).buffered(CONCURRENT_REQUESTS_MAX).collect().await
 }
 
 async fn tasks(args: &StatsArgs, client: &Client) -> anyhow::Result<Vec<Row>> {
@@ -93,6 +95,7 @@ async fn tasks(args: &StatsArgs, client: &Client) -> anyhow::Result<Vec<Row>> {
     }
     let filters = encoded(&serde_json::to_string(&filters)?);
     let tasks: Vec<Value> = client.ask(&format!("/tasks?filters={filters}")).await?;
+
     let named = async |path: &str, pointer: &'static str| -> anyhow::Result<BTreeMap<String, String>> {
         let all: Vec<Value> = client.ask(path).await?;
         let text = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().to_owned();
@@ -100,6 +103,7 @@ async fn tasks(args: &StatsArgs, client: &Client) -> anyhow::Result<Vec<Row>> {
     };
     let services = named("/services", "/Spec/Name").await?;
     let nodes = named("/nodes", "/Description/Hostname").await?;
+
     let running = tasks.iter().filter(|task| task["Status"]["State"] == "running");
     let mut rows: Vec<Row> = running
         .map(|task| {
@@ -117,36 +121,38 @@ async fn tasks(args: &StatsArgs, client: &Client) -> anyhow::Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Returns what a task's node told all others last, marked as such.
-fn last_told(usage: &Usage) -> [String; 5] {
+/// Formats the usage that a task's node last gossiped. A `~` marks the values as approximate.
+fn last_reported(usage: &Usage) -> [String; 5] {
     let cpu = format!("~{}.{}%", usage.millicpus / 10, usage.millicpus % 10);
     [cpu, format!("~{}", size(u64::from(usage.memory_mib) << 20)), String::new(), String::new(), String::new()]
 }
 
-/// Returns processor, memory, network, block devices and processes, as Docker's client computes and writes them.
+/// Returns the CPU, memory, network, block I/O and PID cells, computed and formatted as in the Docker CLI.
 fn cells(before: &Value, sample: &Value) -> [String; 5] {
     let number = |pointer: &str| sample.pointer(pointer).and_then(Value::as_u64).unwrap_or_default();
-    let grown = |name: &str| {
+    let increase = |name: &str| {
         let pointer = format!("/cpu_stats/{name}");
         number(&pointer).saturating_sub(before.pointer(&pointer).and_then(Value::as_u64).unwrap_or_default())
     };
-    let machine = grown("system_cpu_usage").max(1);
-    let hundredths = u128::from(grown("cpu_usage/total_usage")) * u128::from(number("/cpu_stats/online_cpus")) * 10_000
-        / u128::from(machine);
+    let machine = increase("system_cpu_usage").max(1);
+    let hundredths =
+        u128::from(increase("cpu_usage/total_usage")) * u128::from(number("/cpu_stats/online_cpus")) * 10_000
+            / u128::from(machine);
+
     let used = number("/memory_stats/usage").saturating_sub(number("/memory_stats/stats/inactive_file"));
-    let networks = sample["networks"].as_object().into_iter().flatten();
-    let (received, sent) = networks.fold((0, 0), |(received, sent), (_, network)| {
-        let bytes = |name: &str| network[name].as_u64().unwrap_or_default();
-        (received + bytes("rx_bytes"), sent + bytes("tx_bytes"))
-    });
+    let traffic = |counter: &str| -> u64 {
+        let networks = sample["networks"].as_object().into_iter().flatten();
+        networks.filter_map(|(_, network)| network[counter].as_u64()).sum()
+    };
     let blocks = |op: &str| -> u64 {
         let all = sample["blkio_stats"]["io_service_bytes_recursive"].as_array().into_iter().flatten();
         all.filter(|block| block["op"] == op).filter_map(|block| block["value"].as_u64()).sum()
     };
+
     [
         format!("{}.{:02}%", hundredths / 100, hundredths % 100),
         format!("{} / {}", size(used), size(number("/memory_stats/limit"))),
-        format!("{} / {}", size(received), size(sent)),
+        format!("{} / {}", size(traffic("rx_bytes")), size(traffic("tx_bytes"))),
         format!("{} / {}", size(blocks("read")), size(blocks("write"))),
         number("/pids_stats/current").to_string(),
     ]
@@ -159,13 +165,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_told_last_is_marked() {
-        let cells = last_told(&Usage { millicpus: 1_255, memory_mib: 100 });
+    fn gossiped_usage_is_marked_approximate() {
+        let cells = last_reported(&Usage { millicpus: 1_255, memory_mib: 100 });
         assert_eq!(cells[..2], ["~125.5%", "~105MB"]);
     }
 
     #[test]
-    fn shares_are_of_one_processor_as_dockers() {
+    fn cpu_percent_is_relative_to_one_cpu() {
         let sample = json!({
             "cpu_stats": { "cpu_usage": { "total_usage": 600 }, "system_cpu_usage": 4_000, "online_cpus": 2 },
             "memory_stats": { "usage": 5_000_000, "stats": { "inactive_file": 1_000_000 }, "limit": 64_000_000 },

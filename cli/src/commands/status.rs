@@ -1,4 +1,4 @@
-//! `shoal status`: whether all nodes agree, and which are behind.
+//! `shoal status` shows whether all nodes agree on the cluster state, and which nodes are behind.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -14,16 +14,15 @@ use super::upgrade;
 use crate::client::Client;
 use crate::commands::words::capitalised;
 
-/// Characters of a digest that are shown.
+/// Length of a truncated digest.
 const DIGEST_CHARS: usize = 12;
 
-/// How to show the status.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// Print JSON.
+    /// Print the status as JSON.
     #[arg(long)]
     json: bool,
-    /// Wait up to this many seconds until all nodes agree, and fail if they do not.
+    /// Wait up to this many seconds for all nodes to agree, and fail if they do not.
     #[arg(long, value_name = "SECONDS")]
     wait: Option<u64>,
 }
@@ -40,12 +39,11 @@ pub(super) async fn run(args: StatusArgs, client: &Client, output: &mut Output) 
             _ => break status,
         }
     };
+
     if args.json {
         output.json(&status)?;
     } else {
-        for line in lines(&status, now_ms()) {
-            output.line(&line)?;
-        }
+        output.lines(&lines(&status, now_ms()))?;
     }
     Ok(if args.wait.is_some() && !status.agreed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
@@ -55,12 +53,14 @@ fn lines(status: &Status, now_ms: u64) -> Vec<String> {
     let up = status.members.iter().filter(|member| is_up(member)).count();
     let agreed = match (status.agreed, node.settled) {
         (true, _) => "yes: all members that are up have the same plan",
-        (false, true) => "not yet: see below who differs",
+        (false, true) => "not yet: the table below marks the members that differ",
         (false, false) => "not yet: this node is still catching up",
     };
     let running_for = duration(Duration::from_millis(now_ms.saturating_sub(node.started_ms))).to_lowercase();
     let memory = node.rss_bytes.map_or_else(|| "unknown".to_owned(), size);
-    let (sent, received) = (size(node.traffic.sent_bytes), size(node.traffic.received_bytes));
+    let sent = size(node.traffic.sent_bytes);
+    let received = size(node.traffic.received_bytes);
+
     let mut lines = vec![
         format!("Agreed:    {agreed}"),
         format!("Shoal:     {}", status.shoal),
@@ -70,23 +70,26 @@ fn lines(status: &Status, now_ms: u64) -> Vec<String> {
         format!("Members:   {up} up of {}", status.members.len()),
         format!("Services:  {}, {} of {} tasks running", status.services, status.tasks_running, status.tasks_wanted),
     ];
-    if let Some(format) = format(&status.upgrade) {
-        lines.push(format);
+    if let Some(line) = upgrade_line(&status.upgrade) {
+        lines.push(line);
     }
     lines.extend(status.warnings.iter().map(|warning| format!("warning: {warning}")));
-    lines.extend(status.reserved.warning());
+    if let Some(warning) = status.reserved.warning() {
+        lines.push(warning);
+    }
     lines.extend(upgrade::warnings(&status.upgrade));
+
     lines.push(String::new());
     let rows: Vec<_> = status.members.iter().map(|member| row(status, member)).collect();
     lines.extend(table(["MEMBER", "STATE", "ADDRESS", "BLOCK", "INTENT", "PLAN", "BEHIND", "HEARD"], &rows));
     lines
 }
 
-/// Says how far an upgrade has come, while one goes on.
-fn format(upgrade: &UpgradeStatus) -> Option<String> {
+/// Returns a line about the upgrade, if an upgrade is in progress.
+fn upgrade_line(upgrade: &UpgradeStatus) -> Option<String> {
     let UpgradeStatus { in_force, newest, .. } = upgrade;
     (in_force < newest).then(|| {
-        format!("Upgrade:   format {in_force} in force, {newest} follows: `shoal upgrade` shows what it waits for")
+        format!("Upgrade:   format {in_force} in force, format {newest} pending: run `shoal upgrade` for details")
     })
 }
 
@@ -102,14 +105,15 @@ fn row(status: &Status, member: &MemberStatus) -> [String; 8] {
     };
     let (intent, plan, behind, heard) = match &member.said {
         _ if own => (short(&status.intent), short(&status.plan), "-".to_owned(), "this node".to_owned()),
-        Some(said) if is_up(member) => (
-            marked(&said.intent, &status.intent),
-            marked(&said.plan, &status.plan),
-            said.behind.to_string(),
-            format!("{} ago", duration(Duration::from_millis(said.age_ms)).to_lowercase()),
+        Some(report) if is_up(member) => (
+            marked(&report.intent, &status.intent),
+            marked(&report.plan, &status.plan),
+            report.behind.to_string(),
+            format!("{} ago", duration(Duration::from_millis(report.age_ms)).to_lowercase()),
         ),
         _ => ("-".to_owned(), "-".to_owned(), "-".to_owned(), "-".to_owned()),
     };
+
     [
         member.name.clone(),
         capitalised(&member.state),
@@ -149,7 +153,8 @@ mod tests {
     #[test]
     fn members_that_differ_are_marked() {
         let said = |plan: &str, behind| {
-            let (intent, plan) = ("aaaaaaaaaaaaaaaa".to_owned(), plan.to_owned());
+            let intent = "aaaaaaaaaaaaaaaa".to_owned();
+            let plan = plan.to_owned();
             Some(PlaneReport { intent, plan, agrees: false, behind, age_ms: 1_200 })
         };
         let status = Status {
@@ -182,6 +187,7 @@ mod tests {
             reserved: Reserved { cpu_percent: 85, memory_percent: 10 },
             upgrade: UpgradeStatus::default(),
         };
+
         let lines = lines(&status, 90_000);
         assert_eq!(lines[3], "Running:   about a minute, memory 32MB, sent 1kB, received 2kB");
         assert_eq!(lines[5], "Members:   2 up of 3");

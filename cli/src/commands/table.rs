@@ -1,31 +1,34 @@
-//! Tables as Docker prints them: columns at least ten wide, three spaces apart, the last one as long as it is. On a
-//! terminal that is too narrow for that they are made to fit.
+//! Formats tables as Docker does: columns are at least ten characters wide and three spaces apart, and the last column
+//! is not padded. A table that is too wide for the terminal is shrunk to fit.
 
 use std::io;
 
 const COLUMN_CHARS_MIN: usize = 10;
 const GAP_CHARS: usize = 3;
-/// The same in a table that is made to fit.
+/// The gap between the columns of a shrunk table.
 const NARROW_GAP_CHARS: usize = 2;
-/// The column that gets lines of its own there, and those that are never cut, since people type what they say.
+/// In a shrunk table, this column moves to separate lines.
 const ERROR: &str = "ERROR";
-const TYPED: [&str; 9] = ["NAME", "HOSTNAME", "MEMBER", "NODE", "VOLUME NAME", "REPOSITORY", "TAG", "ADDRESS", "PORTS"];
-/// No other is cut to fewer characters.
+/// These columns are never truncated, because users copy their values into commands.
+const NEVER_TRUNCATED: [&str; 9] =
+    ["NAME", "HOSTNAME", "MEMBER", "NODE", "VOLUME NAME", "REPOSITORY", "TAG", "ADDRESS", "PORTS"];
+/// Minimum width of a truncated column.
 const CUT_CHARS_MIN: usize = 7;
 
 type Row = Vec<String>;
 
-/// Returns the width of the terminal that results go to, if they do.
+/// Returns the width of the terminal, or `None` if standard output is not a terminal.
 pub(super) fn terminal_chars() -> Option<usize> {
     rustix::termios::tcgetwinsize(io::stdout()).ok().map(|size| size.ws_col.into()).filter(|chars| *chars > 0)
 }
 
-/// Lines up rows below a header. Columns without a heading are left out.
+/// Aligns rows below a header. Columns with an empty heading are omitted.
 pub(super) fn table<const N: usize>(header: [&str; N], rows: &[[String; N]]) -> Vec<String> {
     let shown = |row: &[String; N]| {
         row.iter().zip(header).filter(|(_, heading)| !heading.is_empty()).map(|(cell, _)| cell.clone()).collect()
     };
     let rows: Vec<Row> = std::iter::once(&header.map(str::to_owned)).chain(rows).map(shown).collect();
+
     let wide = lines(&rows);
     match terminal_chars().filter(|_| !cfg!(test)) {
         Some(chars) if wide.iter().any(|line| line.trim_end().chars().count() > chars) => fit(rows, chars),
@@ -33,7 +36,7 @@ pub(super) fn table<const N: usize>(header: [&str; N], rows: &[[String; N]]) -> 
     }
 }
 
-/// Lines up rows.
+/// Aligns rows in columns.
 pub(super) fn lines(rows: &[Row]) -> Vec<String> {
     let widths: Vec<usize> = widths(rows).iter().map(|chars| (chars + GAP_CHARS).max(COLUMN_CHARS_MIN)).collect();
     rows.iter().map(|row| line(row, &widths)).collect()
@@ -50,34 +53,41 @@ fn line(row: &Row, widths: &[usize]) -> String {
     others.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect::<String>() + last
 }
 
-/// Leaves out empty columns, puts errors below their rows, and cuts the widest columns until all fit.
+/// Shrinks a table: omits empty columns, moves errors below their rows, and truncates the widest columns.
 fn fit(mut rows: Vec<Row>, chars: usize) -> Vec<String> {
     let mut errors = vec![String::new(); rows.len()];
     for column in (0..rows[0].len()).rev() {
         let is_error = rows[0][column] == ERROR;
         if is_error || rows.len() > 1 && rows[1..].iter().all(|row| row[column].is_empty()) {
             let cells: Row = rows.iter_mut().map(|row| row.remove(column)).collect();
-            errors = if is_error { cells } else { errors };
+            if is_error {
+                errors = cells;
+            }
         }
     }
+
     let mut widths = widths(&rows);
     while widths.iter().map(|width| width + NARROW_GAP_CHARS).sum::<usize>() > chars + NARROW_GAP_CHARS {
         let may_be_cut =
-            |column: &usize| widths[*column] > CUT_CHARS_MIN && !TYPED.contains(&rows[0][*column].as_str());
+            |column: &usize| widths[*column] > CUT_CHARS_MIN && !NEVER_TRUNCATED.contains(&rows[0][*column].as_str());
         let Some(widest) = (0..widths.len()).filter(may_be_cut).max_by_key(|column| widths[*column]) else { break };
         widths[widest] -= 1;
     }
-    let (header, spaced) = (rows[0].clone(), widths.iter().map(|width| width + NARROW_GAP_CHARS).collect::<Vec<_>>());
+
+    let header = &rows[0];
+    let spaced: Vec<usize> = widths.iter().map(|width| width + NARROW_GAP_CHARS).collect();
     let mut lines = Vec::new();
     for (number, (row, error)) in rows.iter().zip(errors).enumerate() {
-        let cells = row.iter().zip(&header).zip(&widths).map(|((cell, heading), width)| cut(cell, heading, *width));
+        let cells = row.iter().zip(header).zip(&widths).map(|((cell, heading), width)| cut(cell, heading, *width));
         lines.push(line(&cells.collect(), &spaced));
-        lines.extend((number > 0 && !error.is_empty()).then(|| format!("    {error}")));
+        if number > 0 && !error.is_empty() {
+            lines.push(format!("    {error}"));
+        }
     }
     lines
 }
 
-/// The beginning of an id is an id, and keeps the mark behind it.
+/// Truncates a cell. An ID gets no ellipsis because its prefix is still a valid ID, and it keeps its `*` marker.
 fn cut(cell: &str, heading: &str, chars: usize) -> String {
     let end = match cell.strip_suffix('*') {
         _ if cell.chars().count() <= chars => return cell.to_owned(),
@@ -93,9 +103,9 @@ fn cut(cell: &str, heading: &str, chars: usize) -> String {
 mod tests {
     use super::*;
 
-    /// The lines are Docker's own, from `docker service ls`.
+    /// The expected lines are real output of `docker service ls`.
     #[test]
-    fn tables_are_lined_up_as_docker_does() {
+    fn columns_are_aligned_like_docker() {
         let row = ["4xhmd8hf9lyp", "web", "replicated", "2/3", "web:latest", ""].map(str::to_owned);
         assert_eq!(
             table(["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"], &[row]),
@@ -107,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn on_a_narrow_terminal_names_and_errors_stay_whole() {
+    fn narrow_tables_keep_names_and_errors() {
         let header = ["ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS"];
         let image = "registry.example.org/shop/web:1";
         let row = ["4xhmd8hf9lyp", "shop_web.1", image, "second", "Running", "Ready 3 seconds ago", "no /srv", ""];

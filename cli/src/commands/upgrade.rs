@@ -1,4 +1,4 @@
-//! `shoal upgrade`: how far an upgrade has come, and whether nodes can still go back.
+//! `shoal upgrade` shows the progress of an upgrade and controls whether nodes can still be downgraded.
 
 use std::process::ExitCode;
 
@@ -9,25 +9,23 @@ use super::output::Output;
 use super::table::table;
 use crate::client::Client;
 
-/// What to do about the format in force.
 #[derive(Debug, Args)]
 pub struct UpgradeArgs {
-    /// Keep the format in force when all nodes are replaced, so that they can go back to the last release.
+    /// Keep the current data format even after all nodes are upgraded, so that they can still be downgraded.
     #[arg(long, conflicts_with = "finish")]
     hold: bool,
-    /// Let go of a format that was held: from then on no node can go back.
+    /// End --hold and switch to the new data format. After that, no node can be downgraded.
     #[arg(long)]
     finish: bool,
 }
 
 pub(super) async fn run(args: &UpgradeArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     if args.hold || args.finish {
-        client.tell("/shoal/upgrade", &HoldFormat { hold: args.hold }).await?;
+        client.post_without_response("/shoal/upgrade", &HoldFormat { hold: args.hold }).await?;
     }
+
     let status: Status = client.ask("/shoal/status").await?;
-    for line in lines(&status.upgrade) {
-        output.line(&line)?;
-    }
+    output.lines(&lines(&status.upgrade))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -35,13 +33,14 @@ fn lines(upgrade: &UpgradeStatus) -> Vec<String> {
     let UpgradeStatus { in_force, possible, newest, held, behind, .. } = upgrade;
     let mut lines = vec![format!("Format in force: {in_force}")];
     lines.push(match (behind.is_empty(), *held) {
-        (true, false) => "All nodes run a release that reads it, and none reads a newer one.".to_owned(),
+        (true, false) => "All nodes support this format, and no node supports a newer format.".to_owned(),
         (true, true) => format!(
-            "All nodes read format {possible}, and it is held back: any can go back to the last release. `shoal upgrade --finish` \
-             ends that."
+            "All nodes support format {possible}, but it is held back, so nodes can still be downgraded. Run \
+             `shoal upgrade --finish` to enable it."
         ),
-        (false, _) => format!("Format {newest} follows once these nodes run a release that reads it:"),
+        (false, _) => format!("Format {newest} will be enabled when these nodes run a release that supports it:"),
     });
+
     if !behind.is_empty() {
         let state = |up: bool| if up { "up" } else { "down" };
         let row = |node: &NodeBehind| {
@@ -54,30 +53,32 @@ fn lines(upgrade: &UpgradeStatus) -> Vec<String> {
     lines
 }
 
-/// Returns what keeps services from being as they are wanted: nodes that cannot read what is written.
+/// Returns warnings about nodes that cannot read the current format, which stops their services from converging.
 pub(super) fn warnings(upgrade: &UpgradeStatus) -> Vec<String> {
-    let late = upgrade.behind.iter().filter(|node| node.up && node.format < upgrade.in_force);
-    let late = late.map(|node| {
-        format!(
-            "warning: {} runs {} and needs a release that reads format {}: until then it keeps the tasks that it has and gets no \
-             others",
+    let mut warnings = Vec::new();
+    for node in upgrade.behind.iter().filter(|node| node.up && node.format < upgrade.in_force) {
+        warnings.push(format!(
+            "warning: {} runs {} and needs a release that reads format {}: it keeps its current tasks but gets no new \
+             tasks until it is upgraded",
             node.name, node.version, upgrade.in_force
-        )
-    });
-    let frozen = upgrade.frozen.iter().map(|service| {
-        format!(
-            "warning: service {service} was written by a later release than this node runs: its tasks here stay as they are until \
-             the binary is replaced"
-        )
-    });
-    late.chain(frozen).collect()
+        ));
+    }
+    for service in &upgrade.frozen {
+        warnings.push(format!(
+            "warning: service {service} was written by a later release than this node runs: its tasks on this node do \
+             not change until the node is upgraded"
+        ));
+    }
+    warnings
 }
 
-/// Tells people beside a list of services or tasks what keeps them from being as they are wanted.
+/// Prints the upgrade [`warnings`] after a list of services or tasks.
 pub(super) async fn warn(client: &Client, output: &mut Output) {
-    // The list itself has been printed; a node that ends now is no error of it.
+    // The list has already been printed, so the command succeeds even if the node stops now.
     if let Ok(status) = client.ask::<Status>("/shoal/status").await {
-        warnings(&status.upgrade).iter().for_each(|warning| output.note(warning));
+        for warning in warnings(&status.upgrade) {
+            output.note(&warning);
+        }
     }
 }
 
@@ -90,17 +91,15 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_cannot_read_what_is_written_is_named_wherever_services_are_listed() {
+    fn warns_about_nodes_that_are_too_old() {
         let upgrade =
             |in_force, behind| UpgradeStatus { in_force, possible: 1, newest: 2, behind, ..Default::default() };
-        assert!(
-            warnings(&upgrade(1, vec![behind(1, true)])).is_empty(),
-            "an upgrade that goes on is nothing to warn of"
-        );
+        assert!(warnings(&upgrade(1, vec![behind(1, true)])).is_empty(), "an upgrade in progress needs no warning");
         assert!(warnings(&upgrade(2, vec![behind(1, false)])).is_empty());
         assert!(warnings(&upgrade(2, vec![behind(1, true)]))[0].starts_with("warning: b runs 0.1.0 and needs"));
+
         let lines = lines(&upgrade(1, vec![behind(1, false)]));
-        assert_eq!(lines[1], "Format 2 follows once these nodes run a release that reads it:");
+        assert_eq!(lines[1], "Format 2 will be enabled when these nodes run a release that supports it:");
         assert!(lines[4].starts_with("b ") && lines[4].ends_with("down"), "{lines:?}");
     }
 }

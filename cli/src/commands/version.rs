@@ -1,4 +1,4 @@
-//! `shoal version`: of this command, and of the node if one runs.
+//! `shoal version` prints the version of the client, and of the node if it is running.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -14,20 +14,22 @@ pub(super) async fn run(format: Option<&str>, socket: &Path, output: &mut Output
         let both = json!({ "Client": { "Version": env!("CARGO_PKG_VERSION") }, "Server": server });
         return super::format::each(template, &[both], output).map(|()| ExitCode::SUCCESS);
     }
+
     output.line(&format!("Client:  shoal {}", env!("CARGO_PKG_VERSION")))?;
     let client = match Client::connect(socket).await {
         Ok(client) => client,
         Err(ClientError::NotRunning(_)) => {
-            output.line(&format!("Node:    none runs at {}", socket.display()))?;
+            output.line(&format!("Node:    not running at {}", socket.display()))?;
             return Ok(ExitCode::SUCCESS);
         }
         Err(error) => return Err(error.into()),
     };
+
     let version = client.docker().version().await.map_err(|error| client.error(error))?;
     let text = |text: Option<String>| text.unwrap_or_default();
     output.line(&format!("Node:    shoal {} ({}/{})", text(version.version), text(version.os), text(version.arch)))?;
     output.line(&format!(
-        "API:     {} (at least {}), the Docker Engine API",
+        "API:     {} (minimum {}), Docker Engine API",
         text(version.api_version),
         text(version.min_api_version)
     ))?;

@@ -1,4 +1,4 @@
-//! `shoal volume`: directories of a node that outlive the tasks that mount them.
+//! `shoal volume` manages volumes, which are directories on a node that outlive the tasks that mount them.
 
 mod archive;
 
@@ -9,6 +9,7 @@ use clap::Subcommand;
 use serde_json::json;
 use shoal_api::volumes::{PlaceVolume, ShownVolume, VolumeList};
 
+use super::examples;
 use super::format::InspectArgs;
 use super::input::confirm;
 use super::objects::{self, FilterArgs, ListArgs};
@@ -17,69 +18,79 @@ use super::service::labels;
 use super::words::joined;
 use crate::client::{Client, encoded};
 
-/// What to do with the volumes of the node that is asked.
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// List the volumes of this node, and shares.
+    /// List the volumes on this node, and shared volumes.
     #[command(visible_alias = "list")]
     Ls(ListArgs),
-    /// Create a volume on this node; services that mount it then run here. With --opt it is a share, on no node.
+    /// Create a volume.
+    ///
+    /// The volume is created on this node, and services that mount it run on this node. With --opt, it is a shared
+    /// volume, such as an NFS export, that is not tied to any node.
+    #[command(after_help = examples::VOLUME_CREATE)]
     Create {
-        /// The driver: local.
+        /// Volume driver. Only local is supported.
         #[arg(short, long, default_value = "local")]
         driver: String,
-        /// How to mount a share: type=nfs, device=:/films or o=addr=192.0.2.9 (repeat for several).
+        /// Mount option of a shared volume, such as type=nfs, device=:/films or o=addr=192.0.2.9 (repeatable).
         #[arg(short, long, value_name = "OPTION=VALUE")]
         opt: Vec<String>,
-        /// Add a label (repeat for several).
+        /// Set a label (repeatable).
         #[arg(long, value_name = "KEY=VALUE")]
         label: Vec<String>,
-        /// The name of the volume [default: generated].
+        /// Volume name [default: generated].
         #[arg(value_name = "VOLUME")]
         name: Option<String>,
     },
-    /// Say on which node a volume lives, whoever claimed it; services that mount it then run there. Nothing is copied.
+    /// Assign a volume to a node without copying any data.
+    ///
+    /// This overrides the current assignment. Services that mount the volume then run on that node.
     Place {
-        /// The name of the volume.
+        /// Volume name.
         #[arg(value_name = "VOLUME")]
         name: String,
-        /// The node, by name or id.
+        /// Node name or ID.
         #[arg(value_name = "NODE")]
         node: String,
     },
-    /// Write the contents of a volume of any node to a tar archive.
+    /// Export the contents of a volume on any node as a tar archive.
+    #[command(after_help = examples::VOLUME_EXPORT)]
     Export(archive::ExportArgs),
-    /// Fill a volume from a tar archive, optionally gzipped.
+    /// Import the contents of a volume from a tar archive, which can be gzipped.
+    #[command(after_help = examples::VOLUME_IMPORT)]
     Import(archive::ImportArgs),
-    /// Move a volume and its contents to another node. Services that mount it are stopped meanwhile.
+    /// Move a volume and its data to another node.
+    ///
+    /// Services that mount the volume are stopped during the move.
+    #[command(after_help = examples::VOLUME_MOVE)]
     Move(archive::MoveArgs),
-    /// Show details of volumes, as JSON.
+    /// Show detailed information about volumes as JSON.
     Inspect {
         #[command(flatten)]
         how: InspectArgs,
-        /// Volumes, by name.
+        /// Volume names.
         #[arg(required = true, value_name = "VOLUME")]
         volumes: Vec<String>,
     },
-    /// Remove volumes and their contents.
+    /// Remove volumes and their data.
     #[command(visible_alias = "remove")]
     Rm {
-        /// Give up a volume whose node is down: services then create it again, empty, on another node.
+        /// Remove a volume even if its node is down. Services then create an empty volume on another node.
         #[arg(short, long)]
         force: bool,
-        /// Volumes, by name.
+        /// Volume names.
         #[arg(required = true, value_name = "VOLUME")]
         volumes: Vec<String>,
     },
-    /// Remove the volumes of this node that no service mounts.
+    /// Remove the volumes on this node that no service mounts.
     Prune {
-        /// Remove named volumes too; anonymous ones are removed with their tasks.
+        /// Also remove named volumes. Anonymous volumes are removed automatically with their tasks.
         #[arg(short, long)]
         all: bool,
-        /// Do not ask.
+        /// Do not prompt for confirmation.
         #[arg(short, long)]
         force: bool,
-        /// Remove only what matches, such as label=tier=web (repeat for several).
+        /// Remove only the volumes that match a filter such as label=tier=web (repeatable).
         #[arg(long, value_name = "KEY=VALUE", value_parser = objects::filter)]
         filter: Vec<(String, String)>,
     },
@@ -92,13 +103,14 @@ pub(super) async fn run(command: VolumeCommand, client: &Client, output: &mut Ou
         VolumeCommand::Import(args) => archive::import(&args, client, output).await?,
         VolumeCommand::Move(args) => return archive::relocate(&args, client, output).await,
         VolumeCommand::Create { driver, opt, label, name } => {
-            let (labels, driver_opts) = (Some(labels(&label)), Some(labels(&opt)));
+            let driver_opts = Some(labels(&opt));
+            let labels = Some(labels(&label));
             let request = VolumeCreateRequest { name, driver: Some(driver), driver_opts, labels, ..Default::default() };
-            let made: ShownVolume = client.post("/volumes/create", &request).await?;
-            output.line(&made.name)?;
+            let created: ShownVolume = client.post("/volumes/create", &request).await?;
+            output.line(&created.name)?;
         }
         VolumeCommand::Place { name, node } => {
-            client.tell(&format!("/shoal/volumes/{}", encoded(&name)), &PlaceVolume { node }).await?;
+            client.post_without_response(&format!("/shoal/volumes/{}", encoded(&name)), &PlaceVolume { node }).await?;
             output.line(&name)?;
         }
         VolumeCommand::Inspect { how, volumes } => {
@@ -106,15 +118,18 @@ pub(super) async fn run(command: VolumeCommand, client: &Client, output: &mut Ou
         }
         VolumeCommand::Rm { force, volumes } => {
             for name in volumes {
-                client.discard(&format!("/volumes/{}?force={}", encoded(&name), u8::from(force))).await?;
+                client
+                    .delete_without_response(&format!("/volumes/{}?force={}", encoded(&name), u8::from(force)))
+                    .await?;
                 output.line(&name)?;
             }
         }
         VolumeCommand::Prune { all, force, filter } => {
             confirm(
                 force || !all,
-                "This will remove all volumes of this node that no service mounts, with their data",
+                "This will remove all volumes on this node that no service mounts, including their data",
             )?;
+
             let mut filter = FilterArgs { filters: filter };
             filter.add("all", &all.to_string());
             let path = format!("/volumes/prune{}", filter.query());
@@ -130,7 +145,7 @@ pub(super) async fn run(command: VolumeCommand, client: &Client, output: &mut Ou
 async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let VolumeList { volumes, .. } = client.ask(&format!("/volumes{}", args.filter.query())).await?;
     let row = |ShownVolume { driver, name, status, mountpoint, scope, labels, .. }| {
-        // Here, unless the shoal knows it on another node, or on none.
+        // The status has a `Node` entry only if the volume is on another node or is not tied to a node.
         let lives = status.get("Node").cloned().unwrap_or_else(|| "here".to_owned());
         [driver, name, lives, mountpoint, scope, joined(&labels)]
     };

@@ -1,21 +1,21 @@
-//! Ids, errors and times as tables show them.
+//! Formats IDs, errors, labels and times for tables.
 
 use std::time::Duration;
 
 use shoal_api::timestamp::{now_ms, parse_rfc3339};
 use shoal_api::units::duration;
 
-/// Characters of an id that are shown where a table has no room for all.
+/// Length of a truncated ID.
 const ID_CHARS: usize = 12;
-/// Longest error in a table, in characters, as in Docker's.
+/// Maximum length of an error in a table, the same as in Docker.
 const ERROR_CHARS_MAX: usize = 30;
 
-/// Returns the beginning of an id.
+/// Truncates an ID or digest.
 pub(super) fn short_id(id: &str) -> String {
     id.strip_prefix("sha256:").unwrap_or(id).chars().take(ID_CHARS).collect()
 }
 
-/// Returns an error as a table shows it: quoted, and cut.
+/// Quotes and truncates an error message.
 pub(super) fn short_error(error: &str) -> String {
     match error.chars().count() {
         0 => String::new(),
@@ -26,20 +26,20 @@ pub(super) fn short_error(error: &str) -> String {
     }
 }
 
-/// Returns labels as one text, in order.
+/// Formats labels as a sorted, comma-separated list of `KEY=VALUE`.
 pub(super) fn joined<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> String {
     let mut pairs: Vec<String> = labels.into_iter().map(|(key, value)| format!("{key}={value}")).collect();
     pairs.sort_unstable();
     pairs.join(",")
 }
 
-/// Returns a word with a capital, as in `Running`.
+/// Converts the first letter to upper case.
 pub(super) fn capitalised(word: &str) -> String {
     let mut characters = word.chars();
     characters.next().map_or_else(String::new, |first| first.to_uppercase().chain(characters).collect())
 }
 
-/// Returns how long ago a time was, as in `5 seconds ago`; empty if there is no such time.
+/// Formats a timestamp like `5 seconds ago`. Returns an empty string if the timestamp is missing or invalid.
 pub(super) fn ago(rfc3339: Option<&str>) -> String {
     let then_ms = rfc3339.and_then(parse_rfc3339);
     then_ms.map_or_else(String::new, |then_ms| {
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_are_quoted_and_cut() {
+    fn errors_are_quoted_and_truncated() {
         assert_eq!(short_error(""), "");
         assert_eq!(short_error("task: non-zero exit (1)"), "\"task: non-zero exit (1)\"");
         assert_eq!(short_error(&"é".repeat(31)), format!("\"{}…\"", "é".repeat(29)));

@@ -1,4 +1,4 @@
-//! The section `deploy` of a service: how many, where, with what, and how it changes.
+//! Reads the `deploy` section of a service: its mode, resources, placement, and restart and update policies.
 
 use std::collections::HashMap;
 
@@ -13,33 +13,25 @@ use bollard::models::{
 };
 use shoal_api::units::parse_cpus;
 
-use super::tree::{self, At, ComposeError, wrong};
+use super::tree::{self, ComposeError, Located, invalid};
 
-/// What the section says; absent is Docker's default.
+/// The contents of a `deploy` section. `None` means that Docker's default applies.
 #[derive(Debug, Default)]
 pub(super) struct Deploy {
     mode: Option<String>,
-    /// `deploy.replicas`.
     pub(super) replicas: Option<i64>,
-    /// Labels of the service.
+    /// The labels of the service, as opposed to the labels of its containers.
     pub(super) labels: HashMap<String, String>,
-    /// How it is updated.
     pub(super) update: Option<ServiceSpecUpdateConfig>,
-    /// How an update is taken back.
     pub(super) rollback: Option<ServiceSpecRollbackConfig>,
-    /// What a task may use at most.
     pub(super) limits: Option<Limit>,
-    /// What a task reserves.
     pub(super) reservations: Option<ResourceObject>,
-    /// When a task that ended is followed by another.
     pub(super) restart: Option<TaskSpecRestartPolicy>,
-    /// Where tasks run.
     pub(super) placement: Option<TaskSpecPlacement>,
-    /// How its name is answered.
     pub(super) endpoint_mode: Option<EndpointSpecModeEnum>,
 }
 
-/// One of the two configs of changes, which have the same keys.
+/// The contents of `update_config` or `rollback_config`, which have the same keys.
 #[derive(Default)]
 struct Change {
     parallelism: Option<i64>,
@@ -50,10 +42,10 @@ struct Change {
     order: Option<String>,
 }
 
-/// Reads the section.
-pub(super) fn read(at: &At<'_>) -> Result<Deploy, ComposeError> {
-    let (mut deploy, mut refused) = (Deploy::default(), Vec::new());
-    tree::each(at, &mut refused, |key, at| {
+pub(super) fn read(at: &Located<'_>) -> Result<Deploy, ComposeError> {
+    let mut deploy = Deploy::default();
+    let mut errors = Vec::new();
+    tree::each(at, &mut errors, |key, at| {
         match key {
             "mode" => deploy.mode = Some(one_of(&at, &["replicated", "global", "replicated-job", "global-job"])?),
             "replicas" => deploy.replicas = Some(at.count()?),
@@ -73,15 +65,16 @@ pub(super) fn read(at: &At<'_>) -> Result<Deploy, ComposeError> {
         }
         Ok(())
     });
-    tree::none(refused)?;
+    tree::combine(errors)?;
+
     if deploy.replicas.is_some() && deploy.mode.as_deref().is_some_and(|mode| mode.starts_with("global")) {
-        return Err(wrong(at, "a global service has one task on each node: remove `replicas`"));
+        return Err(invalid(at, "a global service has one task on each node: remove `replicas`"));
     }
     Ok(deploy)
 }
 
 impl Deploy {
-    /// Returns the mode as Docker's API has it, with `replicas` where the section says nothing of them.
+    /// Returns the service mode for the API. `replicas` is the fallback if the section has no replica count.
     pub(super) fn mode(&self, replicas: Option<i64>) -> ServiceSpecMode {
         let replicas = self.replicas.or(replicas);
         let mut mode = ServiceSpecMode::default();
@@ -101,16 +94,16 @@ impl Deploy {
     }
 }
 
-fn one_of(at: &At<'_>, words: &[&str]) -> Result<String, ComposeError> {
+fn one_of(at: &Located<'_>, words: &[&str]) -> Result<String, ComposeError> {
     let word = at.text()?;
     if words.contains(&word.as_str()) {
         Ok(word)
     } else {
-        Err(wrong(at, format!("{word:?} is none of {}", words.join(", "))))
+        Err(invalid(at, format!("{word:?} is not one of {}", words.join(", "))))
     }
 }
 
-fn change(at: &At<'_>, actions: &[&str]) -> Result<Change, ComposeError> {
+fn change(at: &Located<'_>, actions: &[&str]) -> Result<Change, ComposeError> {
     let mut change = Change::default();
     for (key, at) in at.entries()? {
         match key {
@@ -126,7 +119,7 @@ fn change(at: &At<'_>, actions: &[&str]) -> Result<Change, ComposeError> {
     Ok(change)
 }
 
-fn update(at: &At<'_>) -> Result<ServiceSpecUpdateConfig, ComposeError> {
+fn update(at: &Located<'_>) -> Result<ServiceSpecUpdateConfig, ComposeError> {
     let change = change(at, &["pause", "continue", "rollback"])?;
     Ok(ServiceSpecUpdateConfig {
         parallelism: change.parallelism.or(Some(1)),
@@ -144,7 +137,7 @@ fn update(at: &At<'_>) -> Result<ServiceSpecUpdateConfig, ComposeError> {
     })
 }
 
-fn rollback(at: &At<'_>) -> Result<ServiceSpecRollbackConfig, ComposeError> {
+fn rollback(at: &Located<'_>) -> Result<ServiceSpecRollbackConfig, ComposeError> {
     let change = change(at, &["pause", "continue"])?;
     Ok(ServiceSpecRollbackConfig {
         parallelism: change.parallelism.or(Some(1)),
@@ -161,20 +154,23 @@ fn rollback(at: &At<'_>) -> Result<ServiceSpecRollbackConfig, ComposeError> {
     })
 }
 
-fn resources(at: &At<'_>, deploy: &mut Deploy) -> Result<(), ComposeError> {
+fn resources(at: &Located<'_>, deploy: &mut Deploy) -> Result<(), ComposeError> {
     for (key, at) in at.entries()? {
-        let (mut cpus, mut memory, mut pids) = (None, None, None);
+        let mut cpus = None;
+        let mut memory = None;
+        let mut pids = None;
         for (key, at) in at.entries()? {
             match key {
-                "cpus" => cpus = Some(parse_cpus(&at.text()?).map_err(|reason| wrong(&at, reason))?),
+                "cpus" => cpus = Some(parse_cpus(&at.text()?).map_err(|reason| invalid(&at, reason))?),
                 "memory" => memory = Some(at.bytes()?),
                 "pids" => pids = Some(at.count()?),
                 _ => return Err(at.unknown()),
             }
         }
+
         match key {
             "limits" => deploy.limits = Some(Limit { nano_cpus: cpus, memory_bytes: memory, pids }),
-            "reservations" if pids.is_some() => return Err(wrong(&at, "processes cannot be reserved, only limited")),
+            "reservations" if pids.is_some() => return Err(invalid(&at, "processes cannot be reserved, only limited")),
             "reservations" => {
                 let reserved = ResourceObject { nano_cpus: cpus, memory_bytes: memory, generic_resources: None };
                 deploy.reservations = Some(reserved);
@@ -185,7 +181,7 @@ fn resources(at: &At<'_>, deploy: &mut Deploy) -> Result<(), ComposeError> {
     Ok(())
 }
 
-fn restart(at: &At<'_>) -> Result<TaskSpecRestartPolicy, ComposeError> {
+fn restart(at: &Located<'_>) -> Result<TaskSpecRestartPolicy, ComposeError> {
     let mut restart = TaskSpecRestartPolicy::default();
     for (key, at) in at.entries()? {
         match key {
@@ -205,7 +201,7 @@ fn restart(at: &At<'_>) -> Result<TaskSpecRestartPolicy, ComposeError> {
     Ok(restart)
 }
 
-fn placement(at: &At<'_>) -> Result<TaskSpecPlacement, ComposeError> {
+fn placement(at: &Located<'_>) -> Result<TaskSpecPlacement, ComposeError> {
     let mut placement = TaskSpecPlacement::default();
     for (key, at) in at.entries()? {
         match key {
@@ -221,7 +217,7 @@ fn placement(at: &At<'_>) -> Result<TaskSpecPlacement, ComposeError> {
     Ok(placement)
 }
 
-fn preference(at: &At<'_>) -> Result<TaskSpecPlacementPreferences, ComposeError> {
+fn preference(at: &Located<'_>) -> Result<TaskSpecPlacementPreferences, ComposeError> {
     let mut spread = None;
     for (key, at) in at.entries()? {
         match key {

@@ -1,21 +1,20 @@
-//! The keys that networks, volumes, secrets and configs have in common: what one is called, and whether it is there
-//! already.
+//! Reads the keys `name` and `external`, which networks, volumes, secrets and configs have in common.
 
-use super::Surroundings;
-use super::tree::{At, ComposeError};
+use super::ReadContext;
+use super::tree::{ComposeError, Located};
 
-/// What the keys `name` and `external` say.
+/// The values of the keys `name` and `external`.
 #[derive(Debug, Default)]
 pub(super) struct Naming {
     own: Option<String>,
-    /// Whether it must be there already.
+    /// The object must already exist, and the stack does not create it.
     pub(super) external: bool,
 }
 
 impl Naming {
-    /// Takes one of the two keys. Returns `true` if it was one. `external` may also be a map with the name, as it was
-    /// long ago.
-    pub(super) fn take(&mut self, key: &str, at: &At<'_>) -> Result<bool, ComposeError> {
+    /// Reads `key` if it is `name` or `external`, and returns `false` for any other key. The legacy syntax
+    /// `external: { name: … }` is also accepted.
+    pub(super) fn read_key(&mut self, key: &str, at: &Located<'_>) -> Result<bool, ComposeError> {
         match key {
             "name" => self.own = Some(at.text()?),
             "external" if at.is_map() => {
@@ -27,18 +26,18 @@ impl Naming {
                     }
                 }
             }
-            "external" => self.external = at.truth()?,
+            "external" => self.external = at.boolean()?,
             _ => return Ok(false),
         }
         Ok(true)
     }
 
-    /// Returns the name that what the file calls `name` has in the shoal.
-    pub(super) fn resolve(self, name: &str, surroundings: &Surroundings<'_>) -> String {
+    /// Returns the name in the cluster of the object that the file calls `name`.
+    pub(super) fn resolve(self, name: &str, context: &ReadContext<'_>) -> String {
         match self {
             Self { own: Some(own), .. } => own,
             Self { own: None, external: true } => name.to_owned(),
-            Self { own: None, external: false } => surroundings.scoped(name),
+            Self { own: None, external: false } => context.scoped(name),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Secrets and configs: what the file declares, and which of it a service gets as files.
+//! Reads the `secrets` and `configs` sections, and the references to them in services.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -9,58 +9,54 @@ use bollard::models::{
 
 use shoal_cluster::intent::model::object::DataKind;
 
-use super::Surroundings;
+use super::ReadContext;
 use super::external::Naming;
-use super::tree::{self, At, ComposeError, wrong};
+use super::tree::{self, ComposeError, Located, invalid};
 
-/// A secret or config that services of the stack use.
+/// A secret or config of the stack.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SecretOrConfig {
-    /// Its name in the shoal.
+    /// The name in the cluster.
     pub name: String,
-    /// Its bytes; absent if it must be there already.
+    /// The contents, or `None` for an external object.
     pub data: Option<Vec<u8>>,
-    /// Its labels.
     pub labels: HashMap<String, String>,
 }
 
 impl std::fmt::Debug for SecretOrConfig {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // The bytes may be a secret.
+        // Omit the contents, because they may be a secret.
         formatter.debug_struct("SecretOrConfig").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-/// All secrets, or all configs, of the file, by the names they have in it, and which of them services use.
+/// The secrets or the configs of a file, by their names in the file, and the names that services use.
 #[derive(Debug)]
-pub(super) struct Blobs {
+pub(super) struct DataSection {
     kind: DataKind,
     declared: BTreeMap<String, SecretOrConfig>,
     used: BTreeSet<String>,
 }
 
-/// Which secret or config a service gets, and as which file.
+/// A service's reference to a secret or config, and the file that it becomes in the container.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FileUse {
-    /// Its id, if that is known.
+pub struct FileReference {
+    /// The ID of the secret or config, if it is known.
     pub id: Option<String>,
-    /// Its name in the shoal.
+    /// The name of the secret or config in the cluster.
     pub name: String,
-    /// The path of the file, or its name in the folder of secrets.
+    /// The path of the file, or its name in the secrets directory.
     pub target: String,
-    /// Whose file it is.
     pub uid: String,
-    /// Which group's file it is.
     pub gid: String,
-    /// Who may read it.
     pub mode: u32,
 }
 
-impl FileUse {
-    /// Who may read a file unless something else is said: everybody in the container.
+impl FileReference {
+    /// The default file mode, which lets every user in the container read the file.
     pub const MODE: u32 = 0o444;
 
-    /// Returns it as a secret in Docker's API.
+    /// Converts the reference to a secret reference of the API.
     pub fn secret(self) -> TaskSpecContainerSpecSecrets {
         let Self { id, name, target, uid, gid, mode } = self;
         TaskSpecContainerSpecSecrets {
@@ -75,7 +71,7 @@ impl FileUse {
         }
     }
 
-    /// Returns it as a config in Docker's API.
+    /// Converts the reference to a config reference of the API.
     pub fn config(self) -> TaskSpecContainerSpecConfigs {
         let Self { id, name, target, uid, gid, mode } = self;
         TaskSpecContainerSpecConfigs {
@@ -92,41 +88,52 @@ impl FileUse {
     }
 }
 
-impl Blobs {
-    /// Reads the section of this kind.
+impl DataSection {
+    /// Reads the `secrets` or `configs` section. An invalid entry gets a placeholder, so that references to it do not
+    /// cause further errors.
     pub(super) fn read(
         kind: DataKind,
-        entries: Vec<(&str, At<'_>)>,
-        surroundings: &Surroundings<'_>,
-        refused: &mut Vec<ComposeError>,
+        entries: Vec<(&str, Located<'_>)>,
+        context: &ReadContext<'_>,
+        errors: &mut Vec<ComposeError>,
     ) -> Self {
-        let read = |(name, at): (&str, At<'_>)| {
-            let blob = blob(name, &at, surroundings, kind.bytes_max()).map_err(|why| refused.push(why));
-            let stand_in = |()| SecretOrConfig { name: name.to_owned(), data: None, labels: HashMap::new() };
-            (name.to_owned(), blob.unwrap_or_else(stand_in))
-        };
-        Self { kind, declared: entries.into_iter().map(read).collect(), used: BTreeSet::new() }
+        let mut declared = BTreeMap::new();
+        for (name, at) in entries {
+            let blob = match blob(name, &at, context, kind.bytes_max()) {
+                Ok(blob) => blob,
+                Err(error) => {
+                    errors.push(error);
+                    SecretOrConfig { name: name.to_owned(), data: None, labels: HashMap::new() }
+                }
+            };
+            declared.insert(name.to_owned(), blob);
+        }
+        Self { kind, declared, used: BTreeSet::new() }
     }
 
-    /// Returns what a service gets of the secrets.
-    pub(super) fn secrets(&mut self, at: &At<'_>) -> Result<Vec<TaskSpecContainerSpecSecrets>, ComposeError> {
-        Ok(self.given(at)?.into_iter().map(FileUse::secret).collect())
+    /// Reads the `secrets` key of a service.
+    pub(super) fn secrets(&mut self, at: &Located<'_>) -> Result<Vec<TaskSpecContainerSpecSecrets>, ComposeError> {
+        Ok(self.references(at)?.into_iter().map(FileReference::secret).collect())
     }
 
-    /// Returns what a service gets of the configs.
-    pub(super) fn configs(&mut self, at: &At<'_>) -> Result<Vec<TaskSpecContainerSpecConfigs>, ComposeError> {
-        Ok(self.given(at)?.into_iter().map(FileUse::config).collect())
+    /// Reads the `configs` key of a service.
+    pub(super) fn configs(&mut self, at: &Located<'_>) -> Result<Vec<TaskSpecContainerSpecConfigs>, ComposeError> {
+        Ok(self.references(at)?.into_iter().map(FileReference::config).collect())
     }
 
-    fn given(&mut self, at: &At<'_>) -> Result<Vec<FileUse>, ComposeError> {
-        let mut given = tree::all(at.items()?.iter().map(|at| self.one(at)))?;
-        // As Docker's client has them.
-        given.sort_by(|one, other| one.name.cmp(&other.name));
-        Ok(given)
+    fn references(&mut self, at: &Located<'_>) -> Result<Vec<FileReference>, ComposeError> {
+        let mut references = tree::collect_all(at.items()?.iter().map(|at| self.reference(at)))?;
+        // The Docker CLI sorts them in the same way.
+        references.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(references)
     }
 
-    fn one(&mut self, at: &At<'_>) -> Result<FileUse, ComposeError> {
-        let (mut source, mut target, mut uid, mut gid, mut mode) = (None, None, None, None, FileUse::MODE);
+    fn reference(&mut self, at: &Located<'_>) -> Result<FileReference, ComposeError> {
+        let mut source = None;
+        let mut target = None;
+        let mut uid = None;
+        let mut gid = None;
+        let mut mode = FileReference::MODE;
         if at.is_map() {
             for (key, at) in at.entries()? {
                 match key {
@@ -141,18 +148,21 @@ impl Blobs {
         } else {
             source = Some(at.text()?);
         }
-        let source = source.ok_or_else(|| wrong(at, "expected a key `source`"))?;
+
+        let source = source.ok_or_else(|| invalid(at, "expected a key `source`"))?;
         let Some(blob) = self.declared.get(&source) else {
-            return Err(wrong(at, format!("{source:?} is not declared in the section `{}s`", self.kind.word())));
+            return Err(invalid(at, format!("{source:?} is not declared in the section `{}s`", self.kind.word())));
         };
+
         let name = blob.name.clone();
         let target = target.unwrap_or_else(|| source.clone());
         self.used.insert(source);
         let root = || "0".to_owned();
-        Ok(FileUse { id: None, name, target, uid: uid.unwrap_or_else(root), gid: gid.unwrap_or_else(root), mode })
+        Ok(FileReference { id: None, name, target, uid: uid.unwrap_or_else(root), gid: gid.unwrap_or_else(root), mode })
     }
 
-    /// Returns the stack's own, which tools may look for by their labels, and those that services use, by name.
+    /// Returns the stack's own objects and the external objects that services use. Unused objects of the stack are
+    /// included because tools may look them up by label.
     pub(super) fn needed(self) -> Vec<SecretOrConfig> {
         let Self { declared, used, .. } = self;
         declared
@@ -165,46 +175,49 @@ impl Blobs {
 
 fn blob(
     name: &str,
-    at: &At<'_>,
-    surroundings: &Surroundings<'_>,
+    at: &Located<'_>,
+    context: &ReadContext<'_>,
     bytes_max: usize,
 ) -> Result<SecretOrConfig, ComposeError> {
-    let (mut naming, mut data) = (Naming::default(), None);
+    let mut naming = Naming::default();
+    let mut data = None;
     let mut labels = HashMap::new();
     for (key, at) in at.entries()? {
         match key {
             "file" => {
                 let path = at.text()?;
-                let read = (surroundings.read)(Path::new(&path), bytes_max);
-                data = Some(read.map_err(|error| wrong(&at, format!("cannot read {path}: {error}")))?);
+                let read = (context.read)(Path::new(&path), bytes_max);
+                data = Some(read.map_err(|error| invalid(&at, format!("cannot read {path}: {error}")))?);
             }
             "content" => data = Some(at.text()?.into_bytes()),
             "environment" => {
                 let variable = at.text()?;
-                let value = (surroundings.variables)(&variable);
-                let value = value.ok_or_else(|| wrong(&at, format!("the variable {variable} has no value here")))?;
+                let value = (context.variables)(&variable);
+                let value = value.ok_or_else(|| invalid(&at, format!("the variable {variable} is not set")))?;
                 data = Some(value.into_bytes());
             }
             "labels" => labels = at.labels()?,
             "template_driver" => {
-                return Err(wrong(
+                return Err(invalid(
                     &at,
-                    "templates in configs and secrets (`template_driver: golang`) are not supported: fill the file in before",
+                    "templates in configs and secrets (`template_driver: golang`) are not supported: render the file \
+                     before you deploy",
                 ));
             }
-            _ if naming.take(key, &at)? => {}
+            _ if naming.read_key(key, &at)? => {}
             _ => return Err(at.unknown()),
         }
     }
+
     match (&data, naming.external) {
-        (Some(_), true) => Err(wrong(at, "is external, so it cannot have contents here")),
-        (None, false) => Err(wrong(at, "expected `file`, `content`, `environment` or `external: true`")),
-        (Some(data), _) if data.is_empty() => Err(wrong(at, "is empty")),
+        (Some(_), true) => Err(invalid(at, "is external, so the file cannot define its contents")),
+        (None, false) => Err(invalid(at, "expected `file`, `content`, `environment` or `external: true`")),
+        (Some(data), _) if data.is_empty() => Err(invalid(at, "is empty")),
         (Some(data), _) if data.len() > bytes_max => {
-            Err(wrong(at, format!("has {} bytes, at most {bytes_max} are allowed", data.len())))
+            Err(invalid(at, format!("has {} bytes, at most {bytes_max} are allowed", data.len())))
         }
         (Some(_) | None, _) => {
-            Ok(SecretOrConfig { name: naming.resolve(name, surroundings), data, labels: surroundings.labelled(labels) })
+            Ok(SecretOrConfig { name: naming.resolve(name, context), data, labels: context.labelled(labels) })
         }
     }
 }

@@ -1,11 +1,10 @@
-//! Health checks.
+//! Reads the `healthcheck` key of a service.
 
 use bollard::models::HealthConfig;
 
-use super::tree::{At, ComposeError, wrong};
+use super::tree::{ComposeError, Located, invalid};
 
-/// Reads a service's `healthcheck`.
-pub(super) fn read(at: &At<'_>) -> Result<HealthConfig, ComposeError> {
+pub(super) fn read(at: &Located<'_>) -> Result<HealthConfig, ComposeError> {
     let mut health = HealthConfig::default();
     let mut disabled = false;
     for (key, at) in at.entries()? {
@@ -17,19 +16,21 @@ pub(super) fn read(at: &At<'_>) -> Result<HealthConfig, ComposeError> {
             "retries" => health.retries = Some(at.count()?),
             "start_period" => health.start_period = Some(at.nanoseconds()?),
             "start_interval" => health.start_interval = Some(at.nanoseconds()?),
-            "disable" => disabled = at.truth()?,
+            "disable" => disabled = at.boolean()?,
             _ => return Err(at.unknown()),
         }
     }
-    // As nodes show it.
+
+    // A node fills in the default path. Do the same, so that an unchanged file does not cause an update.
     if let Some([kind, _]) = health.test.as_deref()
         && kind == "HTTP"
     {
         health.test.get_or_insert_default().push("/".to_owned());
     }
+
     match (disabled, &health.test) {
         (false, _) => Ok(health),
         (true, None) => Ok(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..HealthConfig::default() }),
-        (true, Some(_)) => Err(wrong(at, "has a test and is disabled")),
+        (true, Some(_)) => Err(invalid(at, "cannot have both `test` and `disable: true`")),
     }
 }

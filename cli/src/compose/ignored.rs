@@ -1,58 +1,63 @@
-//! Keys that Compose files have for one machine: those that a stack does without, which is said, and those without
-//! which a service would not be what its author wanted, which are refused with what to write instead.
+//! Handles Compose keys that are meant for a single machine.
+//!
+//! If a service works without the key, the key is ignored with a warning. If ignoring the key would change what the
+//! author intended, it is rejected with an error that suggests an alternative.
 
-use super::tree::{At, ComposeError, wrong};
+use super::tree::{ComposeError, Located, invalid};
 
-/// Tells of a key that is ignored, or refuses it.
-pub(super) fn key(what: &str, key: &str, at: &At<'_>, warnings: &mut Vec<String>) -> Result<(), ComposeError> {
-    // Without it the service would have a network that it was not to have.
-    let cut_off = key == "network_mode" && at.text().is_ok_and(|mode| mode == "none");
-    let why = ignored(key).filter(|_| !cut_off).ok_or_else(|| match instead(key) {
-        Some(instead) => wrong(at, format!("is not supported: {instead}")),
-        None => at.unknown(),
-    })?;
+/// Adds a warning for an ignored key, or returns an error for an unsupported key.
+pub(super) fn key(what: &str, key: &str, at: &Located<'_>, warnings: &mut Vec<String>) -> Result<(), ComposeError> {
+    // Ignoring `network_mode: none` would give network access to a service that must not have it.
+    let disables_network = key == "network_mode" && at.text().is_ok_and(|mode| mode == "none");
+    let Some(why) = ignored(key).filter(|_| !disables_network) else {
+        return Err(match instead(key) {
+            Some(instead) => invalid(at, format!("is not supported: {instead}")),
+            None => at.unknown(),
+        });
+    };
+
     warnings.push(format!("{what}: `{key}` is ignored: {why}"));
     Ok(())
 }
 
-/// Returns why a service does without this key.
+/// Returns the reason why a key is ignored.
 fn ignored(key: &str) -> Option<&'static str> {
     Some(match key {
-        "build" => "images are not built: load them with `shoal image load`",
-        "container_name" => "a service has many containers, named after their tasks",
-        "depends_on" | "links" => "services start in any order, and names are answered as soon as tasks run",
+        "build" => "shoal does not build images: load them with `shoal image load`",
+        "container_name" => "containers are named after their tasks",
+        "depends_on" | "links" => "services start in any order, and their names resolve as soon as their tasks run",
         "expose" => "all ports are open inside a network",
-        "external_links" => "names of other services are answered anyway",
-        "pull_policy" | "platform" => "an image is fetched if its node lacks it, for that node's platform",
-        "network_mode" => "tasks are on the networks of their service, never on their node's own",
-        "privileged" => "no task has all rights on its node: name those that it needs in `cap_add`",
-        "pid" | "ipc" | "uts" | "cgroup" | "cgroupns_mode" => "each task has namespaces of its own",
-        "cgroup_parent" => "tasks are in the cgroup of their node's daemon: bound them with `deploy.resources`",
+        "external_links" => "the names of other services resolve without links",
+        "pull_policy" | "platform" => "each node pulls missing images for its own platform",
+        "network_mode" => "tasks use the networks of their service, never the host's network",
+        "privileged" => "tasks cannot run privileged: list the capabilities that the service needs in `cap_add`",
+        "pid" | "ipc" | "uts" | "cgroup" | "cgroupns_mode" => "each task has its own namespaces",
+        "cgroup_parent" => "tasks run in the cgroup of their node: set limits with `deploy.resources`",
         "mac_address" | "domainname" | "ipv4_address" | "ipv6_address" | "link_local_ips" => {
-            "tasks get their addresses from the plan, and are found by the name of their service"
+            "task addresses are assigned automatically: use the service name to reach a task"
         }
-        "enable_ipv4" | "enable_ipv6" => "networks get their addresses by themselves",
-        "runtime" | "isolation" => "each node has one runtime: `shoal up --runtime`",
-        "oom_kill_disable" | "oom_score_adj" | "mem_swappiness" => "the kernel's defaults hold",
-        "profiles" | "develop" | "attach" | "annotations" => "it says nothing to a cluster",
+        "enable_ipv4" | "enable_ipv6" => "network addresses are assigned automatically",
+        "runtime" | "isolation" => "each node has one runtime: set it with `shoal up --runtime`",
+        "oom_kill_disable" | "oom_score_adj" | "mem_swappiness" => "the kernel's defaults apply",
+        "profiles" | "develop" | "attach" | "annotations" => "it does not apply to a cluster",
         _ => return None,
     })
 }
 
-/// Returns what to write in place of a key that cannot be ignored.
+/// Returns the alternative to a key that cannot be ignored.
 fn instead(key: &str) -> Option<&'static str> {
     Some(match key {
-        "network_mode" => "every service is on a network",
+        "network_mode" => "every service must be on a network",
         "cpus" | "cpu_quota" | "cpu_period" | "cpu_shares" | "cpuset" | "cpu_count" | "cpu_percent" => {
-            "bound it with `deploy.resources.limits.cpus`"
+            "use `deploy.resources.limits.cpus`"
         }
-        "mem_limit" | "memswap_limit" => "bound it with `deploy.resources.limits.memory`",
-        "mem_reservation" => "reserve it with `deploy.resources.reservations.memory`",
-        "pids_limit" => "bound them with `deploy.resources.limits.pids`",
+        "mem_limit" | "memswap_limit" => "use `deploy.resources.limits.memory`",
+        "mem_reservation" => "use `deploy.resources.reservations.memory`",
+        "pids_limit" => "use `deploy.resources.limits.pids`",
         "volumes_from" | "volume_driver" => {
-            "declare a volume in the section `volumes`, and name it in `volumes` of each service"
+            "declare a volume in the top-level `volumes` section, and list it under `volumes` in each service"
         }
-        "extends" => "give the other file with -c, or use a YAML anchor",
+        "extends" => "pass the other file with -c, or use a YAML anchor",
         _ => return None,
     })
 }

@@ -1,9 +1,12 @@
-//! Interpolation: `$NAME` and `${NAME…}` in values, as Docker reads them.
+//! Substitutes `$NAME` and `${NAME}` in values, as Docker does. Keys are not interpolated.
 //!
-//! `${NAME:-other}` and `${NAME-other}` (if it is empty or unset; if it is unset), `${NAME:?why}` and `${NAME?why}`
-//! (refused then), `${NAME:+other}` and `${NAME+other}` (if it is not). The other part may hold variables too. `$$` is
-//! a dollar. Keys are left as they are. A variable that becomes empty because nobody has set it is told, as by `docker
-//! compose`.
+//! - `${NAME-default}` uses the default if the variable is not set.
+//! - `${NAME?message}` fails with the message if the variable is not set.
+//! - `${NAME+other}` uses the other text if the variable is set.
+//!
+//! With a colon before the operator, as in `${NAME:-default}`, an empty variable is treated as not set. The text after
+//! the operator can contain variables too. `$$` is a literal dollar sign. As in `docker compose`, a plain reference to
+//! an unset variable produces an empty string and a warning.
 
 use std::collections::BTreeSet;
 
@@ -11,32 +14,31 @@ use serde_json::Value;
 
 use super::tree::ComposeError;
 
-/// How deep the other part of a variable may hold variables.
+/// Maximum nesting depth of variables.
 const DEPTH_MAX: usize = 8;
-/// Longest value in bytes after interpolation.
+/// Maximum size of a value after interpolation.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 
-/// What the variables are, and which of those that were asked for are not set.
+/// Looks up variables and records the names that are not set.
 pub(super) struct Variables<'a> {
     given: &'a dyn Fn(&str) -> Option<String>,
     unset: BTreeSet<String>,
 }
 
 impl<'a> Variables<'a> {
-    /// Returns those that are given here.
     pub(super) fn new(given: &'a dyn Fn(&str) -> Option<String>) -> Self {
         Self { given, unset: BTreeSet::new() }
     }
 
-    /// Returns a warning for each variable in whose place there is nothing now.
+    /// Returns a warning for each unset variable that was replaced with an empty string.
     pub(super) fn warnings(self) -> Vec<String> {
         let warning = |name: String| {
-            format!("the variable {name} is not set here and counts as empty; files called .env are not read")
+            format!("the variable {name} is not set and is replaced with an empty string; .env files are not read")
         };
         self.unset.into_iter().map(warning).collect()
     }
 
-    /// Returns what stands for a variable if nothing else is to.
+    /// Returns the value of a variable that has no default.
     fn plain(&mut self, name: &str) -> String {
         (self.given)(name).unwrap_or_else(|| {
             self.unset.insert(name.to_owned());
@@ -45,33 +47,37 @@ impl<'a> Variables<'a> {
     }
 }
 
-/// Replaces the variables in all values below.
+/// Substitutes the variables in all strings of a tree. `path` is the location of `value`, for errors.
 pub(super) fn values(value: &mut Value, path: &str, variables: &mut Variables<'_>) -> Result<(), ComposeError> {
     match value {
-        Value::Null | Value::Bool(_) | Value::Number(_) => Ok(()),
         Value::String(text) if text.contains('$') => {
             let replaced = replace(text, variables, 0);
             *text = replaced.map_err(|reason| ComposeError::Value { path: path.to_owned(), reason })?;
-            Ok(())
         }
-        Value::String(_) => Ok(()),
         Value::Array(list) => {
-            let mut items = list.iter_mut().enumerate();
-            items.try_for_each(|(index, item)| values(item, &format!("{path}[{index}]"), variables))
+            for (index, item) in list.iter_mut().enumerate() {
+                values(item, &format!("{path}[{index}]"), variables)?;
+            }
         }
-        Value::Object(map) => map.iter_mut().try_for_each(|(key, item)| {
-            let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
-            values(item, &path, variables)
-        }),
+        Value::Object(map) => {
+            for (key, item) in map {
+                let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
+                values(item, &path, variables)?;
+            }
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
+    Ok(())
 }
 
-/// Returns `text` with its variables replaced, or what is wrong with it.
+/// Substitutes the variables in one string.
 fn replace(text: &str, variables: &mut Variables<'_>, depth: usize) -> Result<String, String> {
     if depth > DEPTH_MAX {
         return Err(format!("variables are nested more than {DEPTH_MAX} deep"));
     }
-    let (mut rest, mut replaced) = (text, String::new());
+
+    let mut rest = text;
+    let mut replaced = String::new();
     while let Some(at) = rest.find('$') {
         replaced.push_str(&rest[..at]);
         rest = &rest[at + 1..];
@@ -85,52 +91,56 @@ fn replace(text: &str, variables: &mut Variables<'_>, depth: usize) -> Result<St
         } else {
             let end = name_end(rest);
             if end == 0 {
-                return Err(format!("a single $ before {rest:?}: write $$ for a dollar"));
+                return Err(format!("unexpected $ before {rest:?}: write $$ for a dollar sign"));
             }
             replaced.push_str(&variables.plain(&rest[..end]));
             rest = &rest[end..];
         }
         if replaced.len() > VALUE_BYTES_MAX {
-            return Err(format!("the value has more than {VALUE_BYTES_MAX} bytes with its variables"));
+            return Err(format!("the value has more than {VALUE_BYTES_MAX} bytes after interpolation"));
         }
     }
     replaced.push_str(rest);
     Ok(replaced)
 }
 
-/// Returns what stands for the inside of `${…}`.
+/// Evaluates the expression inside `${…}`.
 fn braced(inside: &str, variables: &mut Variables<'_>, depth: usize) -> Result<String, String> {
     let (name, operation) = inside.split_at(name_end(inside));
     if name.is_empty() {
-        return Err(format!("${{{inside}}} names no variable"));
+        return Err(format!("${{{inside}}} has no variable name"));
     }
+
     let colon = operation.starts_with(':');
     let value = (variables.given)(name);
-    // With a colon, an empty variable counts as unset.
+    // With a colon, an empty variable is treated as not set.
     let set = value.filter(|value| !(colon && value.is_empty()));
     let mut other = operation.trim_start_matches(':').chars();
     let operator = other.next();
     let other = other.as_str();
+
     match operator {
         None if colon => Err(format!("${{{inside}}} has nothing after its colon")),
         None => Ok(variables.plain(name)),
-        Some('-') => set.map_or_else(|| replace(other, variables, depth + 1), Ok),
-        Some('+') => set.map_or_else(|| Ok(String::new()), |_| replace(other, variables, depth + 1)),
-        Some('?') => set.map_or_else(
-            || {
-                let why = replace(other, variables, depth + 1)?;
-                let why = if why.is_empty() { "it has no value here".to_owned() } else { why };
-                Err(format!("the variable {name} is required: {why}"))
-            },
-            Ok,
-        ),
-        Some(_) => {
-            Err(format!("${{{inside}}} is no form of a variable: expected ${{NAME}}, ${{NAME:-default}} or the like"))
-        }
+        Some('-') => match set {
+            Some(value) => Ok(value),
+            None => replace(other, variables, depth + 1),
+        },
+        Some('+') if set.is_some() => replace(other, variables, depth + 1),
+        Some('+') => Ok(String::new()),
+        Some('?') => match set {
+            Some(value) => Ok(value),
+            None => {
+                let message = replace(other, variables, depth + 1)?;
+                let message = if message.is_empty() { "it has no value" } else { &message };
+                Err(format!("the variable {name} is required: {message}"))
+            }
+        },
+        Some(_) => Err(format!("${{{inside}}} has invalid syntax: use a form such as ${{NAME}} or ${{NAME:-default}}")),
     }
 }
 
-/// Returns where the brace that opened before `text` closes.
+/// Returns the position of the brace that closes a `${` immediately before `text`.
 fn closing(text: &str) -> Option<usize> {
     let mut open = 0_usize;
     let mut before = ' ';
@@ -147,10 +157,10 @@ fn closing(text: &str) -> Option<usize> {
 }
 
 fn name_end(text: &str) -> usize {
-    let is_name = |(at, character): (usize, char)| {
-        character == '_' || character.is_ascii_alphabetic() || (at > 0 && character.is_ascii_digit())
+    let is_name = |index: usize, character: char| {
+        character == '_' || character.is_ascii_alphabetic() || (index > 0 && character.is_ascii_digit())
     };
-    text.char_indices().find(|(at, character)| !is_name((*at, *character))).map_or(text.len(), |(at, _)| at)
+    text.char_indices().find(|(index, character)| !is_name(*index, *character)).map_or(text.len(), |(index, _)| index)
 }
 
 #[cfg(test)]
@@ -170,16 +180,16 @@ mod tests {
     }
 
     #[test]
-    fn what_becomes_empty_since_it_is_not_set_is_told_once_by_name() {
+    fn each_unset_variable_warns_once() {
         let mut variables = Variables::new(&given);
         let mut file = serde_json::json!(["$NONE ${NONE} ${OTHER}", "$TAG $EMPTY ${X-1} ${X:-} ${X+1} $$X"]);
         values(&mut file, "", &mut variables).unwrap();
-        let told = variables.warnings();
-        assert!(told.len() == 2 && told[0].contains("NONE") && told[1].contains("OTHER"), "{told:?}");
+        let warnings = variables.warnings();
+        assert!(warnings.len() == 2 && warnings[0].contains("NONE") && warnings[1].contains("OTHER"), "{warnings:?}");
     }
 
     #[test]
-    fn every_form_of_a_variable() {
+    fn all_variable_forms_are_substituted() {
         for (text, expected) in [
             ("web:$TAG", "web:2"),
             ("web:${TAG}", "web:2"),
@@ -194,20 +204,19 @@ mod tests {
             ("$$TAG costs $$5", "$TAG costs $5"),
             ("${NONE:-{}}", "{}"),
         ] {
-            let expected = if text == "${NONE:-{}}" { "{}" } else { expected };
             assert_eq!(replaced(text).as_deref(), Ok(expected), "{text}");
         }
     }
 
     #[test]
-    fn what_is_wrong_with_a_variable_is_said() {
+    fn errors_explain_invalid_variables() {
         for (text, part) in [
             ("${NONE:?say which}", "the variable NONE is required: say which"),
-            ("${EMPTY:?}", "the variable EMPTY is required: it has no value here"),
+            ("${EMPTY:?}", "the variable EMPTY is required: it has no value"),
             ("${TAG", "has no closing brace"),
-            ("${}", "names no variable"),
+            ("${}", "has no variable name"),
             ("cost $ 5", "write $$ for a dollar"),
-            ("${TAG/x}", "is no form of a variable"),
+            ("${TAG/x}", "has invalid syntax"),
         ] {
             let error = replaced(text).unwrap_err();
             assert!(error.contains(part), "{text}: {error}");
@@ -215,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn nesting_without_end_is_refused() {
+    fn deep_nesting_is_rejected() {
         let text = format!("{}x{}", "${NONE:-".repeat(20), "}".repeat(20));
         assert!(replaced(&text).unwrap_err().contains("nested"));
     }

@@ -1,39 +1,41 @@
-//! Several files as one: each is laid over those before it, as `docker stack` does.
+//! Merges several Compose files as `docker stack` does, with later files overriding earlier files.
 //!
-//! Maps are merged by key, whichever way they are written; lists one after the other, where an item takes the place of
-//! earlier ones for the same port, the same path in the container, the same secret or config. All else is replaced.
+//! Maps are merged by key, even if they are written as lists. Lists are concatenated, but a later item replaces
+//! earlier items for the same port, mount target, secret or config. All other values are replaced.
 
 use std::collections::BTreeSet;
 
 use bollard::models::EndpointPortConfig;
 use serde_json::Value;
 
-use super::tree::At;
+use super::tree::Located;
 use super::{mounts, ports};
 
-/// Maps that may be written as lists, of `NAME=value` or of names.
+/// The keys whose maps can also be written as lists of `NAME=value` or of names.
 const MAPS: [&str; 6] = ["environment", "labels", "sysctls", "networks", "driver_opts", "depends_on"];
-/// Lists that may be written as their only item.
+/// The keys whose lists can also be written as a single item.
 const LISTS: [&str; 4] = ["env_file", "dns", "dns_search", "tmpfs"];
-/// Lists that are one thing: a command's words.
-const WHOLE: [&str; 3] = ["command", "entrypoint", "test"];
+/// The keys whose lists form one command, and are therefore replaced instead of concatenated.
+const COMMANDS: [&str; 3] = ["command", "entrypoint", "test"];
 
-/// Lays `over`, the value of this key, over `under`; where nothing is written but the key, all stays as it is.
+/// Merges `over` into `under`. Both are values of `key`. A key without a value leaves `under` unchanged.
 pub(super) fn merge(under: &mut Value, over: Value, key: &str) {
-    *under = match (spelt_out(under.take(), key), spelt_out(over, key)) {
+    *under = match (long_form(under.take(), key), long_form(over, key)) {
         (lower, Value::Null) => lower,
         (Value::Object(mut lower), Value::Object(over)) => {
             for (key, value) in over {
                 match lower.get_mut(&key) {
                     Some(present) => merge(present, value, &key),
-                    None => drop(lower.insert(key, value)),
+                    None => {
+                        lower.insert(key, value);
+                    }
                 }
             }
             Value::Object(lower)
         }
-        (Value::Array(mut lower), Value::Array(over)) if !WHOLE.contains(&key) => {
-            let taken: BTreeSet<String> = over.iter().flat_map(|item| places(key, item)).collect();
-            lower.retain(|item| places(key, item).iter().all(|place| !taken.contains(place)));
+        (Value::Array(mut lower), Value::Array(over)) if !COMMANDS.contains(&key) => {
+            let taken: BTreeSet<String> = over.iter().flat_map(|item| identities(key, item)).collect();
+            lower.retain(|item| identities(key, item).iter().all(|place| !taken.contains(place)));
             lower.extend(over);
             Value::Array(lower)
         }
@@ -41,28 +43,28 @@ pub(super) fn merge(under: &mut Value, over: Value, key: &str) {
     };
 }
 
-/// Returns a value in its longer form, if it has two.
-fn spelt_out(value: Value, key: &str) -> Value {
+/// Converts a value from its short syntax to the equivalent map or list.
+fn long_form(value: Value, key: &str) -> Value {
     if LISTS.contains(&key) && value.is_string() {
         return Value::Array(vec![value]);
     }
-    let pairs = At::root(&value).pairs().ok().filter(|_| value.is_array() && MAPS.contains(&key));
+    let pairs = Located::root(&value).pairs().ok().filter(|_| value.is_array() && MAPS.contains(&key));
     let entry = |(name, value): (String, Option<String>)| (name, value.map_or(Value::Null, Value::String));
     pairs.map_or(value, |pairs| Value::Object(pairs.into_iter().map(entry).collect()))
 }
 
-/// Returns what an item of the list with this key takes for itself.
-fn places(key: &str, item: &Value) -> Vec<String> {
-    let at = At::root(item);
+/// Returns the identities of a list item, such as its ports. Items that share an identity override each other.
+fn identities(key: &str, item: &Value) -> Vec<String> {
+    let at = Located::root(item);
     let place = |port: &EndpointPortConfig| {
         let number = port.published_port.or(port.target_port).unwrap_or_default();
         format!("{number}/{:?}", port.protocol)
     };
-    let places = match key {
+    let identities = match key {
         "ports" => ports::read(&at, &mut Vec::new()).ok().map(|ports| ports.iter().map(place).collect()),
         "volumes" => mounts::target(&at).map(|target| vec![target]),
         "secrets" | "configs" => item.get("source").unwrap_or(item).as_str().map(|source| vec![source.to_owned()]),
         _ => None,
     };
-    places.unwrap_or_else(|| vec![item.to_string()])
+    identities.unwrap_or_else(|| vec![item.to_string()])
 }

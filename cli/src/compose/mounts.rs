@@ -1,4 +1,4 @@
-//! Volumes: those that the file declares, and what a service mounts.
+//! Reads the top-level `volumes` section and the mounts of services.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Component, PathBuf};
@@ -8,9 +8,9 @@ use bollard::models::{
     MountVolumeOptionsDriverConfig,
 };
 
-use super::Surroundings;
+use super::ReadContext;
 use super::external::Naming;
-use super::tree::{At, ComposeError, wrong};
+use super::tree::{ComposeError, Located, invalid};
 
 /// A volume that the file declares.
 #[derive(Debug)]
@@ -19,48 +19,58 @@ struct Volume {
     options: MountVolumeOptions,
 }
 
-/// All volumes of the file, by the names they have in it.
+/// The volumes of a file, by their names in the file.
 #[derive(Debug)]
 pub(super) struct Volumes(BTreeMap<String, Volume>);
 
 impl Volumes {
-    /// Reads the section `volumes`.
+    /// Reads the `volumes` section. An invalid entry gets a placeholder, so that references to it do not cause further
+    /// errors.
     pub(super) fn read(
-        section: Vec<(&str, At<'_>)>,
-        surroundings: &Surroundings<'_>,
-        refused: &mut Vec<ComposeError>,
+        section: Vec<(&str, Located<'_>)>,
+        context: &ReadContext<'_>,
+        errors: &mut Vec<ComposeError>,
     ) -> Self {
-        let read = |(name, at): (&str, At<'_>)| {
-            let volume = volume(name, &at, surroundings).map_err(|why| refused.push(why));
-            let stand_in = |()| Volume { name: name.to_owned(), options: MountVolumeOptions::default() };
-            (name.to_owned(), volume.unwrap_or_else(stand_in))
-        };
-        Self(section.into_iter().map(read).collect())
+        let mut volumes = BTreeMap::new();
+        for (name, at) in section {
+            let volume = match volume(name, &at, context) {
+                Ok(volume) => volume,
+                Err(error) => {
+                    errors.push(error);
+                    Volume { name: name.to_owned(), options: MountVolumeOptions::default() }
+                }
+            };
+            volumes.insert(name.to_owned(), volume);
+        }
+        Self(volumes)
     }
 
-    /// Returns what a service mounts: an item of its `volumes`.
+    /// Reads one item of a service's `volumes`.
     pub(super) fn mount(
         &self,
-        at: &At<'_>,
-        surroundings: &Surroundings<'_>,
+        at: &Located<'_>,
+        context: &ReadContext<'_>,
         warnings: &mut Vec<String>,
     ) -> Result<Mount, ComposeError> {
         let mount = if at.is_map() { long(at)? } else { short(at)? };
         if mount.typ == Some(MountType::BIND) {
-            let source = mount.source.as_deref().map(|source| on_node(source, surroundings));
+            let source = mount.source.as_deref().map(|source| on_node(source, context));
             let options = mount.bind_options.unwrap_or_default();
             if options.create_mountpoint == Some(true) {
                 let path = source.as_deref().unwrap_or_default();
-                warnings.push(format!("the bind of {path}: `create_host_path` is ignored: each node must have it"));
+                warnings.push(format!(
+                    "bind mount {path}: `create_host_path` is ignored: the path must exist on each node"
+                ));
             }
-            // Nodes do not show what is so anyway.
+            // A node omits the default propagation. Do the same, so that an unchanged file does not cause an update.
             let propagation = options.propagation.filter(|kind| *kind != MountBindOptionsPropagationEnum::RPRIVATE);
             return Ok(Mount { source, bind_options: propagation.map(bind), ..mount });
         }
+
         let Some(MountType::VOLUME) = mount.typ else { return Ok(mount) };
         let Some(source) = mount.source.as_deref() else { return Ok(mount) };
         let Some(volume) = self.0.get(source) else {
-            return Err(wrong(at, format!("the volume {source:?} is not declared in the section `volumes`")));
+            return Err(invalid(at, format!("the volume {source:?} is not declared in the section `volumes`")));
         };
         let given = mount.volume_options.unwrap_or_default();
         let options = MountVolumeOptions { no_copy: given.no_copy, subpath: given.subpath, ..volume.options.clone() };
@@ -68,28 +78,31 @@ impl Volumes {
     }
 }
 
-/// Returns the absolute path that a path on a node stands for: one that is relative begins at the folder of the file,
-/// as in Docker, `~` at the home of whoever deploys.
-fn on_node(source: &str, surroundings: &Surroundings<'_>) -> String {
+/// Makes the source of a bind mount absolute. As in Docker, a relative path starts at the Compose file's directory,
+/// and `~` is the home directory of the user who deploys.
+fn on_node(source: &str, context: &ReadContext<'_>) -> String {
     let home = source.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/'));
-    let home = home.and_then(|rest| Some(format!("{}{rest}", (surroundings.variables)("HOME")?)));
+    let home = home.and_then(|rest| Some(format!("{}{rest}", (context.variables)("HOME")?)));
+
     let mut path = PathBuf::new();
-    for part in surroundings.folder.join(home.as_deref().unwrap_or(source)).components() {
+    for part in context.folder.join(home.as_deref().unwrap_or(source)).components() {
         match part {
             Component::CurDir => {}
-            Component::ParentDir => drop(path.pop()),
+            Component::ParentDir => {
+                path.pop();
+            }
             Component::Prefix(_) | Component::RootDir | Component::Normal(_) => path.push(part),
         }
     }
     path.display().to_string()
 }
 
-/// Returns where in the container an item of a service's `volumes` is mounted, if that can be read.
-pub(super) fn target(at: &At<'_>) -> Option<String> {
+/// Returns the mount target of an item of a service's `volumes`, or `None` if the item is invalid.
+pub(super) fn target(at: &Located<'_>) -> Option<String> {
     if at.is_map() { long(at).ok()?.target } else { short(at).ok()?.target }
 }
 
-/// Returns the memory that processes of a container share.
+/// Returns the `/dev/shm` mount for `shm_size`.
 pub(super) fn shared_memory(bytes: i64) -> Mount {
     Mount {
         target: Some("/dev/shm".to_owned()),
@@ -99,28 +112,30 @@ pub(super) fn shared_memory(bytes: i64) -> Mount {
     }
 }
 
-/// Returns a mount of memory: an item of a service's `tmpfs`.
-pub(super) fn tmpfs(at: &At<'_>) -> Result<Mount, ComposeError> {
+/// Reads one item of a service's `tmpfs`.
+pub(super) fn tmpfs(at: &Located<'_>) -> Result<Mount, ComposeError> {
     let text = at.text()?;
     let (target, options) = text.split_once(':').unwrap_or((&text, ""));
     let mut tmpfs = MountTmpfsOptions::default();
     let mut read_only = None;
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option.split_once('=') {
-            // As it is in any case.
+            // These options are the defaults.
             None if ["rw", "noexec", "nosuid", "nodev"].contains(&option) => {}
             None if option == "ro" => read_only = Some(true),
             Some(("size", size)) => {
-                let bytes = shoal_api::units::parse_memory(size).map_err(|reason| wrong(at, reason))?;
+                let bytes = shoal_api::units::parse_memory(size).map_err(|reason| invalid(at, reason))?;
                 tmpfs.size_bytes = Some(bytes);
             }
             Some(("mode", mode)) => {
-                let mode = i64::from_str_radix(mode, 8).map_err(|_| wrong(at, "expected a file mode such as 1777"))?;
+                let mode =
+                    i64::from_str_radix(mode, 8).map_err(|_| invalid(at, "expected a file mode such as 1777"))?;
                 tmpfs.mode = Some(mode);
             }
-            Some(_) | None => return Err(wrong(at, format!("the option {option:?} is not supported"))),
+            Some(_) | None => return Err(invalid(at, format!("the option {option:?} is not supported"))),
         }
     }
+
     Ok(Mount {
         target: Some(target.to_owned()),
         typ: Some(MountType::TMPFS),
@@ -130,19 +145,20 @@ pub(super) fn tmpfs(at: &At<'_>) -> Result<Mount, ComposeError> {
     })
 }
 
-/// Reads `[SOURCE:]TARGET[:OPTIONS]`.
-fn short(at: &At<'_>) -> Result<Mount, ComposeError> {
+/// Reads the short syntax, `[SOURCE:]TARGET[:OPTIONS]`.
+fn short(at: &Located<'_>) -> Result<Mount, ComposeError> {
     let text = at.text()?;
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, options) = match parts[..] {
         [target] => (None, target, ""),
         [source, target] => (Some(source), target, ""),
         [source, target, options] => (Some(source), target, options),
-        _ => return Err(wrong(at, "expected [SOURCE:]TARGET[:ro]")),
+        _ => return Err(invalid(at, "expected [SOURCE:]TARGET[:ro]")),
     };
     if !target.starts_with('/') {
-        return Err(wrong(at, format!("the target {target:?} is not an absolute path")));
+        return Err(invalid(at, format!("the target {target:?} is not an absolute path")));
     }
+
     let is_path = source.is_some_and(|source| source.starts_with(['/', '.', '~']));
     let mut mount = Mount {
         target: Some(target.to_owned()),
@@ -150,6 +166,7 @@ fn short(at: &At<'_>) -> Result<Mount, ComposeError> {
         typ: Some(if is_path { MountType::BIND } else { MountType::VOLUME }),
         ..Mount::default()
     };
+
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
             "ro" => mount.read_only = Some(true),
@@ -158,18 +175,18 @@ fn short(at: &At<'_>) -> Result<Mount, ComposeError> {
                 mount.volume_options =
                     Some(MountVolumeOptions { no_copy: Some(true), ..MountVolumeOptions::default() });
             }
-            // Marks for SELinux, and for Docker on other systems: there is nothing to do.
+            // SELinux relabeling and Docker Desktop's consistency options have no effect.
             "z" | "Z" | "cached" | "delegated" | "consistent" => {}
             other => match propagation(other) {
                 Some(propagation) if is_path => mount.bind_options = Some(bind(propagation)),
-                Some(_) | None => return Err(wrong(at, format!("the option {other:?} is not supported"))),
+                Some(_) | None => return Err(invalid(at, format!("the option {other:?} is not supported"))),
             },
         }
     }
     Ok(mount)
 }
 
-fn long(at: &At<'_>) -> Result<Mount, ComposeError> {
+fn long(at: &Located<'_>) -> Result<Mount, ComposeError> {
     let mut mount = Mount::default();
     for (key, at) in at.entries()? {
         match key {
@@ -178,12 +195,14 @@ fn long(at: &At<'_>) -> Result<Mount, ComposeError> {
                     "volume" => MountType::VOLUME,
                     "bind" => MountType::BIND,
                     "tmpfs" => MountType::TMPFS,
-                    other => return Err(wrong(&at, format!("{other:?} is not supported: volume, bind or tmpfs"))),
+                    other => {
+                        return Err(invalid(&at, format!("{other:?} is not supported: use volume, bind or tmpfs")));
+                    }
                 });
             }
             "source" => mount.source = Some(at.text()?),
             "target" => mount.target = Some(at.text()?),
-            "read_only" => mount.read_only = Some(at.truth()?),
+            "read_only" => mount.read_only = Some(at.boolean()?),
             "consistency" => {}
             "bind" => mount.bind_options = Some(bind_options(&at)?),
             "volume" => mount.volume_options = Some(volume_options(&at)?),
@@ -191,36 +210,37 @@ fn long(at: &At<'_>) -> Result<Mount, ComposeError> {
             _ => return Err(at.unknown()),
         }
     }
+
     if mount.typ.is_none() {
-        return Err(wrong(at, "expected a key `type`"));
+        return Err(invalid(at, "expected a key `type`"));
     }
     if mount.target.is_none() {
-        return Err(wrong(at, "expected a key `target`"));
+        return Err(invalid(at, "expected a key `target`"));
     }
     Ok(mount)
 }
 
-fn bind_options(at: &At<'_>) -> Result<MountBindOptions, ComposeError> {
+fn bind_options(at: &Located<'_>) -> Result<MountBindOptions, ComposeError> {
     let mut options = MountBindOptions::default();
     for (key, at) in at.entries()? {
         match key {
             "propagation" => {
                 let word = at.text()?;
                 let known = propagation(&word);
-                options.propagation = Some(known.ok_or_else(|| wrong(&at, format!("{word:?} is not supported")))?);
+                options.propagation = Some(known.ok_or_else(|| invalid(&at, format!("{word:?} is not supported")))?);
             }
-            "create_host_path" => options.create_mountpoint = Some(at.truth()?),
+            "create_host_path" => options.create_mountpoint = Some(at.boolean()?),
             _ => return Err(at.unknown()),
         }
     }
     Ok(options)
 }
 
-fn volume_options(at: &At<'_>) -> Result<MountVolumeOptions, ComposeError> {
+fn volume_options(at: &Located<'_>) -> Result<MountVolumeOptions, ComposeError> {
     let mut options = MountVolumeOptions::default();
     for (key, at) in at.entries()? {
         match key {
-            "nocopy" => options.no_copy = Some(at.truth()?),
+            "nocopy" => options.no_copy = Some(at.boolean()?),
             "subpath" => options.subpath = Some(at.text()?),
             _ => return Err(at.unknown()),
         }
@@ -228,7 +248,7 @@ fn volume_options(at: &At<'_>) -> Result<MountVolumeOptions, ComposeError> {
     Ok(options)
 }
 
-fn tmpfs_options(at: &At<'_>) -> Result<MountTmpfsOptions, ComposeError> {
+fn tmpfs_options(at: &Located<'_>) -> Result<MountTmpfsOptions, ComposeError> {
     let mut options = MountTmpfsOptions::default();
     for (key, at) in at.entries()? {
         match key {
@@ -256,24 +276,26 @@ fn propagation(word: &str) -> Option<MountBindOptionsPropagationEnum> {
     }
 }
 
-fn volume(name: &str, at: &At<'_>, surroundings: &Surroundings<'_>) -> Result<Volume, ComposeError> {
+fn volume(name: &str, at: &Located<'_>, context: &ReadContext<'_>) -> Result<Volume, ComposeError> {
     let mut naming = Naming::default();
-    let (mut labels, mut driver_options) = (HashMap::new(), HashMap::new());
+    let mut labels = HashMap::new();
+    let mut driver_options = HashMap::new();
     for (key, at) in at.entries()? {
         match key {
             "driver" if ["local", ""].contains(&at.text()?.as_str()) => {}
-            "driver" => return Err(wrong(&at, "is not supported: volumes have the driver `local`")),
+            "driver" => return Err(invalid(&at, "is not supported: the only volume driver is `local`")),
             "driver_opts" => driver_options = at.labels()?,
             "labels" => labels = at.labels()?,
-            _ if naming.take(key, &at)? => {}
+            _ if naming.read_key(key, &at)? => {}
             _ => return Err(at.unknown()),
         }
     }
+
     let options = MountVolumeOptions {
-        labels: (!naming.external).then(|| surroundings.labelled(labels)),
+        labels: (!naming.external).then(|| context.labelled(labels)),
         driver_config: (!driver_options.is_empty())
             .then(|| MountVolumeOptionsDriverConfig { name: Some("local".to_owned()), options: Some(driver_options) }),
         ..MountVolumeOptions::default()
     };
-    Ok(Volume { name: naming.resolve(name, surroundings), options })
+    Ok(Volume { name: naming.resolve(name, context), options })
 }

@@ -1,34 +1,33 @@
-//! Networks: those that the file declares, and how a service is attached to them.
+//! Reads the top-level `networks` section and the network attachments of services.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bollard::models::NetworkAttachmentConfig;
 
 use super::external::Naming;
-use super::tree::{At, ComposeError, wrong};
-use super::{Surroundings, ignored};
+use super::tree::{ComposeError, Located, invalid};
+use super::{ReadContext, ignored};
 
-/// The network of services that name none.
+/// The network for services that do not list any network.
 const DEFAULT: &str = "default";
 
 /// A network that services of the stack use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Network {
-    /// Its name in the shoal.
+    /// The name in the cluster.
     pub name: String,
-    /// Whether it must be there already.
+    /// The network must already exist, and the stack does not create it.
     pub external: bool,
-    /// Whether containers of no service may be attached.
+    /// Standalone containers may attach to the network.
     pub attachable: bool,
-    /// Whether it has no way out.
+    /// The network has no outbound access.
     pub internal: bool,
-    /// Its subnets, which are kept and shown, and have no effect.
+    /// The subnets are stored and shown, but have no effect.
     pub subnets: Vec<String>,
-    /// Its labels.
     pub labels: HashMap<String, String>,
 }
 
-/// All networks of the file, by the names they have in it, and which of them services use.
+/// The networks of a file, by their names in the file, and the names that services use.
 #[derive(Debug)]
 pub(super) struct Networks {
     declared: BTreeMap<String, Network>,
@@ -36,34 +35,42 @@ pub(super) struct Networks {
 }
 
 impl Networks {
-    /// Reads the section `networks`.
+    /// Reads the `networks` section. An invalid entry gets default settings, so that references to it do not cause
+    /// further errors.
     pub(super) fn read(
-        section: Vec<(&str, At<'_>)>,
-        surroundings: &Surroundings<'_>,
+        section: Vec<(&str, Located<'_>)>,
+        context: &ReadContext<'_>,
         warnings: &mut Vec<String>,
-        refused: &mut Vec<ComposeError>,
+        errors: &mut Vec<ComposeError>,
     ) -> Self {
         let plain = |name: &str| Network {
-            name: surroundings.scoped(name),
+            name: context.scoped(name),
             external: false,
             attachable: false,
             internal: false,
             subnets: Vec::new(),
-            labels: surroundings.labelled(HashMap::new()),
+            labels: context.labelled(HashMap::new()),
         };
+
         let mut declared = BTreeMap::from([(DEFAULT.to_owned(), plain(DEFAULT))]);
         for (name, at) in section {
-            let network = network(name, plain(name), &at, surroundings, warnings).map_err(|why| refused.push(why));
-            declared.insert(name.to_owned(), network.unwrap_or_else(|()| plain(name)));
+            let network = match network(name, plain(name), &at, context, warnings) {
+                Ok(network) => network,
+                Err(error) => {
+                    errors.push(error);
+                    plain(name)
+                }
+            };
+            declared.insert(name.to_owned(), network);
         }
         Self { declared, used: BTreeSet::new() }
     }
 
-    /// Returns how `service` is attached: to the networks that it names, or else to the stack's default network.
+    /// Returns the attachments of a service. Without a `networks` key, it is attached to the stack's default network.
     pub(super) fn attach(
         &mut self,
         service: &str,
-        at: Option<&At<'_>>,
+        at: Option<&Located<'_>>,
         warnings: &mut Vec<String>,
     ) -> Result<Vec<NetworkAttachmentConfig>, ComposeError> {
         let mut attachments = Vec::new();
@@ -89,13 +96,16 @@ impl Networks {
         name: &str,
         service: &str,
         aliases: Vec<String>,
-        at: Option<&At<'_>>,
+        at: Option<&Located<'_>>,
     ) -> Result<NetworkAttachmentConfig, ComposeError> {
         let Some(network) = self.declared.get(name) else {
-            let path = at.cloned();
             let reason = format!("the network {name:?} is not declared in the section `networks`");
-            return Err(path.map_or(ComposeError::Yaml(reason.clone()), |at| wrong(&at, reason)));
+            return Err(match at {
+                Some(at) => invalid(at, reason),
+                None => ComposeError::Yaml(reason),
+            });
         };
+
         self.used.insert(name.to_owned());
         let own = [service.to_owned()];
         let aliases = aliases.into_iter().filter(|alias| alias != service);
@@ -106,25 +116,25 @@ impl Networks {
         })
     }
 
-    /// Returns the networks that services use, in order of name.
+    /// Returns the networks that services use, sorted by name.
     pub(super) fn used(self) -> Vec<Network> {
         let Self { declared, used } = self;
         declared.into_iter().filter(|(name, _)| used.contains(name)).map(|(_, network)| network).collect()
     }
 }
 
-fn aliases(what: &str, at: &At<'_>, warnings: &mut Vec<String>) -> Result<Vec<String>, ComposeError> {
+fn aliases(what: &str, at: &Located<'_>, warnings: &mut Vec<String>) -> Result<Vec<String>, ComposeError> {
     let mut aliases = Vec::new();
     for (key, at) in at.entries()? {
         match key {
             "aliases" => {
                 aliases = at.texts()?;
                 if let Some(alias) = aliases.iter().find(|alias| alias.contains('.')) {
-                    let reason = "has a dot, and names with dots are looked for outside the shoal: use one without";
-                    return Err(wrong(&at, format!("{alias:?} {reason}")));
+                    let reason = "has a dot, but names with dots are resolved outside the cluster: remove the dot";
+                    return Err(invalid(&at, format!("{alias:?} {reason}")));
                 }
             }
-            // Which network comes first in the container: there is one interface.
+            // These keys order a container's interfaces, but a container has only one interface.
             "priority" | "gw_priority" => {}
             _ => ignored::key(what, key, &at, warnings)?,
         }
@@ -132,12 +142,14 @@ fn aliases(what: &str, at: &At<'_>, warnings: &mut Vec<String>) -> Result<Vec<St
     Ok(aliases)
 }
 
-fn subnets(ipam: &At<'_>) -> Result<Vec<String>, ComposeError> {
+fn subnets(ipam: &Located<'_>) -> Result<Vec<String>, ComposeError> {
     let mut subnets = Vec::new();
     for (_, pools) in ipam.entries()?.iter().filter(|(key, _)| *key == "config") {
         for pool in pools.items()? {
             let subnet = pool.entries()?.into_iter().find(|(key, _)| *key == "subnet");
-            subnets.extend(subnet.map(|(_, at)| at.text()).transpose()?);
+            if let Some((_, at)) = subnet {
+                subnets.push(at.text()?);
+            }
         }
     }
     Ok(subnets)
@@ -146,8 +158,8 @@ fn subnets(ipam: &At<'_>) -> Result<Vec<String>, ComposeError> {
 fn network(
     name: &str,
     mut network: Network,
-    at: &At<'_>,
-    surroundings: &Surroundings<'_>,
+    at: &Located<'_>,
+    context: &ReadContext<'_>,
     warnings: &mut Vec<String>,
 ) -> Result<Network, ComposeError> {
     let mut naming = Naming::default();
@@ -158,23 +170,26 @@ fn network(
                 "bridge" => {
                     warnings.push(format!("network {name}: `driver: bridge` is ignored: networks span all nodes"));
                 }
-                other => return Err(wrong(&at, format!("the driver {other:?} is not supported, only overlay"))),
+                other => return Err(invalid(&at, format!("the driver {other:?} is not supported, only overlay"))),
             },
-            "attachable" => network.attachable = at.truth()?,
-            "internal" => network.internal = at.truth()?,
-            "labels" => network.labels = surroundings.labelled(at.labels()?),
+            "attachable" => network.attachable = at.boolean()?,
+            "internal" => network.internal = at.boolean()?,
+            "labels" => network.labels = context.labelled(at.labels()?),
             "ipam" => network.subnets = subnets(&at)?,
             "driver_opts" => {
                 // Traffic between nodes is always encrypted.
-                let others = at.entries()?.into_iter().filter(|(option, _)| *option != "encrypted");
-                let ignored = |(option, _)| format!("network {name}: the option `{option}` is ignored");
-                warnings.extend(others.map(ignored));
+                for (option, _) in at.entries()? {
+                    if option != "encrypted" {
+                        warnings.push(format!("network {name}: the option `{option}` is ignored"));
+                    }
+                }
             }
-            _ if naming.take(key, &at)? => {}
+            _ if naming.read_key(key, &at)? => {}
             _ => ignored::key(&format!("network {name}"), key, &at, warnings)?,
         }
     }
+
     network.external = naming.external;
-    network.name = naming.resolve(name, surroundings);
+    network.name = naming.resolve(name, context);
     Ok(network)
 }

@@ -1,40 +1,38 @@
-//! Published ports, in their short and long forms.
+//! Parses published ports in the short and long syntax. `--publish` uses the same parser.
 
 use bollard::models::{
     EndpointPortConfig, EndpointPortConfigProtocolEnum as Protocol, EndpointPortConfigPublishModeEnum as PublishMode,
 };
 
-use super::tree::{At, ComposeError, wrong};
+use super::tree::{ComposeError, Located, invalid};
 
-/// Most ports that one range may stand for.
+/// Maximum number of ports in one range.
 const RANGE_MAX: usize = 1_000;
 
-/// Ports as one short form says them.
+/// A parsed value in the short syntax.
 #[derive(Debug)]
 pub struct Short {
-    /// The ports, one for each of a range.
+    /// One entry for each port in the range.
     pub ports: Vec<EndpointPortConfig>,
-    /// The address to which they would be bound, if one is given.
+    /// The host address, if the value has one.
     pub address: Option<String>,
 }
 
-/// Returns the ports of one item of a service's `ports`.
-pub(super) fn read(at: &At<'_>, warnings: &mut Vec<String>) -> Result<Vec<EndpointPortConfig>, ComposeError> {
+/// Reads one item of a service's `ports`.
+pub(super) fn read(at: &Located<'_>, warnings: &mut Vec<String>) -> Result<Vec<EndpointPortConfig>, ComposeError> {
     if at.is_map() {
         return Ok(vec![long(at)?]);
     }
     let text = at.text()?;
-    let Short { ports, address } = short(&text).map_err(|reason| wrong(at, reason))?;
+    let Short { ports, address } = short(&text).map_err(|reason| invalid(at, reason))?;
     if let Some(address) = address {
-        warnings.push(format!("the address {address} of the port {text} is ignored: it is published on every node"));
+        warnings
+            .push(format!("the address {address} of the port {text} is ignored: ports are published on every node"));
     }
     Ok(ports)
 }
 
-/// Reads `[[ADDRESS:]PUBLISHED[-LAST]:]TARGET[-LAST][/PROTOCOL]`.
-///
-/// # Errors
-/// What is wrong with it.
+/// Parses `[[ADDRESS:]PUBLISHED[-LAST]:]TARGET[-LAST][/PROTOCOL]`.
 pub fn short(text: &str) -> Result<Short, String> {
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = self::protocol(protocol)?;
@@ -46,17 +44,19 @@ pub fn short(text: &str) -> Result<Short, String> {
         Some((address, published)) => (Some(address.to_owned()), Some(published)),
         None => (None, published),
     };
+
     let targets = range(target)?;
     let publisheds = published.filter(|published| !published.is_empty()).map(range).transpose()?;
     let pairs: Vec<(Option<i64>, i64)> = match (publisheds, &targets[..]) {
         (None, targets) => targets.iter().map(|target| (None, *target)).collect(),
-        // All lead to one.
+        // All published ports forward to the same target port.
         (Some(publisheds), [target]) => publisheds.into_iter().map(|published| (Some(published), *target)).collect(),
         (Some(publisheds), targets) if publisheds.len() == targets.len() => {
             publisheds.into_iter().map(Some).zip(targets.iter().copied()).collect()
         }
         (Some(_), _) => return Err("the ranges of published and target ports differ in length".to_owned()),
     };
+
     let port = |(published_port, target): (Option<i64>, i64)| EndpointPortConfig {
         protocol: Some(protocol),
         target_port: Some(target),
@@ -66,7 +66,7 @@ pub fn short(text: &str) -> Result<Short, String> {
     Ok(Short { ports: pairs.into_iter().map(port).collect(), address })
 }
 
-/// Returns a port of TCP, published on every node, without its number.
+/// Returns the defaults for a port: TCP in ingress mode, without port numbers.
 pub fn plain() -> EndpointPortConfig {
     EndpointPortConfig {
         name: None,
@@ -77,56 +77,48 @@ pub fn plain() -> EndpointPortConfig {
     }
 }
 
-fn long(at: &At<'_>) -> Result<EndpointPortConfig, ComposeError> {
+fn long(at: &Located<'_>) -> Result<EndpointPortConfig, ComposeError> {
     let mut port = plain();
     for (key, at) in at.entries()? {
         let text = || at.text();
-        let wrong = |reason: String| wrong(&at, reason);
+        let invalid = |reason: String| invalid(&at, reason);
         match key {
-            "target" => port.target_port = Some(number(&text()?).map_err(wrong)?),
-            "published" => port.published_port = Some(number(&text()?).map_err(wrong)?),
-            "protocol" => port.protocol = Some(protocol(&text()?).map_err(wrong)?),
-            "mode" => port.publish_mode = Some(mode(&text()?).map_err(wrong)?),
+            "target" => port.target_port = Some(number(&text()?).map_err(invalid)?),
+            "published" => port.published_port = Some(number(&text()?).map_err(invalid)?),
+            "protocol" => port.protocol = Some(protocol(&text()?).map_err(invalid)?),
+            "mode" => port.publish_mode = Some(mode(&text()?).map_err(invalid)?),
             "name" => port.name = Some(text()?),
-            // Tells other programs what is spoken there.
+            // This key is only a hint for other tools.
             "app_protocol" => {}
             _ => return Err(at.unknown()),
         }
     }
+
     if port.target_port.is_none() {
-        return Err(wrong(at, "expected a key `target`"));
+        return Err(invalid(at, "expected a key `target`"));
     }
     Ok(port)
 }
 
-/// Reads the name of a protocol.
-///
-/// # Errors
-/// There is no such protocol.
+/// Parses a protocol name.
 pub fn protocol(word: &str) -> Result<Protocol, String> {
     match word.to_ascii_lowercase().as_str() {
         "tcp" => Ok(Protocol::TCP),
         "udp" => Ok(Protocol::UDP),
-        _ => Err(format!("the protocol {word:?} is not supported: tcp or udp")),
+        _ => Err(format!("the protocol {word:?} is not supported: use tcp or udp")),
     }
 }
 
-/// Reads where a port is published.
-///
-/// # Errors
-/// There is no such mode.
+/// Parses a publish mode.
 pub fn mode(word: &str) -> Result<PublishMode, String> {
     match word {
         "ingress" => Ok(PublishMode::INGRESS),
         "host" => Ok(PublishMode::HOST),
-        _ => Err(format!("{word:?} is not supported: ingress or host")),
+        _ => Err(format!("{word:?} is not supported: use ingress or host")),
     }
 }
 
-/// Reads a port.
-///
-/// # Errors
-/// It is no number of a port.
+/// Parses a port number from 1 to 65535.
 pub fn number(text: &str) -> Result<i64, String> {
     let port: Option<u16> = text.parse().ok().filter(|port| *port > 0);
     port.map(i64::from).ok_or_else(|| format!("{text:?} is not a port, expected 1 to 65535"))
@@ -134,7 +126,8 @@ pub fn number(text: &str) -> Result<i64, String> {
 
 fn range(text: &str) -> Result<Vec<i64>, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (number(first)?, number(last)?);
+    let first = number(first)?;
+    let last = number(last)?;
     let ports: Vec<i64> = (first..=last).take(RANGE_MAX + 1).collect();
     match ports.len() {
         0 => Err(format!("the range {text} is empty")),

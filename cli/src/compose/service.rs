@@ -1,4 +1,4 @@
-//! One service: from its keys in the file to its spec in Docker's API.
+//! Converts one service of a Compose file to a service spec of the Docker API.
 
 use std::collections::BTreeSet;
 
@@ -12,85 +12,96 @@ use shoal_node::{DEVICES, USERNS};
 
 use super::deploy::{self, Deploy};
 use super::environment::{env_files, environment};
-use super::files::Blobs;
+use super::files::DataSection;
 use super::mounts::{self, Volumes};
 use super::networks::Networks;
-use super::tree::{self, At, ComposeError, wrong};
-use super::{IMAGE_LABEL, NEW_PRIVILEGES, Surroundings, health, ignored, ports};
+use super::tree::{self, ComposeError, Located, invalid};
+use super::{IMAGE_LABEL, NEW_PRIVILEGES, ReadContext, health, ignored, ports};
 
-/// What a service may refer to.
-pub(super) struct Around<'a, 'b> {
-    pub(super) surroundings: &'a Surroundings<'b>,
+/// The top-level objects that a service can refer to.
+pub(super) struct ServiceContext<'a, 'b> {
+    pub(super) context: &'a ReadContext<'b>,
     pub(super) networks: &'a mut Networks,
     pub(super) volumes: &'a Volumes,
-    pub(super) secrets: &'a mut Blobs,
-    pub(super) configs: &'a mut Blobs,
+    pub(super) secrets: &'a mut DataSection,
+    pub(super) configs: &'a mut DataSection,
     pub(super) warnings: &'a mut Vec<String>,
 }
 
-/// A service as far as it has been read.
+/// A partially read service.
 #[derive(Default)]
 struct Draft {
     container: TaskSpecContainerSpec,
     deploy: Deploy,
     endpoint: EndpointSpec,
     log: Option<TaskSpecLogDriver>,
-    /// From environment files, in order; what the service itself says comes after.
+    /// The variables from environment files, in order. `env` overrides them.
     env_files: Vec<(String, Option<String>)>,
     env: Vec<(String, Option<String>)>,
-    /// `scale`, of account where `deploy.replicas` is not given.
+    /// The `scale` key, which applies only without `deploy.replicas`.
     scale: Option<i64>,
-    /// `restart`, of account where `deploy.restart_policy` is not given.
+    /// The `restart` key, which applies only without `deploy.restart_policy`.
     restart: Option<TaskSpecRestartPolicy>,
 }
 
-/// Reads the service of this name.
-pub(super) fn read(name: &str, at: &At<'_>, around: &mut Around<'_, '_>) -> Result<ServiceSpec, ComposeError> {
-    let (mut draft, mut networks, mut refused) = (Draft::default(), None, Vec::new());
-    tree::each(at, &mut refused, |key, at| {
+pub(super) fn read(
+    name: &str,
+    at: &Located<'_>,
+    scope: &mut ServiceContext<'_, '_>,
+) -> Result<ServiceSpec, ComposeError> {
+    let mut draft = Draft::default();
+    let mut networks = None;
+    let mut errors = Vec::new();
+    tree::each(at, &mut errors, |key, at| {
         match key {
             "deploy" => draft.deploy = deploy::read(&at)?,
             "networks" => networks = (!at.is_null()).then_some(at),
-            "secrets" => draft.container.secrets = Some(around.secrets.secrets(&at)?),
-            "configs" => draft.container.configs = Some(around.configs.configs(&at)?),
+            "secrets" => draft.container.secrets = Some(scope.secrets.secrets(&at)?),
+            "configs" => draft.container.configs = Some(scope.configs.configs(&at)?),
             "volumes" => {
-                let mount = |at: &At<'_>| around.volumes.mount(at, around.surroundings, around.warnings);
-                let mounts = tree::all(at.items()?.iter().map(mount))?;
+                let mount = |at: &Located<'_>| scope.volumes.mount(at, scope.context, scope.warnings);
+                let mounts = tree::collect_all(at.items()?.iter().map(mount))?;
                 draft.container.mounts.get_or_insert_default().extend(mounts);
             }
             "security_opt" => {
-                let privileges = security(name, &at, around.warnings)?;
-                // Nodes heed the label: Docker's clients send `false` when nobody has said anything.
+                let privileges = security(name, &at, scope.warnings)?;
+                // Nodes use the label instead of the field, because Docker clients send `false` by default.
                 if privileges.no_new_privileges == Some(false) {
                     label(&mut draft.container, NEW_PRIVILEGES, true.to_string());
                 }
                 draft.container.privileges = Some(privileges);
             }
-            "env_file" => draft.env_files = env_files(&at, around.surroundings)?,
+            "env_file" => draft.env_files = env_files(&at, scope.context)?,
             "ports" => {
-                let ports = tree::all(at.items()?.iter().map(|at| ports::read(at, around.warnings)))?;
+                let ports = tree::collect_all(at.items()?.iter().map(|at| ports::read(at, scope.warnings)))?;
                 draft.endpoint.ports = Some(ports.concat()).filter(|ports| !ports.is_empty());
             }
             _ if draft.container_key(key, &at)? || draft.process_key(key, &at)? => {}
-            _ => ignored::key(&format!("service {name}"), key, &at, around.warnings)?,
+            _ => ignored::key(&format!("service {name}"), key, &at, scope.warnings)?,
         }
         Ok(())
     });
+
     let has_image = draft.container.image.is_some();
-    let attachments = around.networks.attach(name, networks.as_ref(), around.warnings).map_err(|why| refused.push(why));
-    let mut spec = draft.finish(around.surroundings);
-    spec.name = Some(around.surroundings.scoped(name));
-    spec.task_template.get_or_insert_default().networks = attachments.ok();
-    refused.extend(match has_image {
-        true => (around.surroundings.check)(&spec).err().map(|why| wrong(at, why)),
-        false => Some(wrong(at, "has no image: build it, load it with `shoal image load` and name it here")),
-    });
-    tree::none(refused).map(|()| spec)
+    let mut spec = draft.finish(scope.context);
+    spec.name = Some(scope.context.scoped(name));
+    match scope.networks.attach(name, networks.as_ref(), scope.warnings) {
+        Ok(attachments) => spec.task_template.get_or_insert_default().networks = Some(attachments),
+        Err(error) => errors.push(error),
+    }
+
+    if !has_image {
+        errors.push(invalid(at, "has no image: build the image, load it with `shoal image load` and set `image`"));
+    } else if let Err(reason) = (scope.context.check)(&spec) {
+        errors.push(invalid(at, reason));
+    }
+    tree::combine(errors)?;
+    Ok(spec)
 }
 
 impl Draft {
-    /// Takes a key that says what the container is. Returns `true` if it was one.
-    fn container_key(&mut self, key: &str, at: &At<'_>) -> Result<bool, ComposeError> {
+    /// Reads `key` if it configures the container. Returns `false` for any other key.
+    fn container_key(&mut self, key: &str, at: &Located<'_>) -> Result<bool, ComposeError> {
         let container = &mut self.container;
         match key {
             "image" => container.image = Some(at.text()?),
@@ -98,10 +109,10 @@ impl Draft {
             "labels" => container.labels.get_or_insert_default().extend(at.labels()?),
             "userns_mode" => label(container, USERNS, at.text()?),
             "devices" => label(container, DEVICES, at.texts()?.join(",")),
-            "read_only" => container.read_only = Some(at.truth()?),
-            "init" => container.init = Some(at.truth()?),
-            "tty" => container.tty = Some(at.truth()?),
-            "stdin_open" => container.open_stdin = Some(at.truth()?),
+            "read_only" => container.read_only = Some(at.boolean()?),
+            "init" => container.init = Some(at.boolean()?),
+            "tty" => container.tty = Some(at.boolean()?),
+            "stdin_open" => container.open_stdin = Some(at.boolean()?),
             "tmpfs" => {
                 let mounts = at.items_or_one()?.iter().map(mounts::tmpfs).collect::<Result<Vec<_>, _>>()?;
                 container.mounts.get_or_insert_default().extend(mounts);
@@ -122,8 +133,8 @@ impl Draft {
         Ok(true)
     }
 
-    /// Takes a key that says what runs in it, and how. Returns `true` if it was one.
-    fn process_key(&mut self, key: &str, at: &At<'_>) -> Result<bool, ComposeError> {
+    /// Reads `key` if it configures the process in the container. Returns `false` for any other key.
+    fn process_key(&mut self, key: &str, at: &Located<'_>) -> Result<bool, ComposeError> {
         let container = &mut self.container;
         match key {
             "command" => container.args = words(at)?,
@@ -141,17 +152,19 @@ impl Draft {
         Ok(true)
     }
 
-    /// Returns the spec, but for its name and networks.
-    fn finish(self, surroundings: &Surroundings<'_>) -> ServiceSpec {
+    /// Returns the spec, without its name and networks.
+    fn finish(self, context: &ReadContext<'_>) -> ServiceSpec {
         let Self { mut container, deploy, mut endpoint, log, env_files, env, scale, restart } = self;
-        container.env = Some(environment(env_files, env, surroundings.variables));
+        container.env = Some(environment(env_files, env, context.variables));
         let labels = container.labels.take().unwrap_or_default();
-        container.labels = Some(surroundings.labelled(labels));
-        let mut labels = surroundings.labelled(deploy.labels.clone());
+        container.labels = Some(context.labelled(labels));
+
+        let mut labels = context.labelled(deploy.labels.clone());
         labels.insert(IMAGE_LABEL.to_owned(), container.image.clone().unwrap_or_default());
         endpoint.mode = deploy.endpoint_mode;
         let has_endpoint = endpoint.mode.is_some() || endpoint.ports.is_some();
         let mode = deploy.mode(scale);
+
         let task = TaskSpec {
             container_spec: Some(container),
             resources: Some(TaskSpecResources {
@@ -176,13 +189,13 @@ impl Draft {
     }
 }
 
-/// Asks by a label what Docker's words for services cannot say.
+/// Sets a container label. shoal uses labels for the settings that Docker's service spec has no field for.
 fn label(container: &mut TaskSpecContainerSpec, name: &str, value: String) {
     container.labels.get_or_insert_default().insert(name.to_owned(), value);
 }
 
-/// Returns a command's words: a list as it is, a text split as a shell would.
-fn words(at: &At<'_>) -> Result<Option<Vec<String>>, ComposeError> {
+/// Reads a command. A list is used as it is, and a string is split into words.
+fn words(at: &Located<'_>) -> Result<Option<Vec<String>>, ComposeError> {
     if at.is_null() {
         return Ok(None);
     }
@@ -190,11 +203,11 @@ fn words(at: &At<'_>) -> Result<Option<Vec<String>>, ComposeError> {
         return Ok(Some(at.texts()?));
     }
     let text = at.text()?;
-    super::words::split(&text).map(Some).ok_or_else(|| wrong(at, "has a quote that does not end"))
+    super::words::split(&text).map(Some).ok_or_else(|| invalid(at, "has no closing quote"))
 }
 
-/// Returns capabilities in the words and the order of Docker's client.
-fn capabilities(at: &At<'_>) -> Result<Vec<String>, ComposeError> {
+/// Reads capabilities, and normalizes and sorts them as the Docker CLI does.
+fn capabilities(at: &Located<'_>) -> Result<Vec<String>, ComposeError> {
     let names = at.texts()?.into_iter().map(|name| name.to_uppercase());
     let full: BTreeSet<_> = names
         .map(|name| if name == "ALL" || name.starts_with("CAP_") { name } else { format!("CAP_{name}") })
@@ -202,45 +215,48 @@ fn capabilities(at: &At<'_>) -> Result<Vec<String>, ComposeError> {
     Ok(full.into_iter().collect())
 }
 
-fn hosts(at: &At<'_>) -> Result<Vec<String>, ComposeError> {
-    let line = |at: &At<'_>, name: &str, address: &str| {
-        parse_address(address).map(|address| format!("{address} {name}")).map_err(|reason| wrong(at, reason))
+fn hosts(at: &Located<'_>) -> Result<Vec<String>, ComposeError> {
+    let line = |at: &Located<'_>, name: &str, address: &str| {
+        parse_address(address).map(|address| format!("{address} {name}")).map_err(|reason| invalid(at, reason))
     };
     if !at.is_list() {
         let host = |(name, address): (String, Option<String>)| line(at, &name, &address.unwrap_or_default());
         return at.pairs()?.into_iter().map(host).collect();
     }
-    let host = |at: &At<'_>| {
+
+    let host = |at: &Located<'_>| {
         let text = at.text()?;
         let split = text.split_once('=').or_else(|| text.split_once(':'));
-        let (name, address) = split.ok_or_else(|| wrong(at, "expected NAME=ADDRESS"))?;
+        let (name, address) = split.ok_or_else(|| invalid(at, "expected NAME=ADDRESS"))?;
         line(at, name, address)
     };
     at.items()?.iter().map(host).collect()
 }
 
-fn ulimits(at: &At<'_>) -> Result<Vec<ResourcesUlimits>, ComposeError> {
-    let ulimit = |(name, at): (&str, At<'_>)| {
-        let (mut soft, mut hard) = (None, None);
+fn ulimits(at: &Located<'_>) -> Result<Vec<ResourcesUlimits>, ComposeError> {
+    let mut ulimits = Vec::new();
+    for (name, at) in at.entries()? {
+        let mut ulimit = ResourcesUlimits { name: Some(name.to_owned()), soft: None, hard: None };
         if at.is_map() {
             for (key, at) in at.entries()? {
                 match key {
-                    "soft" => soft = Some(at.integer()?),
-                    "hard" => hard = Some(at.integer()?),
+                    "soft" => ulimit.soft = Some(at.integer()?),
+                    "hard" => ulimit.hard = Some(at.integer()?),
                     _ => return Err(at.unknown()),
                 }
             }
         } else {
-            (soft, hard) = (Some(at.integer()?), Some(at.integer()?));
+            ulimit.soft = Some(at.integer()?);
+            ulimit.hard = ulimit.soft;
         }
-        Ok(ResourcesUlimits { name: Some(name.to_owned()), soft, hard })
-    };
-    at.entries()?.into_iter().map(ulimit).collect()
+        ulimits.push(ulimit);
+    }
+    Ok(ulimits)
 }
 
 fn security(
     name: &str,
-    at: &At<'_>,
+    at: &Located<'_>,
     warnings: &mut Vec<String>,
 ) -> Result<TaskSpecContainerSpecPrivileges, ComposeError> {
     let mut privileges = TaskSpecContainerSpecPrivileges::default();
@@ -254,7 +270,7 @@ fn security(
                     TaskSpecContainerSpecPrivilegesSeccomp { mode: Some(Seccomp::UNCONFINED), profile: None };
                 privileges.seccomp = Some(unconfined);
             }
-            // What asks for less than the default cannot make it worse.
+            // These options only relax confinement, so ignoring them is safe.
             ("apparmor", "unconfined") | ("label", "disable") => {
                 warnings
                     .push(format!("service {name}: `security_opt: {option}` is ignored: no such profile is applied"));
@@ -265,8 +281,8 @@ fn security(
     Ok(privileges)
 }
 
-fn log(at: &At<'_>) -> Result<TaskSpecLogDriver, ComposeError> {
-    // Nodes have one driver, and name it.
+fn log(at: &Located<'_>) -> Result<TaskSpecLogDriver, ComposeError> {
+    // A node fills in its only driver. Do the same, so that an unchanged file does not cause an update.
     let mut driver = TaskSpecLogDriver { name: Some("json-file".to_owned()), options: None };
     for (key, at) in at.entries()? {
         match key {
@@ -278,17 +294,18 @@ fn log(at: &At<'_>) -> Result<TaskSpecLogDriver, ComposeError> {
     Ok(driver)
 }
 
-/// Reads the `restart` of files that were not written for a cluster.
-fn restart(at: &At<'_>) -> Result<TaskSpecRestartPolicy, ComposeError> {
+/// Reads the `restart` key of a Compose file that was written for a single machine.
+fn restart(at: &Located<'_>) -> Result<TaskSpecRestartPolicy, ComposeError> {
     let text = at.text()?;
     let (word, attempts) = text.split_once(':').map_or((text.as_str(), None), |(word, count)| (word, Some(count)));
     let condition = match word {
         "no" | "false" => Condition::NONE,
         "always" | "unless-stopped" => Condition::ANY,
         "on-failure" => Condition::ON_FAILURE,
-        _ => return Err(wrong(at, format!("{text:?} is none of no, always, on-failure[:TIMES], unless-stopped"))),
+        _ => return Err(invalid(at, format!("{text:?} is not one of no, always, on-failure[:TIMES], unless-stopped"))),
     };
+
     let attempts =
-        attempts.map(|count| count.parse().map_err(|_| wrong(at, "expected on-failure:TIMES"))).transpose()?;
+        attempts.map(|count| count.parse().map_err(|_| invalid(at, "expected on-failure:TIMES"))).transpose()?;
     Ok(TaskSpecRestartPolicy { condition: Some(condition), max_attempts: attempts, ..TaskSpecRestartPolicy::default() })
 }

@@ -1,4 +1,4 @@
-//! Compose files as people have them, and as they should not.
+//! Tests that read realistic and invalid Compose files.
 
 use std::io;
 use std::path::Path;
@@ -83,13 +83,13 @@ configs:
   conf: { external: { name: redis-conf-7 } }
 "#;
 
-fn surroundings(read: &dyn Fn(&Path, usize) -> io::Result<Vec<u8>>) -> Surroundings<'_> {
+fn context(read: &dyn Fn(&Path, usize) -> io::Result<Vec<u8>>) -> ReadContext<'_> {
     let variables = &|name: &str| match name {
         "TAG" => Some("v2".to_owned()),
         "HOME" => Some("/home/anna".to_owned()),
         _ => None,
     };
-    Surroundings { check: &|_| Ok(()), stack: "shop", folder: Path::new("/srv/shop"), variables, read }
+    ReadContext { check: &|_| Ok(()), stack: "shop", folder: Path::new("/srv/shop"), variables, read }
 }
 
 fn files(path: &Path, _: usize) -> io::Result<Vec<u8>> {
@@ -101,7 +101,7 @@ fn files(path: &Path, _: usize) -> io::Result<Vec<u8>> {
 }
 
 fn stack(text: &str) -> Result<Stack, ComposeError> {
-    read(&[text.to_owned()], &surroundings(&files))
+    read(&[text.to_owned()], &context(&files))
 }
 
 fn service(stack: &Stack, name: &str) -> ServiceSpec {
@@ -114,39 +114,45 @@ fn container(spec: &ServiceSpec) -> TaskSpecContainerSpec {
 }
 
 #[test]
-fn what_a_voting_app_declares_arrives() {
+fn voting_app_becomes_a_service_spec() {
     let stack = stack(VOTING_APP).unwrap();
     let vote = service(&stack, "shop_vote");
     let task = vote.task_template.clone().unwrap();
     assert_eq!(container(&vote).image.as_deref(), Some("vote:v2"));
-    assert_eq!(container(&vote).env.unwrap(), ["DEBUG", "LEVEL=3", "OPTION_A=Cats"], "DEBUG has no value here");
+    assert_eq!(container(&vote).env.unwrap(), ["DEBUG", "LEVEL=3", "OPTION_A=Cats"], "DEBUG is not set");
     assert_eq!(container(&vote).health_check.unwrap().test.unwrap(), ["CMD-SHELL", "curl -f http://localhost"]);
     assert_eq!(vote.mode.clone().unwrap().replicated.unwrap().replicas, Some(2));
+
     let labels = vote.labels.clone().unwrap();
     assert_eq!(labels["shoal.partition"], "fenced");
     assert_eq!((labels[NAMESPACE_LABEL].as_str(), labels[IMAGE_LABEL].as_str()), ("shop", "vote:v2"));
+
     let update = vote.update_config.clone().unwrap();
     assert_eq!(
         (update.parallelism, update.delay, update.max_failure_ratio),
         (Some(2), Some(10_000_000_000), Some(0.1))
     );
+
     let limits = task.resources.unwrap().limits.unwrap();
     assert_eq!((limits.nano_cpus, limits.memory_bytes, limits.pids), (Some(500_000_000), Some(50 << 20), Some(100)));
     assert_eq!(task.restart_policy.unwrap().max_attempts, Some(3));
     assert_eq!(task.log_driver.unwrap().options.unwrap()["max-file"], "3");
+
     let attached = &task.networks.unwrap()[0];
     assert_eq!(attached.target.as_deref(), Some("shop_front"));
     assert_eq!(attached.aliases.clone().unwrap(), ["vote", "ballot"]);
+
     let ports = vote.endpoint_spec.unwrap().ports.unwrap();
     let numbers: Vec<_> = ports.iter().map(|port| (port.published_port, port.target_port)).collect();
     assert_eq!(numbers, [(Some(5000), Some(80)), (Some(9000), Some(90)), (Some(9001), Some(91))]);
     assert_eq!(ports[2].protocol, Some(Protocol::UDP));
+
     assert_eq!(stack.warnings.len(), 1, "{:?}", stack.warnings);
     assert!(stack.warnings[0].starts_with("service vote: `depends_on` is ignored: "));
 }
 
 #[test]
-fn how_a_process_runs_arrives() {
+fn process_settings_reach_the_spec() {
     let worker = service(&stack(VOTING_APP).unwrap(), "shop_worker");
     let container = container(&worker);
     assert_eq!(container.command.unwrap(), ["sh", "-c", "exec worker --name \"a b\""]);
@@ -154,19 +160,22 @@ fn how_a_process_runs_arrives() {
     assert_eq!(container.hosts.unwrap(), ["162.242.195.82 somehost", "::1 six"]);
     assert_eq!(container.stop_grace_period, Some(30_000_000_000));
     assert_eq!(container.privileges.unwrap().no_new_privileges, Some(true));
+
     let labels = container.labels.unwrap();
     let asked = ["a", "shoal.userns", "shoal.devices"].map(|label| labels[label].as_str());
     assert_eq!(asked, ["b", "private", "/dev/fuse,/dev/snd:/dev/sound:r"]);
+
     let ulimits = container.ulimits.unwrap();
     let nofile = ulimits.iter().find(|ulimit| ulimit.name.as_deref() == Some("nofile")).unwrap();
     assert_eq!((nofile.soft, nofile.hard), (Some(20_000), Some(40_000)));
     assert!(worker.mode.unwrap().global.is_some());
+
     let tmpfs = container.mounts.unwrap()[0].tmpfs_options.clone().unwrap();
     assert_eq!((tmpfs.size_bytes, tmpfs.mode), (Some(64 << 20), Some(0o1770)));
 }
 
 #[test]
-fn volumes_secrets_and_configs_have_the_names_of_the_shoal() {
+fn object_names_get_the_stack_prefix() {
     let stack = stack(VOTING_APP).unwrap();
     let container = container(&service(&stack, "shop_redis"));
     let mounts = container.mounts.unwrap();
@@ -174,6 +183,7 @@ fn volumes_secrets_and_configs_have_the_names_of_the_shoal() {
     assert_eq!(mounts[0].volume_options.clone().unwrap().labels.unwrap()["keep"], "yes");
     assert_eq!((mounts[1].typ, mounts[1].read_only), (Some(MountType::BIND), Some(true)));
     assert_eq!(mounts[2].tmpfs_options.clone().unwrap().size_bytes, Some(1 << 30));
+
     let secrets = container.secrets.unwrap();
     let file = secrets[1].file.clone().unwrap();
     assert_eq!(
@@ -181,28 +191,29 @@ fn volumes_secrets_and_configs_have_the_names_of_the_shoal() {
         (Some("shop_key"), Some(0o440), Some("103"))
     );
     assert_eq!(container.configs.unwrap()[0].config_name.as_deref(), Some("redis-conf-7"));
-    assert_eq!(stack.secrets.len(), 1, "`other` is used by nobody");
+    assert_eq!(stack.secrets.len(), 1, "no service uses `other`");
     assert_eq!(stack.secrets[0].data.as_deref(), Some(&b"hunter2"[..]));
-    assert!(!format!("{:?}", stack.secrets).contains("hunter2"), "a secret shows in debugging output");
+    assert!(!format!("{:?}", stack.secrets).contains("hunter2"), "the debug output contains a secret");
     assert_eq!(stack.configs[0].data, None);
+
     let networks: Vec<&str> = stack.networks.iter().map(|network| network.name.as_str()).collect();
-    assert_eq!(networks, ["shop_default", "shop_front"], "only what is used");
+    assert_eq!(networks, ["shop_default", "shop_front"], "unused networks are omitted");
 }
 
 #[test]
-fn a_later_file_lies_over_an_earlier_one() {
+fn later_file_overrides_earlier_file() {
     let first = "services: { web: { image: a, ports: ['80:80'], environment: { A: 1, B: 2 } } }";
     let second = "services: { web: { image: b, ports: ['81:81'], environment: { B: 3 } } }";
-    let stack = read(&[first.to_owned(), second.to_owned()], &surroundings(&files)).unwrap();
+    let stack = read(&[first.to_owned(), second.to_owned()], &context(&files)).unwrap();
     let web = service(&stack, "shop_web");
     assert_eq!(container(&web).image.as_deref(), Some("b"));
     assert_eq!(container(&web).env.unwrap(), ["A=1", "B=3"]);
     assert_eq!(web.endpoint_spec.unwrap().ports.unwrap().len(), 2);
 }
 
-/// Both as `docker stack deploy -c base.yml -c prod.yml` has them.
+/// The expected result is the same as for `docker stack deploy -c base.yml -c prod.yml`.
 #[test]
-fn maps_written_as_lists_and_items_for_the_same_place_are_merged() {
+fn lists_and_maps_merge_like_docker() {
     let base = r#"
 services:
   web:
@@ -240,7 +251,8 @@ services:
         Some("more.env") => Ok(b"A=9\nE=5\n".to_vec()),
         _ => files(path, bytes_max),
     };
-    let stack = read(&[base.to_owned(), prod.to_owned()], &surroundings(&read_file)).unwrap();
+
+    let stack = read(&[base.to_owned(), prod.to_owned()], &context(&read_file)).unwrap();
     let web = service(&stack, "shop_web");
     let container = container(&web);
     assert_eq!(container.args.unwrap(), ["serve"]);
@@ -248,10 +260,12 @@ services:
     let labels = container.labels.unwrap();
     assert_eq!((labels["tier"].as_str(), labels["old"].as_str()), ("back", ""));
     assert_eq!(container.capability_add.unwrap(), ["CAP_NET_ADMIN", "CAP_SYS_TIME"]);
+
     let mounts = container.mounts.unwrap();
     let mounts: Vec<_> = mounts.iter().map(|mount| (mount.source.as_deref().unwrap(), mount.read_only)).collect();
     assert_eq!(mounts, [("shop_other", Some(true)), ("/srv/a", None)]);
     assert_eq!(container.secrets.unwrap().len(), 1);
+
     let ports = web.endpoint_spec.unwrap().ports.unwrap();
     let ports: Vec<_> = ports.iter().map(|port| (port.published_port.unwrap(), port.target_port.unwrap())).collect();
     assert_eq!(ports, [(53, 53), (80, 81), (53, 53), (7001, 72)], "the range is replaced as a whole");
@@ -261,7 +275,7 @@ services:
 }
 
 #[test]
-fn a_path_beside_the_file_is_looked_for_there_on_the_node() {
+fn bind_sources_are_relative_to_the_file() {
     let text = "services: { web: { image: a, volumes: ['./conf/../a.conf:/etc/a', '~/b:/b:ro', '..:/c', \
                 {type: bind, source: d, target: /d}] } }";
     let mounts = container(&service(&stack(text).unwrap(), "shop_web")).mounts.unwrap();
@@ -270,7 +284,7 @@ fn a_path_beside_the_file_is_looked_for_there_on_the_node() {
 }
 
 #[test]
-fn what_a_stack_does_without_is_told_by_name() {
+fn each_ignored_key_produces_a_warning() {
     let text = r#"
 services:
   web:
@@ -285,6 +299,7 @@ services:
 networks:
   front: { driver: bridge, ipam: { config: [{ subnet: 10.1.1.0/24 }] }, driver_opts: { encrypted: "", mtu: 1400 } }
 "#;
+
     let stack = stack(text).unwrap();
     for (what, key) in [
         ("service web", "`privileged`"),
@@ -292,22 +307,24 @@ networks:
         ("service web", "`container_name`"),
         ("service web", "`security_opt: apparmor:unconfined`"),
         ("service web on network front", "`ipv4_address`"),
-        ("the bind of /srv", "`create_host_path`"),
+        ("bind mount /srv", "`create_host_path`"),
         ("network front", "`driver: bridge`"),
         ("network front", "the option `mtu`"),
     ] {
-        let told = |warning: &String| warning.starts_with(&format!("{what}: {key} is ignored"));
-        assert_eq!(stack.warnings.iter().filter(|warning| told(warning)).count(), 1, "{key}: {:#?}", stack.warnings);
+        let prefix = format!("{what}: {key} is ignored");
+        let matching = stack.warnings.iter().filter(|warning| warning.starts_with(&prefix));
+        assert_eq!(matching.count(), 1, "{key}: {:#?}", stack.warnings);
     }
+
     assert!(stack.warnings[0].starts_with("the variable TYPO is not set"), "{:#?}", stack.warnings);
     assert_eq!(stack.warnings.len(), 9, "{:#?}", stack.warnings);
     let mounts = container(&service(&stack, "shop_web")).mounts.unwrap();
     assert_eq!(mounts[0].tmpfs_options.clone().unwrap().size_bytes, Some(256 << 20));
 }
 
-/// An unchanged file must read as the node shows its services: else each deployment would update them.
+/// The specs must match what a node returns. Otherwise every deployment of an unchanged file would cause an update.
 #[test]
-fn what_may_be_written_in_several_ways_reads_as_nodes_show_it() {
+fn values_are_normalized_like_on_a_node() {
     let text = r#"
 services:
   once: { image: a, deploy: { mode: replicated-job } }
@@ -325,13 +342,16 @@ volumes: { data: { driver: local } }
     let stack = stack(text).unwrap();
     let job = service(&stack, "shop_once").mode.unwrap().replicated_job.unwrap();
     assert_eq!((job.max_concurrent, job.total_completions), (Some(1), Some(1)));
+
     let web = service(&stack, "shop_web");
-    let (container, task) = (container(&web), web.task_template.unwrap());
+    let container = container(&web);
+    let task = web.task_template.unwrap();
     assert_eq!(container.hosts.unwrap(), ["169.254.1.1 host.docker.internal", "::1 six"]);
     assert_eq!(container.labels.unwrap()["shoal.new-privileges"], "true");
     assert_eq!(container.health_check.unwrap().test.unwrap(), ["HTTP", "80", "/"]);
     assert_eq!(task.log_driver.unwrap().name.as_deref(), Some("json-file"));
     assert_eq!(task.networks.unwrap()[0].aliases.clone().unwrap(), ["web", "www"]);
+
     let mounts = container.mounts.unwrap();
     assert_eq!(mounts[0].tmpfs_options.clone().unwrap().size_bytes, Some(64 << 20));
     assert_eq!((mounts[0].read_only, mounts[1].read_only), (None, Some(true)));
@@ -340,7 +360,7 @@ volumes: { data: { driver: local } }
 }
 
 #[test]
-fn volumes_that_live_elsewhere_have_dockers_options() {
+fn shared_volumes_keep_driver_options() {
     let text = "services: { web: { image: a, volumes: [films:/films] } }\n\
                 volumes: { films: { driver: local, driver_opts: { type: nfs, o: 'addr=192.0.2.9,ro', device: ':/films' } } }";
     let stack = stack(text).unwrap();
@@ -353,7 +373,7 @@ fn volumes_that_live_elsewhere_have_dockers_options() {
 }
 
 #[test]
-fn what_is_wrong_is_said_with_its_place() {
+fn errors_include_the_key_path() {
     for (text, part) in [
         ("services: { web: { image: a, priviledged: true } }", "services.web.priviledged: is not supported: remove it"),
         ("services: { web: { image: a, network_mode: none } }", "services.web.network_mode: is not supported: every"),
@@ -371,7 +391,7 @@ fn what_is_wrong_is_said_with_its_place() {
         ("services: { web: { image: a, secrets: [none] } }", "services.web.secrets[0]: \"none\" is not declared"),
         ("services: { web: { image: a, networks: [none] } }", "services.web.networks[0]: the network \"none\""),
         ("services: { web: { image: a, healthcheck: { interval: soon } } }", "\"soon\" is not a duration"),
-        ("services: { web: { image: a, command: \"sh 'x\" } }", "has a quote that does not end"),
+        ("services: { web: { image: a, command: \"sh 'x\" } }", "has no closing quote"),
         (
             "services: { web: { image: '${IMAGE:?say which}' } }",
             "services.web.image: the variable IMAGE is required: say which",
@@ -382,23 +402,24 @@ fn what_is_wrong_is_said_with_its_place() {
         ("services: { web: { image: a, networks: { default: { aliases: [a.b] } } } }", "\"a.b\" has a dot"),
         ("services: {}\nvolumes: { a: { driver: rexray } }", "volumes.a.driver: is not supported"),
         ("secrets: { a: { file: gone } }\nservices: {}", "secrets.a.file: cannot read gone"),
-        ("include: [other.yml]", "give each file with -c"),
+        ("include: [other.yml]", "pass each file with -c"),
         ("{}", "declares no services"),
         ("services: [", "not a valid YAML file"),
     ] {
         let error = stack(text).unwrap_err().to_string();
-        assert!(error.contains(part), "{text}\n  said: {error}\n  not:  {part}");
+        assert!(error.contains(part), "{text}\n  error:    {error}\n  expected: {part}");
     }
 }
 
 #[test]
-fn a_file_that_grows_without_end_is_refused() {
+fn alias_bombs_and_deep_nesting_fail() {
     let mut text = String::from("x-0: &a0 [x, x, x, x, x, x, x, x, x, x]\n");
     for level in 1..9 {
         let before = format!("*a{}, ", level - 1).repeat(10);
         text.push_str(&format!("x-{level}: &a{level} [{before}]\n"));
     }
     assert!(matches!(stack(&text), Err(ComposeError::Yaml(_))));
+
     let deep = format!("x-a: {}1{}", "[".repeat(5_000), "]".repeat(5_000));
     assert!(matches!(stack(&deep), Err(ComposeError::Yaml(_))));
 }

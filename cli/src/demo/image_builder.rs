@@ -1,8 +1,8 @@
-//! Builds an image from an executable of this machine and the libraries that it needs.
+//! Builds an image from an executable on this machine and the libraries that it needs.
 //!
-//! Input: a program on disk, its name in the image, and how to run it. Output: a tar with an OCI layout, which
-//! `docker load` reads too. The same input gives the same bytes: entries are sorted, and times are zero. Works for ELF
-//! programs of x86_64 and aarch64 Linux. Files that a program opens while it runs, such as plug-ins, are not included.
+//! The result is a tar archive with an OCI layout, which `docker load` can also read. Builds are reproducible, because
+//! entries are sorted and timestamps are zero. Only Linux ELF programs for x86_64 and aarch64 are supported. Files
+//! that a program opens at run time, such as plugins, are not included.
 
 mod elf;
 mod layout;
@@ -18,102 +18,68 @@ use std::{
 
 use shoal_images::{Digest, Reference, ReferenceError};
 
-/// How the image's process is started. A service's spec can override all of it.
+/// The run configuration of the image. A service's spec can override these settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BuildConfig {
-    /// The program and its fixed arguments. If empty, the executable's name in the image.
+    /// The program and its fixed arguments. The default is the executable's path in the image.
     pub entrypoint: Vec<String>,
     /// The default arguments after the entrypoint.
     pub command: Vec<String>,
     /// Environment variables, as `NAME=value`.
     pub env: Vec<String>,
-    /// Labels of the image.
     pub labels: BTreeMap<String, String>,
     /// Ports that the program listens on, as `80/tcp`.
     pub exposed_ports: Vec<String>,
-    /// The user, as in Docker (`nobody`, `1000:1000`). Root if `None`.
+    /// The user in Docker's syntax, such as `nobody` or `1000:1000`. The default is root.
     pub user: Option<String>,
 }
 
-/// An image that was built.
+/// A summary of a built image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Built {
-    /// The image's name.
     pub reference: Reference,
-    /// The digest of its manifest.
+    /// The digest of the manifest.
     pub digest: Digest,
-    /// Paths of its files in the image, including the executable.
+    /// The paths of the executable and its libraries in the image.
     pub files: Vec<PathBuf>,
-    /// Length of its only layer in bytes, uncompressed.
+    /// The uncompressed size of the image's only layer.
     pub layer_bytes: u64,
 }
 
-/// Why no image was built. The output is incomplete.
+/// The reason why a build failed. After an error, the output is incomplete.
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {
-    /// A file cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
-    /// A file changed while it was read.
-    #[error("{} changed while the image was made, try again", .0.display())]
+    #[error("{} changed while the image was being built: try again", .0.display())]
     Changed(PathBuf),
-    /// The output cannot be written.
     #[error("cannot write the image")]
     Write(#[source] io::Error),
-    /// Not a 64-bit little-endian ELF program or library that is intact.
-    #[error("{} is not a 64-bit linux program or library: {reason}", path.display())]
-    Elf {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// A program for a processor that is not supported.
-    #[error("{} is for another processor (ELF machine {machine}), only x86_64 and aarch64 are supported", path.display())]
-    Machine {
-        /// The file.
-        path: PathBuf,
-        /// The ELF number of the processor.
-        machine: u16,
-    },
-    /// A shared library is in none of the places where the loader looks.
-    #[error("library {name}, needed by {}, is in none of the standard directories", needed_by.display())]
-    Library {
-        /// Its name.
-        name: String,
-        /// The file that needs it.
-        needed_by: PathBuf,
-    },
-    /// More libraries than any program has.
+    /// The file is not a valid 64-bit ELF program or library.
+    #[error("{} is not a 64-bit Linux program or library: {reason}", path.display())]
+    Elf { path: PathBuf, reason: String },
+    #[error("{} has an unsupported architecture (ELF machine {machine}): only x86_64 and aarch64 are supported", path.display())]
+    Machine { path: PathBuf, machine: u16 },
+    #[error("cannot find the library {name}, which {} needs, in the standard directories", needed_by.display())]
+    Library { name: String, needed_by: PathBuf },
     #[error("{} needs more than {max} libraries", path.display())]
-    Libraries {
-        /// The executable.
-        path: PathBuf,
-        /// The bound.
-        max: usize,
-    },
-    /// The executable's name in the image is not an absolute path without `..`.
-    #[error("{0:?} cannot be the executable's name in the image, expected an absolute path like /bin/web")]
+    Libraries { path: PathBuf, max: usize },
+    /// The executable's path in the image is not an absolute path without `..`.
+    #[error("invalid path {0:?} for the executable in the image: expected an absolute path such as /bin/web")]
     Name(String),
-    /// The image's name is invalid.
-    #[error("the image cannot be named")]
+    #[error("invalid image name")]
     Reference(#[from] ReferenceError),
 }
 
-/// Makes an image of the program `executable` and the libraries that it needs, and writes it to `out` as a tar.
+/// Builds an image from `executable` and the libraries that it needs, and writes it to `out` as a tar archive.
 ///
-/// In the image, the program is at `name`, an absolute path. The loader is where the program looks for it, and
-/// libraries are in the same directories as on this machine. There are also `/etc/passwd` and `/etc/group` with `root`
-/// and `nobody`, `/tmp`, and empty directories as mount points.
-///
-/// # Errors
-/// [`BuildError`], see there.
+/// `name` is the absolute path of the program in the image. The loader and the libraries keep the paths that they have
+/// on this machine. The image also contains `/tmp`, empty mount points, and `/etc/passwd` and `/etc/group` with
+/// entries for `root` and `nobody`.
 pub fn build_from_executable(
     executable: &Path,
     name: &str,
@@ -123,11 +89,13 @@ pub fn build_from_executable(
 ) -> Result<Built, BuildError> {
     let reference: Reference = reference.parse()?;
     check_name(name)?;
+
     let program = elf::Program::collect(executable, Path::new(name))?;
     let root = root::Root::new(&program.files);
     let layer = root.describe()?;
     let image = layout::Layout::new(&reference, name, config, program.architecture, &layer);
     image.write(out, &root)?;
+
     Ok(Built {
         reference,
         digest: image.digest(),

@@ -1,7 +1,7 @@
-//! Network namespaces by name: made, entered and removed without the `ip` program, and seen by it.
+//! Creates, enters and removes named network namespaces. They are compatible with `ip netns`, but `ip` is not needed.
 //!
-//! A namespace is entered only by a thread of its own, for a thread's namespace is the thread's; what that thread
-//! spawns starts inside.
+//! A namespace applies to a single thread, so each operation inside a namespace runs on a temporary thread. Processes
+//! that this thread spawns start in the same namespace.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,23 +14,23 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// Where `ip netns` looks for namespaces.
+/// The directory in which `ip netns` keeps named namespaces.
 const DIRECTORY: &str = "/run/netns";
 
-/// A network namespace that has a name.
+/// A named network namespace.
 #[derive(Clone, Debug)]
 pub(super) struct Namespace {
     path: PathBuf,
 }
 
 impl Namespace {
-    /// Names a namespace, which may not be there.
+    /// Refers to a namespace that may not exist yet.
     pub(super) fn named(name: &str) -> Self {
         Self { path: Path::new(DIRECTORY).join(name) }
     }
 
     /// Creates an empty namespace. Returns an error if the name is already in use.
-    pub(super) fn make(&self) -> io::Result<()> {
+    pub(super) fn create(&self) -> io::Result<()> {
         prepare_directory()?;
         self.mount_new()
     }
@@ -53,17 +53,17 @@ impl Namespace {
         }
     }
 
-    /// Returns the number by which the kernel knows it, if it is there: equal numbers, equal namespaces.
+    /// Returns the inode number that identifies the namespace, if the namespace exists.
     pub(super) fn number(&self) -> Option<u64> {
         fs::metadata(&self.path).ok().map(|metadata| metadata.ino())
     }
 
-    /// Opens it, to pass it to the kernel.
+    /// Opens the namespace, so that its file descriptor can be passed to the kernel.
     pub(super) fn open(&self) -> io::Result<File> {
         File::open(&self.path)
     }
 
-    /// Runs `work` on a thread inside it, and waits for the end.
+    /// Runs `work` on a thread inside the namespace and waits for the result.
     pub(super) fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         let file = self.open()?;
         on_thread(move || {
@@ -93,7 +93,7 @@ fn prepare_directory() -> io::Result<()> {
         }
         result => result?,
     }
-    Ok(directory.unlock()?)
+    directory.unlock()
 }
 
 /// Sets the propagation type of a mount point and of all mounts below it.
@@ -132,23 +132,23 @@ fn delete_hidden_mount(path: PathBuf) -> io::Result<()> {
     })?
 }
 
-/// Runs `work` on a thread inside the network and the files of the process `pid`, and waits for the end.
+/// Runs `work` on a thread inside the network and mount namespaces of a process, and waits for the result.
 pub(super) fn inside_process<T: Send + 'static>(pid: i32, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let network = File::open(format!("/proc/{pid}/ns/net"))?;
     let files = File::open(format!("/proc/{pid}/ns/mnt"))?;
     on_thread(move || {
         setns(network.as_fd(), CloneFlags::CLONE_NEWNET)?;
-        // A mount namespace is entered only by a thread that shares its working directory with no other.
+        // A thread can enter a mount namespace only if it does not share its working directory with other threads.
         unshare(CloneFlags::CLONE_FS)?;
         setns(files.as_fd(), CloneFlags::CLONE_NEWNS)?;
         Ok(work())
     })?
 }
 
-/// Runs `work` on a thread of its own, whose namespaces are thrown away with it.
+/// Runs `work` on a temporary thread, so that namespace changes do not affect the caller.
 pub(super) fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let thread = thread::Builder::new().name("demo-namespace".to_owned()).spawn(work)?;
-    thread.join().map_err(|_| io::Error::other("the work inside a namespace panicked"))
+    thread.join().map_err(|_| io::Error::other("the thread inside a namespace panicked"))
 }
 
 #[cfg(test)]
@@ -190,7 +190,7 @@ mod tests {
             let host_mounts = mounts_at(Path::new(DIRECTORY)).len();
             let namespaces = ["shoal-test-first", "shoal-test-second"].map(Namespace::named);
             for namespace in &namespaces {
-                namespace.make().unwrap();
+                namespace.create().unwrap();
             }
 
             let mounts = mounts_at(Path::new(DIRECTORY));
@@ -221,7 +221,7 @@ mod tests {
             assert!(!namespace.path.exists());
             assert_eq!(mounts_at(&namespace.path), Vec::<String>::new());
             Namespace::named("other").run(|| ()).expect("the other program's namespace still works");
-            namespace.make().expect("the next demo can use the name");
+            namespace.create().expect("the next demo can use the name");
         });
     }
 }

@@ -1,7 +1,6 @@
-//! What a node needs of this machine, looked at before anything is started.
+//! Checks that this machine can run a node. The demo and `shoal doctor` run these checks before anything is started.
 //!
-//! Output: a list of what is missing, each with how to get it. Nothing is left changed, except that the kernel may
-//! have loaded a module of its own.
+//! The checks leave no changes behind, except that they may load kernel modules.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,16 +13,18 @@ use nix::sys::statfs::statfs;
 
 use super::namespace::on_thread;
 
-/// Bytes of free disk that three nodes with one image take, with room to spare.
+/// Free disk space that three nodes with one image need, including a margin.
 const DISK_BYTES_MIN: u64 = 2 << 30;
 
-/// How another directory is chosen.
-const ELSEWHERE: &str = "--data-dir chooses another for a node, TMPDIR for the demo";
+/// A hint for choosing a different directory.
+const ELSEWHERE: &str = "choose another directory with --data-dir for a node, or with TMPDIR for the demo";
 
-/// Returns what is missing to run nodes that keep their data below `directory`, in words; nothing if all is there.
+/// Returns a message with a remedy for each missing requirement. `directory` is where the nodes will store their data.
 pub fn missing(directory: &Path) -> Vec<String> {
     if !nix::unistd::geteuid().is_root() {
-        return vec!["root: nodes make network interfaces and containers; use sudo, or be root".to_owned()];
+        return vec![
+            "root: a node creates network interfaces and containers, so run this command with sudo".to_owned(),
+        ];
     }
     let checks = [tun(), overlayfs(directory), cgroups(), namespaces(), bridge(), disk(directory)];
     checks.into_iter().filter_map(Result::err).collect()
@@ -37,7 +38,7 @@ fn tun() -> Result<(), String> {
     let opened = File::options().read(true).write(true).open(path);
     opened.map(drop).map_err(|error| {
         format!(
-            "/dev/net/tun ({error}): `modprobe tun` loads the driver; in a container, start it with \
+            "/dev/net/tun ({error}): run `modprobe tun` to load the driver; if this is a container, start it with \
              `--device /dev/net/tun --cap-add NET_ADMIN`"
         )
     })
@@ -51,20 +52,22 @@ fn overlayfs(directory: &Path) -> Result<(), String> {
         load_module("overlay");
     }
     if !known() {
-        return Err("overlayfs: `modprobe overlay` loads it; the kernel needs CONFIG_OVERLAY_FS".to_owned());
+        return Err("overlayfs: run `modprobe overlay` to load it; the kernel needs CONFIG_OVERLAY_FS".to_owned());
     }
+
     let at = directory.display().to_string();
     try_overlay(directory).map_err(|error| {
-        format!("overlayfs in {at} ({error}): it must be on a plain file system, such as ext4 or xfs ({ELSEWHERE})")
+        format!("overlayfs in {at} ({error}): the directory must be on a file system such as ext4 or xfs ({ELSEWHERE})")
     })
 }
 
-/// Mounts an overlay in `directory` for a moment, in a mount namespace that nobody else sees.
+/// Mounts a test overlay in `directory`, inside a temporary mount namespace.
 fn try_overlay(directory: &Path) -> io::Result<()> {
     let trial = directory.join(format!("shoal-trial-{}", std::process::id()));
     for part in ["lower", "upper", "work", "merged"] {
         fs::create_dir_all(trial.join(part))?;
     }
+
     let at = trial.clone();
     let tried = on_thread(move || -> io::Result<()> {
         unshare(CloneFlags::CLONE_NEWNS)?;
@@ -74,35 +77,36 @@ fn try_overlay(directory: &Path) -> io::Result<()> {
         mount(Some("overlay"), &at.join("merged"), Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;
         Ok(())
     });
+
     fs::remove_dir_all(&trial)?;
     tried?
 }
 
 fn cgroups() -> Result<(), String> {
-    let writable = || !super::process::cgroup_mounts().is_empty();
-    let mounted = writable() && nix::unistd::access("/sys/fs/cgroup", nix::unistd::AccessFlags::W_OK).is_ok();
-    mounted.then_some(()).ok_or_else(|| {
-        "cgroups: /sys/fs/cgroup must be mounted and writable; `mount -t cgroup2 cgroup2 /sys/fs/cgroup`, or in a \
-         container start it with `--privileged`"
-            .to_owned()
-    })
+    let is_mounted = !super::process::cgroup_mounts().is_empty();
+    if is_mounted && nix::unistd::access("/sys/fs/cgroup", nix::unistd::AccessFlags::W_OK).is_ok() {
+        return Ok(());
+    }
+    Err("cgroups: /sys/fs/cgroup must be mounted and writable; run `mount -t cgroup2 cgroup2 /sys/fs/cgroup`, or if this \
+         is a container, start it with `--privileged`"
+.to_owned())
 }
 
 fn namespaces() -> Result<(), String> {
-    let made = on_thread(|| unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS));
-    match made {
+    let created = on_thread(|| unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS));
+    match created {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(format!(
-            "network namespaces ({error}): the kernel needs CONFIG_NET_NS, and in a container `--privileged`"
+            "network namespaces ({error}): the kernel needs CONFIG_NET_NS, and a container needs `--privileged`"
         )),
-        Err(error) => Err(format!("threads ({error}): raise the limit of processes")),
+        Err(error) => Err(format!("threads ({error}): raise the process limit")),
     }
 }
 
 fn bridge() -> Result<(), String> {
     for module in ["veth", "bridge"] {
         if !Path::new("/sys/module").join(module).exists() {
-            // Built in, or loaded by the kernel itself when first used; making the hosts tells for certain.
+            // The module may be built in or load on first use, so only creating the hosts shows if it is missing.
             load_module(module);
         }
     }
@@ -112,12 +116,17 @@ fn bridge() -> Result<(), String> {
 fn disk(directory: &Path) -> Result<(), String> {
     let Ok(status) = statfs(directory) else { return Ok(()) };
     let free = status.blocks_available().saturating_mul(u64::try_from(status.block_size()).unwrap_or(0));
-    (free >= DISK_BYTES_MIN).then_some(()).ok_or_else(|| {
-        format!("disk: {} has {} MiB free, 2048 are needed ({ELSEWHERE})", directory.display(), free >> 20)
-    })
+    if free < DISK_BYTES_MIN {
+        return Err(format!(
+            "disk: {} has {} MiB free, but 2048 MiB are needed ({ELSEWHERE})",
+            directory.display(),
+            free >> 20
+        ));
+    }
+    Ok(())
 }
 
-/// Asks the kernel to load a module; whether that helped is seen afterwards.
+/// Tries to load a kernel module. Errors are ignored, because the caller checks the feature afterwards.
 fn load_module(name: &str) {
     let _ = Command::new("modprobe").arg(name).stdout(Stdio::null()).stderr(Stdio::null()).status();
 }

@@ -1,7 +1,7 @@
-//! The processes of a host of the demo: who is there, how all of them die at once, and what they cost.
+//! Finds, kills and measures the processes of the demo's hosts.
 //!
-//! A process belongs to a host if it is in the host's network namespace, if it descends from one that is, or if it is
-//! in a cgroup of the host's node: so nothing is missed, whoever's child it has become.
+//! A process belongs to a host if it is in the host's network namespace, is in a cgroup of the host's node, or
+//! descends from such a process. Together these rules also find processes that have been reparented.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,22 +14,22 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-/// The parent of all nodes' cgroups, as `shoal up` names it.
+/// The parent of all node cgroups, as created by `shoal up`.
 const CGROUP_PARENT: &str = "shoal";
-/// How long dying may take: the kernel takes down mounts and interfaces meanwhile.
-const DEATH: Duration = Duration::from_secs(20);
+/// Maximum time for killed processes to exit. The kernel tears down their mounts and interfaces during this time.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What tells a host's processes from all others.
+/// Selects the processes of one or more hosts.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Marks {
-    /// Numbers of network namespaces.
+pub(super) struct ProcessFilter {
+    /// The inode numbers of the hosts' network namespaces.
     pub(super) namespaces: BTreeSet<u64>,
-    /// Ids of nodes.
+    /// The IDs of the hosts' nodes.
     pub(super) nodes: BTreeSet<String>,
 }
 
-impl Marks {
-    /// Returns all processes that bear these marks, but this one.
+impl ProcessFilter {
+    /// Returns all matching processes except the current process.
     pub(super) fn processes(&self) -> BTreeSet<i32> {
         let mut parents = BTreeMap::new();
         let mut found = BTreeSet::new();
@@ -39,6 +39,8 @@ impl Marks {
                 found.insert(pid);
             }
         }
+
+        // Add the descendants, one generation at a time.
         loop {
             let descends = |pid: &i32| parents[pid].is_some_and(|parent| found.contains(&parent));
             let more: Vec<i32> = parents.keys().filter(|pid| !found.contains(pid) && descends(pid)).copied().collect();
@@ -47,6 +49,7 @@ impl Marks {
             }
             found.extend(more);
         }
+
         found.remove(&i32::try_from(std::process::id()).unwrap_or_default());
         found
     }
@@ -57,29 +60,29 @@ impl Marks {
             || cgroup_of(pid).is_some_and(|(node, _)| self.nodes.contains(&node))
     }
 
-    /// Kills all of them, again and again until none is left.
+    /// Kills the matching processes repeatedly until none are left.
     ///
     /// # Errors
-    /// Some of them do not die, and the error names them.
+    /// Returns an error with the remaining PIDs after a timeout.
     pub(super) fn kill_all(&self) -> io::Result<()> {
-        let deadline = Instant::now() + DEATH;
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         loop {
             let left = self.processes();
             if left.is_empty() {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                return Err(io::Error::other(format!("processes {left:?} do not die")));
+                return Err(io::Error::other(format!("processes {left:?} did not exit after SIGKILL")));
             }
-            self.strike(&left);
+            self.send_sigkill(&left);
             sleep(Duration::from_millis(10));
         }
     }
 
-    /// Kills these at once, as a loss of power does.
-    pub(super) fn strike(&self, processes: &BTreeSet<i32>) {
+    /// Sends SIGKILL to each process without waiting for it to exit.
+    pub(super) fn send_sigkill(&self, processes: &BTreeSet<i32>) {
         for pid in processes {
-            // It may be gone already.
+            // The process may have exited already.
             let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
         }
     }
@@ -91,20 +94,26 @@ impl Marks {
             for node in &self.nodes {
                 remove_tree(&parent.join(node));
             }
-            // Fails as long as another node of this machine has groups there.
+            // This fails while another node on this machine still has cgroups there.
             let _ = fs::remove_dir(&parent);
         }
     }
 
-    /// Returns the tasks of these nodes that have a process, each with one of its processes.
+    /// Returns the lowest PID of each running task on these nodes, by task ID. That is normally its first process.
     pub(super) fn tasks(&self) -> BTreeMap<String, i32> {
-        let of = |pid| cgroup_of(pid).filter(|(node, _)| self.nodes.contains(node)).map(|(_, task)| (task, pid));
-        // The first process of a container is the oldest, so it comes last.
-        pids().rev().filter_map(of).collect()
+        let mut tasks = BTreeMap::new();
+        for pid in pids() {
+            if let Some((node, task)) = cgroup_of(pid)
+                && self.nodes.contains(&node)
+            {
+                tasks.entry(task).or_insert(pid);
+            }
+        }
+        tasks
     }
 }
 
-/// Returns the node and the task whose cgroup a process is in, if it is one of shoal's.
+/// Returns the node ID and task ID of a process, if the process is in one of shoal's cgroups.
 fn cgroup_of(pid: i32) -> Option<(String, String)> {
     let text = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
     text.lines().find_map(|line| {
@@ -114,7 +123,7 @@ fn cgroup_of(pid: i32) -> Option<(String, String)> {
     })
 }
 
-/// Returns where cgroup hierarchies are mounted.
+/// Returns the mount points of all cgroup hierarchies.
 pub(super) fn cgroup_mounts() -> Vec<PathBuf> {
     let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let mount = |line: &str| {
@@ -128,7 +137,8 @@ fn remove_tree(group: &Path) {
     for child in fs::read_dir(group).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir()) {
         remove_tree(&child.path());
     }
-    // The kernel says busy for a moment after the last process ended.
+
+    // The kernel returns EBUSY for a short time after the last process has exited.
     for _ in 0..50 {
         match fs::remove_dir(group) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => sleep(Duration::from_millis(10)),
@@ -137,7 +147,8 @@ fn remove_tree(group: &Path) {
     }
 }
 
-fn pids() -> impl DoubleEndedIterator<Item = i32> {
+/// Returns the PIDs of all processes in ascending order.
+fn pids() -> impl Iterator<Item = i32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let all: BTreeSet<i32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     all.into_iter()
@@ -145,11 +156,11 @@ fn pids() -> impl DoubleEndedIterator<Item = i32> {
 
 fn parent(pid: i32) -> Option<i32> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in parentheses may contain anything, parentheses too.
+    // The command name is in parentheses and can itself contain parentheses.
     stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()
 }
 
-/// Returns the memory of a process in bytes: what it has in memory, and its share of it where pages are shared.
+/// Returns the resident set size (RSS) and proportional set size (PSS) of a process, in bytes.
 pub(super) fn memory(pid: i32) -> Option<(u64, u64)> {
     let field = |file: &str, name: &str| {
         let text = fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
@@ -159,7 +170,7 @@ pub(super) fn memory(pid: i32) -> Option<(u64, u64)> {
     Some((field("status", "VmRSS:")?, field("smaps_rollup", "Pss:")?))
 }
 
-/// Returns the bytes received and sent through `eth0` of the network that a process is in.
+/// Returns the bytes received and sent on `eth0` in the network namespace of a process.
 pub(super) fn traffic(pid: i32) -> Option<(u64, u64)> {
     let text = fs::read_to_string(format!("/proc/{pid}/net/dev")).ok()?;
     let line = text.lines().find_map(|line| line.trim_start().strip_prefix("eth0:"))?;

@@ -1,9 +1,8 @@
-//! `shoal whoami`: the small web server in the demo's image, which says which task answered.
+//! `shoal whoami` is the small web server in the demo's image. Its page shows which task served the request.
 //!
-//! Input: HTTP requests, and what the executor put into the environment. Output: a page of `name: value` lines. With
-//! `--get URL` it is the client instead, as the demo runs it inside a container. Plain threads and blocking sockets,
-//! so that it starts in a millisecond; `main` calls it before anything else exists. Everything a client sends is
-//! bounded.
+//! The page consists of `name: value` lines with the variables that the executor sets. With `--get URL` the program is
+//! an HTTP client instead, which the demo runs inside a container. It uses plain threads and blocking sockets so that
+//! it starts in a millisecond, and `main` calls it before any other setup. All input from clients has a limit.
 
 use std::ffi::OsString;
 use std::io::{self, Read, Write};
@@ -16,9 +15,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::{SigSet, Signal};
 
-/// The name by which the program is called in the image.
+/// The name of the program in the image.
 pub const NAME: &str = "whoami";
-/// What the page says, and the variable of the environment that holds it; see the executor.
+/// The lines of the page, each with the environment variable that the executor sets for it.
 const LINES: [(&str, &str); 5] = [
     ("node", "SHOAL_NODE"),
     ("service", "SHOAL_SERVICE"),
@@ -26,19 +25,19 @@ const LINES: [(&str, &str); 5] = [
     ("slot", "SHOAL_SLOT"),
     ("addresses", "SHOAL_ADDRESSES"),
 ];
-/// Bytes of a request's head at most.
+/// Maximum size of a request's start line and headers.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
-/// Bytes of an answer that the client takes at most.
-const ANSWER_BYTES_MAX: u64 = 1024 * 1024;
-/// Connections served at once; more are closed.
+/// Maximum size of a response that the client reads.
+const RESPONSE_BYTES_MAX: u64 = 1024 * 1024;
+/// Maximum number of concurrent connections. Further connections are closed.
 const CONNECTIONS_MAX: usize = 64;
-/// How long a client may take for its request, and to take the answer.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How long connecting to one address may take.
+/// Timeout for reading a request and for writing a response.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for connecting to one address.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const USAGE: &str = "usage: whoami [--listen ADDRESS:PORT] | whoami --get|--get-each http://HOST[:PORT]/[PATH]";
 
-/// Returns the arguments for [`run`] if this process is to be `whoami`: called so, or with `whoami` as first argument.
+/// Returns the arguments for [`run`] if the program name or the first argument is `whoami`.
 pub fn arguments(mut all: impl Iterator<Item = OsString>) -> Option<Vec<OsString>> {
     let called = all.next()?;
     let mut rest: Vec<OsString> = all.collect();
@@ -48,7 +47,7 @@ pub fn arguments(mut all: impl Iterator<Item = OsString>) -> Option<Vec<OsString
     (rest.first()? == NAME).then(|| rest.split_off(1))
 }
 
-/// Runs the server until it is told to stop, or the client until it has its answer.
+/// Runs the server until it receives a signal, or the client until it has a response.
 #[expect(clippy::print_stdout, clippy::print_stderr, reason = "the command's output")]
 pub fn run(arguments: &[OsString]) -> ExitCode {
     let arguments: Option<Vec<&str>> = arguments.iter().map(|argument| argument.to_str()).collect();
@@ -61,6 +60,7 @@ pub fn run(arguments: &[OsString]) -> ExitCode {
         Some(["--get-each", url]) => get_each(url).map(|bodies| print!("{bodies}")),
         _ => Err(io::Error::new(io::ErrorKind::InvalidInput, USAGE)),
     };
+
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -70,48 +70,56 @@ pub fn run(arguments: &[OsString]) -> ExitCode {
     }
 }
 
-/// Fetches a page by HTTP and returns its body. Tries all addresses of the host, beginning with any of them: the
-/// system's resolver puts near addresses first (RFC 6724 §6, rule 9), so that taking the first would always stay here.
+/// Fetches a page over HTTP and returns its body. Tries each address of the host until one responds.
 ///
 /// # Errors
-/// The last address's error if none answered, or why the answer makes no sense. The text names the URL.
+/// Returns the error of the last address if no address responds, or an error if the status is not 200. The message
+/// includes the URL.
 pub fn get(url: &str) -> io::Result<String> {
-    let wrong = |what: &str| io::Error::other(format!("{url}: {what}"));
+    let error_for = |what: &str| io::Error::other(format!("{url}: {what}"));
     let (authority, path, addresses) = target(url)?;
-    let mut last = wrong("the name has no address");
+    let mut last = error_for("the name has no address");
     for address in addresses {
         match get_from(address, authority, path) {
-            Ok(answer) => return body_of(&answer).map(str::to_owned).ok_or_else(|| wrong("the answer is not a page")),
-            Err(error) => last = wrong(&format!("{address}: {error}")),
+            Ok(response) => {
+                return body_of(&response)
+                    .map(str::to_owned)
+                    .ok_or_else(|| error_for("the response status is not 200"));
+            }
+            Err(error) => last = error_for(&format!("{address}: {error}")),
         }
     }
     Err(last)
 }
 
-/// Fetches a page from each address of the host, and returns all bodies with an empty line after each.
+/// Fetches a page from each address of the host. Returns the bodies, each followed by an empty line.
 fn get_each(url: &str) -> io::Result<String> {
-    let wrong = |what: &str| io::Error::other(format!("{url}: {what}"));
+    let error_for = |what: &str| io::Error::other(format!("{url}: {what}"));
     let (authority, path, addresses) = target(url)?;
+
     let mut pages = String::new();
     for address in addresses {
-        let answer = get_from(address, authority, path).map_err(|error| wrong(&format!("{address}: {error}")))?;
-        pages.push_str(body_of(&answer).ok_or_else(|| wrong("the answer is not a page"))?);
+        let response = get_from(address, authority, path).map_err(|error| error_for(&format!("{address}: {error}")))?;
+        pages.push_str(body_of(&response).ok_or_else(|| error_for("the response status is not 200"))?);
         pages.push('\n');
     }
     Ok(pages)
 }
 
-/// Returns what a URL names: host and port as they are written, path, and the addresses, which begin anywhere: the
-/// resolver would always put a task's own address first.
+/// Returns the authority, path and resolved addresses of a URL.
+///
+/// The addresses are rotated by an arbitrary amount. The system resolver sorts the nearest address first (RFC 6724 §6,
+/// rule 9), so without the rotation a task would always connect to itself.
 fn target(url: &str) -> io::Result<(&str, &str, Vec<SocketAddr>)> {
-    let wrong = |what: &str| io::Error::other(format!("{url}: {what}"));
-    let rest = url.strip_prefix("http://").ok_or_else(|| wrong("not an http:// address"))?;
+    let error_for = |what: &str| io::Error::other(format!("{url}: {what}"));
+    let rest = url.strip_prefix("http://").ok_or_else(|| error_for("not an http:// address"))?;
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
     let bare_ipv6 = authority.starts_with('[') && authority.ends_with(']');
     let with_port =
         if bare_ipv6 || !authority.contains(':') { format!("{authority}:80") } else { authority.to_owned() };
     let mut addresses: Vec<SocketAddr> =
-        with_port.to_socket_addrs().map_err(|error| wrong(&error.to_string()))?.collect();
+        with_port.to_socket_addrs().map_err(|error| error_for(&error.to_string()))?.collect();
+
     let turn = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.subsec_nanos() as usize / 1_000);
     let first = turn % addresses.len().max(1);
     addresses.rotate_left(first);
@@ -120,23 +128,23 @@ fn target(url: &str) -> io::Result<(&str, &str, Vec<SocketAddr>)> {
 
 fn get_from(address: SocketAddr, authority: &str, path: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     let head = format!("GET /{path} HTTP/1.1\r\nHost: {authority}\r\nConnection: close\r\n\r\n");
     stream.write_all(head.as_bytes())?;
-    let mut answer = String::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_string(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut response)?;
+    Ok(response)
 }
 
 /// Returns the body of a response with status 200.
-fn body_of(answer: &str) -> Option<&str> {
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+fn body_of(response: &str) -> Option<&str> {
+    let (head, body) = response.split_once("\r\n\r\n")?;
     (head.split(' ').nth(1)? == "200").then_some(body)
 }
 
-/// Serves until SIGTERM or SIGINT. As the first process of a container there is no default for these signals, so a
-/// thread waits for them.
+/// Serves requests until SIGTERM or SIGINT. The first process of a container has no default action for these signals,
+/// so the main thread waits for them.
 fn serve(address: Option<SocketAddr>) -> io::Result<()> {
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
     signals.thread_block()?;
@@ -145,6 +153,7 @@ fn serve(address: Option<SocketAddr>) -> io::Result<()> {
         None => TcpListener::bind((Ipv6Addr::UNSPECIFIED, 80))
             .or_else(|_| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)))?,
     };
+
     let page = Arc::new(page(|name| std::env::var(name).ok()));
     std::thread::Builder::new().name("accept".to_owned()).spawn(move || accept(&listener, &page))?;
     signals.wait()?;
@@ -155,19 +164,21 @@ fn accept(listener: &TcpListener, page: &Arc<String>) {
     let open = Arc::new(AtomicUsize::new(0));
     loop {
         let Ok((stream, _)) = listener.accept() else {
-            // Out of descriptors: those in use come free as their clients lose patience.
+            // The process is out of file descriptors. Some are released when open connections time out.
             std::thread::sleep(Duration::from_millis(20));
             continue;
         };
-        let (page, open) = (Arc::clone(page), Arc::clone(&open));
+
+        let page = Arc::clone(page);
         if open.fetch_add(1, Ordering::SeqCst) >= CONNECTIONS_MAX {
             open.fetch_sub(1, Ordering::SeqCst);
             continue;
         }
+
         let counted = Arc::clone(&open);
         let serving = std::thread::Builder::new().stack_size(64 * 1024).spawn(move || {
-            // A client that goes away is its own affair.
-            let _ = answer(&stream, &page);
+            // A client that disconnects early is not an error.
+            let _ = respond(&stream, &page);
             counted.fetch_sub(1, Ordering::SeqCst);
         });
         if serving.is_err() {
@@ -176,15 +187,16 @@ fn accept(listener: &TcpListener, page: &Arc<String>) {
     }
 }
 
-/// Answers one request and closes.
-fn answer(mut stream: &TcpStream, page: &str) -> io::Result<()> {
-    stream.set_write_timeout(Some(PATIENCE))?;
+/// Responds to one request.
+fn respond(mut stream: &TcpStream, page: &str) -> io::Result<()> {
+    stream.set_write_timeout(Some(TIMEOUT))?;
     let head = read_head(stream)?;
+
     let (status, body) = match head.as_deref().map(|head| head.split(' ').next()) {
         None => ("431 Request Header Fields Too Large", "the request is too long\n"),
         Some(Some("GET")) => ("200 OK", page),
         Some(Some("HEAD")) => ("200 OK", ""),
-        Some(_) => ("405 Method Not Allowed", "only GET and HEAD are answered\n"),
+        Some(_) => ("405 Method Not Allowed", "only GET and HEAD are supported\n"),
     };
     let length = if status == "200 OK" { page.len() } else { body.len() };
     write!(
@@ -193,11 +205,12 @@ fn answer(mut stream: &TcpStream, page: &str) -> io::Result<()> {
     )
 }
 
-/// Returns a request's head, or nothing if it is too long.
+/// Reads the start line and headers of a request. Returns `None` if they are too long.
 fn read_head(mut stream: &TcpStream) -> io::Result<Option<String>> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut head = Vec::new();
     let mut chunk = [0; 1024];
+
     while !head.windows(4).any(|end| end == b"\r\n\r\n") {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
@@ -216,7 +229,7 @@ fn read_head(mut stream: &TcpStream) -> io::Result<Option<String>> {
     Ok(Some(String::from_utf8_lossy(&head).into_owned()))
 }
 
-/// Returns the page: what `variable` says of this task, and the host name.
+/// Builds the page from the task's environment variables and the hostname.
 fn page(variable: impl Fn(&str) -> Option<String>) -> String {
     let hostname = nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
     let lines = LINES.map(|(name, key)| (name, variable(key).unwrap_or_else(|| "unknown".to_owned())));
@@ -224,7 +237,7 @@ fn page(variable: impl Fn(&str) -> Option<String>) -> String {
     lines.map(|(name, value)| format!("{name}: {value}\n")).collect()
 }
 
-/// Returns what a page says under `name`.
+/// Returns the value of the line `name` in a page.
 pub fn line<'a>(page: &'a str, name: &str) -> Option<&'a str> {
     page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
 }
@@ -243,15 +256,15 @@ mod tests {
 
     fn raw(address: SocketAddr, request: &[u8]) -> String {
         let mut stream = TcpStream::connect(address).expect("connected");
-        // The server may answer and close before it has read all.
+        // The server may respond and close the connection before it has read the whole request.
         let _ = stream.write_all(request);
-        let mut answer = String::new();
-        let _ = stream.read_to_string(&mut answer);
-        answer
+        let mut response = String::new();
+        let _ = stream.read_to_string(&mut response);
+        response
     }
 
     #[test]
-    fn the_page_says_who_answered_and_the_client_reads_it() {
+    fn page_identifies_the_task() {
         let body = get(&format!("http://{}/", server())).expect("a page");
         assert_eq!((line(&body, "node"), line(&body, "task")), (Some("n1"), Some("unknown")));
         assert!(line(&body, "hostname").is_some());
@@ -259,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_is_refused_and_the_next_one_served() {
+    fn server_survives_invalid_requests() {
         let address = server();
         assert!(raw(address, b"DELETE / HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 405 "));
         assert!(raw(address, &[b'x'; 9 * 1024]).starts_with("HTTP/1.1 431 "));
@@ -268,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_or_the_first_argument_chooses_it() {
+    fn selected_by_name_or_first_argument() {
         let arguments = |line: &str| arguments(line.split(' ').map(OsString::from));
         assert_eq!(arguments("/bin/whoami --listen x"), Some(vec!["--listen".into(), "x".into()]));
         assert_eq!(arguments("shoal whoami"), Some(vec![]));
@@ -276,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_are_none_are_refused() {
+    fn errors_include_the_url() {
         for url in ["https://web/", "web", "http://127.0.0.1:1/"] {
             assert!(get(url).is_err_and(|error| error.to_string().contains(url)), "{url}");
         }

@@ -1,25 +1,25 @@
-//! This command's own terminal: its size, and raw mode while a command elsewhere has it.
+//! Reads the size of the local terminal, and puts the terminal in raw mode while a remote command uses it.
 
 use std::io::{self, IsTerminal};
 
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 
 /// Returns `true` if standard input is a terminal.
-pub(super) fn is_here() -> bool {
+pub(super) fn is_stdin_terminal() -> bool {
     io::stdin().is_terminal()
 }
 
-/// Returns rows and columns of the terminal, if there is one.
+/// Returns the number of rows and columns, or `None` if there is no terminal.
 pub(super) fn size() -> Option<[u16; 2]> {
     let size = rustix::termios::tcgetwinsize(io::stdin()).ok()?;
     (size.ws_row > 0 && size.ws_col > 0).then_some([size.ws_row, size.ws_col])
 }
 
-/// The terminal in raw mode: each key goes to the command as it is typed. As it was before once this is dropped.
+/// A guard that keeps the terminal in raw mode, so that each key press reaches the command immediately.
 #[derive(Debug)]
-pub(super) struct Raw(Termios);
+pub(super) struct RawMode(Termios);
 
-impl Raw {
+impl RawMode {
     pub(super) fn enter() -> anyhow::Result<Self> {
         let before = tcgetattr(io::stdin())?;
         let mut raw = before.clone();
@@ -29,9 +29,9 @@ impl Raw {
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawMode {
     fn drop(&mut self) {
-        // A terminal that is gone needs nothing.
+        // This fails only if the terminal is gone, and then there is nothing to restore.
         let _ = tcsetattr(io::stdin(), SetArg::TCSADRAIN, &self.0);
     }
 }

@@ -1,4 +1,4 @@
-//! `shoal image pull`: one bar for all layers.
+//! `shoal image pull` pulls an image and shows one progress bar for all of its layers.
 
 use std::collections::HashMap;
 use std::process::ExitCode;
@@ -18,7 +18,7 @@ use crate::client::Client;
 use crate::logins;
 
 pub(super) async fn pull(image: &str, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let reference: Reference = image.parse().with_context(|| format!("{image:?} is no image"))?;
+    let reference: Reference = image.parse().with_context(|| format!("invalid image name {image:?}"))?;
     let options = CreateImageOptionsBuilder::default().from_image(&reference.to_string()).build();
     let login = match logins::file() {
         Some(file) => find_login(&file, reference.domain()).await?,
@@ -29,14 +29,15 @@ pub(super) async fn pull(image: &str, client: &Client, output: &mut Output) -> a
         password: Some(login.password),
         ..DockerCredentials::default()
     });
+
     output.progress(&format!("pulling {image}…"));
-    let mut answers = std::pin::pin!(client.docker().create_image(Some(options), None, credentials));
+    let mut messages = std::pin::pin!(client.docker().create_image(Some(options), None, credentials));
     let mut layers = LayerProgress::default();
-    while let Some(answer) = answers.try_next().await.map_err(|error| client.error(error))? {
-        if let Some(error) = answer.error_detail {
+    while let Some(message) = messages.try_next().await.map_err(|error| client.error(error))? {
+        if let Some(error) = message.error_detail {
             bail!(error.message.unwrap_or_else(|| "the pull failed".to_owned()));
         }
-        match layers.take(answer) {
+        match layers.update(message) {
             Some(line) => output.line(&line)?,
             None => output.progress(&layers.progress_bar()),
         }
@@ -44,13 +45,13 @@ pub(super) async fn pull(image: &str, client: &Client, output: &mut Output) -> a
     Ok(ExitCode::SUCCESS)
 }
 
-/// How far each layer is: bytes here, bytes in all.
+/// The downloaded and total bytes of each layer, by layer ID.
 #[derive(Default)]
 struct LayerProgress(HashMap<String, (u64, u64)>);
 
 impl LayerProgress {
-    /// Takes one message; returns a line of results, if it is one.
-    fn take(&mut self, info: CreateImageInfo) -> Option<String> {
+    /// Records a progress message. Returns the status line if the message is not about a layer.
+    fn update(&mut self, info: CreateImageInfo) -> Option<String> {
         let Some(id) = info.id else { return info.status };
         let detail = info.progress_detail.unwrap_or_default();
         let number = |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok());
@@ -62,7 +63,8 @@ impl LayerProgress {
     }
 
     fn progress_bar(&self) -> String {
-        let (done, total) = self.0.values().fold((0, 0), |(done, total), layer| (done + layer.0, total + layer.1));
+        let done = self.0.values().map(|(done, _)| done).sum();
+        let total = self.0.values().map(|(_, total)| total).sum();
         format!("{} in {} layers", progress_bar(done, total, BAR_CHARS), self.0.len())
     }
 }
@@ -74,18 +76,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_bar_stands_for_all_layers() {
+    fn one_bar_covers_all_layers() {
         let mut layers = LayerProgress::default();
         let info = |id: &str, current| CreateImageInfo {
             id: Some(id.to_owned()),
             progress_detail: Some(ProgressDetail { current: Some(current), total: Some(1000) }),
             ..CreateImageInfo::default()
         };
-        assert_eq!(layers.take(info("a", 1000)), None);
-        assert_eq!(layers.take(info("b", 0)), None);
+
+        assert_eq!(layers.update(info("a", 1000)), None);
+        assert_eq!(layers.update(info("b", 0)), None);
         let half = format!("[{}>{}] 1kB/2kB in 2 layers", "=".repeat(15), " ".repeat(15));
         assert_eq!(layers.progress_bar(), half);
+
         let status = CreateImageInfo { status: Some("Status: done".to_owned()), ..CreateImageInfo::default() };
-        assert_eq!(layers.take(status).as_deref(), Some("Status: done"));
+        assert_eq!(layers.update(status).as_deref(), Some("Status: done"));
     }
 }

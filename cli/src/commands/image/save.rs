@@ -1,4 +1,4 @@
-//! `shoal image save`: an archive that takes the place of an older one only once it is whole.
+//! `shoal image save` writes an archive. An existing file is replaced only when the new archive is complete.
 
 use std::fs;
 use std::io::{self, IsTerminal};
@@ -22,14 +22,16 @@ pub(super) async fn save(
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
     if file.is_none() && io::stdout().is_terminal() {
-        bail!("an archive is no text: name a file with --output, or pipe it");
+        bail!("refusing to write an archive to a terminal: use --output or redirect the output");
     }
-    // Nobody says how long the archive will be; it is little more than what is in it.
+
+    // The node does not report the size of the archive, but it is only slightly larger than the images.
     let mut total_bytes = 0;
     for name in images {
         let image: serde_json::Value = client.ask(&format!("/images/{}/json", encoded(name))).await?;
         total_bytes += image["Size"].as_u64().unwrap_or_default();
     }
+
     let cannot_write = |file: &Path| format!("cannot write {}", file.display());
     let (mut writer, partial): (Box<dyn AsyncWrite + Send + Unpin>, _) = match file {
         Some(file) => {
@@ -38,12 +40,14 @@ pub(super) async fn save(
         }
         None => (Box::new(tokio::io::stdout()), None),
     };
+
     let names: Vec<&str> = images.iter().map(String::as_str).collect();
     let mut archive = std::pin::pin!(client.docker().export_images(&names));
-    let (mut done_bytes, mut shown) = (0, Instant::now());
+    let mut done_bytes = 0;
+    let mut shown = Instant::now();
     let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
-        // So that what is there in part is removed.
+        // Ctrl-C becomes an error, so that the partial file is removed.
         let chunk = tokio::select! {
             chunk = archive.try_next() => chunk.map_err(|error| client.error(error))?,
             _ = &mut interrupt => bail!("interrupted"),
@@ -56,29 +60,31 @@ pub(super) async fn save(
             output.progress(&format!("saving… {}", progress_bar(done_bytes, total_bytes.max(done_bytes), BAR_CHARS)));
         }
     }
+
     writer.flush().await?;
     if let Some(partial) = partial {
-        partial.keep().with_context(|| cannot_write(partial.place))?;
+        partial.keep().with_context(|| cannot_write(partial.destination))?;
     }
     output.clear_progress();
     Ok(ExitCode::SUCCESS)
 }
 
-/// A file beside the one whose place it is to take. It is removed when dropped, unless it was [kept](Partial::keep).
+/// A temporary file next to its destination. Dropping it removes the file, unless [`Partial::keep`] renamed it.
 struct Partial<'a> {
     path: PathBuf,
-    place: &'a Path,
+    destination: &'a Path,
 }
 
-/// Makes an ordinary file beside its place. What is there and is none, such as a device, a pipe or a link, is written
-/// itself.
-fn create(place: &Path) -> io::Result<(fs::File, Option<Partial<'_>>)> {
-    if fs::symlink_metadata(place).is_ok_and(|there| !there.is_file()) {
-        return Ok((fs::File::create(place)?, None));
+/// Creates a temporary file next to the destination. If the destination exists and is not a regular file (a device, a
+/// pipe or a symlink), it is opened directly instead.
+fn create(destination: &Path) -> io::Result<(fs::File, Option<Partial<'_>>)> {
+    if fs::symlink_metadata(destination).is_ok_and(|metadata| !metadata.is_file()) {
+        return Ok((fs::File::create(destination)?, None));
     }
-    let mut path = place.as_os_str().to_owned();
+
+    let mut path = destination.as_os_str().to_owned();
     path.push(format!(".{}.partial", std::process::id()));
-    let partial = Partial { path: path.into(), place };
+    let partial = Partial { path: path.into(), destination };
     let opened = fs::File::options().write(true).create_new(true).open(&partial.path)?;
     Ok((opened, Some(partial)))
 }
@@ -86,13 +92,13 @@ fn create(place: &Path) -> io::Result<(fs::File, Option<Partial<'_>>)> {
 impl Partial<'_> {
     fn keep(&self) -> io::Result<()> {
         fs::File::open(&self.path)?.sync_all()?;
-        fs::rename(&self.path, self.place)
+        fs::rename(&self.path, self.destination)
     }
 }
 
 impl Drop for Partial<'_> {
     fn drop(&mut self) {
-        // Gone if it was kept.
+        // The file no longer exists if `keep` renamed it.
         let _ = fs::remove_file(&self.path);
     }
 }
@@ -104,20 +110,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_is_replaced_by_a_whole_one_only() {
+    fn only_a_complete_archive_replaces_the_file() {
         let folder = tempfile::tempdir().unwrap();
-        let (file, link) = (folder.path().join("saved.tar"), folder.path().join("link"));
+        let file = folder.path().join("saved.tar");
+        let link = folder.path().join("link");
         fs::write(&file, "old").unwrap();
+
         let (mut opened, partial) = create(&file).unwrap();
         opened.write_all(b"ne").unwrap();
         drop(partial);
         assert_eq!(fs::read_to_string(&file).unwrap(), "old");
+
         let (mut opened, partial) = create(&file).unwrap();
         opened.write_all(b"new").unwrap();
         partial.unwrap().keep().unwrap();
         assert_eq!(fs::read_to_string(&file).unwrap(), "new");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "nothing is left beside it");
-        // As /dev/stdout is one.
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "no temporary file remains");
+
+        // Symlinks such as /dev/stdout are written directly.
         std::os::unix::fs::symlink(&file, &link).unwrap();
         let (mut opened, partial) = create(&link).unwrap();
         opened.write_all(b"by a link").unwrap();

@@ -1,4 +1,4 @@
-//! `shoal service create`: the flags of `docker service create` that shoal supports.
+//! `shoal service create` accepts the flags of `docker service create` that shoal supports.
 
 use std::process::ExitCode;
 
@@ -11,21 +11,20 @@ use super::mode::ModeArgs;
 use super::options::{ListArgs, PolicyArgs, labels};
 use super::rolling::RollingArgs;
 use super::uses::UseArgs;
-use super::{ImageArgs, WaitArgs, converge};
+use super::{CompatibilityArgs, WaitArgs, converge};
 use crate::client::Client;
 use crate::commands::output::Output;
 
-/// The service to create.
 #[derive(Debug, Args)]
 pub struct ServiceCreateArgs {
-    /// Service name, which is also its DNS name [default: generated from the image's name].
+    /// Service name, which is also its DNS name [default: generated from the image name].
     #[arg(long)]
     name: Option<String>,
     #[command(flatten)]
     mode: ModeArgs,
     #[command(flatten)]
     rolling: RollingArgs,
-    /// Add a service label (repeat for several).
+    /// Set a service label (repeatable).
     #[arg(short, long, value_name = "KEY=VALUE")]
     label: Vec<String>,
     #[command(flatten)]
@@ -37,20 +36,22 @@ pub struct ServiceCreateArgs {
     #[command(flatten)]
     shared: SharedArgs,
     #[command(flatten)]
-    found: ImageArgs,
+    compatibility: CompatibilityArgs,
     #[command(flatten)]
     wait: WaitArgs,
-    /// The image to run.
+    /// Image to run.
     pub(in crate::commands) image: String,
-    /// Arguments, in place of the image's command.
+    /// Command and arguments that replace the image's CMD.
     #[arg(value_name = "ARG", trailing_var_arg = true, allow_hyphen_values = true)]
     pub(in crate::commands) args: Vec<String>,
 }
 
 pub(super) async fn run(args: ServiceCreateArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let (wait, uses) = (args.wait, args.uses.resolve(client).await?);
+    let wait = args.wait;
+    let uses = args.uses.resolve(client).await?;
     let mut spec = spec(args)?;
     uses.apply(&mut spec);
+
     let created: Created = client.logged_in(super::image_of(&spec)).await.post("/services/create", &spec).await?;
     output.line(&created.id)?;
     output.stored(&created.stored);
@@ -62,9 +63,11 @@ fn spec(args: ServiceCreateArgs) -> anyhow::Result<ServiceSpec> {
     args.policy.apply(&mut spec);
     args.shared.apply(&mut spec)?;
     args.lists.apply(&mut spec)?;
+
     let container = spec.task_template.get_or_insert_default().container_spec.get_or_insert_default();
     container.image = Some(args.image);
     container.args = (!args.args.is_empty()).then_some(args.args);
+
     args.mode.apply(&mut spec)?;
     args.rolling.edit(&mut spec);
     Ok(spec)

@@ -1,12 +1,12 @@
-//! Environment variables from files, as `--env-file` names them.
+//! Reads the environment files of `--env-file`.
 
 use std::path::Path;
 
 use crate::commands::input;
 use crate::compose::{ENV_FILE_BYTES_MAX, env_file};
 
-/// Returns the variables of a file as `NAME=value`. As in Docker a name alone takes its value from this process, and
-/// is left out if it has none.
+/// Returns the variables of a file as `NAME=value`. As in Docker, a name without a value gets its value from this
+/// process's environment, and is skipped if it is not set there.
 pub(super) fn of_file(path: &Path) -> anyhow::Result<Vec<String>> {
     let text = input::text(path, ENV_FILE_BYTES_MAX)?;
     let variables = env_file(&text);
@@ -23,12 +23,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_alone_take_their_values_from_here() {
+    fn bare_names_use_the_local_environment() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("web.env");
         std::fs::write(&file, "# what it needs\nA=1\nB=\"two words\"\nPATH\nSHOAL_NO_SUCH_VARIABLE\n").unwrap();
         let path = format!("PATH={}", std::env::var("PATH").unwrap());
         assert_eq!(of_file(&file).unwrap(), ["A=1", "B=\"two words\"", path.as_str()]);
+
         std::fs::write(&file, "A=1\ntwo words\n").unwrap();
         assert!(of_file(&file).unwrap_err().to_string().contains("line 2 is not NAME=VALUE"));
     }

@@ -1,4 +1,4 @@
-//! `shoal service ls` and `shoal service ps`: Docker's tables.
+//! `shoal service ls` and `shoal service ps` print the same tables as Docker.
 
 use std::collections::HashMap;
 use std::process::ExitCode;
@@ -15,33 +15,31 @@ use crate::commands::output::Output;
 use crate::commands::table::terminal_chars;
 use crate::commands::words::{ago, capitalised, short_error, short_id};
 
-/// What stands before the name of a task that is not the newest of its slot.
-const EARLIER: &str = " \\_ ";
+/// The prefix for the name of a task that is not the newest in its slot.
+const OLDER_TASK_PREFIX: &str = " \\_ ";
 
-/// Which tasks to list, and how.
 #[derive(Clone, Debug, Args)]
-pub struct HowArgs {
-    /// Do not truncate ids and errors.
+pub struct TaskListArgs {
+    /// Do not truncate IDs and errors.
     #[arg(long)]
     no_trunc: bool,
-    /// Show the ids of services and nodes, not their names.
+    /// Show the IDs of services and nodes instead of their names.
     #[arg(long)]
     no_resolve: bool,
     #[command(flatten)]
     list: ListArgs,
 }
 
-/// The services whose tasks to list.
 #[derive(Debug, Args)]
 pub struct PsArgs {
     #[command(flatten)]
-    how: HowArgs,
-    /// Services, by id or name.
+    how: TaskListArgs,
+    /// Service names or IDs.
     #[arg(required = true, value_name = "SERVICE")]
     services: Vec<String>,
 }
 
-/// What a row of tasks needs to know besides the task.
+/// Maps the IDs in a task to the names that its row shows.
 struct Names {
     nodes: HashMap<String, String>,
     services: HashMap<String, String>,
@@ -56,6 +54,7 @@ pub(in crate::commands) async fn services(
     let filters = encoded(&json!(args.filter.map()).to_string());
     let mut services: Vec<Service> = ask(client, &format!("/services?status=true&filters={filters}")).await?;
     services.sort_by_key(name);
+
     let rows: Vec<_> = services.iter().map(service_row).collect();
     let columns = [
         ("ID", "ID"),
@@ -66,9 +65,12 @@ pub(in crate::commands) async fn services(
         ("PORTS", "Ports"),
     ];
     args.print(columns, 0, &rows, output)?;
-    // Nodes of earlier releases open no ports.
-    let troubles: Vec<String> = client.ask("/shoal/ports").await.unwrap_or_default();
-    troubles.iter().for_each(|trouble| output.note(&format!("warning: {trouble}")));
+
+    // Earlier releases do not publish ports and do not have this route.
+    let warnings: Vec<String> = client.ask("/shoal/ports").await.unwrap_or_default();
+    for warning in warnings {
+        output.warning(warning);
+    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -89,12 +91,13 @@ fn service_row(service: &Service) -> [String; 6] {
     ]
 }
 
-/// Returns the ports that are published so, in Docker's manner.
+/// Formats the ports that have this publish mode, as Docker does.
 fn ports(ports: Option<&[EndpointPortConfig]>, mode: PublishMode) -> String {
     let chosen = ports.into_iter().flatten().filter(|port| port.publish_mode == Some(mode));
     let port = |port: &EndpointPortConfig| {
         let protocol = port.protocol.map(|protocol| protocol.to_string()).unwrap_or_default();
-        let (published, target) = (port.published_port.unwrap_or_default(), port.target_port.unwrap_or_default());
+        let published = port.published_port.unwrap_or_default();
+        let target = port.target_port.unwrap_or_default();
         format!("*:{published}->{target}/{protocol}")
     };
     chosen.map(port).collect::<Vec<_>>().join(", ")
@@ -113,10 +116,10 @@ pub(super) async fn tasks(args: &PsArgs, client: &Client, output: &mut Output) -
     tasks_of(services, &args.how, client, output).await
 }
 
-/// Lists the tasks of services, which are given as their ids and names.
+/// Lists the tasks of some services. `services` maps their IDs to their names.
 pub(in crate::commands) async fn tasks_of(
     services: HashMap<String, String>,
-    how: &HowArgs,
+    how: &TaskListArgs,
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
@@ -124,41 +127,47 @@ pub(in crate::commands) async fn tasks_of(
     tasks_where("service", ids, services, how, client, output).await
 }
 
-/// Returns the ids and names of all services.
+/// Returns the names of all services by ID.
 pub(in crate::commands) async fn all_services(client: &Client) -> anyhow::Result<HashMap<String, String>> {
     let services: Vec<Service> = ask(client, "/services").await?;
     Ok(services.iter().map(|service| (service.id.clone().unwrap_or_default(), name(service))).collect())
 }
 
-/// Lists the tasks that a filter of the API lets through.
+/// Lists the tasks for which the API filter `filter` matches one of `values`.
 pub(in crate::commands) async fn tasks_where(
     filter: &str,
     values: Vec<String>,
     services: HashMap<String, String>,
-    how: &HowArgs,
+    how: &TaskListArgs,
     client: &Client,
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
     let mut filters = how.list.filter.map();
     filters.insert(filter.to_owned(), values);
     let tasks: Vec<Task> = ask(client, &format!("/tasks?filters={}", encoded(&json!(filters).to_string()))).await?;
+
     let nodes = node::all(client).await?;
     let nodes = nodes.iter().map(|node| (node.id.clone().unwrap_or_default(), node::hostname(node))).collect();
-    let (nodes, services) = if how.no_resolve { Default::default() } else { (nodes, services) };
-    let names = Names { nodes, services, no_trunc: how.no_trunc };
+    let names = if how.no_resolve {
+        Names { nodes: HashMap::new(), services: HashMap::new(), no_trunc: how.no_trunc }
+    } else {
+        Names { nodes, services, no_trunc: how.no_trunc }
+    };
     let tasks = in_order(tasks, &names);
+
     let mut rows = task_rows(&tasks, &names);
     for (row, task) in rows.iter_mut().zip(&tasks) {
         if !how.list.is_plain() {
-            row[1] = row[1].trim_start_matches(EARLIER).to_owned();
+            row[1] = row[1].trim_start_matches(OLDER_TASK_PREFIX).to_owned();
         }
-        // A terminal gets it on a line of its own, if need be.
+        // A terminal gets the full error, because the table moves it to a line of its own if it does not fit.
         if let Some(error) =
             task.status.as_ref().and_then(|status| status.err.as_ref()).filter(|_| terminal_chars().is_some())
         {
             row[6] = format!("\"{error}\"");
         }
     }
+
     let columns = [
         ("ID", "ID"),
         ("NAME", "Name"),
@@ -172,7 +181,7 @@ pub(in crate::commands) async fn tasks_where(
     how.list.print(columns, 0, &rows, output)
 }
 
-/// Sorts tasks by service and slot, the newest of a slot first.
+/// Sorts tasks by service and slot, and newest first within a slot.
 fn in_order(mut tasks: Vec<Task>, names: &Names) -> Vec<Task> {
     tasks.sort_by(|one, other| {
         let key = |task: &Task| (names.service(task), task.slot);
@@ -197,21 +206,22 @@ impl Names {
     }
 }
 
-/// Returns what tells a service's tasks apart: the slot, or of a global service the node.
-fn place(task: &Task) -> String {
+/// Returns the suffix of a task's name: the slot number, or the node ID for a global service.
+fn name_suffix(task: &Task) -> String {
     task.slot.map_or_else(|| short_id(task.node_id.as_deref().unwrap_or_default()), |slot| slot.to_string())
 }
 
-/// Returns the rows; earlier tasks of a slot hang below the newest.
+/// Returns one row per task. Older tasks are indented below the newest task of their slot.
 fn task_rows(tasks: &[Task], names: &Names) -> Vec<[String; 8]> {
     let mut previous = String::new();
-    let rows = tasks.iter().map(|task| {
-        let name = format!("{}.{}", names.service(task), place(task));
-        let shown = if name == previous { format!("{EARLIER}{name}") } else { name.clone() };
+    let mut rows = Vec::new();
+    for task in tasks {
+        let name = format!("{}.{}", names.service(task), name_suffix(task));
+        let shown = if name == previous { format!("{OLDER_TASK_PREFIX}{name}") } else { name.clone() };
+        rows.push(task_row(task, shown, names));
         previous = name;
-        task_row(task, shown, names)
-    });
-    rows.collect()
+    }
+    rows
 }
 
 fn task_row(task: &Task, name: String, names: &Names) -> [String; 8] {
@@ -232,7 +242,7 @@ fn task_row(task: &Task, name: String, names: &Names) -> [String; 8] {
     ]
 }
 
-/// Returns Docker's word for a state, which is how it is written in JSON.
+/// Returns Docker's name for a task state, as it appears in JSON.
 fn word(state: Option<TaskState>) -> String {
     let json = serde_json::to_value(state).unwrap_or_default();
     json.as_str().unwrap_or_default().to_owned()
@@ -265,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn earlier_tasks_of_a_slot_hang_below_the_newest() {
+    fn older_tasks_are_indented_below_newest() {
         let names = Names {
             nodes: HashMap::from([("n".to_owned(), "node-a".to_owned())]),
             services: HashMap::from([("s".to_owned(), "web".to_owned())]),
@@ -279,6 +289,7 @@ mod tests {
             ],
             &names,
         );
+
         let rows = task_rows(&tasks, &names);
         assert_eq!(rows[0][..2], ["aaaaaaaaaaaa", "web.1"]);
         assert_eq!(rows[0][3..6], ["node-a", "Running", "Running less than a second ago"]);

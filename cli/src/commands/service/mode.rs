@@ -1,38 +1,36 @@
-//! Modes: how many tasks a service has, as flags and words.
+//! Service modes and replica counts: the flags that set them and the text that shows them.
 
 use std::collections::HashMap;
 
 use bollard::models::{Service, ServiceSpec, ServiceSpecMode, ServiceSpecModeReplicatedJob};
 use clap::{Args, ValueEnum};
 
-/// How many tasks a service has.
 #[derive(Clone, Copy, Debug, Args)]
 pub(super) struct ModeArgs {
-    /// Number of tasks; for a job, number of tasks to complete.
+    /// Number of tasks. For a job, the number of tasks that must complete.
     #[arg(long, default_value_t = 1)]
     replicas: u32,
     /// Service mode.
     #[arg(long, value_enum, default_value_t = Mode::Replicated)]
     mode: Mode,
-    /// Number of tasks of a replicated job that may run at once [default: all].
+    /// Number of tasks of a replicated job that may run at the same time [default: all].
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     max_concurrent: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Mode {
-    /// --replicas tasks.
+    /// Run the number of tasks that --replicas specifies.
     Replicated,
-    /// One task on every eligible node.
+    /// Run one task on every eligible node.
     Global,
-    /// --replicas tasks that run to completion.
+    /// Run --replicas tasks to completion.
     ReplicatedJob,
-    /// One task on every eligible node that runs to completion.
+    /// Run one task to completion on every eligible node.
     GlobalJob,
 }
 
 impl ModeArgs {
-    /// Sets the mode in a spec.
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> anyhow::Result<()> {
         let mut mode = ServiceSpecMode::default();
         match self.mode {
@@ -45,24 +43,27 @@ impl ModeArgs {
             }
         }
         spec.mode = Some(mode);
+
         if matches!(self.mode, Mode::Replicated | Mode::ReplicatedJob) {
             set_replicas(spec, self.replicas)?;
         }
-        self.max_concurrent.map_or(Ok(()), |concurrent| set_concurrent(spec, concurrent))
+        if let Some(concurrent) = self.max_concurrent {
+            set_concurrent(spec, concurrent)?;
+        }
+        Ok(())
     }
 }
 
-/// Returns `true` if a spec is of a job.
 pub(in crate::commands) fn is_job(spec: &ServiceSpec) -> bool {
     spec.mode.as_ref().is_some_and(|mode| mode.replicated_job.is_some() || mode.global_job.is_some())
 }
 
-/// Sets the number of replicas of a service, or of tasks that a job completes.
+/// Sets the replica count of a service, or the number of completions of a job.
 pub(super) fn set_replicas(spec: &mut ServiceSpec, replicas: u32) -> anyhow::Result<()> {
     let mode = spec.mode.get_or_insert_default();
     anyhow::ensure!(
         mode.global.is_none() && mode.global_job.is_none(),
-        "the service is global: it runs once on every node, and has no number of replicas"
+        "the service is global: it runs one task on every node and has no replica count"
     );
     match &mut mode.replicated_job {
         Some(job) => job.total_completions = Some(i64::from(replicas)),
@@ -71,7 +72,7 @@ pub(super) fn set_replicas(spec: &mut ServiceSpec, replicas: u32) -> anyhow::Res
     Ok(())
 }
 
-/// Sets how many tasks of a job may run at once.
+/// Sets the number of tasks of a job that may run at the same time.
 pub(super) fn set_concurrent(spec: &mut ServiceSpec, concurrent: u32) -> anyhow::Result<()> {
     let job = spec.mode.as_mut().and_then(|mode| mode.replicated_job.as_mut());
     let job = job.ok_or_else(|| anyhow::anyhow!("--max-concurrent is for replicated jobs (--mode replicated-job)"))?;
@@ -79,7 +80,7 @@ pub(super) fn set_concurrent(spec: &mut ServiceSpec, concurrent: u32) -> anyhow:
     Ok(())
 }
 
-/// Returns the word for a service's mode.
+/// Returns the text of the MODE column.
 pub(super) fn word(service: &Service) -> &'static str {
     let mode = service.spec.as_ref().and_then(|spec| spec.mode.clone()).unwrap_or_default();
     match mode {
@@ -90,17 +91,18 @@ pub(super) fn word(service: &Service) -> &'static str {
     }
 }
 
-/// Returns how many tasks of a service run, of how many; of a job also how many have done their work, of how many.
+/// Returns the text of the REPLICAS column: running and desired tasks, and for a job also completed and total tasks.
 pub(super) fn counts(service: &Service) -> String {
     let status = service.service_status.clone().unwrap_or_default();
-    let (running, desired) = (status.running_tasks.unwrap_or_default(), status.desired_tasks.unwrap_or_default());
+    let running = status.running_tasks.unwrap_or_default();
+    let desired = status.desired_tasks.unwrap_or_default();
     match job_counts(service) {
         Some((completed, total)) => format!("{running}/{desired} ({completed}/{total} completed)"),
         None => format!("{running}/{desired}"),
     }
 }
 
-/// Returns how many tasks of a job have done their work, of how many; `None` if it is not a job.
+/// Returns the completed and total task counts of a job, or `None` if the service is not a job.
 pub(super) fn job_counts(service: &Service) -> Option<(u64, u64)> {
     let spec = service.spec.as_ref().filter(|spec| is_job(spec))?;
     let status = service.service_status.as_ref()?;

@@ -1,4 +1,4 @@
-//! Lists of a service's options: given whole to `service create`, added to and taken from by `service update`.
+//! List-valued service options. `service create` sets the lists, and `service update` adds and removes items.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -13,129 +13,127 @@ use shoal_cluster::intent::model::service::{PARTITION_LABEL, REBALANCE_LABEL};
 
 use super::{env, mounts};
 
-/// What `service create` puts into lists.
 #[derive(Debug, Args)]
 pub(super) struct ListArgs {
-    /// Set an environment variable; without a value, the client's own is used (repeat for several).
+    /// Set an environment variable. A name without a value uses the value in your shell (repeatable).
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
-    /// Read environment variables from a file of NAME=VALUE lines; --env overrides them (repeat for several).
+    /// Read environment variables from a file of NAME=VALUE lines. --env takes precedence (repeatable).
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// Add a container label (repeat for several).
+    /// Set a container label (repeatable).
     #[arg(long, value_name = "KEY=VALUE")]
     container_label: Vec<String>,
-    /// Attach a mount, such as type=volume,source=data,target=/data (repeat for several).
+    /// Attach a file system mount, such as type=volume,source=data,target=/data (repeatable).
     #[arg(long, value_name = "MOUNT")]
     mount: Vec<String>,
-    /// Add a supplementary group to the container's user (repeat for several).
+    /// Add a supplementary group to the container's user (repeatable).
     #[arg(long, value_name = "GROUP")]
     group: Vec<String>,
-    /// Add a line to /etc/hosts, such as db:10.0.0.7 (repeat for several).
+    /// Add an entry to /etc/hosts, such as db:10.0.0.7 (repeatable).
     #[arg(long, value_name = "NAME:ADDRESS")]
     host: Vec<String>,
-    /// Add a DNS server for names outside the shoal (repeat for several).
+    /// Add a DNS server for names outside the cluster (repeatable).
     #[arg(long, value_name = "ADDRESS")]
     dns: Vec<String>,
-    /// Add a DNS search domain (repeat for several).
+    /// Add a DNS search domain (repeatable).
     #[arg(long, value_name = "DOMAIN")]
     dns_search: Vec<String>,
-    /// Add a DNS option, such as timeout:3 (repeat for several).
+    /// Add a DNS option, such as timeout:3 (repeatable).
     #[arg(long, value_name = "OPTION")]
     dns_option: Vec<String>,
-    /// Set a sysctl of the container, such as net.core.somaxconn=512 (repeat for several).
+    /// Set a sysctl of the container, such as net.core.somaxconn=512 (repeatable).
     #[arg(long, value_name = "NAME=VALUE")]
     sysctl: Vec<String>,
-    /// Set a ulimit, such as nofile=1024:2048 (repeat for several).
+    /// Set a ulimit, such as nofile=1024:2048 (repeatable).
     #[arg(long, value_name = "NAME=SOFT[:HARD]")]
     ulimit: Vec<String>,
-    /// Add a placement constraint, such as node.labels.disk==ssd (repeat for several).
+    /// Add a placement constraint, such as node.labels.disk==ssd (repeatable).
     #[arg(long, value_name = "CONSTRAINT")]
     constraint: Vec<String>,
-    /// Add a placement preference, such as spread=node.labels.zone (repeat for several).
+    /// Add a placement preference, such as spread=node.labels.zone (repeatable).
     #[arg(long, value_name = "PREFERENCE")]
     placement_pref: Vec<String>,
 }
 
-/// What `service update` adds to lists and takes from them: first it takes away, then it adds.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(super) struct EditArgs {
-    /// Add or change an environment variable (repeat for several).
+    /// Add or update an environment variable (repeatable).
     #[arg(long, value_name = "NAME[=VALUE]")]
     env_add: Vec<String>,
-    /// Remove an environment variable (repeat for several).
+    /// Remove an environment variable (repeatable).
     #[arg(long, value_name = "NAME")]
     env_rm: Vec<String>,
-    /// Add a container label (repeat for several).
+    /// Add or update a container label (repeatable).
     #[arg(long, value_name = "KEY=VALUE")]
     container_label_add: Vec<String>,
-    /// Remove a container label (repeat for several).
+    /// Remove a container label (repeatable).
     #[arg(long, value_name = "KEY")]
     container_label_rm: Vec<String>,
-    /// Add a mount, or replace the one at its target (repeat for several).
+    /// Add a mount, or replace the mount with the same target (repeatable).
     #[arg(long, value_name = "MOUNT")]
     mount_add: Vec<String>,
-    /// Remove the mount at this target (repeat for several).
+    /// Remove a mount by its target path (repeatable).
     #[arg(long, value_name = "TARGET")]
     mount_rm: Vec<String>,
-    /// Add a supplementary group to the container's user (repeat for several).
+    /// Add a supplementary group to the container's user (repeatable).
     #[arg(long, value_name = "GROUP")]
     group_add: Vec<String>,
-    /// Remove a supplementary group (repeat for several).
+    /// Remove a supplementary group (repeatable).
     #[arg(long, value_name = "GROUP")]
     group_rm: Vec<String>,
-    /// Add a line to /etc/hosts (repeat for several).
+    /// Add an entry to /etc/hosts (repeatable).
     #[arg(long, value_name = "NAME:ADDRESS")]
     host_add: Vec<String>,
-    /// Remove a name from /etc/hosts, with one address or all (repeat for several).
+    /// Remove a name from /etc/hosts, for one address or for all addresses (repeatable).
     #[arg(long, value_name = "NAME[:ADDRESS]")]
     host_rm: Vec<String>,
-    /// Add a DNS server for names outside the shoal (repeat for several).
+    /// Add a DNS server for names outside the cluster (repeatable).
     #[arg(long, value_name = "ADDRESS")]
     dns_add: Vec<String>,
-    /// Remove a DNS server (repeat for several).
+    /// Remove a DNS server (repeatable).
     #[arg(long, value_name = "ADDRESS")]
     dns_rm: Vec<String>,
-    /// Add a DNS search domain (repeat for several).
+    /// Add a DNS search domain (repeatable).
     #[arg(long, value_name = "DOMAIN")]
     dns_search_add: Vec<String>,
-    /// Remove a DNS search domain (repeat for several).
+    /// Remove a DNS search domain (repeatable).
     #[arg(long, value_name = "DOMAIN")]
     dns_search_rm: Vec<String>,
-    /// Add a DNS option (repeat for several).
+    /// Add a DNS option (repeatable).
     #[arg(long, value_name = "OPTION")]
     dns_option_add: Vec<String>,
-    /// Remove a DNS option (repeat for several).
+    /// Remove a DNS option (repeatable).
     #[arg(long, value_name = "OPTION")]
     dns_option_rm: Vec<String>,
-    /// Set a sysctl of the container (repeat for several).
+    /// Set a sysctl of the container (repeatable).
     #[arg(long, value_name = "NAME=VALUE")]
     sysctl_add: Vec<String>,
-    /// Reset a sysctl to its default (repeat for several).
+    /// Reset a sysctl to its default (repeatable).
     #[arg(long, value_name = "NAME")]
     sysctl_rm: Vec<String>,
-    /// Add or change a ulimit (repeat for several).
+    /// Add or update a ulimit (repeatable).
     #[arg(long, value_name = "NAME=SOFT[:HARD]")]
     ulimit_add: Vec<String>,
-    /// Remove a ulimit (repeat for several).
+    /// Remove a ulimit (repeatable).
     #[arg(long, value_name = "NAME")]
     ulimit_rm: Vec<String>,
-    /// Add a placement constraint (repeat for several).
+    /// Add a placement constraint (repeatable).
     #[arg(long, value_name = "CONSTRAINT")]
     constraint_add: Vec<String>,
-    /// Remove a placement constraint (repeat for several).
+    /// Remove a placement constraint (repeatable).
     #[arg(long, value_name = "CONSTRAINT")]
     constraint_rm: Vec<String>,
-    /// Add a placement preference (repeat for several).
+    /// Add a placement preference (repeatable).
     #[arg(long, value_name = "PREFERENCE")]
     placement_pref_add: Vec<String>,
-    /// Remove a placement preference (repeat for several).
+    /// Remove a placement preference (repeatable).
     #[arg(long, value_name = "PREFERENCE")]
     placement_pref_rm: Vec<String>,
 }
 
 impl ListArgs {
-    /// Puts all into an empty spec.
+    /// Adds all items to the spec of a new service.
     pub(super) fn apply(self, spec: &mut ServiceSpec) -> anyhow::Result<()> {
         let files = self.env_file.iter().map(|path| env::of_file(path)).collect::<anyhow::Result<Vec<_>>>()?;
         let edits = EditArgs {
@@ -151,54 +149,27 @@ impl ListArgs {
             ulimit_add: self.ulimit,
             constraint_add: self.constraint,
             placement_pref_add: self.placement_pref,
-            ..EditArgs::nothing()
+            ..EditArgs::default()
         };
         edits.apply(spec)
     }
 }
 
 impl EditArgs {
-    fn nothing() -> Self {
-        Self {
-            env_add: Vec::new(),
-            env_rm: Vec::new(),
-            container_label_add: Vec::new(),
-            container_label_rm: Vec::new(),
-            mount_add: Vec::new(),
-            mount_rm: Vec::new(),
-            group_add: Vec::new(),
-            group_rm: Vec::new(),
-            host_add: Vec::new(),
-            host_rm: Vec::new(),
-            dns_add: Vec::new(),
-            dns_rm: Vec::new(),
-            dns_search_add: Vec::new(),
-            dns_search_rm: Vec::new(),
-            dns_option_add: Vec::new(),
-            dns_option_rm: Vec::new(),
-            sysctl_add: Vec::new(),
-            sysctl_rm: Vec::new(),
-            ulimit_add: Vec::new(),
-            ulimit_rm: Vec::new(),
-            constraint_add: Vec::new(),
-            constraint_rm: Vec::new(),
-            placement_pref_add: Vec::new(),
-            placement_pref_rm: Vec::new(),
-        }
-    }
-
-    /// Changes the lists of a spec.
+    /// Applies the removals to a spec, and then the additions.
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> anyhow::Result<()> {
         let task = spec.task_template.get_or_insert_default();
         let placement = task.placement.get_or_insert_default();
         let constraints = placement.constraints.get_or_insert_default();
         let words = |text: &String| text.split_whitespace().collect::<Vec<_>>().join(" ");
-        let gone: Vec<String> = self.constraint_rm.iter().map(words).collect();
-        edit(constraints, self.constraint_add.clone(), &gone, words);
+        let removed: Vec<String> = self.constraint_rm.iter().map(words).collect();
+        edit(constraints, self.constraint_add.clone(), &removed, words);
+
         let preferences = placement.preferences.get_or_insert_default();
-        let gone: Vec<_> = self.placement_pref_rm.iter().map(|text| preference(text)).collect();
-        preferences.retain(|present| !gone.contains(present));
+        let removed: Vec<_> = self.placement_pref_rm.iter().map(|text| preference(text)).collect();
+        preferences.retain(|current| !removed.contains(current));
         preferences.extend(self.placement_pref_add.iter().map(|text| preference(text)));
+
         self.apply_to(task.container_spec.get_or_insert_default())
     }
 
@@ -208,54 +179,60 @@ impl EditArgs {
         edit(container.env.get_or_insert_default(), env, &self.env_rm, before_equals);
         edit_map(&mut container.labels, &self.container_label_add, &self.container_label_rm);
         edit_map(&mut container.sysctls, &self.sysctl_add, &self.sysctl_rm);
+
         let target = |target: &str| target.trim_end_matches('/').to_owned();
         let of_mount = |mount: &Mount| target(mount.target.as_deref().unwrap_or_default());
         let given = self.mount_add.iter().map(|text| mounts::parse(text)).collect::<anyhow::Result<_>>()?;
-        let gone: Vec<String> = self.mount_rm.iter().map(|text| target(text)).collect();
-        edit(container.mounts.get_or_insert_default(), given, &gone, of_mount);
+        let removed: Vec<String> = self.mount_rm.iter().map(|text| target(text)).collect();
+        edit(container.mounts.get_or_insert_default(), given, &removed, of_mount);
+
         let of_ulimit = |ulimit: &ResourcesUlimits| ulimit.name.clone().unwrap_or_default();
         let ulimits = self.ulimit_add.iter().map(|text| ulimit(text)).collect::<anyhow::Result<_>>()?;
         edit(container.ulimits.get_or_insert_default(), ulimits, &self.ulimit_rm, of_ulimit);
+
         edit(container.groups.get_or_insert_default(), self.group_add.clone(), &self.group_rm, String::clone);
         self.edit_hosts(container.hosts.get_or_insert_default())?;
+
         let dns = container.dns_config.get_or_insert_default();
-        for (list, add, gone) in [
+        for (list, add, removed) in [
             (&mut dns.nameservers, &self.dns_add, &self.dns_rm),
             (&mut dns.search, &self.dns_search_add, &self.dns_search_rm),
             (&mut dns.options, &self.dns_option_add, &self.dns_option_rm),
         ] {
-            edit(list.get_or_insert_default(), add.clone(), gone, String::clone);
+            edit(list.get_or_insert_default(), add.clone(), removed, String::clone);
         }
         Ok(())
     }
 
-    /// A line of hosts is an address and its names.
+    /// Edits the `/etc/hosts` entries. Each entry is an address followed by its names.
     fn edit_hosts(&self, hosts: &mut Vec<String>) -> anyhow::Result<()> {
-        for gone in &self.host_rm {
-            let (name, address) = gone.split_once(':').map_or((gone.as_str(), None), |(name, ip)| (name, Some(ip)));
+        for removed in &self.host_rm {
+            let (name, address) =
+                removed.split_once(':').map_or((removed.as_str(), None), |(name, ip)| (name, Some(ip)));
             hosts.retain_mut(|line| {
                 let words: Vec<&str> = line.split_whitespace().collect();
                 let Some((ip, names)) = words.split_first() else { return false };
                 if address.is_some_and(|address| address != *ip) {
                     return true;
                 }
-                let names: Vec<&str> = names.iter().copied().filter(|present| *present != name).collect();
-                let (stays, left) = (!names.is_empty(), format!("{ip} {}", names.join(" ")));
-                *line = left;
-                stays
+                let names: Vec<&str> = names.iter().copied().filter(|current| *current != name).collect();
+                let has_names = !names.is_empty();
+                *line = format!("{ip} {}", names.join(" "));
+                has_names
             });
         }
+
         let given = self.host_add.iter().map(|text| host(text)).collect::<anyhow::Result<Vec<_>>>()?;
         hosts.extend(given);
         Ok(())
     }
 }
 
-/// Takes away what is named, and puts in what is given, in place of what has the same name.
+/// Removes the items named in `remove`, then appends `add`. A new item replaces an item with the same name.
 fn edit<T, N: PartialEq>(list: &mut Vec<T>, add: Vec<T>, remove: &[N], name: impl Fn(&T) -> N) {
-    list.retain(|present| !remove.contains(&name(present)));
+    list.retain(|current| !remove.contains(&name(current)));
     for given in add {
-        list.retain(|present| name(present) != name(&given));
+        list.retain(|current| name(current) != name(&given));
         list.push(given);
     }
 }
@@ -266,37 +243,35 @@ fn edit_map(map: &mut Option<HashMap<String, String>>, add: &[String], remove: &
     map.extend(labels(add));
 }
 
-/// What a service does where Docker has no word for it, kept in its labels.
+// Docker's API has no fields for these settings, so they are stored in service labels.
 #[derive(Debug, clap::Args)]
 pub(in crate::commands) struct PolicyArgs {
-    /// Where the service runs during a network partition [default: available].
+    /// Behavior during a network partition [default: available].
     #[arg(long, value_enum)]
     partition: Option<Partition>,
-    /// Whether running tasks move when nodes join or return [default: on].
+    /// Move running tasks when nodes join or return [default: on].
     #[arg(long, value_enum)]
     rebalance: Option<Rebalance>,
 }
 
-/// Where a service runs during a network partition.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Partition {
-    /// On both sides, each with all replicas.
+    /// Run all replicas on each side of the partition.
     Available,
-    /// Only with the majority of the members, so that no slot runs twice.
+    /// Run only on the side with a majority of the nodes, so that no slot runs twice.
     Fenced,
 }
 
-/// Whether running tasks move when nodes join or return.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Rebalance {
-    /// A node that joins gets its share of the tasks.
+    /// Move a share of the tasks to a node that joins.
     On,
-    /// Running tasks stay as long as their node is up, takes tasks and has room.
+    /// Keep a task on its node while that node is up, accepts tasks and has capacity.
     Off,
 }
 
 impl PolicyArgs {
-    /// Writes what was given into the service's labels.
+    /// Writes the flags that were given to the service's labels.
     pub(in crate::commands) fn apply(&self, spec: &mut ServiceSpec) {
         let partition = self.partition.as_ref().and_then(clap::ValueEnum::to_possible_value);
         let rebalance = self.rebalance.as_ref().and_then(clap::ValueEnum::to_possible_value);
@@ -308,7 +283,7 @@ impl PolicyArgs {
     }
 }
 
-/// Returns labels as a map; one without a value has an empty one.
+/// Parses `KEY=VALUE` arguments into a map. A key without a value maps to an empty string.
 pub(in crate::commands) fn labels(given: &[String]) -> HashMap<String, String> {
     let split = |label: &String| {
         let (key, value) = label.split_once('=').unwrap_or((label, ""));
@@ -317,23 +292,24 @@ pub(in crate::commands) fn labels(given: &[String]) -> HashMap<String, String> {
     given.iter().map(split).collect()
 }
 
-/// Returns `NAME=value`; a name alone takes its value from this process.
+/// Returns `NAME=value`. A name without a value gets its value from this process's environment.
 fn variable(given: &str) -> anyhow::Result<String> {
     if given.contains('=') {
         return Ok(given.to_owned());
     }
     let value = std::env::var(given);
-    let value = value.with_context(|| format!("--env {given}: it has no value here, write {given}=VALUE"))?;
+    let value =
+        value.with_context(|| format!("--env {given}: the variable has no value in this shell, use {given}=VALUE"))?;
     Ok(format!("{given}={value}"))
 }
 
-/// The engine takes the label alone; what is no spread is left as it is, so that it says what is wrong.
+/// Parses `spread=LABEL`. Any other text is passed on unchanged, so that the node reports what is wrong with it.
 fn preference(text: &str) -> TaskSpecPlacementPreferences {
     let label = text.strip_prefix("spread=").unwrap_or(text).to_owned();
     TaskSpecPlacementPreferences { spread: Some(TaskSpecPlacementSpread { spread_descriptor: Some(label) }) }
 }
 
-/// Reads `NAME:ADDRESS`, and returns a line of hosts.
+/// Converts `NAME:ADDRESS` to an `/etc/hosts` entry.
 fn host(text: &str) -> anyhow::Result<String> {
     let parsed = text.split_once([':', '=']).and_then(|(name, address)| Some((name, parse_address(address).ok()?)));
     let (name, address) = parsed
@@ -342,19 +318,22 @@ fn host(text: &str) -> anyhow::Result<String> {
     Ok(format!("{address} {name}"))
 }
 
-/// Reads `NAME=SOFT[:HARD]`; -1 is no limit.
+/// Parses `NAME=SOFT[:HARD]`. A value of -1 means no limit.
 fn ulimit(text: &str) -> anyhow::Result<ResourcesUlimits> {
     let parsed = text.split_once('=').and_then(|(name, limits)| {
         let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
         Some((name.to_owned(), soft.parse().ok()?, hard.parse().ok()?))
     });
-    let (name, soft, hard) = parsed.with_context(|| format!("--ulimit {text}: expected one like nofile=1024:2048"))?;
+    let (name, soft, hard) =
+        parsed.with_context(|| format!("--ulimit {text}: expected NAME=SOFT[:HARD], such as nofile=1024:2048"))?;
     Ok(ResourcesUlimits { name: Some(name), soft: Some(soft), hard: Some(hard) })
 }
 
-/// Splits a command line at spaces; what is in single or double quotes stays together.
+/// Splits a command line at whitespace, except inside single or double quotes.
 pub(super) fn split_command(line: &str) -> anyhow::Result<Vec<String>> {
-    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word: Option<String> = None;
+    let mut quote = None;
     for character in line.chars() {
         match (quote, character) {
             (Some(open), character) if open == character => quote = None,
@@ -367,7 +346,8 @@ pub(super) fn split_command(line: &str) -> anyhow::Result<Vec<String>> {
             (None, character) => word.get_or_insert_default().push(character),
         }
     }
-    anyhow::ensure!(quote.is_none(), "a quote is not closed in {line:?}");
+
+    anyhow::ensure!(quote.is_none(), "missing closing quote in {line:?}");
     words.extend(word);
     Ok(words)
 }
@@ -379,7 +359,7 @@ mod tests {
     use super::*;
 
     fn edits(change: impl FnOnce(&mut EditArgs)) -> EditArgs {
-        let mut edits = EditArgs::nothing();
+        let mut edits = EditArgs::default();
         change(&mut edits);
         edits
     }
@@ -401,6 +381,7 @@ mod tests {
         });
         given.apply_to(&mut container).unwrap();
         assert_eq!(container.hosts.as_deref(), Some(&own(&["10.0.0.7 db", "fd00::1 db2"])[..]));
+
         let given = edits(|edits| {
             edits.env_add = own(&["A=3"]);
             edits.env_rm = own(&["B"]);
@@ -412,6 +393,7 @@ mod tests {
             edits.dns_rm = own(&["10.0.0.53"]);
         });
         given.apply_to(&mut container).unwrap();
+
         assert_eq!(container.env.unwrap(), ["A=3"]);
         let mounts = container.mounts.unwrap();
         assert_eq!((mounts.len(), mounts[0].typ), (1, Some(MountType::BIND)));
@@ -421,14 +403,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_says_what_is_expected() {
-        for (wrong, part) in [
+    fn errors_show_the_expected_syntax() {
+        for (invalid, part) in [
             (edits(|edits| edits.host_add = own(&["db"])), "db:10.0.0.7"),
             (edits(|edits| edits.host_add = own(&["db:nowhere"])), "IP address"),
             (edits(|edits| edits.ulimit_add = own(&["nofile"])), "nofile=1024:2048"),
             (edits(|edits| edits.env_add = own(&["SHOAL_NO_SUCH_VARIABLE"])), "no value"),
         ] {
-            let error = wrong.apply_to(&mut TaskSpecContainerSpec::default()).unwrap_err().to_string();
+            let error = invalid.apply_to(&mut TaskSpecContainerSpec::default()).unwrap_err().to_string();
             assert!(error.contains(part), "{error}");
         }
     }

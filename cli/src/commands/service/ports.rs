@@ -1,11 +1,11 @@
-//! Ports as Docker's `--publish` takes them.
+//! Parses the value of `--publish`.
 
 use bollard::models::EndpointPortConfig;
 
 use super::fields::Fields;
 use crate::compose::ports::{self, Short};
 
-/// Reads the values of an option, each in the short or the long form.
+/// Parses all values of a port option. Each value can use the short or the long syntax.
 pub(super) fn all(flag: &'static str, texts: &[String]) -> anyhow::Result<Vec<EndpointPortConfig>> {
     let mut ports = Vec::new();
     for text in texts {
@@ -22,31 +22,32 @@ fn short(flag: &str, text: &str) -> anyhow::Result<Vec<EndpointPortConfig>> {
     let Short { ports, address } = ports::short(text).map_err(|reason| anyhow::anyhow!("{flag} {text}: {reason}"))?;
     if let Some(address) = address {
         anyhow::bail!(
-            "{flag} {text}: ports are published on every node, so the address cannot be {address}: leave it out"
+            "{flag} {text}: ports are published on all addresses of every node: remove the address {address}"
         );
     }
     Ok(ports)
 }
 
-/// Reads `published=8080,target=80,protocol=tcp,mode=ingress`.
+/// Parses the long syntax, such as `published=8080,target=80,protocol=tcp,mode=ingress`.
 fn long(flag: &'static str, text: &str) -> anyhow::Result<EndpointPortConfig> {
     let fields = Fields::new(flag, text)?;
     let mut port = ports::plain();
-    for field in fields.each() {
-        let because = |reason: String| field.because(&reason);
+    for field in fields.iter() {
+        let error = |reason: String| field.error(&reason);
         match field.key.as_str() {
-            "target" => port.target_port = Some(ports::number(field.given()?).map_err(because)?),
-            "published" => port.published_port = Some(ports::number(field.given()?).map_err(because)?),
-            "protocol" => port.protocol = Some(ports::protocol(field.given()?).map_err(because)?),
-            "mode" => port.publish_mode = Some(ports::mode(field.given()?).map_err(because)?),
+            "target" => port.target_port = Some(ports::number(field.value()?).map_err(error)?),
+            "published" => port.published_port = Some(ports::number(field.value()?).map_err(error)?),
+            "protocol" => port.protocol = Some(ports::protocol(field.value()?).map_err(error)?),
+            "mode" => port.publish_mode = Some(ports::mode(field.value()?).map_err(error)?),
             _ => return Err(field.unknown()),
         }
     }
-    anyhow::ensure!(port.target_port.is_some(), fields.wrong("it has no target, add target=PORT"));
+
+    anyhow::ensure!(port.target_port.is_some(), fields.invalid("the target is missing, add target=PORT"));
     Ok(port)
 }
 
-/// Returns `true` if two are the same port of the tasks, wherever they are published.
+/// Returns `true` if two ports have the same target port and protocol. The published port is ignored.
 pub(super) fn is_same(one: &EndpointPortConfig, other: &EndpointPortConfig) -> bool {
     let protocol = |port: &EndpointPortConfig| port.protocol.or(ports::plain().protocol);
     (one.target_port, protocol(one)) == (other.target_port, protocol(other))
@@ -65,23 +66,25 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_read_in_both_forms() {
+    fn short_and_long_syntax_parse() {
         let ports = read("8080-8081:80-81/udp").unwrap();
         let numbers: Vec<_> = ports.iter().map(|port| (port.published_port, port.target_port)).collect();
         assert_eq!(numbers, [(Some(8080), Some(80)), (Some(8081), Some(81))]);
         assert_eq!(ports[0].protocol, Some(Protocol::UDP));
+
         let ports = read("8000-8002:80").unwrap();
         let numbers: Vec<_> = ports.iter().map(|port| (port.published_port, port.target_port)).collect();
         assert_eq!(numbers, [8000, 8001, 8002].map(|published| (Some(published), Some(80))));
+
         let port = &read("published=8080,target=80,mode=host").unwrap()[0];
         assert_eq!((port.published_port, port.publish_mode), (Some(8080), Some(PublishMode::HOST)));
         assert!(is_same(port, &read("80").unwrap()[0]) && !is_same(port, &read("80/udp").unwrap()[0]));
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
-        for (wrong, part) in [
-            ("127.0.0.1:80:80", "leave it out"),
+    fn errors_explain_invalid_ports() {
+        for (invalid, part) in [
+            ("127.0.0.1:80:80", "remove the address"),
             ("0", "not a port"),
             ("8000-8002:80-81", "differ in length"),
             ("80:80/sctp", "tcp or udp"),
@@ -89,7 +92,7 @@ mod tests {
             ("target=80,mode=x", "ingress or host"),
             ("target=80,name=x", "\"name\""),
         ] {
-            let error = read(wrong).unwrap_err().to_string();
+            let error = read(invalid).unwrap_err().to_string();
             assert!(error.contains(part), "{error}");
         }
     }

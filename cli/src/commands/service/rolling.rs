@@ -1,4 +1,4 @@
-//! How a service is rolled out and back: Docker's `--update-…` and `--rollback-…` flags, `rollback` and `history`.
+//! Rolling updates: the `--update-…` and `--rollback-…` flags, `service rollback` and `service history`.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -20,16 +20,15 @@ use crate::commands::output::Output;
 use crate::commands::table::table;
 use crate::commands::words::ago;
 
-/// How the tasks of a service are replaced.
 #[derive(Debug, Default, PartialEq, Args)]
 pub(super) struct RollingArgs {
-    /// Number of tasks updated at once; 0 updates all [default: 1].
+    /// Number of tasks to update at the same time (0 for all) [default: 1].
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(i64).range(0..))]
     update_parallelism: Option<i64>,
-    /// Delay between updates of tasks [default: 0s].
+    /// Delay between task updates [default: 0s].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     update_delay: Option<Duration>,
-    /// How long an updated task is watched for failure [default: 5s].
+    /// Time to monitor each updated task for failure [default: 5s].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     update_monitor: Option<Duration>,
     /// Action on update failure [default: pause].
@@ -40,62 +39,60 @@ pub(super) struct RollingArgs {
     update_max_failure_ratio: Option<f64>,
     /// Update order [default: stop-first].
     #[arg(long, value_enum, value_name = "ORDER")]
-    update_order: Option<OrderWord>,
-    /// Number of tasks rolled back at once; 0 rolls back all [default: 1].
+    update_order: Option<UpdateOrder>,
+    /// Number of tasks to roll back at the same time (0 for all) [default: 1].
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(i64).range(0..))]
     rollback_parallelism: Option<i64>,
-    /// Delay between rollbacks of tasks [default: 0s].
+    /// Delay between task rollbacks [default: 0s].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     rollback_delay: Option<Duration>,
-    /// How long a task that was rolled back is watched for failure [default: 5s].
+    /// Time to monitor each rolled-back task for failure [default: 5s].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     rollback_monitor: Option<Duration>,
     /// Action on rollback failure [default: pause].
     #[arg(long, value_enum, value_name = "ACTION")]
-    rollback_failure_action: Option<RollbackActionWord>,
+    rollback_failure_action: Option<RollbackFailureAction>,
     /// Failure rate to tolerate during a rollback, from 0 to 1 [default: 0].
     #[arg(long, value_name = "RATIO")]
     rollback_max_failure_ratio: Option<f64>,
     /// Rollback order [default: stop-first].
     #[arg(long, value_enum, value_name = "ORDER")]
-    rollback_order: Option<OrderWord>,
+    rollback_order: Option<UpdateOrder>,
 }
 
-/// What follows when an update fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum UpdateAction {
-    /// The remaining tasks stay as they are.
+    /// Stop the update and leave the remaining tasks unchanged.
     Pause,
-    /// The remaining tasks are replaced too.
+    /// Update the remaining tasks anyway.
     Continue,
-    /// All tasks are rolled back.
+    /// Roll back all tasks.
     Rollback,
 }
 
-/// What follows when a rollback fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum RollbackActionWord {
-    /// The remaining tasks stay as they are.
+enum RollbackFailureAction {
+    /// Stop the rollback and leave the remaining tasks unchanged.
     Pause,
-    /// The remaining tasks are replaced too.
+    /// Roll back the remaining tasks anyway.
     Continue,
 }
 
-/// Which task of two goes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum OrderWord {
-    /// The old task stops before the new one starts.
+enum UpdateOrder {
+    /// Stop the old task before starting the new task.
     StopFirst,
-    /// The new task starts before the old one stops.
+    /// Start the new task before stopping the old task.
     StartFirst,
 }
 
 impl RollingArgs {
-    /// Puts what was given into a spec, and leaves the rest as it is.
+    /// Applies the flags that were given to a spec.
     pub(super) fn edit(&self, spec: &mut ServiceSpec) {
         if is_job(spec) && *self == Self::default() {
             return;
         }
+
         let mut update = spec.update_config.clone().unwrap_or_default();
         update.parallelism = self.update_parallelism.or(update.parallelism).or(Some(1));
         update.delay = self.update_delay.map(nanoseconds).or(update.delay);
@@ -110,11 +107,12 @@ impl RollingArgs {
         }
         if let Some(order) = self.update_order {
             update.order = Some(match order {
-                OrderWord::StopFirst => Order::STOP_FIRST,
-                OrderWord::StartFirst => Order::START_FIRST,
+                UpdateOrder::StopFirst => Order::STOP_FIRST,
+                UpdateOrder::StartFirst => Order::START_FIRST,
             });
         }
         spec.update_config = Some(update);
+
         let mut rollback = spec.rollback_config.clone().unwrap_or_default();
         rollback.parallelism = self.rollback_parallelism.or(rollback.parallelism).or(Some(1));
         rollback.delay = self.rollback_delay.map(nanoseconds).or(rollback.delay);
@@ -122,14 +120,14 @@ impl RollingArgs {
         rollback.max_failure_ratio = self.rollback_max_failure_ratio.or(rollback.max_failure_ratio);
         if let Some(action) = self.rollback_failure_action {
             rollback.failure_action = Some(match action {
-                RollbackActionWord::Pause => RollbackAction::PAUSE,
-                RollbackActionWord::Continue => RollbackAction::CONTINUE,
+                RollbackFailureAction::Pause => RollbackAction::PAUSE,
+                RollbackFailureAction::Continue => RollbackAction::CONTINUE,
             });
         }
         if let Some(order) = self.rollback_order {
             rollback.order = Some(match order {
-                OrderWord::StopFirst => RollbackOrder::STOP_FIRST,
-                OrderWord::StartFirst => RollbackOrder::START_FIRST,
+                UpdateOrder::StopFirst => RollbackOrder::STOP_FIRST,
+                UpdateOrder::StartFirst => RollbackOrder::START_FIRST,
             });
         }
         spec.rollback_config = Some(rollback);
@@ -140,15 +138,14 @@ fn nanoseconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
-/// What to roll back.
 #[derive(Debug, Args)]
 pub struct RollbackArgs {
-    /// Version to return to, as `shoal service history` lists them [default: the previous one].
+    /// Version to revert to, as listed by `shoal service history` [default: the previous version].
     #[arg(long, value_name = "VERSION")]
     to: Option<u64>,
     #[command(flatten)]
     wait: WaitArgs,
-    /// The service, by id or name.
+    /// Service name or ID.
     service: String,
 }
 
@@ -158,6 +155,7 @@ pub(super) async fn rollback(args: &RollbackArgs, client: &Client, output: &mut 
     let version = service.version.as_ref().and_then(|version| version.index).unwrap_or_default();
     let to = args.to.map_or_else(|| "previous".to_owned(), |to| to.to_string());
     let spec = service.spec.clone().unwrap_or_default();
+
     let path = format!("/services/{id}/update?version={version}&rollback={to}");
     let stored: Stored = client.post(&path, &spec).await?;
     output.line(&args.service)?;
@@ -167,9 +165,9 @@ pub(super) async fn rollback(args: &RollbackArgs, client: &Client, output: &mut 
 
 pub(super) async fn history(name: &str, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let past: Vec<ServiceVersion> = client.ask(&format!("/shoal/services/{}/history", encoded(name))).await?;
-    let row = |(place, past): (usize, ServiceVersion)| {
+    let row = |(index, past): (usize, ServiceVersion)| {
         [
-            format!("{}{}", past.version, if place == 0 { " *" } else { "" }),
+            format!("{}{}", past.version, if index == 0 { " *" } else { "" }),
             past.image.split('@').next().unwrap_or_default().to_owned(),
             past.replicas.map_or_else(|| "global".to_owned(), |replicas| replicas.to_string()),
             past.state,
@@ -177,10 +175,9 @@ pub(super) async fn history(name: &str, client: &Client, output: &mut Output) ->
             past.author,
         ]
     };
+
     let rows: Vec<[String; 6]> = past.into_iter().enumerate().map(row).collect();
-    for line in table(["VERSION", "IMAGE", "REPLICAS", "STATE", "WRITTEN", "ON"], &rows) {
-        output.line(&line)?;
-    }
+    output.lines(&table(["VERSION", "IMAGE", "REPLICAS", "STATE", "WRITTEN", "ON"], &rows))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -197,13 +194,15 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_given_changes() {
+    fn only_given_flags_change_the_spec() {
         let mut spec = ServiceSpec::default();
         Line::parse_from(["x", "--update-parallelism", "0", "--update-failure-action", "rollback"])
             .args
             .edit(&mut spec);
         Line::parse_from(["x", "--update-order", "start-first", "--rollback-monitor", "2s"]).args.edit(&mut spec);
-        let (update, rollback) = (spec.update_config.unwrap(), spec.rollback_config.unwrap());
+
+        let update = spec.update_config.unwrap();
+        let rollback = spec.rollback_config.unwrap();
         assert_eq!((update.parallelism, update.failure_action), (Some(0), Some(Action::ROLLBACK)));
         assert_eq!((update.order, update.delay), (Some(Order::START_FIRST), None));
         assert_eq!((rollback.parallelism, rollback.monitor), (Some(1), Some(2_000_000_000)));

@@ -1,4 +1,4 @@
-//! `shoal service update`: changes what was given, and leaves the rest as it is.
+//! `shoal service update` changes the fields that its flags name and leaves the rest of the spec unchanged.
 
 use std::process::ExitCode;
 
@@ -11,23 +11,22 @@ use super::mode::{set_concurrent, set_replicas};
 use super::options::{EditArgs, PolicyArgs, labels, split_command};
 use super::rolling::RollingArgs;
 use super::uses::{UseEditArgs, Uses};
-use super::{ImageArgs, WaitArgs, change, converge_all};
+use super::{CompatibilityArgs, WaitArgs, change, converge_all};
 use crate::client::Client;
 use crate::commands::output::Output;
 
-/// What to change in a service.
 #[derive(Debug, Args)]
 pub struct ServiceUpdateArgs {
-    /// Image to run.
+    /// New image for the service.
     #[arg(long)]
     image: Option<String>,
-    /// Arguments, split as by a shell; an empty text removes them.
+    /// Command and arguments that replace the image's CMD, quoted as in a shell. An empty value removes them.
     #[arg(long, value_name = "ARGUMENTS", allow_hyphen_values = true)]
     args: Option<String>,
-    /// Add or change a service label (repeat for several).
+    /// Add or update a service label (repeatable).
     #[arg(long, value_name = "KEY=VALUE")]
     label_add: Vec<String>,
-    /// Remove a service label (repeat for several).
+    /// Remove a service label (repeatable).
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
     #[command(flatten)]
@@ -35,7 +34,7 @@ pub struct ServiceUpdateArgs {
     /// Number of tasks.
     #[arg(long)]
     replicas: Option<u32>,
-    /// Number of tasks of a replicated job that may run at once.
+    /// Number of tasks of a replicated job that may run at the same time.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     max_concurrent: Option<u32>,
     #[command(flatten)]
@@ -50,10 +49,10 @@ pub struct ServiceUpdateArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    found: ImageArgs,
+    compatibility: CompatibilityArgs,
     #[command(flatten)]
     wait: WaitArgs,
-    /// The service, by id or name.
+    /// Service name or ID.
     service: String,
 }
 
@@ -70,6 +69,7 @@ fn edit(spec: &mut ServiceSpec, args: &ServiceUpdateArgs, uses: &Uses) -> anyhow
     map.extend(labels(&args.label_add));
     map.retain(|key, _| !args.label_rm.contains(key));
     args.policy.apply(spec);
+
     if let Some(replicas) = args.replicas {
         set_replicas(spec, replicas)?;
     }
@@ -77,6 +77,7 @@ fn edit(spec: &mut ServiceSpec, args: &ServiceUpdateArgs, uses: &Uses) -> anyhow
         set_concurrent(spec, concurrent)?;
     }
     args.rolling.edit(spec);
+
     let task = spec.task_template.get_or_insert_default();
     if args.force {
         task.force_update = Some(task.force_update.unwrap_or_default().wrapping_add(1));
@@ -88,6 +89,7 @@ fn edit(spec: &mut ServiceSpec, args: &ServiceUpdateArgs, uses: &Uses) -> anyhow
     if let Some(text) = &args.args {
         container.args = Some(split_command(text)?);
     }
+
     args.shared.apply(spec)?;
     args.lists.apply(spec)?;
     uses.apply(spec);
@@ -108,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_given_changes() {
+    fn only_given_flags_change_the_spec() {
         let container = TaskSpecContainerSpec {
             image: Some("web:1".to_owned()),
             env: Some(vec!["A=1".to_owned(), "B=2".to_owned()]),
@@ -117,8 +119,10 @@ mod tests {
         };
         let task = TaskSpec { container_spec: Some(container), ..TaskSpec::default() };
         let mut spec = ServiceSpec { task_template: Some(task), ..ServiceSpec::default() };
+
         let line = ["x", "--image", "web:2", "--env-add", "A=3", "--env-rm", "B", "--args", "-p 80", "--force", "web"];
         edit(&mut spec, &Line::parse_from(line).args, &Uses::default()).unwrap();
+
         let task = spec.task_template.unwrap();
         let container = task.container_spec.unwrap();
         assert_eq!(container.image.as_deref(), Some("web:2"));

@@ -1,4 +1,4 @@
-//! Compose files: how they are read, and `shoal stack config`, which asks no node and changes nothing.
+//! Loads Compose files from disk, and implements `shoal stack config`, which does not contact a node.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,15 +13,14 @@ use shoal_node::check_alone;
 use super::name::StackName;
 use crate::commands::input;
 use crate::commands::output::Output;
-use crate::compose::{self, FILE_BYTES_MAX, Network, SecretOrConfig, Stack, Surroundings};
+use crate::compose::{self, FILE_BYTES_MAX, Network, ReadContext, SecretOrConfig, Stack};
 
-/// Which Compose files to check.
 #[derive(Debug, Args)]
 pub struct ConfigArgs {
-    /// Compose file, `-` for standard input; later files override earlier ones (repeat for several).
+    /// Path to a Compose file, or `-` for standard input. Later files override earlier files (repeatable).
     #[arg(short = 'c', long = "compose-file", value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// The stack's name, which prefixes the names of everything in it.
+    /// Stack name, which is used as a prefix for the names of the stack's objects.
     #[arg(default_value = "stack")]
     stack: StackName,
 }
@@ -29,18 +28,20 @@ pub struct ConfigArgs {
 pub(super) fn config(args: &ConfigArgs) -> anyhow::Result<ExitCode> {
     let stack = read(&args.files, args.stack.as_str())?;
     let mut output = Output::new();
-    stack.warnings.iter().for_each(|warning| output.note(&format!("warning: {warning}")));
+    for warning in &stack.warnings {
+        output.warning(warning);
+    }
     output.json(&shown(&stack))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads Compose files with the variables of this process; the files that they name are looked for beside the first.
-/// Services are checked as a node would.
+/// Reads Compose files using this process's environment, and validates the services as a node would. Relative paths
+/// are resolved against the directory of the first file.
 pub(super) fn read(files: &[PathBuf], stack: &str) -> anyhow::Result<Stack> {
     read_with(files, stack, &|spec| check_alone(spec).map_err(|why| why.to_string()))
 }
 
-/// Reads them with another check of services.
+/// Like [`read`], but with a custom check for services.
 pub(in crate::commands) fn read_with(
     files: &[PathBuf],
     stack: &str,
@@ -49,7 +50,7 @@ pub(in crate::commands) fn read_with(
     let texts = files.iter().map(|path| input::text(path, FILE_BYTES_MAX)).collect::<anyhow::Result<Vec<_>>>()?;
     let folder = files.first().and_then(|path| path.parent()).unwrap_or(Path::new(""));
     let absolute = std::path::absolute(folder.join("."))?;
-    let surroundings = Surroundings {
+    let context = ReadContext {
         stack,
         check,
         folder: &absolute,
@@ -59,11 +60,12 @@ pub(in crate::commands) fn read_with(
             bytes.ok_or_else(|| io::Error::other(format!("it has more than {bytes_max} bytes")))
         },
     };
+
     let names: Vec<String> = files.iter().map(|path| path.display().to_string()).collect();
-    compose::read(&texts, &surroundings).with_context(|| names.join(", "))
+    compose::read(&texts, &context).with_context(|| names.join(", "))
 }
 
-/// Returns a stack as JSON; of secrets and configs no byte is shown.
+/// Converts a stack to JSON, without the contents of its secrets and configs.
 fn shown(stack: &Stack) -> serde_json::Value {
     let blob =
         |blob: &SecretOrConfig| json!({ "Name": blob.name, "Labels": blob.labels, "External": blob.data.is_none() });

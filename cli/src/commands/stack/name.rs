@@ -1,17 +1,16 @@
-//! The name of a stack.
+//! Validates stack names.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// Longest name, so that a service's name fits behind it into one label of DNS.
+/// Maximum length of a name. It leaves room for `_` and a service name within one 63-byte DNS label.
 const BYTES_MAX: usize = 61;
 
-/// A stack's name: letters, digits, `-` and `_`, beginning with a letter or digit, as it begins names of services.
+/// A stack name. It prefixes service names, so it has letters, digits, `-` and `_`, and starts with a letter or digit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StackName(String);
 
 impl StackName {
-    /// Returns the name as it was written.
     pub(super) fn as_str(&self) -> &str {
         &self.0
     }
@@ -27,7 +26,8 @@ impl FromStr for StackName {
             return Ok(Self(text.to_owned()));
         }
         Err(format!(
-            "use letters, digits, \"-\" and \"_\", begin with a letter or digit, at most {BYTES_MAX} characters"
+            "a stack name must begin with a letter or digit, contain only letters, digits, \"-\" and \"_\", and have at \
+             most {BYTES_MAX} characters"
         ))
     }
 }
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_what_names_of_services_may_begin_with() {
+    fn names_must_be_valid_service_prefixes() {
         for good in ["shop", "Shop-2", "a_b", "7", &"x".repeat(BYTES_MAX)] {
             assert_eq!(good.parse::<StackName>().unwrap().as_str(), good);
         }

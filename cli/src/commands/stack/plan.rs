@@ -1,5 +1,6 @@
-//! From a stack as read and the objects that are there to the steps between them: pure, so that what is printed before
-//! anything is done is what is done.
+//! Computes the steps that turn the existing objects into the stack that the Compose files declare.
+//!
+//! Planning has no side effects, so the steps that `--dry-run` prints are the steps that a deployment executes.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -7,48 +8,63 @@ use anyhow::{bail, ensure};
 use bollard::models::{Secret, ServiceSpec, ServiceUpdateStatus, ServiceUpdateStatusStateEnum as UpdateState};
 use shoal_images::Reference;
 
-use super::present::{Owned, Present, stack_of};
-use super::same;
+use super::diff;
+use super::existing::{Existing, Owned, stack_of};
 use super::step::{Change, Step};
 use crate::commands::data::decoded;
 use crate::commands::objects::ObjectKind;
 use crate::compose::{IMAGE_LABEL, Network, SecretOrConfig, Stack};
 
-/// What the operator chooses.
+/// The options of a deployment that affect its plan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Choices {
-    /// What the stack has and no longer declares is removed.
+pub(super) struct PlanOptions {
+    /// Remove the stack's objects that the files no longer declare.
     pub(super) prune: bool,
 }
 
-/// Returns the steps that bring about what a stack declares, in the order in which they can be taken.
+/// Returns the steps of a deployment in the order of execution.
 ///
 /// # Errors
-/// Something that it needs is not there, or something that it declares is there and not its own, or cannot be changed.
-pub(super) fn deploy(stack: &Stack, name: &str, present: &Present, choices: Choices) -> anyhow::Result<Vec<Step>> {
-    let networks = stack.networks.iter().map(|declared| network(declared, name, present));
+/// Fails if an external object is missing, or if a declared object belongs to another stack or cannot be changed. The
+/// error lists all problems.
+pub(super) fn deploy(
+    stack: &Stack,
+    name: &str,
+    existing: &Existing,
+    options: PlanOptions,
+) -> anyhow::Result<Vec<Step>> {
+    let networks = stack.networks.iter().map(|declared| network(declared, name, existing));
     let blobs = [(ObjectKind::Secret, &stack.secrets), (ObjectKind::Config, &stack.configs)].into_iter();
-    let blobs = blobs.flat_map(|(kind, blobs)| blobs.iter().map(move |blob| data(kind, blob, name, present)));
-    let services = stack.services.iter().map(|spec| service(spec.clone(), name, present).map(Some));
-    let (mut steps, mut refused) = (Vec::new(), shared_ports(stack, name, present));
+    let blobs = blobs.flat_map(|(kind, blobs)| blobs.iter().map(move |blob| data(kind, blob, name, existing)));
+    let services = stack.services.iter().map(|spec| service(spec.clone(), name, existing).map(Some));
+
+    let mut steps = Vec::new();
+    let mut errors = shared_ports(stack, name, existing);
     for step in networks.chain(blobs).chain(services) {
         match step {
-            Ok(step) => steps.extend(step),
-            Err(why) => refused.push(why.to_string()),
+            Ok(Some(step)) => steps.push(step),
+            Ok(None) => {}
+            Err(error) => errors.push(error.to_string()),
         }
     }
-    ensure!(refused.is_empty(), "{}", refused.join("\n"));
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
+
     let declared = declared(stack);
-    let spare = present.of_stack(name).into_iter().filter(|owned| !declared.contains(&key(owned.kind, owned.name)));
-    steps.extend(spare.map(|owned| match choices.prune {
-        true => removed(&owned),
-        false => step(owned.kind, owned.name, Change::NotPruned, "not in the files, --prune removes it"),
-    }));
+    for owned in existing.of_stack(name) {
+        if declared.contains(&key(owned.kind, owned.name)) {
+            continue;
+        }
+        if options.prune {
+            steps.push(removed(&owned));
+        } else {
+            steps.push(step(owned.kind, owned.name, Change::NotPruned, "not in the files, --prune removes it"));
+        }
+    }
     Ok(steps)
 }
 
-/// Names the published ports that two of a stack's services want, or one of them and a service of no such stack.
-fn shared_ports(stack: &Stack, name: &str, present: &Present) -> Vec<String> {
+/// Returns an error for each port that a service of the stack publishes if another service also publishes it.
+fn shared_ports(stack: &Stack, name: &str, existing: &Existing) -> Vec<String> {
     let ports = |spec: &ServiceSpec| -> BTreeSet<String> {
         let ports = spec.endpoint_spec.iter().flat_map(|endpoint| endpoint.ports.iter().flatten());
         ports
@@ -57,22 +73,27 @@ fn shared_ports(stack: &Stack, name: &str, present: &Present) -> Vec<String> {
             })
             .collect()
     };
-    let others = present.specs().filter(|spec| stack_of(spec.labels.as_ref()) != Some(name));
+    let others = existing.specs().filter(|spec| stack_of(spec.labels.as_ref()) != Some(name));
     let mut holders: HashMap<String, &ServiceSpec> =
         others.flat_map(|spec| ports(spec).into_iter().map(move |port| (port, spec))).collect();
-    let mut refused = Vec::new();
-    for (port, spec) in stack.services.iter().flat_map(|spec| ports(spec).into_iter().map(move |port| (port, spec))) {
-        if let Some(holder) = holders.insert(port.clone(), spec).filter(|holder| holder.name != spec.name) {
-            let [service, holder] = [spec, holder].map(|spec| spec.name.clone().unwrap_or_default());
-            refused.push(format!(
-                "the service {service} wants port {port}, which is that of the service {holder}: publish another"
-            ));
+
+    let mut errors = Vec::new();
+    for spec in &stack.services {
+        for port in ports(spec) {
+            if let Some(holder) = holders.insert(port.clone(), spec).filter(|holder| holder.name != spec.name) {
+                let service = spec.name.as_deref().unwrap_or_default();
+                let holder = holder.name.as_deref().unwrap_or_default();
+                errors.push(format!(
+"the service {service} cannot publish port {port} because the service {holder} publishes it: choose \
+                     another port"
+));
+            }
         }
     }
-    refused
+    errors
 }
 
-/// Returns all that a stack names, what is external included.
+/// Returns the keys of all objects that a stack declares, including external objects.
 fn declared(stack: &Stack) -> BTreeSet<(ObjectKind, String)> {
     let networks = stack.networks.iter().map(|network| (ObjectKind::Network, &network.name));
     let secrets = stack.secrets.iter().map(|blob| (ObjectKind::Secret, &blob.name));
@@ -81,21 +102,21 @@ fn declared(stack: &Stack) -> BTreeSet<(ObjectKind, String)> {
     networks.chain(secrets).chain(configs).chain(services).map(|(kind, name)| key(kind, name)).collect()
 }
 
-/// Names of services are told apart without regard to case.
+/// Returns the key that identifies an object. Service names are case-insensitive.
 fn key(kind: ObjectKind, name: &str) -> (ObjectKind, String) {
     (kind, if kind == ObjectKind::Service { name.to_ascii_lowercase() } else { name.to_owned() })
 }
 
 /// Returns the steps that remove a stack.
-pub(super) fn removal(present: &Present, name: &str) -> Vec<Step> {
-    present.of_stack(name).iter().map(removed).collect()
+pub(super) fn removal(existing: &Existing, name: &str) -> Vec<Step> {
+    existing.of_stack(name).iter().map(removed).collect()
 }
 
 fn removed(owned: &Owned<'_>) -> Step {
     step(owned.kind, owned.name, Change::Remove { id: owned.id.to_owned() }, "")
 }
 
-fn left(kind: ObjectKind, name: &str, id: &str, note: &str) -> Step {
+fn unchanged(kind: ObjectKind, name: &str, id: &str, note: &str) -> Step {
     step(kind, name, Change::Unchanged { id: id.to_owned() }, note)
 }
 
@@ -103,64 +124,68 @@ fn step(kind: ObjectKind, name: &str, change: Change, note: &str) -> Step {
     Step { kind, name: name.to_owned(), change, note: note.to_owned() }
 }
 
-/// Refuses to touch what belongs to another stack, or to none.
-fn refuse_foreign(
+/// Returns an error if an existing object belongs to another stack or to no stack.
+fn check_owner(
     kind: ObjectKind,
     name: &str,
     stack: &str,
     labels: Option<&HashMap<String, String>>,
 ) -> anyhow::Result<()> {
-    let whose = match stack_of(labels) {
+    let ownership = match stack_of(labels) {
         Some(owner) if owner == stack => return Ok(()),
         Some(owner) => format!("belongs to the stack {owner}"),
         None => "belongs to no stack".to_owned(),
     };
+
     let word = kind.word();
     match kind {
         ObjectKind::Service => bail!(
-            "the {word} {name} is there already and {whose}: remove it with `shoal {word} rm {name}`, or name the stack \
-             otherwise"
+            "the {word} {name} already exists and {ownership}: remove it with `shoal {word} rm {name}`, or choose another \
+             stack name"
         ),
         ObjectKind::Network | ObjectKind::Secret | ObjectKind::Config => bail!(
-            "the {word} {name} is there already and {whose}: use it with `external: true`, or give the stack's own \
-             another `name:`"
+            "the {word} {name} already exists and {ownership}: declare it with `external: true`, or choose another `name:` \
+             in the file"
         ),
     }
 }
 
-fn network(declared: &Network, stack: &str, present: &Present) -> anyhow::Result<Option<Step>> {
+fn network(declared: &Network, stack: &str, existing: &Existing) -> anyhow::Result<Option<Step>> {
     let name = declared.name.as_str();
-    let Some(found) = present.networks.get(name) else {
+    let Some(found) = existing.networks.get(name) else {
         ensure!(
             !declared.external,
-            "the network {name} is external, but it is not there: make it with `shoal network create {name}`"
+            "the external network {name} does not exist: create it with `shoal network create {name}`"
         );
         return Ok(Some(step(ObjectKind::Network, name, Change::CreateNetwork(declared.clone()), "")));
     };
     if declared.external {
         return Ok(None);
     }
-    refuse_foreign(ObjectKind::Network, name, stack, found.labels.as_ref())?;
+    check_owner(ObjectKind::Network, name, stack, found.labels.as_ref())?;
+
     let differ = [
         ("attachable", found.attachable.unwrap_or_default() != declared.attachable),
         ("internal", found.internal.unwrap_or_default() != declared.internal),
         ("labels", found.labels.as_ref() != Some(&declared.labels)),
     ];
     let differ: Vec<&str> = differ.iter().filter(|(_, differs)| *differs).map(|(what, _)| *what).collect();
-    let note = match differ.is_empty() {
-        true => String::new(),
-        false => format!("differs in {}, but networks cannot be changed: remove it first", differ.join(", ")),
+    let note = if differ.is_empty() {
+        String::new()
+    } else {
+        format!("differs in {}, but networks cannot be changed: remove it first", differ.join(", "))
     };
-    Ok(Some(left(ObjectKind::Network, name, found.id.as_deref().unwrap_or(name), &note)))
+    Ok(Some(unchanged(ObjectKind::Network, name, found.id.as_deref().unwrap_or(name), &note)))
 }
 
-fn data(kind: ObjectKind, blob: &SecretOrConfig, stack: &str, present: &Present) -> anyhow::Result<Option<Step>> {
-    let (word, name) = (kind.word(), blob.name.as_str());
-    let found = present.data(kind).get(name);
+fn data(kind: ObjectKind, blob: &SecretOrConfig, stack: &str, existing: &Existing) -> anyhow::Result<Option<Step>> {
+    let word = kind.word();
+    let name = blob.name.as_str();
+    let found = existing.data(kind).get(name);
     let Some(bytes) = &blob.data else {
         ensure!(
             found.is_some(),
-            "the {word} {name} is external, but it is not there: make it with `shoal {word} create {name} FILE`"
+            "the external {word} {name} does not exist: create it with `shoal {word} create {name} FILE`"
         );
         return Ok(None);
     };
@@ -168,67 +193,73 @@ fn data(kind: ObjectKind, blob: &SecretOrConfig, stack: &str, present: &Present)
         return Ok(Some(step(kind, name, Change::CreateData(blob.clone()), "")));
     };
     let labels = spec.as_ref().and_then(|spec| spec.labels.as_ref());
-    refuse_foreign(kind, name, stack, labels)?;
-    // Nobody is shown a secret's bytes.
+    check_owner(kind, name, stack, labels)?;
+
+    // The API never returns the contents of a secret, so only a config can be compared here.
     let shown = spec.as_ref().filter(|_| kind == ObjectKind::Config).and_then(decoded);
-    ensure!(shown.as_ref().is_none_or(|shown| shown == bytes), "{}", other_bytes(kind, name));
+    ensure!(shown.as_ref().is_none_or(|shown| shown == bytes), "{}", changed_contents_error(kind, name));
+
     let id = id.clone().unwrap_or_else(|| name.to_owned());
     let version = version.as_ref().and_then(|version| version.index).unwrap_or_default();
     let same_labels = labels == Some(&blob.labels);
     let (change, note) = match (same_labels, shown) {
         (true, Some(_)) => (Change::Unchanged { id }, ""),
-        (true, None) => {
-            (Change::CompareData { id, version, blob: blob.clone() }, "the node compares its bytes on deployment")
-        }
+        (true, None) => (
+            Change::CompareData { id, version, blob: blob.clone() },
+            "the node compares the contents during deployment",
+        ),
         (false, _) => (Change::LabelData { id, version, blob: blob.clone() }, "labels"),
     };
     Ok(Some(step(kind, name, change, note)))
 }
 
-/// Returns why a secret or config is not changed, and what to do.
-pub(super) fn other_bytes(kind: ObjectKind, name: &str) -> String {
+/// Returns the error for a secret or config whose contents differ from the existing object.
+pub(super) fn changed_contents_error(kind: ObjectKind, name: &str) -> String {
     let word = kind.word();
     format!(
-        "the {word} {name} is there already with other bytes, and bytes are never changed: give the new ones another \
-         name in the file, such as `name: {name}-2`, and services move to them"
+        "the {word} {name} already exists with different contents, and a deployment cannot change them: give it a new \
+         name in the file, such as `name: {name}-2`, and its services will switch to the new {word}"
     )
 }
 
-fn service(mut spec: ServiceSpec, stack: &str, present: &Present) -> anyhow::Result<Step> {
-    identify(&mut spec, |kind, name| present.data(kind).get(name)?.id.clone());
+fn service(mut spec: ServiceSpec, stack: &str, existing: &Existing) -> anyhow::Result<Step> {
+    fill_ids(&mut spec, |kind, name| existing.data(kind).get(name)?.id.clone());
     let name = spec.name.clone().unwrap_or_default();
-    let meant = spec.labels.as_ref().and_then(|labels| present.images.get(labels.get(IMAGE_LABEL)?));
-    let Some(found) = present.service(&name) else {
-        if let Some(Err(why)) = meant {
+    let resolved = spec.labels.as_ref().and_then(|labels| existing.images.get(labels.get(IMAGE_LABEL)?));
+    let Some(found) = existing.service(&name) else {
+        if let Some(Err(why)) = resolved {
             bail!("the service {name} cannot be created: {why}");
         }
         return Ok(step(ObjectKind::Service, &name, Change::CreateService(Box::new(spec)), ""));
     };
-    let there = found.spec.clone().unwrap_or_default();
-    refuse_foreign(ObjectKind::Service, &name, stack, there.labels.as_ref())?;
-    let stands = found.update_status.as_ref().is_none_or(stands);
-    // What did not go through is looked for again: after a rollback the image of before runs.
-    keep(&mut spec, &there, |pinned| {
-        stands && meant.and_then(|meant| meant.as_ref().ok()).is_none_or(|meant| meant == pinned)
-    });
+
+    let current = found.spec.clone().unwrap_or_default();
+    check_owner(ObjectKind::Service, &name, stack, current.labels.as_ref())?;
+
+    // After a failed update the image is resolved again, because a rollback has restored the previous image.
+    let is_applied = found.update_status.as_ref().is_none_or(is_update_applied);
+    let digest = resolved.and_then(|resolved| resolved.as_ref().ok());
+    carry_over(&mut spec, &current, |pinned| is_applied && digest.is_none_or(|digest| digest == pinned));
+
     let id = found.id.clone().unwrap_or_else(|| name.clone());
-    let mut differ = same::differences(&spec, &with_network_names(there, present));
-    if !stands {
-        differ.push("its last update did not go through".to_owned());
+    let mut differ = diff::differences(&spec, &with_network_names(current, existing));
+    if !is_applied {
+        differ.push("its last update did not complete".to_owned());
     }
     if differ.is_empty() {
         let note =
-            if matches!(meant, Some(Err(_))) { "its tag is not followed: nobody says what it means now" } else { "" };
-        return Ok(left(ObjectKind::Service, &name, &id, note));
+            if matches!(resolved, Some(Err(_))) { "cannot resolve the tag, keeping the current image" } else { "" };
+        return Ok(unchanged(ObjectKind::Service, &name, &id, note));
     }
+
     let version = found.version.as_ref().and_then(|version| version.index).unwrap_or_default();
     let change = Change::UpdateService { id, version, spec: Box::new(spec) };
     Ok(step(ObjectKind::Service, &name, change, &differ.join(", ")))
 }
 
-/// Returns `true` if a service with this status runs, or is about to run, what was last asked for. One without a state
-/// was paused, and written since.
-fn stands(status: &ServiceUpdateStatus) -> bool {
+/// Returns `true` if the service runs, or is about to run, its last requested spec. A status without a state means
+/// that an update was paused and the service has been written since.
+fn is_update_applied(status: &ServiceUpdateStatus) -> bool {
     match status.state {
         Some(UpdateState::UPDATING | UpdateState::COMPLETED) => true,
         None
@@ -242,27 +273,27 @@ fn stands(status: &ServiceUpdateStatus) -> bool {
     }
 }
 
-/// Keeps of a service what its Compose file says nothing of: how often its tasks were replaced by force, and which
-/// image its image's name meant, if that `holds`. And what it says in other words, which would replace its tasks.
-fn keep(spec: &mut ServiceSpec, there: &ServiceSpec, holds: impl Fn(&str) -> bool) {
-    let Some(there_task) = &there.task_template else { return };
+/// Copies values from the existing spec that would otherwise replace tasks needlessly: the force-update counter, the
+/// pinned image if `is_current` accepts its digest, and lists that are equivalent but written differently.
+fn carry_over(spec: &mut ServiceSpec, current: &ServiceSpec, is_current: impl Fn(&str) -> bool) {
+    let Some(current_task) = &current.task_template else { return };
     let label = |spec: &ServiceSpec| spec.labels.as_ref().and_then(|labels| labels.get(IMAGE_LABEL).cloned());
-    let name = label(spec).filter(|name| label(there).as_ref() == Some(name));
+    let name = label(spec).filter(|name| label(current).as_ref() == Some(name));
     let task = spec.task_template.get_or_insert_default();
-    task.force_update = there_task.force_update;
-    let (container, Some(there)) = (task.container_spec.get_or_insert_default(), &there_task.container_spec) else {
-        return;
-    };
-    let image = there.image.as_ref().filter(|image| holds(split_digest(image).1.unwrap_or_default()));
-    if image.zip(name).is_some_and(|(image, name)| is_called(image, &name)) {
+    task.force_update = current_task.force_update;
+
+    let container = task.container_spec.get_or_insert_default();
+    let Some(current) = &current_task.container_spec else { return };
+    let image = current.image.as_ref().filter(|image| is_current(split_digest(image).1.unwrap_or_default()));
+    if image.zip(name).is_some_and(|(image, name)| matches_name(image, &name)) {
         container.image = image.cloned();
     }
-    same::keep_words(container, there);
+    diff::keep_equivalent_lists(container, current);
 }
 
-/// Returns `true` if a pinned image is one that is meant by this name. A service that was rolled back, and scaled
-/// since, has the name of what was asked for, and the image of before.
-fn is_called(image: &str, name: &str) -> bool {
+/// Returns `true` if a pinned image matches an image name. They can differ after a service was rolled back and then
+/// scaled: its label has the requested name, but it runs the previous image.
+fn matches_name(image: &str, name: &str) -> bool {
     let (image, digest) = split_digest(image);
     let (name, asked) = split_digest(name);
     image.parse::<Reference>() == name.parse::<Reference>() && (asked.is_none() || asked == digest)
@@ -272,8 +303,8 @@ fn split_digest(image: &str) -> (&str, Option<&str>) {
     image.split_once('@').map_or((image, None), |(name, digest)| (name, Some(digest)))
 }
 
-/// Names the secrets and configs of a service by id too, where that is known.
-pub(super) fn identify(spec: &mut ServiceSpec, id: impl Fn(ObjectKind, &str) -> Option<String>) {
+/// Fills in the IDs of a service's secrets and configs, where `id` knows them.
+pub(super) fn fill_ids(spec: &mut ServiceSpec, id: impl Fn(ObjectKind, &str) -> Option<String>) {
     let container = spec.task_template.as_mut().and_then(|task| task.container_spec.as_mut());
     let Some(container) = container else { return };
     for secret in container.secrets.iter_mut().flatten() {
@@ -288,10 +319,10 @@ pub(super) fn identify(spec: &mut ServiceSpec, id: impl Fn(ObjectKind, &str) -> 
     }
 }
 
-/// Names the networks of a service as files name them: what is there has their ids.
-fn with_network_names(mut spec: ServiceSpec, present: &Present) -> ServiceSpec {
+/// Replaces the network IDs in an existing spec with names, so that it can be compared with a Compose file.
+fn with_network_names(mut spec: ServiceSpec, existing: &Existing) -> ServiceSpec {
     for attachment in spec.task_template.iter_mut().flat_map(|task| task.networks.iter_mut().flatten()) {
-        let mut networks = present.networks.values();
+        let mut networks = existing.networks.values();
         if let Some(network) = networks.find(|network| network.id.is_some() && network.id == attachment.target) {
             attachment.target.clone_from(&network.name);
         }

@@ -1,4 +1,4 @@
-//! The steps from what is there to what a stack declares, and how they read.
+//! The steps of a deployment plan and their printed form.
 
 use std::fmt;
 
@@ -7,42 +7,53 @@ use bollard::models::ServiceSpec;
 use crate::commands::objects::ObjectKind;
 use crate::compose::{Network, SecretOrConfig};
 
-/// What becomes of one object.
+/// The planned change to one object.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Step {
     pub(super) kind: ObjectKind,
     pub(super) name: String,
     pub(super) change: Change,
-    /// What the operator should know of it; empty if there is nothing to say.
+    /// An explanation for the user, or an empty string.
     pub(super) note: String,
 }
 
-/// What is done with the object. It holds bytes of secrets, which no output of it shows.
+/// The action for one object. It can hold the contents of a secret, which its `Debug` output omits.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Change {
-    /// It is as it should be.
-    Unchanged { id: String },
-    /// The stack has it though the files do not declare it.
+    Unchanged {
+        id: String,
+    },
+    /// The object belongs to the stack, but the files no longer declare it and `--prune` is not set.
     NotPruned,
-    /// A network is made.
     CreateNetwork(Network),
-    /// A secret or config is made.
+    /// Create a secret or config.
     CreateData(SecretOrConfig),
-    /// A secret or config has the labels that it should have, and maybe the bytes. Only the node can tell, and it
-    /// refuses other bytes.
-    CompareData { id: String, version: u64, blob: SecretOrConfig },
-    /// A secret or config gets other labels. The node refuses other bytes.
-    LabelData { id: String, version: u64, blob: SecretOrConfig },
-    /// A service is made.
+    /// The labels of a secret or config are unchanged, but only the node can compare the contents. It rejects the
+    /// update if they differ.
+    CompareData {
+        id: String,
+        version: u64,
+        blob: SecretOrConfig,
+    },
+    /// Update the labels of a secret or config. The node rejects the update if the contents differ.
+    LabelData {
+        id: String,
+        version: u64,
+        blob: SecretOrConfig,
+    },
     CreateService(Box<ServiceSpec>),
-    /// A service is changed.
-    UpdateService { id: String, version: u64, spec: Box<ServiceSpec> },
-    /// It is removed.
-    Remove { id: String },
+    UpdateService {
+        id: String,
+        version: u64,
+        spec: Box<ServiceSpec>,
+    },
+    Remove {
+        id: String,
+    },
 }
 
 impl Change {
-    /// Returns what people call it.
+    /// Returns the verb that the printed plan uses for this change.
     pub(super) fn word(&self) -> &'static str {
         match self {
             Self::Unchanged { .. } | Self::NotPruned | Self::CompareData { .. } => "leave",
@@ -60,7 +71,7 @@ impl fmt::Display for Step {
     }
 }
 
-/// Returns how much is done, in one line.
+/// Returns a line with the number of steps of each kind.
 pub(super) fn summary(steps: &[Step]) -> String {
     let count = |word| steps.iter().filter(|step| step.change.word() == word).count();
     let counts = ["create", "update", "leave", "remove"].map(|word| format!("{} to {word}", count(word)));

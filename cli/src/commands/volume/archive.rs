@@ -1,4 +1,4 @@
-//! `shoal volume export`, `import` and `move`: backups, restores, and data that follows its service.
+//! `shoal volume export`, `import` and `move` back up, restore and relocate the data of volumes.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -17,47 +17,44 @@ use crate::client::{Client, encoded};
 use crate::commands::output::Output;
 use crate::commands::service::{self, WaitArgs, run_scale};
 
-/// What to export.
 #[derive(Debug, Args)]
 pub struct ExportArgs {
-    /// Write to this file [default: standard output].
+    /// Write to a file instead of standard output.
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Read the directory of this node, as for a global service [default: the node where the volume lives].
+    /// Export the copy on this node, for example for a global service [default: the node that holds the volume].
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// The name of the volume.
+    /// Volume name.
     #[arg(value_name = "VOLUME")]
     name: String,
 }
 
-/// What to import.
 #[derive(Debug, Args)]
 pub struct ImportArgs {
-    /// The node that gets the volume [default: where it lives if that node is up, else this one].
+    /// Node to import the volume on [default: the node that holds the volume if it is up, otherwise this node].
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
-    /// Replace what the volume has.
+    /// Replace the existing contents of the volume.
     #[arg(short, long)]
     force: bool,
-    /// The name of the volume.
+    /// Volume name.
     #[arg(value_name = "VOLUME")]
     name: String,
-    /// The archive, or `-` for standard input.
+    /// Archive to read, or `-` for standard input.
     #[arg(value_name = "FILE|-")]
     file: PathBuf,
 }
 
-/// What to move.
 #[derive(Debug, Args)]
 pub struct MoveArgs {
-    /// Replace what a directory of this name has on that node.
+    /// Replace an existing volume of the same name on the destination node.
     #[arg(short, long)]
     force: bool,
-    /// The name of the volume.
+    /// Volume name.
     #[arg(value_name = "VOLUME")]
     name: String,
-    /// The node that gets it, by name or id.
+    /// Name or ID of the destination node.
     #[arg(value_name = "NODE")]
     node: String,
 }
@@ -69,18 +66,23 @@ fn path(name: &str, node: Option<&str>) -> String {
 pub(super) async fn export(args: &ExportArgs, client: &Client) -> anyhow::Result<()> {
     ensure!(
         args.output.is_some() || !std::io::stdout().is_terminal(),
-        "an archive is not for a terminal: give -o FILE"
+        "refusing to write an archive to a terminal: use -o FILE or redirect the output"
     );
+
     let body = client.open(&path(&args.name, args.node.as_deref())).await?.into_body();
-    let broken =
-        |_| std::io::Error::other("the archive broke off, and the node's log says why: a task may write to the volume");
+    let broken = |_| {
+        std::io::Error::other(
+            "the archive is incomplete, perhaps because a task wrote to the volume: see the node's log",
+        )
+    };
     let mut archive = StreamReader::new(body.into_data_stream().map_err(broken));
     let Some(file) = args.output.as_ref().filter(|file| !file.exists() || file.is_file()) else {
         let mut out =
             File::options().append(true).open(args.output.as_deref().unwrap_or("/dev/stdout".as_ref())).await?;
         return Ok(tokio::io::copy_buf(&mut archive, &mut out).await.map(drop)?);
     };
-    // The last backup stays until this one is whole.
+
+    // Keep the previous backup until the new one is complete.
     let partial = file.with_added_extension("part");
     let written = async {
         let mut out = File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial).await?;
@@ -88,7 +90,10 @@ pub(super) async fn export(args: &ExportArgs, client: &Client) -> anyhow::Result
         out.sync_all().await?;
         tokio::fs::rename(&partial, file).await
     };
-    let written = written.await.inspect_err(|_| drop(std::fs::remove_file(&partial)));
+    let written = written.await;
+    if written.is_err() {
+        let _ = std::fs::remove_file(&partial);
+    }
     written.with_context(|| format!("cannot write {}", file.display()))
 }
 
@@ -103,39 +108,43 @@ pub(super) async fn import(args: &ImportArgs, client: &Client, output: &mut Outp
     Ok(output.line(&args.name)?)
 }
 
-/// Whatever becomes of the move, the services get their replicas back.
+/// Stops the services that mount a volume, moves it, and restores their replica counts even if the move failed.
 pub(super) async fn relocate(args: &MoveArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    // A mistyped node stops nothing.
+    // Look up the node first, so that a mistyped name does not stop any service.
     client.ask::<serde_json::Value>(&format!("/nodes/{}", encoded(&args.node))).await?;
     let services: Vec<Service> = service::ask(client, "/services").await?;
     let users: Vec<(String, u32)> = services.into_iter().filter_map(|service| user(service, &args.name)).collect();
-    let moved = async {
-        for (name, replicas) in &users {
-            output.note(&format!(
-                "{name} stops meanwhile; should this command be killed: shoal service scale {name}={replicas}"
-            ));
-        }
-        let stopped: Vec<_> = users.iter().map(|(name, _)| (name.clone(), 0)).collect();
-        ensure!(
-            run_scale(WaitArgs::new(true), &stopped, client, output).await? == ExitCode::SUCCESS,
-            "its services still run"
-        );
-        let (path, to) = (
-            format!("/shoal/volumes/{}/move?force={}", encoded(&args.name), args.force),
-            PlaceVolume { node: args.node.clone() },
-        );
-        tokio::select! {
-            moved = client.tell(&path, &to) => moved?,
-            _ = tokio::signal::ctrl_c() => anyhow::bail!("interrupted"),
-        }
-        Ok(output.line(&format!("{} lives on {}", args.name, args.node))?)
-    };
-    let moved = moved.await;
-    let back = run_scale(WaitArgs::new(moved.is_ok()), &users, client, output).await;
-    moved.with_context(|| format!("cannot move volume {}", args.name)).and(back)
+
+    let moved = stop_and_move(args, &users, client, output).await;
+    let restored = run_scale(WaitArgs::new(moved.is_ok()), &users, client, output).await;
+    moved.with_context(|| format!("cannot move volume {}", args.name)).and(restored)
 }
 
-/// Returns name and replicas of a service, if it has any and mounts this volume.
+async fn stop_and_move(
+    args: &MoveArgs,
+    users: &[(String, u32)],
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    for (name, replicas) in users {
+        output.note(&format!(
+            "Stopping {name} during the move. If this command is killed, run: shoal service scale {name}={replicas}"
+        ));
+    }
+    let stopped: Vec<_> = users.iter().map(|(name, _)| (name.clone(), 0)).collect();
+    let code = run_scale(WaitArgs::new(true), &stopped, client, output).await?;
+    ensure!(code == ExitCode::SUCCESS, "the services that mount it are still running");
+
+    let path = format!("/shoal/volumes/{}/move?force={}", encoded(&args.name), args.force);
+    let destination = PlaceVolume { node: args.node.clone() };
+    tokio::select! {
+        moved = client.post_without_response(&path, &destination) => moved?,
+        _ = tokio::signal::ctrl_c() => anyhow::bail!("interrupted"),
+    }
+    Ok(output.line(&format!("{} lives on {}", args.name, args.node))?)
+}
+
+/// Returns the name and replica count of a service, if it mounts the volume and has at least one replica.
 fn user(service: Service, volume: &str) -> Option<(String, u32)> {
     let spec = service.spec?;
     let mounts = spec.task_template?.container_spec?.mounts?;

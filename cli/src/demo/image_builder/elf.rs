@@ -1,7 +1,6 @@
-//! ELF: finds the files that a program needs to run.
+//! Finds the ELF interpreter and the shared libraries that a program needs.
 //!
-//! Input: an executable. Output: its interpreter and all shared libraries, each with its path in the image. Libraries
-//! are found as by the loader (`ld.so(8)`), but without its cache.
+//! The search follows the rules of the dynamic loader (`ld.so(8)`), but does not use the loader's cache.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -23,10 +22,10 @@ use super::BuildError;
 
 type Header = elf::FileHeader64<Endianness>;
 
-/// Most libraries of a program. Large programs need about two hundred.
+/// Maximum number of libraries per program. Large programs need about two hundred.
 const LIBRARIES_MAX: usize = 1000;
 
-/// A processor that images can be built for.
+/// A CPU architecture that images can be built for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Architecture {
     X86_64,
@@ -34,7 +33,7 @@ pub(super) enum Architecture {
 }
 
 impl Architecture {
-    /// Returns Go's name of the architecture, which images use.
+    /// Returns the name of the architecture in OCI images, which is Go's `GOARCH` value.
     pub(super) const fn oci_name(self) -> &'static str {
         match self {
             Self::X86_64 => "amd64",
@@ -42,7 +41,7 @@ impl Architecture {
         }
     }
 
-    /// Returns the standard directories for libraries: first Debian's, then those of other distributions.
+    /// Returns the standard library directories: first those used by Debian, then those used by other distributions.
     const fn library_directories(self) -> [&'static str; 6] {
         match self {
             Self::X86_64 => {
@@ -59,7 +58,7 @@ impl Architecture {
 #[derive(Debug)]
 pub(super) struct Program {
     pub(super) architecture: Architecture,
-    /// Path in the image → file on this machine.
+    /// Maps each path in the image to its source file on this machine.
     pub(super) files: BTreeMap<PathBuf, PathBuf>,
 }
 
@@ -69,7 +68,7 @@ struct Object {
     architecture: Architecture,
     interpreter: Option<PathBuf>,
     needed: Vec<String>,
-    /// Directories to search first. They may begin with `$ORIGIN`.
+    /// The directories from `RPATH` and `RUNPATH`, which are searched first. They may start with `$ORIGIN`.
     search: Vec<String>,
 }
 
@@ -80,19 +79,21 @@ struct FoundLibrary {
 }
 
 impl Program {
-    /// Finds everything that `executable`, which will be `name` in the image, needs.
+    /// Finds all files that `executable` needs. `name` is the path of the executable in the image.
     pub(super) fn collect(executable: &Path, name: &Path) -> Result<Self, BuildError> {
         let object = Object::read(executable)?;
         let architecture = object.architecture;
         let mut program = Self { architecture, files: BTreeMap::new() };
         program.files.insert(name.to_owned(), executable.to_owned());
+
         let mut seen = BTreeSet::new();
         if let Some(interpreter) = &object.interpreter {
-            // Libraries may need the loader too, which is in the image already.
+            // Libraries can also depend on the loader, which must not be added twice.
             seen.extend(interpreter.file_name().and_then(OsStr::to_str).map(str::to_owned));
             program.files.insert(interpreter.clone(), interpreter.clone());
         }
-        // Breadth first, as the loader does: the first library found with a name is used by all.
+
+        // Search breadth first, like the loader. The first library that is found for a name serves all its users.
         let mut pending = VecDeque::from([(executable.to_owned(), name.to_owned(), object)]);
         while let Some((host, image, object)) = pending.pop_front() {
             for library in &object.needed {
@@ -102,6 +103,7 @@ impl Program {
                 if seen.len() > LIBRARIES_MAX {
                     return Err(BuildError::Libraries { path: executable.to_owned(), max: LIBRARIES_MAX });
                 }
+
                 let (found, parsed) = find(library, &host, &image, &object.search, architecture)
                     .ok_or_else(|| BuildError::Library { name: library.clone(), needed_by: host.clone() })?;
                 program.files.insert(found.image.clone(), found.host.clone());
@@ -112,8 +114,8 @@ impl Program {
     }
 }
 
-/// Looks for a library in the directories that the file using it names, then in the standard ones. Ignores files for
-/// other processors, as the loader does.
+/// Searches for a library in the `search` directories and then in the standard directories. Like the loader, it skips
+/// files for other architectures.
 fn find(
     library: &str,
     host: &Path,
@@ -132,21 +134,24 @@ fn find(
     })
 }
 
-/// Replaces `$ORIGIN` by the directory of the file `of`, which differs between this machine and the image.
-fn expand(directory: &str, of: &Path) -> PathBuf {
+/// Replaces `$ORIGIN` with the directory of `file`, which differs between this machine and the image.
+fn expand(directory: &str, file: &Path) -> PathBuf {
     let rest = directory.strip_prefix("$ORIGIN").or_else(|| directory.strip_prefix("${ORIGIN}"));
     let path = match rest {
-        Some(rest) => of.parent().unwrap_or(Path::new("/")).join(rest.trim_start_matches('/')),
+        Some(rest) => file.parent().unwrap_or(Path::new("/")).join(rest.trim_start_matches('/')),
         None => PathBuf::from(directory),
     };
-    // `$ORIGIN/../lib` must become a plain path in the image.
-    path.components().fold(PathBuf::new(), |mut path, component| {
-        match component {
-            std::path::Component::ParentDir => drop(path.pop()),
-            other => path.push(other),
+
+    // Paths in the image must not contain `..`, as in `$ORIGIN/../lib`.
+    let mut normalized = PathBuf::new();
+    for component in path.components() {
+        if component == std::path::Component::ParentDir {
+            normalized.pop();
+        } else {
+            normalized.push(component);
         }
-        path
-    })
+    }
+    normalized
 }
 
 impl Object {
@@ -155,6 +160,7 @@ impl Object {
         let cache = ReadCache::new(file);
         let broken =
             |reason: &dyn std::fmt::Display| BuildError::Elf { path: path.to_owned(), reason: reason.to_string() };
+
         let header = Header::parse(&cache).map_err(|error| broken(&error))?;
         let endian = header.endian().map_err(|error| broken(&error))?;
         let architecture = match (endian, header.e_machine(endian)) {
@@ -178,6 +184,7 @@ fn parse<'a, R: ReadRef<'a>>(
         if let Some(interpreter) = segment.interpreter(endian, data)? {
             object.interpreter = Some(PathBuf::from(OsStr::from_bytes(interpreter)));
         }
+
         let Some(dynamic) = segment.dynamic(endian, data)? else { continue };
         let strings = strings(segments, dynamic, endian, data);
         for entry in dynamic.iter().take_while(|entry| entry.tag(endian) != elf::DT_NULL) {
@@ -194,8 +201,8 @@ fn parse<'a, R: ReadRef<'a>>(
     Ok(object)
 }
 
-/// Returns the table with the strings of the dynamic section. Its address is converted to an offset in the file by the
-/// segment that is loaded there.
+/// Returns the string table of the dynamic section. The table's virtual address is converted to a file offset using
+/// the segment that is loaded at that address.
 fn strings<'a, R: ReadRef<'a>>(
     segments: &[elf::ProgramHeader64<Endianness>],
     dynamic: &[elf::Dyn64<Endianness>],
@@ -206,6 +213,7 @@ fn strings<'a, R: ReadRef<'a>>(
     let (Some(address), Some(bytes)) = (value(elf::DT_STRTAB), value(elf::DT_STRSZ)) else {
         return StringTable::default();
     };
+
     let place = segments.iter().filter(|segment| segment.p_type(endian) == elf::PT_LOAD).find_map(|segment| {
         let within = address.checked_sub(segment.p_vaddr(endian))?;
         (within < segment.p_filesz(endian)).then(|| segment.p_offset(endian).checked_add(within)).flatten()
@@ -225,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_test_program_and_its_libraries_are_found() {
+    fn finds_the_libraries_of_this_test() {
         let executable = std::env::current_exe().unwrap();
         let program = Program::collect(&executable, Path::new("/bin/test")).unwrap();
         assert_eq!(program.files[Path::new("/bin/test")], executable);
@@ -234,24 +242,26 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_program_is_refused() {
+    fn invalid_executables_are_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("x");
         assert!(matches!(Program::collect(&path, Path::new("/x")), Err(BuildError::Read { .. })));
+
         let real = std::fs::read("/bin/true").unwrap();
         for bytes in [&b""[..], b"#!/bin/sh\n", &real[..40], &real[..100]] {
             std::fs::write(&path, bytes).unwrap();
             assert!(matches!(Program::collect(&path, Path::new("/x")), Err(BuildError::Elf { .. })));
         }
+
         let mut foreign = real.clone();
         foreign[18] = 3;
         std::fs::write(&path, foreign).unwrap();
         assert!(matches!(Program::collect(&path, Path::new("/x")), Err(BuildError::Machine { machine: 3, .. })));
     }
 
-    /// Changes each byte of the headers in turn. Errors are expected, panics are not.
+    /// Flips each byte of the headers in turn. Errors are allowed, but panics are not.
     #[test]
-    fn broken_headers_do_no_harm() {
+    fn corrupt_headers_do_not_panic() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("x");
         let real = std::fs::read("/bin/true").unwrap();
@@ -264,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn origin_is_replaced_on_both_sides() {
+    fn origin_is_expanded() {
         assert_eq!(expand("$ORIGIN/../lib", Path::new("/opt/x/bin/web")), Path::new("/opt/x/lib"));
         assert_eq!(expand("${ORIGIN}", Path::new("/bin/web")), Path::new("/bin"));
         assert_eq!(expand("/usr/lib/x", Path::new("/bin/web")), Path::new("/usr/lib/x"));

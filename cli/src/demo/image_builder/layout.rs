@@ -1,8 +1,7 @@
-//! The layout of a built image: its documents, and the tar around them.
+//! Writes the JSON documents of a built image and the archive that contains them.
 //!
-//! Input: the layer's digest and what to run. Output: an OCI image layout with a `manifest.json` beside it, in which
-//! older versions of Docker find the same image. Documents are written from structures with a fixed order, so that the
-//! same input gives the same bytes.
+//! The archive is an OCI image layout with an additional `manifest.json` for older versions of Docker. The documents
+//! are serialized from structs with a fixed field order, so the same input produces the same bytes.
 
 use std::{collections::BTreeMap, io::Write};
 
@@ -26,7 +25,7 @@ pub(super) struct BuiltLayer {
     pub(super) bytes: u64,
 }
 
-/// All documents of the image.
+/// The serialized JSON documents of the image.
 #[derive(Debug)]
 pub(super) struct Layout {
     config: Vec<u8>,
@@ -121,7 +120,7 @@ struct DockerManifest {
 }
 
 fn json(document: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(document).expect("strings and numbers always have a JSON form")
+    serde_json::to_vec(document).expect("structs of strings and numbers always serialize")
 }
 
 fn blob_path(digest: &Digest) -> String {
@@ -148,7 +147,8 @@ impl Layout {
             config: descriptor(CONFIG_TYPE, config_digest, config.len() as u64),
             layers: [descriptor(LAYER_TYPE, layer.digest, layer.bytes)],
         });
-        // Docker's own list holds no digests.
+
+        // `RepoTags` in Docker's `manifest.json` cannot contain digests.
         let tag = reference.without_digest();
         let index = json(&IndexDocument {
             schema_version: 2,
@@ -164,6 +164,7 @@ impl Layout {
                 ..descriptor(MANIFEST_TYPE, Digest::of(&manifest), manifest.len() as u64)
             }],
         });
+
         let docker_manifest = json(&[DockerManifest {
             config: blob_path(&config_digest),
             repo_tags: tag.iter().map(Reference::to_string).collect(),
@@ -172,7 +173,7 @@ impl Layout {
         Self { config, manifest, index, docker_manifest, layer: *layer }
     }
 
-    /// The digest of the manifest.
+    /// Returns the digest of the manifest.
     pub(super) fn digest(&self) -> Digest {
         Digest::of(&self.manifest)
     }
@@ -182,27 +183,31 @@ impl Layout {
         append(&mut builder, "oci-layout", br#"{"imageLayoutVersion":"1.0.0"}"#)?;
         append(&mut builder, "index.json", &self.index)?;
         append(&mut builder, "manifest.json", &self.docker_manifest)?;
+
         let mut documents = [&self.config, &self.manifest].map(|bytes| (blob_path(&Digest::of(bytes)), bytes));
         documents.sort();
         for (path, bytes) in documents {
             append(&mut builder, &path, bytes)?;
         }
+
         self.append_layer(&mut builder, root)?;
         builder.into_inner().map_err(BuildError::Write)?;
         out.flush().map_err(BuildError::Write)
     }
 
-    /// Writes the layer directly to the tar, whose header needs its length first.
+    /// Streams the layer into the archive, and checks that its size and digest have not changed.
     fn append_layer(&self, builder: &mut Builder<impl Write>, root: &Root) -> Result<(), BuildError> {
         let mut header = header(self.layer.bytes);
         header.set_path(blob_path(&self.layer.digest)).map_err(BuildError::Write)?;
         header.set_cksum();
+
         let out = builder.get_mut();
         out.write_all(header.as_bytes()).map_err(BuildError::Write)?;
         let mut hashed = HashingWriter::new(&mut *out);
         root.write(&mut hashed)?;
+
         let hasher = hashed.into_hasher();
-        // The length of a tar is a multiple of the block size, so that no padding follows.
+        // The layer is itself a tar, so its size is a multiple of the block size and it needs no padding.
         if hasher.bytes() != self.layer.bytes || hasher.finish() != self.layer.digest {
             return Err(BuildError::Changed("the executable or one of its libraries".into()));
         }

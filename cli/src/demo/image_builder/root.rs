@@ -1,7 +1,7 @@
-//! The root file system of a built image, as one layer.
+//! Writes the root file system of a built image as a single layer.
 //!
-//! Input: files of this machine and their paths in the image. Output: a tar with sorted entries, times of zero, and
-//! root as owner. It is written twice, first to compute its digest, so that it need not be kept in memory or on disk.
+//! The layer is a tar with sorted entries, zero timestamps and root as the owner. It is written twice, the first time
+//! only to compute its digest, so that it never has to be stored in memory or in a temporary file.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,11 +22,11 @@ const GROUP: &str = "root:x:0:\nnogroup:x:65534:\n";
 enum Node {
     Directory(u32),
     Text(&'static str),
-    /// A file of this machine.
+    /// A copy of a file on this machine.
     Copy(PathBuf),
 }
 
-/// The entries, by path without the leading slash.
+/// The entries of the layer, keyed by path without the leading slash.
 #[derive(Debug)]
 pub(super) struct Root {
     nodes: BTreeMap<PathBuf, Node>,
@@ -41,6 +41,7 @@ impl Root {
         nodes.insert("tmp".into(), Node::Directory(0o1777));
         nodes.insert("etc/passwd".into(), Node::Text(PASSWD));
         nodes.insert("etc/group".into(), Node::Text(GROUP));
+
         for (image, host) in files {
             let path = image.strip_prefix("/").unwrap_or(image);
             let parents: BTreeSet<&Path> = path.ancestors().skip(1).filter(|path| *path != Path::new("")).collect();
@@ -52,7 +53,7 @@ impl Root {
         Self { nodes }
     }
 
-    /// Returns the digest and length that [`Root::write`] will produce.
+    /// Returns the digest and size that [`Root::write`] will produce.
     pub(super) fn describe(&self) -> Result<BuiltLayer, BuildError> {
         let mut sink = HashingWriter::new(io::sink());
         self.write(&mut sink)?;
@@ -60,7 +61,7 @@ impl Root {
         Ok(BuiltLayer { bytes: hasher.bytes(), digest: hasher.finish() })
     }
 
-    /// Writes the layer's tar.
+    /// Writes the layer as a tar archive.
     pub(super) fn write(&self, out: &mut impl Write) -> Result<(), BuildError> {
         let mut builder = Builder::new(out);
         for (path, node) in &self.nodes {
@@ -68,6 +69,7 @@ impl Root {
             header.set_mtime(0);
             header.set_uid(0);
             header.set_gid(0);
+
             match node {
                 Node::Directory(mode) => {
                     header.set_entry_type(EntryType::Directory);
@@ -99,7 +101,8 @@ fn append_copy(
     let bytes = file.metadata().map_err(unreadable)?.len();
     header.set_mode(0o755);
     header.set_size(bytes);
-    let mut body = Exactly { file, left: bytes, error: None, short: false };
+
+    let mut body = ExactReader { file, left: bytes, error: None, short: false };
     let appended = builder.append_data(&mut header, path, &mut body);
     match (body.error, body.short, appended) {
         (Some(source), ..) => Err(unreadable(source)),
@@ -109,15 +112,15 @@ fn append_copy(
     }
 }
 
-/// Reads exactly as many bytes as the header says, and keeps the error if reading fails.
-struct Exactly {
+/// Reads exactly the number of bytes in the tar header. It records read errors to distinguish them from write errors.
+struct ExactReader {
     file: File,
     left: u64,
     error: Option<io::Error>,
     short: bool,
 }
 
-impl Read for Exactly {
+impl Read for ExactReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let want = self.left.min(buffer.len() as u64) as usize;
         if want == 0 {

@@ -1,4 +1,4 @@
-//! Images made of programs of this machine.
+//! Tests that build images from the programs on this machine.
 
 use std::{collections::BTreeMap, os::unix::fs::MetadataExt, path::Path, process::Command};
 
@@ -19,10 +19,11 @@ fn config() -> BuildConfig {
 }
 
 #[test]
-fn a_built_image_runs_with_nothing_but_its_own_files() {
+fn built_image_runs_in_a_chroot() {
     if !is_root_or_skip() {
         return;
     }
+
     let directory = tempfile::tempdir().unwrap();
     let store = ImageStore::open(directory.path()).unwrap();
     for program in ["/bin/true", "/bin/ls", "/bin/bash"] {
@@ -31,9 +32,11 @@ fn a_built_image_runs_with_nothing_but_its_own_files() {
             build_from_executable(Path::new(program), "/bin/hello", "hello:1", &config(), &mut archive).unwrap();
         let loaded = store.load(&archive[..]).unwrap();
         assert_eq!((loaded[0].digest, &loaded[0].references), (built.digest, &vec![built.reference.clone()]));
+
         let root = store.unpack(&built.digest).unwrap().remove(0);
         let output = Command::new("chroot").arg(&root).args(["/bin/hello", "--version"]).output().unwrap();
         assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
+
         assert_eq!(std::fs::metadata(root.join("tmp")).unwrap().mode() & 0o7777, 0o1777);
         assert!(std::fs::read_to_string(root.join("etc/passwd")).unwrap().contains("nobody:x:65534"));
         for directory in ["proc", "sys", "dev", "etc", "root"] {
@@ -44,13 +47,14 @@ fn a_built_image_runs_with_nothing_but_its_own_files() {
 }
 
 #[test]
-fn a_built_image_says_what_to_run() {
+fn built_image_contains_the_config() {
     let directory = tempfile::tempdir().unwrap();
     let store = ImageStore::open(directory.path()).unwrap();
     let mut archive = Vec::new();
     let built =
         build_from_executable(Path::new("/bin/true"), "/bin/hello", "hello:1", &config(), &mut archive).unwrap();
     store.load(&archive[..]).unwrap();
+
     let image = store.image(&built.digest).unwrap();
     let run = image.config.config().clone().unwrap();
     assert_eq!(run.entrypoint().as_deref().unwrap(), ["/bin/hello", "-n"]);
@@ -64,7 +68,7 @@ fn a_built_image_says_what_to_run() {
 }
 
 #[test]
-fn the_same_input_gives_the_same_bytes() {
+fn builds_are_reproducible() {
     let build = || {
         let mut archive = Vec::new();
         build_from_executable(Path::new("/bin/true"), "/bin/hello", "hello:1", &config(), &mut archive).unwrap();
@@ -75,10 +79,12 @@ fn the_same_input_gives_the_same_bytes() {
 
 /// Older versions of Docker read only `manifest.json`.
 #[test]
-fn a_built_image_loads_as_an_old_archive_too() {
+fn built_image_loads_as_legacy_archive() {
     let mut archive = Vec::new();
     build_from_executable(Path::new("/bin/true"), "/bin/hello", "hello:1", &BuildConfig::default(), &mut archive)
         .unwrap();
+
+    // Rename `index.json`, so that the loader has to use `manifest.json`.
     let at = archive.windows(10).position(|bytes| bytes == b"index.json").unwrap();
     let mut header = tar::Header::from_byte_slice(&archive[at..at + 512]).clone();
     header.set_path("ignored.js").unwrap();
@@ -90,7 +96,7 @@ fn a_built_image_loads_as_an_old_archive_too() {
 }
 
 #[test]
-fn what_cannot_be_built_is_refused_with_a_reason() {
+fn invalid_input_returns_specific_errors() {
     let build = |program: &str, name: &str, reference: &str| {
         build_from_executable(Path::new(program), name, reference, &BuildConfig::default(), &mut Vec::new())
             .unwrap_err()

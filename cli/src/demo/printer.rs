@@ -1,4 +1,4 @@
-//! What the demo prints: one line per step, with the seconds since the start before it.
+//! Prints the demo's progress: one line per step, prefixed with the elapsed time.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -6,41 +6,41 @@ use std::time::{Duration, Instant};
 
 /// Prints progress to standard output.
 #[derive(Debug)]
-pub(super) struct Show {
-    begun: Instant,
+pub(super) struct Printer {
+    started: Instant,
 }
 
-impl Show {
-    /// Starts to count the seconds.
+impl Printer {
+    /// Starts the clock.
     pub(super) fn new() -> Self {
-        Self { begun: Instant::now() }
+        Self { started: Instant::now() }
     }
 
-    /// Prints what happens now.
+    /// Prints a step with the elapsed time.
     pub(super) fn step(&self, text: impl Display) {
-        self.print(&format!("[{:5.1} s] {text}", self.begun.elapsed().as_secs_f64()));
+        self.print(&format!("[{:5.1} s] {text}", self.started.elapsed().as_secs_f64()));
     }
 
-    /// Prints something that belongs to the step before.
+    /// Prints indented details of the previous step.
     pub(super) fn detail(&self, text: impl Display) {
         for line in text.to_string().lines() {
             self.print(&format!("          {line}"));
         }
     }
 
-    /// Prints a line as it is.
+    /// Prints a line without a prefix.
     pub(super) fn print(&self, line: &str) {
-        // A closed pipe must not keep the demo from cleaning up.
+        // A closed pipe must not prevent the demo from cleaning up.
         let _ = writeln!(io::stdout().lock(), "{}", line.trim_end());
     }
 }
 
-/// Returns a span in seconds, for people.
+/// Formats a duration in seconds.
 pub(super) fn seconds(span: Duration) -> String {
     format!("{:.2} s", span.as_secs_f64())
 }
 
-/// Returns bytes in MiB, for people.
+/// Formats a size in MiB.
 pub(super) fn mebibytes(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }

@@ -1,4 +1,4 @@
-//! The cables of the demo: a bridge in a namespace of its own, and a veth pair from it to each host. Over netlink.
+//! Builds the demo's network over netlink: a bridge in its own namespace, and a veth pair to each host.
 
 use std::fs::File;
 use std::io;
@@ -11,15 +11,15 @@ use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth};
 
 use super::namespace::Namespace;
 
-/// The name of a host's interface.
+/// The name of the interface inside each host.
 const INTERFACE: &str = "eth0";
-/// Length of the network's prefix.
+/// The prefix length of the hosts' subnet.
 const PREFIX: u8 = 24;
 
-/// Connects hosts, each with its address, through a bridge in `hub`. All namespaces are there and empty.
+/// Connects the hosts through a bridge in `hub` and assigns their addresses. All namespaces must exist and be empty.
 pub(super) fn connect(hub: &Namespace, hosts: &[(Namespace, Ipv4Addr)]) -> io::Result<()> {
     let ends = hosts.iter().map(|(namespace, _)| namespace.open()).collect::<io::Result<Vec<File>>>()?;
-    hub.run(move || with_netlink(async |netlink| make_bridge(&netlink, &ends).await))??;
+    hub.run(move || with_netlink(async |netlink| create_bridge(&netlink, &ends).await))??;
     for (namespace, address) in hosts {
         let address = *address;
         namespace.run(move || with_netlink(async |netlink| set_host(&netlink, address).await))??;
@@ -27,7 +27,7 @@ pub(super) fn connect(hub: &Namespace, hosts: &[(Namespace, Ipv4Addr)]) -> io::R
     Ok(())
 }
 
-/// Runs `work` with a netlink connection of the calling thread's namespace.
+/// Runs `work` with a netlink connection in the calling thread's network namespace.
 fn with_netlink(work: impl AsyncFnOnce(Handle) -> Result<(), rtnetlink::Error>) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
     runtime.block_on(async {
@@ -39,9 +39,10 @@ fn with_netlink(work: impl AsyncFnOnce(Handle) -> Result<(), rtnetlink::Error>) 
     })
 }
 
-async fn make_bridge(netlink: &Handle, ends: &[File]) -> Result<(), rtnetlink::Error> {
+async fn create_bridge(netlink: &Handle, ends: &[File]) -> Result<(), rtnetlink::Error> {
     netlink.link().add(LinkBridge::new("hub").build()).execute().await?;
     let bridge = index(netlink, "hub").await?;
+
     for (number, end) in ends.iter().enumerate() {
         let inside =
             LinkMessageBuilder::<LinkUnspec>::new().name(INTERFACE.to_owned()).setns_by_fd(end.as_raw_fd()).build();

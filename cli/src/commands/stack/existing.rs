@@ -1,4 +1,4 @@
-//! The objects that are there, as a plan looks at them.
+//! A snapshot of the existing objects, which a deployment plan is computed against.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,15 +7,15 @@ use bollard::models::{Network, Secret, Service, ServiceSpec};
 use crate::commands::objects::ObjectKind;
 use crate::compose::NAMESPACE_LABEL;
 
-/// The objects that are there, by name. Configs look as secrets do.
+/// The existing objects, by name. Configs use the `Secret` type because their JSON has the same shape.
 #[derive(Debug, Default)]
-pub(super) struct Present {
+pub(super) struct Existing {
     pub(super) networks: BTreeMap<String, Network>,
     secrets: BTreeMap<String, Secret>,
     configs: BTreeMap<String, Secret>,
-    /// In lower case, as names of services are told apart without regard to case.
+    /// Keyed by lower-case name, because service names are case-insensitive.
     services: BTreeMap<String, Service>,
-    /// The digests that names of images mean now, or why they mean none, as far as that was asked.
+    /// The digest or lookup error for each image name. It is empty unless images are resolved on every deployment.
     pub(super) images: BTreeMap<String, Result<String, String>>,
 }
 
@@ -29,7 +29,7 @@ pub(super) struct Owned<'a> {
 
 type Labels = HashMap<String, String>;
 
-impl Present {
+impl Existing {
     pub(super) fn new(
         networks: Vec<Network>,
         secrets: Vec<Secret>,
@@ -47,22 +47,20 @@ impl Present {
         }
     }
 
-    /// Returns all secrets, or all configs.
+    /// Returns all secrets or all configs, depending on `kind`.
     pub(super) fn data(&self, kind: ObjectKind) -> &BTreeMap<String, Secret> {
         if kind == ObjectKind::Config { &self.configs } else { &self.secrets }
     }
 
-    /// Returns the service of this name.
     pub(super) fn service(&self, name: &str) -> Option<&Service> {
         self.services.get(&name.to_ascii_lowercase())
     }
 
-    /// Returns the specs of all services.
     pub(super) fn specs(&self) -> impl Iterator<Item = &ServiceSpec> {
         self.services.values().filter_map(|service| service.spec.as_ref())
     }
 
-    /// Returns what belongs to a stack, in the order in which it can be removed.
+    /// Returns the objects of a stack, in an order in which they can be removed.
     pub(super) fn of_stack(&self, stack: &str) -> Vec<Owned<'_>> {
         let services = self.services.values().filter_map(|service| {
             let spec = service.spec.as_ref()?;
@@ -77,12 +75,13 @@ impl Present {
         let networks = self.networks.values().filter_map(|network| {
             is_of(stack, network.labels.as_ref()).then_some((ObjectKind::Network, &network.name, &network.id))
         });
+
         let all = services.chain(data(ObjectKind::Secret)).chain(data(ObjectKind::Config)).chain(networks);
         all.filter_map(|(kind, name, id)| Some(Owned { kind, name: name.as_deref()?, id: id.as_deref()? })).collect()
     }
 }
 
-/// Returns the stack to which something with these labels belongs.
+/// Returns the name of the stack that an object with these labels belongs to.
 pub(super) fn stack_of(labels: Option<&Labels>) -> Option<&str> {
     labels?.get(NAMESPACE_LABEL).map(String::as_str)
 }

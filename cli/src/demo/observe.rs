@@ -1,4 +1,4 @@
-//! What the nodes say: members and tasks by their API, pages by HTTP, and the output of our own commands.
+//! Observes the demo's cluster through the nodes' API, HTTP requests to tasks, and `shoal` commands.
 
 use std::fmt::Display;
 use std::io;
@@ -12,56 +12,54 @@ use super::namespace;
 use super::whoami;
 use crate::client::Client;
 
-/// How often a condition is looked at.
-const LOOK_INTERVAL: Duration = Duration::from_millis(25);
+/// How often [`until`] checks its condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// A task as a node's API shows it.
+/// A task as a node's API reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Task {
-    /// Its id.
     pub(super) id: String,
-    /// The id of its node.
+    /// The ID of the task's node.
     pub(super) node: String,
-    /// Its slot.
     pub(super) slot: i64,
 }
 
-/// Waits until `look` finds something.
+/// Calls `check` repeatedly until it succeeds.
 ///
 /// # Errors
-/// It found nothing for `patience`; the error says what was waited for and what `look` said last.
+/// After the timeout, returns the last error of `check` with `what` as its context.
 pub(super) async fn until<T>(
     what: &str,
-    patience: Duration,
-    mut look: impl AsyncFnMut() -> anyhow::Result<T>,
+    timeout: Duration,
+    mut check: impl AsyncFnMut() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     loop {
-        match look().await {
+        match check().await {
             Ok(found) => return Ok(found),
             Err(error) if Instant::now() > deadline => {
-                return Err(error.context(format!("waited {} s in vain: {what}", patience.as_secs())));
+                return Err(error.context(format!("timed out after {} s waiting for: {what}", timeout.as_secs())));
             }
-            Err(_) => tokio::time::sleep(LOOK_INTERVAL).await,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
-/// Returns the id of a host's node.
+/// Returns the ID of a host's node.
 pub(super) async fn id(host: &Host) -> anyhow::Result<String> {
     let status: Value = Client::connect(&host.socket).await?.ask("/shoal/status").await?;
-    status["node"]["id"].as_str().map(str::to_owned).context("the status has no id")
+    status["node"]["id"].as_str().map(str::to_owned).context("the status has no node ID")
 }
 
-/// Makes sure that a host's node sees this many members that are ready.
-pub(super) async fn see_ready(host: &Host, count: usize) -> anyhow::Result<()> {
+/// Checks that a host's node sees exactly `count` ready nodes.
+pub(super) async fn check_ready(host: &Host, count: usize) -> anyhow::Result<()> {
     let nodes: Vec<Value> = Client::connect(&host.socket).await?.ask("/nodes").await?;
     let ready = nodes.iter().filter(|node| node["Status"]["State"] == "ready").count();
     anyhow::ensure!(ready == count, "{} sees {ready} nodes ready, not {count}", host.name);
     Ok(())
 }
 
-/// Returns the tasks that are to run and do, as a host's node sees them, by slot.
+/// Returns the tasks that should be running and are running according to a host's node, sorted by slot.
 pub(super) async fn running(host: &Host) -> anyhow::Result<Vec<Task>> {
     let tasks: Vec<Value> = Client::connect(&host.socket).await?.ask("/tasks").await?;
     let runs = |task: &&Value| task["DesiredState"] == "running" && task["Status"]["State"] == "running";
@@ -71,27 +69,29 @@ pub(super) async fn running(host: &Host) -> anyhow::Result<Vec<Task>> {
         node: text(&task["NodeID"]),
         slot: task["Slot"].as_i64().unwrap_or(0),
     };
+
     let mut running: Vec<Task> = tasks.iter().filter(runs).map(task).collect();
     running.sort_by_key(|task| task.slot);
     Ok(running)
 }
 
-/// Makes sure that exactly the slots 1 to `count` run, once each, as a host's node sees it, and returns their tasks.
-pub(super) async fn exactly(host: &Host, count: i64) -> anyhow::Result<Vec<Task>> {
+/// Returns the running tasks. Fails unless a host's node sees exactly one task in each slot from 1 to `count`.
+pub(super) async fn expect_replicas(host: &Host, count: i64) -> anyhow::Result<Vec<Task>> {
     let tasks = running(host).await?;
     let slots: Vec<i64> = tasks.iter().map(|task| task.slot).collect();
     anyhow::ensure!(slots == (1..=count).collect::<Vec<_>>(), "{} sees the slots {slots:?} running", host.name);
     Ok(tasks)
 }
 
-/// Fetches a page from a host, not from a container; `from` is an address, or an address and a port.
+/// Fetches a page from the network namespace of a host. `from` is an address with an optional port.
 pub(super) async fn page(host: &Host, from: impl Display) -> io::Result<String> {
-    let (namespace, url) = (host.namespace.clone(), format!("http://{from}/"));
+    let namespace = host.namespace.clone();
+    let url = format!("http://{from}/");
     let fetch = move || namespace.run(move || whoami::get(&url))?;
     tokio::task::spawn_blocking(fetch).await.map_err(io::Error::other)?
 }
 
-/// Fetches a page from each address of a name, with the program of the container whose process is `pid`, inside it.
+/// Runs `whoami --get-each` inside the container of the process `pid`, and returns the page from each address.
 pub(super) async fn pages_from_container(pid: i32, url: &'static str) -> io::Result<Vec<String>> {
     let fetch = move || {
         let ran = move || std::process::Command::new("/bin/whoami").args(["--get-each", url]).output();
@@ -105,12 +105,12 @@ pub(super) async fn pages_from_container(pid: i32, url: &'static str) -> io::Res
     tokio::task::spawn_blocking(fetch).await.map_err(io::Error::other)?
 }
 
-/// Runs one of our own commands against a host's node, and returns what it printed.
+/// Runs a `shoal` command against a host's node and returns its standard output.
 ///
 /// # Errors
-/// It failed: the error is what it said.
+/// If the command fails, the error contains its standard error.
 pub(super) async fn command(host: &Host, line: &str) -> anyhow::Result<String> {
-    let program = std::env::current_exe().context("cannot tell where shoal's own executable is")?;
+    let program = std::env::current_exe().context("cannot find the shoal executable")?;
     let run = tokio::process::Command::new(program)
         .arg("--socket")
         .arg(&host.socket)
@@ -119,10 +119,12 @@ pub(super) async fn command(host: &Host, line: &str) -> anyhow::Result<String> {
         .kill_on_drop(true)
         .process_group(0)
         .output();
+
     let output = tokio::time::timeout(Duration::from_secs(120), run)
         .await
-        .with_context(|| format!("shoal {line}: no answer"))??;
-    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    anyhow::ensure!(output.status.success(), "shoal {line}: {said}");
+        .with_context(|| format!("shoal {line}: timed out"))??;
+
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    anyhow::ensure!(output.status.success(), "shoal {line}: {stderr}");
     Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
 }

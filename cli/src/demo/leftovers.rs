@@ -1,7 +1,8 @@
-//! What a demo makes outside of itself, written down so that any later one can take it away.
+//! Records the resources that a demo creates, so that a later run can remove them.
 //!
-//! Namespaces have fixed names; the directory and the ids of the nodes are recorded below `/run/shoal-demo`, which
-//! also holds the lock that lets one demo run at a time. Removing is idempotent and removes only what a demo made.
+//! The namespaces have fixed names. `/run/shoal-demo` records the demo's directory, which in turn lists the node IDs.
+//! It also holds the lock that allows only one demo at a time. Cleanup is idempotent and removes only resources that a
+//! demo created.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
@@ -14,79 +15,83 @@ use nix::mount::{MntFlags, umount2};
 
 use super::lab;
 use super::namespace::Namespace;
-use super::process::Marks;
+use super::process::ProcessFilter;
 
-/// Where the record is. Only root can write there, so it can be believed.
+/// The directory of the record. Only root can write to it, so its contents can be trusted.
 const RECORD: &str = "/run/shoal-demo";
-/// What the name of every demo's directory begins with.
+/// The name prefix of every demo directory.
 const PREFIX: &str = "shoal-demo-";
-/// The file in the demo's directory that lists the ids of its nodes, one per line.
+/// The file in the demo's directory that lists the node IDs, one per line.
 pub(super) const NODES: &str = "nodes";
 
-/// The record, locked: nobody else runs a demo.
+/// Exclusive access to the record. No other demo can run while this value exists.
 #[derive(Debug)]
-pub(super) struct Remains {
+pub(super) struct Leftovers {
     _lock: File,
 }
 
-impl Remains {
-    /// Takes the lock.
+impl Leftovers {
+    /// Acquires the lock.
     ///
     /// # Errors
-    /// Another demo runs, or this is not root.
+    /// Fails if another demo is running or the user is not root.
     pub(super) fn claim() -> anyhow::Result<Self> {
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(RECORD)
-            .with_context(|| format!("cannot make {RECORD}: run the demo as root"))?;
+            .with_context(|| format!("cannot create {RECORD}: run the demo as root"))?;
+
         let lock = File::options().create(true).truncate(false).write(true).open(Path::new(RECORD).join("lock"))?;
-        lock.try_lock()
-            .map_err(|_| anyhow::anyhow!("another demo runs on this machine: wait for its end, or stop it"))?;
+        lock.try_lock().map_err(|_| {
+            anyhow::anyhow!("another demo is running on this machine: wait for it to finish, or stop it")
+        })?;
         Ok(Self { _lock: lock })
     }
 
-    /// Returns `true` if the last demo was to be kept.
+    /// Returns `true` if the last demo was kept with `--keep`.
     pub(super) fn is_kept(&self) -> bool {
         Path::new(RECORD).join("kept").exists()
     }
 
-    /// Notes that this demo is to be kept.
+    /// Marks this demo as kept.
     pub(super) fn keep(&mut self) -> io::Result<()> {
         fs::write(Path::new(RECORD).join("kept"), "")
     }
 
-    /// Makes a directory for a demo, that only root can read, and notes it.
-    pub(super) fn make_directory(&mut self) -> anyhow::Result<PathBuf> {
+    /// Creates and records a demo directory that only root can read.
+    pub(super) fn create_directory(&mut self) -> anyhow::Result<PathBuf> {
         let template = std::env::temp_dir().join(format!("{PREFIX}XXXXXX"));
-        let made = nix::unistd::mkdtemp(&template).with_context(|| format!("cannot make {}", template.display()))?;
-        let noted = made.to_str().context("TMPDIR must be plain text")?;
-        fs::write(Path::new(RECORD).join("directory"), noted)?;
-        Ok(made)
+        let created =
+            nix::unistd::mkdtemp(&template).with_context(|| format!("cannot create {}", template.display()))?;
+        let recorded = created.to_str().context("TMPDIR must be valid UTF-8")?;
+        fs::write(Path::new(RECORD).join("directory"), recorded)?;
+        Ok(created)
     }
 
-    /// Removes all that a demo made: processes, cgroups, namespaces, mounts, files. Returns `true` if there was
-    /// anything.
+    /// Removes the processes, cgroups, namespaces, mounts and files of a demo. Returns `true` if there were any.
     ///
     /// # Errors
-    /// What cannot be removed. The rest is, and trying again is harmless.
+    /// Fails if a resource cannot be removed. It is safe to try again.
     pub(super) fn clear(&mut self) -> anyhow::Result<bool> {
         let directory = self.directory();
-        let spaces = lab::namespaces();
-        let marks = Marks {
-            namespaces: spaces.iter().filter_map(Namespace::number).collect(),
+        let all_namespaces = lab::namespaces();
+        let process_filter = ProcessFilter {
+            namespaces: all_namespaces.iter().filter_map(Namespace::number).collect(),
             nodes: directory.as_deref().map(nodes).unwrap_or_default(),
         };
-        let found = directory.is_some() || !marks.namespaces.is_empty();
-        let killed = marks.kill_all();
-        marks.remove_cgroups();
-        for namespace in &spaces {
+        let found = directory.is_some() || !process_filter.namespaces.is_empty();
+
+        let killed = process_filter.kill_all();
+        process_filter.remove_cgroups();
+        for namespace in &all_namespaces {
             namespace.remove().context("cannot remove a network namespace")?;
         }
         if let Some(directory) = &directory {
             unmount_below(directory);
             remove_directory(directory)?;
         }
+
         killed?;
         for note in ["directory", "kept"] {
             remove_file(&Path::new(RECORD).join(note))?;
@@ -94,35 +99,35 @@ impl Remains {
         Ok(found)
     }
 
-    /// Returns the directory that was noted, if it is one that a demo made.
+    /// Returns the recorded directory, if it exists and has the name of a demo directory.
     fn directory(&self) -> Option<PathBuf> {
-        let noted = fs::read_to_string(Path::new(RECORD).join("directory")).ok()?;
-        let path = PathBuf::from(noted);
+        let recorded = fs::read_to_string(Path::new(RECORD).join("directory")).ok()?;
+        let path = PathBuf::from(recorded);
         let named = path.file_name()?.to_str()?.starts_with(PREFIX) && path.is_absolute();
         (named && fs::symlink_metadata(&path).ok()?.is_dir()).then_some(path)
     }
 }
 
-impl Drop for Remains {
+impl Drop for Leftovers {
     fn drop(&mut self) {
         let record = Path::new(RECORD);
         if !self.is_kept() && !record.join("directory").exists() {
-            // Removed while the lock is held: whoever waits for it opens a new one.
+            // Remove the lock file while the lock is still held. The next demo creates a new lock file.
             let _ = fs::remove_file(record.join("lock"));
             let _ = fs::remove_dir(record);
         }
     }
 }
 
-/// Returns the ids of the nodes that a demo in this directory had.
+/// Returns the node IDs that are listed in a demo's directory.
 pub(super) fn nodes(directory: &Path) -> BTreeSet<String> {
     let text = fs::read_to_string(directory.join(NODES)).unwrap_or_default();
-    // An id is a word of letters and digits: what else were in the file must not become a path.
+    // IDs become parts of paths, so accept only letters and digits.
     let plain = |line: &&str| !line.is_empty() && line.bytes().all(|byte| byte.is_ascii_alphanumeric());
     text.lines().filter(plain).map(str::to_owned).collect()
 }
 
-/// Detaches whatever is mounted below a directory.
+/// Unmounts everything below a directory.
 fn unmount_below(directory: &Path) {
     let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let points = text.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
@@ -133,7 +138,7 @@ fn unmount_below(directory: &Path) {
     }
 }
 
-/// Removes a directory in which the last processes may just be ending.
+/// Removes a directory. Retries for a second, because processes that use it may still be exiting.
 fn remove_directory(directory: &Path) -> anyhow::Result<()> {
     let mut last = Ok(());
     for _ in 0..20 {

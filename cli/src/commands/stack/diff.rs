@@ -1,8 +1,8 @@
-//! What differs between a service as a Compose file has it and as the node shows it.
+//! Compares the spec of a service in a Compose file with the spec that the node returns.
 //!
-//! A node shows much that nobody has said: Docker's defaults. Those are laid under what the file says, and what is
-//! empty on either side says nothing. Where this code is in doubt, something differs: an update that changes nothing
-//! restarts nothing.
+//! The node fills in Docker's defaults, so both specs get those defaults before the comparison, and empty values are
+//! treated as absent. In case of doubt this module reports a difference. That is safe, because an update that changes
+//! nothing does not restart any task.
 
 use std::collections::BTreeSet;
 
@@ -13,42 +13,44 @@ use shoal_cluster::plan::ports::is_chosen;
 
 use crate::commands::service::is_job;
 
-/// Fields in which zero is not what absence means.
-const ZERO_COUNTS: [&str; 2] = ["Replicas", "Parallelism"];
+/// The fields in which zero has a different meaning than an absent value.
+const ZERO_IS_MEANINGFUL: [&str; 2] = ["Replicas", "Parallelism"];
 
-/// Returns the fields in which two specs differ, as in `TaskTemplate.ContainerSpec.Env`; none if they are the same.
-pub(super) fn differences(file: &ServiceSpec, there: &ServiceSpec) -> Vec<String> {
+/// Returns the paths of the fields that differ, such as `TaskTemplate.ContainerSpec.Env`.
+pub(super) fn differences(file: &ServiceSpec, current: &ServiceSpec) -> Vec<String> {
     let mut differ = Vec::new();
-    compare("", &canonical(&with_chosen_ports(file, there)), &canonical(there), &mut differ);
+    compare("", &canonical(&with_chosen_ports(file, current)), &canonical(current), &mut differ);
     differ
 }
 
-/// Takes over the lists of a container that say the same in another order or other words, as earlier releases and
-/// Docker's clients write them.
-pub(super) fn keep_words(file: &mut TaskSpecContainerSpec, there: &TaskSpecContainerSpec) {
-    fn keep<T: Clone>(file: &mut Option<Vec<T>>, there: &Option<Vec<T>>, meaning: impl Fn(&T) -> String) {
+/// Keeps the existing form of each list that differs from the file only in order or spelling. Earlier releases and
+/// Docker clients write these lists differently.
+pub(super) fn keep_equivalent_lists(file: &mut TaskSpecContainerSpec, current: &TaskSpecContainerSpec) {
+    fn keep<T: Clone>(file: &mut Option<Vec<T>>, current: &Option<Vec<T>>, meaning: impl Fn(&T) -> String) {
         let meant = |list: &Option<Vec<T>>| list.iter().flatten().map(&meaning).collect::<BTreeSet<_>>();
-        if meant(file) == meant(there) {
-            file.clone_from(there);
+        if meant(file) == meant(current) {
+            file.clone_from(current);
         }
     }
+
     let capability = |name: &String| name.to_uppercase().trim_start_matches("CAP_").to_owned();
-    keep(&mut file.capability_add, &there.capability_add, capability);
-    keep(&mut file.capability_drop, &there.capability_drop, capability);
-    keep(&mut file.hosts, &there.hosts, String::clone);
-    keep(&mut file.secrets, &there.secrets, |secret| format!("{secret:?}"));
-    keep(&mut file.configs, &there.configs, |config| format!("{config:?}").replace("Some(\"/", "Some(\""));
+    keep(&mut file.capability_add, &current.capability_add, capability);
+    keep(&mut file.capability_drop, &current.capability_drop, capability);
+    keep(&mut file.hosts, &current.hosts, String::clone);
+    keep(&mut file.secrets, &current.secrets, |secret| format!("{secret:?}"));
+    keep(&mut file.configs, &current.configs, |config| format!("{config:?}").replace("Some(\"/", "Some(\""));
 }
 
-/// Takes over the numbers that nodes chose for published ports to which the file gives none.
-fn with_chosen_ports(file: &ServiceSpec, there: &ServiceSpec) -> ServiceSpec {
+/// Copies the automatically assigned port numbers to the ports that the file publishes without a number.
+fn with_chosen_ports(file: &ServiceSpec, current: &ServiceSpec) -> ServiceSpec {
     let mut file = file.clone();
     let chosen = |port: &&EndpointPortConfig| {
         let number = port.published_port.and_then(|number| u16::try_from(number).ok());
         number.is_some_and(is_chosen)
     };
-    let ports = there.endpoint_spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    let ports = current.endpoint_spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     let mut known: Vec<&EndpointPortConfig> = ports.filter(chosen).collect();
+
     let ports = file.endpoint_spec.iter_mut().flat_map(|spec| spec.ports.iter_mut().flatten());
     for port in ports.filter(|port| port.published_port.is_none()) {
         let same =
@@ -60,7 +62,7 @@ fn with_chosen_ports(file: &ServiceSpec, there: &ServiceSpec) -> ServiceSpec {
     file
 }
 
-/// What a node shows of a service, or a job, where nothing was said.
+/// Returns the default values that a node fills in for a service or a job.
 fn defaults(job: bool) -> Value {
     let change = json!({
         "Parallelism": 1,
@@ -84,23 +86,26 @@ fn defaults(job: bool) -> Value {
 }
 
 fn canonical(spec: &ServiceSpec) -> Value {
-    let mut value = serde_json::to_value(in_same_words(spec.clone())).unwrap_or_default();
+    let mut value = serde_json::to_value(normalize(spec.clone())).unwrap_or_default();
     prune(&mut value);
-    lay_under(&mut value, defaults(is_job(spec)));
+    fill_defaults(&mut value, defaults(is_job(spec)));
     value
 }
 
-/// Writes as a node does what may be written in several ways.
-fn in_same_words(mut spec: ServiceSpec) -> ServiceSpec {
+/// Rewrites the values that have several spellings to the spelling that a node uses.
+fn normalize(mut spec: ServiceSpec) -> ServiceSpec {
     if let Some(ports) = spec.endpoint_spec.as_mut().and_then(|endpoint| endpoint.ports.as_mut()) {
         ports.sort_by_key(|port| (port.published_port, port.protocol, port.target_port));
     }
     let Some(task) = &mut spec.task_template else { return spec };
+
     if let Some(networks) = &mut task.networks {
         networks.sort_by(|one, other| one.target.cmp(&other.target));
-        networks.iter_mut().flat_map(|network| &mut network.aliases).for_each(|aliases| aliases.sort());
+        for aliases in networks.iter_mut().filter_map(|network| network.aliases.as_mut()) {
+            aliases.sort();
+        }
     }
-    // The label `shoal.new-privileges` says it.
+    // The label `shoal.new-privileges` carries this setting.
     if let Some(privileges) = task.container_spec.as_mut().and_then(|container| container.privileges.as_mut()) {
         privileges.no_new_privileges = None;
     }
@@ -119,7 +124,7 @@ fn in_same_words(mut spec: ServiceSpec) -> ServiceSpec {
     spec
 }
 
-/// Returns the bytes of a log's size, as in `10m`, whose units are of 1000.
+/// Parses a log size such as `10m`. The units are powers of 1000.
 fn log_bytes(text: &str) -> Option<u64> {
     let lower = text.to_ascii_lowercase();
     let lower = lower.trim_end_matches('b');
@@ -132,14 +137,20 @@ fn log_bytes(text: &str) -> Option<u64> {
     lower.trim_end_matches(['k', 'm', 'g']).parse::<u64>().ok()?.checked_mul(unit)
 }
 
-/// Takes away what is empty.
+/// Removes empty values recursively.
 fn prune(value: &mut Value) {
     match value {
         Value::Object(fields) => {
-            fields.values_mut().for_each(prune);
+            for field in fields.values_mut() {
+                prune(field);
+            }
             fields.retain(|name, value| !is_empty(name, value));
         }
-        Value::Array(items) => items.iter_mut().for_each(prune),
+        Value::Array(items) => {
+            for item in items {
+                prune(item);
+            }
+        }
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }
@@ -148,20 +159,22 @@ fn is_empty(name: &str, value: &Value) -> bool {
     match value {
         Value::Null => true,
         Value::Bool(truth) => !truth,
-        Value::Number(number) => number.as_f64() == Some(0.0) && !ZERO_COUNTS.contains(&name),
+        Value::Number(number) => number.as_f64() == Some(0.0) && !ZERO_IS_MEANINGFUL.contains(&name),
         Value::String(text) => text.is_empty(),
         Value::Array(items) => items.is_empty(),
         Value::Object(fields) => fields.is_empty(),
     }
 }
 
-/// Fills in what is missing.
-fn lay_under(value: &mut Value, defaults: Value) {
+/// Fills in missing fields from `defaults`, recursively.
+fn fill_defaults(value: &mut Value, defaults: Value) {
     let (Value::Object(fields), Value::Object(defaults)) = (value, defaults) else { return };
     for (name, default) in defaults {
         match fields.get_mut(&name) {
-            Some(present) => lay_under(present, default),
-            None => drop(fields.insert(name, default)),
+            Some(existing) => fill_defaults(existing, default),
+            None => {
+                fields.insert(name, default);
+            }
         }
     }
 }
@@ -173,13 +186,15 @@ fn compare(path: &str, one: &Value, other: &Value, differ: &mut Vec<String>) {
         }
         return;
     };
-    // Keys of labels are the operator's own, and may be long.
+
+    // Report labels as a whole, because their keys are user-defined and can be long.
     if path.ends_with("Labels") {
         if ones != others {
             differ.push(path.to_owned());
         }
         return;
     }
+
     let missing = Value::Object(Map::new());
     let names: BTreeSet<&String> = ones.keys().chain(others.keys()).collect();
     for name in names {
@@ -199,7 +214,7 @@ mod tests {
         serde_json::from_value(value).unwrap()
     }
 
-    /// What a file says, and what the node shows of it.
+    /// Returns a spec from a Compose file and the same spec as a node returns it.
     fn pair() -> (ServiceSpec, ServiceSpec) {
         let file = json!({
             "Name": "web",
@@ -238,13 +253,13 @@ mod tests {
     }
 
     #[test]
-    fn defaults_and_what_is_empty_or_written_otherwise_do_not_differ() {
+    fn defaults_and_spelling_are_ignored() {
         let (file, shown) = pair();
         assert_eq!(differences(&file, &shown), Vec::<String>::new());
     }
 
     #[test]
-    fn a_port_that_a_node_chose_is_what_the_file_says() {
+    fn assigned_port_is_not_a_difference() {
         let port = |published: Option<u16>| json!({ "Protocol": "tcp", "TargetPort": 80, "PublishedPort": published, "PublishMode": "ingress" });
         let publishing = |ports: [Option<u16>; 2]| spec(json!({ "EndpointSpec": { "Ports": ports.map(port) } }));
         let file = publishing([Some(8080), None]);
@@ -253,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_counts_where_it_says_something() {
+    fn zero_replicas_is_a_difference() {
         let (mut file, shown) = pair();
         file.mode.as_mut().unwrap().replicated.as_mut().unwrap().replicas = Some(0);
         file.update_config.as_mut().unwrap().parallelism = Some(1);
@@ -261,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_tried_again_where_its_file_does_not_say_when() {
+    fn jobs_default_to_restart_on_failure() {
         let mode = json!({ "ReplicatedJob": { "MaxConcurrent": 1, "TotalCompletions": 1 } });
         let file = spec(json!({ "TaskTemplate": {}, "Mode": mode }));
         let restart = json!({ "Condition": "on-failure", "Delay": 1_000_000_000, "MaxAttempts": 0 });
@@ -270,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_one_side_says_differs_on_either_side() {
+    fn differences_are_symmetric() {
         let (file, mut shown) = pair();
         let container = shown.task_template.as_mut().unwrap().container_spec.as_mut().unwrap();
         container.args = Some(vec!["-v".to_owned()]);

@@ -1,0 +1,410 @@
+//! The "Examples:" sections of the help texts.
+//!
+//! Tests check that every example parses, and that no line is wide enough for clap to wrap it.
+
+pub(super) const SHOAL: &str = "\
+Examples:
+  # Try shoal on this machine (as root)
+  shoal demo
+
+  # Create a cluster, then print the command that joins more machines
+  shoal up
+  shoal join-token
+
+  # Run three replicas of a web server on port 8080 of every node
+  shoal service create --name web --replicas 3 --publish 8080:80 nginx:alpine
+
+  # Deploy an application from a Compose file
+  shoal stack deploy -c compose.yaml shop
+
+Run `shoal COMMAND --help` for more information about a command.";
+
+pub(super) const DEMO: &str = "\
+Examples:
+  # Start three nodes, deploy a service, kill a node, and clean up
+  shoal demo
+
+  # Keep the cluster running to experiment with it, and remove it later
+  shoal demo --keep
+  shoal demo --clean";
+
+pub(super) const SIMULATE: &str = "\
+Examples:
+  # Check that the stack survives the failure of any two nodes
+  shoal simulate --stack compose.yaml --nodes nodes.toml --kill any:2
+
+  # Partition each zone from the rest of the cluster in turn
+  shoal simulate --stack compose.yaml --nodes nodes.toml --cut each:zone
+
+  # Check that two specific nodes can be drained together
+  shoal simulate --stack compose.yaml --nodes nodes.toml --drain node1,node2";
+
+pub(super) const COMPLETION: &str = "\
+Examples:
+  # Install completions for Bash
+  shoal completion bash > /etc/bash_completion.d/shoal";
+
+pub(super) const SERVICE_CREATE: &str = "\
+Examples:
+  # Run three replicas, and publish their port 80 as port 8080 on every node
+  shoal service create --name web --replicas 3 --publish 8080:80 nginx:alpine
+
+  # Run a database with a network, a secret and a volume
+  shoal service create --name db --network backend --secret db-password \\
+    --env POSTGRES_PASSWORD_FILE=/run/secrets/db-password \\
+    --mount type=volume,source=db-data,target=/var/lib/postgresql/data postgres:17
+
+  # Run one task on every node that has an SSD
+  shoal service create --name cache --mode global --constraint node.labels.disk==ssd redis:7
+
+  # Run a command once
+  shoal service create --name hello --mode replicated-job alpine echo hello";
+
+pub(super) const SERVICE_UPDATE: &str = "\
+Examples:
+  # Roll out a new image
+  shoal service update --image nginx:1.27 web
+
+  # Start each new task before stopping the old one, and roll back on failure
+  shoal service update --image nginx:1.27 --update-order start-first \\
+    --update-failure-action rollback web
+
+  # Set an environment variable and publish another port
+  shoal service update --env-add LOG_LEVEL=debug --publish-add 8443:443 web
+
+  # Replace all tasks without changing the service
+  shoal service update --force web";
+
+pub(super) const SERVICE_SCALE: &str = "\
+Examples:
+  # Scale a service and wait until all replicas are running
+  shoal service scale web=5
+
+  # Scale two services without waiting
+  shoal service scale --detach web=2 worker=0";
+
+pub(super) const SERVICE_LS: &str = "\
+Examples:
+  # List the services that have a label
+  shoal service ls --filter label=tier=web
+
+  # Print only the name and replica count of each service
+  shoal service ls --format '{{.Name}} {{.Replicas}}'";
+
+pub(super) const SERVICE_PS: &str = "\
+Examples:
+  # Show the tasks of a service with their full error messages
+  shoal service ps --no-trunc web
+
+  # Hide the tasks that were shut down
+  shoal service ps --filter desired-state=running web";
+
+pub(super) const SERVICE_LOGS: &str = "\
+Examples:
+  # Show the last 20 lines of each task, then follow the output
+  shoal service logs --follow --tail 20 web
+
+  # Show the last ten minutes with timestamps
+  shoal service logs --since 10m --timestamps web";
+
+pub(super) const SERVICE_ROLLBACK: &str = "\
+Examples:
+  # Revert to the previous version
+  shoal service rollback web
+
+  # List the versions, then revert to one of them
+  shoal service history web
+  shoal service rollback --to 3 web";
+
+pub(super) const STACK_DEPLOY: &str = "\
+Examples:
+  # Deploy or update the stack named shop
+  shoal stack deploy -c compose.yaml shop
+
+  # Preview the changes that an override file would make
+  shoal stack deploy -c compose.yaml -c production.yaml --dry-run shop
+
+  # Also remove everything that the file no longer declares
+  shoal stack deploy -c compose.yaml --prune shop";
+
+pub(super) const STACK_CONFIG: &str = "\
+Examples:
+  # Validate two Compose files and print the merged result
+  shoal stack config -c compose.yaml -c production.yaml shop";
+
+pub(super) const NODE_UPDATE: &str = "\
+Examples:
+  # Move all tasks off a node for maintenance, then return it to service
+  shoal node update --availability drain node2
+  shoal node update --availability active node2
+
+  # Add a label for placement constraints
+  shoal node update --label-add disk=ssd node2";
+
+pub(super) const NODE_RM: &str = "\
+Examples:
+  # Remove a node that is down
+  shoal node rm node3
+
+  # Remove a node that is still running
+  shoal node rm --force node3";
+
+pub(super) const DATA_CREATE: &str = "\
+Examples:
+  # Create a secret from standard input
+  openssl rand -hex 16 | shoal secret create db-password -
+
+  # Create a config from a file, and mount it in a service
+  shoal config create site ./site.conf
+  shoal service update --config-add site,target=/etc/nginx/conf.d/site.conf web";
+
+pub(super) const DATA_UPDATE: &str = "\
+Examples:
+  # Replace a secret
+  shoal secret update tls-key ./new-key.pem
+
+  # Replace a config
+  shoal config update site ./site.conf";
+
+pub(super) const NETWORK_CREATE: &str = "\
+Examples:
+  # Create a network and attach a service to it
+  shoal network create backend
+  shoal service update --network-add backend web
+
+  # Create a network without outbound access
+  shoal network create --internal database";
+
+pub(super) const VOLUME_CREATE: &str = "\
+Examples:
+  # Create a volume on this node
+  shoal volume create db-data
+
+  # Create an NFS volume that tasks can mount on any node
+  shoal volume create --opt type=nfs --opt o=addr=192.0.2.9 --opt device=:/media media";
+
+pub(super) const VOLUME_MOVE: &str = "\
+Examples:
+  # Move a volume, and the services that mount it, to node2
+  shoal volume move db-data node2";
+
+pub(super) const VOLUME_EXPORT: &str = "\
+Examples:
+  # Back up a volume to a file
+  shoal volume export --output db-data.tar db-data";
+
+pub(super) const VOLUME_IMPORT: &str = "\
+Examples:
+  # Stop the service, restore its volume from a backup, and start it again
+  shoal service scale db=0
+  shoal volume import --force db-data db-data.tar
+  shoal service scale db=1";
+
+pub(super) const IMAGE_LOAD: &str = "\
+Examples:
+  # Load an archive
+  shoal image load app.tar.gz
+
+  # Copy an image from Docker without using a registry
+  docker save app:1.0 | shoal image load -";
+
+pub(super) const IMAGE_PULL: &str = "\
+Examples:
+  # Pull an image from Docker Hub
+  shoal image pull nginx:alpine
+
+  # Pull an image from a private registry
+  shoal login --username deploy registry.example.com
+  shoal image pull registry.example.com/shop/web:1.4";
+
+pub(super) const IMAGE_SAVE: &str = "\
+Examples:
+  # Save two images to one archive
+  shoal image save --output images.tar web:1.4 worker:1.4";
+
+pub(super) const LOGS: &str = "\
+Examples:
+  # Follow the logs of the first replica of the service web
+  shoal logs --follow web.1";
+
+pub(super) const EXEC: &str = "\
+Examples:
+  # Open a shell in the first replica of the service web
+  shoal exec -it web.1 sh
+
+  # Run a command as another user and save its output
+  shoal exec --user postgres db.1 pg_dumpall > backup.sql";
+
+pub(super) const STATS: &str = "\
+Examples:
+  # Show the tasks on all nodes
+  shoal stats --all
+
+  # Show the tasks of one service
+  shoal stats --service web";
+
+pub(super) const EVENTS: &str = "\
+Examples:
+  # Follow the events of services
+  shoal events --filter type=service
+
+  # Print the events of the last hour and exit
+  shoal events --since 1h --until 0s";
+
+pub(super) const STATUS: &str = "\
+Examples:
+  # Show the state of the cluster and of each member
+  shoal status
+
+  # In a script, wait up to 30 seconds for all nodes to agree
+  shoal status --wait 30";
+
+pub(super) const UPGRADE: &str = "\
+Examples:
+  # Show which nodes still run an older release
+  shoal upgrade
+
+  # Keep downgrades possible (run this before you upgrade the last node)
+  shoal upgrade --hold
+
+  # Enable the new format, after which no node can be downgraded
+  shoal upgrade --finish";
+
+pub(super) const DOCTOR: &str = "\
+Examples:
+  # Check this host, and start a node only if the check passes
+  shoal doctor && shoal up
+
+  # Check all nodes of a running cluster and the network between them
+  shoal doctor";
+
+pub(super) const PLAN: &str = "\
+Examples:
+  # Show where each task runs
+  shoal plan --tasks
+
+  # Show which tasks would move if node2 failed
+  shoal plan --fail node2
+
+  # Preview replacing node1 with two new nodes that have the label zone=b
+  shoal plan --drain node1 --join 2:zone=b";
+
+pub(super) const WHY: &str = "\
+Examples:
+  # Explain the placement of the third replica of the service web
+  shoal why web.3";
+
+pub(super) const LOGIN: &str = "\
+Examples:
+  # Log in with an access token from a file
+  shoal login --username deploy --password-stdin registry.example.com < token.txt";
+
+pub(super) const JOIN_TOKEN: &str = "\
+Examples:
+  # Print the command that adds a manager
+  shoal join-token
+
+  # Create a token that admits one worker within the next hour
+  shoal join-token worker --uses 1 --expires 1h
+
+  # Replace a manager token that has leaked
+  shoal join-token manager --rotate";
+
+pub(super) const CA_ROTATE: &str = "\
+Examples:
+  # Replace the root CA with a newly generated one
+  shoal ca rotate
+
+  # Use your own CA
+  shoal ca rotate --ca-cert ca.pem --ca-key ca-key.pem";
+
+pub(super) const UPDATE: &str = "\
+Examples:
+  # Enable autolock and print the unlock key
+  shoal update --autolock
+
+  # Issue node certificates that are valid for 30 days
+  shoal update --cert-expiry 720h";
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory, Parser};
+
+    use crate::commands::Cli;
+    use crate::commands::reference::visible_commands;
+
+    /// The value of `max_term_width` on [`Cli`].
+    const HELP_WIDTH: usize = 100;
+
+    /// Returns the path and the examples of each command that has examples.
+    fn all_examples() -> Vec<(String, String)> {
+        let root = Cli::command();
+        let mut examples = Vec::new();
+        for (path, command) in visible_commands(&root) {
+            if let Some(text) = command.get_after_long_help().or(command.get_after_help()) {
+                examples.push((path, text.to_string()));
+            }
+        }
+        examples
+    }
+
+    /// Returns the words of each `shoal` invocation in the indented lines of an examples section.
+    fn invocations(examples: &str) -> Vec<Vec<String>> {
+        let joined = examples.replace("\\\n", " ");
+        let mut invocations = Vec::new();
+        for line in joined.lines().filter(|line| line.starts_with(' ')) {
+            let words = shlex::split(line).unwrap_or_else(|| panic!("invalid shell syntax: {line}"));
+            for command in words.split(|word| ["|", "&&", "<", ">"].contains(&word.as_str())) {
+                if let Some(start) = command.iter().position(|word| word == "shoal") {
+                    invocations.push(command[start..].to_vec());
+                }
+            }
+        }
+        invocations
+    }
+
+    #[test]
+    fn every_example_parses() {
+        for (path, examples) in all_examples() {
+            let invocations = invocations(&examples);
+            let shows_own_command = invocations.iter().any(|words| words.join(" ").starts_with(&path));
+            assert!(shows_own_command, "no example runs `{path}`");
+
+            for words in invocations {
+                if let Err(error) = Cli::try_parse_from(&words) {
+                    panic!("an example of `{path}` does not parse: {}\n{error}", words.join(" "));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn examples_fit_the_help_width() {
+        for (path, examples) in all_examples() {
+            for line in examples.lines() {
+                assert!(line.chars().count() <= HELP_WIDTH, "clap would wrap this example of `{path}`: {line}");
+            }
+        }
+    }
+
+    #[test]
+    fn main_commands_have_examples() {
+        let examples = all_examples();
+        for command in [
+            "shoal",
+            "shoal up",
+            "shoal demo",
+            "shoal doctor",
+            "shoal join-token",
+            "shoal service create",
+            "shoal service update",
+            "shoal stack deploy",
+            "shoal secret create",
+            "shoal config create",
+            "shoal volume move",
+        ] {
+            let has_examples = examples.iter().any(|(path, text)| path == command && text.contains("Examples:"));
+            assert!(has_examples, "`{command} --help` has no examples");
+        }
+    }
+}
