@@ -1,4 +1,7 @@
-//! One checker for each promise: what must be true of a healed world, and what must be true at every moment.
+//! Checkers for the cluster's promises.
+//!
+//! The checkers in [`ALL`] describe a healed world and are polled until they pass. The other checkers run on every
+//! relevant event, with or without faults.
 
 mod addresses;
 mod agreement;
@@ -34,15 +37,15 @@ pub(crate) mod watch;
 
 use crate::world::World;
 
-pub(crate) use addresses::{Twins, twins};
+pub(crate) use addresses::{SharedAddresses, shared_addresses};
 pub(crate) use detection::unnoticed;
 pub(crate) use names::{fresh, stale};
 pub(crate) use tombstones::kept;
 
-/// A checker's name and what it found, or nothing.
+/// A checker's name, and a function that returns the violation it finds.
 type Checker = (&'static str, fn(&mut World) -> Result<(), String>);
 
-/// Every checker of a healed world, the cheap ones first.
+/// The checkers of a healed world, with the cheap checkers first.
 const ALL: [Checker; 18] = [
     ("agreement", agreement::check),
     ("followed", followed::check),
@@ -64,7 +67,7 @@ const ALL: [Checker; 18] = [
     ("overruled", overruled::check),
 ];
 
-/// Returns everything that is wrong now.
+/// Returns all current violations.
 pub(crate) fn violations(world: &mut World) -> Vec<String> {
     let mut found = world.ledger.violations.clone();
     for (name, check) in ALL {

@@ -1,4 +1,4 @@
-//! The command's parts: what is asked for, and what is printed.
+//! The subcommands of `shoal-simulations` and the output that they share.
 
 #![expect(clippy::print_stdout, reason = "the command's output")]
 
@@ -19,31 +19,32 @@ use shoal_simulations::script::Script;
 use shoal_simulations::summary::Summary;
 use shoal_simulations::workers;
 
-/// Exit status when one seed gave two traces.
+/// The exit status when one seed produced two different traces.
 const NOT_DETERMINISTIC: u8 = 5;
 
-/// Where reports go besides the terminal.
+/// The files to write reports to.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Outputs {
-    /// Write every run and the summary to this file, as JSON
+    /// Write all runs and the summary to this file as JSON
     #[arg(long, value_name = "FILE")]
     json: Option<std::path::PathBuf>,
-    /// Write a page with plots to this file, as HTML
+    /// Write an HTML page with plots to this file
     #[arg(long, value_name = "FILE")]
     html: Option<std::path::PathBuf>,
 }
 
-/// Runs the scripts, prints options first and reports after, and returns the reports.
+/// Runs the scripts. Prints each script's options before its run and its report afterwards.
 fn run_scripts(scripts: &[Script]) -> Vec<Report> {
     workers::run_all(scripts, false, |script| println!("run {}", script.options), |report| println!("{report}"))
 }
 
-/// Prints the summary, writes the files, and ends with the command that repeats the first failure.
+/// Prints the summary, writes the report files, and prints the command that reproduces the first failure.
 fn conclude(reports: &[Report], began: Instant, outputs: &Outputs) -> anyhow::Result<ExitCode> {
     let summary = Summary::new(reports, began.elapsed());
     println!("\n{}", summary.text().trim_end());
+
     let write = |path: &Path, text: String| {
-        std::fs::write(path, text).with_context(|| format!("{} cannot be written", path.display()))
+        std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
     };
     if let Some(path) = &outputs.json {
         write(path, serde_json::to_string_pretty(&summary.json())?)?;
@@ -51,9 +52,10 @@ fn conclude(reports: &[Report], began: Instant, outputs: &Outputs) -> anyhow::Re
     if let Some(path) = &outputs.html {
         write(path, page::page(reports, &summary))?;
     }
-    let Some(failed) = reports.iter().find(|report| report.outcome != Outcome::Right) else {
+
+    let Some(failed) = reports.iter().find(|report| report.outcome != Outcome::Passed) else {
         return Ok(ExitCode::SUCCESS);
     };
-    println!("repeat the first that did not: {}", failed.repeat());
+    println!("to reproduce the first failure, run: {}", failed.repeat());
     Ok(ExitCode::from(failed.outcome.exit_code()))
 }

@@ -1,4 +1,4 @@
-//! Clocks: what a node reads when they are fast, slow or set wrong.
+//! Simulated clocks that can run fast, run slow or be set to the wrong time.
 
 use shoal_cluster::{Instant, Now};
 
@@ -6,20 +6,20 @@ use shoal_cluster::{Instant, Now};
 const WALL_START_MS: i64 = 1_767_225_600_000;
 const MILLION: i128 = 1_000_000;
 
-/// Both clocks of one machine.
+/// The monotonic clock and the wall clock of one machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Clock {
-    /// When the rate was changed last, in virtual time, and what the monotonic clock showed then.
+    /// The virtual time of the last rate change, and the monotonic clock's reading at that time.
     set_us: u64,
     mono_us: u64,
-    /// How fast it runs beyond the truth, in millionths.
+    /// The drift in parts per million.
     ppm: i64,
-    /// How far the wall clock was set from the truth.
+    /// The wall clock's offset from the true time.
     off_ms: i64,
 }
 
 impl Clock {
-    /// Returns the time on both.
+    /// Reads both clocks.
     pub(crate) fn now(&self, at_us: u64) -> Now {
         let mono_us = self.mono(at_us);
         let drifted_ms = (mono_us as i64 - at_us as i64) / 1_000;
@@ -27,24 +27,26 @@ impl Clock {
         Now { mono: Instant::from_micros(mono_us), wall_ms: wall_ms.max(0).unsigned_abs() }
     }
 
-    /// Returns the first moment of virtual time at which the monotonic clock shows at least this.
+    /// Returns the earliest virtual time at which the monotonic clock reads at least `mono`.
     pub(crate) fn reached(&self, mono: Instant) -> u64 {
         let left = i128::from(mono.as_micros()) - i128::from(self.mono_us);
         if left <= 0 {
             return self.set_us;
         }
+
         let rate = MILLION + i128::from(self.ppm);
         let passed = if self.ppm == 0 { left } else { (left * MILLION + rate - 1) / rate };
         self.set_us.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX))
     }
 
-    /// Changes the rate of both.
+    /// Changes the rate of both clocks.
     pub(crate) fn drift(&mut self, at_us: u64, ppm: i64) {
-        (self.mono_us, self.set_us) = (self.mono(at_us), at_us);
+        self.mono_us = self.mono(at_us);
+        self.set_us = at_us;
         self.ppm = ppm.clamp(-500_000, 500_000);
     }
 
-    /// Sets the wall clock to this far from the truth.
+    /// Sets the wall clock's offset from the true time.
     pub(crate) fn set(&mut self, off_ms: i64) {
         self.off_ms = off_ms;
     }
@@ -63,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_is_reached_when_the_clock_shows_it_and_not_before() {
+    fn deadline_is_reached_exactly_on_time() {
         for ppm in [-20_000, -1, 0, 1, 20_000, 499_999] {
             let mut clock = Clock::default();
             clock.drift(1_000_003, ppm);
@@ -76,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn the_monotonic_clock_is_steady_when_its_rate_changes() {
+    fn rate_change_keeps_the_clock_monotonic() {
         let mut clock = Clock::default();
         let mut last = 0;
         for step in 1..100_u64 {

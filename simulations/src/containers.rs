@@ -1,18 +1,18 @@
-//! Containers: a runtime that starts and ends tasks after drawn delays, as one node's executor sees it.
+//! The simulated container runtime of one node. Containers start and exit after random delays.
 
 use std::collections::BTreeMap;
 
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{TaskId, TaskOrder};
 
-/// How far a simulated container is.
+/// The lifecycle phase of a simulated container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Made, not running yet.
+    /// The container is created but does not run yet.
     Starting,
-    /// Its process runs.
+    /// The container's process runs.
     Running,
-    /// Asked to end; its process still runs.
+    /// The container was asked to stop, but its process still runs.
     Stopping,
 }
 
@@ -21,31 +21,31 @@ pub(crate) enum Phase {
 pub(crate) struct Container {
     pub(crate) order: TaskOrder,
     pub(crate) phase: Phase,
-    /// Whether it ends only when it is killed.
+    /// Whether the container ignores the stop signal and must be killed.
     pub(crate) hangs: bool,
-    /// When it was ordered.
+    /// When the core ordered the start.
     pub(crate) ordered_us: u64,
-    /// When it began to run.
+    /// When the container started running.
     pub(crate) since_us: Option<u64>,
 }
 
 impl Container {
-    /// Returns for how long it has run, if it has begun to.
+    /// Returns how long the container has run, or `None` if it has not started.
     pub(crate) fn ran_us(&self, at_us: u64) -> Option<u64> {
         self.since_us.map(|since_us| at_us.saturating_sub(since_us))
     }
 }
 
-/// The containers of one host; they may outlive its daemon.
+/// The containers of one host. They can outlive the host's daemon.
 #[derive(Debug, Default)]
 pub(crate) struct Containers {
     live: BTreeMap<TaskId, Container>,
-    /// Those that ended by themselves while there was no daemon, with their exit codes.
-    untold: Vec<(TaskOrder, i32)>,
+    /// The containers that exited by themselves while the daemon was down, with their exit codes.
+    unreported: Vec<(TaskOrder, i32)>,
 }
 
 impl Containers {
-    /// Makes a container unless there is one. Returns `true` if it did.
+    /// Creates a container. Returns `false` if it already exists.
     pub(crate) fn start(&mut self, at_us: u64, order: TaskOrder) -> bool {
         if self.live.contains_key(&order.id) {
             return false;
@@ -62,11 +62,12 @@ impl Containers {
         let Some(container) = self.live.get_mut(id).filter(|container| container.phase == Phase::Starting) else {
             return false;
         };
-        (container.phase, container.since_us) = (Phase::Running, Some(at_us));
+        container.phase = Phase::Running;
+        container.since_us = Some(at_us);
         true
     }
 
-    /// Asks a container to end and returns it as it was, if it was there and not asked before.
+    /// Asks a container to stop and returns its previous state. Returns `None` if it is unknown or already stopping.
     pub(crate) fn stop(&mut self, id: &TaskId) -> Option<Container> {
         let container = self.live.get_mut(id).filter(|container| container.phase != Phase::Stopping)?;
         let before = container.clone();
@@ -74,31 +75,29 @@ impl Containers {
         Some(before)
     }
 
-    /// Lets a container hang when it is asked to end.
+    /// Makes a container ignore the stop signal.
     pub(crate) fn hang(&mut self, id: &TaskId) {
         if let Some(container) = self.live.get_mut(id) {
             container.hangs = true;
         }
     }
 
-    /// Returns one container.
     pub(crate) fn find(&self, id: &TaskId) -> Option<&Container> {
         self.live.get(id)
     }
 
-    /// Ends a container and returns it, if it was there.
+    /// Removes and returns a container that has exited.
     pub(crate) fn end(&mut self, id: &TaskId) -> Option<Container> {
         self.live.remove(id)
     }
 
-    /// Ends them all and returns them: the host lost its power.
+    /// Removes and returns all containers, as after a power loss.
     pub(crate) fn clear(&mut self) -> Vec<Container> {
-        self.untold.clear();
+        self.unreported.clear();
         std::mem::take(&mut self.live).into_values().collect()
     }
 
-    /// Ends those that have not begun to run, since no daemon starts them any more. Returns what a restarted daemon
-    /// finds.
+    /// Returns the containers that a restarted daemon finds. Containers that were still starting are dropped.
     pub(crate) fn recover(&mut self) -> Vec<(TaskOrder, TaskState)> {
         self.live.retain(|_, container| container.phase != Phase::Starting);
         let found = self.live.values().map(|container| {
@@ -108,22 +107,21 @@ impl Containers {
         found.collect()
     }
 
-    /// Keeps a container that ended by itself for the next daemon to find.
+    /// Remembers a container that exited while the daemon was down.
     pub(crate) fn leave(&mut self, order: TaskOrder, exit_code: i32) {
-        self.untold.push((order, exit_code));
+        self.unreported.push((order, exit_code));
     }
 
-    /// Returns those that ended by themselves while there was no daemon, with their exit codes.
-    pub(crate) fn take_untold(&mut self) -> Vec<(TaskOrder, i32)> {
-        std::mem::take(&mut self.untold)
+    /// Takes the containers that exited while the daemon was down, with their exit codes.
+    pub(crate) fn take_unreported(&mut self) -> Vec<(TaskOrder, i32)> {
+        std::mem::take(&mut self.unreported)
     }
 
-    /// Returns those whose process runs.
+    /// Returns the containers whose process runs, including those that are stopping.
     pub(crate) fn running(&self) -> impl Iterator<Item = &TaskOrder> {
         self.live.values().filter(|container| container.phase != Phase::Starting).map(|container| &container.order)
     }
 
-    /// Returns all of them.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Container> {
         self.live.values()
     }

@@ -1,4 +1,4 @@
-//! A node's daemon: today's core, or that of the last release, driven alike.
+//! A common interface for driving the current core and the released cores.
 
 use std::net::SocketAddr;
 
@@ -9,48 +9,45 @@ use crate::workload::objects;
 
 /// The core that a node runs.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "one for each node")]
+#[expect(clippy::large_enum_variant, reason = "there is only one value per node")]
 pub(crate) enum Daemon {
-    /// Today's.
-    Today(Cluster),
-    /// That of the last release.
+    Current(Cluster),
     Released(Box<dyn Released>),
 }
 
 impl Daemon {
-    /// Returns today's core, if it is that.
-    pub(crate) fn today(&self) -> Option<&Cluster> {
-        if let Self::Today(core) = self { Some(core) } else { None }
+    /// Returns the core if the node runs the current version.
+    pub(crate) fn current(&self) -> Option<&Cluster> {
+        if let Self::Current(core) = self { Some(core) } else { None }
     }
 
-    /// Hands in what happened.
     pub(crate) fn handle(&mut self, now: Now, input: Input) {
         match self {
-            Self::Today(core) => core.handle(now, input),
+            Self::Current(core) => core.handle(now, input),
             Self::Released(core) => core.handle(now, input),
         }
     }
 
-    /// Hands in what an operator wants.
+    /// Applies an operator's command.
     pub(crate) fn apply(&mut self, now: Now, command: Command) -> Result<Receipt, CommandError> {
         match self {
-            Self::Today(core) => core.apply(now, command),
+            Self::Current(core) => core.apply(now, command),
             Self::Released(core) => core.apply(now, command),
         }
     }
 
-    /// Returns what to do next.
+    /// Returns the next action to carry out.
     pub(crate) fn poll(&mut self) -> Option<Action> {
         match self {
-            Self::Today(core) => core.poll(),
+            Self::Current(core) => core.poll(),
             Self::Released(core) => core.poll(),
         }
     }
 
-    /// Returns when it is to be woken at the latest.
+    /// Returns the time of the core's next timeout.
     pub(crate) fn poll_timeout(&self) -> Instant {
         match self {
-            Self::Today(core) => core.poll_timeout(),
+            Self::Current(core) => core.poll_timeout(),
             Self::Released(core) => core.poll_timeout(),
         }
     }
@@ -58,55 +55,54 @@ impl Daemon {
     /// Returns the records that a restart needs.
     pub(crate) fn snapshot(&self) -> Vec<Vec<u8>> {
         match self {
-            Self::Today(core) => core.snapshot(),
+            Self::Current(core) => core.snapshot(),
             Self::Released(core) => core.snapshot(),
         }
     }
 
-    /// Returns its incarnation.
     pub(crate) fn incarnation(&self) -> u64 {
         match self {
-            Self::Today(core) => core.membership().own().incarnation,
+            Self::Current(core) => core.membership().own().incarnation,
             Self::Released(core) => core.incarnation(),
         }
     }
 
-    /// Returns the epoch of its writes and reports.
+    /// Returns the epoch of the core's writes and reports.
     pub(crate) fn epoch(&self) -> u64 {
         match self {
-            Self::Today(core) => core.membership().own().meta.epoch,
+            Self::Current(core) => core.membership().own().meta.epoch,
             Self::Released(core) => core.epoch(),
         }
     }
 
-    /// Returns `true` if it is about to leave.
+    /// Returns `true` if the node is about to leave the cluster.
     pub(crate) fn is_leaving(&self) -> bool {
         match self {
-            Self::Today(core) => core.membership().own().meta.leaving,
+            Self::Current(core) => core.membership().own().meta.leaving,
             Self::Released(core) => core.is_leaving(),
         }
     }
 
-    /// Returns where it believes a member to be.
+    /// Returns the address that this core has for a member.
     pub(crate) fn address_of(&self, node: &NodeId) -> Option<SocketAddr> {
         match self {
-            Self::Today(core) => core.membership().members().get(node).map(|member| member.meta.gossip),
+            Self::Current(core) => core.membership().members().get(node).map(|member| member.meta.gossip),
             Self::Released(core) => core.address_of(node),
         }
     }
 
-    /// Returns `true` if it holds a member to be up.
+    /// Returns `true` if this core considers a member to be up.
     pub(crate) fn holds_up(&self, node: &NodeId) -> bool {
         match self {
-            Self::Today(core) => core.membership().is_up(node),
+            Self::Current(core) => core.membership().is_up(node),
             Self::Released(core) => core.up().contains_key(node),
         }
     }
 
-    /// Returns `true` if it lacks bytes that a task is to get.
+    /// Returns `true` if this core is missing the contents of a secret or config that the task needs.
     pub(crate) fn lacks_files(&self, order: &TaskOrder) -> bool {
         match self {
-            Self::Today(core) => objects::lacks_files(core, &order.spec),
+            Self::Current(core) => objects::lacks_files(core, &order.spec),
             Self::Released(core) => order.spec.container.files.iter().any(|file| !core.has_bytes(&file.id)),
         }
     }

@@ -1,7 +1,7 @@
-//! Disks: after a crash a disk has what it had made durable, a part of what was being written, and nothing else.
+//! A simulated disk. After a crash it holds the durable records and possibly a part of the last batch.
 //!
-//! As in the real store, records are appended in batches, and a batch is durable once its sync returned. Whole records
-//! of a batch whose sync did not return may be there at the next start; half a record is recognised and dropped.
+//! As in the real store, records are appended in batches, and a batch is durable once its sync has returned. Whole
+//! records of an unsynced batch may survive a crash. A partial record is detected and dropped.
 
 use shoal_cluster::seed::Stream;
 
@@ -11,27 +11,27 @@ pub(crate) struct Disk {
     records: Vec<Vec<u8>>,
     /// How many records the last snapshot had.
     snapshot: usize,
-    /// Starts of the node since its disk was lost, durable before its core is made.
+    /// The number of starts since the disk was last lost. It is made durable before the core is created.
     epoch: u64,
-    /// Starts of the node, also before its disk was lost.
+    /// The total number of starts, including those before the disk was lost.
     starts: u64,
-    /// A deliberate bug: appended records are lost.
+    /// Enables a deliberate bug that loses appended records.
     lying: bool,
-    /// Records beyond twice the last snapshot's at which a node replaces all by another, as the real store does.
+    /// The log is compacted once it has this many records more than twice the last snapshot, as in the real store.
     compact_above: usize,
     /// Until when the disk is full, in microseconds of virtual time.
     pub(crate) full_until_us: u64,
-    /// The next sync fails.
+    /// Whether the next sync fails.
     pub(crate) sync_fails: bool,
     random: Stream,
 }
 
-/// The disk failed: the daemon must stop, because nobody knows what is on it.
+/// A write failed. The daemon must stop, because the state of the disk is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskFailed;
 
 impl Disk {
-    /// Returns an empty disk; a lying one says that records are durable and forgets them.
+    /// Returns an empty disk. A `lying` disk acknowledges records and then discards them.
     pub(crate) fn new(lying: bool, compact_above: usize, random: Stream) -> Self {
         Self {
             records: Vec::new(),
@@ -56,13 +56,14 @@ impl Disk {
             self.tear(batch);
             return Err(DiskFailed);
         }
+
         if !self.lying {
             self.records.extend(batch);
         }
         Ok(())
     }
 
-    /// Keeps a part of a batch: the node crashed while it was written.
+    /// Keeps a random prefix of a batch, as if the node had crashed while writing it.
     pub(crate) fn tear(&mut self, mut batch: Vec<Vec<u8>>) {
         let kept = self.random.below(batch.len() as u64 + 1) as usize;
         batch.truncate(kept);
@@ -76,7 +77,7 @@ impl Disk {
         self.records.len() > 2 * self.snapshot + self.compact_above
     }
 
-    /// Replaces everything by a snapshot, atomically.
+    /// Atomically replaces all records with a snapshot.
     pub(crate) fn replace(&mut self, records: Vec<Vec<u8>>) {
         if !self.lying {
             self.snapshot = records.len();
@@ -84,7 +85,7 @@ impl Disk {
         }
     }
 
-    /// Counts a start, durably, and returns its number.
+    /// Durably counts a start and returns the new epoch.
     pub(crate) fn bump_epoch(&mut self, at_us: u64) -> Result<u64, DiskFailed> {
         if at_us < self.full_until_us {
             return Err(DiskFailed);
@@ -94,23 +95,25 @@ impl Disk {
         Ok(self.epoch)
     }
 
-    /// Loses everything, the count of starts included: the core must find an epoch that it never had by itself.
+    /// Loses all data, including the epoch. The core must then find an unused epoch by itself.
     pub(crate) fn lose(&mut self) {
         self.records.clear();
-        (self.snapshot, self.epoch) = (0, 0);
+        self.snapshot = 0;
+        self.epoch = 0;
     }
 
-    /// Ends its faults.
+    /// Clears the disk's faults.
     pub(crate) fn heal(&mut self) {
-        (self.full_until_us, self.sync_fails) = (0, false);
+        self.full_until_us = 0;
+        self.sync_fails = false;
     }
 
-    /// Returns what a restart reads.
+    /// Returns the records that a restart reads.
     pub(crate) fn records(&self) -> &[Vec<u8>] {
         &self.records
     }
 
-    /// Returns how often the node was started, which it may not know itself.
+    /// Returns the true number of starts, which the node itself may not know.
     pub(crate) fn starts(&self) -> u64 {
         self.starts
     }

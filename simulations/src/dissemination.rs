@@ -1,9 +1,9 @@
-//! Dissemination at scale: what it costs to bring each change to a thousand nodes.
+//! Measures the cost of spreading each change to a thousand nodes.
 //!
-//! Whole cores, which replicate the planes but compute no plan (its cost is measured elsewhere), on a LAN that loses
-//! nothing by default. Operators update services on random nodes; each update also changes the reports of two nodes,
-//! as their tasks would. Output: bytes per node and second by kind of message, and how soon all are equal. See
-//! `docs/testing.md#dissemination-at-scale`.
+//! The nodes are complete cores that replicate their state but compute no plan, because planning is measured
+//! elsewhere. By default the network loses nothing. Operators update services on random nodes, and each update also
+//! changes the reports of two nodes, as real tasks would. The command prints the bytes per node and second for each
+//! kind of message, and the time until all nodes converge. See `docs/internals/testing.md#dissemination-at-scale`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -26,45 +26,45 @@ use crate::membership::queue::Queue;
 
 /// Wall clock at the start, in milliseconds.
 const START_MS: u64 = 1_700_000_000_000;
-/// Time in which the nodes meet before anything is counted.
+/// How long the nodes run before the measurement starts.
 const WARM_UP: Duration = Duration::from_secs(40);
-/// Kinds of messages of pushes: `Push`, `Stored`, `IHave`, `IWant`, `Delta`.
-const NEWS: [u16; 5] = [5, 8, 11, 12, 13];
-/// Kinds of messages of anti-entropy.
-const COMPARING: [u16; 7] = [2, 3, 4, 6, 7, 9, 10];
-/// Kinds of messages by which a node can learn of a write.
-const BRINGING: [u16; 4] = [4, 5, 7, 13];
-/// How long equality after the last update may take.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// The message kinds of eager and lazy push: `Push`, `Stored`, `IHave`, `IWant` and `Delta`.
+const PUSH_KINDS: [u16; 5] = [5, 8, 11, 12, 13];
+/// The message kinds of anti-entropy.
+const ANTI_ENTROPY_KINDS: [u16; 7] = [2, 3, 4, 6, 7, 9, 10];
+/// The message kinds that can carry a write.
+const WRITE_KINDS: [u16; 4] = [4, 5, 7, 13];
+/// How long the nodes may take to converge after the last update.
+const CONVERGENCE_MAX: Duration = Duration::from_secs(600);
 
-/// What to simulate.
+/// The arguments of the `dissemination` command.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
     /// Simulate this many nodes
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(2..=5000))]
     nodes: u16,
-    /// Declare this many services beforehand
+    /// Create this many services before the measurement
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u16).range(1..=10000))]
     services: u16,
-    /// Update so many services per second
+    /// Update this many services per second
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=1000))]
     updates: u16,
-    /// For so many seconds
+    /// Send updates for this many seconds
     #[arg(long, default_value_t = 30)]
     seconds: u64,
-    /// Lose so many of a hundred messages
+    /// Lose this percentage of messages
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=50))]
     loss: u8,
-    /// Draw everything from this seed
+    /// Seed for all randomness
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Fail if a node sends more bytes of news per second, framing included
+    /// Fail if a node sends more push bytes per second than this, including framing
     #[arg(long)]
     news_bytes: Option<u64>,
-    /// Fail if a node sends more bytes of anti-entropy per second, framing included
+    /// Fail if a node sends more anti-entropy bytes per second than this, including framing
     #[arg(long)]
     comparing_bytes: Option<u64>,
-    /// Fail if it takes longer than so many milliseconds until all nodes know of 99 in 100 updates
+    /// Fail if the p99 time for an update to reach all nodes exceeds this many milliseconds
     #[arg(long)]
     within_ms: Option<u64>,
 }
@@ -82,25 +82,25 @@ struct World {
     timers: Vec<Instant>,
     images: Vec<BTreeSet<String>>,
     loss_percent: u64,
-    /// Messages and bytes by kind on the wire.
+    /// The number of messages and bytes sent, by message kind.
     sent: BTreeMap<u16, (u64, u64)>,
     spreading: Vec<Spreading>,
-    /// How long each update took to half of the nodes, and to all.
+    /// How long each update took to reach half of the nodes, and all nodes.
     spread: Vec<(Duration, Duration)>,
 }
 
-/// An update that some nodes do not know of yet.
+/// An update that has not reached all nodes yet.
 struct Spreading {
     dot: Dot,
     since: Instant,
     half: Option<Instant>,
-    /// By number of node.
+    /// Whether each node, by index, still lacks the update.
     unaware: Vec<bool>,
     unaware_count: usize,
 }
 
-/// Runs it and prints the figures; exit status 1 if a bound that was asked for does not hold, 3 if the nodes do not
-/// become equal.
+/// Runs the simulation and prints the results. The exit status is 1 if a limit is exceeded, and 3 if the nodes do not
+/// converge.
 #[expect(clippy::print_stdout, reason = "the command's output")]
 pub fn command(args: &Args) -> ExitCode {
     let began = std::time::Instant::now();
@@ -108,6 +108,7 @@ pub fn command(args: &Args) -> ExitCode {
         "dissemination: {} nodes, {} services, {} updates/s for {} s, loss {} %, seed {}",
         args.nodes, args.services, args.updates, args.seconds, args.loss, args.seed
     );
+
     let mut world = World::new(args);
     world.run(WARM_UP);
     world.sent.clear();
@@ -115,15 +116,18 @@ pub fn command(args: &Args) -> ExitCode {
     let sent = std::mem::take(&mut world.sent);
     let last = world.now;
     let equal = world.run_until_equal();
+
     let rate = |kinds: &[u16]| {
         let total: u64 =
             kinds.iter().filter_map(|kind| sent.get(kind)).map(|(count, bytes)| bytes + count * FRAMING_BYTES).sum();
         total / (u64::from(args.nodes) * args.seconds.max(1))
     };
-    let (news, comparing) = (rate(&NEWS), rate(&COMPARING));
-    println!("  per node and second, framing included:");
-    println!("    news                         {news:>8} B/s");
-    println!("    anti-entropy                 {comparing:>8} B/s");
+    let push = rate(&PUSH_KINDS);
+    let anti_entropy = rate(&ANTI_ENTROPY_KINDS);
+
+    println!("  per node and second, including framing:");
+    println!("    push                         {push:>8} B/s");
+    println!("    anti-entropy                 {anti_entropy:>8} B/s");
     println!("    membership                   {:>8} B/s", rate(&[1]));
     for (kind, (count, bytes)) in &sent {
         println!(
@@ -132,14 +136,16 @@ pub fn command(args: &Args) -> ExitCode {
             bytes / (*count).max(1)
         );
     }
+
     let late = world.print_spread();
     match equal {
-        Some(at) => println!("  all equal {:.2} s after the last update", at.since(last).as_secs_f64()),
-        None => println!("  NOT EQUAL {} s after the last update", PATIENCE.as_secs()),
+        Some(at) => println!("  converged {:.2} s after the last update", at.since(last).as_secs_f64()),
+        None => println!("  NOT CONVERGED {} s after the last update", CONVERGENCE_MAX.as_secs()),
     }
     println!("  wall {:.1} s", began.elapsed().as_secs_f64());
-    let wrong = args.news_bytes.is_some_and(|most| news > most)
-        || args.comparing_bytes.is_some_and(|most| comparing > most)
+
+    let wrong = args.news_bytes.is_some_and(|most| push > most)
+        || args.comparing_bytes.is_some_and(|most| anti_entropy > most)
         || args.within_ms.is_some_and(|most| late > Duration::from_millis(most));
     ExitCode::from(if equal.is_none() { 3 } else { u8::from(wrong) })
 }
@@ -162,14 +168,15 @@ impl World {
             spreading: Vec::new(),
             spread: Vec::new(),
         };
+
         for node in 0..count {
             seed[8..16].copy_from_slice(&(node as u64).to_be_bytes());
-            // Each node's own record has one incarnation less than the others': it starts with theirs, so that nobody
-            // has to learn of a thousand restarts.
+            // A node increments its own incarnation when it starts. Store it one lower than the others have it, so
+            // that the cluster does not have to gossip a thousand restarts.
             let own = Record::Member(member(node, 0)).encode();
             let records = records.iter().cloned().chain([own]);
             let core = Cluster::restore(id(node), config(node, 2), seed, world.wall(), records);
-            world.cores.push(core.expect("records of a core restore"));
+            world.cores.push(core.expect("the records are valid"));
             world.input(node, Input::Task(TaskEvent::Recovered(Vec::new())));
         }
         world
@@ -192,6 +199,7 @@ impl World {
                 Action::Persist(_) | Action::Task(_) | Action::Notify(_) => {}
             }
         }
+
         let due = self.cores[node].poll_timeout().max(self.now);
         if due < self.timers[node] {
             self.timers[node] = due;
@@ -215,9 +223,9 @@ impl World {
             self.now = at;
             match event {
                 Event::Message { from, to, bytes } => {
-                    let brings = BRINGING.contains(&kind(&bytes));
+                    let carries_writes = WRITE_KINDS.contains(&kind(&bytes));
                     self.input(to, Input::Received { from: id(from), message: bytes });
-                    if brings {
+                    if carries_writes {
                         self.note_spread(to);
                     }
                 }
@@ -242,11 +250,12 @@ impl World {
             let node = self.random.below(self.cores.len() as u64) as usize;
             let name = service_name(self.random.below(u64::from(args.services)));
             let now = self.wall();
-            let service = self.cores[node].intent().service_named(&name).cloned().expect("it was declared");
+            let service = self.cores[node].intent().service_named(&name).cloned().expect("the service exists");
             let mut spec = service.spec;
             spec.replicas = 1 + (round % 5) as u32;
             let update = Command::UpdateService { id: service.id, version: service.index, spec };
-            self.cores[node].apply(now, update).expect("an update of the version that this node sees is accepted");
+            self.cores[node].apply(now, update).expect("the update names the node's current version");
+
             let core = &self.cores[node];
             let dot = Dot::new(core.intent().actor(), core.written());
             let unaware = vec![true; self.cores.len()];
@@ -259,6 +268,7 @@ impl World {
             });
             self.note_spread(node);
             self.drain(node);
+
             for _ in 0..2 {
                 let reporter = self.random.below(self.cores.len() as u64) as usize;
                 let image = format!("web:{}@sha256:{:064x}", round % 3, round % 3);
@@ -272,9 +282,10 @@ impl World {
         }
     }
 
-    /// Records which updates a node knows by now.
+    /// Records which updates have reached a node.
     fn note_spread(&mut self, node: usize) {
-        let (now, half) = (self.now, self.cores.len() / 2);
+        let now = self.now;
+        let half = self.cores.len() / 2;
         let vector = self.cores[node].intent().vector();
         for update in self.spreading.iter_mut().filter(|update| update.unaware[node] && vector.knows(&update.dot)) {
             update.unaware[node] = false;
@@ -283,6 +294,7 @@ impl World {
                 update.half = Some(now);
             }
         }
+
         let spread = &mut self.spread;
         self.spreading.retain(|update| {
             if update.unaware_count == 0 {
@@ -293,18 +305,19 @@ impl World {
         });
     }
 
-    /// Prints how long updates took; returns how long 99 of 100 did to all nodes.
+    /// Prints how long updates took to spread. Returns the p99 time to reach all nodes.
     #[expect(clippy::print_stdout, reason = "the command's output")]
     fn print_spread(&mut self) -> Duration {
         let (mut half, mut all): (Vec<Duration>, Vec<Duration>) = self.spread.iter().copied().unzip();
-        all.extend(self.spreading.iter().map(|_| PATIENCE));
+        all.extend(self.spreading.iter().map(|_| CONVERGENCE_MAX));
         half.sort_unstable();
         all.sort_unstable();
+
         let of = |times: &[Duration], percent: usize| {
             times.get((times.len() * percent / 100).min(times.len().saturating_sub(1))).copied().unwrap_or_default()
         };
         println!(
-            "  an update is known to half of the nodes after {:.3} s (p50) and {:.3} s (p99), to all after {:.3} s and {:.3} s",
+            "  an update reaches half of the nodes in {:.3} s (p50) and {:.3} s (p99), and all nodes in {:.3} s and {:.3} s",
             of(&half, 50).as_secs_f64(),
             of(&half, 99).as_secs_f64(),
             of(&all, 50).as_secs_f64(),
@@ -314,7 +327,7 @@ impl World {
     }
 
     fn run_until_equal(&mut self) -> Option<Instant> {
-        let end = self.now + PATIENCE;
+        let end = self.now + CONVERGENCE_MAX;
         while self.now < end {
             let digest = self.cores[0].intent().digest();
             let writes = self.cores[0].intent().vector().iter().map(|(_, counter)| counter).sum::<u64>();
@@ -344,29 +357,31 @@ fn member(node: usize, incarnation: u64) -> Member {
 }
 
 fn service_name(number: u64) -> Name {
-    Name::new(&format!("service-{number:05}")).expect("letters, a dash and digits")
+    Name::new(&format!("service-{number:05}")).expect("the name is valid")
 }
 
-/// Returns the records of a shoal in which all services are declared, on several nodes, and all members are known.
+/// Returns the records of a cluster that knows all members and all services. The services have several authors.
 fn declared(args: &Args) -> Vec<Vec<u8>> {
     let now = Now { mono: Instant::default(), wall_ms: START_MS - 60_000 };
     let mut records = Vec::new();
     let authors = usize::from(args.nodes).min(50);
     for author in 0..authors {
         let core = Cluster::restore(id(author), config(author, 1), [author as u8; 32], now, std::iter::empty());
-        let mut core = core.expect("no records restore");
+        let mut core = core.expect("an empty log is valid");
         for service in (0..u64::from(args.services)).filter(|service| *service % authors as u64 == author as u64) {
             let image = ImageRef { reference: "web:latest".to_owned(), digest: Some(format!("sha256:{service:064x}")) };
             let mut task = TaskSpec::new(image);
             task.args = vec!["serve".to_owned(), "--port".to_owned(), "80".to_owned()];
             let labels = BTreeMap::from([("com.example.stack".to_owned(), format!("stack-{}", service / 10))]);
             let spec = ServiceSpec { labels, ..ServiceSpec::new(service_name(service), 3, task) };
-            core.apply(now, Command::CreateService(spec)).expect("a new name is accepted");
+            core.apply(now, Command::CreateService(spec)).expect("the name is unused");
         }
+
         let snapshot = core.snapshot();
-        let planes = |record: &Vec<u8>| matches!(Record::decode(record), Ok(Record::Entry(_) | Record::Vector(_)));
-        records.extend(snapshot.into_iter().filter(planes));
+        let is_intent = |record: &Vec<u8>| matches!(Record::decode(record), Ok(Record::Entry(_) | Record::Vector(_)));
+        records.extend(snapshot.into_iter().filter(is_intent));
     }
+
     records.extend((0..usize::from(args.nodes)).map(|node| Record::Member(member(node, 1)).encode()));
     records
 }

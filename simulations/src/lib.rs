@@ -1,8 +1,8 @@
-//! Deterministic simulation of whole shoals: N real cores in one world with one seed and one event queue.
+//! Deterministic simulation of whole clusters: many real cores share one seed and one event queue.
 //!
-//! A run has a safety phase, in which steps drawn from the seed or written in a script are done, then the world heals,
-//! then a liveness phase, in which everything must become right within a bound. The same seed always gives the same
-//! trace hash. See `docs/testing.md`.
+//! A run starts with a fault phase (the safety phase), whose steps are generated from the seed or read from a script.
+//! Then all faults are healed. In the liveness phase that follows, every checker must pass within a time limit. The
+//! same seed always produces the same trace hash. See `docs/internals/testing.md`.
 
 pub mod checkers;
 mod clock;

@@ -1,4 +1,4 @@
-//! The command `shoal-simulations`: runs many seeds, repeats one, plays scripts, makes failures smaller.
+//! The `shoal-simulations` command runs seeds and scripts, and shrinks failures.
 
 mod cli;
 
@@ -10,10 +10,10 @@ use shoal_simulations::{dissemination, membership};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Simulate whole shoals under faults, deterministically.
+/// Simulate whole clusters under faults, deterministically.
 ///
-/// Exit status: 0 all came right, 1 a result was wrong, 2 the command or a file is wrong, 3 something did not come
-/// right in time, 4 the core panicked, 5 one seed gave two traces.
+/// Exit status: 0 if all runs passed, 1 if an invariant was violated, 2 for an invalid command or file, 3 if a run did
+/// not converge in time, 4 if the core panicked, 5 if one seed produced two different traces.
 #[derive(Parser)]
 struct Cli {
     #[command(subcommand)]
@@ -22,24 +22,24 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run seeds, or one seed twice, or a script
+    /// Run many seeds, one seed twice, or a script
     Run(cli::run::RunArgs),
-    /// Run a recorded script once more
+    /// Run a recorded script again
     Replay(cli::replay::ReplayArgs),
-    /// Make a failing seed or script as small as is cheap, and write it down
+    /// Shrink a failing seed or script and save the result
     Shrink(cli::replay::ShrinkArgs),
     /// Run the scenarios in a folder
     Plans(cli::replay::FolderArgs),
-    /// Run what once found a bug: the seeds in seeds.txt and the scripts beside it
+    /// Run the seeds and scripts that have found bugs in the past
     Regressions(cli::replay::RegressionArgs),
-    /// Switch deliberate bugs of the core on, one by one: each must be caught
+    /// Enable each deliberate bug in the core in turn and check that it is caught
     #[cfg(feature = "mutations")]
     Mutations(cli::mutations::MutationArgs),
-    /// Kill each role at each event of a rollout, in all ways that a rollout can end
+    /// Kill each role at each event of a rollout, for every rollout outcome
     Steps(cli::steps::StepsArgs),
-    /// Simulate membership alone: detection times, false deaths, bytes
+    /// Simulate only membership, and measure detection times, false deaths and traffic
     Membership(membership::command::Args),
-    /// Simulate the spread of changes among many nodes: bytes per node and second
+    /// Simulate how changes spread among many nodes, and measure the traffic
     Dissemination(dissemination::Args),
 }
 
@@ -56,6 +56,7 @@ fn main() -> ExitCode {
         Command::Membership(args) => return membership::command::command(&args),
         Command::Dissemination(args) => return dissemination::command(&args),
     };
+
     code.unwrap_or_else(|error| {
         eprintln!("shoal-simulations: {error:#}");
         ExitCode::from(2)

@@ -1,8 +1,8 @@
-//! Membership alone, at scale: how soon all nodes know of a crash, which are wrongly declared down, and what it costs.
+//! Measures membership at scale: failure detection time, false deaths and traffic.
 //!
-//! Input: a [`Scenario`] and a [`Protocol`]. Output: [`Figures`]. Only the membership plane of the core runs, so that
-//! a thousand nodes and a simulated day are cheap; any other implementation of [`Protocol`] runs in the very same
-//! network, with the same seed (`simulations/tests/foca.rs`). See `docs/testing.md#membership-at-scale`.
+//! [`run`] runs a [`Scenario`] with a [`Protocol`] and returns [`Figures`]. Only the core's membership protocol runs,
+//! so a thousand nodes or a simulated day are cheap. Other implementations of [`Protocol`] run in the same network
+//! with the same seed (`simulations/tests/foca.rs`). See `docs/internals/testing.md#membership-at-scale`.
 
 pub mod command;
 mod figures;
@@ -17,88 +17,82 @@ use shoal_cluster::Instant;
 pub use figures::{Figures, Spread};
 pub use network::run;
 
-/// Bytes that a message takes on a LAN besides its own: length prefix 4, yamux 12, TLS 1.3 record 22, TCP with
-/// timestamps 32, IPv4 20. Messages that share a segment take less.
+/// The overhead of one message on a LAN, in bytes: length prefix 4, yamux 12, TLS 1.3 record 22, TCP with timestamps
+/// 32, IPv4 20. Messages that share a TCP segment have less overhead.
 pub const FRAMING_BYTES: u64 = 90;
 
-/// One node's side of a membership protocol, as the harness drives it: nodes are numbers.
+/// One node of a membership protocol, as the harness drives it. Nodes are identified by their index.
 pub trait Protocol: Sized {
     /// The messages between nodes.
     type Message: Clone;
-    /// What survives a crash.
+    /// The state that survives a crash.
     type Disk: Clone + Default;
 
-    /// Starts a node. All nodes up to `place.count` are known to each other at the very beginning; a node that
-    /// starts again knows a few.
+    /// Starts a node. At the start of a run, all `place.count` nodes know each other. A restarted node knows only a
+    /// few contacts.
     fn start(place: &Place, disk: &mut Self::Disk, now: Instant) -> Self;
     /// Handles a message.
     fn handle(&mut self, now: Instant, from: usize, message: Self::Message);
-    /// Handles that the connection to a node was reset or refused.
+    /// Handles a reset or refused connection to a peer.
     fn lost(&mut self, now: Instant, peer: usize);
-    /// Handles that [`Self::due`] has come.
+    /// Handles the timeout that [`Self::due`] announced.
     fn timeout(&mut self, now: Instant);
-    /// Returns when something is due.
+    /// Returns the time of the next timeout.
     fn due(&self) -> Instant;
-    /// Returns what to do next.
+    /// Returns the next output.
     fn poll(&mut self, disk: &mut Self::Disk) -> Option<Output<Self::Message>>;
 }
 
-/// Which node starts, and how.
+/// The parameters with which a node starts.
 #[derive(Clone, Debug)]
 pub struct Place {
-    /// Its number.
+    /// The node's index.
     pub number: usize,
-    /// How many there are.
+    /// The number of nodes.
     pub count: usize,
-    /// Its epoch: which start of the node this is, from 1.
+    /// The node's epoch, which counts its starts from 1.
     pub run: u64,
-    /// Seeds its randomness.
     pub seed: [u8; 32],
-    /// Nodes that run already, to join through; none at the very beginning.
+    /// The running nodes to join through. Empty at the start of a run.
     pub contacts: Vec<usize>,
 }
 
-/// An action or a finding of a node.
+/// A message that a node sends, or a change in its view of another node.
 #[derive(Clone, Debug)]
 pub enum Output<M> {
-    /// Send a message of so many bytes.
     Send {
-        /// The receiver.
         to: usize,
-        /// The message.
         message: M,
-        /// Its length in bytes.
+        /// The encoded length of the message.
         bytes: u64,
     },
-    /// Another node is up for this one.
+    /// The node now considers this peer to be up.
     Up(usize),
-    /// Another node is suspect for this one.
+    /// The node now suspects this peer.
     Suspect(usize),
-    /// Another node is down for this one.
+    /// The node now considers this peer to be down.
     Down(usize),
 }
 
-/// What happens in a run.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    /// How many nodes there are.
     pub nodes: usize,
-    /// Seeds everything.
     pub seed: u64,
-    /// Messages lost, of a thousand.
+    /// How many of every thousand messages are lost.
     pub loss_permille: u64,
-    /// How many nodes are slow: each message to or from one takes up to `slow_delay` longer, in any order.
+    /// How many nodes are slow. Each message to or from a slow node takes up to `slow_delay` longer.
     pub slow: usize,
     /// The longest extra delay of a slow node.
     pub slow_delay: Duration,
-    /// How often a node crashes, is noticed, and starts again.
+    /// How many times a node crashes, is detected and restarts.
     pub crashes: usize,
-    /// Whether a crashed node's host resets its connections and refuses new ones; otherwise there is silence.
+    /// Whether a crashed node's host resets and refuses connections. Otherwise the host is silent.
     pub reset: bool,
-    /// Time to run without crashes before the first.
+    /// How long to run before the first crash.
     pub idle: Duration,
-    /// How long a crash may take to be known by all.
-    pub patience: Duration,
+    /// How long all nodes may take to detect a crash.
+    pub time_limit: Duration,
 }
 
 impl Default for Scenario {
@@ -112,7 +106,7 @@ impl Default for Scenario {
             crashes: 0,
             reset: false,
             idle: Duration::from_secs(60),
-            patience: Duration::from_secs(120),
+            time_limit: Duration::from_secs(120),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The network: whether and when messages between two nodes arrive, and which nodes are connected.
+//! The simulated network decides whether and when messages arrive, and tracks which nodes are connected.
 
 use std::collections::BTreeSet;
 
@@ -6,15 +6,15 @@ use shoal_cluster::seed::Stream;
 
 use crate::options::{Fault, Options};
 
-/// Shortest delay between two nodes, in microseconds.
+/// The minimum delay between two nodes, in microseconds.
 const LAN_DELAY_US: u64 = 200;
-/// How much the LAN alone adds to it.
+/// The maximum jitter on a healthy LAN.
 const LAN_JITTER_US: u64 = 800;
-/// What [`Fault::Delay`] adds to every message.
+/// The delay that [`Fault::Delay`] adds to every message.
 const FAR_DELAY_US: u64 = 40_000;
-/// What [`Fault::Reorder`] adds to it at most.
+/// The maximum jitter that [`Fault::Reorder`] adds.
 const REORDER_US: u64 = 80_000;
-/// Messages lost, doubled and cut short, per thousand, if they are at all.
+/// How many of every thousand messages are lost, duplicated and truncated when those faults are enabled.
 const LOSS_PERMILLE: u64 = 50;
 const DUPLICATE_PERMILLE: u64 = 30;
 const TRUNCATE_PERMILLE: u64 = 5;
@@ -28,21 +28,21 @@ pub(crate) struct Network {
     truncate: u64,
     delay_us: u64,
     jitter_us: u64,
-    /// Nodes on the other side of the split, if there is one.
+    /// The nodes on one side of the partition. Empty if there is no partition.
     split: BTreeSet<usize>,
-    /// Directions that carry nothing.
+    /// The one-way links that drop all messages.
     cut: BTreeSet<(usize, usize)>,
     /// For each pair, whether it has exchanged a message since both started.
     connected: Vec<Vec<bool>>,
-    /// Messages and bytes handed in.
+    /// The number of messages and bytes sent.
     pub(crate) sent: (u64, u64),
-    /// Messages that were lost, doubled and cut short.
+    /// The number of messages that were lost, duplicated and truncated.
     pub(crate) lost: u64,
     pub(crate) doubled: u64,
     pub(crate) truncated: u64,
 }
 
-/// One copy of a message under way.
+/// One copy of a message in transit.
 #[derive(Debug)]
 pub(crate) struct Delivery {
     pub(crate) delay_us: u64,
@@ -69,59 +69,66 @@ impl Network {
         }
     }
 
-    /// Makes room for one more node.
+    /// Adds a node to the network.
     pub(crate) fn admit(&mut self) {
-        self.connected.iter_mut().for_each(|peers| peers.push(false));
+        for peers in &mut self.connected {
+            peers.push(false);
+        }
         self.connected.push(vec![false; self.connected.len() + 1]);
     }
 
-    /// Splits the nodes: no messages pass between `side` and the rest.
+    /// Partitions the network, so that no messages pass between `side` and the other nodes.
     pub(crate) fn split(&mut self, side: BTreeSet<usize>) {
         self.split = side;
     }
 
-    /// Cuts one direction.
+    /// Drops all messages from one node to another.
     pub(crate) fn cut(&mut self, from: usize, to: usize) {
         self.cut.insert((from, to));
     }
 
-    /// Joins what was split and cut.
+    /// Removes the partition and restores all links.
     pub(crate) fn join(&mut self) {
         self.split.clear();
         self.cut.clear();
     }
 
-    /// Ends all faults for good.
+    /// Disables all network faults permanently.
     pub(crate) fn heal(&mut self) {
         self.join();
-        (self.loss, self.duplicate, self.truncate) = (0, 0, 0);
-        (self.delay_us, self.jitter_us) = (LAN_DELAY_US, LAN_JITTER_US);
+        self.loss = 0;
+        self.duplicate = 0;
+        self.truncate = 0;
+        self.delay_us = LAN_DELAY_US;
+        self.jitter_us = LAN_JITTER_US;
     }
 
-    /// Returns `true` if messages can pass at all.
+    /// Returns `true` if messages can pass in this direction.
     pub(crate) fn passes(&self, from: usize, to: usize) -> bool {
         self.split.contains(&from) == self.split.contains(&to) && !self.cut.contains(&(from, to))
     }
 
     /// Returns `true` if messages can pass between two nodes in both directions.
-    pub(crate) fn hear(&self, a: usize, b: usize) -> bool {
+    pub(crate) fn passes_both_ways(&self, a: usize, b: usize) -> bool {
         self.passes(a, b) && self.passes(b, a)
     }
 
-    /// Returns the copies of this message that will arrive: none, one or two.
+    /// Returns the zero, one or two copies of the message that will arrive.
     pub(crate) fn carry(&mut self, from: usize, to: usize, bytes: Vec<u8>) -> [Option<Delivery>; 2] {
-        self.sent = (self.sent.0 + 1, self.sent.1 + bytes.len() as u64);
-        if !self.passes(from, to) || self.strikes(self.loss) {
+        self.sent.0 += 1;
+        self.sent.1 += bytes.len() as u64;
+        if !self.passes(from, to) || self.happens(self.loss) {
             self.lost += 1;
             return [None, None];
         }
-        let twin = self.strikes(self.duplicate).then(|| bytes.clone());
-        self.doubled += u64::from(twin.is_some());
-        [Some(self.copy(bytes)), twin.map(|bytes| self.copy(bytes))]
+
+        let duplicate = self.happens(self.duplicate).then(|| bytes.clone());
+        self.doubled += u64::from(duplicate.is_some());
+        [Some(self.copy(bytes)), duplicate.map(|bytes| self.copy(bytes))]
     }
 
     fn copy(&mut self, mut bytes: Vec<u8>) -> Delivery {
-        if self.strikes(self.truncate) {
+        if self.happens(self.truncate) {
             let length = self.random.below(bytes.len() as u64 + 1) as usize;
             bytes.truncate(length);
             self.truncated += 1;
@@ -130,7 +137,7 @@ impl Network {
         Delivery { delay_us, bytes }
     }
 
-    fn strikes(&mut self, permille: u64) -> bool {
+    fn happens(&mut self, permille: u64) -> bool {
         permille > 0 && self.random.below(1_000) < permille
     }
 
@@ -145,7 +152,7 @@ impl Network {
         self.connected[a][b]
     }
 
-    /// Drops all connections of `node` and returns who had one.
+    /// Drops all connections of `node` and returns its former peers.
     pub(crate) fn disconnect(&mut self, node: usize) -> Vec<usize> {
         let peers: Vec<usize> = (0..self.connected.len()).filter(|peer| self.connected[node][*peer]).collect();
         for peer in &peers {

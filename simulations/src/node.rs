@@ -1,4 +1,4 @@
-//! One simulated machine: a real core, its disk, its containers and its clocks.
+//! One simulated machine, with a real core and a simulated disk, container runtime and clock.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
@@ -20,61 +20,59 @@ use crate::disk::Disk;
 use crate::options::{Fault, Options};
 use crate::released;
 
-/// The fingerprint of the simulated shoal's CA.
+/// The fingerprint of the simulated cluster's CA.
 pub(crate) const SHOAL: [u8; 32] = [7; 32];
 
-/// How many machines besides the first choose the same IPv4 block, where some do: all of a small world.
-const RIVALS_MAX: usize = 11;
+/// How many machines prefer the same IPv4 block as the first machine, when that option is on.
+const BLOCK_COLLISIONS_MAX: usize = 11;
 
-/// How far apart the addresses are that a machine has one after the other: more than there are machines.
+/// The distance between a machine's successive addresses. It exceeds the number of machines.
 const ADDRESSES_EACH: u32 = 0x1000;
 
-/// One machine.
 #[derive(Debug)]
 pub(crate) struct Node {
     pub(crate) id: NodeId,
-    /// Its daemon, while that runs.
+    /// The daemon, while it runs.
     pub(crate) daemon: Option<Daemon>,
-    /// Whether it has the released binary, from its next start on.
+    /// Whether the node runs a released core from its next start on.
     pub(crate) is_released: bool,
-    /// What today's core makes of the records of a released one, for operators to read.
+    /// A current core restored from a released core's records, so that the workload can read the node's state.
     read: Option<Cluster>,
     pub(crate) disk: Disk,
     pub(crate) containers: Containers,
     pub(crate) clock: Clock,
-    /// Actions after which it crashes, once a crash is due, and whether it loses its power then.
+    /// A scheduled crash: the number of actions until it happens, and whether it is a power loss.
     pub(crate) crash_in: Option<(u64, bool)>,
-    /// Counts starts, so that events of an earlier start are dropped.
+    /// Changes with every start and stop, so that events for an earlier daemon are dropped.
     pub(crate) run: u64,
-    /// When its next time-out is queued for.
+    /// The time for which the next timeout is queued.
     pub(crate) timer_us: Option<u64>,
-    /// Whether it stays off whatever was to start it again.
+    /// Whether the machine stays off, even if a restart is queued.
     pub(crate) unplugged: bool,
-    /// Where an operator removed this node, and when: its own machine joins anew there.
+    /// The node on which an operator removed this node, and when. The machine rejoins through that node.
     pub(crate) removed_at: Option<(usize, u64)>,
-    /// Whether it was, and has to fetch its images again.
+    /// Whether the machine was unplugged before, and must pull its images again.
     pub(crate) has_returned: bool,
-    /// Until when it is paused.
     pub(crate) paused_until_us: u64,
-    /// Until when it is slow, and by how much at most.
+    /// Until when the node is slow, and its maximum extra delay, both in microseconds.
     pub(crate) slow: (u64, u64),
-    /// Until when it cannot start containers.
+    /// Until when the node fails to start containers.
     pub(crate) refuses_until_us: u64,
-    /// When it started last.
+    /// When the daemon last started.
     pub(crate) started_us: u64,
-    /// The epoch of that start, as its core numbers them.
+    /// The core's epoch since that start.
     pub(crate) begun: u64,
-    /// When it lost its disk last; 0 if never.
+    /// When the node last lost its disk, or 0 if it never did.
     pub(crate) lost_us: u64,
-    /// The greatest incarnation that it may have sent.
-    pub(crate) told: u64,
-    /// The certificate that it shows, where that matters.
+    /// The highest incarnation that the node may have sent.
+    pub(crate) sent_incarnation: u64,
+    /// The certificate that the node presents, in worlds that simulate TLS.
     pub(crate) leaf: Option<Leaf>,
     contacts: Contacts,
     meta: NodeMeta,
 }
 
-/// What TLS reads of a certificate.
+/// The parts of a certificate that TLS verifies.
 #[derive(Debug)]
 pub(crate) struct Leaf {
     pub(crate) root: Vec<u8>,
@@ -82,49 +80,50 @@ pub(crate) struct Leaf {
 }
 
 impl Leaf {
-    /// Returns a node's certificate by the present root, as this core knows it.
+    /// Returns a node's certificate from the current root, as `core` knows it.
     pub(crate) fn of(core: &Cluster, node: &NodeId) -> Option<Self> {
         let (root, own) = core.intent().trust().root().zip(core.intent().trust().certificate(node))?;
         (own.root == root.id()).then(|| Self { root: root.certificate.clone(), until_ms: own.until_ms })
     }
 }
 
-/// Why a daemon does not start.
+/// The reason why a daemon failed to start.
 #[derive(Debug)]
 pub(crate) enum StartError {
     /// The disk cannot be written.
     Disk,
-    /// Its records cannot be read.
+    /// The records cannot be read.
     Restore(RestoreError),
 }
 
 impl Node {
-    /// Returns the machine numbered `index`, which knows the first machine, unless it is that one.
+    /// Creates machine number `index`. Every machine except the first has the first machine as its contact.
     pub(crate) fn new(index: usize, options: &Options, disk: Disk) -> Self {
-        let rival = index.checked_sub(1).and_then(|place| rivals().get(place)).filter(|_| options.same_blocks);
+        let rival = index.checked_sub(1).and_then(|place| colliding_ids().get(place)).filter(|_| options.same_blocks);
         let contacts = if index == 0 { Vec::new() } else { vec![(node_id(0), meta(0).gossip)] };
-        // Who joins by a token is given no shared key.
+        // A node that joins with a token does not get the shared manager key.
         let managers = if options.changes_trust() { 1 } else { options.managers() };
         let role = if index < managers { Role::Manager } else { Role::Worker };
         let meta = NodeMeta { role, ..meta(index) };
+
         let mut node = Self::with(rival.copied().unwrap_or_else(|| node_id(index)), meta, contacts, disk);
         node.is_released = options.is_released(index);
         node
     }
 
-    /// Returns the machine numbered `index` that a forecast says will join, a worker. It knows one other.
-    pub(crate) fn joining(index: usize, foreseen: &NodeInput, contact: (NodeId, SocketAddr), disk: Disk) -> Self {
+    /// Creates machine number `index` as a forecast described it.
+    pub(crate) fn joining(index: usize, predicted: &NodeInput, contact: (NodeId, SocketAddr), disk: Disk) -> Self {
         let meta = NodeMeta {
-            name: Name::new(&foreseen.hostname).expect("a forecast gives plain names"),
-            role: if foreseen.manager { Role::Manager } else { Role::Worker },
-            labels: foreseen.engine_labels.clone(),
-            os: foreseen.os.clone(),
-            architecture: foreseen.architecture.clone(),
-            nano_cpus: foreseen.capacity.nano_cpus,
-            memory_bytes: foreseen.capacity.memory_bytes,
+            name: Name::new(&predicted.hostname).expect("a forecast uses valid names"),
+            role: if predicted.manager { Role::Manager } else { Role::Worker },
+            labels: predicted.engine_labels.clone(),
+            os: predicted.os.clone(),
+            architecture: predicted.architecture.clone(),
+            nano_cpus: predicted.capacity.nano_cpus,
+            memory_bytes: predicted.capacity.memory_bytes,
             ..meta(index)
         };
-        Self::with(foreseen.id, meta, vec![contact], disk)
+        Self::with(predicted.id, meta, vec![contact], disk)
     }
 
     fn with(id: NodeId, meta: NodeMeta, contacts: Contacts, disk: Disk) -> Self {
@@ -148,106 +147,110 @@ impl Node {
             started_us: 0,
             begun: 0,
             lost_us: 0,
-            told: 0,
+            sent_incarnation: 0,
             leaf: None,
             contacts,
             meta,
         }
     }
 
-    /// Starts the daemon from what is on the disk.
+    /// Starts the daemon from the records on disk.
     pub(crate) fn start(&mut self, at_us: u64, seed: &[u8; 32], options: &Options) -> Result<(), StartError> {
         let epoch = self.disk.bump_epoch(at_us).map_err(|_| StartError::Disk)?;
         self.run += 1;
         self.crash_in = None;
         self.timer_us = None;
         self.started_us = at_us;
+
         let signer = match self.meta.role {
             Role::Manager => HashSigner::Manager,
             Role::Worker => HashSigner::Worker(self.id),
         };
         let config = Config::new(SHOAL, epoch, self.meta.clone(), self.contacts.clone(), Arc::new(signer));
-        let mut config = paced(config, options.pace);
+        let mut config = scale_timers(config, options.pace);
         if let Some(horizon_s) = options.horizon_s {
             config.tombstone_horizon = Duration::from_secs(horizon_s);
         }
         let seed = hash::digest("node-run", &[seed, &self.id.0, &self.disk.starts().to_be_bytes()]);
         if options.has(Fault::Buggify) {
-            config = strange(config, options.nodes, &seed);
+            config = randomize_config(config, options.nodes, &seed);
         }
-        let (now, records) = (self.now(at_us), self.disk.records());
+
+        let now = self.now(at_us);
+        let records = self.disk.records();
         let released =
             if self.is_released { released::restore(self.id, &config, seed, now, records) } else { Ok(None) };
         let daemon = match released.map_err(StartError::Restore)? {
             Some(core) => Daemon::Released(core),
             None => {
                 let core = Cluster::restore(self.id, config, seed, now, records.iter().cloned());
-                Daemon::Today(core.map_err(StartError::Restore)?)
+                Daemon::Current(core.map_err(StartError::Restore)?)
             }
         };
+
         self.begun = daemon.epoch();
         self.daemon = Some(daemon);
         Ok(())
     }
 
-    /// Returns today's core, if it runs that.
+    /// Returns the core if the node runs the current version.
     pub(crate) fn core(&self) -> Option<&Cluster> {
-        self.daemon.as_ref().and_then(Daemon::today)
+        self.daemon.as_ref().and_then(Daemon::current)
     }
 
-    /// Returns today's core or, if it runs the released one, what today's makes of its records.
+    /// Returns the node's state. For a released core, restores a current core from the released core's records.
     pub(crate) fn read(&mut self, at_us: u64) -> Option<&Cluster> {
         let now = self.now(at_us);
         let released = match self.daemon.as_ref()? {
-            Daemon::Today(core) => return Some(core),
+            Daemon::Current(core) => return Some(core),
             Daemon::Released(core) => core,
         };
+
         let config = Config::new(SHOAL, 0, self.meta.clone(), Vec::new(), HashSigner::manager());
         let config = Config { plans: false, ..config };
         let read = Cluster::restore(self.id, config, [0; 32], now, released.snapshot().into_iter());
-        self.read = Some(read.expect("today's core reads what the released one writes"));
+        self.read = Some(read.expect("the current core can read a released core's records"));
         self.read.as_ref()
     }
 
-    /// Returns `true` if its daemon runs.
+    /// Returns `true` if the daemon runs.
     pub(crate) fn is_up(&self) -> bool {
         self.daemon.is_some()
     }
 
-    /// Returns its name.
     pub(crate) fn name(&self) -> &str {
         self.meta.name.as_str()
     }
 
-    /// Returns where it can be reached.
     pub(crate) fn address(&self) -> SocketAddr {
         self.meta.gossip
     }
 
-    /// Takes the next address that no machine has had, from its next start on.
+    /// Switches to an unused address from the next start on.
     pub(crate) fn readdress(&mut self) {
         let IpAddr::V4(before) = self.meta.gossip.ip() else { return };
         let address = Ipv4Addr::from(u32::from(before) + ADDRESSES_EACH);
-        (self.meta.gossip, self.meta.tunnel) = ((address, 7946).into(), (address, 7946).into());
+        self.meta.gossip = (address, 7946).into();
+        self.meta.tunnel = self.meta.gossip;
     }
 
-    /// Becomes another node with an empty disk, which knows one other, from its next start on.
+    /// Gives the machine a new identity, an empty disk and one contact, from its next start on.
     pub(crate) fn renew(&mut self, contact: (NodeId, SocketAddr)) {
         self.id = NodeId(hash::digest("simulated-node-anew", &[&self.id.0]));
         self.contacts = vec![contact];
         self.disk.lose();
-        (self.told, self.leaf) = (0, None);
+        self.sent_incarnation = 0;
+        self.leaf = None;
     }
 
-    /// Takes another name and other resources, before its first start.
+    /// Sets the machine's name and resources. Must be called before the first start.
     pub(crate) fn become_machine(&mut self, name: Name, cpus: u32, memory_mib: u64) {
         self.meta.name = name;
         self.meta.nano_cpus = u64::from(cpus) * 1_000_000_000;
         self.meta.memory_bytes = memory_mib << 20;
     }
 
-    /// Takes the binary of today, or one that plans by older rules, from its next start on. Returns `true` if it had
-    /// the other.
+    /// Sets whether the node announces an older plan version from its next start on. Returns `true` if that changed.
     pub(crate) fn install(&mut self, older: bool) -> bool {
         let version = plan::VERSION - u16::from(older);
         std::mem::replace(&mut self.meta.plan_version, version) != version
@@ -258,12 +261,12 @@ impl Node {
         self.clock.now(at_us)
     }
 
-    /// Returns `true` if its daemon runs and is not paused.
-    pub(crate) fn hears(&self, at_us: u64) -> bool {
+    /// Returns `true` if the daemon runs and is not paused.
+    pub(crate) fn is_responsive(&self, at_us: u64) -> bool {
         self.is_up() && self.paused_until_us <= at_us
     }
 
-    /// Ends all its faults, those of its clocks included.
+    /// Clears all faults of the machine, including clock faults.
     pub(crate) fn heal(&mut self, at_us: u64) {
         self.crash_in = None;
         self.has_returned |= std::mem::take(&mut self.unplugged);
@@ -275,8 +278,8 @@ impl Node {
     }
 }
 
-/// Stretches every timer of a core.
-fn paced(mut config: Config, pace: u32) -> Config {
+/// Multiplies all timer intervals of a core by `pace`.
+fn scale_timers(mut config: Config, pace: u32) -> Config {
     let membership = &mut config.membership;
     for time in [
         &mut membership.probe_interval,
@@ -296,9 +299,9 @@ fn paced(mut config: Config, pace: u32) -> Config {
     config
 }
 
-/// Draws unusual configurations: messages so short that everything long comes in pieces, and pushes and rounds later
-/// than those of other nodes. With many nodes messages are longer, or such a world would take too long.
-fn strange(mut config: Config, nodes: usize, seed: &[u8; 32]) -> Config {
+/// Picks unusual settings: small batches that force long messages to be split, and slower push and sync intervals.
+/// The batch size grows with the cluster, because large worlds would otherwise take too long to simulate.
+fn randomize_config(mut config: Config, nodes: usize, seed: &[u8; 32]) -> Config {
     let mut random = Stream::new(seed, "knobs");
     let mut one_of = |factors: [usize; 4]| factors[random.below(4) as usize];
     config.batch_bytes = config.batch_bytes.min(nodes * one_of([1, 40, 600, 10_000]));
@@ -307,24 +310,23 @@ fn strange(mut config: Config, nodes: usize, seed: &[u8; 32]) -> Config {
     config
 }
 
-/// Returns the ids of machines that choose the same IPv4 block first as the first machine
-/// (`docs/protocol.md#addresses`).
-fn rivals() -> &'static [NodeId] {
-    static RIVALS: OnceLock<Vec<NodeId>> = OnceLock::new();
+/// Returns node ids that prefer the same IPv4 block as the first machine (`docs/internals/protocol.md#addresses`).
+fn colliding_ids() -> &'static [NodeId] {
+    static IDS: OnceLock<Vec<NodeId>> = OnceLock::new();
     let block = |id: &NodeId| hash::rank64("block", &[&id.0]) % u64::from(Pool::default().virtual_blocks().start);
-    RIVALS.get_or_init(|| {
+    IDS.get_or_init(|| {
         let wanted = block(&node_id(0));
-        (1_000_000..).map(node_id).filter(|id| block(id) == wanted).take(RIVALS_MAX).collect()
+        (1_000_000..).map(node_id).filter(|id| block(id) == wanted).take(BLOCK_COLLISIONS_MAX).collect()
     })
 }
 
-/// Returns the id of the machine numbered `index`, the same in nearly every world.
+/// Returns the default id of machine number `index`.
 fn node_id(index: usize) -> NodeId {
     NodeId(hash::digest("simulated-node", &[&(index as u64).to_be_bytes()]))
 }
 
 fn meta(index: usize) -> NodeMeta {
-    let name = Name::new(&format!("node{index}")).expect("a plain name");
+    let name = Name::new(&format!("node{index}")).expect("the name is valid");
     let address = Ipv4Addr::from(0xc612_0000 + index as u32 + 1);
     NodeMeta {
         software: "simulated".into(),

@@ -1,4 +1,4 @@
-//! What a run does: drawn from its seed, or written down in a plan; printed before it starts.
+//! The options of a run. They are generated from the seed or read from a script, and printed before the run starts.
 
 use core::fmt;
 use core::time::Duration;
@@ -7,21 +7,21 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use shoal_cluster::seed::Stream;
 
-/// A deliberate bug of the world, to show that the checkers can fail.
+/// A deliberate bug in the simulated world, which shows that the checkers can fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Sabotage {
-    /// The core of the last node never takes in messages that carry intent.
+    /// The last node drops all messages that carry intent.
     DropDeltas,
-    /// The disk of every node says that a record is durable and forgets it.
+    /// Every disk acknowledges records and then discards them.
     LoseRecords,
-    /// The last node does not end tasks when told to.
+    /// The last node ignores requests to stop tasks.
     KeepTasks,
-    /// After the heal no core is woken by its timers any more, so that nobody notices who is gone.
+    /// After the heal, no timers fire, so that failures go undetected.
     NoTimeouts,
 }
 
-/// One kind of fault, on or off in a run.
+/// A kind of fault that can be enabled for a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Fault {
@@ -33,137 +33,132 @@ pub enum Fault {
     Reorder,
     /// Messages arrive twice.
     Duplicate,
-    /// Messages are cut short.
+    /// Messages are truncated.
     Truncate,
-    /// The network is split in two.
+    /// The network is partitioned into two sides.
     Partition,
-    /// Single directions carry nothing, or all from one node, or all to one.
+    /// Messages are dropped in one direction: on one link, from one node, or to one node.
     OneWay,
-    /// Single pairs do not hear each other, or a node and all others but one.
+    /// Links fail in both directions: between one pair, or between a node and all but one of its peers.
     Partial,
-    /// Daemons die at any action and start again; their containers live on.
+    /// Daemons crash at any action and restart. Their containers keep running.
     Crash,
-    /// Machines lose their power: containers are gone, nobody is told.
+    /// Machines lose power. Their containers are gone, and no connection is reset.
     PowerLoss,
-    /// What was being written at a crash is there in part.
+    /// A crash leaves a batch of records partly written.
     TornWrite,
     /// A machine comes back with an empty log.
     LostDisk,
     /// A disk is full for a while.
     FullDisk,
-    /// A disk cannot make what was written durable.
+    /// A disk fails to sync.
     FailedSync,
     /// Clocks run fast or slow.
     Drift,
-    /// Wall clocks are some seconds off, and are set now and then.
+    /// Wall clocks are off by some seconds, and are adjusted from time to time.
     Step,
-    /// Wall clocks jump by up to 400 days, back or ahead.
+    /// Wall clocks jump forward or back by up to 400 days.
     Jump,
-    /// Daemons stand still for a while and hear everything later.
+    /// Daemons freeze for a while and process their input afterwards.
     Pause,
-    /// Machines answer late.
+    /// Machines respond late.
     Slow,
-    /// A third of the nodes joins at one moment.
+    /// A third of the nodes join at the same time.
     JoinStorm,
-    /// A fifth of the nodes leaves at one moment, and comes back.
+    /// A fifth of the nodes leave at the same time and return later.
     MassLeave,
-    /// A node goes and comes in quick turns.
+    /// A node crashes and restarts several times in quick succession.
     Flapping,
     /// Containers exit by themselves.
     Exit,
-    /// Containers do not end when asked, only when killed.
+    /// Containers ignore the stop signal and must be killed.
     Hang,
     /// A machine cannot start containers for a while.
     Refuse,
-    /// Containers take long to start.
+    /// Containers take a long time to start.
     SlowPull,
-    /// Some nodes run the core of the last release, and change to today's and back; others speak as the next binary
-    /// will. Nodes are set back to an older binary than the one that wrote their log, and say that they plan by older
-    /// rules.
+    /// Nodes switch between a released core and the current core. Some nodes send messages in a future format, restart
+    /// with a log that a newer release wrote, or announce an older plan version.
     MixedVersions,
-    /// Members send garbage, and old messages again.
+    /// Members send garbage, forged writes and replayed messages.
     Hostile,
-    /// Timers fire early and twice, logs are compacted, connections flicker at any time; each node has knobs of its
-    /// own.
+    /// Timers fire early or twice, logs are compacted and connections drop at random times. Each node has different
+    /// settings.
     Buggify,
-    /// Machines come back with another address.
+    /// Machines restart with a different address.
     NewAddress,
-    /// Operators remove nodes, most of them up, and their machines join anew.
+    /// Operators remove nodes, most of which are up, and the machines rejoin as new nodes.
     Removal,
-    /// Operators promote and demote nodes, rotate the root and update secrets. Machines join by tokens, and hear only
-    /// whom TLS would let in. Not beside mixed versions.
+    /// Operators promote and demote nodes, rotate the root and update secrets. Machines join with tokens, and connect
+    /// only if TLS would allow it. Has no effect together with mixed versions.
     Trust,
 }
 
 impl Fault {
-    /// Returns all of them.
     pub fn all() -> &'static [Self] {
         <Self as clap::ValueEnum>::value_variants()
     }
 
-    /// Returns its name on the command line and in files.
+    /// Returns the fault's name on the command line and in files.
     pub fn name(self) -> String {
         clap::ValueEnum::to_possible_value(&self).map_or(String::new(), |value| value.get_name().to_owned())
     }
 }
 
-/// Everything that decides a run, its steps apart.
+/// All parameters of a run except its steps.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Options {
-    /// Where all randomness comes from.
+    /// The source of all randomness.
     pub seed: u64,
-    /// How many nodes.
     pub nodes: usize,
     /// Length of the safety phase, in seconds.
     #[serde(default = "default_safety")]
     pub safety_s: u64,
-    /// Longest time that the healed world may take to become right, in seconds.
+    /// How long the healed world may take to pass all checks, in seconds.
     #[serde(default = "default_liveness")]
     pub liveness_s: u64,
-    /// What goes wrong.
     #[serde(default)]
     pub faults: BTreeSet<Fault>,
-    /// Stretches every timer of the cores, so that years pass in few events. 1 is real.
+    /// Multiplies all timer intervals of the cores, so that years pass in few events. 1 is real time.
     #[serde(default = "one")]
     pub pace: u32,
-    /// Chance in percent that operators give a command in a quarter of a second.
+    /// The chance, in percent, that an operator sends a command in each quarter of a second.
     #[serde(default = "default_commands")]
     pub commands_percent: u64,
-    /// Services that operators know of.
+    /// The number of service names that operators use.
     #[serde(default = "default_services")]
     pub services: u64,
-    /// Whether one node is lost and comes back after the liveness phase.
+    /// Whether one node fails and returns after the liveness phase.
     #[serde(default = "yes")]
     pub loss: bool,
-    /// Whether in the end all nodes but one are lost, which must serve everything.
+    /// Whether all nodes but one fail at the end. The survivor must then serve everything.
     #[serde(default)]
     pub survivor: bool,
-    /// Whether a node is drained and put back after the liveness phase.
+    /// Whether a node is drained and reactivated after the liveness phase.
     #[serde(default)]
     pub drain: bool,
-    /// Whether in the end a node joins, as was forecast.
+    /// Whether a node joins at the end, to test the forecast.
     #[serde(default)]
     pub join: bool,
-    /// How many of the nodes are workers: the last ones, never all.
+    /// How many of the last nodes are workers. At least one node is always a manager.
     #[serde(default)]
     pub workers: usize,
-    /// How many of the nodes have the released binary at first, where binaries are mixed.
+    /// How many nodes start with a released core, if mixed versions are enabled.
     #[serde(default)]
     pub released: usize,
-    /// Whether the first twelve machines choose the same IPv4 block first.
+    /// Whether the first twelve machines prefer the same IPv4 block.
     #[serde(default)]
     pub same_blocks: bool,
     /// Whether services mount named volumes.
     #[serde(default)]
     pub volumes: bool,
-    /// Records beyond twice the last snapshot's at which a node replaces its log by another.
+    /// A log is compacted once it has this many records more than twice the last snapshot.
     #[serde(default = "default_compact_above")]
     pub compact_above: usize,
-    /// How long tombstones are kept, in seconds; as long as the core keeps them by default if absent.
+    /// How long tombstones are kept, in seconds. `None` uses the core's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub horizon_s: Option<u64>,
-    /// A deliberate bug of the world, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sabotage: Option<Sabotage>,
 }
@@ -184,7 +179,7 @@ fn default_services() -> u64 {
     8
 }
 
-/// What the real store does: a large shoal's snapshot is long itself.
+/// Matches the real store.
 fn default_compact_above() -> usize {
     400
 }
@@ -198,12 +193,11 @@ fn yes() -> bool {
 }
 
 impl Options {
-    /// Draws the options of `seed`: how likely faults are at all, then each of them; how long the safety phase is; and
-    /// whether one node survives alone in the end, in small worlds.
+    /// Generates the options for a seed: first the overall likelihood of faults, then each fault and each phase.
     pub fn draw(seed: u64, nodes: usize) -> Self {
         let mut random = Stream::new(&seed_bytes(seed), "options");
         let likely = [10, 30, 60][random.below(3) as usize];
-        // Drawn apart, so that it shifts nothing, as are those below.
+        // Newer options use their own random streams, so that adding an option does not change what old seeds mean.
         let moves = Stream::new(&seed_bytes(seed), "addresses").below(100) < likely;
         let removes = Stream::new(&seed_bytes(seed), "removed nodes").below(100) < likely;
         let drawn = Fault::all()
@@ -211,15 +205,21 @@ impl Options {
             .copied()
             .filter(|fault| !matches!(fault, Fault::NewAddress | Fault::Removal | Fault::Trust));
         let mut faults: BTreeSet<Fault> = drawn.filter(|_| random.below(100) < likely).collect();
-        faults.extend(moves.then_some(Fault::NewAddress));
-        faults.extend(removes.then_some(Fault::Removal));
-        let trusts =
-            Stream::new(&seed_bytes(seed), "trust").below(100) < likely && !faults.contains(&Fault::MixedVersions);
-        faults.extend(trusts.then_some(Fault::Trust));
+        if moves {
+            faults.insert(Fault::NewAddress);
+        }
+        if removes {
+            faults.insert(Fault::Removal);
+        }
+        if Stream::new(&seed_bytes(seed), "trust").below(100) < likely && !faults.contains(&Fault::MixedVersions) {
+            faults.insert(Fault::Trust);
+        }
+
         let safety_s = 20 + random.below(50);
         let survivor = random.below(4) == 0 && nodes <= SURVIVOR_NODES_MAX;
         let drain = random.below(4) == 0 && nodes >= 2;
         let horizon_s = Some(2 + random.below(20)).filter(|_| random.below(3) == 0 && nodes <= SURVIVOR_NODES_MAX);
+
         let mut logs = Stream::new(&seed_bytes(seed), "logs");
         let compact_above =
             if nodes > SHORT_LOGS_NODES_MAX { default_compact_above() } else { [5, 40, 400][logs.below(3) as usize] };
@@ -230,8 +230,9 @@ impl Options {
         let workers = if roles.below(4) == 0 { roles.below(nodes as u64) as usize } else { 0 };
         let mut binaries = Stream::new(&seed_bytes(seed), "released");
         let released = if binaries.below(2) == 0 { nodes } else { 1 + binaries.below(nodes as u64) as usize };
-        // Large worlds spend long in starting up and in moving a global service node by node, and a lone survivor in
-        // noticing the losses one by one.
+
+        // Large worlds need longer to start and to update a global service node by node. A lone survivor needs longer
+        // still, because it detects the failures one at a time.
         let liveness_s = default_liveness() + nodes as u64 * if survivor { 10 } else { 4 };
         Self {
             seed,
@@ -256,39 +257,42 @@ impl Options {
         }
     }
 
-    /// Returns `true` if this kind of fault is on.
+    /// Returns `true` if the fault is enabled.
     pub fn has(&self, fault: Fault) -> bool {
         self.faults.contains(&fault)
     }
 
-    /// Returns `true` if operators change who is trusted, and machines join by tokens.
+    /// Returns `true` if operators change roles and roots, and machines join with tokens.
     pub(crate) fn changes_trust(&self) -> bool {
         self.has(Fault::Trust) && !self.has(Fault::MixedVersions)
     }
 
-    /// Returns how many of the nodes are managers, at least one.
+    /// Returns the number of managers, which is at least one.
     pub(crate) fn managers(&self) -> usize {
         self.nodes.saturating_sub(self.workers).max(1)
     }
 
-    /// Returns `true` if some nodes run the core of the last release, and this build has it.
+    /// Returns `true` if some nodes run a released core, and this build includes the released cores.
     pub fn mixes_releases(&self) -> bool {
         cfg!(feature = "released") && self.has(Fault::MixedVersions)
     }
 
-    /// Returns how many of the nodes join later, in a storm.
+    /// Returns the number of nodes that join later, in a join storm.
     pub(crate) fn late(&self) -> usize {
         if self.has(Fault::JoinStorm) { self.nodes.div_ceil(3).min(self.nodes - 1) } else { 0 }
     }
 
-    /// Returns `true` if a node has the released binary at first: the first ones do, since a shoal that was founded by
-    /// today's would let no others in. Who joins later has today's. The timers of the released core are not stretched.
+    /// Returns `true` if a node starts with a released core.
+    ///
+    /// The first nodes do, because a cluster that the current core created would not admit older nodes. Nodes that
+    /// join later run the current core. Worlds with scaled timers use no released cores, because their timers are not
+    /// scaled.
     pub(crate) fn is_released(&self, node: usize) -> bool {
         let released = self.released.min(self.nodes - self.late());
         self.has(Fault::MixedVersions) && self.pace == 1 && node < released
     }
 
-    /// Returns the longest time that the healed world may take to become right.
+    /// Returns how long the healed world may take to pass all checks.
     pub(crate) fn liveness_max(&self) -> Duration {
         Duration::from_secs(self.liveness_s) * self.pace
     }
@@ -299,10 +303,10 @@ impl Options {
     }
 }
 
-/// Nodes up to which a drawn run may end with a lone survivor: it notices the others' loss one by one.
+/// The largest generated world that may end with a lone survivor, which detects the failures one at a time.
 const SURVIVOR_NODES_MAX: usize = 12;
 
-/// Nodes up to which a drawn run may have logs that are short, so that it is snapshots which nodes start from.
+/// The largest generated world that may compact its logs often, so that nodes restart from snapshots.
 const SHORT_LOGS_NODES_MAX: usize = 100;
 
 impl fmt::Display for Options {
@@ -314,26 +318,28 @@ impl fmt::Display for Options {
         for fault in &self.faults {
             write!(f, " {}", fault.name())?;
         }
+
         if self.pace > 1 {
-            write!(f, ", pace {}", self.pace)?;
+            write!(f, ", timers scaled by {}", self.pace)?;
         }
         if self.survivor {
-            write!(f, ", one survives")?;
+            write!(f, ", one node survives")?;
         }
         if self.drain {
-            write!(f, ", one is drained")?;
+            write!(f, ", one node is drained")?;
         }
         if self.join {
-            write!(f, ", one joins")?;
+            write!(f, ", one node joins")?;
         }
+
         if self.workers > 0 {
             write!(f, ", {} workers", self.workers)?;
         }
         if self.has(Fault::MixedVersions) && self.released > 0 {
-            write!(f, ", {} released at first", self.released)?;
+            write!(f, ", {} nodes start with a released core", self.released)?;
         }
         if self.same_blocks {
-            write!(f, ", all choose one block")?;
+            write!(f, ", all nodes prefer one block")?;
         }
         if self.volumes {
             write!(f, ", volumes")?;
@@ -348,7 +354,7 @@ impl fmt::Display for Options {
     }
 }
 
-/// Spreads a seed over the bytes that streams want.
+/// Expands a seed to the 32 bytes that a random stream needs.
 pub(crate) fn seed_bytes(seed: u64) -> [u8; 32] {
     shoal_cluster::hash::digest("simulation", &[&seed.to_be_bytes()])
 }

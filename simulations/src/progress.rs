@@ -1,19 +1,22 @@
-//! Progress on standard error of runs that take long, as those of a thousand nodes do.
+//! Prints the progress of long runs, such as those with a thousand nodes, to standard error.
 
 use std::time::{Duration, Instant};
 
 use crate::world::World;
 
-/// Time between two messages.
+/// The time between two progress messages.
 const OFTEN: Duration = Duration::from_secs(30);
 
-/// Prints how far a world is and what it still waits for, if it is time.
-pub(crate) fn tell(world: &mut World, wrong: Option<&String>) {
-    if world.told.elapsed() < OFTEN {
+/// Prints the world's virtual time and the first remaining violation, at most once per [`OFTEN`].
+pub(crate) fn print(world: &mut World, wrong: Option<&String>) {
+    if world.progress_printed.elapsed() < OFTEN {
         return;
     }
-    world.told = Instant::now();
-    let (seed, at, messages) = (world.options.seed, world.at_us as f64 / 1e6, world.network.sent.0);
-    let waits = wrong.map_or(String::new(), |what| format!("; not right yet: {what}"));
-    eprintln!("seed {seed}: {at:.1} s have passed in its world, {messages} messages{waits}");
+    world.progress_printed = Instant::now();
+
+    let seed = world.options.seed;
+    let seconds = world.at_us as f64 / 1e6;
+    let messages = world.network.sent.0;
+    let waits = wrong.map_or(String::new(), |what| format!("; waiting for: {what}"));
+    eprintln!("seed {seed}: {seconds:.1} s simulated, {messages} messages{waits}");
 }

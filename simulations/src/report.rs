@@ -1,4 +1,4 @@
-//! The report of a run: how it ended, what happened in it, and how to repeat it.
+//! The report of a run: its outcome, its measurements, and the command that reproduces it.
 
 use core::fmt;
 use std::path::PathBuf;
@@ -13,36 +13,36 @@ use crate::world::World;
 /// How a run ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Everything became right and stayed so.
-    Right,
-    /// Something was wrong that no time mends.
-    Wrong(Vec<String>),
-    /// Something did not become right within its bound.
+    /// All checks passed and kept passing.
+    Passed,
+    /// An invariant was violated.
+    Failed(Vec<String>),
+    /// A check did not pass within its time limit.
     NoProgress(Vec<String>),
     /// The core panicked.
     Crashed(String),
 }
 
 impl Outcome {
-    /// Returns the exit status that stands for it.
+    /// Returns the exit status for this outcome.
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Right => 0,
-            Self::Wrong(_) => 1,
+            Self::Passed => 0,
+            Self::Failed(_) => 1,
             Self::NoProgress(_) => 3,
             Self::Crashed(_) => 4,
         }
     }
 
-    /// Returns its word, and the checkers that found something: what two runs share that fail alike.
+    /// Returns the outcome and the first checker that failed. Two runs fail in the same way if their kinds are equal.
     pub fn kind(&self) -> String {
         let checker = |lines: &[String]| {
             let first = lines.first().and_then(|line| line.split(':').next());
             first.unwrap_or("unknown").to_owned()
         };
         match self {
-            Self::Right => "right".to_owned(),
-            Self::Wrong(lines) => format!("wrong, found by {}", checker(lines)),
+            Self::Passed => "right".to_owned(),
+            Self::Failed(lines) => format!("wrong, found by {}", checker(lines)),
             Self::NoProgress(lines) => format!("no progress, found by {}", checker(lines)),
             Self::Crashed(_) => "crashed".to_owned(),
         }
@@ -50,69 +50,66 @@ impl Outcome {
 
     fn lines(&self) -> Vec<String> {
         match self {
-            Self::Right => Vec::new(),
-            Self::Wrong(lines) | Self::NoProgress(lines) => lines.clone(),
+            Self::Passed => Vec::new(),
+            Self::Failed(lines) | Self::NoProgress(lines) => lines.clone(),
             Self::Crashed(text) => vec![format!("the core panicked: {text}")],
         }
     }
 }
 
-/// Tasks that started when a node was lost, and how many had to.
+/// The tasks that started after a node failed, and the tasks that had to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moved {
-    /// How many started anywhere.
+    /// How many tasks started on any node.
     pub started: u64,
-    /// How many ran on the lost node.
+    /// How many tasks ran on the failed node.
     pub needed: u64,
 }
 
-/// What is known of a run afterwards.
+/// The results of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// What was run.
     pub options: Options,
-    /// The file that its steps are from; drawn if absent.
+    /// The script's file, or `None` if the steps were generated from the seed.
     pub file: Option<PathBuf>,
-    /// How it ended.
     pub outcome: Outcome,
-    /// From heal until everything was right.
+    /// The time from the heal until all checks passed.
     pub converged: Option<Duration>,
-    /// From the loss of a node until all others knew.
+    /// The time from a node's failure until all other nodes detected it.
     pub detected: Option<Duration>,
-    /// From the loss of a node until everything was right without it.
+    /// The time from a node's failure until all checks passed without the node.
     pub replaced: Option<Duration>,
-    /// Tasks that started because of it.
+    /// The tasks that started because of that failure.
     pub moved: Option<Moved>,
-    /// From its return until everything was right with it.
+    /// The time from the node's return until all checks passed again.
     pub rejoined: Option<Duration>,
-    /// From the loss of all others until the last node ran everything.
+    /// The time from the failure of all other nodes until the survivor ran everything.
     pub survived: Option<Duration>,
-    /// Bytes that a node sent in a second while all was right.
+    /// The bytes that a node sent per second in the stable world.
     pub idle_bytes: f64,
-    /// Longest time, while faults lasted, that some node answered a name with a task that was gone, in microseconds.
+    /// The longest time during the fault phase that a name resolved to an exited task, in microseconds.
     pub stale_us: u64,
-    /// Longest time, while faults lasted, that two nodes that heard each other shared an IPv4 address, in
-    /// microseconds.
-    pub twins_us: u64,
-    /// What happened, by kind.
+    /// The longest time during the fault phase that two connected nodes shared an IPv4 address, in microseconds.
+    pub shared_address_us: u64,
+    /// How often each kind of event happened. The names are keys in the JSON output.
     pub counts: Vec<(&'static str, u64)>,
     /// Simulated time.
     pub simulated: Duration,
     /// Real time.
     pub wall: Duration,
-    /// Events in the trace.
+    /// The number of events in the trace.
     pub events: u64,
     /// The trace's hash.
     pub hash: String,
 }
 
 impl Report {
-    /// Returns the report of a run that has not begun.
+    /// Returns an empty report for a run that has not started.
     pub(crate) fn new(script: &Script) -> Self {
         Self {
             options: script.options.clone(),
             file: script.file.clone(),
-            outcome: Outcome::Right,
+            outcome: Outcome::Passed,
             converged: None,
             detected: None,
             replaced: None,
@@ -121,7 +118,7 @@ impl Report {
             survived: None,
             idle_bytes: 0.0,
             stale_us: 0,
-            twins_us: 0,
+            shared_address_us: 0,
             counts: Vec::new(),
             simulated: Duration::ZERO,
             wall: Duration::ZERO,
@@ -130,12 +127,12 @@ impl Report {
         }
     }
 
-    /// Returns the report of a run in which the core panicked with this text.
+    /// Returns the report of a run in which the core panicked with this message.
     pub fn crashed(script: &Script, text: String) -> Self {
         Self { outcome: Outcome::Crashed(text), ..Self::new(script) }
     }
 
-    /// Takes in what the world counted.
+    /// Copies the world's counters into the report.
     pub(crate) fn close(&mut self, world: &World) {
         self.counts = world.counts.iter().map(|(what, count)| (*what, *count)).collect();
         let network = &world.network;
@@ -148,12 +145,13 @@ impl Report {
             ("messages doubled", network.doubled),
             ("messages cut short", network.truncated),
         ]);
+
         self.simulated = Duration::from_micros(world.at_us);
         self.events = world.trace.events();
         self.hash = world.trace.hash();
     }
 
-    /// Returns the times that a run measures, by name.
+    /// Returns the measured times. The names are keys in the JSON output.
     pub fn times(&self) -> [(&'static str, Option<Duration>); 7] {
         [
             ("converged after heal", self.converged),
@@ -162,22 +160,23 @@ impl Report {
             ("return of a node made good", self.rejoined),
             ("the last node runs everything", self.survived),
             ("oldest stale answer under faults", Some(Duration::from_micros(self.stale_us))),
-            ("longest shared IPv4 address", Some(Duration::from_micros(self.twins_us))),
+            ("longest shared IPv4 address", Some(Duration::from_micros(self.shared_address_us))),
         ]
     }
 
-    /// Returns the simulated hours of all its nodes together.
+    /// Returns the simulated time of all nodes together, in hours.
     pub fn node_hours(&self) -> f64 {
         self.simulated.as_secs_f64() * self.options.nodes as f64 / 3_600.0
     }
 
-    /// Returns the command that repeats the run.
+    /// Returns the command that reproduces the run.
     pub fn repeat(&self) -> String {
         let features = if self.options.mixes_releases() { " --features released" } else { "" };
         let start = format!("cargo run --release -p shoal-simulations{features} --");
         if let Some(file) = &self.file {
             return format!("{start} replay {}", file.display());
         }
+
         let Options { seed, nodes, faults, sabotage, .. } = &self.options;
         let mut command = format!("{start} run --seed {seed} --nodes {nodes}");
         if *faults != Options::draw(*seed, *nodes).faults {
@@ -190,7 +189,6 @@ impl Report {
         command
     }
 
-    /// Returns it as JSON.
     pub fn json(&self) -> Value {
         let times = self.times().into_iter().filter_map(|(name, time)| Some((name.to_owned(), time?.as_secs_f64())));
         let counts = self.counts.iter().map(|(name, count)| ((*name).to_owned(), *count));
@@ -218,11 +216,11 @@ impl fmt::Display for Report {
             |time: Option<Duration>| time.map_or("-".to_owned(), |time| format!("{:.2}s", time.as_secs_f64()));
         write!(
             f,
-            "seed {:>6}  {}  converged {:>7}  loss known {:>7}  replaced {:>7}  rejoined {:>7}  events {:>8}  trace {}",
+            "seed {:>6}  {}  converged {:>7}  detected {:>7}  replaced {:>7}  rejoined {:>7}  events {:>8}  trace {}",
             self.options.seed,
             match &self.outcome {
-                Outcome::Right => "right",
-                Outcome::Wrong(_) => "WRONG",
+                Outcome::Passed => "passed",
+                Outcome::Failed(_) => "FAILED",
                 Outcome::NoProgress(_) => "NO PROGRESS",
                 Outcome::Crashed(_) => "CRASHED",
             },
@@ -233,6 +231,10 @@ impl fmt::Display for Report {
             self.events,
             self.hash,
         )?;
-        self.outcome.lines().iter().try_for_each(|line| write!(f, "\n    {line}"))
+
+        for line in self.outcome.lines() {
+            write!(f, "\n    {line}")?;
+        }
+        Ok(())
     }
 }

@@ -1,4 +1,7 @@
-//! One run: safety phase, heal, liveness phase, then one node is lost and comes back, then, in some runs, all but one.
+//! The phases of one run.
+//!
+//! A run has a fault phase, a heal and a liveness phase. Depending on its options, it then tests a node failure, an
+//! upgrade, a drain, a lone survivor, tombstone collection and a join.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,42 +18,45 @@ use crate::script::Script;
 use crate::workload::{ZONE, trust};
 use crate::world::{World, kept_out};
 
-/// How often the liveness phase looks whether all is right.
-const LOOK: Duration = Duration::from_millis(250);
-/// How long everything must stay right before it counts.
+/// How often the liveness phase runs the checkers.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long all checks must keep passing before the world is considered stable.
 const STEADY: Duration = Duration::from_secs(3);
-/// How soon all others must know of a lost node.
+/// How soon all nodes must detect a failed node.
 const DETECTION_MAX: Duration = Duration::from_secs(12);
-/// For how long all is quiet before a plug is pulled: members that were slow are given time until they have answered
-/// in time for some turns.
+/// How long the world runs undisturbed before a node is unplugged. Members that were slow get longer timeouts until
+/// they have responded on time for a few rounds.
 const QUIET: Duration = Duration::from_secs(15);
-/// How often an operator tries to give labels to a node that joins.
-const LABEL: Duration = Duration::from_millis(10);
-/// How long after one node the next is upgraded.
+/// How often an operator retries labelling a joining node.
+const LABEL_RETRY: Duration = Duration::from_millis(10);
+/// The time between the upgrades of two nodes.
 const UPGRADE_EACH: Duration = Duration::from_secs(1);
-/// How long nodes have to find each other before the safety phase begins.
+/// How long the nodes have to find each other before the fault phase begins.
 const GATHER: Duration = Duration::from_secs(2);
-/// How often is looked for stale answers and shared addresses while faults last.
+/// How often the fault phase samples stale DNS answers and shared addresses.
 const SAMPLE: Duration = Duration::from_secs(1);
-/// For how long two nodes that hear each other may share an IPv4 address: a container may take ten seconds to end, and
-/// a slow node some more to hear of the other's claim.
+/// How long two connected nodes may share an IPv4 address. A container may take ten seconds to exit, and a slow node
+/// needs more time to receive the other node's claim.
 const SHARED_MAX: Duration = Duration::from_secs(30);
-/// How long tombstones may stay beyond twice the horizon, and for each node: all pairs must have compared once.
-const BURIAL_S: u64 = 60;
-const BURIAL_EACH_S: u64 = 15;
-/// How often is looked whether they are gone.
-const BURIAL_LOOK: Duration = Duration::from_secs(1);
+/// How long tombstones may remain beyond twice the horizon: a base time plus a time per node, because every pair of
+/// nodes must run anti-entropy once.
+const COLLECTION_S: u64 = 60;
+const COLLECTION_PER_NODE_S: u64 = 15;
+/// How often to check whether the tombstones have been collected.
+const COLLECTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs the world of this script to its end.
+/// Runs a script to its end.
 pub fn run(script: &Script) -> Report {
     let kept_out = kept_out(script.bare_steps(), script.options.nodes);
     let mut world = World::new(script.options.clone(), kept_out);
     let mut report = Report::new(script);
+
     safety(&mut world, &mut report, script);
     world.heal();
     if let Err(outcome) = liveness(&mut world, &mut report) {
         report.outcome = outcome;
     }
+
     report.close(&world);
     report
 }
@@ -63,95 +69,106 @@ fn safety(world: &mut World, report: &mut Report, script: &Script) {
     world.run_until(micros(GATHER));
     let end = world.at_us + script.options.safety_s * 1_000_000;
     let mut sample_at = world.at_us;
+
     for timed in &script.steps {
         let at_us = (micros(GATHER) + timed.at_ms * 1_000).min(end);
         sample(world, report, &mut sample_at, at_us);
         world.run_until(at_us);
         world.step(&timed.step);
     }
+
     sample(world, report, &mut sample_at, end);
     world.run_until(end);
 }
 
-/// Looks at the names that nodes answer, and at the addresses that they use, now and then until `end`.
+/// Advances the world to `end`, and samples stale DNS answers and shared addresses on the way.
 fn sample(world: &mut World, report: &mut Report, at: &mut u64, end: u64) {
     while *at < end {
         world.run_until((*at).max(world.at_us));
         report.stale_us = report.stale_us.max(checkers::stale(world));
-        report.twins_us = report.twins_us.max(checkers::twins(world));
-        if report.twins_us > micros(SHARED_MAX * world.options.pace) && world.ledger.violations.is_empty() {
-            let text = format!("addresses: two nodes that hear each other share an IPv4 address for {SHARED_MAX:?}");
+        report.shared_address_us = report.shared_address_us.max(checkers::shared_addresses(world));
+        if report.shared_address_us > micros(SHARED_MAX * world.options.pace) && world.ledger.violations.is_empty() {
+            let text = format!("addresses: two connected nodes have shared an IPv4 address for {SHARED_MAX:?}");
             world.ledger.violations.push(text);
         }
-        progress::tell(world, None);
+        progress::print(world, None);
         *at += micros(SAMPLE * world.options.pace);
     }
 }
 
 fn liveness(world: &mut World, report: &mut Report) -> Result<(), Outcome> {
     let quiet = settle(world)?;
-    (report.converged, report.idle_bytes) = (Some(quiet.took), quiet.bytes_per_node_second);
+    report.converged = Some(quiet.took);
+    report.idle_bytes = quiet.bytes_per_node_second;
+
     if world.options.loss && world.nodes.len() >= 3 {
         lose(world, report)?;
         let stay = kept::note(world);
         world.heal();
         report.rejoined = Some(settle_fresh(world)?.took);
-        kept::check(world, &stay, None).map_err(|what| Outcome::Wrong(vec![what]))?;
+        kept::check(world, &stay, None).map_err(|what| Outcome::Failed(vec![what]))?;
     }
+
     upgrade(world)?;
     if world.options.drain {
         drain(world)?;
     }
+
     if world.options.survivor {
         survive(world, report)?;
-        // Those that come back all at once may hear of each other before they hear what the last node knows.
+        // Nodes that all return at once may talk to each other before they learn what the survivor knows.
         world.watch.over = over::Over::default();
         world.heal();
         settle(world)?;
     }
-    collect_one(world)?;
+
+    collect_tombstones(world)?;
     if world.options.join { join(world) } else { Ok(()) }
 }
 
-/// The end of a wait: how long it took, and what the nodes said to each other when all was right.
+/// How long the world took to become stable, and its traffic while it was stable.
 struct Quiet {
     took: Duration,
     bytes_per_node_second: f64,
 }
 
-/// Waits until everything is right and stays so, while no name answers with tasks that are gone for longer than a node
-/// may take to notice a loss.
+/// Like [`settle`], but also requires that no name resolves to an exited task for longer than failure detection takes.
 fn settle_fresh(world: &mut World) -> Result<Quiet, Outcome> {
     settle_while(world, fresh)
 }
 
-/// Promise 5, with its bound.
+/// Checks promise 5, with [`DETECTION_MAX`] as the limit.
 fn fresh(world: &World) -> Result<(), String> {
     checkers::fresh(world, DETECTION_MAX * world.options.pace)
 }
 
-/// Waits until everything is right and stays so.
+/// Waits until all checks pass and keep passing.
 fn settle(world: &mut World) -> Result<Quiet, Outcome> {
     settle_while(world, |_| Ok(()))
 }
 
 fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>) -> Result<Quiet, Outcome> {
-    let (look, steady) = (micros(LOOK * world.options.pace), micros(STEADY * world.options.pace));
-    let (began, sent) = (world.at_us, world.network.sent.1);
-    let mut right_since: Option<(u64, u64, over::Over)> = None;
+    let interval = micros(CHECK_INTERVAL * world.options.pace);
+    let steady = micros(STEADY * world.options.pace);
+    let began = world.at_us;
+    let sent = world.network.sent.1;
+    let mut passing_since: Option<(u64, u64, over::Over)> = None;
+
     loop {
-        holds(world).map_err(|what| Outcome::Wrong(vec![what]))?;
+        holds(world).map_err(|what| Outcome::Failed(vec![what]))?;
         let violations = checkers::violations(world);
         if !world.ledger.violations.is_empty() {
-            return Err(Outcome::Wrong(violations));
+            return Err(Outcome::Failed(violations));
         }
         if world.revokes() && !violations.iter().any(|what| what.starts_with("agreement")) {
-            trust::mend(world);
+            trust::restore_roles(world);
         }
+
         if violations.is_empty() {
             let (since, before, over) =
-                right_since.get_or_insert_with(|| (world.at_us, world.network.sent.1, over::note(world)));
-            let (since, before) = (*since, *before);
+                passing_since.get_or_insert_with(|| (world.at_us, world.network.sent.1, over::note(world)));
+            let since = *since;
+            let before = *before;
             if world.at_us - since >= steady {
                 world.watch.available = Available::note(world);
                 world.watch.over = over.intersection(&over::note(world)).copied().collect();
@@ -161,51 +178,60 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
                 return Ok(Quiet { took: Duration::from_micros(since - began), bytes_per_node_second });
             }
         } else {
-            right_since = None;
+            passing_since = None;
         }
-        progress::tell(world, violations.first());
+
+        progress::print(world, violations.first());
         if world.at_us - began > micros(world.options.liveness_max()) {
-            let still = if world.network.sent.1 == sent { " (and nobody says anything)" } else { "" };
-            let told = violations.into_iter().map(|line| format!("{line}{still}"));
-            return Err(Outcome::NoProgress(told.collect()));
+            let silence = if world.network.sent.1 == sent { " (and no node sends messages)" } else { "" };
+            let lines = violations.into_iter().map(|line| format!("{line}{silence}"));
+            return Err(Outcome::NoProgress(lines.collect()));
         }
-        world.run_until(world.at_us + look);
+        world.run_until(world.at_us + interval);
     }
 }
 
-/// Pulls one node out: how soon do all others know, and how soon is all right without it?
+/// Unplugs one node, and measures how soon the others detect the failure and recover from it.
 fn lose(world: &mut World, report: &mut Report) -> Result<(), Outcome> {
     world.run_until(world.at_us + micros(QUIET * world.options.pace));
+
     let gone = world.options.stream("victim").below(world.nodes.len() as u64) as usize;
     let needed = world.nodes[gone].containers.running().count() as u64;
     let started = |world: &World| world.counts.get("containers started").copied().unwrap_or(0);
-    let (began, before) = (world.at_us, started(world));
-    let (id, stay) = (world.nodes[gone].id, kept::note(world));
-    let foreseen = forecast::foresee(world, Change::Fail(id));
+    let began = world.at_us;
+    let before = started(world);
+    let id = world.nodes[gone].id;
+    let stay = kept::note(world);
+    let predicted = forecast::predict(world, Change::Fail(id));
+
     world.unplug(gone);
-    let looks = LOOK * world.options.pace;
+    let interval = CHECK_INTERVAL * world.options.pace;
     while !checkers::unnoticed(world, gone).is_empty() {
         if world.at_us - began > micros(DETECTION_MAX * world.options.pace) {
-            let blind = checkers::unnoticed(world, gone);
-            let text = format!("detection: nodes {blind:?} did not notice that {gone} is gone");
+            let unaware = checkers::unnoticed(world, gone);
+            let text = format!("detection: nodes {unaware:?} did not detect the failure of node {gone}");
             return Err(Outcome::NoProgress(vec![text]));
         }
-        world.run_until(world.at_us + micros(looks));
+        world.run_until(world.at_us + micros(interval));
     }
     let detected = Duration::from_micros(world.at_us - began);
+
     let replaced = settle_fresh(world)?.took;
-    let wrong = |what: String| Outcome::Wrong(vec![what]);
+    let wrong = |what: String| Outcome::Failed(vec![what]);
     kept::check(world, &stay, Some(id)).map_err(wrong)?;
-    forecast::check(world, foreseen, "the loss of a node").map_err(wrong)?;
-    (report.detected, report.replaced) = (Some(detected), Some(detected + replaced));
+    forecast::check(world, predicted, "the loss of a node").map_err(wrong)?;
+
+    report.detected = Some(detected);
+    report.replaced = Some(detected + replaced);
     report.moved = Some(Moved { started: started(world) - before, needed });
     Ok(())
 }
 
-/// Promise 9: the nodes that still have the released binary get today's, one after the other, and every container runs
-/// on.
+/// Promise 9: upgrades the nodes that still run a released core, one at a time. Every container must keep running.
 fn upgrade(world: &mut World) -> Result<(), Outcome> {
-    let (released, before) = (world.released(), checkers::upgraded::note(world));
+    let released = world.released();
+    let before = checkers::upgraded::note(world);
+
     for node in &released {
         world.install(*node, false);
         world.run_until(world.at_us + micros(UPGRADE_EACH));
@@ -213,46 +239,54 @@ fn upgrade(world: &mut World) -> Result<(), Outcome> {
     if !released.is_empty() {
         settle_fresh(world)?;
     }
-    checkers::upgraded::check(world, &before).map_err(|what| Outcome::Wrong(vec![what]))
+
+    checkers::upgraded::check(world, &before).map_err(|what| Outcome::Failed(vec![what]))
 }
 
-/// Drains a node, which must lead to the plan that was foreseen, and puts it back.
+/// Drains a node, checks the resulting plan against the forecast, and restores the node's availability.
 fn drain(world: &mut World) -> Result<(), Outcome> {
-    let wrong = |what: String| Outcome::Wrong(vec![what]);
+    let wrong = |what: String| Outcome::Failed(vec![what]);
     let node = world.options.stream("drained").below(world.nodes.len() as u64) as usize;
-    let (id, at) = (world.nodes[node].id, world.manager(node + 1));
-    let (before, stay) = (availability(world, at, node), kept::note(world));
-    let foreseen = forecast::foresee(world, Change::Drain(id));
+    let id = world.nodes[node].id;
+    let at = world.manager(node + 1);
+    let before = availability(world, at, node);
+
+    let stay = kept::note(world);
+    let predicted = forecast::predict(world, Change::Drain(id));
     set_availability(world, at, node, Availability::Drain).map_err(wrong)?;
     settle_fresh(world)?;
     kept::check(world, &stay, Some(id)).map_err(wrong)?;
-    forecast::check(world, foreseen, "draining a node").map_err(wrong)?;
+    forecast::check(world, predicted, "draining a node").map_err(wrong)?;
+
     let stay = kept::note(world);
     set_availability(world, at, node, before).map_err(wrong)?;
     settle_fresh(world)?;
     kept::check(world, &stay, Some(id).filter(|_| before == Availability::Drain)).map_err(wrong)
 }
 
-/// Lets a node join that was foreseen, with the id, the name, the resources and the labels that the forecast gave it:
-/// that must lead to the plan that was foreseen. It gets its labels at once, or what stays would stay where it ran
-/// without them.
+/// Adds the node that a forecast describes, and checks the resulting plan against the forecast.
+///
+/// The node gets its labels immediately. Otherwise pinned slots would stay where the plan without labels put them.
 fn join(world: &mut World) -> Result<(), Outcome> {
-    let wrong = |what: String| Outcome::Wrong(vec![what]);
+    let wrong = |what: String| Outcome::Failed(vec![what]);
     let labels = BTreeMap::from([(ZONE.to_owned(), "b".to_owned())]);
     let stay = kept::note(world);
-    let (foreseen, joining) = forecast::foresee_joining(world, labels.clone()).map_err(wrong)?;
+    let (predicted, joining) = forecast::predict_join(world, labels.clone()).map_err(wrong)?;
+
     world.admit(&joining);
     let spec = NodeSpec { labels, ..NodeSpec::default() };
-    let (began, update) = (world.at_us, Command::UpdateNode { node: joining.id, version: 0, spec });
+    let began = world.at_us;
+    let update = Command::UpdateNode { node: joining.id, version: 0, spec };
     while !matches!(world.command(0, update.clone()), Some(Ok(_))) {
         if world.at_us - began > micros(DETECTION_MAX * world.options.pace) {
-            return Err(wrong("forecast: nobody takes labels of a node that joins".to_owned()));
+            return Err(wrong("forecast: the labels of the joining node were never accepted".to_owned()));
         }
-        world.run_until(world.at_us + micros(LABEL));
+        world.run_until(world.at_us + micros(LABEL_RETRY));
     }
+
     settle_fresh(world)?;
     kept::check(world, &stay, None).map_err(wrong)?;
-    forecast::check(world, foreseen, "a node that joined").map_err(wrong)
+    forecast::check(world, predicted, "a node that joined").map_err(wrong)
 }
 
 fn availability(world: &mut World, at: usize, node: usize) -> Availability {
@@ -261,48 +295,56 @@ fn availability(world: &mut World, at: usize, node: usize) -> Availability {
     wanted.map(|wanted| wanted.spec.availability).unwrap_or_default()
 }
 
-/// Lets an operator at node `at` write the availability of a node.
+/// Sets the availability of `node` with a command on node `at`.
 fn set_availability(world: &mut World, at: usize, node: usize, availability: Availability) -> Result<(), String> {
     let id = world.nodes[node].id;
-    let present = world.core(at).and_then(|core| core.intent().nodes().get(&id).cloned());
-    let (version, spec) = present.map_or((0, NodeSpec::default()), |present| (present.index, present.spec));
+    let current = world.core(at).and_then(|core| core.intent().nodes().get(&id).cloned());
+    let (version, spec) = current.map_or((0, NodeSpec::default()), |current| (current.index, current.spec));
     let spec = NodeSpec { availability, ..spec };
     match world.command(at, Command::UpdateNode { node: id, version, spec }) {
         Some(Ok(_)) => Ok(()),
-        other => Err(format!("drained: node {at} answers a write of node {node} with {other:?}")),
+        other => Err(format!("drained: updating node {node} on node {at} returned {other:?}")),
     }
 }
 
-/// Promise 8: waits until tombstones are forgotten, if this run keeps them for a short time.
-fn collect_one(world: &mut World) -> Result<(), Outcome> {
+/// Promise 8: waits until all tombstones are collected, if this run has a short horizon.
+fn collect_tombstones(world: &mut World) -> Result<(), Outcome> {
     let Some(horizon_s) = world.options.horizon_s else { return Ok(()) };
-    let patience = Duration::from_secs(2 * horizon_s + BURIAL_S + BURIAL_EACH_S * world.nodes.len() as u64);
-    let end = world.at_us + micros(patience * world.options.pace);
+    let time_limit =
+        Duration::from_secs(2 * horizon_s + COLLECTION_S + COLLECTION_PER_NODE_S * world.nodes.len() as u64);
+    let end = world.at_us + micros(time_limit * world.options.pace);
+
     while !checkers::kept(world).is_empty() {
         if world.at_us > end {
-            let text = format!("tombstones: nodes {:?} keep tombstones for ever", checkers::kept(world));
+            let text = format!("tombstones: nodes {:?} never collect their tombstones", checkers::kept(world));
             return Err(Outcome::NoProgress(vec![text]));
         }
-        world.run_until(world.at_us + micros(BURIAL_LOOK * world.options.pace));
+        world.run_until(world.at_us + micros(COLLECTION_CHECK_INTERVAL * world.options.pace));
     }
+
     settle(world)?;
     Ok(())
 }
 
-/// Promise 1: pulls out all nodes but one, which must run everything, accept commands and answer the name of a new
-/// service.
+/// Promise 1: unplugs all nodes but one. The survivor must run everything, accept commands and resolve a new name.
 fn survive(world: &mut World, report: &mut Report) -> Result<(), Outcome> {
-    let wrong = |what: String| Outcome::Wrong(vec![what]);
+    let wrong = |what: String| Outcome::Failed(vec![what]);
     let last = world.options.stream("survivor").below(world.options.managers() as u64) as usize;
     let began = world.at_us;
-    // It takes the others for alive until it has noticed one loss after the other, and moves slots to them.
+
+    // The survivor detects the failures one at a time, and meanwhile moves slots to nodes that it still believes are
+    // up.
     world.watch.available = Available::default();
-    (0..world.nodes.len()).filter(|node| *node != last).for_each(|node| world.unplug(node));
-    // By now it has its images.
+    for node in (0..world.nodes.len()).filter(|node| *node != last) {
+        world.unplug(node);
+    }
+
+    // The survivor has pulled its images by now.
     world.nodes[last].has_returned = false;
     if availability(world, last, last) != Availability::Active {
         set_availability(world, last, last, Availability::Active).map_err(wrong)?;
     }
+
     let id = survivor::creates(world, last).map_err(wrong)?;
     settle(world)?;
     report.survived = Some(Duration::from_micros(world.at_us - began) - STEADY * world.options.pace);

@@ -1,4 +1,4 @@
-//! The schedule: which steps a seed draws for its safety phase.
+//! Generates the steps of the fault phase from a seed.
 
 mod draft;
 
@@ -8,22 +8,22 @@ use crate::workload::objects::OBJECTS;
 use crate::workload::volumes::VOLUMES;
 use crate::workload::{SHARED_OF, UPDATES, trust};
 
-/// Chances to give a command, per second.
+/// How many times per second an operator may send a command.
 const COMMANDS: u64 = 4;
-/// Nodes at which clients write what they read before.
+/// The number of nodes with slow read-modify-write clients.
 const EDITORS: usize = 3;
-/// Longest time that a node is down or away; the heal ends it in any case.
+/// The longest time that a node is down or away. The heal brings it back in any case.
 const DOWN_MS_MAX: u64 = 20_000;
-/// How many times as long in some worlds.
+/// The factor by which some worlds extend that time.
 const LONGER: u64 = 4;
-/// How far apart wall clocks are at most where they do not jump: little enough that nobody notices.
+/// The largest difference between wall clocks that do not jump. It is too small to trigger a warning.
 const STEP_MS_MAX: u64 = 20_000;
-/// How far wall clocks jump, back or ahead: 400 days.
+/// The largest jump of a wall clock in either direction: 400 days.
 const JUMP_MS_MAX: u64 = 400 * 86_400_000;
-/// How wrong clocks run, in millionths: far worse than any that works.
+/// The largest clock drift, in parts per million. It is far worse than any working clock.
 const DRIFT_PPM_MAX: u64 = 20_000;
 
-/// Returns the steps of these options, in order of time.
+/// Generates the steps for these options, ordered by time.
 pub fn draw(options: &Options) -> Vec<Timed> {
     let lasting = options.stream("joins").below(3) == 0;
     let mut steps = draft::faults(options, lasting);
@@ -31,6 +31,7 @@ pub fn draw(options: &Options) -> Vec<Timed> {
     edits(options, &mut steps);
     wants(options, &mut steps);
     objects(options, &mut steps);
+
     if options.has(Fault::NewAddress) {
         addresses(options, &mut steps);
     }
@@ -49,12 +50,13 @@ pub fn draw(options: &Options) -> Vec<Timed> {
     if options.has(Fault::MixedVersions) {
         binaries(options, &mut steps);
     }
+
     steps.sort_by_key(|timed| timed.at_ms);
     steps
 }
 
-/// Nodes are upgraded, in any order, and some of them later. In half of the worlds nodes go back as well, and on
-/// again: one keeps the released binary there, so that all others keep to what that can read.
+/// Upgrades nodes in random order. In half of the worlds nodes are also downgraded again. In those worlds one node
+/// keeps the released core throughout, so that the cluster stays on the released format.
 fn binaries(options: &Options, steps: &mut Vec<Timed>) {
     let mut random = options.stream("binaries");
     let kept = (0..options.nodes).find(|node| options.is_released(*node)).filter(|_| random.below(2) == 0);
@@ -80,21 +82,24 @@ fn commands(options: &Options, steps: &mut Vec<Timed>) {
             steps.push(Timed { at_ms: quarter * 1_000 / COMMANDS, step });
         }
         if random.below(1_000) < 3 {
-            let (node, back_ms) = (random.below(options.nodes as u64) as usize, 2_000 + random.below(DOWN_MS_MAX));
+            let node = random.below(options.nodes as u64) as usize;
+            let back_ms = 2_000 + random.below(DOWN_MS_MAX);
             steps.push(Timed { at_ms: quarter * 1_000 / COMMANDS, step: Step::Leave { node, back_ms } });
         }
     }
 }
 
-/// In a third of the worlds some clients write what they read long before.
+/// In a third of the worlds, some clients write a service long after they have read it.
 fn edits(options: &Options, steps: &mut Vec<Timed>) {
     let mut random = options.stream("clients");
     if random.below(3) > 0 {
         return;
     }
+
     let nodes = random.choose(&(0..options.nodes).collect::<Vec<_>>(), EDITORS);
     for second in 1..options.safety_s {
-        let (node, service) = (nodes[random.below(nodes.len() as u64) as usize], random.below(options.services.max(1)));
+        let node = nodes[random.below(nodes.len() as u64) as usize];
+        let service = random.below(options.services.max(1));
         let roll = random.next() >> 1;
         if random.below(50) < options.commands_percent {
             steps.push(Timed { at_ms: second * 1_000 + 400, step: Step::Edit { service, node, roll } });
@@ -102,11 +107,12 @@ fn edits(options: &Options, steps: &mut Vec<Timed>) {
     }
 }
 
-/// Specs of nodes are written more rarely than those of services.
+/// Updates node specs, less often than services.
 fn wants(options: &Options, steps: &mut Vec<Timed>) {
     let mut random = options.stream("operators of nodes");
     for second in 1..options.safety_s {
-        let (node, at) = (random.below(options.nodes as u64) as usize, random.below(options.nodes as u64) as usize);
+        let node = random.below(options.nodes as u64) as usize;
+        let at = random.below(options.nodes as u64) as usize;
         let roll = random.next() >> 1;
         if random.below(400) < options.commands_percent {
             steps.push(Timed { at_ms: second * 1_000 + 100, step: Step::Want { node, at, roll } });
@@ -114,11 +120,12 @@ fn wants(options: &Options, steps: &mut Vec<Timed>) {
     }
 }
 
-/// Networks, secrets and configs are created early and often, and removed as often.
+/// Creates and removes networks, secrets and configs frequently.
 fn objects(options: &Options, steps: &mut Vec<Timed>) {
     let mut random = options.stream("operators of objects");
     for half in 1..2 * options.safety_s {
-        let (object, node) = (random.below(OBJECTS), random.below(options.nodes as u64) as usize);
+        let object = random.below(OBJECTS);
+        let node = random.below(options.nodes as u64) as usize;
         let roll = random.next() >> 1;
         if random.below(200) < options.commands_percent {
             steps.push(Timed { at_ms: half * 500 + 50, step: Step::Object { object, node, roll } });
@@ -129,7 +136,8 @@ fn objects(options: &Options, steps: &mut Vec<Timed>) {
 fn addresses(options: &Options, steps: &mut Vec<Timed>) {
     let mut random = options.stream("addresses");
     for second in 0..options.safety_s {
-        let (node, down_ms) = (random.below(options.nodes as u64) as usize, 200 + random.below(DOWN_MS_MAX));
+        let node = random.below(options.nodes as u64) as usize;
+        let down_ms = 200 + random.below(DOWN_MS_MAX);
         if random.below(100) < 5 {
             steps.push(Timed { at_ms: second * 1_000, step: Step::Readdress { node, down_ms } });
         }
@@ -139,7 +147,8 @@ fn addresses(options: &Options, steps: &mut Vec<Timed>) {
 fn removed_nodes(options: &Options, steps: &mut Vec<Timed>) {
     let mut random = options.stream("removed nodes");
     for second in 0..options.safety_s {
-        let (node, at) = (random.below(options.nodes as u64) as usize, random.below(options.nodes as u64) as usize);
+        let node = random.below(options.nodes as u64) as usize;
+        let at = random.below(options.nodes as u64) as usize;
         let back_ms = 200 + random.below(DOWN_MS_MAX);
         if random.below(100) < 5 {
             steps.push(Timed { at_ms: second * 1_000 + 300, step: Step::Remove { node, at, back_ms } });
@@ -147,34 +156,38 @@ fn removed_nodes(options: &Options, steps: &mut Vec<Timed>) {
     }
 }
 
-/// Volumes are given up rarely: mostly they are in use.
+/// Occasionally tries to release a volume. Most attempts fail, because the volume is in use.
 fn releases(options: &Options, steps: &mut Vec<Timed>) {
     let mut random = options.stream("volumes");
     for second in 1..options.safety_s {
-        let (volume, node) = (random.below(VOLUMES), random.below(options.nodes as u64) as usize);
+        let volume = random.below(VOLUMES);
+        let node = random.below(options.nodes as u64) as usize;
         if random.below(400) < options.commands_percent {
             steps.push(Timed { at_ms: second * 1_000 + 200, step: Step::Release { volume, node } });
         }
     }
 }
 
-/// A node gets the tombstone of something that it never had, restarts, and then gets the thing itself from one that
-/// was cut off meanwhile. Tombstones are kept for this case, which hardly ever happens by chance.
+/// Stages the case that tombstones exist for, which rarely happens by chance. A node receives the tombstone of a
+/// service that it never had, restarts, and then receives the service itself from a node that was cut off.
 fn removal(options: &Options, steps: &mut Vec<Timed>) {
     let mut random = options.stream("removal");
     let nodes: Vec<usize> = (0..options.nodes).collect();
-    // One with an operator of its own, at this node.
+    // Pick a service that is only ever written on its home node.
     let service = random.below(SHARED_OF - 1);
     let home = service as usize % options.nodes;
     let others: Vec<usize> = nodes.iter().copied().filter(|node| *node != home).collect();
     let pair = random.choose(&others, 2);
-    let (deaf, away) = (pair[0], pair[1]);
+    let deaf = pair[0];
+    let away = pair[1];
+
     let mut at_ms = 1_000 * random.below(options.safety_s.saturating_sub(8).max(1));
     let mut push = |after_ms: u64, moment: Vec<Step>| {
         at_ms += after_ms;
         steps.extend(moment.into_iter().map(|step| Timed { at_ms, step }));
     };
     let mut write = |percent: u64| Step::Write { service, node: home, roll: random.below(1 << 50) * 100 + percent };
+
     push(0, vec![Step::Join, Step::Split { side: vec![deaf] }]);
     push(100, vec![write(UPDATES)]);
     let mute = nodes.iter().map(|to| Step::Cut { from: deaf, to: *to });
@@ -196,40 +209,53 @@ mod tests {
     use crate::world::World;
 
     #[test]
-    fn some_nodes_are_mute_some_deaf_and_some_hear_only_one_other() {
+    fn link_faults_can_isolate_a_whole_node() {
         let mut options = Options::draw(1, 10);
-        (options.safety_s, options.faults) = (600, [Fault::OneWay, Fault::Partial].into());
+        options.safety_s = 600;
+        options.faults = [Fault::OneWay, Fault::Partial].into();
         let steps = draw(&options);
         let alike = |end: fn(&Step) -> Option<usize>| {
             let mut moments = steps.chunk_by(|one, other| one.at_ms == other.at_ms);
             let of = |moment: &[Timed], node| moment.iter().filter(|timed| end(&timed.step) == Some(node)).count();
             moments.any(|moment| (0..10).any(|node| of(moment, node) >= 9))
         };
-        assert!(alike(|step| if let Step::Cut { from, .. } = step { Some(*from) } else { None }), "none is mute");
-        assert!(alike(|step| if let Step::Cut { to, .. } = step { Some(*to) } else { None }), "none is deaf");
-        assert!(alike(|step| if let Step::Sever { a, .. } = step { Some(*a) } else { None }), "all hear several");
+
+        assert!(
+            alike(|step| if let Step::Cut { from, .. } = step { Some(*from) } else { None }),
+            "every node can send"
+        );
+        assert!(alike(|step| if let Step::Cut { to, .. } = step { Some(*to) } else { None }), "every node can receive");
+        assert!(
+            alike(|step| if let Step::Sever { a, .. } = step { Some(*a) } else { None }),
+            "every node has several peers"
+        );
     }
 
     #[test]
-    fn a_node_writes_a_secret_or_config_just_before_its_disk_is_lost() {
+    fn secret_is_written_just_before_disk_loss() {
         let mut options = Options::draw(1, 4);
-        (options.safety_s, options.commands_percent, options.faults) = (2_000, 0, [Fault::LostDisk].into());
+        options.safety_s = 2_000;
+        options.commands_percent = 0;
+        options.faults = [Fault::LostDisk].into();
         let just_before = |pair: &[Timed]| match (&pair[0].step, &pair[1].step) {
             (Step::Object { node: at, .. }, Step::LoseDisk { node, .. }) => at == node,
             _ => false,
         };
         assert!(draw(&options).windows(2).any(just_before));
+
         let mut world = World::new(options, BTreeSet::new());
         world.run_until(5_000_000);
-        SHARED_DATA.iter().for_each(|object| world.step(&Step::Object { object: *object, node: 2, roll: 1 }));
-        let core = world.core(2).expect("nothing has gone wrong yet");
+        for object in SHARED_DATA {
+            world.step(&Step::Object { object, node: 2, roll: 1 });
+        }
+        let core = world.core(2).expect("the node is up");
         for kind in [DataKind::Secret, DataKind::Config] {
             assert_eq!(core.intent().data(kind).len(), 1, "{kind:?}");
         }
     }
 
     #[test]
-    fn no_fault_is_drawn_that_is_off_and_each_that_is_on_is() {
+    fn only_enabled_faults_generate_steps() {
         let mut options = Options::draw(1, 10);
         options.safety_s = 600;
         options.faults.clear();
@@ -239,11 +265,12 @@ mod tests {
             matches!(step, Write { .. } | Edit { .. } | Object { .. } | Want { .. } | Leave { .. })
         };
         assert!(quiet.iter().all(|timed| calm(&timed.step)), "{quiet:?}");
+
         let silent = [Fault::Loss, Fault::Delay, Fault::Reorder, Fault::Duplicate, Fault::Truncate];
         let passive = [Fault::TornWrite, Fault::SlowPull];
         for fault in Fault::all().iter().filter(|fault| !silent.contains(fault) && !passive.contains(fault)) {
             options.faults = [*fault].into();
-            assert!(draw(&options).len() > quiet.len(), "{fault:?} draws nothing");
+            assert!(draw(&options).len() > quiet.len(), "{fault:?} generates no steps");
         }
     }
 }

@@ -1,5 +1,7 @@
-//! Scripts: a run as a file. A scenario is written by hand and may leave operators' commands to the seed; a recording
-//! holds every step, so that it repeats a run even after the drawing of steps has changed.
+//! Scripts describe a run in a file.
+//!
+//! A hand-written scenario may leave the operators' commands to the seed. A recorded script lists every step, so it
+//! reproduces the run even after the step generator has changed.
 
 use std::path::{Path, PathBuf};
 
@@ -9,59 +11,49 @@ use crate::options::Options;
 use crate::schedule;
 use crate::step::{Step, Timed};
 
-/// Everything that decides a run.
+/// The options and steps of a run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Script {
-    /// Its purpose, in a sentence.
+    /// One sentence that describes the script.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub about: String,
-    /// Whether the seed draws more steps: commands, and those of the faults that are on.
+    /// Whether to add steps generated from the seed: commands and the enabled faults.
     #[serde(default)]
     pub draw: bool,
-    /// The options.
     pub options: Options,
-    /// The steps of the safety phase, in order of time.
+    /// The steps of the fault phase, ordered by time.
     #[serde(default)]
     pub steps: Vec<Timed>,
-    /// The file that it was read from, if it was.
+    /// The file that the script was read from, if any.
     #[serde(skip)]
     pub file: Option<PathBuf>,
 }
 
-/// A script cannot be used.
+/// An error while reading or writing a script.
 #[derive(Debug, thiserror::Error)]
 pub enum ScriptError {
-    /// The file cannot be read or written.
-    #[error("{}: cannot be read or written", path.display())]
+    #[error("cannot access {}", path.display())]
     File {
-        /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: std::io::Error,
     },
-    /// The file is not a script.
-    #[error("{} is not a script: {reason}; see simulations/plans/ for examples", path.display())]
-    Malformed {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong, and where.
-        reason: String,
-    },
+    #[error("{} is not a valid script: {reason}; see simulations/plans/ for examples", path.display())]
+    Malformed { path: PathBuf, reason: String },
 }
 
-/// Most nodes that one world may have.
+/// The maximum number of nodes in one world.
 pub const NODES_MAX: usize = 2_000;
 
 impl Script {
-    /// Returns what these options draw, every step included.
+    /// Returns a script with all the steps that these options generate.
     pub fn drawn(options: Options) -> Self {
-        Self { about: String::new(), draw: true, options, steps: Vec::new(), file: None }.spelled_out()
+        Self { about: String::new(), draw: true, options, steps: Vec::new(), file: None }.with_generated_steps()
     }
 
-    /// Adds the steps that the seed draws, if it is to.
-    pub fn spelled_out(mut self) -> Self {
+    /// Adds the generated steps if `draw` is set, and sorts all steps by time.
+    pub fn with_generated_steps(mut self) -> Self {
         if self.draw {
             self.steps.extend(schedule::draw(&self.options));
             self.draw = false;
@@ -70,26 +62,25 @@ impl Script {
         self
     }
 
-    /// Reads a script.
     pub fn read(path: &Path) -> Result<Self, ScriptError> {
         let text =
             std::fs::read_to_string(path).map_err(|source| ScriptError::File { path: path.to_path_buf(), source })?;
         let malformed = |reason: String| ScriptError::Malformed { path: path.to_path_buf(), reason };
         let script: Self = toml::from_str(&text).map_err(|error| malformed(error.to_string()))?;
+
         if !(1..=NODES_MAX).contains(&script.options.nodes) || script.options.pace == 0 {
-            return Err(malformed(format!("nodes must be 1 to {NODES_MAX}, and pace at least 1")));
+            return Err(malformed(format!("nodes must be between 1 and {NODES_MAX}, and pace must be at least 1")));
         }
-        Ok(Self { file: Some(path.to_path_buf()), ..script.spelled_out() })
+        Ok(Self { file: Some(path.to_path_buf()), ..script.with_generated_steps() })
     }
 
-    /// Writes the script.
     pub fn write(&self, path: &Path) -> Result<(), ScriptError> {
         let text = toml::to_string(self)
             .map_err(|error| ScriptError::Malformed { path: path.to_path_buf(), reason: error.to_string() })?;
         std::fs::write(path, text).map_err(|source| ScriptError::File { path: path.to_path_buf(), source })
     }
 
-    /// Returns every script in a folder, in order of name.
+    /// Reads every script in a folder, ordered by file name.
     pub fn folder(path: &Path) -> Result<Vec<(PathBuf, Self)>, ScriptError> {
         let failed = |source| ScriptError::File { path: path.to_path_buf(), source };
         let mut files: Vec<PathBuf> = std::fs::read_dir(path)
@@ -97,6 +88,7 @@ impl Script {
             .map(|entry| entry.map(|entry| entry.path()))
             .collect::<Result<_, _>>()
             .map_err(failed)?;
+
         files.retain(|file| file.extension().is_some_and(|extension| extension == "toml"));
         files.sort();
         files.into_iter().map(|file| Self::read(&file).map(|script| (file, script))).collect()
@@ -114,19 +106,21 @@ mod tests {
     use crate::options::Fault;
 
     #[test]
-    fn what_is_drawn_survives_a_file() {
+    fn generated_script_round_trips_through_toml() {
         let mut options = Options::draw(3, 7);
         options.faults = Fault::all().iter().copied().collect();
         let script = Script::drawn(options);
-        let text = toml::to_string(&script).expect("a script is TOML");
-        let again: Script = toml::from_str(&text).expect("what was written is read");
+
+        let text = toml::to_string(&script).expect("the script serializes");
+        let again: Script = toml::from_str(&text).expect("the script parses");
+
         assert_eq!(again.steps, script.steps);
         assert!(script.steps.len() > 100);
-        assert_eq!(toml::to_string(&again).expect("a script is TOML"), text);
+        assert_eq!(toml::to_string(&again).expect("the script serializes"), text);
     }
 
     #[test]
-    fn a_script_with_an_unknown_word_is_refused() {
+    fn unknown_keys_and_steps_are_rejected() {
         for bad in [
             "[options]\nseed = 1\nnodes = 3\nfalts = []",
             "[options]\nseed = 1\nnodes = 3\n[[steps]]\nat_ms = 1\ndo = \"dance\"",

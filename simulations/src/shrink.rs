@@ -1,7 +1,7 @@
-//! Shrinking: the smallest script that is found to fail as a given one does, by leaving out faults, nodes and steps.
+//! Shrinks a failing script by removing faults, nodes and steps.
 //!
-//! Input: a script that fails. Output: one that fails with the same kind of outcome, found by the same checker. It
-//! leaves out halves, then quarters, and so on (Zeller's delta debugging), as long as there is time.
+//! The result fails with the same outcome and the same checker. Steps are removed in halves, then in quarters and so
+//! on (Zeller's delta debugging), until the time budget is used up.
 
 use std::time::{Duration, Instant};
 
@@ -10,24 +10,25 @@ use crate::report::Report;
 use crate::script::Script;
 use crate::step::Timed;
 
-/// A smaller script, and what was done to find it.
+/// The result of shrinking.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
-    /// The script.
     pub script: Script,
-    /// How often a smaller one was tried.
+    /// The number of candidate scripts that were run.
     pub tried: usize,
 }
 
-/// Fewest nodes that are tried.
+/// The smallest cluster that is tried.
 const NODES_MIN: usize = 2;
 
-/// Returns a smaller script that fails in the same way; none if this one does not fail. `failure` runs a script and
-/// returns the report if it fails. Begins nothing more after `budget`.
+/// Returns a smaller script that fails in the same way, or `None` if the script does not fail.
+///
+/// `failure` runs a script and returns its report if it fails. No new run starts after `budget` has elapsed.
 pub fn shrink(script: &Script, budget: Duration, failure: impl Fn(&Script) -> Option<Report>) -> Option<Shrunk> {
     let kind = failure(script)?.outcome.kind();
     let mut search = Search { failure, kind, until: Instant::now() + budget, tried: 0 };
     let mut best = script.clone();
+
     loop {
         let before = size(&best);
         search.faults(&mut best);
@@ -61,6 +62,7 @@ impl<F: Fn(&Script) -> Option<Report>> Search<F> {
         if self.is_over() {
             return false;
         }
+
         self.tried += 1;
         let alike = (self.failure)(&smaller).is_some_and(|report| report.outcome.kind() == self.kind);
         if alike {
@@ -76,7 +78,8 @@ impl<F: Fn(&Script) -> Option<Report>> Search<F> {
             smaller.options.faults.remove(&fault);
             self.take(best, smaller);
         }
-        // Each switches a later phase of the run off, and returns whether it was on.
+
+        // Each function disables a later phase of the run and returns whether that phase was enabled.
         let phases: [fn(&mut Options) -> bool; 5] = [
             |options| std::mem::take(&mut options.survivor),
             |options| std::mem::take(&mut options.loss),
@@ -120,7 +123,7 @@ impl<F: Fn(&Script) -> Option<Report>> Search<F> {
         }
     }
 
-    /// Ends the safety phase soon after the last step.
+    /// Ends the fault phase shortly after the last step.
     fn time(&mut self, best: &mut Script) {
         let last_ms = best.steps.iter().map(|Timed { at_ms, .. }| *at_ms).max().unwrap_or(0);
         let safety_s = last_ms / 1_000 + 1;
@@ -139,23 +142,28 @@ mod tests {
     use crate::workers::{failure, run_one};
 
     #[test]
-    fn a_failing_run_becomes_smaller_and_still_fails_alike() {
+    fn shrunk_script_fails_in_the_same_way() {
         let mut options = Options::draw(5, 5);
         options.sabotage = Some(Sabotage::KeepTasks);
-        (options.survivor, options.liveness_s, options.safety_s) = (false, 10, 50);
+        options.survivor = false;
+        options.liveness_s = 10;
+        options.safety_s = 50;
         options.faults = [Fault::Crash, Fault::Loss].into();
         let script = Script::drawn(options);
+
         let shrunk = shrink(&script, Duration::from_secs(30), failure).expect("a node that keeps its tasks fails");
-        // How small it gets depends on the machine, that it gets smaller does not.
+
+        // The final size depends on the machine's speed, but the script always gets smaller.
         assert!(shrunk.script.steps.len() < script.steps.len() && shrunk.tried > 0, "{} tried", shrunk.tried);
         assert!(shrunk.script.options.faults.is_empty(), "{:?}", shrunk.script.options.faults);
         assert_eq!(run_one(&shrunk.script).outcome.kind(), run_one(&script).outcome.kind());
     }
 
     #[test]
-    fn a_run_that_comes_right_has_nothing_to_shrink() {
+    fn passing_script_is_not_shrunk() {
         let mut options = Options::draw(1, 2);
-        (options.safety_s, options.survivor) = (3, false);
+        options.safety_s = 3;
+        options.survivor = false;
         options.faults.clear();
         assert!(shrink(&Script::drawn(options), Duration::ZERO, failure).is_none());
     }

@@ -1,281 +1,104 @@
-//! Steps: everything that is done to a world, as plain values. A run is its options and its steps, so that it can be
-//! written down, replayed, and made smaller.
+//! Steps are the plain values that describe everything that happens to a world.
 //!
-//! Numbers of nodes are taken modulo the number of nodes there are, so that a plan fits a world of any size.
+//! A run consists of its options and its steps, so it can be saved, replayed and shrunk. Node indexes are taken modulo
+//! the number of nodes, so a script fits a world of any size. A `roll` seeds the random details of a step, and a
+//! `pick` selects one of the candidates, modulo their number.
 
 use serde::{Deserialize, Serialize};
 
-/// One step and when it is done.
+/// A step and its time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timed {
-    /// Milliseconds from the start of the safety phase.
+    /// Milliseconds from the start of the fault phase.
     pub at_ms: u64,
-    /// The step.
     #[serde(flatten)]
     pub step: Step,
 }
 
-/// A step, which changes something in a world.
+/// A command or a fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case", rename_all_fields = "kebab-case", deny_unknown_fields)]
 pub enum Step {
-    /// An operator writes or removes a service; `roll` decides what.
-    Write {
-        /// Which service.
-        service: u64,
-        /// At which node, for services that everybody writes.
-        node: usize,
-        /// Decides between create, update, scale and remove, and with which values.
-        roll: u64,
-    },
-    /// A client writes a service as it had read it the last time, changed, and reads it anew.
-    Edit {
-        /// Which service; the next one that everybody writes.
-        service: u64,
-        /// At which node.
-        node: usize,
-        /// Decides on the change.
-        roll: u64,
-    },
-    /// An operator makes a network, secret or config, or removes it; `roll` decides its id and bytes.
-    Object {
-        /// The object.
-        object: u64,
-        /// At which node, for objects that everybody writes.
-        node: usize,
-        /// Decides what is made.
-        roll: u64,
-    },
-    /// An operator gives a volume up.
-    Release {
-        /// The volume.
-        volume: u64,
-        /// At which node.
-        node: usize,
-    },
-    /// An operator writes the spec of a node; `roll` decides between availabilities and labels.
-    Want {
-        /// The node.
-        node: usize,
-        /// At which node it is written.
-        at: usize,
-        /// Decides on the spec.
-        roll: u64,
-    },
-    /// An operator lets a node leave, and brings it back.
-    Leave {
-        /// The node.
-        node: usize,
-        /// When it starts again.
-        back_ms: u64,
-    },
-    /// An operator removes a node, up or not. Its machine joins anew, under its name.
-    Remove {
-        /// The node.
-        node: usize,
-        /// At which node, if that sees the majority.
-        at: usize,
-        /// When its machine starts with an empty disk.
-        back_ms: u64,
-    },
-    /// An operator promotes a worker, or demotes a manager.
-    Role {
-        /// The node.
-        node: usize,
-        /// At which node.
-        at: usize,
-    },
-    /// An operator rotates the root.
-    Rotate {
-        /// At which node.
-        at: usize,
-        /// Whether the old one ends at once, if nothing keeps nodes apart.
-        distrust: bool,
-    },
-    /// An operator gives a secret or config other bytes.
-    Rewrite {
-        /// The object.
-        object: u64,
-        /// At which node.
-        at: usize,
-    },
-    /// The network is split: these on one side, the others on the other.
-    Split {
-        /// One side.
-        side: Vec<usize>,
-    },
-    /// The network is split in halves: the lower numbers, and the others.
+    /// An operator creates, updates, rolls back or removes a service. `node` is used only for shared services.
+    Write { service: u64, node: usize, roll: u64 },
+    /// A client on `node` writes a change based on its last read of a shared service, and then reads the service
+    /// again.
+    Edit { service: u64, node: usize, roll: u64 },
+    /// An operator creates or removes a network, secret or config. `node` is used only for shared objects.
+    Object { object: u64, node: usize, roll: u64 },
+    /// An operator on `node` releases a volume.
+    Release { volume: u64, node: usize },
+    /// An operator on node `at` changes the availability or the labels of `node`.
+    Want { node: usize, at: usize, roll: u64 },
+    /// A node leaves gracefully and restarts `back_ms` later.
+    Leave { node: usize, back_ms: u64 },
+    /// An operator on node `at` removes `node`, which may be up. After `back_ms`, the machine joins as a new node with
+    /// the same name and an empty disk.
+    Remove { node: usize, at: usize, back_ms: u64 },
+    /// An operator on node `at` promotes or demotes `node`.
+    Role { node: usize, at: usize },
+    /// An operator on node `at` rotates the root. With `distrust`, the old root is rejected at once if all nodes
+    /// agree.
+    Rotate { at: usize, distrust: bool },
+    /// An operator on node `at` replaces the contents of a secret or config.
+    Rewrite { object: u64, at: usize },
+    /// The network is partitioned between `side` and all other nodes.
+    Split { side: Vec<usize> },
+    /// The network is partitioned between the lower and the upper half of the nodes.
     Halve,
-    /// Nothing gets from one node to another.
-    Cut {
-        /// The sender.
-        from: usize,
-        /// The receiver.
-        to: usize,
-    },
-    /// Two nodes cannot reach each other, while others reach both.
-    Sever {
-        /// One node.
-        a: usize,
-        /// The other node.
-        b: usize,
-    },
-    /// What was split, cut and severed is joined.
+    /// All messages from one node to another are dropped.
+    Cut { from: usize, to: usize },
+    /// Two nodes cannot reach each other, while other nodes reach both.
+    Sever { a: usize, b: usize },
+    /// All partitions and broken links are repaired.
     Join,
-    /// A node goes down, at once or after some of its next actions, and starts again.
-    Crash {
-        /// The node.
-        node: usize,
-        /// After how many actions.
-        after: u64,
-        /// When it starts again.
-        down_ms: u64,
-        /// Whether the machine loses its power, its containers included.
-        power: bool,
-    },
-    /// A node goes down and comes back several times.
-    Flap {
-        /// The node.
-        node: usize,
-        /// How often.
-        times: u64,
-        /// Time between two starts.
-        every_ms: u64,
-    },
-    /// All nodes are restarted one after the other.
-    Roll {
-        /// Time between two of them.
-        every_ms: u64,
-        /// How long each is down.
-        down_ms: u64,
-    },
-    /// A daemon is paused.
-    Pause {
-        /// The node.
-        node: usize,
-        /// How long.
-        ms: u64,
-    },
-    /// A node sends, receives and wakes late.
-    Slow {
-        /// The node.
-        node: usize,
-        /// The longest delay.
-        delay_ms: u64,
-        /// How long.
-        ms: u64,
-    },
-    /// Nodes that were kept out until now all join.
-    Storm {
-        /// The first of them; all after it join too.
-        first: usize,
-    },
-    /// Nodes leave at one moment and come back.
-    LeaveAll {
-        /// The first of them.
-        first: usize,
-        /// How many nodes.
-        count: usize,
-        /// When they start again.
-        back_ms: u64,
-    },
-    /// A machine loses its power and comes back with an empty log.
-    LoseDisk {
-        /// The node.
-        node: usize,
-        /// When it starts again.
-        down_ms: u64,
-    },
-    /// A machine loses its power and comes back with another address.
-    Readdress {
-        /// The node.
-        node: usize,
-        /// When it starts again.
-        down_ms: u64,
-    },
-    /// A disk takes no more records for a while.
-    FillDisk {
-        /// The node.
-        node: usize,
-        /// How long.
-        ms: u64,
-    },
-    /// The next write of a disk cannot be made durable.
-    FailSync {
-        /// The node.
-        node: usize,
-    },
-    /// Both clocks of a node run fast, or slow.
-    Drift {
-        /// The node.
-        node: usize,
-        /// By how much, in millionths.
-        ppm: i64,
-    },
-    /// A wall clock is set to a wrong time.
-    SetClock {
-        /// The node.
-        node: usize,
-        /// How far from the true time.
-        off_ms: i64,
-    },
+    /// A daemon crashes after `after` more actions and restarts after `down_ms`. With `power`, its containers die too.
+    Crash { node: usize, after: u64, down_ms: u64, power: bool },
+    /// A daemon crashes and restarts `times` times, once per `every_ms`.
+    Flap { node: usize, times: u64, every_ms: u64 },
+    /// All daemons restart, one per `every_ms`. Each is down for `down_ms`.
+    Roll { every_ms: u64, down_ms: u64 },
+    /// A daemon freezes for `ms`.
+    Pause { node: usize, ms: u64 },
+    /// For `ms`, a node's messages and timers are delayed by up to `delay_ms`.
+    Slow { node: usize, delay_ms: u64, ms: u64 },
+    /// All nodes from index `first` on join at once. They have not started before this step.
+    Storm { first: usize },
+    /// `count` nodes from index `first` on leave at once and restart `back_ms` later.
+    LeaveAll { first: usize, count: usize, back_ms: u64 },
+    /// A machine loses power and restarts with an empty log.
+    LoseDisk { node: usize, down_ms: u64 },
+    /// A machine loses power and restarts with a different address.
+    Readdress { node: usize, down_ms: u64 },
+    /// A disk is full for `ms`.
+    FillDisk { node: usize, ms: u64 },
+    /// The next sync of a disk fails.
+    FailSync { node: usize },
+    /// Both clocks of a node drift by `ppm` parts per million.
+    Drift { node: usize, ppm: i64 },
+    /// A wall clock is set `off_ms` away from the true time.
+    SetClock { node: usize, off_ms: i64 },
     /// A running container exits by itself.
-    Exit {
-        /// Which, modulo their number.
-        pick: u64,
-        /// With which code.
-        code: i32,
-    },
-    /// A running container will not end before it is killed.
-    Hang {
-        /// Which, modulo their number.
-        pick: u64,
-    },
-    /// A machine can start no containers.
-    Refuse {
-        /// The node.
-        node: usize,
-        /// How long.
-        ms: u64,
-    },
-    /// The binary of a node is replaced, by the released one or by today's. Its containers live on.
-    Install {
-        /// Whose.
-        node: usize,
-        /// Whether by the released one.
-        released: bool,
-    },
-    /// A node is set back to an older binary: its log holds an entry of a kind that it does not know.
-    Downgrade {
-        /// The node.
-        node: usize,
-    },
-    /// A member sends random bytes, in an envelope or not.
-    Garbage {
-        /// The sender.
-        from: usize,
-        /// The receiver.
-        to: usize,
-        /// Decides the bytes.
-        roll: u64,
-    },
-    /// A message that was sent before arrives again.
-    Replay {
-        /// Which, modulo the number of those remembered.
-        pick: u64,
-    },
-    /// Something harmless happens at a bad moment.
-    Poke {
-        /// The node.
-        node: usize,
-        /// Decides what happens.
-        roll: u64,
-    },
+    Exit { pick: u64, code: i32 },
+    /// A running container will ignore the stop signal.
+    Hang { pick: u64 },
+    /// A machine fails to start containers for `ms`.
+    Refuse { node: usize, ms: u64 },
+    /// A node switches to the released or the current core. Its containers keep running.
+    Install { node: usize, released: bool },
+    /// A node restarts as if it had been downgraded: its log contains an entry of an unknown kind.
+    Downgrade { node: usize },
+    /// A member sends random bytes or a forged message.
+    Garbage { from: usize, to: usize, roll: u64 },
+    /// An earlier message is delivered again.
+    Replay { pick: u64 },
+    /// A harmless event, such as a spurious timeout, happens at a random time.
+    Poke { node: usize, roll: u64 },
 }
 
 impl Step {
-    /// Returns `true` if after this a node may not learn of another's task, or forget it.
-    pub fn hides_news(&self) -> bool {
+    /// Returns `true` if this step can make a node miss or forget the report of another node's task.
+    pub fn may_hide_reports(&self) -> bool {
         match self {
             Self::Remove { .. }
             | Self::Role { .. }

@@ -1,9 +1,8 @@
-//! Kill at every step: one rollout, run again and again, each time with one node lost at one of its events.
+//! Repeats one rollout many times, and kills one node at a different event each time.
 //!
-//! Input: how many nodes, a seed. Each case is a kind of rollout (that completes, is paused, is rolled back;
-//! stop-first or start-first), an event of it (a task that starts, runs, is stopped or ends; a verdict that becomes
-//! known), a role (who submitted the update, who just moved a slot, who raises verdicts) and a way to die. Output: the
-//! cases that did not end as they must, and the fewest slots that ran without a loss.
+//! A case combines an outcome (completed, paused or rolled back), an update order, an event, a [`Role`] to kill, and
+//! the kind of failure. An event is a task that starts, runs, stops or exits, or a verdict that a node stores. The
+//! result lists the failed cases and the fewest slots that ran when no node was killed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,50 +19,48 @@ use crate::options::Options;
 use crate::workload::BAD_EXIT;
 use crate::world::World;
 
-/// How long the nodes have to find each other and to run the service.
+/// How long the service may take to start.
 const START_US: u64 = 30_000_000;
-/// How long a rollout has to end after a node was lost, which must be noticed, and everything to be right.
+/// How long the cluster may take to detect the failure, finish the rollout and pass all checks.
 const END_US: u64 = 120_000_000;
-/// How often to check whether it has, and how long it must stay so.
-const LOOK_US: u64 = 250_000;
+/// How often the checks run, and how long they must keep passing.
+const CHECK_INTERVAL_US: u64 = 250_000;
 const STEADY_US: u64 = 3_000_000;
-/// When a daemon that was killed starts again.
+/// How long a killed daemon stays down.
 const DOWN: Duration = Duration::from_secs(2);
-/// How many slots the service has, and how many move at once.
+/// The service's replica count and update parallelism.
 const REPLICAS: u32 = 6;
 const PARALLELISM: u32 = 2;
 
-/// How a rollout must end.
+/// The expected outcome of a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// Every slot moves.
+    /// Every slot is updated.
     Success,
-    /// The new image is bad, and the slots not yet moved wait.
+    /// The new image is bad, and the rollout pauses.
     Pause,
-    /// The new image is bad, and all move back.
+    /// The new image is bad, and all slots roll back.
     Rollback,
 }
 
-/// Which node to kill.
+/// Selects the node to kill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The node that took the command.
+    /// The node that accepted the update.
     Submitter,
-    /// The node at which the event happens.
+    /// The node on which the event happens.
     Mover,
-    /// The manager that raises verdicts.
-    Judge,
+    /// The manager that writes the rollout's verdicts.
+    Controller,
 }
 
-/// One run.
+/// One run of the rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Case {
-    /// How it must end.
     pub ending: Ending,
-    /// Which task of a slot goes first.
     pub order: UpdateOrder,
-    /// At which event, whom, and whether the machine loses its power for good rather than its daemon for a while;
-    /// nobody dies if absent.
+    /// The index of the event, the node to kill, and whether the machine loses power permanently. Otherwise only the
+    /// daemon is down for a while. `None` kills no node.
     pub kill: Option<(usize, Role, bool)>,
 }
 
@@ -71,27 +68,25 @@ impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} {:?}", self.ending, self.order)?;
         match self.kill {
-            Some((event, role, true)) => write!(f, ", the {role:?} loses its power at event {event}"),
-            Some((event, role, false)) => write!(f, ", the daemon of the {role:?} dies at event {event}"),
-            None => write!(f, ", nobody dies"),
+            Some((event, role, true)) => write!(f, ", the {role:?} loses power at event {event}"),
+            Some((event, role, false)) => write!(f, ", the {role:?}'s daemon crashes at event {event}"),
+            None => write!(f, ", no node is killed"),
         }
     }
 }
 
-/// The results of all cases of a kind.
+/// The results of all cases with one outcome and one update order.
 #[derive(Clone, Debug)]
 pub struct Kind {
-    /// How its rollouts must end.
     pub ending: Ending,
-    /// Which task of a slot goes first.
     pub order: UpdateOrder,
-    /// How many events the rollout has without a loss.
+    /// How many events the rollout has when no node is killed.
     pub events: usize,
-    /// The fewest slots that ran in it.
+    /// The fewest slots that ran during that rollout.
     pub least: usize,
     /// How many cases were run.
     pub cases: usize,
-    /// What was wrong, with the case.
+    /// The failed cases and their errors.
     pub wrong: Vec<(Case, String)>,
 }
 
@@ -102,19 +97,21 @@ pub(crate) struct Noted {
     pub(crate) node: usize,
 }
 
-/// Runs every case of a kind on all processors, or every `stride`-th event of them.
+/// Runs the cases for every `stride`-th event of a rollout, on all processors.
 pub fn run_kind(ending: Ending, order: UpdateOrder, nodes: usize, seed: u64, stride: usize) -> Kind {
     let quiet = Case { ending, order, kill: None };
-    let (events, least, answer) = match run_case(quiet, nodes, seed, &[]) {
-        Ok((events, least)) => (events, least, Ok(())),
-        Err(what) => (Vec::new(), 0, Err(what)),
-    };
-    let mut wrong: Vec<(Case, String)> = answer.err().map(|what| (quiet, what)).into_iter().collect();
-    let roles = [Role::Submitter, Role::Mover, Role::Judge];
+    let mut wrong: Vec<(Case, String)> = Vec::new();
+    let (events, least) = run_case(quiet, nodes, seed, &[]).unwrap_or_else(|what| {
+        wrong.push((quiet, what));
+        (Vec::new(), 0)
+    });
+
+    let roles = [Role::Submitter, Role::Mover, Role::Controller];
     let kills = (0..events.len())
         .step_by(stride.max(1))
         .flat_map(|event| roles.into_iter().flat_map(move |role| [(event, role, true), (event, role, false)]));
     let cases: Vec<Case> = kills.map(|kill| Case { ending, order, kill: Some(kill) }).collect();
+
     let next = AtomicUsize::new(0);
     let work = || {
         let mut found = Vec::new();
@@ -125,22 +122,28 @@ pub fn run_kind(ending: Ending, order: UpdateOrder, nodes: usize, seed: u64, str
         }
         found
     };
+
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..workers).map(|_| scope.spawn(work)).collect();
-        threads.into_iter().for_each(|thread| wrong.extend(thread.join().expect("a case does not panic")));
+        for thread in threads {
+            wrong.extend(thread.join().expect("a case does not panic"));
+        }
     });
+
     Kind { ending, order, events: events.len(), least, cases: 1 + cases.len(), wrong }
 }
 
-/// Runs one case; returns the events of the rollout and the fewest slots that ran. Those are no fewer than the rollout
-/// may leave, but for what was lost with a machine.
+/// Runs one case. Returns the rollout's events and the fewest slots that ran.
+///
+/// Fails if fewer slots ran than the parallelism allows, not counting slots that were lost with a machine.
 fn run_case(case: Case, nodes: usize, seed: u64, events: &[Noted]) -> Result<(Vec<Noted>, usize), String> {
     let mut options = Options::draw(seed, nodes);
     options.faults.clear();
     let mut world = World::new(options, BTreeSet::new());
     world.run_until(12_000_000);
     let (id, submitter) = start(&mut world)?;
+
     let mut spec = spec(case);
     spec.task.env.push("REVISION=2".to_owned());
     if case.ending != Ending::Success {
@@ -149,14 +152,15 @@ fn run_case(case: Case, nodes: usize, seed: u64, events: &[Noted]) -> Result<(Ve
     world.noted = Some((id, Vec::new(), REPLICAS as usize));
     let version = world.core(submitter).and_then(|core| core.intent().service(&id)).map_or(0, |service| service.index);
     answer(world.command(submitter, Command::UpdateService { id, version, spec }))?;
+
     let mut lost = 0;
     if let Some((event, role, power)) = case.kill {
-        let Some(noted) = events.get(event) else { return Err("there is no such event".to_owned()) };
+        let Some(noted) = events.get(event) else { return Err("the event does not exist".to_owned()) };
         world.run_until(noted.at_us);
         let victim = match role {
             Role::Submitter => submitter,
             Role::Mover => noted.node,
-            Role::Judge => judge(&world, submitter, id).unwrap_or(submitter),
+            Role::Controller => controller(&world, submitter, id).unwrap_or(submitter),
         };
         if power {
             let before = running(&world, id).len();
@@ -166,35 +170,39 @@ fn run_case(case: Case, nodes: usize, seed: u64, events: &[Noted]) -> Result<(Ve
             world.kill(victim, DOWN);
         }
     }
+
     let end = world.at_us + END_US;
-    let mut right_since = None;
+    let mut passing_since = None;
     loop {
         let wrong = wrong(&mut world, id, case);
         if !world.ledger.violations.is_empty() {
             return Err(world.ledger.violations.join("; "));
         }
         match wrong {
-            None if right_since.is_some_and(|since| world.at_us - since >= STEADY_US) => break,
-            None => drop(right_since.get_or_insert(world.at_us)),
+            None if passing_since.is_some_and(|since| world.at_us - since >= STEADY_US) => break,
+            None => {
+                passing_since.get_or_insert(world.at_us);
+            }
             Some(what) if world.at_us > end => return Err(what),
-            Some(_) => right_since = None,
+            Some(_) => passing_since = None,
         }
-        world.run_until(world.at_us + LOOK_US);
+        world.run_until(world.at_us + CHECK_INTERVAL_US);
     }
+
     let (_, noted, least) = world.noted.take().unwrap_or((id, Vec::new(), 0));
     let fewest = match case.order {
         UpdateOrder::StopFirst => (REPLICAS - PARALLELISM) as usize,
         UpdateOrder::StartFirst => REPLICAS as usize,
     };
-    match least + lost < fewest {
-        true => Err(format!("only {least} slots ran at one time, fewer than {fewest}, though {lost} were lost")),
-        false => Ok((noted, least)),
+    if least + lost < fewest {
+        return Err(format!("only {least} slots ran at one point; expected {fewest}, minus {lost} lost with a node"));
     }
+    Ok((noted, least))
 }
 
 fn spec(case: Case) -> ServiceSpec {
     let image = ImageRef { reference: "whoami:latest".to_owned(), digest: None };
-    let mut spec = ServiceSpec::new(Name::new("web").expect("a plain name"), REPLICAS, TaskSpec::new(image));
+    let mut spec = ServiceSpec::new(Name::new("web").expect("the name is valid"), REPLICAS, TaskSpec::new(image));
     let config =
         UpdateConfig { parallelism: PARALLELISM, monitor_ms: 400, order: case.order, ..UpdateConfig::default() };
     let failure_action = match case.ending {
@@ -206,20 +214,22 @@ fn spec(case: Case) -> ServiceSpec {
     spec
 }
 
-/// Creates the service and waits until it runs; returns its id and a node to submit the update at.
+/// Creates the service and waits until it runs. Returns its id and the node on which to submit the update.
 fn start(world: &mut World) -> Result<(ServiceId, usize), String> {
     let case = Case { ending: Ending::Success, order: UpdateOrder::StopFirst, kill: None };
     let id = match answer(world.command(0, Command::CreateService(spec(case))))? {
         Receipt::Service { id, .. } => id,
-        Receipt::Done => return Err("a service has no id".to_owned()),
+        Receipt::Done => return Err("creating the service returned no id".to_owned()),
     };
+
     let end = world.at_us + START_US;
     while running(world, id).len() < REPLICAS as usize {
         if world.at_us > end {
             return Err("the service never ran".to_owned());
         }
-        world.run_until(world.at_us + LOOK_US);
+        world.run_until(world.at_us + CHECK_INTERVAL_US);
     }
+
     world.run_until(world.at_us + STEADY_US);
     Ok((id, 1 % world.nodes.len()))
 }
@@ -227,7 +237,7 @@ fn start(world: &mut World) -> Result<(ServiceId, usize), String> {
 fn answer(answer: Option<Result<Receipt, shoal_cluster::CommandError>>) -> Result<Receipt, String> {
     match answer {
         Some(Ok(receipt)) => Ok(receipt),
-        other => Err(format!("a command was answered with {other:?}")),
+        other => Err(format!("a command returned {other:?}")),
     }
 }
 
@@ -237,14 +247,14 @@ pub(crate) fn running(world: &World, id: ServiceId) -> BTreeSet<u32> {
     running.filter(|order| order.service == id).map(|order| order.slot).collect()
 }
 
-/// Returns the node that is to write verdicts, as far as a node knows.
-fn judge(world: &World, at: usize, id: ServiceId) -> Option<usize> {
+/// Returns the node that writes the rollout's verdicts, according to node `at`.
+fn controller(world: &World, at: usize, id: ServiceId) -> Option<usize> {
     let core = world.nodes[at].core()?;
-    let judge: NodeId = core.judge_of(core.intent().service(&id)?.rollout?.id)?;
-    world.nodes.iter().position(|node| node.id == judge)
+    let controller: NodeId = core.judge_of(core.intent().service(&id)?.rollout?.id)?;
+    world.nodes.iter().position(|node| node.id == controller)
 }
 
-/// Says what is not yet as it must be in the end.
+/// Returns the first difference from the expected final state, if any.
 fn wrong(world: &mut World, id: ServiceId, case: Case) -> Option<String> {
     let wanted = match case.ending {
         Ending::Success => Verdict::Completed,
@@ -256,7 +266,8 @@ fn wrong(world: &mut World, id: ServiceId, case: Case) -> Option<String> {
         .map(|(index, core)| (index, core.intent().service(&id).map(|service| core.intent().verdict(service))))
         .collect();
     if verdicts.values().any(|verdict| *verdict != Some(wanted)) {
-        return Some(format!("the verdicts are {verdicts:?}, not {wanted:?}"));
+        return Some(format!("the verdicts are {verdicts:?}, but {wanted:?} is expected"));
     }
+
     checkers::violations(world).into_iter().next()
 }

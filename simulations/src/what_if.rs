@@ -1,8 +1,7 @@
-//! Drills: an operator's own services on their own nodes, some of which are lost, cut off or drained. They show which
-//! services drop below their replicas, for how long, and what would not run at all.
+//! What-if simulations of a user's own services and nodes, as run by `shoal simulate`.
 //!
-//! Input: a declaration of services and of nodes in TOML, a fault, and the nodes that it strikes. Output: a report,
-//! and whether the drill was passed.
+//! A simulation kills, disconnects or drains some nodes. Its report shows which services drop below their replica
+//! count, for how long, and which services do not recover.
 
 mod declaration;
 mod report;
@@ -27,102 +26,115 @@ use crate::options::Options;
 use crate::parallel;
 use crate::world::World;
 
-/// How often replicas are counted.
-const LOOK: Duration = Duration::from_millis(100);
-/// How long a shoal has to run everything at first.
+/// How often the running replicas are counted.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the cluster has to start all services before the fault.
 const START_MAX: Duration = Duration::from_secs(60);
-/// How long after a loss replicas are counted, and for each lost node: they are noticed one by one.
+/// How long replicas are counted after the fault: a base time plus a time per affected node, because failures are
+/// detected one at a time.
 const AFTER: Duration = Duration::from_secs(40);
 const AFTER_EACH: Duration = Duration::from_secs(15);
 
-/// What happens to nodes.
+/// The fault that is applied to the selected nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// They are lost.
+    /// The nodes lose power.
     Kill,
-    /// They are cut off from the others, but not from each other.
+    /// The nodes are disconnected from the other nodes, but not from each other.
     Cut,
-    /// An operator drains them.
+    /// An operator drains the nodes.
     Drain,
 }
 
-/// A drill cannot be run.
+/// The reason why a simulation cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum WhatIfError {
-    /// A file is no declaration.
+    /// A file cannot be parsed.
     #[error("{}: {reason}", path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong, and where.
-        reason: String,
-    },
-    /// The declaration is not valid.
+    File { path: PathBuf, reason: String },
+    /// The services, nodes or node selection are invalid.
     #[error("{0}")]
     Declaration(String),
 }
 
-/// Reads the text of a declaration; errors name its path.
+/// Parses a TOML file of services or nodes. `path` is used in error messages.
 pub fn parse<T: serde::de::DeserializeOwned>(path: &Path, text: &str) -> Result<T, WhatIfError> {
     toml::from_str(text).map_err(|error| WhatIfError::File { path: path.to_path_buf(), reason: error.to_string() })
 }
 
-/// Runs the services on the nodes and lets a fault happen to each set of nodes, in a world of its own.
+/// Runs the services on the nodes, and applies the fault to each selected set of nodes in a separate world.
 pub fn what_if(
     specs: &[ServiceSpec],
     nodes: &Nodes,
-    (fault, whom): (Fault, &NodeSelector),
+    (fault, selector): (Fault, &NodeSelector),
     seed: u64,
 ) -> Result<WhatIf, WhatIfError> {
-    let (sets, sampled) = selector::sets(nodes, whom, seed)?;
-    let trials = parallel::each(&sets, |set| try_one(specs, nodes, (fault, set), seed), Result::is_ok);
+    let (sets, sampled) = selector::sets(nodes, selector, seed)?;
+    let trials = parallel::each(&sets, |set| try_one(specs, nodes, fault, set, seed), Result::is_ok);
     Ok(WhatIf { fault, trials: trials.into_iter().collect::<Result<_, _>>()?, sampled })
 }
 
-/// Runs everything, lets a fault happen to one set, and counts.
+/// Starts all services, applies the fault to one set of nodes, and counts the running replicas.
 fn try_one(
     specs: &[ServiceSpec],
     nodes: &Nodes,
-    (fault, set): (Fault, &BTreeSet<usize>),
+    fault: Fault,
+    set: &BTreeSet<usize>,
     seed: u64,
 ) -> Result<Trial, WhatIfError> {
     let mut options = Options::draw(seed, nodes.node.len());
     options.faults.clear();
     options.workers = 0;
     let mut world = World::new(options, BTreeSet::new());
+
     for (machine, line) in world.nodes.iter_mut().zip(&nodes.node) {
         let name = Name::new(&line.name)
-            .map_err(|error| WhatIfError::Declaration(format!("{:?} cannot be a node's name: {error}", line.name)))?;
+            .map_err(|error| WhatIfError::Declaration(format!("invalid node name {:?}: {error}", line.name)))?;
         machine.become_machine(name, line.cpus, line.memory_mib);
     }
+
     world.run_until(12_000_000);
     let ids = declare(&mut world, specs, nodes)?;
-    // In a large shoal plans follow a little later.
-    world.run_until(world.at_us + LOOK.as_micros() as u64);
+    // In a large cluster the plan is computed with a short delay.
+    world.run_until(world.at_us + SAMPLE_INTERVAL.as_micros() as u64);
+
     let all: BTreeSet<usize> = (0..nodes.node.len()).collect();
-    let (others, full) = (&all - set, wanted(&world, specs, &ids, &all));
+    let others = &all - set;
+    let full = wanted(&world, specs, &ids, &all);
     let mut sides = match fault {
         Fault::Kill => vec![Side::new(&world, specs, &ids, &others, others.clone())],
-        // Their tasks serve until others do.
+        // Tasks on drained nodes keep serving until they are replaced.
         Fault::Drain => vec![Side::new(&world, specs, &ids, &others, all.clone())],
         Fault::Cut => [&others, set].map(|side| Side::new(&world, specs, &ids, side, side.clone())).into(),
     };
+
     let started = world.at_us + START_MAX.as_micros() as u64;
     while world.at_us < started && counts(&world, &ids, &all).iter().zip(&full).any(|(runs, full)| runs < full) {
-        world.run_until(world.at_us + LOOK.as_micros() as u64);
+        world.run_until(world.at_us + SAMPLE_INTERVAL.as_micros() as u64);
     }
+
     match fault {
-        Fault::Kill => set.iter().for_each(|node| world.unplug(*node)),
+        Fault::Kill => {
+            for node in set {
+                world.unplug(*node);
+            }
+        }
         Fault::Cut => world.network.split(set.clone()),
         Fault::Drain => {
-            set.iter().try_for_each(|node| want(&mut world, *node, &nodes.node[*node], Availability::Drain))?
+            for node in set {
+                update_node(&mut world, *node, &nodes.node[*node], Availability::Drain)?;
+            }
         }
     }
+
     let end = world.at_us + (AFTER + AFTER_EACH * set.len() as u32).as_micros() as u64;
     while world.at_us < end {
-        sides.iter_mut().for_each(|side| side.look(&world, &ids));
-        world.run_until(world.at_us + LOOK.as_micros() as u64);
+        for side in &mut sides {
+            side.sample(&world, &ids);
+        }
+        world.run_until(world.at_us + SAMPLE_INTERVAL.as_micros() as u64);
     }
+
     let mut dips = sides.into_iter().map(|side| side.end(&world, &ids));
     Ok(Trial {
         nodes: set.iter().map(|node| nodes.node[*node].name.clone()).collect(),
@@ -131,11 +143,12 @@ fn try_one(
     })
 }
 
-/// Writes the specs of nodes and services. Returns the ids of the services.
+/// Labels the nodes and creates the services. Returns the ids of the services.
 fn declare(world: &mut World, specs: &[ServiceSpec], nodes: &Nodes) -> Result<Vec<ServiceId>, WhatIfError> {
     for (number, line) in nodes.node.iter().enumerate().filter(|(_, line)| !line.labels.is_empty()) {
-        want(world, number, line, Availability::Active)?;
+        update_node(world, number, line, Availability::Active)?;
     }
+
     let mut ids = Vec::new();
     for spec in specs {
         match world.command(0, Command::CreateService(spec.clone())) {
@@ -146,8 +159,7 @@ fn declare(world: &mut World, specs: &[ServiceSpec], nodes: &Nodes) -> Result<Ve
     Ok(ids)
 }
 
-/// Writes the spec of one node.
-fn want(world: &mut World, node: usize, line: &NodeLine, availability: Availability) -> Result<(), WhatIfError> {
+fn update_node(world: &mut World, node: usize, line: &NodeLine, availability: Availability) -> Result<(), WhatIfError> {
     let id = world.nodes[node].id;
     let known = world.core(0).and_then(|core| Some(core.intent().nodes().get(&id)?.index));
     let spec = NodeSpec { labels: line.labels.clone(), availability };
@@ -158,12 +170,13 @@ fn want(world: &mut World, node: usize, line: &NodeLine, availability: Availabil
 }
 
 fn refused(name: &str, answer: &dyn Debug) -> WhatIfError {
-    WhatIfError::Declaration(format!("{name} is refused: {answer:?}"))
+    WhatIfError::Declaration(format!("the simulated cluster rejected {name}: {answer:?}"))
 }
 
-/// Returns how many tasks of each service should run on these nodes. A global service should run on each that meets
-/// its constraints, whether there is room or not; if no node at all meets them it should run one task, so that the
-/// report shows that it runs nowhere.
+/// Returns how many tasks of each service should run on these nodes.
+///
+/// A global service should run on every node that meets its constraints, whether or not there is room. If no node
+/// meets them, one task is expected, so that the report shows that the service runs nowhere.
 fn wanted(world: &World, specs: &[ServiceSpec], ids: &[ServiceId], on: &BTreeSet<usize>) -> Vec<u32> {
     let may = |node: usize, id: &ServiceId| {
         world.up().next().is_some_and(|(_, core)| core.plan().may_run(&world.nodes[node].id, id))
@@ -176,40 +189,40 @@ fn wanted(world: &World, specs: &[ServiceSpec], ids: &[ServiceId], on: &BTreeSet
     each.map(|(spec, id)| if spec.mode.is_global() { on_each(id) as u32 } else { spec.replicas }).collect()
 }
 
-/// Returns how many slots of each service run on some of these nodes.
+/// Returns how many slots of each service run on these nodes.
 fn counts(world: &World, ids: &[ServiceId], on: &BTreeSet<usize>) -> Vec<u32> {
     let running = on.iter().flat_map(|node| world.nodes[*node].containers.running());
     let slots: BTreeSet<(ServiceId, u32)> = running.map(|order| (order.service, order.slot)).collect();
     ids.iter().map(|id| slots.range((*id, 0)..=(*id, u32::MAX)).count() as u32).collect()
 }
 
-/// Nodes that are connected, and how each service fares there.
+/// A set of connected nodes, and the availability of each service on those nodes.
 struct Side {
     nodes: BTreeSet<usize>,
     dips: Vec<Dip>,
 }
 
 impl Side {
-    /// Returns a side on which all should run that `takers` can run.
+    /// Returns a side that counts the tasks on `nodes`, and expects as many tasks as `eligible` should run.
     fn new(
         world: &World,
         specs: &[ServiceSpec],
         ids: &[ServiceId],
-        takers: &BTreeSet<usize>,
+        eligible: &BTreeSet<usize>,
         nodes: BTreeSet<usize>,
     ) -> Self {
-        let wanted = wanted(world, specs, ids, takers);
+        let wanted = wanted(world, specs, ids, eligible);
         Self { nodes, dips: specs.iter().zip(wanted).map(|(spec, wanted)| Dip::new(&spec.name, wanted)).collect() }
     }
 
-    /// Counts the tasks of each service.
-    fn look(&mut self, world: &World, ids: &[ServiceId]) {
+    /// Counts the running tasks of each service.
+    fn sample(&mut self, world: &World, ids: &[ServiceId]) {
         for (dip, runs) in self.dips.iter_mut().zip(counts(world, ids, &self.nodes)) {
-            dip.note(runs, LOOK);
+            dip.note(runs, SAMPLE_INTERVAL);
         }
     }
 
-    /// Returns those services that had fewer tasks than they should, and what they wait for.
+    /// Returns the services that dropped below their replica count, with the reason if they have not recovered.
     fn end(mut self, world: &World, ids: &[ServiceId]) -> Vec<Dip> {
         if let Some((_, core)) = world.up().find(|(node, _)| self.nodes.contains(node)) {
             let affinities = volumes::affinities(core.intent());
@@ -224,6 +237,7 @@ impl Side {
                 dip.unplaced = dip.replicas.saturating_sub(u32::try_from(slots).unwrap_or(u32::MAX));
             }
         }
+
         self.dips.retain(|dip| dip.below > Duration::ZERO || dip.end < dip.replicas);
         self.dips
     }
@@ -233,28 +247,31 @@ impl Side {
 pub(super) mod tests {
     use super::*;
 
-    /// Nodes n0, n1 and so on, by turns in the zones `even` and `odd`.
+    /// Returns nodes named n0, n1 and so on, which alternate between the zones `even` and `odd`.
     pub(super) fn nodes(count: usize) -> Nodes {
         let zone = |number: usize| if number.is_multiple_of(2) { "even" } else { "odd" };
         let line = |number: usize| format!("[[node]]\nname = \"n{number}\"\nlabels.zone = \"{}\"\n", zone(number));
-        toml::from_str(&(0..count).map(line).collect::<String>()).expect("it is TOML")
+        toml::from_str(&(0..count).map(line).collect::<String>()).expect("the nodes parse")
     }
 
-    fn hold(services: &str, count: usize, fault: Fault, whom: &str) -> WhatIf {
-        let services: Services = toml::from_str(services).expect("it is TOML");
-        let whom = whom.parse().expect("it says whom");
-        what_if(&services.specs().expect("they are right"), &nodes(count), (fault, &whom), 1).expect("it can be held")
+    fn simulate(services: &str, count: usize, fault: Fault, selector: &str) -> WhatIf {
+        let services: Services = toml::from_str(services).expect("the services parse");
+        let specs = services.specs().expect("the services are valid");
+        let selector = selector.parse().expect("the selector is valid");
+        what_if(&specs, &nodes(count), (fault, &selector), 1).expect("the simulation runs")
     }
 
     #[test]
-    fn a_lone_replica_is_gone_for_a_while_and_three_are_never_all_gone() {
+    fn only_a_single_replica_goes_fully_down() {
         let services = "[[service]]\nname = \"web\"\nreplicas = 3\n[[service]]\nname = \"db\"";
-        let what_if = hold(services, 3, Fault::Kill, "any:1");
+        let what_if = simulate(services, 3, Fault::Kill, "any:1");
         assert_eq!(what_if.trials.len(), 3);
+
         let web: Vec<&Dip> =
             what_if.trials.iter().flat_map(|trial| &trial.dips).filter(|dip| dip.service == "web").collect();
         assert_eq!(web.len(), 3, "one replica on each node: {what_if}");
         assert!(web.iter().all(|dip| (dip.least, dip.end, dip.none) == (2, 3, Duration::ZERO)), "{what_if}");
+
         let db: Vec<&Dip> =
             what_if.trials.iter().flat_map(|trial| &trial.dips).filter(|dip| dip.service == "db").collect();
         assert_eq!(db.len(), 1, "it ran on one node: {what_if}");
@@ -263,21 +280,21 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_global_service_runs_on_each_node_that_is_left_and_may_run_it_or_does_not_hold() {
+    fn global_service_needs_an_eligible_node() {
         let services = "[[service]]\nname = \"agent\"\nglobal = true
             [[service]]\nname = \"odd\"\nglobal = true\nconstraints = [\"node.labels.zone==odd\"]
             [[service]]\nname = \"huge\"\nglobal = true\nreserve_millicpus = 9000
             [[service]]\nname = \"nowhere\"\nglobal = true\nconstraints = [\"node.labels.zone==none\"]";
-        let what_if = hold(services, 3, Fault::Kill, "n1");
+        let what_if = simulate(services, 3, Fault::Kill, "n1");
         let dips = what_if.trials[0].dips.iter().map(|dip| (dip.service.as_str(), dip.end, dip.unplaced));
         assert_eq!(dips.collect::<Vec<_>>(), [("huge", 0, 2), ("nowhere", 0, 1)], "{what_if}");
         assert!(!what_if.holds(Duration::MAX), "two run nowhere");
     }
 
     #[test]
-    fn a_service_waits_for_its_volume_when_the_node_that_has_it_is_lost() {
+    fn service_waits_for_its_lost_volume() {
         let services = "[[service]]\nname = \"db\"\nvolumes = [\"data\"]";
-        let what_if = hold(services, 3, Fault::Kill, "any:1");
+        let what_if = simulate(services, 3, Fault::Kill, "any:1");
         let dips: Vec<&Dip> = what_if.trials.iter().flat_map(|trial| &trial.dips).collect();
         assert!(dips.len() == 1 && dips[0].end == 0 && dips[0].awaited.is_some(), "{what_if}");
         assert!(
@@ -287,22 +304,23 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_bound_to_lost_nodes_does_not_fit_and_the_rest_does() {
+    fn constraints_and_room_limit_recovery() {
         let services = "[[service]]\nname = \"bound\"\nreplicas = 2\nconstraints = [\"node.labels.zone==odd\"]
             [[service]]\nname = \"large\"\nreplicas = 3\nreserve_millicpus = 3000
             [[service]]\nname = \"agent\"\nglobal = true";
-        let what_if = hold(services, 3, Fault::Kill, "n1");
+        let what_if = simulate(services, 3, Fault::Kill, "n1");
         let mut dips: Vec<(&str, u32, u32)> =
             what_if.trials[0].dips.iter().map(|dip| (dip.service.as_str(), dip.end, dip.unplaced)).collect();
         dips.sort_unstable();
         assert_eq!(dips, [("bound", 0, 2), ("large", 2, 1)], "{what_if}");
-        assert!(!what_if.holds(Duration::MAX), "two services do not come back");
+        assert!(!what_if.holds(Duration::MAX), "two services do not recover");
     }
+
     #[test]
-    fn each_side_of_a_split_runs_what_it_can() {
+    fn each_side_of_a_partition_runs_what_it_can() {
         let services = "[[service]]\nname = \"web\"\nreplicas = 3
             [[service]]\nname = \"odd\"\nconstraints = [\"node.labels.zone==odd\"]";
-        let what_if = hold(services, 3, Fault::Cut, "n1");
+        let what_if = simulate(services, 3, Fault::Cut, "n1");
         let of = |dips: &[Dip]| dips.iter().map(|dip| (dip.service.clone(), dip.end)).collect::<Vec<_>>();
         assert_eq!(of(&what_if.trials[0].dips), [("web".to_owned(), 3), ("odd".to_owned(), 0)], "{what_if}");
         assert_eq!(of(&what_if.trials[0].alone), [("web".to_owned(), 3)], "{what_if}");
@@ -310,11 +328,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn nothing_drops_while_nodes_are_drained_but_what_fits_nowhere_else() {
+    fn drain_affects_only_unmovable_services() {
         let services = "[[service]]\nname = \"web\"\nreplicas = 6
             [[service]]\nname = \"odd\"\nconstraints = [\"node.labels.zone==odd\"]
             [[service]]\nname = \"db\"\nvolumes = [\"data\"]";
-        let what_if = hold(services, 3, Fault::Drain, "any:1");
+        let what_if = simulate(services, 3, Fault::Drain, "any:1");
         let dips = what_if.trials.iter().flat_map(|trial| &trial.dips);
         let mut dips: Vec<_> = dips.map(|dip| (dip.service.as_str(), dip.unplaced, dip.awaited.is_some())).collect();
         dips.sort_unstable();

@@ -1,4 +1,4 @@
-//! Workers: runs many scripts on all processors, each world in one thread, and catches panics of the core.
+//! Runs many scripts in parallel, one thread per world, and catches panics in the core.
 
 use std::panic;
 use std::time::Instant;
@@ -8,7 +8,7 @@ use crate::report::{Outcome, Report};
 use crate::run::run;
 use crate::script::Script;
 
-/// Runs one script; a panic of the core becomes its outcome.
+/// Runs one script. A panic in the core becomes the run's outcome.
 pub fn run_one(script: &Script) -> Report {
     let began = Instant::now();
     let caught = panic::catch_unwind(panic::AssertUnwindSafe(|| run(script)));
@@ -21,13 +21,14 @@ pub fn run_one(script: &Script) -> Report {
     report
 }
 
-/// Runs one script and returns the report if it does not come right.
+/// Runs one script and returns the report if the run fails.
 pub fn failure(script: &Script) -> Option<Report> {
-    Some(run_one(script)).filter(|report| report.outcome != Outcome::Right)
+    Some(run_one(script)).filter(|report| report.outcome != Outcome::Passed)
 }
 
-/// Runs the scripts on all processors, and calls `before` when one begins and `after` when it has ended. Results come
-/// in the order of the scripts. With `until_failure`, nothing more begins after one that did not come right.
+/// Runs the scripts on all processors and returns the reports in the order of the scripts.
+///
+/// Calls `before` and `after` around each run. With `until_failure`, no new run starts after the first failure.
 pub fn run_all(
     scripts: &[Script],
     until_failure: bool,
@@ -40,20 +41,22 @@ pub fn run_all(
         after(&report);
         report
     };
-    each(scripts, work, |report| !until_failure || report.outcome == Outcome::Right)
+    each(scripts, work, |report| !until_failure || report.outcome == Outcome::Passed)
 }
 
-/// Runs scripts with a bug until one fails that comes right without it, and returns its report. `switch` turns the bug
-/// on and off; `blameless` is called with each report that fails without it, too.
-pub fn catch(scripts: &[Script], switch: impl Fn(bool), blameless: impl Fn(&Report)) -> Option<Report> {
+/// Returns the report of the first script that fails with a bug and passes without it.
+///
+/// `switch` turns the bug on and off. `fails_anyway` is called for each script that also fails without the bug.
+pub fn catch(scripts: &[Script], switch: impl Fn(bool), fails_anyway: impl Fn(&Report)) -> Option<Report> {
     let mut left = scripts;
     loop {
         switch(true);
         let mut reports = run_all(left, true, |_| {}, |_| {});
         switch(false);
-        let place = reports.iter().position(|report| report.outcome != Outcome::Right)?;
+
+        let place = reports.iter().position(|report| report.outcome != Outcome::Passed)?;
         let Some(without) = failure(&left[place]) else { return Some(reports.swap_remove(place)) };
-        blameless(&without);
+        fails_anyway(&without);
         left = &left[place + 1..];
     }
 }
@@ -66,15 +69,19 @@ mod tests {
     use crate::options::Options;
 
     #[test]
-    fn a_run_that_fails_without_the_bug_does_not_catch_it() {
+    fn unrelated_failure_does_not_catch_the_bug() {
         let mut options = Options::draw(1, 2);
-        (options.safety_s, options.survivor) = (3, false);
+        options.safety_s = 3;
+        options.survivor = false;
         options.faults.clear();
-        let right = Script::drawn(options.clone());
-        // Nothing stays right for three seconds in no time.
+        let passing = Script::drawn(options.clone());
+
+        // The checks must pass for three seconds, which is impossible with a time limit of zero.
         options.liveness_s = 0;
-        let (wrong, blameless) = (Script::drawn(options), Cell::new(0));
-        let caught = catch(&[wrong, right], |_| {}, |_| blameless.set(blameless.get() + 1));
-        assert!(caught.is_none() && blameless.get() == 1, "{caught:?}");
+        let failing = Script::drawn(options);
+
+        let unrelated = Cell::new(0);
+        let caught = catch(&[failing, passing], |_| {}, |_| unrelated.set(unrelated.get() + 1));
+        assert!(caught.is_none() && unrelated.get() == 1, "{caught:?}");
     }
 }

@@ -1,10 +1,11 @@
-//! The workload: operators who create, update, scale and remove services and drain, pause and label nodes, and the
-//! ledger of the answers that they got.
+//! Simulated operators who change services and nodes, and the ledger of the responses that they received.
 //!
-//! Each service has one operator, at one node, so that what must be true at the end is known: the last write that was
-//! acknowledged, or one tried after it. Services named `shared…` are written from everywhere: there, any write that
-//! was tried may win, but all nodes must agree. Networks, secrets, configs and volumes are in [`objects`] and
-//! [`volumes`], clients that write what they read some time ago in [`edits`].
+//! Most services have one operator on one node, so their final state is known: the last acknowledged write, or a write
+//! that was attempted after it. Services named `shared…` are written on any node. For those, any attempted write may
+//! win, but all nodes must agree.
+//!
+//! [`objects`] and [`volumes`] cover networks, secrets, configs and volumes. [`edits`] covers slow read-modify-write
+//! clients.
 
 pub(crate) mod edits;
 pub(crate) mod objects;
@@ -32,23 +33,23 @@ use crate::checkers::{overruled, watch};
 use crate::options::Fault;
 use crate::world::World;
 
-/// The label that carries the number of the write.
+/// The label that holds the sequence number of a write.
 pub(crate) const WRITE_LABEL: &str = "write";
-/// Of four services one is written by everybody.
+/// One in this many services is written on any node.
 pub(crate) const SHARED_OF: u64 = 4;
-/// Of a hundred writes of a service that is there the first remove it, some more roll it back, and those from here on
-/// update it.
+/// A write to an existing service is an update if its roll, modulo 100, is at least this. Lower rolls remove the
+/// service or roll it back.
 pub(crate) const UPDATES: u64 = 20;
-/// Of so many services one is fenced, for its whole life.
+/// One in this many services is fenced. That never changes during a service's life.
 const FENCED_OF: u64 = 8;
-/// The label of nodes by which services choose and spread.
+/// The node label that constraints and spread preferences use.
 pub(crate) const ZONE: &str = "zone";
-/// One in so many nodes may be paused or drained.
+/// At most one in this many nodes is paused or drained.
 const IDLE_PART: usize = 3;
-/// Most replicas that operators ask for.
+/// The exclusive upper limit of replica counts.
 const REPLICAS_MAX: u64 = 8;
 
-/// The number of a write; `None` for a removal.
+/// The sequence number of a write, or `None` for a removal.
 pub(crate) type Wanted = Option<u64>;
 
 /// All writes of one service or object.
@@ -56,59 +57,62 @@ pub(crate) type Wanted = Option<u64>;
 pub(crate) struct History {
     /// The last write that was acknowledged.
     pub(crate) acknowledged: Option<Wanted>,
-    /// Writes tried since then whose answer never came.
+    /// The later writes that never got a response.
     pub(crate) unanswered: Vec<Wanted>,
-    /// Writes acknowledged before, as long as nobody but their writer may hold the last.
+    /// Earlier acknowledged writes. One of them may win if the last write is lost with its author's disk.
     before: Vec<Wanted>,
 }
 
-/// The writes of operators, and the answers that they got.
+/// The operators' writes and the responses that they received.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    /// Of the services and objects with one operator.
+    /// The history of each service and object that has a single operator.
     pub(crate) histories: BTreeMap<Key, History>,
-    /// How many writes were tried, and acknowledged.
+    /// How many writes were attempted, and how many were acknowledged.
     pub(crate) tried: u64,
     pub(crate) acknowledged: u64,
-    /// How many entries a newer binary wrote, at least and at most, which all nodes must keep though none can read
-    /// them.
+    /// The lower and upper bound on the number of entries from a newer release. All nodes must keep these entries,
+    /// although no node can read them.
     pub(crate) future_entries: (u64, u64),
-    /// Every write that was acknowledged, whoever may write that service, node or object.
+    /// Every acknowledged write to any service, node or object.
     pub(crate) written: Vec<(Key, Dot)>,
-    /// Secrets and configs whose bytes went with the only disk that had them all.
+    /// The secrets and configs whose contents were lost with the only disk that had all their parts.
     pub(crate) unshared: BTreeSet<ObjectId>,
-    /// What clients have read, by node and service, and will write.
+    /// The pending write of each slow client, by node and service.
     pub(crate) edits: BTreeMap<(usize, u64), edits::Edit>,
-    /// Forged writes of members that may not write them.
+    /// Writes that unauthorised members have forged.
     pub(crate) forged: Vec<Entry>,
-    /// What was written by another than its operator, as a secret got other bytes.
+    /// The keys that another operator rewrote by replacing the contents of a secret or config.
     pub(crate) rewritten: BTreeSet<Key>,
-    /// Where a write was set aside, since its author was revoked by one who had not heard of it.
-    pub(crate) set_aside: BTreeSet<Key>,
-    /// The seats that the first node has revoked, each with the writes that it knew then.
-    pub(crate) cuts: Vec<(Signatory, Vector)>,
-    /// What was found wrong while the world ran.
+    /// The keys with a write that was discarded, because a manager that had not received it revoked its author.
+    pub(crate) revoked_keys: BTreeSet<Key>,
+    /// The manager terms that the first node revoked, each with the writes that the node knew at that time.
+    pub(crate) revocations: Vec<(Signatory, Vector)>,
+    /// The violations that were found while the world ran.
     pub(crate) violations: Vec<String>,
 }
 
-/// Lets an operator write or remove a service, at its own node or at `node` if it is everybody's.
+/// Creates, updates, rolls back or removes a service. Only a shared service is written on `node`.
 pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
     let shared = service % SHARED_OF == SHARED_OF - 1;
     let home = world.manager(if shared { node } else { service as usize });
     let name = if shared { format!("shared{service}") } else { format!("own{service}") };
-    if !world.nodes[home].hears(world.at_us) {
+    if !world.nodes[home].is_responsive(world.at_us) {
         return;
     }
-    let (write, has_volumes) = (world.ledger.tried + 1, world.options.volumes);
+
+    let write = world.ledger.tried + 1;
     let has_ports = !world.options.has(Fault::MixedVersions);
     let Some(core) = world.core(home) else { return };
-    let known = Name::new(&name).expect("a plain name");
-    let present = core.intent().service_named(&known).cloned();
-    let (mut command, wanted) = match present {
+    let known = Name::new(&name).expect("the name is valid");
+    let current = core.intent().service_named(&known).cloned();
+    let (mut command, wanted) = match current {
         None => {
             let mut spec = spec(core, &name, write, roll);
             objects::draw(core, &mut spec, roll);
-            spec.endpoint.ports.extend(free_port(core).filter(|_| has_ports && !spec.mode.is_job()));
+            if has_ports && !spec.mode.is_job() {
+                spec.endpoint.ports.extend(free_port(core));
+            }
             (Command::CreateService(spec), Some(write))
         }
         Some(service) if roll % 100 < 15 => (Command::RemoveService(service.id), None),
@@ -120,28 +124,32 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
         }
         Some(service) => (update(core, service, write, roll), Some(write)),
     };
-    if has_volumes {
+
+    if world.options.volumes {
         volumes::draw(&mut command, roll);
     }
     if world.options.has(Fault::MixedVersions) {
-        volumes::draw_later(&mut command, roll);
+        volumes::draw_nfs(&mut command, roll);
     }
+
     world.ledger.tried = write;
     match world.command(home, command) {
-        // What an older version uses may be gone.
+        // An older version of the spec may refer to objects that were removed.
         Some(Err(CommandError::Gone { .. } | CommandError::NoSuchObject { .. })) => {
             world.count("services whose networks or secrets are gone");
         }
         Some(Err(CommandError::FormatBehind { .. })) => world.count("services that wait for an upgrade"),
         Some(Err(CommandError::VolumesApart { .. })) => world.count("services whose volumes are on two nodes"),
-        answer => note(world, (home, &Key::service(&known), shared), wanted, answer),
+        answer => note(world, home, &Key::service(&known), shared, wanted, answer),
     }
 }
 
-/// Records the answer that an operator got.
+/// Records the response to a write in the ledger.
 fn note(
     world: &mut World,
-    (node, key, shared): (usize, &Key, bool),
+    node: usize,
+    key: &Key,
+    shared: bool,
     wanted: Wanted,
     answer: Option<Result<Receipt, CommandError>>,
 ) {
@@ -150,7 +158,7 @@ fn note(
         None => world.ledger.histories.entry(key.clone()).or_default().unanswered.push(wanted),
         Some(Ok(_)) => {
             world.ledger.acknowledged += 1;
-            hold_to(world, node, key);
+            track_write(world, node, key);
             if shared {
                 return;
             }
@@ -163,40 +171,47 @@ fn note(
     }
 }
 
-/// Lets an operator write the spec of a node: drained, paused, active, or in another zone.
-pub(crate) fn want(world: &mut World, node: usize, at: usize, roll: u64) {
+/// Drains, pauses or activates a node, or moves it to another zone.
+pub(crate) fn update_node(world: &mut World, node: usize, at: usize, roll: u64) {
     let at = world.manager(at);
-    if !world.nodes[at].hears(world.at_us) {
+    if !world.nodes[at].is_responsive(world.at_us) {
         return;
     }
-    let (id, most) = (world.nodes[node].id, world.nodes.len() / IDLE_PART);
+
+    let id = world.nodes[node].id;
+    let most = world.nodes.len() / IDLE_PART;
     let Some(core) = world.core(at) else { return };
     let wanted = core.intent().nodes();
     let idle = wanted.values().filter(|node| node.spec.availability != Availability::Active).count();
     let (version, mut spec) =
-        wanted.get(&id).map_or((0, NodeSpec::default()), |present| (present.index, present.spec.clone()));
+        wanted.get(&id).map_or((0, NodeSpec::default()), |current| (current.index, current.spec.clone()));
     match roll % 5 {
         0 if idle < most => spec.availability = Availability::Drain,
         1 if idle < most => spec.availability = Availability::Pause,
         0..=2 => spec.availability = Availability::Active,
-        _ => drop(spec.labels.insert(ZONE.to_owned(), zone(roll >> 8))),
+        _ => {
+            spec.labels.insert(ZONE.to_owned(), zone(roll >> 8));
+        }
     }
+
     match world.command(at, Command::UpdateNode { node: id, version, spec }) {
-        // It may not know that node yet, or so many others that it could not answer.
+        // The manager may have crashed, or may not know the node yet. The node may also have been removed.
         None | Some(Err(CommandError::NoSuchNode(_) | CommandError::NodeRemoved(_))) => {}
         Some(Ok(_)) => {
             world.count("writes of nodes");
-            hold_to(world, at, &Key::node(&id));
+            track_write(world, at, &Key::node(&id));
         }
         Some(Err(error)) => world.ledger.violations.push(refused(at, &error)),
     }
 }
 
-/// Looks for an acknowledged write on its author's disk. From now on every node must keep it.
-fn hold_to(world: &mut World, node: usize, key: &Key) {
+/// Checks that an acknowledged write is on its author's disk, and records that every node must keep the write.
+fn track_write(world: &mut World, node: usize, key: &Key) {
     let own = Actor { node: world.nodes[node].id, epoch: world.nodes[node].begun };
-    let written = world.core(node).and_then(|core| overruled::last_of(core, own, key));
-    world.ledger.written.extend(written.map(|dot| (key.clone(), dot)));
+    if let Some(dot) = world.core(node).and_then(|core| overruled::last_of(core, own, key)) {
+        world.ledger.written.push((key.clone(), dot));
+    }
+
     let Some(core) = world.nodes[node].core() else { return };
     if let Err(what) = watch::durable(core, &world.nodes[node].disk, key) {
         world.ledger.violations.push(format!("durability: node {node} {what}"));
@@ -204,10 +219,10 @@ fn hold_to(world: &mut World, node: usize, key: &Key) {
 }
 
 fn refused(node: usize, error: &CommandError) -> String {
-    format!("durability: node {node} refused a write that was made from its own view: {error}")
+    format!("durability: node {node} rejected a write that was based on its own state: {error}")
 }
 
-/// Excuses the writes that are on no other disk than one that is about to be lost.
+/// Exempts the writes that exist only on the disk of `node`, which is about to be lost.
 pub(crate) fn forget_unshared(world: &mut World, node: usize) {
     let others = world.nodes.iter().enumerate().filter(|(other, _)| *other != node);
     let records = others.flat_map(|(_, other)| other.disk.records());
@@ -217,6 +232,7 @@ pub(crate) fn forget_unshared(world: &mut World, node: usize) {
             Ok(_) | Err(_) => None,
         })
         .collect();
+
     let lost = world.nodes[node].id;
     world.ledger.written.retain(|(_, dot)| dot.actor.node != lost);
     for (key, history) in &mut world.ledger.histories {
@@ -226,16 +242,17 @@ pub(crate) fn forget_unshared(world: &mut World, node: usize) {
             history.unanswered.append(&mut history.before);
         }
     }
+
     let unshared = objects::unshared(world, node);
     world.ledger.unshared.extend(unshared);
 }
 
-/// Returns the number of the write that an entry holds.
+/// Returns the sequence number of the write that an entry holds.
 pub(crate) fn number(entry: &Entry) -> Option<u64> {
     entry.service().as_ref().map_or_else(|| objects::number(entry), at_write)
 }
 
-/// Returns the number of the write that a node holds under a key.
+/// Returns the sequence number of the write that a node holds under a key.
 pub(crate) fn held(core: &Cluster, key: &Key) -> Wanted {
     match key.kind() {
         Some(Kind::Service) => core.intent().service_named(&Name::new(&key.name).ok()?).and_then(at_write),

@@ -1,7 +1,7 @@
-//! Our membership and `foca`'s in the same network with the same seeds: an oracle for what a SWIM may cost and miss.
+//! Compares shoal's membership protocol with `foca`, in the same network and with the same seeds.
 //!
-//! `foca` is SWIM with suspicion, without Lifeguard's additions, with memberlist's LAN profile. Ours must find crashes
-//! sooner and declare no more living nodes down, in one run.
+//! `foca` implements SWIM with suspicion but without Lifeguard, and uses memberlist's LAN profile here. shoal must
+//! detect crashes sooner and must not declare more live nodes down.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -19,7 +19,7 @@ use shoal_cluster::config::MembershipConfig;
 use shoal_simulations::membership::ours::Ours;
 use shoal_simulations::membership::{Figures, Output, Place, Protocol, Scenario, run};
 
-/// A node, and which of its lives this is.
+/// A node's index and its generation, which grows with each restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Id {
     number: u32,
@@ -42,24 +42,26 @@ impl Identity for Id {
     }
 }
 
-/// One node of foca, with the timers that it asked for. `HASTY`: it probes and gives up as soon as ours, not as
-/// memberlist on a LAN.
-struct Theirs<const HASTY: bool> {
+/// One `foca` node and its timers. With `SHORT_TIMERS` it uses shoal's probe and suspicion times instead of
+/// memberlist's.
+struct Theirs<const SHORT_TIMERS: bool> {
     foca: Foca<Id, PostcardCodec, SmallRng, NoCustomBroadcast>,
     timers: BinaryHeap<Reverse<(Instant, Slot)>>,
     events: Vec<Option<Timer<Id>>>,
     outputs: VecDeque<Output<Vec<u8>>>,
 }
 
-/// Where a timer is kept; timers that are due together go in foca's own order.
+/// The rank and index of a timer. Timers that are due at the same time fire in `foca`'s own order.
 type Slot = (u8, usize);
 
-impl<const HASTY: bool> Theirs<HASTY> {
+impl<const SHORT_TIMERS: bool> Theirs<SHORT_TIMERS> {
     fn drain(&mut self, now: Instant, mut runtime: AccumulatingRuntime<Id>) {
         while let Some((to, bytes)) = runtime.to_send() {
-            let (bytes, to) = (bytes.to_vec(), to.number as usize);
+            let bytes = bytes.to_vec();
+            let to = to.number as usize;
             self.outputs.push_back(Output::Send { to, bytes: bytes.len() as u64, message: bytes });
         }
+
         while let Some((after, timer)) = runtime.to_schedule() {
             let rank = match timer {
                 Timer::SendIndirectProbe { .. } => 0,
@@ -73,6 +75,7 @@ impl<const HASTY: bool> Theirs<HASTY> {
             self.timers.push(Reverse((now + after, (rank, self.events.len()))));
             self.events.push(Some(timer));
         }
+
         while let Some(notification) = runtime.to_notify() {
             match notification {
                 OwnedNotification::MemberUp(id) => self.outputs.push_back(Output::Up(id.number as usize)),
@@ -84,13 +87,14 @@ impl<const HASTY: bool> Theirs<HASTY> {
                 | OwnedNotification::Rejoin(_) => {}
             }
         }
+
         if self.timers.is_empty() {
             self.events.clear();
         }
     }
 }
 
-impl<const HASTY: bool> Protocol for Theirs<HASTY> {
+impl<const SHORT_TIMERS: bool> Protocol for Theirs<SHORT_TIMERS> {
     type Message = Vec<u8>;
     type Disk = u32;
 
@@ -99,25 +103,28 @@ impl<const HASTY: bool> Protocol for Theirs<HASTY> {
         let own = Id { number: place.number as u32, life: *disk };
         let size = NonZeroU32::new(place.count as u32).expect("there are nodes");
         let mut config = Config::new_lan(size);
-        // Dead nodes of one run are of no interest to another; ours never forgets one.
+        // shoal never forgets a dead node, so `foca` must not either.
         config.remove_down_after = None;
-        if HASTY {
+        if SHORT_TIMERS {
             let ours = MembershipConfig::default();
-            (config.probe_period, config.probe_rtt) = (ours.probe_interval, ours.probe_timeout);
+            config.probe_period = ours.probe_interval;
+            config.probe_rtt = ours.probe_timeout;
             config.suspect_to_down_after = ours.suspicion_timeout;
         }
+
         let random = SmallRng::from_seed(place.seed);
         let foca = Foca::new(own, config, random, PostcardCodec);
         let mut theirs = Self { foca, timers: BinaryHeap::new(), events: Vec::new(), outputs: VecDeque::new() };
+
         let mut runtime = AccumulatingRuntime::new();
         if place.contacts.is_empty() {
             let others = (0..place.count as u32).filter(|other| *other as usize != place.number);
             let members = others.map(|number| Member::alive(Id { number, life: 1_000 }));
-            theirs.foca.apply_many(members, false, &mut runtime).expect("members apply");
+            theirs.foca.apply_many(members, false, &mut runtime).expect("the members are valid");
         }
         for &contact in &place.contacts {
             let contact = Id { number: contact as u32, life: 0 };
-            theirs.foca.announce(contact, &mut runtime).expect("an announcement fits");
+            theirs.foca.announce(contact, &mut runtime).expect("the announcement fits in a packet");
         }
         theirs.drain(now, runtime);
         theirs
@@ -125,8 +132,8 @@ impl<const HASTY: bool> Protocol for Theirs<HASTY> {
 
     fn handle(&mut self, now: Instant, _: usize, message: Vec<u8>) {
         let mut runtime = AccumulatingRuntime::new();
-        // What it refuses, it says in an error, and stays as it was.
-        drop(self.foca.handle_data(&message, &mut runtime));
+        // `foca` returns an error for a message that it rejects, and its state stays unchanged.
+        let _rejected = self.foca.handle_data(&message, &mut runtime);
         self.drain(now, runtime);
     }
 
@@ -139,7 +146,7 @@ impl<const HASTY: bool> Protocol for Theirs<HASTY> {
             self.timers.pop();
             let Some(timer) = self.events[slot].take() else { continue };
             let mut runtime = AccumulatingRuntime::new();
-            drop(self.foca.handle_timer(timer, &mut runtime));
+            let _rejected = self.foca.handle_timer(timer, &mut runtime);
             self.drain(now, runtime);
         }
     }
@@ -153,28 +160,31 @@ impl<const HASTY: bool> Protocol for Theirs<HASTY> {
     }
 }
 
-#[expect(clippy::print_stdout, reason = "both figures side by side")]
+#[expect(clippy::print_stdout, reason = "prints both results for comparison")]
 fn compare(what: &str, scenario: &Scenario) -> (Figures, Figures) {
-    let (ours, theirs) = (run::<Ours>(scenario), run::<Theirs<false>>(scenario));
+    let ours = run::<Ours>(scenario);
+    let theirs = run::<Theirs<false>>(scenario);
     println!("{what}, {} nodes, seed {}\n ours\n{ours}\n foca\n{theirs}", scenario.nodes, scenario.seed);
     (ours, theirs)
 }
 
 #[test]
-fn crashes_are_found_sooner_than_by_foca() {
+fn detects_crashes_sooner_than_foca() {
     let scenario = Scenario { nodes: 40, seed: 3, crashes: 12, ..Scenario::default() };
     let (ours, theirs) = compare("silent crashes", &scenario);
-    assert_eq!((ours.missed, theirs.missed), (0, 0), "both find all");
-    assert_eq!((ours.false_deaths, theirs.false_deaths), (0, 0), "nobody else dies");
+    assert_eq!((ours.missed, theirs.missed), (0, 0), "both detect every crash");
+    assert_eq!((ours.false_deaths, theirs.false_deaths), (0, 0), "no live node is declared down");
+
     for percent in [50, 99] {
-        let (ours, theirs) = (ours.spread().percentile(percent), theirs.spread().percentile(percent));
+        let ours = ours.spread().percentile(percent);
+        let theirs = theirs.spread().percentile(percent);
         assert!(ours < theirs, "p{percent}: {ours:?}, foca {theirs:?}");
     }
     assert!(ours.spread().percentile(99) <= Duration::from_secs(5));
 }
 
 #[test]
-fn slow_nodes_are_declared_down_less_often_than_by_foca() {
+fn slow_nodes_are_not_declared_down() {
     let scenario = Scenario { nodes: 40, seed: 4, slow: 2, idle: Duration::from_secs(300), ..Scenario::default() };
     let (ours, theirs) = compare("slow nodes", &scenario);
     assert!(ours.false_deaths <= theirs.false_deaths, "ours {}, foca {}", ours.false_deaths, theirs.false_deaths);
@@ -182,7 +192,7 @@ fn slow_nodes_are_declared_down_less_often_than_by_foca() {
 }
 
 #[test]
-fn loss_kills_nobody_with_either() {
+fn message_loss_causes_no_false_deaths() {
     let scenario =
         Scenario { nodes: 40, seed: 5, loss_permille: 50, idle: Duration::from_secs(600), ..Scenario::default() };
     let (ours, theirs) = compare("5 % loss", &scenario);
@@ -190,13 +200,14 @@ fn loss_kills_nobody_with_either() {
     assert!(ours.false_deaths <= theirs.false_deaths);
 }
 
-/// What Lifeguard's additions are for: with timers as short, living nodes that are slow are declared down without
-/// them.
+/// Shows why Lifeguard is needed. Without it, timers as short as shoal's declare slow nodes down.
 #[test]
-fn with_timers_as_short_as_ours_foca_declares_slow_nodes_down() {
+fn short_timers_need_lifeguard() {
     let scenario = Scenario { nodes: 40, seed: 6, slow: 2, idle: Duration::from_secs(300), ..Scenario::default() };
-    let (ours, hasty) = (run::<Ours>(&scenario), run::<Theirs<true>>(&scenario));
-    println!("slow nodes, short timers\n ours\n{ours}\n foca\n{hasty}");
+    let ours = run::<Ours>(&scenario);
+    let theirs = run::<Theirs<true>>(&scenario);
+    println!("slow nodes, short timers\n ours\n{ours}\n foca\n{theirs}");
+
     assert_eq!(ours.false_deaths, 0);
-    assert!(hasty.false_deaths > 0);
+    assert!(theirs.false_deaths > 0);
 }

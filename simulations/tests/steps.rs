@@ -1,9 +1,9 @@
-//! Rollouts whose nodes die: what `shoal-simulations steps` does at every event, here at some of them.
+//! Kills nodes during rollouts, like `shoal-simulations steps` but at only some of the events.
 
 use shoal_cluster::intent::model::update::UpdateOrder;
 use shoal_simulations::steps::{Ending, run_kind};
 
-/// Every so many events; the command takes all of them.
+/// Nodes are killed at one in this many events.
 const STRIDE: usize = 7;
 
 fn ends(ending: Ending, order: UpdateOrder) {
@@ -13,19 +13,19 @@ fn ends(ending: Ending, order: UpdateOrder) {
 }
 
 #[test]
-fn a_rollout_completes_whoever_dies() {
+fn rollout_completes_despite_failures() {
     ends(Ending::Success, UpdateOrder::StopFirst);
     ends(Ending::Success, UpdateOrder::StartFirst);
 }
 
 #[test]
-fn a_bad_rollout_is_paused_whoever_dies() {
+fn bad_rollout_pauses_despite_failures() {
     ends(Ending::Pause, UpdateOrder::StopFirst);
     ends(Ending::Pause, UpdateOrder::StartFirst);
 }
 
 #[test]
-fn a_bad_rollout_is_rolled_back_whoever_dies() {
+fn bad_rollout_rolls_back_despite_failures() {
     ends(Ending::Rollback, UpdateOrder::StopFirst);
     ends(Ending::Rollback, UpdateOrder::StartFirst);
 }

@@ -1,11 +1,17 @@
-//! Promise 4: once all replicas run, none is missing, whichever node is drained, returns or joins; and when a node is
-//! lost only its own are, until they run elsewhere.
+//! Promise 4: once all replicas run, a drain, a returning node or a joining node takes none of them down. When a node
+//! fails, only that node's replicas are missing, until they run elsewhere.
 //!
-//! Checked once the healed world has been right for a while, since faults end tasks before, and not while all nodes
-//! but one are lost. Rollouts, which may stop as many tasks as their parallelism says, have ended then; `steps` checks
-//! them while nodes die; one that waits for room may go on later. Excused are its slots; unassigned slots; slots whose
-//! node still runs a task of an unassigned one, or has given them up; slots with a bad image; fenced services, which
-//! stop before they start elsewhere; jobs; and global services, whose slots go with their nodes.
+//! The check starts once the healed world has been stable for a while, because faults stop tasks before that. It is
+//! suspended while only one node survives. Rollouts may stop tasks, but they have finished by then, and the `steps`
+//! command checks them separately.
+//!
+//! These slots are exempt:
+//!
+//! - slots of a rollout that still waits for room
+//! - unassigned slots, and slots whose node still runs a task of an unassigned slot
+//! - slots that have no attempts left, or that have a bad image
+//! - slots of fenced services, which stop before they start elsewhere
+//! - slots of jobs and global services
 
 use std::collections::BTreeSet;
 
@@ -21,12 +27,12 @@ use crate::world::World;
 #[derive(Debug, Default)]
 pub(crate) struct Available {
     all: BTreeSet<(ServiceId, u32)>,
-    /// Those that were lost with their node, or stopped for lack of room, and have not started since.
+    /// The slots whose task was lost with its node or stopped for an allowed reason, and has not been replaced yet.
     missing: BTreeSet<(ServiceId, u32)>,
 }
 
 impl Available {
-    /// Returns the slots that run now and are to go on.
+    /// Records the slots that run now and must keep running.
     pub(crate) fn note(world: &World) -> Self {
         let Some((_, core)) = world.up().next() else { return Self::default() };
         let running = world.nodes.iter().flat_map(|node| node.containers.running());
@@ -35,11 +41,12 @@ impl Available {
             let service = core.intent().service(&order.service).filter(|service| !waits.contains(&service.id));
             service.is_some_and(|service| service.spec.mode == Mode::Replicated && !service.spec.is_fenced())
         };
+
         let all = running.filter(plain).map(|order| (order.service, order.slot)).collect();
         Self { all, missing: BTreeSet::new() }
     }
 
-    /// A container runs.
+    /// Records that a container has started running.
     pub(crate) fn runs(&mut self, order: &TaskOrder) {
         self.missing.remove(&(order.service, order.slot));
     }
@@ -49,17 +56,17 @@ impl Available {
         self.missing.insert((order.service, order.slot));
     }
 
-    /// Records that a node stops a container, which it may have to do though no other runs.
+    /// Records that a node stops a container. Some stops are allowed although no successor runs.
     pub(crate) fn stops(&mut self, nodes: &[Node], node: usize, order: &TaskOrder) {
         let slot = (order.service, order.slot);
-        // What a released node knows is read from others.
+        // The state of a released core cannot be read, so use another node's state in that case.
         let core = nodes[node].core().or_else(|| nodes.iter().find_map(Node::core));
         if core.is_some_and(|core| is_excused(core, nodes, slot)) {
             self.missing.insert(slot);
         }
     }
 
-    /// Checks, after a node has ended a container, that another runs in its slot.
+    /// Checks that another container runs in the slot after a stopped container has exited.
     pub(crate) fn ended(&self, nodes: &[Node], order: &TaskOrder) -> Result<(), String> {
         let slot = (order.service, order.slot);
         let runs =
@@ -67,20 +74,26 @@ impl Available {
         if !self.all.contains(&slot) || self.missing.contains(&slot) || runs() {
             return Ok(());
         }
-        let (slot, name, revision) = (order.slot, &order.service_name, order.revision);
-        Err(format!("slot {slot} of {name} is empty after revision {revision}, though nothing was lost"))
+
+        Err(format!(
+            "slot {} of {} is empty after revision {} stopped, although no node failed",
+            order.slot, order.service_name, order.revision
+        ))
     }
 }
 
 fn is_excused(core: &Cluster, nodes: &[Node], slot: (ServiceId, u32)) -> bool {
     let wanted = core.intent().service(&slot.0).filter(|service| service.spec.has_slot(slot.1));
     let (Some(service), Some(at)) = (wanted, core.plan().assignments.get(&slot)) else { return true };
+
     let past = core.reports().of(at).into_iter().flat_map(|report| &report.attempts);
-    let over = past.filter(|((id, number, _), past)| (*id, *number) == slot && past.is_over()).count() > 0;
+    let over = past.into_iter().any(|((id, number, _), past)| (*id, *number) == slot && past.is_over());
     let flawed = workload::is_flawed(core, service.effective(core.intent().verdict(service)).1);
-    // By the state of the node: the task of the unassigned slot may have ended by now.
-    let told = core.reports().of(at).into_iter().flat_map(|report| report.tasks.values());
-    let mut live = told.filter(|task| !task.state.is_final());
+
+    // Use the reports as the stopping node sees them, because the task of the unassigned slot may have exited since.
+    let reported = core.reports().of(at).into_iter().flat_map(|report| report.tasks.values());
+    let mut live = reported.filter(|task| !task.state.is_final());
     let crowded = live.any(|task| core.plan().assignments.get(&(task.service, task.slot)).is_none());
+
     over || flawed || crowded || replicas::crowded(nodes, core).contains(at)
 }

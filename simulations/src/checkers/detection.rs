@@ -1,8 +1,8 @@
-//! All nodes notice the loss of a node.
+//! Checks that all nodes detect a failed node.
 
 use crate::world::World;
 
-/// Returns who still counts `gone` as up.
+/// Returns the nodes that still consider node `gone` to be up.
 pub(crate) fn unnoticed(world: &World, gone: usize) -> Vec<usize> {
     let id = world.nodes[gone].id;
     let daemons = world.nodes.iter().enumerate().filter_map(|(index, node)| Some((index, node.daemon.as_ref()?)));

@@ -1,8 +1,10 @@
-//! Forecasts come true: the plan that a change is forecast to lead to is the one that it leads to, slot by slot.
+//! Checks that a forecast predicts the real plan after a change, slot by slot.
 //!
-//! Some things are not compared: jobs; worlds with pinned services in which some slot has no room (the plan depends on
-//! which found room first); worlds in which a service was rolled back meanwhile, or made its volumes; and a join while
-//! a global job waits for room elsewhere. Reports count how often that happens.
+//! Jobs are never compared. The whole comparison is skipped, and the skip is counted in the report, in these cases:
+//!
+//! - The world has pinned services and some slot has no room. The plan then depends on which slot found room first.
+//! - A service was rolled back or created its volumes in the meantime.
+//! - A node joins while a global job waits for room elsewhere.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,14 +17,14 @@ use shoal_cluster::{Cluster, ServiceId};
 use crate::workload;
 use crate::world::World;
 
-/// The forecast assignments. Jobs are left out: they may have completed before the comparison.
+/// The predicted assignments. Jobs are left out, because they may complete before the comparison.
 #[derive(Clone, Debug)]
-pub(crate) struct Foreseen {
+pub(crate) struct Prediction {
     assignments: Assignments,
     services: Vec<ServiceInput>,
 }
 
-impl Foreseen {
+impl Prediction {
     fn of(forecast: &Forecast, core: &Cluster) -> Option<Self> {
         let pinned = forecast.after.inputs().services.iter().any(|service| service.pinned);
         let lacks_room = forecast.before.pending() > 0 || forecast.after.pending() > 0;
@@ -37,22 +39,22 @@ impl Foreseen {
     }
 }
 
-/// Forecasts a change at the first node that is up. The world must become quiet after it.
-pub(crate) fn foresee(world: &World, change: Change) -> Option<Foreseen> {
+/// Forecasts a change on the first live node. The world must settle before the result is compared.
+pub(crate) fn predict(world: &World, change: Change) -> Option<Prediction> {
     let (_, core) = world.up().next()?;
     let forecast = Forecast::of(core.plan().inputs().as_ref().clone(), &[change]);
-    Foreseen::of(&forecast, core)
+    Prediction::of(&forecast, core)
 }
 
-/// Forecasts that a node with these labels joins, at the first node that is up. Returns that node as well, as the
-/// forecast has it.
-pub(crate) fn foresee_joining(
+/// Forecasts that a node with these labels joins. Also returns the new node as the forecast describes it.
+pub(crate) fn predict_join(
     world: &World,
     labels: BTreeMap<String, String>,
-) -> Result<(Option<Foreseen>, Arc<NodeInput>), String> {
+) -> Result<(Option<Prediction>, Arc<NodeInput>), String> {
     let (_, core) = world.up().next().ok_or("forecast: no node is up")?;
     let mut inputs = core.plan().inputs().as_ref().clone();
-    // A global job has completed on the new node before the comparison, and reserves nothing there any more.
+
+    // A global job completes on the new node before the comparison, and then reserves nothing there.
     let ends = |id: &ServiceId| {
         core.intent().service(id).is_some_and(|service| !workload::is_flawed(core, &service.spec.task))
     };
@@ -64,41 +66,46 @@ pub(crate) fn foresee_joining(
         job.reserved = Amounts::default();
         waits |= core.plan().assignments.slots(&job.id).next().is_some();
     }
+
     let forecast = Forecast::of(inputs, &[Change::Join { count: 1, labels }]);
     let known = |node: &NodeInput| forecast.before.inputs().nodes.iter().any(|known| known.id == node.id);
     let new = forecast.after.inputs().nodes.iter().find(|node| !known(node)).cloned();
-    let new = new.ok_or("forecast: nobody joins in a forecast that a node joins")?;
-    Ok((Foreseen::of(&forecast, core).filter(|_| !waits), new))
+    let new = new.ok_or("forecast: the forecast of a join contains no new node")?;
+    Ok((Prediction::of(&forecast, core).filter(|_| !waits), new))
 }
 
-/// Compares a forecast, if there is one, with the plan of the first node that is up; all have the same one.
-pub(crate) fn check(world: &mut World, foreseen: Option<Foreseen>, what: &str) -> Result<(), String> {
-    let compared = foreseen.map_or(Ok(false), |foreseen| compare(world, foreseen, what))?;
+/// Compares a forecast, if there is one, with the plan of the first live node. All nodes have the same plan.
+pub(crate) fn check(world: &mut World, predicted: Option<Prediction>, what: &str) -> Result<(), String> {
+    let compared = predicted.map_or(Ok(false), |predicted| compare(world, predicted, what))?;
     world.count(if compared { "forecasts that came true" } else { "forecasts that were not compared" });
     Ok(())
 }
 
-/// Returns `true` if the two could be compared, and are equal then.
-fn compare(world: &World, foreseen: Foreseen, what: &str) -> Result<bool, String> {
+/// Returns `true` if the forecast matches the plan, `false` if they cannot be compared, and an error if they differ.
+fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, String> {
     let Some((_, core)) = world.up().next() else { return Err("forecast: no node is up".to_owned()) };
-    let come = Foreseen::new(&core.plan().assignments, core.plan().inputs(), core);
-    // A task may have failed on a node that joined, and its service have been rolled back to other constraints.
-    // Nothing else changes specs meanwhile.
-    let went_back =
+    let actual = Prediction::new(&core.plan().assignments, core.plan().inputs(), core);
+
+    // A task may have failed on the new node, which rolls its service back to different constraints. Nothing else
+    // changes specs in the meantime.
+    let rolled_back =
         |id: &ServiceId| core.intent().service(id).is_some_and(|service| core.intent().verdict(service).is_back());
-    // A service that could run nowhere makes its volumes on the node that joined. Its other slots follow, which waited
-    // for that.
+    // A service that could run nowhere creates its volumes on the new node, and its waiting slots follow.
     let affinities = affinities(core.intent());
-    let made_volumes = |id: &ServiceId| matches!(affinities.get(id), Some(VolumeAffinity::At { .. }));
-    let mut changed = come.services.iter().filter(|service| !foreseen.services.contains(service)).peekable();
-    if changed.peek().is_some() && changed.all(|service| went_back(&service.id) || made_volumes(&service.id)) {
+    let created_volumes = |id: &ServiceId| matches!(affinities.get(id), Some(VolumeAffinity::At { .. }));
+    let mut changed = actual.services.iter().filter(|service| !predicted.services.contains(service)).peekable();
+    if changed.peek().is_some() && changed.all(|service| rolled_back(&service.id) || created_volumes(&service.id)) {
         return Ok(false);
     }
-    let [foreseen, come] = [foreseen.assignments, come.assignments];
-    let mut slots = foreseen.iter().chain(come.iter()).map(|(slot, _)| slot);
-    let Some(slot) = slots.find(|slot| foreseen.get(slot) != come.get(slot)) else { return Ok(true) };
+
+    let predicted = predicted.assignments;
+    let actual = actual.assignments;
+    let mut slots = predicted.iter().chain(actual.iter()).map(|(slot, _)| slot);
+    let Some(slot) = slots.find(|slot| predicted.get(slot) != actual.get(slot)) else { return Ok(true) };
+
     let name =
         core.intent().service(&slot.0).map_or_else(|| slot.0.to_string(), |service| service.spec.name.to_string());
-    let [expected, found] = [&foreseen, &come].map(|plan| plan.get(&slot).map(ToString::to_string));
-    Err(format!("forecast: {what} put {name}.{} on {found:?}, foreseen was {expected:?}", slot.1))
+    let expected = predicted.get(&slot).map(ToString::to_string);
+    let found = actual.get(&slot).map(ToString::to_string);
+    Err(format!("forecast: {what} put {name}.{} on {found:?}, but the forecast was {expected:?}", slot.1))
 }

@@ -1,10 +1,10 @@
-//! Promise 7: nobody changes intent who may not, not even by forging gossip.
+//! Promise 7: an unauthorised member cannot change intent, even with forged gossip.
 //!
-//! That strangers get no connection at all is tried where there is TLS: `node/src/transport/tests.rs`.
+//! The TLS tests in `node/src/transport/tests.rs` check that non-members cannot connect at all.
 
 use crate::world::World;
 
-/// Looks for what members gone bad wrote that may not write it.
+/// Checks that no node has accepted a forged write.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     for (index, core) in world.up() {
         for entry in &world.ledger.forged {

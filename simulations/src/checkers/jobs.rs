@@ -1,14 +1,12 @@
-//! Promise 4: every slot of a job completes once it can, and none counts as completed that never was.
+//! Promise 4: every slot of a job completes once it can, and only slots that really completed are recorded.
 //!
-//! In a healed world every slot of a job that has a node has completed. No node starts a slot that it knows to be
-//! completed. And no slot completes twice, where the second task started a while after the first ran, unless
+//! In a healed world, every assigned slot of a job has completed. A node never starts a slot that it knows to be
+//! complete. A slot also does not complete twice if the second task starts well after the first task ran, except in
+//! these cases, which the report counts:
 //!
-//! - something had happened by which a node may not learn of another's task, or forget it ([`Step::hides_news`]), and
-//!   the world was not healed yet when the second one started,
-//! - or the daemon that ran the first task has died since: it may not have reported it,
-//! - or the job has run another revision since: a concurrent write has won, and completions before it are forgotten.
-//!
-//! What is excused is counted.
+//! - A fault may have hidden the first task ([`Step::may_hide_reports`]), and the second task started before the heal.
+//! - The daemon that ran the first task has died since, and may not have reported the task.
+//! - The job has run another revision since. A concurrent write won, which discards earlier completions.
 
 use std::collections::BTreeMap;
 
@@ -22,10 +20,10 @@ use crate::step::Step;
 use crate::workload;
 use crate::world::World;
 
-/// How long a report takes at most to reach all others without faults.
-const NEWS_US: u64 = 5_000_000;
+/// The longest time that a report needs to reach all nodes when there are no faults.
+const PROPAGATION_US: u64 = 5_000_000;
 
-/// The tasks of jobs that really ended with exit code 0, by slot and revision: the first that did.
+/// The first task that exited with code 0, for each service, revision and slot.
 #[derive(Debug, Default)]
 pub(crate) struct Done(BTreeMap<(ServiceId, u64, u32), First>);
 
@@ -33,25 +31,25 @@ pub(crate) struct Done(BTreeMap<(ServiceId, u64, u32), First>);
 #[derive(Clone, Copy, Debug)]
 struct First {
     node: usize,
-    /// In which epoch of its node.
+    /// The node's start counter at that time.
     run: u64,
-    /// When it began to run.
+    /// When the task started running.
     since_us: u64,
 }
 
-/// How to judge a completed task.
+/// Classifies a completed task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Work {
-    /// The slot was not completed before.
+    /// The slot had not completed before.
     New,
-    /// The slot was completed before, and the node could not know.
+    /// The slot had completed before, but the node could not know that.
     Again,
-    /// The slot was completed before, as the node should have known.
+    /// The slot had completed before, and the node should have known that.
     Twice,
 }
 
 impl Done {
-    /// Records that a task of a job has completed. `is_excused` says whether nodes need not know of an earlier one.
+    /// Records that a task of a job has completed. `is_excused` means that a fault may have hidden an earlier task.
     pub(crate) fn add(&mut self, nodes: &[Node], node: usize, container: &Container, is_excused: bool) -> Work {
         let order = &container.order;
         let since_us = container.since_us.unwrap_or(container.ordered_us);
@@ -61,44 +59,49 @@ impl Done {
             self.0.insert(key, first);
             return Work::New;
         };
+
         let died = nodes[first.node].run != first.run;
         let of_job = self.0.range((order.service, 0, 0)..=(order.service, u64::MAX, u32::MAX));
         let went_back = of_job
             .into_iter()
             .any(|((_, revision, _), other)| *revision != order.revision && other.since_us > first.since_us);
-        let late = container.ordered_us > first.since_us + NEWS_US;
+        let late = container.ordered_us > first.since_us + PROPAGATION_US;
         if late && !is_excused && !died && !went_back { Work::Twice } else { Work::Again }
     }
 }
 
-/// Checks that a task that a node starts is not one whose slot it knows to be completed.
+/// Checks that a node does not start a slot that it knows to be complete.
 pub(super) fn starts(core: &Cluster, order: &TaskOrder) -> Result<(), String> {
     let service = core.intent().service(&order.service).filter(|service| service.revision == order.revision);
-    match service.is_some_and(|service| core.intent().is_completed(service, order.slot)) {
-        true => Err(format!("starts slot {} of {}, which is done", order.slot, order.service_name)),
-        false => Ok(()),
+    if service.is_some_and(|service| core.intent().is_completed(service, order.slot)) {
+        return Err(format!("starts slot {} of {}, which has already completed", order.slot, order.service_name));
     }
+    Ok(())
 }
 
-/// Compares the recorded completions with the real ones, and looks for slots that wait.
+/// Compares the recorded completions with the real completions, and checks that no assigned slot still waits.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let Some((_, core)) = world.up().next() else { return Err("no node is up".to_owned()) };
     let crowded = replicas::crowded(&world.nodes, core);
+
     for job in core.intent().jobs() {
-        let (name, done) = (&job.spec.name, core.intent().completed(job));
+        let name = &job.spec.name;
+        let done = core.intent().completed(job);
         let really = |slot: u32| world.watch.done.0.contains_key(&(job.id, job.revision, slot));
         let counted = if job.spec.mode.is_global() { Vec::new() } else { (0..job.spec.replicas).collect() };
         if let Some(slot) = counted.into_iter().find(|slot| done.contains(*slot) && !really(*slot)) {
-            return Err(format!("slot {slot} of {name} counts as done and never was"));
+            return Err(format!("slot {slot} of {name} is recorded as complete but never completed"));
         }
         if job.spec.is_fenced() && !core.membership().has_majority() {
             continue;
         }
-        // It may wait for room that a task of an unassigned slot still takes.
+
+        // A slot may wait for room that a task of an unassigned slot still occupies.
         let mut waiting = core.plan().assignments.slots(&job.id).filter(|(_, node)| !crowded.contains(node));
         if let Some((slot, _)) = waiting.next().filter(|_| !workload::is_flawed(core, &job.spec.task)) {
-            return Err(format!("slot {slot} of {name} has a node and is not done"));
+            return Err(format!("slot {slot} of {name} is assigned but has not completed"));
         }
     }
+
     Ok(())
 }

@@ -1,12 +1,12 @@
-//! A removed node ends its tasks, where nothing keeps it from hearing of its removal.
+//! Checks that a removed node stops its tasks, if no fault prevents it from learning of its removal.
 
 use crate::options::Fault;
 use crate::world::World;
 
-/// How soon it must have ended them: a container may take ten seconds.
+/// The time limit for stopping the tasks. A container may take ten seconds to exit.
 const ENDED_US: u64 = 14_000_000;
 
-/// Looks for containers on a node that was removed at this time.
+/// Checks a node that was removed at `since_us`.
 pub(crate) fn check(world: &World, node: usize, since_us: u64) -> Result<(), String> {
     let is_calm = world.options.faults.iter().all(|fault| *fault == Fault::Removal) && !world.healed;
     let is_late = world.at_us - since_us > ENDED_US;

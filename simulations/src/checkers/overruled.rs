@@ -1,5 +1,7 @@
-//! Promise 3: no write is lost silently. Every acknowledged write is kept, or was overwritten by somebody who had seen
-//! it; and if several different ones are kept, all nodes show them with their authors.
+//! Promise 3: no write is lost silently.
+//!
+//! Every acknowledged write is either kept or overwritten by a writer that had seen it. If several different values
+//! are kept, all nodes show the conflict and its authors.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +13,7 @@ use shoal_cluster::{Cluster, NodeId, wire};
 
 use crate::world::World;
 
-/// Returns the last write of a register by this actor that a node knows of.
+/// Returns the actor's latest write to a register, as far as the node knows.
 pub(crate) fn last_of(core: &Cluster, own: Actor, key: &Key) -> Option<Dot> {
     core.intent()
         .versions(key)
@@ -21,10 +23,10 @@ pub(crate) fn last_of(core: &Cluster, own: Actor, key: &Key) -> Option<Dot> {
         .max_by_key(|dot| dot.counter)
 }
 
-/// What was written to a register; nothing is a removal.
+/// A value of a register. `None` is a removal.
 pub(crate) type Value = Option<Vec<u8>>;
 
-/// Returns what a node shows to whoever reads a register: its value, or all that contradict each other.
+/// Returns the values that a client sees when it reads a register: the single value, or all conflicting values.
 pub(crate) fn shown(core: &Cluster, key: &Key) -> BTreeSet<Value> {
     match core.conflicts().into_iter().find(|conflict| conflict.key == *key) {
         Some(conflict) => conflict.versions.into_iter().map(|rival| rival.value).collect(),
@@ -34,43 +36,46 @@ pub(crate) fn shown(core: &Cluster, key: &Key) -> BTreeSet<Value> {
     }
 }
 
-/// Looks for every acknowledged write on every node, and for the shown conflicts on the first;
-/// [agreement](super::agreement) compares them.
+/// Checks that every node has every acknowledged write, and that the first live node shows all conflicts.
+/// [`super::agreement`] compares the conflicts between nodes.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
-    // A tombstone may be forgotten, and a node that forgot it may have written the key again without having seen it,
-    // and be lost later.
+    // Skip collected writes. A node that collected a tombstone may have written the key again without having seen the
+    // tombstone, and may have failed later.
     let mut written = std::mem::take(&mut world.ledger.written);
     written.retain(|(_, dot)| !world.up().any(|(_, core)| core.intent().collected().covers(dot)));
     world.ledger.written = written;
+
     let keys: BTreeSet<&Key> = world.ledger.written.iter().map(|(key, _)| key).collect();
     for (index, core) in world.up() {
         for (key, dot) in &world.ledger.written {
             let versions = core.intent().versions(key);
             let there = versions.iter().any(|version| version.dot == *dot || version.context.covers(dot));
-            if !there && !world.ledger.set_aside.contains(key) {
+            if !there && !world.ledger.revoked_keys.contains(key) {
                 return Err(format!(
-                    "node {index} has neither write {dot:?} of {} nor one by whoever saw it",
+                    "node {index} has neither write {dot:?} of {} nor a write that supersedes it",
                     key.name
                 ));
             }
         }
     }
+
     if let Some((index, core)) = world.up().next() {
         let conflicts = core.conflicts();
         if let Some(key) = keys.iter().find(|key| !is_shown(core, &conflicts, key)) {
-            return Err(format!("node {index} does not show who wrote {} at the same time", key.name));
+            return Err(format!("node {index} does not show the authors of the conflict on {}", key.name));
         }
     }
     Ok(())
 }
 
-/// Returns `true` if a node shows the authors of all values of a register, if there are several that differ. Whatever
-/// else was wanted of a removed node is settled by that.
+/// Returns `true` unless the node hides the author of a conflicting value. Removing a node resolves all conflicts on
+/// that node's spec.
 fn is_shown(core: &Cluster, conflicts: &[Conflict], key: &Key) -> bool {
     let values: Vec<_> = core.intent().versions(key).iter().filter(|version| version.value.is_some()).collect();
     let differ = values.iter().any(|version| version.value != values[0].value);
     let shown = conflicts.iter().filter(|conflict| conflict.key == *key).flat_map(|conflict| &conflict.versions);
     let shown: BTreeSet<NodeId> = shown.map(|rival| rival.author).collect();
+
     let removes = |value: &Vec<u8>| wire::decode::<NodeIntent>(value).is_ok_and(|node| node.removed);
     let removed = key.kind() == Some(Kind::Node) && values.iter().flat_map(|version| &version.value).any(removes);
     !differ || removed || values.iter().all(|version| shown.contains(&version.dot.actor.node))

@@ -1,9 +1,8 @@
-//! Promise 8, for binaries: what a newer binary wrote is kept and passed on by nodes that cannot read it.
+//! Promise 8: nodes store and forward entries from a newer release, although they cannot read them.
 
 use crate::world::World;
 
-/// Compares how many entries of the future were written with how many the first node that is up holds; agreement is
-/// another checker's matter.
+/// Compares the number of such entries that were written with the number on the first live node.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let (least, most) = world.ledger.future_entries;
     if least == 0
@@ -11,6 +10,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     {
         return Ok(());
     }
+
     if let Some((index, core)) = world.up().next() {
         let held = core
             .intent()
@@ -19,7 +19,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
             .filter(|entry| entry.key.kind == crate::world::FUTURE_KIND)
             .count() as u64;
         if !(least..=most).contains(&held) {
-            return Err(format!("node {index} holds {held} of {least} entries that only newer binaries can read"));
+            return Err(format!("node {index} has {held} of the {least} entries that only newer releases can read"));
         }
     }
     Ok(())

@@ -1,9 +1,12 @@
-//! Promise 4: after heal one task runs in each assigned slot, on its node and of the revision that its service is to
-//! run; at most one runs on in an unassigned slot, and others may wait for its room; no other tasks run. Where the new
-//! revision of a slot keeps failing, older tasks may run on, on other nodes. While a rollout is paused, slots run what
-//! they ran, and no more of them are empty than may have been under way. Where a node still runs tasks of unassigned
-//! slots, the tasks assigned to it may wait, or run on at their old node, and so may the rollout of their service.
-//! Without the majority no fenced task runs.
+//! Promise 4: after the heal, each assigned slot runs exactly one task, on its node and with the right revision.
+//!
+//! An unassigned slot may keep at most one task, and no other tasks may run. The exceptions are:
+//!
+//! - If the new revision of a slot keeps failing, older tasks may keep running on other nodes.
+//! - While a rollout is paused, slots keep their revision. No more slots are empty than may have been in progress.
+//! - If a node still runs tasks of unassigned slots, the slots assigned to that node may wait or keep running on their
+//!   old node. The rollout of their service may wait too.
+//! - Without a majority, no fenced task runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,30 +19,30 @@ use crate::node::Node;
 use crate::workload;
 use crate::world::World;
 
-/// What one slot should run, and what it runs.
+/// The expected and the actual state of one slot.
 #[derive(Clone, Copy, Debug)]
 struct Slot {
     /// The node that should run it.
     at: Option<NodeId>,
-    /// The revision that it should run; any while its rollout is paused.
+    /// The revision that it should run. `None` allows any revision, as in a paused rollout.
     revision: Option<u64>,
-    /// Whether it may be empty: its tasks keep failing, or have ended for good.
+    /// Whether the slot may be empty, because its tasks keep failing or it has finished.
     flawed: bool,
-    /// Whether tasks may never run on its node, so that older ones run on, on other nodes.
+    /// Whether its tasks may never start on the assigned node, so that older tasks keep running on other nodes.
     left: bool,
-    /// Whether the bytes of a secret or config of its tasks are gone, so that they can only run on, and not start
-    /// anywhere.
+    /// Whether the contents of a secret or config are lost, so that existing tasks keep running but none can start.
     lacks: bool,
-    /// Whether its task may end for good, and whether one has ended that may have.
+    /// Whether the restart policy allows the slot to finish.
     gives_up: bool,
+    /// Whether a task has exited that may have finished the slot.
     over: bool,
-    /// Whether an old task runs on beside a new one.
+    /// Whether an old task keeps running next to a new task.
     beside: bool,
     /// How many tasks run in it.
     count: u32,
 }
 
-/// Compares the containers that really run with the specs and the plan of the first node that is up.
+/// Compares the running containers with the specs and the plan of the first live node.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let Some((_, core)) = world.up().next() else { return Err("no node is up".to_owned()) };
     let mut wanted = wanted(core);
@@ -47,51 +50,60 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         slot.over = world.watch.may_be_over(*key, slot.revision);
         slot.flawed |= slot.over;
     }
+
     let crowded = crowded(&world.nodes, core);
     let runs = |key: &(ServiceId, u32), at: NodeId| {
         let mut all = world.nodes.iter().filter(|node| node.id == at).flat_map(|node| node.containers.running());
         all.any(|order| (order.service, order.slot) == *key)
     };
-    // The rollout of a service waits for its slots that wait for room.
+    // A rollout waits for those of its slots that wait for room.
     let waits = |key: &(ServiceId, u32), at: NodeId| crowded.contains(&at) && !runs(key, at) && is_bounded(core, key.0);
     let waiting = wanted.iter().filter(|(key, slot)| slot.at.is_some_and(|at| waits(key, at)));
     let waiting: BTreeSet<ServiceId> = waiting.map(|((service, _), _)| *service).collect();
-    wanted.iter_mut().filter(|((id, _), _)| waiting.contains(id)).for_each(|(_, slot)| slot.revision = None);
+    for ((service, _), slot) in &mut wanted {
+        if waiting.contains(service) {
+            slot.revision = None;
+        }
+    }
+
     for (index, node) in world.nodes.iter().enumerate() {
         for order in node.containers.running() {
             let what = format!("{}.{} revision {}", order.service_name, order.slot, order.revision);
             let Some(slot) = wanted.get_mut(&(order.service, order.slot)) else {
                 return Err(format!("node {index} runs {what}, which nobody wants"));
             };
+
             let wrong = slot.revision.is_some_and(|revision| revision != order.revision);
-            // Make before break: what ran on another node, or before, ends once another has run for long enough on the
-            // slot's node, which may never be.
+            // An old task stops only after its successor has run long enough on the assigned node, which may never
+            // happen.
             let old = slot.revision != Some(order.revision);
             let waits = slot.at.is_some_and(|at| crowded.contains(&at));
             let left =
                 ((slot.left && old) || slot.lacks || slot.over || waits) && slot.at.is_some_and(|at| at != node.id);
             let beside = slot.over && slot.beside;
             if !left && !beside && slot.at.is_some_and(|at| at != node.id || wrong) {
-                let found = told(core, slot.at, order);
+                let found = reported_tasks(core, slot.at, order);
                 return Err(format!(
-                    "node {index} runs {what}, which nobody wants there; its slot's node tells {found}"
+                    "node {index} runs {what}, which nobody wants there; the assigned node reports {found}"
                 ));
             }
-            // Several nodes that the slot was moved away from may each run one on, and so the slot is not empty.
+            // Several former nodes may each keep a task. Together they count as one, so that the slot is not empty.
             slot.count += u32::from(!left || slot.count == 0);
         }
     }
-    // Where a task of an unassigned slot runs on, one that the plan puts there may have to wait.
+
+    // A slot may have to wait if its node still runs a task of an unassigned slot.
     let excused = |slot: &Slot| slot.at.is_some_and(|at| crowded.contains(&at)) || slot.flawed;
     let wrong = |slot: &Slot| match (slot.at, slot.revision) {
         (Some(_), Some(_)) => slot.count != 1 && !(slot.count == 0 && excused(slot)),
-        // An old task, and a new one that starts first and fails.
+        // The old task may run next to a failing start-first task.
         (Some(_), None) => slot.count > 2,
         (None, _) => slot.count > 1,
     };
     if let Some(((service, slot), found)) = wanted.iter().find(|(_, slot)| wrong(slot)) {
         return Err(format!("{} tasks run in slot {slot} of service {service}", found.count));
     }
+
     for service in core.intent().services() {
         let slots = wanted.iter().filter(|((id, _), slot)| *id == service.id && slot.at.is_some());
         let empty = slots.filter(|(_, slot)| slot.revision.is_none() && slot.count == 0 && !excused(slot)).count();
@@ -99,18 +111,19 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
             return Err(format!("{empty} slots of {} are empty while its rollout is paused", service.spec.name));
         }
     }
+
     Ok(())
 }
 
 /// Returns the nodes on which tasks of unassigned slots run.
 pub(super) fn crowded(nodes: &[Node], core: &Cluster) -> BTreeSet<NodeId> {
-    let placeless = |order: &TaskOrder| {
+    let unassigned = |order: &TaskOrder| {
         let replicated =
             |service: &&Service| service.spec.mode == Mode::Replicated && service.spec.has_slot(order.slot);
         core.intent().service(&order.service).filter(replicated).is_some()
             && core.plan().assignments.get(&(order.service, order.slot)).is_none()
     };
-    let crowded = nodes.iter().filter(|node| node.containers.running().any(placeless));
+    let crowded = nodes.iter().filter(|node| node.containers.running().any(unassigned));
     crowded.map(|node| node.id).collect()
 }
 
@@ -122,27 +135,27 @@ fn is_bounded(core: &Cluster, id: ServiceId) -> bool {
     })
 }
 
-/// Returns what the assigned node of a slot reports of its tasks, for the error message.
-fn told(core: &Cluster, at: Option<NodeId>, order: &TaskOrder) -> String {
+/// Describes the tasks that the assigned node reports in a slot, for an error message.
+fn reported_tasks(core: &Cluster, at: Option<NodeId>, order: &TaskOrder) -> String {
     let tasks = at.and_then(|at| core.reports().of(&at)).map(|report| report.tasks.values());
     let ours = tasks.into_iter().flatten().filter(|task| (task.service, task.slot) == (order.service, order.slot));
     let shown: Vec<_> = ours.map(|task| (task.revision, task.state, task.stable)).collect();
     format!("{shown:?}")
 }
 
-/// Returns `true` if a task may run on where its slot no longer is, because what its slot's node tries to run may
-/// never run.
-pub(super) fn is_left(core: &Cluster, node: NodeId, order: &TaskOrder) -> bool {
+/// Returns `true` if a task may keep running on its old node, because the assigned node's revision may never start.
+pub(super) fn may_stay_behind(core: &Cluster, node: NodeId, order: &TaskOrder) -> bool {
     let slot = wanted(core).remove(&(order.service, order.slot));
     slot.is_some_and(|slot| slot.left && slot.revision != Some(order.revision) && slot.at.is_some_and(|at| at != node))
 }
 
-/// Returns how many slots may be empty while a rollout is paused: as many as may be under way, and as may have failed.
+/// Returns how many slots may be empty in a paused rollout: those in progress plus those allowed to fail.
 fn empty_max(core: &Cluster, service: &Service) -> usize {
     let back = core.intent().verdict(service) == Verdict::RollbackPaused;
     let backward = service.rollout.is_some_and(|rollout| rollout.backward);
     let there = if backward { &service.spec.rollback } else { &service.spec.update };
     let configs = if back { vec![there, &service.spec.rollback] } else { vec![there] };
+
     let slots = core.plan().assignments.slots(&service.id).count() as u64;
     let most = configs.iter().map(|config| match config.parallelism {
         0 => slots,
@@ -155,15 +168,17 @@ fn wanted(core: &Cluster) -> BTreeMap<(ServiceId, u32), Slot> {
     let assignments = &core.plan().assignments;
     let mut wanted = BTreeMap::new();
     let cut_off = !core.membership().has_majority();
+
     for service in core.intent().services().filter(|service| !(cut_off && service.spec.is_fenced())) {
         let verdict = core.intent().verdict(service);
         let paused = matches!(verdict, Verdict::Paused | Verdict::RollbackPaused);
         let (revision, task) = service.effective(verdict);
-        // Start-first an old task runs on beside a new one that never runs for long enough.
+        // With start-first, the old task keeps running next to a new task that never runs long enough.
         let goal = Goal::of(service, verdict);
         let beside = workload::is_flawed(core, task) && goal.config.order == UpdateOrder::StartFirst;
-        // While it is paused a slot may run, or try to run, what came before, which may be no better.
+        // In a paused rollout a slot may run an earlier revision, which may be flawed too.
         let was_flawed = service.history.iter().any(|kept| workload::is_flawed(core, &kept.spec.task));
+
         let slot = Slot {
             at: None,
             revision: Some(revision).filter(|_| !paused && !beside),
@@ -175,6 +190,7 @@ fn wanted(core: &Cluster) -> BTreeMap<(ServiceId, u32), Slot> {
             gives_up: task.restart.condition != RestartCondition::Any || task.restart.attempts_max.is_some() || paused,
             count: 0,
         };
+
         match service.spec.mode {
             Mode::Replicated => {
                 for number in 1..=service.spec.replicas {
@@ -189,5 +205,6 @@ fn wanted(core: &Cluster) -> BTreeMap<(ServiceId, u32), Slot> {
             ),
         }
     }
+
     wanted
 }

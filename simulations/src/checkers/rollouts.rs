@@ -1,4 +1,4 @@
-//! Promise 4: a rollout ends, all nodes agree how, and no more slots move at once than its parallelism says.
+//! Promise 4: every rollout finishes, all nodes agree on its outcome, and it respects its parallelism.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,13 +12,13 @@ use crate::containers::{Container, Phase};
 use crate::node::Node;
 use crate::world::World;
 
-/// How much of a time must have passed by the true clock, in hundredths: clocks of nodes run up to 2 % fast.
+/// The percentage of a duration that must have passed in true time. The nodes' clocks run up to 2 % fast.
 const CLOCK_PERCENT: u64 = 97;
 
-/// How many slots and tasks the error message shows of a rollout that does not end.
+/// How many slots and tasks the error message lists for a stuck rollout.
 const SHOWN_MAX: usize = 20;
 
-/// Checks that every rollout has ended, with the same verdict on all nodes.
+/// Checks that every rollout has finished with the same verdict on all nodes.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let Some((first, core)) = world.up().next() else { return Err("no node is up".to_owned()) };
     for (index, other) in world.up() {
@@ -26,20 +26,25 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
             let verdicts = [core, other].map(|core| core.intent().verdict(service));
             if verdicts[0] != verdicts[1] {
                 let name = &service.spec.name;
-                return Err(format!("nodes {first} and {index} hold {verdicts:?} on the rollout of {name}"));
+                return Err(format!(
+                    "nodes {first} and {index} have the verdicts {verdicts:?} for the rollout of {name}"
+                ));
             }
         }
     }
-    // Where no node can take any slot there is nothing to move, and nothing to learn.
+
+    // A rollout without any assigned slot cannot make progress.
     let has_slots = |service: &&Service| core.plan().assignments.slots(&service.id).next().is_some();
     let mut rolling = core.intent().rolling().filter(has_slots);
     match rolling.find(|service| !waits_for_room(world, core, service)) {
-        Some(service) => Err(format!("the rollout of {} has not ended: {}", service.spec.name, state(core, service))),
+        Some(service) => {
+            Err(format!("the rollout of {} has not finished: {}", service.spec.name, state(core, service)))
+        }
         None => Ok(()),
     }
 }
 
-/// Returns how far a rollout has come, for the error message.
+/// Describes the progress of a rollout, for an error message.
 fn state(core: &Cluster, service: &Service) -> String {
     let verdict = core.intent().verdict(service);
     let goal = Goal::of(service, verdict);
@@ -49,23 +54,27 @@ fn state(core: &Cluster, service: &Service) -> String {
     let tasks = core.reports().iter().flat_map(|(_, report)| report.tasks.values());
     let tasks = tasks.filter(|task| task.service == service.id && !task.state.is_final());
     let tasks: Vec<_> = tasks.map(|task| (task.slot, task.revision == goal.target.revision, task.state)).collect();
-    let (open, failed, tasks) = (some(open), some(&progress.failed), some(&tasks));
+
+    let open = abbreviate(open);
+    let failed = abbreviate(&progress.failed);
+    let tasks = abbreviate(&tasks);
     format!("{verdict:?}, watermark {watermark:?}, open {open}, failed {failed}, {:?}, tasks {tasks}", goal.config)
 }
 
-/// Shows the first of what may be as many as there are nodes.
-fn some<T: std::fmt::Debug>(all: impl IntoIterator<Item = T>) -> String {
-    let (mut all, mut shown) = (all.into_iter(), Vec::new());
-    shown.extend(all.by_ref().take(SHOWN_MAX));
+/// Formats the first [`SHOWN_MAX`] items and the number of remaining items.
+fn abbreviate<T: std::fmt::Debug>(all: impl IntoIterator<Item = T>) -> String {
+    let mut all = all.into_iter();
+    let shown: Vec<T> = all.by_ref().take(SHOWN_MAX).collect();
     format!("{shown:?} and {} more", all.count())
 }
 
-/// Returns `true` if a slot of a service may have to wait for the room of a task whose slot is unassigned. An outdated
-/// one of the same service makes way, but where the last release runs.
+/// Returns `true` if a slot of the service may be waiting for room that a task of an unassigned slot occupies. The
+/// current core stops such a task if it is an outdated task of the same service. A released core may not.
 fn waits_for_room(world: &World, core: &Cluster, service: &Service) -> bool {
     let assignments = &core.plan().assignments;
     let nodes: BTreeSet<NodeId> = assignments.slots(&service.id).map(|(_, node)| node).collect();
     let target = Goal::of(service, core.intent().verdict(service)).target.revision;
+
     let crowded = |node: &&Node| {
         let makes_way =
             |order: &TaskOrder| node.core().is_some() && order.service == service.id && order.revision != target;
@@ -81,24 +90,24 @@ struct Moved {
     target: u64,
     /// When the first slot moved.
     since_us: u64,
-    /// How many may be under way: the greatest parallelism of the nodes that moved one; they may know different specs.
+    /// The highest parallelism that any node applied. Nodes may know different versions of the spec.
     most: usize,
-    /// How long a task must run beside the delay, and the delay, by the least that any of those nodes knows.
+    /// The lowest monitor time and the lowest delay that any node applied.
     monitor_us: u64,
     delay_us: u64,
-    /// The slots, each with those that its node knew to have a node when it moved.
+    /// The slots in progress. Each maps to the slots that its node saw as assigned when the slot started moving.
     under_way: BTreeMap<u32, BTreeSet<u32>>,
 }
 
-/// What is recorded of all rollouts.
+/// The history of all rollouts.
 #[derive(Debug, Default)]
 pub(crate) struct Moves {
     directions: BTreeMap<(ServiceId, RolloutDirection), Moved>,
-    /// Of tasks of each revision in each slot that have ended.
+    /// The tasks that have exited, by service, revision and slot.
     ends: BTreeMap<(ServiceId, u64, u32), Vec<End>>,
 }
 
-/// How a task ended.
+/// How a task exited.
 #[derive(Clone, Copy, Debug)]
 struct End {
     at_us: u64,
@@ -107,21 +116,22 @@ struct End {
 }
 
 impl Moves {
-    /// Records that a node starts a task. If its slot moves by that, checks that not too many do.
+    /// Records that a node starts a task. If that moves the slot to a new revision, checks the parallelism.
     pub(super) fn starts(&mut self, at_us: u64, nodes: &[Node], node: usize, order: &TaskOrder) -> Result<(), String> {
         let slot = (order.service, order.slot);
         let Some((service, goal)) = goal_at(nodes, node, order) else { return Ok(()) };
         let predecessor = |container: &Container| {
             container.phase == Phase::Running && (container.order.service, container.order.slot) == slot
         };
+
         if order.revision == goal.target.revision && nodes[node].containers.iter().any(predecessor) {
-            return self.moved(at_us, nodes, node, (service, &goal), order.slot);
+            return self.moved(at_us, nodes, node, service, &goal, order.slot);
         }
         Ok(())
     }
 
-    /// Records that a node stops a task. If its slot moves by that, checks that not too many do, and that with
-    /// start-first another runs there.
+    /// Records that a node stops a task. If that moves the slot to a new revision, checks the parallelism and, for
+    /// start-first, that the successor runs.
     pub(super) fn stops(&mut self, at_us: u64, nodes: &[Node], node: usize, order: &TaskOrder) -> Result<(), String> {
         let Some((service, goal)) = goal_at(nodes, node, order) else { return Ok(()) };
         let Some(core) = nodes[node].core() else { return Ok(()) };
@@ -131,6 +141,7 @@ impl Moves {
         if !here || !at_home || order.revision == goal.target.revision {
             return Ok(());
         }
+
         if goal.config.order == UpdateOrder::StartFirst {
             let monitor_us = goal.config.monitor_ms * 10 * CLOCK_PERCENT;
             let proven = self.has_run(at_us, nodes, (service.id, goal.target.revision), monitor_us);
@@ -144,8 +155,9 @@ impl Moves {
                 return Err(format!("stops slot {} of {} before its successor runs", order.slot, order.service_name));
             }
         }
-        // Of two that are both of other revisions, as when a start-first rollout was replaced by another, one stays.
-        // The slot has not moved by that.
+
+        // A slot can hold two outdated tasks after a start-first rollout was replaced by another rollout. Stopping one
+        // of them does not move the slot.
         let stays = |other: &Container| {
             let same = (other.order.service, other.order.slot) == (order.service, order.slot);
             let outdated = other.order.id != order.id && other.order.revision != goal.target.revision;
@@ -154,17 +166,17 @@ impl Moves {
         if nodes[node].containers.iter().any(stays) {
             return Ok(());
         }
-        self.moved(at_us, nodes, node, (service, &goal), order.slot)
+        self.moved(at_us, nodes, node, service, &goal, order.slot)
     }
 
-    /// Records that a container has ended after it ran for so long, by itself or not.
+    /// Records that a container has exited, how long it ran, and whether it exited by itself.
     pub(super) fn ended(&mut self, at_us: u64, order: &TaskOrder, ran_us: Option<u64>, by_itself: bool) {
         let ends = self.ends.entry((order.service, order.revision, order.slot)).or_default();
         ends.push(End { at_us, ran_us, by_itself });
     }
 
-    /// Returns `true` if some task of a revision has run for so long: then the others of its rollout are watched while
-    /// the next ones move.
+    /// Returns `true` if any task of the revision has run for `time_us`. After that, a rollout no longer waits for the
+    /// monitor time of each task.
     fn has_run(&self, at_us: u64, nodes: &[Node], (service, revision): (ServiceId, u64), time_us: u64) -> bool {
         let ends = self.ends.range((service, revision, 0)..=(service, revision, u32::MAX)).flat_map(|(_, ends)| ends);
         let containers = nodes.iter().flat_map(|node| node.containers.iter());
@@ -173,7 +185,7 @@ impl Moves {
         times.any(|ran_us| ran_us >= Some(time_us))
     }
 
-    /// Returns `true` if a task of this revision, or of any if that is open, ended by itself in a slot.
+    /// Returns `true` if a task in the slot has exited by itself. A `revision` of `None` matches any revision.
     pub(super) fn ended_by_itself(&self, (service, slot): (ServiceId, u32), revision: Option<u64>) -> bool {
         let of_service = self.ends.range((service, 0, 0)..=(service, u64::MAX, u32::MAX));
         let same = |known: u64| revision.is_none_or(|revision| revision == known);
@@ -187,7 +199,8 @@ impl Moves {
         at_us: u64,
         nodes: &[Node],
         node: usize,
-        (service, goal): (&Service, &Goal<'_>),
+        service: &Service,
+        goal: &Goal<'_>,
         slot: u32,
     ) -> Result<(), String> {
         let Some(direction) = goal.direction() else { return Ok(()) };
@@ -195,19 +208,24 @@ impl Moves {
             0 => usize::MAX,
             parallelism => parallelism as usize,
         };
-        let [monitor_us, delay_us] = [goal.config.monitor_ms, goal.config.delay_ms].map(|ms| ms * 10 * CLOCK_PERCENT);
+        let monitor_us = goal.config.monitor_ms * 10 * CLOCK_PERCENT;
+        let delay_us = goal.config.delay_ms * 10 * CLOCK_PERCENT;
+
         let first = || Moved { since_us: at_us, monitor_us, delay_us, ..Moved::default() };
         let moved = self.directions.entry((service.id, direction)).or_insert_with(first);
         moved.target = goal.target.revision;
         moved.most = moved.most.max(parallelism);
-        (moved.monitor_us, moved.delay_us) = (moved.monitor_us.min(monitor_us), moved.delay_us.min(delay_us));
-        let (target, since_us, delay_us) = (moved.target, moved.since_us, moved.delay_us);
+        moved.monitor_us = moved.monitor_us.min(monitor_us);
+        moved.delay_us = moved.delay_us.min(delay_us);
+
+        let Moved { target, since_us, delay_us, .. } = *moved;
         let whole_us = moved.monitor_us + delay_us;
         let proven = self.has_run(at_us, nodes, (service.id, target), whole_us);
         let watch_us = if proven { delay_us } else { whole_us };
-        let (ends, moved) = (&self.ends, self.directions.entry((service.id, direction)).or_default());
+        let ends = &self.ends;
+        let moved = self.directions.entry((service.id, direction)).or_default();
         let arrived = |slot: u32| {
-            // What a slot ran before the service moved away says nothing of its way back.
+            // Tasks that ran before this direction of the rollout began do not show that the slot has arrived.
             let mut ends = ends.get(&(service.id, target, slot)).into_iter().flatten();
             if ends.clone().any(|end| end.by_itself) {
                 return true;
@@ -221,14 +239,16 @@ impl Moves {
             ends.any(ran) || containers.map(|container| container.ran_us(at_us)).any(|ran_us| ran_us >= Some(watch_us))
         };
         moved.under_way.retain(|slot, _| !arrived(*slot));
+
         let Some(core) = nodes[node].core() else { return Ok(()) };
-        // One that began to move when it might goes on, whatever began since.
+        // A slot that was allowed to start moving may continue, whatever has started since.
         if arrived(slot) || moved.under_way.contains_key(&slot) {
             return Ok(());
         }
         let known: BTreeSet<u32> = core.plan().assignments.slots(&service.id).map(|(slot, _)| slot).collect();
         moved.under_way.insert(slot, known);
-        // Of those up to each slot that its node knew to have a node when it moved, no more may be under way.
+
+        // For each moving slot, count the moving slots up to it that its node knew about when it started.
         let upto = |last: u32, known: &BTreeSet<u32>| {
             let before = moved.under_way.range(..=last);
             before.filter(|(other, _)| **other == last || known.contains(other)).count()
@@ -236,23 +256,26 @@ impl Moves {
         let held_up = moved.under_way.range(slot..).filter(|(last, known)| **last == slot || known.contains(&slot));
         let count = held_up.map(|(last, known)| upto(*last, known)).max().unwrap_or_default();
         if count > moved.most {
-            let (name, most) = (&service.spec.name, moved.most);
-            return Err(format!("moves slot {slot} of {name}: {count} slots are under way, {most} may be"));
+            let name = &service.spec.name;
+            return Err(format!(
+                "moves slot {slot} of {name}: {count} slots are in progress, but the limit is {}",
+                moved.most
+            ));
         }
         Ok(())
     }
 }
 
-/// Returns the service of a task and its goal, as a node knows them.
+/// Returns the service of a task and the service's goal, as the node knows them.
 fn goal_at<'a>(nodes: &'a [Node], node: usize, order: &TaskOrder) -> Option<(&'a Service, Goal<'a>)> {
     let core = nodes[node].core()?;
     let service = core.intent().service(&order.service).filter(|service| service.spec.has_slot(order.slot))?;
     Some((service, Goal::of(service, core.intent().verdict(service))))
 }
 
-/// Returns `true` if two tasks may be in one slot of a node: the older runs, and the newer starts first. It may have
-/// been ordered in the very turn in which its node called the rollout off, so that either way's order counts.
-pub(super) fn may_stand_beside(node: &Node, predecessor: &Container, order: &TaskOrder) -> bool {
+/// Returns `true` if a node may start `order` next to a running task, because the service is start-first. The node may
+/// have begun a rollback in the same turn, so the order of either direction is accepted.
+pub(super) fn may_overlap(node: &Node, predecessor: &Container, order: &TaskOrder) -> bool {
     let service = goal_at(std::slice::from_ref(node), 0, order).map(|(service, _)| service);
     let starts_first = |config: &UpdateConfig| config.order == UpdateOrder::StartFirst;
     let first =

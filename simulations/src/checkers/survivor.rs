@@ -1,4 +1,4 @@
-//! Promise 1: any one surviving node accepts every command and serves every name that it can.
+//! Promise 1: a single surviving node accepts every command and resolves the names of the tasks it can run.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +12,21 @@ use shoal_cluster::{Cluster, Command, NewObject, ObjectId, Receipt, ServiceId};
 use crate::workload::trust;
 use crate::world::World;
 
-/// The service that is created where one node is left, and how many replicas it has in the end.
+/// The name and the final replica count of the service that is created on the survivor.
 const LAST: &str = "last";
 const REPLICAS: u32 = 3;
 
-/// Creates a service at the last node that is up, updates it, rolls it back and scales it; creates and removes a
-/// network and a secret.
+/// Creates, updates, rolls back and scales a service on the survivor. Also creates and removes a network and a secret.
 pub(crate) fn creates(world: &mut World, last: usize) -> Result<ServiceId, String> {
     let id = match world.command(last, Command::CreateService(spec(1, "REVISION=1"))) {
         Some(Ok(Receipt::Service { id, .. })) => id,
-        other => return Err(format!("survivor: a lone node answers a command with {other:?}")),
+        other => return Err(format!("survivor: creating a service on the last node returned {other:?}")),
     };
-    let (kind, network, secret) = (DataKind::Secret, ObjectId([1; 16]), ObjectId([2; 16]));
-    let new = |id| NewObject { id, name: ObjectName::new(LAST).expect("a plain name"), labels: BTreeMap::new() };
+
+    let kind = DataKind::Secret;
+    let network = ObjectId([1; 16]);
+    let secret = ObjectId([2; 16]);
+    let new = |id| NewObject { id, name: ObjectName::new(LAST).expect("the name is valid"), labels: BTreeMap::new() };
     let commands = vec![
         Command::UpdateService { id, version: 0, spec: spec(1, "REVISION=2") },
         Command::RollbackService { id, version: 0, to: None },
@@ -35,34 +37,34 @@ pub(crate) fn creates(world: &mut World, last: usize) -> Result<ServiceId, Strin
         Command::LabelData { kind, id: secret, version: 0, labels: BTreeMap::new() },
         Command::RemoveData { kind, id: secret },
     ];
-    takes(world, last, commands).map(|()| id)
+    apply_all(world, last, commands).map(|()| id)
 }
 
 fn spec(replicas: u32, variable: &str) -> ServiceSpec {
     let image = ImageRef { reference: "whoami:latest".to_owned(), digest: None };
-    let mut spec = ServiceSpec::new(Name::new(LAST).expect("a plain name"), replicas, TaskSpec::new(image));
+    let mut spec = ServiceSpec::new(Name::new(LAST).expect("the name is valid"), replicas, TaskSpec::new(image));
     spec.task.env.push(variable.to_owned());
     spec
 }
 
-/// Gives the lone node commands, each of which it must accept. They name the versions that it has then.
-fn takes(world: &mut World, last: usize, commands: Vec<Command>) -> Result<(), String> {
+/// Sends commands to the survivor, which must accept each of them.
+fn apply_all(world: &mut World, last: usize, commands: Vec<Command>) -> Result<(), String> {
     for mut command in commands {
         if let Some(core) = world.core(last) {
-            read(core, &mut command);
+            set_current_version(core, &mut command);
         }
         let answer = world.command(last, command.clone());
         if !matches!(answer, Some(Ok(_))) {
-            return Err(format!("survivor: a lone node answers {command:?} with {answer:?}"));
+            return Err(format!("survivor: {command:?} on the last node returned {answer:?}"));
         }
     }
     Ok(())
 }
 
-/// Lets a command name the version that it changes.
-fn read(core: &Cluster, command: &mut Command) {
+/// Sets the command's version to the current version of the object that the command changes.
+fn set_current_version(core: &Cluster, command: &mut Command) {
     let intent = core.intent();
-    let (version, present) = match command {
+    let (version, current) = match command {
         Command::UpdateService { id, version, .. } | Command::RollbackService { id, version, .. } => {
             (version, intent.service(id).map(|service| service.index))
         }
@@ -72,23 +74,26 @@ fn read(core: &Cluster, command: &mut Command) {
         Command::UpdateNode { node, version, .. } => (version, intent.nodes().get(node).map(|node| node.index)),
         _ => return,
     };
-    *version = present.unwrap_or_default();
+    *version = current.unwrap_or_default();
 }
 
-/// Checks that the lone node answers the service's name, then removes the service and one of the lost nodes there.
+/// Checks that the survivor resolves the service's name. Then removes the service and one of the failed nodes.
 pub(crate) fn serves(world: &mut World, last: usize, id: ServiceId) -> Result<(), String> {
     let answers = world.core(last).and_then(|core| core.plan().names.services.get(LAST).cloned());
     if answers.as_ref().map(Vec::len) != Some(REPLICAS as usize) {
-        return Err(format!("survivor: a lone node answers {LAST} with {answers:?}"));
+        return Err(format!("survivor: the last node resolves {LAST} to {answers:?}"));
     }
+
     let mut commands = vec![Command::RemoveService(id)];
     let gone = (last + 1) % world.nodes.len();
     if gone != last {
-        let (node, spec) = (world.nodes[gone].id, NodeSpec::default());
+        let node = world.nodes[gone].id;
+        let spec = NodeSpec::default();
         commands.extend([Command::UpdateNode { node, version: 0, spec }, Command::RemoveNode { node, force: false }]);
     }
-    trust::note_cut(world, gone, last);
-    takes(world, last, commands)?;
+
+    trust::note_revocation(world, gone, last);
+    apply_all(world, last, commands)?;
     world.nodes[gone].removed_at = Some((last, world.at_us)).filter(|_| gone != last);
     Ok(())
 }

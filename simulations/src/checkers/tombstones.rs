@@ -1,4 +1,4 @@
-//! Promise 8: tombstones that all know and that are older than the horizon are forgotten by all.
+//! Promise 8: all nodes collect a tombstone once every member knows it and it is older than the horizon.
 
 use crate::world::World;
 

@@ -1,5 +1,7 @@
-//! Promise 7, inside: all have their roles and certificates, nothing counts that came after a revocation, and workers
-//! have the keys that they need, also after one loss, and no others.
+//! Promise 7: trust inside the cluster converges.
+//!
+//! Every node has the right role and a valid certificate. No write made after its author's revocation is accepted.
+//! Workers have exactly the keys that they need now or after the failure of any one node.
 
 use std::collections::BTreeSet;
 
@@ -14,21 +16,23 @@ use shoal_cluster::{Cluster, NodeId, ObjectId};
 use crate::workload::trust::manages;
 use crate::world::World;
 
-/// Up to so many nodes every loss is foreseen, and every certificate is there soon.
+/// Certificates and keys are checked only up to this cluster size. Larger clusters do not plan for every failure.
 const NODES_MAX: usize = 30;
 
-/// Looks at the first node that is up; whether nodes agree is checked elsewhere.
+/// Checks the first live node. Another checker verifies that all nodes agree.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let Some((_, core)) = world.up().next().filter(|(_, core)| core.intent().format() >= ROLE_LOG_FORMAT) else {
         return Ok(());
     };
+
     for member in core.membership().insiders() {
         let index = world.nodes.iter().position(|machine| machine.id == member.id);
         if index.map(|index| index < world.options.managers()) != Some(manages(core, &member.id)) {
-            return Err(format!("{} has not the role that operators gave it", member.meta.name));
+            return Err(format!("{} does not have the role that operators gave it", member.meta.name));
         }
     }
-    cuts(world, core.intent())?;
+
+    revocations(world, core.intent())?;
     let has_manager = world.up().any(|(index, _)| index < world.options.managers());
     if world.nodes.len() <= NODES_MAX && has_manager {
         certificates(world, core)?;
@@ -36,14 +40,14 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     if world.nodes.len() <= NODES_MAX { keys(world, core, has_manager) } else { Ok(()) }
 }
 
-fn cuts(world: &World, intent: &Intent) -> Result<(), String> {
-    for (term, known) in world.ledger.cuts.iter().filter(|(term, _)| !intent.role_log().is_live(term)) {
+fn revocations(world: &World, intent: &Intent) -> Result<(), String> {
+    for (term, known) in world.ledger.revocations.iter().filter(|(term, _)| !intent.role_log().is_live(term)) {
         let operators = intent.entries().filter(|entry| entry.key.kind().is_some_and(Kind::is_written_by_operators));
         for entry in operators.filter(|entry| !known.knows(&entry.version.dot)) {
             let node = entry.version.dot.actor.node;
             if matches!(entry.version.proof, AuthorProof::Manager(number, _) if Signatory::ManagerTerm { node, term: number } == *term)
             {
-                return Err(format!("a write of {} counts that came after its author was revoked", entry.key.name));
+                return Err(format!("a write of {} was accepted after its author was revoked", entry.key.name));
             }
         }
     }
@@ -52,23 +56,26 @@ fn cuts(world: &World, intent: &Intent) -> Result<(), String> {
 
 fn certificates(world: &World, core: &Cluster) -> Result<(), String> {
     let trust = core.intent().trust();
-    // It went with the only disk that had it.
+    // The root's key may have been lost with the only disk that had it.
     let Some(root) = trust.root().filter(|root| core.intent().encrypted().rings().any(|(id, _)| id == root.key.ring))
     else {
         return Ok(());
     };
+
     for (index, machine) in world.nodes.iter().enumerate().filter(|(_, machine)| machine.is_up()) {
         let own = trust.certificate(&machine.id).filter(|own| own.root == root.id() && trust.shows_root(&machine.id));
         if own.is_none_or(|own| own.until_ms <= machine.now(world.at_us).wall_ms) {
-            return Err(format!("node {index} has no valid certificate by the present root"));
+            return Err(format!("node {index} has no valid certificate from the current root"));
         }
     }
+
     let has_ended = root.earlier.is_empty() || world.nodes.iter().any(|machine| !machine.is_up());
-    if has_ended { Ok(()) } else { Err("a rotation does not end".to_owned()) }
+    if has_ended { Ok(()) } else { Err("a root rotation has not finished".to_owned()) }
 }
 
 fn keys(world: &World, core: &Cluster, has_manager: bool) -> Result<(), String> {
-    let (intent, inputs) = (core.intent(), Inputs::clone(core.plan().inputs()));
+    let intent = core.intent();
+    let inputs = Inputs::clone(core.plan().inputs());
     let encrypted = intent.encrypted();
     let is_kept = |id: &ObjectId| {
         encrypted.contents().get(id).is_some_and(|it| encrypted.rings().any(|(ring, _)| ring == it.ring))
@@ -79,21 +86,25 @@ fn keys(world: &World, core: &Cluster, has_manager: bool) -> Result<(), String> 
             slots.flat_map(|(service, node)| service.in_use(intent.verdict(service)).map(move |spec| (spec, node)));
         specs.flat_map(|(spec, node)| spec.task.container.files.iter().map(move |file| (file.id, node))).collect()
     };
+
     let mut wanted = needed(&core.plan().assignments);
     if has_manager && !wanted.is_empty() && inputs.nodes.iter().any(|node| !node.manager) {
         for lost in &inputs.nodes {
             wanted.extend(needed(&Forecast::of(inputs.clone(), &[Change::Fail(lost.id)]).after.assignments()));
         }
     }
+
     for (index, machine) in world.nodes.iter().enumerate().filter(|(_, machine)| machine.is_up()) {
         for id in encrypted.contents().keys().filter(|id| is_kept(id) && encrypted.has(id)) {
-            let is_to = index < world.options.managers() || wanted.contains(&(*id, machine.id));
-            match (is_to, encrypted.opens(id, &machine.id)) {
+            let needs_key = index < world.options.managers() || wanted.contains(&(*id, machine.id));
+            match (needs_key, encrypted.opens(id, &machine.id)) {
                 (true, false) => return Err(format!("node {index} lacks the key of {id}")),
-                (false, true) if has_manager => return Err(format!("node {index} has the key of {id} for nothing")),
-                // One node stands for all: the bytes are many.
+                (false, true) if has_manager => {
+                    return Err(format!("node {index} has the key of {id} but does not need it"));
+                }
+                // Decrypt on one node only, because the contents are large.
                 (true, true) if index == 0 && encrypted.open(id, &machine.id, &HashSigner::Manager).is_none() => {
-                    return Err(format!("the key of {id} does not open it"));
+                    return Err(format!("the key of {id} does not decrypt it"));
                 }
                 _ => {}
             }

@@ -1,7 +1,7 @@
-//! The data of a volume is on one node: tasks that mount it run there, and no node creates a volume before its claim
-//! is durable.
+//! Checks that tasks run on the node that holds their volumes, and that a node claims a volume durably before it
+//! creates the volume.
 //!
-//! Global services are apart: their tasks mount the volumes of their own nodes.
+//! Global services are exempt, because each of their tasks mounts the volume of its own node.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use crate::world::World;
 pub(crate) struct Claims(BTreeSet<(NodeId, Actor, u64)>);
 
 impl Claims {
-    /// A node starts a container: it knows that it has the volumes, and will after a loss of its power.
+    /// Checks that a node that starts a container holds its volumes, and has the claims on disk.
     pub(crate) fn starts(&mut self, node: &Node, order: &TaskOrder) -> Result<(), String> {
         let Some(core) = node.core().filter(|core| !is_global(core, order)) else { return Ok(()) };
         for name in order.spec.container.volumes() {
@@ -28,6 +28,7 @@ impl Claims {
             if holder != Some(&node.id) {
                 return Err(format!("starts {}, whose volume {name} is on {holder:?}", order.service_name));
             }
+
             let key = Key::volume(name);
             let dots = || core.intent().versions(&key).iter().map(|version| &version.dot);
             let claims = || dots().map(|dot| (node.id, dot.actor, dot.counter));
@@ -40,39 +41,45 @@ impl Claims {
     }
 }
 
-/// Looks for containers that run without their data, and for services that could run with it and do not.
+/// Checks that no container runs without its data, and that services run where their data is if they can.
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let Some((_, core)) = world.up().next() else { return Err("no node is up".to_owned()) };
     let volumes = core.intent().volumes();
     for (index, node) in world.nodes.iter().enumerate() {
         for order in node.containers.running().filter(|order| !is_global(core, order)) {
             let away = order.spec.container.volumes().find(|name| volumes.get(*name) != Some(&node.id));
-            if let Some(name) = away.filter(|_| !replicas::is_left(core, node.id, order)) {
-                let (slot, service, holder) = (order.slot, &order.service_name, volumes.get(name));
+            if let Some(name) = away.filter(|_| !replicas::may_stay_behind(core, node.id, order)) {
+                let slot = order.slot;
+                let service = &order.service_name;
+                let holder = volumes.get(name);
                 return Err(format!("node {index} runs {service}.{slot}, whose volume {name} is on {holder:?}"));
             }
         }
     }
+
     let idle = core.intent().services().find_map(|service| {
         let at = home(core, service)?;
         let slots = core.plan().assignments.slots(&service.id).filter(|(_, node)| *node == at).count();
         (slots as u32 != service.spec.replicas).then_some((service, slots))
     });
     idle.map_or(Ok(()), |(service, slots)| {
-        Err(format!("{slots} slots of {} are where its volumes are", service.spec.name))
+        Err(format!("only {slots} slots of {} are assigned to the node that holds its volumes", service.spec.name))
     })
 }
 
-/// Returns the node on which all slots of a service must run: it has its volumes and takes tasks, and the service asks
-/// for nothing else.
+/// Returns the node that must run all slots of a service: the node holds all its volumes and accepts tasks, and the
+/// service has no other placement requirements.
 fn home(core: &Cluster, service: &Service) -> Option<NodeId> {
     let spec = core.intent().in_force(service);
     let plain = spec.mode == Mode::Replicated && spec.placement == PlacementSpec::default() && !spec.is_fenced();
     let mut holders = spec.task.container.volumes().map(|name| core.intent().volumes().get(name).copied());
     let at = holders.next()??;
+
     let wanted = core.intent().nodes().get(&at).map(|node| node.spec.availability).unwrap_or_default();
-    let takes = core.membership().is_up(&at) && wanted == Availability::Active;
-    (plain && spec.reserved == Reserved::default() && takes && holders.all(|holder| holder == Some(at))).then_some(at)
+    let accepts_tasks = core.membership().is_up(&at) && wanted == Availability::Active;
+    let is_home =
+        plain && spec.reserved == Reserved::default() && accepts_tasks && holders.all(|holder| holder == Some(at));
+    is_home.then_some(at)
 }
 
 fn is_global(core: &Cluster, order: &TaskOrder) -> bool {

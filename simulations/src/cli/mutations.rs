@@ -1,4 +1,4 @@
-//! `mutations`: switches one deliberate bug of the core on after the other, and runs seeds until it is caught.
+//! The `mutations` command enables each deliberate bug in the core in turn, and runs seeds until a checker catches it.
 
 #![expect(clippy::print_stdout, reason = "the command's output")]
 
@@ -15,16 +15,15 @@ use shoal_simulations::report::Report;
 use shoal_simulations::script::Script;
 use shoal_simulations::workers;
 
-/// How long to look.
 #[derive(Debug, clap::Args)]
 pub(crate) struct MutationArgs {
-    /// Seeds within which each mutation must be caught
+    /// Number of seeds within which each mutation must be caught
     #[arg(long, default_value_t = 400)]
     seeds: u64,
     /// Simulate this many nodes
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(2..=100))]
     nodes: u16,
-    /// Try first, for each mutation, the seed that this file names, and write down there which caught it
+    /// File with the seed that last caught each mutation; that seed is tried first, and the file is updated
     #[arg(long, value_name = "FILE", default_value = "simulations/regressions/mutations.txt")]
     known: PathBuf,
     /// Try the recorded runs in this folder after the seeds
@@ -38,18 +37,22 @@ pub(crate) struct MutationArgs {
 /// Runs each mutation until it is caught.
 pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
-    // A core may panic at what a mutation does to it: that is one way to be caught, and needs no backtrace.
+    // A panic in the core also catches a mutation, and needs no backtrace.
     panic::set_hook(Box::new(|_| {}));
+
     let seeds = (1..=args.seeds).map(|seed| Script::drawn(Options::draw(seed, usize::from(args.nodes))));
     let recorded = Script::folder(&args.recorded)?.into_iter().map(|(_, script)| script);
     let scripts: Vec<Script> = seeds.chain(recorded).collect();
+
     let mut known = read(&args.known);
-    let (mut tried, mut missed) = (0, Vec::new());
+    let mut tried = 0;
+    let mut missed = Vec::new();
     for mutation in Mutation::ALL {
         let name = format!("{mutation:?}");
         if args.only.as_ref().is_some_and(|only| !name.to_lowercase().contains(&only.to_lowercase())) {
             continue;
         }
+
         tried += 1;
         let before = known.get(&name).and_then(|seed| scripts.iter().find(|script| script.options.seed == *seed));
         let again = before.and_then(|script| catch(mutation, std::slice::from_ref(script)));
@@ -64,34 +67,35 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
             }
         }
     }
+
     write(&args.known, &known)?;
     println!("{} of {tried} mutations caught in {:.1} s", tried - missed.len(), began.elapsed().as_secs_f64());
     Ok(if missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
-/// Returns the mutation of this name.
+/// Parses the name of a mutation.
 pub(crate) fn named(name: &str) -> Result<Mutation, String> {
     let all = Mutation::ALL.into_iter();
     all.clone().find(|mutation| format!("{mutation:?}") == name).ok_or_else(|| {
         let names: Vec<String> = all.map(|mutation| format!("{mutation:?}")).collect();
-        format!("no mutation has this name; there are {}", names.join(", "))
+        format!("unknown mutation; the valid names are {}", names.join(", "))
     })
 }
 
-/// Runs scripts with a mutation until one fails that comes right without it, and returns its report.
+/// Returns the report of the first script that fails with the mutation and passes without it.
 pub(crate) fn catch(mutation: Mutation, scripts: &[Script]) -> Option<Report> {
-    let blameless = |report: &Report| {
+    let fails_anyway = |report: &Report| {
         println!(
-            "{:<26} seed {:>3} fails without it too: {}",
+            "{:<26} seed {:>3} also fails without the mutation: {}",
             format!("{mutation:?}"),
             report.options.seed,
             report.outcome.kind()
         );
     };
-    workers::catch(scripts, |on| mutation::set(on.then_some(mutation)), blameless)
+    workers::catch(scripts, |on| mutation::set(on.then_some(mutation)), fails_anyway)
 }
 
-/// Returns which seed caught each mutation the last time. A file that is missing or not understood only costs time.
+/// Reads the seed that last caught each mutation. A missing or malformed file only makes the search slower.
 fn read(path: &Path) -> BTreeMap<String, u64> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     text.lines()

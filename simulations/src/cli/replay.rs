@@ -1,4 +1,4 @@
-//! `replay`, `shrink`, `plans`, `regressions`: runs that are written down.
+//! The commands that run saved scripts: `replay`, `shrink`, `plans` and `regressions`.
 
 #![expect(clippy::print_stdout, reason = "the command's output")]
 
@@ -17,33 +17,31 @@ use shoal_simulations::workers;
 
 use super::{Outputs, conclude, run_scripts};
 
-/// Which script to run.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReplayArgs {
-    /// The script, as `run --record` or `shrink` wrote it
+    /// A script written by `run --record` or `shrink`
     pub(crate) file: PathBuf,
     #[command(flatten)]
     outputs: Outputs,
 }
 
-/// What to make smaller.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ShrinkArgs {
-    /// A script that fails; a drawn seed otherwise
+    /// A failing script; use --seed instead to shrink a generated run
     file: Option<PathBuf>,
-    /// The seed that fails
+    /// The failing seed
     #[arg(long, required_unless_present = "file")]
     seed: Option<u64>,
-    /// With how many nodes it fails
+    /// The number of nodes with which the seed fails
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u16).range(1..=2000))]
     nodes: u16,
-    /// Stop looking for a smaller one after this many seconds
+    /// Stop searching after this many seconds
     #[arg(long, default_value_t = 120)]
     seconds: u64,
     /// Where to write the smaller script
     #[arg(long, short, value_name = "FILE", default_value = "shrunk.toml")]
     output: PathBuf,
-    /// Keep only what fails with this deliberate bug of the core, and comes right without it
+    /// Shrink a run that fails with this mutation and passes without it
     #[cfg(feature = "mutations")]
     #[arg(long, value_parser = super::mutations::named)]
     mutation: Option<Mutation>,
@@ -60,20 +58,18 @@ impl ShrinkArgs {
     }
 }
 
-/// Which folder of scripts.
 #[derive(Debug, clap::Args)]
 pub(crate) struct FolderArgs {
-    /// The folder
+    /// The folder that contains the scripts
     #[arg(default_value = "simulations/plans")]
     folder: PathBuf,
     #[command(flatten)]
     outputs: Outputs,
 }
 
-/// Where regressions are.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RegressionArgs {
-    /// The folder, which has seeds.txt (`SEED NODES what was found`) and scripts
+    /// The folder that contains seeds.txt (lines of `SEED NODES DESCRIPTION`) and the scripts
     #[arg(default_value = "simulations/regressions")]
     folder: PathBuf,
     #[command(flatten)]
@@ -87,18 +83,20 @@ pub(crate) fn replay(args: &ReplayArgs) -> anyhow::Result<ExitCode> {
     conclude(&reports, began, &args.outputs)
 }
 
-/// Makes a failing run smaller.
+/// Searches for a smaller script that fails in the same way.
 pub(crate) fn shrink(args: &ShrinkArgs) -> anyhow::Result<ExitCode> {
     let script = match (&args.file, args.seed) {
         (Some(path), _) => Script::read(path)?,
         (None, Some(seed)) => Script::drawn(Options::draw(seed, usize::from(args.nodes))),
-        (None, None) => bail!("name a script or a seed that fails"),
+        (None, None) => bail!("specify a failing script or --seed"),
     };
     let Some(shrunk) = shrink::shrink(&script, Duration::from_secs(args.seconds), |script| args.failure(script)) else {
-        println!("this run comes right: there is nothing to make smaller");
+        println!("this run passes, so there is nothing to shrink");
         return Ok(ExitCode::SUCCESS);
     };
-    let (from, to) = (&script, &shrunk.script);
+
+    let from = &script;
+    let to = &shrunk.script;
     println!(
         "from {} nodes, {} faults, {} steps to {}, {}, {}, in {} runs",
         from.options.nodes,
@@ -109,19 +107,21 @@ pub(crate) fn shrink(args: &ShrinkArgs) -> anyhow::Result<ExitCode> {
         to.steps.len(),
         shrunk.tried
     );
+
     to.write(&args.output)?;
-    let report = args.failure(to).context("what was found does not fail again")?;
+    let report = args.failure(to).context("the shrunk script did not fail when it was run again")?;
     println!("{report}");
-    println!("repeat it: shoal-simulations replay {}", args.output.display());
+    println!("to reproduce the failure, run: shoal-simulations replay {}", args.output.display());
     Ok(ExitCode::from(report.outcome.exit_code()))
 }
 
-/// Runs the scenarios of a folder, and prints what each measured.
+/// Runs the scenarios in a folder and prints the measurements of each.
 pub(crate) fn plans(args: &FolderArgs) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let plans = Script::folder(&args.folder)?;
     let scripts: Vec<Script> = plans.iter().map(|(_, script)| script.clone()).collect();
     let reports = run_scripts(&scripts);
+
     println!();
     for ((path, script), report) in plans.iter().zip(&reports) {
         let name = path.file_stem().unwrap_or_default().to_string_lossy();
@@ -133,37 +133,41 @@ pub(crate) fn plans(args: &FolderArgs) -> anyhow::Result<ExitCode> {
             report.simulated.as_secs_f64()
         );
         if script.options.pace > 1 {
-            println!("  with timers, and so the times below, stretched {} times", script.options.pace);
+            println!("  timers, and therefore the times below, are scaled by {}", script.options.pace);
         }
+
         for (what, time) in report.times() {
             if let Some(time) = time {
                 println!("  {what:<34} {:>12.2} s", time.as_secs_f64());
             }
         }
-        println!("  {:<34} {:>12.0} B/s", "a node says, all right", report.idle_bytes);
+        println!("  {:<34} {:>12.0} B/s", "idle traffic per node", report.idle_bytes);
         if let Some(moved) = report.moved {
-            println!("  {:<34} {:>12} for {}", "tasks started for those lost", moved.started, moved.needed);
+            println!("  {:<34} {:>12} for {}", "tasks started to replace lost ones", moved.started, moved.needed);
         }
     }
+
     conclude(&reports, began, &args.outputs)
 }
 
-/// Runs everything that once found a bug.
+/// Runs every seed and script that has found a bug in the past.
 pub(crate) fn regressions(args: &RegressionArgs) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let path = args.folder.join("seeds.txt");
-    let text = std::fs::read_to_string(&path).with_context(|| format!("{} cannot be read", path.display()))?;
+    let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+
     let mut scripts = Vec::new();
     for line in text.lines().filter(|line| !line.starts_with('#') && !line.trim().is_empty()) {
         let mut words = line.split_whitespace();
         let seed = words.next().and_then(|word| word.parse().ok());
         let nodes = words.next().and_then(|word| word.parse().ok()).filter(|nodes| (1..=NODES_MAX).contains(nodes));
         let (Some(seed), Some(nodes)) = (seed, nodes) else {
-            bail!("{}: expected `SEED NODES what was found`, not `{line}`", path.display());
+            bail!("{}: expected `SEED NODES DESCRIPTION`, but found `{line}`", path.display());
         };
         scripts.push(Script::drawn(Options::draw(seed, nodes)));
     }
     scripts.extend(Script::folder(&args.folder)?.into_iter().map(|(_, script)| script));
+
     let reports = run_scripts(&scripts);
     conclude(&reports, began, &args.outputs)
 }

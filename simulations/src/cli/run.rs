@@ -1,4 +1,4 @@
-//! `run`: many seeds, one seed twice, or a script.
+//! The `run` command runs many seeds, one seed twice, or a script.
 
 #![expect(clippy::print_stdout, reason = "the command's output")]
 
@@ -13,37 +13,36 @@ use shoal_simulations::workers;
 
 use super::{NOT_DETERMINISTIC, Outputs, conclude, run_scripts};
 
-/// What to run.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RunArgs {
-    /// Repeat exactly this seed, twice, and compare the trace hashes
+    /// Run only this seed, twice, and compare the trace hashes
     #[arg(long, conflicts_with = "seeds")]
     seed: Option<u64>,
     /// Run this many seeds
     #[arg(long, default_value_t = 50)]
     seeds: u64,
-    /// Begin with this seed [default: 1, so that every run of CI is the same]
+    /// Start with this seed
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// Simulate this many nodes; several numbers, separated by commas, run every seed with each
+    /// Simulate this many nodes; with a comma-separated list, run every seed at each size
     #[arg(long, default_value = "12", value_delimiter = ',', value_parser = clap::value_parser!(u16).range(1..=2000))]
     nodes: Vec<u16>,
     /// Run this script instead of seeds
     #[arg(long, value_name = "FILE", conflicts_with_all = ["seed", "seeds"])]
     plan: Option<PathBuf>,
-    /// Switch on exactly these faults instead of a random subset; `none` for none
+    /// Enable exactly these faults instead of a random subset; `none` disables all faults
     #[arg(long, value_delimiter = ',', value_parser = fault_or_none)]
     faults: Option<Vec<Option<Fault>>>,
-    /// Switch these faults off
+    /// Disable these faults
     #[arg(long, value_enum, value_delimiter = ',')]
     without: Vec<Fault>,
     /// Run every n-th seed twice and compare the trace hashes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     twice_every: Option<u64>,
-    /// Write the script of the first seed to this file, every step spelled out
+    /// Write the first seed's script, with all its steps, to this file
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
-    /// Break the shoal on purpose: the run must fail
+    /// Break the cluster on purpose, to show that the run fails
     #[arg(long, value_enum)]
     sabotage: Option<Sabotage>,
     #[command(flatten)]
@@ -54,20 +53,21 @@ fn fault_or_none(text: &str) -> Result<Option<Fault>, String> {
     if text == "none" { Ok(None) } else { <Fault as clap::ValueEnum>::from_str(text, true).map(Some) }
 }
 
-/// Runs what was asked for.
 pub(crate) fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let scripts = scripts(args)?;
     if !cfg!(feature = "released") && args.faults.iter().flatten().any(|fault| *fault == Some(Fault::MixedVersions)) {
         eprintln!(
-            "this build lacks the released core: nodes only restart where they would change to it (--features released)"
+            "this build has no released cores, so nodes restart instead of changing release; build with --features released"
         );
     }
     if let (Some(path), Some(script)) = (&args.record, scripts.first()) {
         script.write(path)?;
     }
+
     let reports = run_scripts(&scripts);
     let code = conclude(&reports, began, &args.outputs)?;
+
     let twice: Vec<usize> = match (args.seed, args.twice_every) {
         (Some(_), _) => (0..scripts.len()).collect(),
         (None, Some(every)) => (0..scripts.len()).step_by(usize::try_from(every)?).collect(),
@@ -83,6 +83,7 @@ fn scripts(args: &RunArgs) -> anyhow::Result<Vec<Script>> {
     if let Some(path) = &args.plan {
         return Ok(vec![Script::read(path)?]);
     }
+
     let seeds = match args.seed {
         Some(seed) => seed..seed.saturating_add(1),
         None => args.first..args.first.saturating_add(args.seeds),
@@ -101,26 +102,28 @@ fn scripts(args: &RunArgs) -> anyhow::Result<Vec<Script>> {
         .collect())
 }
 
-/// Runs some of the scripts once more and compares the trace hashes.
+/// Runs the scripts at the given indexes again. Returns `true` if all trace hashes are unchanged.
 fn repeats(scripts: &[Script], reports: &[Report], places: &[usize]) -> bool {
     if places.is_empty() {
         return true;
     }
+
     let again: Vec<Script> = places.iter().map(|place| scripts[*place].clone()).collect();
     let again = workers::run_all(&again, false, |_| {}, |_| {});
+
     let mut same = true;
     for (place, report) in places.iter().zip(&again) {
         let first = &reports[*place];
         if first.hash != report.hash {
-            let (seed, nodes) = (report.options.seed, report.options.nodes);
             println!(
-                "NOT DETERMINISTIC: seed {seed} nodes {nodes} gave two traces, {} and {}",
-                first.hash, report.hash
+                "NOT DETERMINISTIC: seed {} with {} nodes produced the traces {} and {}",
+                report.options.seed, report.options.nodes, first.hash, report.hash
             );
             same = false;
         }
     }
-    println!("{} runs were repeated{}", again.len(), if same { " and gave the same traces" } else { "" });
+
+    println!("{} runs were repeated{}", again.len(), if same { " and produced the same traces" } else { "" });
     same
 }
 
@@ -133,15 +136,15 @@ mod tests {
 
     /// Returns the scripts that a command line runs.
     fn read(line: &str) -> Vec<Script> {
-        match Cli::try_parse_from(line.split_whitespace()).expect("a command line").command {
-            Command::Run(args) => scripts(&args).expect("scripts"),
-            Command::Replay(args) => vec![Script::read(&args.file).expect("a script")],
-            _ => panic!("{line} repeats no run"),
+        match Cli::try_parse_from(line.split_whitespace()).expect("the command line is valid").command {
+            Command::Run(args) => scripts(&args).expect("the scripts are valid"),
+            Command::Replay(args) => vec![Script::read(&args.file).expect("the script is valid")],
+            _ => panic!("{line} does not start a run"),
         }
     }
 
     #[test]
-    fn the_command_that_is_printed_repeats_the_very_run() {
+    fn printed_command_reproduces_the_run() {
         for line in [
             "run --seeds 3 --nodes 4".to_owned(),
             "run --seeds 2 --nodes 4 --faults loss,crash".to_owned(),

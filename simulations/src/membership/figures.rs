@@ -1,4 +1,4 @@
-//! The figures of a run.
+//! The measurements of a membership run.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,25 +8,23 @@ use super::FRAMING_BYTES;
 /// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Figures {
-    /// Of each crash that all live nodes came to know: how long that took.
+    /// For each crash that all live nodes detected, how long the detection took.
     pub detected: Vec<Duration>,
-    /// Crashes that some live node did not know of in time.
+    /// The number of crashes that some live node did not detect in time.
     pub missed: usize,
-    /// How often a node was declared down by another while it ran.
+    /// How often a running node was declared down.
     pub false_deaths: u64,
-    /// How often a node was suspected by another while it ran.
+    /// How often a running node was suspected.
     pub false_suspicions: u64,
-    /// Messages sent.
     pub messages: u64,
-    /// Their bytes, without framing.
+    /// The bytes of all messages, without framing.
     pub bytes: u64,
-    /// Messages and bytes of the idle time before the first crash, of which the first half does not count.
+    /// The messages and bytes sent in the second half of the idle time before the first crash.
     pub idle: (u64, u64),
-    /// How long of the idle time counts.
+    /// The length of that second half.
     pub idle_time: Duration,
     /// Simulated time of the whole run.
     pub simulated: Duration,
-    /// How many nodes there were.
     pub nodes: usize,
 }
 
@@ -35,7 +33,7 @@ pub struct Figures {
 pub struct Spread(Vec<Duration>);
 
 impl Spread {
-    /// Returns the value that so many of a hundred do not exceed; zero if there are none.
+    /// Returns a percentile of the sample, or zero if the sample is empty.
     pub fn percentile(&self, percent: usize) -> Duration {
         let place = (self.0.len() * percent).div_ceil(100).max(1) - 1;
         self.0.get(place).copied().unwrap_or_default()
@@ -43,20 +41,20 @@ impl Spread {
 }
 
 impl Figures {
-    /// Returns how the times of detection spread.
+    /// Returns the distribution of the detection times.
     pub fn spread(&self) -> Spread {
         let mut sorted = self.detected.clone();
         sorted.sort_unstable();
         Spread(sorted)
     }
 
-    /// Returns the bytes that an idle node sends per second, framing included.
+    /// Returns the bytes that an idle node sends per second, including framing.
     pub fn idle_bytes_per_second(&self) -> u64 {
         let (messages, bytes) = self.idle;
         per_second(bytes + messages * FRAMING_BYTES, self.nodes, self.idle_time)
     }
 
-    /// Returns the bytes that a node sends per second over the whole run, framing included.
+    /// Returns the bytes that a node sends per second over the whole run, including framing.
     pub fn bytes_per_second(&self) -> u64 {
         per_second(self.bytes + self.messages * FRAMING_BYTES, self.nodes, self.simulated)
     }
@@ -73,7 +71,7 @@ impl fmt::Display for Figures {
         if !self.detected.is_empty() || self.missed > 0 {
             writeln!(
                 f,
-                "  all know of a crash    p50 {:>6.2} s  p99 {:>6.2} s  max {:>6.2} s  ({} crashes, {} missed)",
+                "  crash detected by all  p50 {:>6.2} s  p99 {:>6.2} s  max {:>6.2} s  ({} crashes, {} missed)",
                 spread.percentile(50).as_secs_f64(),
                 spread.percentile(99).as_secs_f64(),
                 spread.percentile(100).as_secs_f64(),
@@ -82,6 +80,7 @@ impl fmt::Display for Figures {
             )?;
         }
         writeln!(f, "  false deaths           {:>6}  false suspicions {}", self.false_deaths, self.false_suspicions)?;
+
         let node_seconds = self.nodes as f64 * self.idle_time.as_secs_f64().max(0.001);
         writeln!(
             f,

@@ -1,4 +1,4 @@
-//! The network of the membership harness: a LAN that loses messages, slow nodes, crashes with and without a reset.
+//! The network of the membership harness: a lossy LAN with slow nodes and crashes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,15 +9,15 @@ use shoal_cluster::seed::Stream;
 use super::queue::Queue;
 use super::{Figures, Output, Place, Protocol, Scenario};
 
-/// Delay of a message on a LAN: from the first, up to the second more.
+/// The minimum delay of a message on a LAN, and the maximum jitter on top of it.
 const DELAY_MICROS: (u64, u64) = (200, 1_800);
-/// A connection that was idle for this long is closed, as the transport does.
+/// A connection is closed after this idle time, as in the real transport.
 const CONNECTION_IDLE: Duration = Duration::from_secs(60);
 /// Time between a crashed node's return and the next crash.
 const RETURN: Duration = Duration::from_secs(20);
-/// Time that a crashed node stays away after all know.
+/// How long a crashed node stays down after all nodes have detected the crash.
 const AWAY: Duration = Duration::from_secs(5);
-/// Nodes through which a returning node joins.
+/// The number of contacts through which a restarted node joins.
 const CONTACTS: usize = 3;
 
 enum Event<M> {
@@ -40,9 +40,9 @@ struct Network<'a, P: Protocol> {
     random: Stream,
     queue: Queue<Event<P::Message>>,
     nodes: Vec<Node<P>>,
-    /// When each pair spoke last, in one direction, by sender and receiver; `None` for never.
+    /// The time of the last message from each sender to each receiver.
     spoke: Vec<Option<Instant>>,
-    /// Who has yet to learn of the crash under way.
+    /// The nodes that have not detected the current crash yet.
     unaware: BTreeSet<usize>,
     crashed: Option<usize>,
     figures: Figures,
@@ -52,13 +52,16 @@ struct Network<'a, P: Protocol> {
 pub fn run<P: Protocol>(scenario: &Scenario) -> Figures {
     let mut network: Network<'_, P> = Network::new(scenario);
     network.advance(scenario.idle / 2);
+
     let before = (network.figures.messages, network.figures.bytes);
     network.advance(scenario.idle / 2);
     network.figures.idle = (network.figures.messages - before.0, network.figures.bytes - before.1);
     network.figures.idle_time = scenario.idle / 2;
+
     for _ in 0..scenario.crashes {
         network.crash();
     }
+
     network.figures.simulated = network.now.since(Instant::default());
     network.figures
 }
@@ -79,6 +82,7 @@ impl<'a, P: Protocol> Network<'a, P> {
             crashed: None,
             figures: Figures { nodes: count, ..Figures::default() },
         };
+
         for number in 0..count {
             let node = Node {
                 running: None,
@@ -98,7 +102,9 @@ impl<'a, P: Protocol> Network<'a, P> {
         for part in seed.chunks_mut(8) {
             part.copy_from_slice(&self.random.next().to_be_bytes());
         }
-        let (count, now) = (self.scenario.nodes, self.now);
+
+        let count = self.scenario.nodes;
+        let now = self.now;
         let node = &mut self.nodes[number];
         node.run += 1;
         let place = Place { number, count, run: node.run, seed, contacts };
@@ -107,13 +113,14 @@ impl<'a, P: Protocol> Network<'a, P> {
         self.carry_out(number);
     }
 
-    /// One node crashes; when all know, or patience ends, it comes back.
+    /// Crashes a random node, and restarts it once all nodes have detected the crash or the time limit has passed.
     fn crash(&mut self) {
         let victim = self.random.below(self.nodes.len() as u64) as usize;
         let since = self.now;
         self.nodes[victim].running = None;
         self.crashed = Some(victim);
         self.unaware = (0..self.nodes.len()).filter(|number| *number != victim).collect();
+
         if self.scenario.reset {
             for to in 0..self.nodes.len() {
                 if to != victim && self.connected(victim, to) {
@@ -122,12 +129,14 @@ impl<'a, P: Protocol> Network<'a, P> {
                 }
             }
         }
-        self.run_until(since + self.scenario.patience, |network| network.unaware.is_empty());
+
+        self.run_until(since + self.scenario.time_limit, |network| network.unaware.is_empty());
         if self.unaware.is_empty() {
             self.figures.detected.push(self.now.since(since));
         } else {
             self.figures.missed += 1;
         }
+
         self.advance(AWAY);
         self.crashed = None;
         let others: Vec<usize> = (0..self.nodes.len()).filter(|number| *number != victim).collect();
@@ -144,10 +153,9 @@ impl<'a, P: Protocol> Network<'a, P> {
 
     fn advance(&mut self, time: Duration) {
         self.run_until(self.now + time, |_| false);
-        // Nothing else was due.
     }
 
-    /// Runs until `end`, or until `done`, whichever is first.
+    /// Runs until `end` or until `done` returns `true`, whichever comes first.
     fn run_until(&mut self, end: Instant, done: impl Fn(&Self) -> bool) {
         while let Some((at, event)) = self.queue.pop(end) {
             self.now = at;
@@ -190,7 +198,7 @@ impl<'a, P: Protocol> Network<'a, P> {
         self.carry_out(number);
     }
 
-    /// A crashed node's host answers a dial, if it answers at all.
+    /// Refuses a connection to a crashed node, if the scenario has resets.
     fn refuse(&mut self, from: usize, to: usize) {
         if self.scenario.reset && self.crashed == Some(to) {
             let at = self.now + self.delay(to, from);
@@ -213,6 +221,7 @@ impl<'a, P: Protocol> Network<'a, P> {
                 Output::Down(_) => self.figures.false_deaths += 1,
             }
         }
+
         let Some(running) = &self.nodes[number].running else { return };
         let due = running.due().max(self.now);
         if due < self.nodes[number].timer {
@@ -227,6 +236,7 @@ impl<'a, P: Protocol> Network<'a, P> {
         if self.random.below(1_000) < self.scenario.loss_permille {
             return;
         }
+
         let at = self.now + self.delay(from, to);
         let count = self.nodes.len();
         self.spoke[from * count + to] = Some(self.now);

@@ -1,4 +1,4 @@
-//! Our own membership plane behind the harness's [`Protocol`].
+//! Adapts shoal's membership protocol to the harness's [`Protocol`].
 
 use shoal_cluster::config::MembershipConfig;
 use shoal_cluster::gossip::message::Message;
@@ -10,17 +10,17 @@ use shoal_cluster::{Event, Instant, NodeId};
 
 use super::{Output, Place, Protocol};
 
-/// The membership plane of one core.
+/// The membership state of one core.
 #[derive(Debug)]
 pub struct Ours(Membership);
 
-/// The greatest incarnation that was made durable.
+/// The highest incarnation that was made durable.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Incarnation(u64);
 
 pub(crate) fn id(number: usize) -> NodeId {
     let mut bits = [0; 32];
-    // Neighbours by number are not neighbours by id, and back by multiplication with the inverse.
+    // Scramble the index, so that neighbouring indexes get distant ids. `number` multiplies by the inverse.
     bits[..4].copy_from_slice(&(number as u32).wrapping_mul(0x9E37_79B1).to_be_bytes());
     bits[4] = 1;
     NodeId(bits)
@@ -32,7 +32,7 @@ pub(crate) fn number(id: NodeId) -> usize {
 }
 
 pub(crate) fn meta(number: usize) -> NodeMeta {
-    let name = Name::new(&format!("node-{number:04}")).expect("letters, a dash and digits");
+    let name = Name::new(&format!("node-{number:04}")).expect("the name is valid");
     let address = [10, (number >> 16) as u8, (number >> 8) as u8, number as u8];
     NodeMeta {
         wire_version: 1,
@@ -53,9 +53,11 @@ impl Protocol for Ours {
     fn start(place: &Place, disk: &mut Incarnation, now: Instant) -> Self {
         let contacts: Contacts = place.contacts.iter().map(|number| (id(*number), meta(*number).gossip)).collect();
         let random = Stream::new(&place.seed, "membership");
-        let (own, incarnation) = (place.number, disk.0 + 1);
+        let own = place.number;
+        let incarnation = disk.0 + 1;
         let config = MembershipConfig::default();
         let mut membership = Membership::new(id(own), meta(own), incarnation, contacts, config, random, now);
+
         if place.contacts.is_empty() {
             for other in (0..place.count).filter(|other| *other != own) {
                 let member =
@@ -107,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_comes_back_from_its_id() {
+    fn index_round_trips_through_its_id() {
         for wanted in [0, 1, 2, 999, 12_345, 9_999_999] {
             assert_eq!(number(id(wanted)), wanted);
         }

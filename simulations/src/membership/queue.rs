@@ -1,11 +1,10 @@
-//! The queue of events: by time, then by order of entry, so that a seed gives one run.
+//! An event queue ordered by time and then by insertion, so that runs are deterministic.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use shoal_cluster::Instant;
 
-/// Events with their times.
 #[derive(Debug)]
 pub(crate) struct Queue<E> {
     heap: BinaryHeap<Reverse<(Instant, u64, usize)>>,
@@ -34,12 +33,13 @@ impl<E> Queue<E> {
         self.heap.push(Reverse((at, self.sequence, slot)));
     }
 
-    /// Takes out the next event if it is due at `end` or before.
+    /// Removes and returns the next event if it is due at or before `end`.
     pub(crate) fn pop(&mut self, end: Instant) -> Option<(Instant, E)> {
         let Reverse((at, _, _)) = self.heap.peek()?;
         if *at > end {
             return None;
         }
+
         let Reverse((at, _, slot)) = self.heap.pop()?;
         self.free.push(slot);
         self.events[slot].take().map(|event| (at, event))

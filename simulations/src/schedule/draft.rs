@@ -1,4 +1,4 @@
-//! The faults of machines and of the network, drawn second by second.
+//! Generates machine and network faults, second by second.
 
 use shoal_cluster::seed::Stream;
 
@@ -7,11 +7,20 @@ use crate::options::{Fault, Options};
 use crate::step::{Step, Timed};
 use crate::workload::objects::SHARED_DATA;
 
-/// Returns the faults of these options.
+/// Generates the fault steps for these options.
 pub(super) fn faults(options: &Options, lasting: bool) -> Vec<Timed> {
     let longer = if options.stream("lengths").below(4) == 0 { LONGER } else { 1 };
-    let (random, reach, steps) = (options.stream("faults"), options.stream("reach"), Vec::new());
-    let mut draft = Draft { options, random, reach, steps, at_ms: 0, lasting, longer, split: false };
+    let mut draft = Draft {
+        options,
+        random: options.stream("faults"),
+        reach: options.stream("reach"),
+        steps: Vec::new(),
+        at_ms: 0,
+        lasting,
+        longer,
+        split: false,
+    };
+
     draft.beginning();
     for second in 0..options.safety_s {
         draft.at_ms = second * 1_000;
@@ -28,21 +37,20 @@ pub(super) fn faults(options: &Options, lasting: bool) -> Vec<Timed> {
 struct Draft<'a> {
     options: &'a Options,
     random: Stream,
-    /// Decides whether all of a node's links are cut. A stream of its own, so that other draws stay the same.
+    /// Decides whether a fault cuts all of a node's links. It is a separate stream, so that other draws do not shift.
     reach: Stream,
     steps: Vec<Timed>,
     at_ms: u64,
-    /// Whether partitions last long, as in a third of the worlds: each side declares the other down.
+    /// Whether partitions last long enough for each side to declare the other down, as in a third of the worlds.
     lasting: bool,
-    /// By how much longer nodes are down and daemons are paused, in a quarter of the worlds: fenced slots start
-    /// elsewhere.
+    /// Multiplies the length of crashes and pauses in a quarter of the worlds, so that fenced slots start elsewhere.
     longer: u64,
-    /// Whether the network is split.
+    /// Whether the network is partitioned.
     split: bool,
 }
 
 impl Draft<'_> {
-    /// Steps from the start on, and those that happen once.
+    /// Generates the steps that apply from the start, and the steps that happen only once.
     fn beginning(&mut self) {
         for node in 0..self.options.nodes {
             if self.options.has(Fault::Drift) {
@@ -54,6 +62,7 @@ impl Draft<'_> {
                 self.push(Step::SetClock { node, off_ms });
             }
         }
+
         let nodes = self.options.nodes;
         if self.options.has(Fault::JoinStorm) && nodes > 1 {
             self.at_ms = 1_000 * self.random.below(self.options.safety_s.max(1));
@@ -68,32 +77,48 @@ impl Draft<'_> {
     }
 
     fn network(&mut self) {
-        if self.strikes(Fault::Partition, 8) {
+        if self.happens(Fault::Partition, 8) {
             let nodes: Vec<usize> = (0..self.options.nodes).collect();
             let count = 1 + self.random.below(nodes.len().max(2) as u64 - 1) as usize;
             let side = self.random.choose(&nodes, count);
-            // Another split would connect some nodes of both sides.
+            // A second partition would reconnect some nodes of the two sides.
             if !(self.lasting && std::mem::replace(&mut self.split, true)) {
                 self.push(Step::Split { side });
             }
         }
-        if self.strikes(Fault::OneWay, 8) {
-            let (from, to) = (self.node(), self.node());
-            // One direction of hundreds hardly matters: half of the time a node can send nothing, or receive nothing.
+
+        if self.happens(Fault::OneWay, 8) {
+            let from = self.node();
+            let to = self.node();
+            // One broken link among hundreds hardly matters, so half of the time a node cannot send or receive at all.
             match self.reach.below(4) {
-                0 => (0..self.options.nodes).for_each(|to| self.push(Step::Cut { from, to })),
-                1 => (0..self.options.nodes).for_each(|from| self.push(Step::Cut { from, to })),
+                0 => {
+                    for to in 0..self.options.nodes {
+                        self.push(Step::Cut { from, to });
+                    }
+                }
+                1 => {
+                    for from in 0..self.options.nodes {
+                        self.push(Step::Cut { from, to });
+                    }
+                }
                 _ => self.push(Step::Cut { from, to }),
             }
         }
-        if self.strikes(Fault::Partial, 8) {
-            let (a, only) = (self.node(), self.node());
-            // Likewise: half of the time a node and only one other hear each other.
-            match self.reach.below(2) {
-                0 => (0..self.options.nodes).filter(|b| *b != only).for_each(|b| self.push(Step::Sever { a, b })),
-                _ => self.push(Step::Sever { a, b: only }),
+
+        if self.happens(Fault::Partial, 8) {
+            let a = self.node();
+            let only = self.node();
+            // For the same reason, half of the time a node can reach only one peer.
+            if self.reach.below(2) == 0 {
+                for b in (0..self.options.nodes).filter(|b| *b != only) {
+                    self.push(Step::Sever { a, b });
+                }
+            } else {
+                self.push(Step::Sever { a, b: only });
             }
         }
+
         let broken = [Fault::Partition, Fault::OneWay, Fault::Partial].iter().any(|fault| self.options.has(*fault));
         let join_percent = if self.lasting { 2 } else { 12 };
         if broken && self.random.below(100) < join_percent {
@@ -103,94 +128,105 @@ impl Draft<'_> {
     }
 
     fn machines(&mut self) {
-        let (node, down_ms) = (self.node(), 200 + self.longer * self.random.below(DOWN_MS_MAX));
-        if self.strikes(Fault::Crash, 15) {
+        let node = self.node();
+        let down_ms = 200 + self.longer * self.random.below(DOWN_MS_MAX);
+
+        if self.happens(Fault::Crash, 15) {
             let after = self.random.below(12);
             self.push(Step::Crash { node, after, down_ms, power: false });
         }
-        if self.strikes(Fault::PowerLoss, 8) {
+        if self.happens(Fault::PowerLoss, 8) {
             let after = self.random.below(12);
             self.push(Step::Crash { node, after, down_ms, power: true });
         }
-        if self.strikes(Fault::Flapping, 3) {
-            let (times, every_ms) = (2 + self.random.below(5), 500 + self.random.below(6_000));
+        if self.happens(Fault::Flapping, 3) {
+            let times = 2 + self.random.below(5);
+            let every_ms = 500 + self.random.below(6_000);
             self.push(Step::Flap { node, times, every_ms });
         }
-        if self.strikes(Fault::Pause, 6) {
+        if self.happens(Fault::Pause, 6) {
             let ms = 100 + self.longer * self.random.below(15_000);
             self.push(Step::Pause { node, ms });
         }
-        if self.strikes(Fault::Slow, 5) {
-            let (delay_ms, ms) = (100 + self.random.below(5_000), 1_000 + self.random.below(30_000));
+        if self.happens(Fault::Slow, 5) {
+            let delay_ms = 100 + self.random.below(5_000);
+            let ms = 1_000 + self.random.below(30_000);
             self.push(Step::Slow { node, delay_ms, ms });
         }
     }
 
     fn disks(&mut self) {
         let node = self.node();
-        if self.strikes(Fault::LostDisk, 2) {
-            let (down_ms, roll) = (200 + self.random.below(DOWN_MS_MAX), self.roll());
-            // What was written a moment ago is nowhere else yet.
-            if roll % 2 == 0 {
+        if self.happens(Fault::LostDisk, 2) {
+            let down_ms = 200 + self.random.below(DOWN_MS_MAX);
+            let roll = self.roll();
+            // Write just before the loss, so that the write is not replicated yet.
+            if roll.is_multiple_of(2) {
                 self.push(Step::Write { service: node as u64, node, roll });
             }
-            // Nor are the parts of a secret or config, which count only together.
-            if (roll >> 1) % 2 == 0 {
+            // Do the same for a secret or config, which is usable only with all of its parts.
+            if (roll >> 1).is_multiple_of(2) {
                 self.push(Step::Object { object: SHARED_DATA[(roll >> 2) as usize % 2], node, roll });
             }
             self.push(Step::LoseDisk { node, down_ms });
         }
-        if self.strikes(Fault::FullDisk, 3) {
+
+        if self.happens(Fault::FullDisk, 3) {
             let ms = 500 + self.random.below(10_000);
             self.push(Step::FillDisk { node, ms });
         }
-        if self.strikes(Fault::FailedSync, 6) {
+        if self.happens(Fault::FailedSync, 6) {
             self.push(Step::FailSync { node });
         }
     }
 
     fn clocks(&mut self) {
         let node = self.node();
-        if self.strikes(Fault::Step, 3) {
+        if self.happens(Fault::Step, 3) {
             let off_ms = self.signed(STEP_MS_MAX / 2);
             self.push(Step::SetClock { node, off_ms });
         }
-        if self.strikes(Fault::Jump, 2) {
+        if self.happens(Fault::Jump, 2) {
             let off_ms = self.signed(JUMP_MS_MAX);
             self.push(Step::SetClock { node, off_ms });
         }
     }
 
     fn containers(&mut self) {
-        if self.strikes(Fault::Exit, 20) {
-            let (pick, code) = (self.roll(), self.random.below(3) as i32);
+        if self.happens(Fault::Exit, 20) {
+            let pick = self.roll();
+            let code = self.random.below(3) as i32;
             self.push(Step::Exit { pick, code });
         }
-        if self.strikes(Fault::Hang, 10) {
+        if self.happens(Fault::Hang, 10) {
             let pick = self.roll();
             self.push(Step::Hang { pick });
         }
-        if self.strikes(Fault::Refuse, 4) {
-            let (node, ms) = (self.node(), 500 + self.random.below(10_000));
+        if self.happens(Fault::Refuse, 4) {
+            let node = self.node();
+            let ms = 500 + self.random.below(10_000);
             self.push(Step::Refuse { node, ms });
         }
     }
 
     fn others(&mut self) {
-        if self.strikes(Fault::MixedVersions, 4) {
+        if self.happens(Fault::MixedVersions, 4) {
             let node = self.node();
             self.push(Step::Downgrade { node });
         }
-        if self.strikes(Fault::Hostile, 30) {
-            let (from, to, roll) = (self.node(), self.node(), self.roll());
+        if self.happens(Fault::Hostile, 30) {
+            let from = self.node();
+            let to = self.node();
+            let roll = self.roll();
             self.push(Step::Garbage { from, to, roll });
         }
-        if self.strikes(Fault::Hostile, 60) {
+        if self.happens(Fault::Hostile, 60) {
             let pick = self.roll();
             self.push(Step::Replay { pick });
         }
-        if self.strikes(Fault::Buggify, 80) {
-            let (node, roll) = (self.node(), self.roll());
+        if self.happens(Fault::Buggify, 80) {
+            let node = self.node();
+            let roll = self.roll();
             self.push(Step::Poke { node, roll });
         }
     }
@@ -199,8 +235,8 @@ impl Draft<'_> {
         self.steps.push(Timed { at_ms: self.at_ms, step });
     }
 
-    /// Draws in any case, so that a fault that is off does not shift the others.
-    fn strikes(&mut self, fault: Fault, percent: u64) -> bool {
+    /// Decides whether a fault happens. Always draws a number, so that disabling one fault does not shift the others.
+    fn happens(&mut self, fault: Fault, percent: u64) -> bool {
         self.random.below(100) < percent && self.options.has(fault)
     }
 
@@ -208,7 +244,7 @@ impl Draft<'_> {
         self.random.below(self.options.nodes as u64) as usize
     }
 
-    /// Draws a number that every file format can hold.
+    /// Draws a 63-bit number, which fits a TOML integer.
     fn roll(&mut self) -> u64 {
         self.random.next() >> 1
     }

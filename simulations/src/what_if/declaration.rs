@@ -1,4 +1,4 @@
-//! What an operator declares for a drill, in TOML: services and nodes.
+//! The TOML files that describe the services and nodes of a what-if simulation.
 
 use std::collections::BTreeMap;
 
@@ -10,51 +10,48 @@ use shoal_cluster::name::Name;
 
 use super::WhatIfError;
 
-/// The services that an operator declares.
+/// A file of `[[service]]` tables.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Services {
-    /// Each of them, as `[[service]]`.
     pub service: Vec<ServiceLine>,
 }
 
-/// One service. Its optional parts are those of `shoal service create`.
+/// One service. The optional keys correspond to flags of `shoal service create`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceLine {
-    /// Its name.
     pub name: String,
     /// How many tasks should run. Default 1.
     #[serde(default = "one")]
     pub replicas: u32,
-    /// Whether one task runs on every node that may run it instead. Default false.
+    /// Whether to run one task on every eligible node instead. Default false.
     #[serde(default)]
     pub global: bool,
-    /// What each task reserves, in thousandths of a CPU. Default 0.
+    /// The CPU that each task reserves, in thousandths of a CPU. Default 0.
     #[serde(default)]
     pub reserve_millicpus: u32,
-    /// What each task reserves, in MiB. Default 0.
+    /// The memory that each task reserves, in MiB. Default 0.
     #[serde(default)]
     pub reserve_memory_mib: u64,
-    /// What a node must be to run it, such as `node.labels.disk==ssd`. Default none.
+    /// Placement constraints, such as `node.labels.disk==ssd`. Default none.
     #[serde(default)]
     pub constraints: Vec<Constraint>,
-    /// Over which labels the tasks are spread, such as `node.labels.zone`. Default none.
+    /// The labels to spread the tasks over, such as `node.labels.zone`. Default none.
     #[serde(default)]
     pub spread: Vec<Spread>,
-    /// How many of its tasks one node may run. Default 0, no bound.
+    /// The maximum number of tasks on one node. Default 0, which means no limit.
     #[serde(default)]
     pub replicas_max_per_node: u32,
-    /// The named volumes that its tasks mount: they run where these are. Default none.
+    /// The named volumes that the tasks mount. Tasks run on the node that holds their volumes. Default none.
     #[serde(default)]
     pub volumes: Vec<VolumeName>,
 }
 
-/// The nodes that an operator has.
+/// A file of `[[node]]` tables.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Nodes {
-    /// Each of them, as `[[node]]`.
     pub node: Vec<NodeLine>,
 }
 
@@ -62,15 +59,14 @@ pub struct Nodes {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeLine {
-    /// Its name.
     pub name: String,
-    /// CPUs that it has. Default 4.
+    /// The number of CPUs. Default 4.
     #[serde(default = "four")]
     pub cpus: u32,
-    /// Memory that it has, in MiB. Default 8192.
+    /// The memory in MiB. Default 8192.
     #[serde(default = "eight_gib")]
     pub memory_mib: u64,
-    /// Its labels, by which constraints and preferences choose. Default none.
+    /// The labels that constraints and spread preferences refer to. Default none.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
 }
@@ -88,7 +84,7 @@ fn eight_gib() -> u64 {
 }
 
 impl Services {
-    /// Returns what is declared as the core takes it.
+    /// Converts the declarations to service specs.
     pub fn specs(&self) -> Result<Vec<ServiceSpec>, WhatIfError> {
         self.service.iter().map(ServiceLine::spec).collect()
     }
@@ -96,11 +92,11 @@ impl Services {
 
 impl ServiceLine {
     fn spec(&self) -> Result<ServiceSpec, WhatIfError> {
-        let name = Name::new(&self.name).map_err(|error| {
-            WhatIfError::Declaration(format!("{:?} cannot be a service's name: {error}", self.name))
-        })?;
+        let name = Name::new(&self.name)
+            .map_err(|error| WhatIfError::Declaration(format!("invalid service name {:?}: {error}", self.name)))?;
         let mut task = TaskSpec::new(ImageRef { reference: self.name.clone(), digest: None });
         task.container.mounts = self.volumes.iter().cloned().map(Mount::volume).collect();
+
         Ok(ServiceSpec {
             mode: if self.global { Mode::Global } else { Mode::Replicated },
             reserved: Reserved {

@@ -1,4 +1,4 @@
-//! The report of a drill.
+//! The report of a what-if simulation.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,38 +8,46 @@ use shoal_cluster::name::Name;
 
 use super::Fault;
 
-/// How one service fared.
+/// The availability of one service after the fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dip {
-    /// Its name.
     pub service: String,
     /// How many tasks should run.
     pub replicas: u32,
-    /// Fewest that ran.
+    /// The fewest tasks that ran.
     pub least: u32,
-    /// How long fewer ran than should.
+    /// How long fewer tasks ran than should.
     pub below: Duration,
-    /// How long none ran.
+    /// How long no task ran.
     pub none: Duration,
-    /// How many ran in the end.
+    /// How many tasks ran at the end.
     pub end: u32,
-    /// How many slots have no node in the end: they do not fit, or wait.
+    /// How many slots were unassigned at the end, because they do not fit or wait for a volume.
     pub unplaced: u32,
-    /// The volume that they wait for, as it is on a node that is lost, cut off or drained.
+    /// The volume that those slots wait for, because its node is down, disconnected or drained.
     pub awaited: Option<VolumeName>,
 }
 
 impl Dip {
-    /// Returns the record of a service before the first count.
+    /// Returns the record of a service before the first sample.
     pub(super) fn new(service: &Name, replicas: u32) -> Self {
-        let (below, none) = (Duration::ZERO, Duration::ZERO);
-        let service = service.to_string();
-        Self { service, replicas, least: replicas, below, none, end: 0, unplaced: 0, awaited: None }
+        Self {
+            service: service.to_string(),
+            replicas,
+            least: replicas,
+            below: Duration::ZERO,
+            none: Duration::ZERO,
+            end: 0,
+            unplaced: 0,
+            awaited: None,
+        }
     }
 
     /// Records how many tasks run for the next `time`.
     pub(super) fn note(&mut self, runs: u32, time: Duration) {
-        (self.least, self.end) = (self.least.min(runs), runs);
+        self.least = self.least.min(runs);
+        self.end = runs;
+
         if runs < self.replicas {
             self.below += time;
         }
@@ -52,28 +60,27 @@ impl Dip {
 /// The result of the fault for one set of nodes.
 #[derive(Clone, Debug)]
 pub struct Trial {
-    /// The nodes, by name.
+    /// The names of the affected nodes.
     pub nodes: Vec<String>,
-    /// The services that dropped below their replicas.
+    /// The services that dropped below their replica count.
     pub dips: Vec<Dip>,
-    /// If these nodes were cut off: those that did among them.
+    /// If the nodes were disconnected, the services that dropped below their replica count on the disconnected side.
     pub alone: Vec<Dip>,
 }
 
-/// The result of a whole drill.
+/// The result of a what-if simulation.
 #[derive(Clone, Debug)]
 pub struct WhatIf {
-    /// What happened.
     pub fault: Fault,
-    /// Each set of nodes.
+    /// One trial for each set of nodes.
     pub trials: Vec<Trial>,
-    /// Whether there were more sets than were tried.
+    /// Whether only a random sample of the possible sets was tried.
     pub sampled: bool,
 }
 
 impl WhatIf {
-    /// Returns `true` if every service had all its replicas again in the end, and none was without any for longer.
-    /// What nodes that are cut off run does not count: the others answer for all.
+    /// Returns `true` if every service recovered all its replicas and was never fully down for longer than `none_max`.
+    /// The disconnected side of a partition is ignored, because the other side serves the clients.
     pub fn holds(&self, none_max: Duration) -> bool {
         self.trials.iter().flat_map(|trial| &trial.dips).all(|dip| dip.end >= dip.replicas && dip.none <= none_max)
     }
@@ -93,8 +100,13 @@ impl fmt::Display for WhatIf {
                 write_dips(f, alone)?;
             }
         }
+
         if self.sampled {
-            writeln!(f, "there are more sets of nodes than these: {} were drawn", self.trials.len())?;
+            writeln!(
+                f,
+                "there are too many sets of nodes to try them all, so {} were chosen at random",
+                self.trials.len()
+            )?;
         }
         Ok(())
     }
@@ -102,25 +114,28 @@ impl fmt::Display for WhatIf {
 
 fn write_dips(f: &mut fmt::Formatter<'_>, dips: &[Dip]) -> fmt::Result {
     if dips.is_empty() {
-        writeln!(f, "  nothing drops below its replicas")?;
+        writeln!(f, "  all services keep all their replicas")?;
     }
-    dips.iter().try_for_each(|dip| writeln!(f, "  {dip}"))
+    for dip in dips {
+        writeln!(f, "  {dip}")?;
+    }
+    Ok(())
 }
 
 impl fmt::Display for Dip {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (below, none) = (self.below.as_secs_f64(), self.none.as_secs_f64());
-        write!(f, "{}: {} of {} for {below:.1} s", self.service, self.least, self.replicas)?;
+        write!(f, "{}: {} of {} for {:.1} s", self.service, self.least, self.replicas, self.below.as_secs_f64())?;
         if self.none > Duration::ZERO {
-            write!(f, ", none at all for {none:.1} s")?;
+            write!(f, ", fully down for {:.1} s", self.none.as_secs_f64())?;
         }
+
         match (self.end >= self.replicas, self.unplaced, &self.awaited) {
-            (true, ..) => write!(f, ", then all again"),
-            (false, 0, _) => write!(f, ", and only {} in the end", self.end),
+            (true, ..) => write!(f, ", then recovered"),
+            (false, 0, _) => write!(f, ", and only {} at the end", self.end),
             (false, unplaced, Some(volume)) => {
                 write!(f, ", and {unplaced} would wait for volume {volume}, which is on a node that cannot run it")
             }
-            (false, unplaced, None) => write!(f, ", and {unplaced} would not fit on what is left"),
+            (false, unplaced, None) => write!(f, ", and {unplaced} would not fit on the remaining nodes"),
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Networks, secrets and configs: operators create and remove them, and let services use those that they know.
+//! Operators who create and remove networks, secrets and configs, and attach them to services.
 //!
-//! As with services, each object has one operator, at one node, but a quarter of them belong to all operators. One
-//! side of a partition may remove what services of the other side use; then tasks fail whose bytes do not arrive, as
-//! with the real executor.
+//! As with services, most objects have one operator on one node, and a quarter are shared. One side of a partition may
+//! remove an object that services on the other side use. As with the real executor, a task then fails if the contents
+//! do not arrive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,56 +23,59 @@ use super::{SHARED_OF, WRITE_LABEL, note};
 use crate::options::seed_bytes;
 use crate::world::World;
 
-/// Objects that operators know of.
+/// The number of object names that operators use.
 pub(crate) const OBJECTS: u64 = 9;
-/// A secret and a config that belong to all operators: they are written at any node.
+/// A shared secret and a shared config, which can be written on any node.
 pub(crate) const SHARED_DATA: [u64; 2] = [7, 11];
-/// Of so many services one uses what there is.
+/// One in this many services uses existing objects.
 const USERS_OF: u64 = 3;
-/// Longest secret, in bytes: two parts.
+/// The maximum size of a secret in bytes. A secret of this size has two parts.
 const DATA_BYTES_MAX: u64 = 100_000;
 
-/// Lets an operator create or remove an object.
+/// Creates an object, or removes it if it exists.
 pub(crate) fn write(world: &mut World, object: u64, node: usize, roll: u64) {
     let shared = object % SHARED_OF == SHARED_OF - 1;
     let at = world.manager(if shared { node } else { object as usize });
-    if !world.nodes[at].hears(world.at_us) {
+    if !world.nodes[at].is_responsive(world.at_us) {
         return;
     }
+
     let kind = [Kind::Network, Kind::Secret, Kind::Config][object as usize % 3];
     let key = Key::object(kind, &name(object));
     let Some(core) = world.core(at) else { return };
-    let present = find(core, &key).map(|(id, _)| id);
+    let existing = find(core, &key).map(|(id, _)| id);
+
     world.ledger.tried += 1;
     let write = world.ledger.tried;
-    let wanted = present.is_none().then_some(write);
-    let command = match present {
+    let wanted = existing.is_none().then_some(write);
+    let command = match existing {
         Some(id) => remove(kind, id),
         None => create(kind, object, write, roll),
     };
+
     match world.command(at, command) {
         Some(Err(CommandError::ObjectInUse { .. })) => world.count("objects in use"),
-        answer => note(world, (at, &key, shared), wanted, answer),
+        answer => note(world, at, &key, shared, wanted, answer),
     }
 }
 
-/// Lets an operator give a secret or config other bytes. That writes the services which have it, wherever their
-/// operators are.
+/// Replaces the contents of a secret or config. This also writes every service that uses it, whichever operator owns
+/// the service.
 pub(crate) fn rewrite(world: &mut World, object: u64, at: usize) {
     let (kind, key) = match object % 3 {
         1 => (DataKind::Secret, Key::object(Kind::Secret, &name(object))),
         _ => (DataKind::Config, Key::object(Kind::Config, &name(object))),
     };
-    let hears = world.nodes[at].hears(world.at_us);
-    let Some((core, (id, _))) = world.core(at).filter(|_| hears).and_then(|core| Some((core, find(core, &key)?)))
-    else {
-        return;
-    };
+    let is_responsive = world.nodes[at].is_responsive(world.at_us);
+    let Some(core) = world.core(at).filter(|_| is_responsive) else { return };
+    let Some((id, _)) = find(core, &key) else { return };
+
     let users =
         core.intent().services().filter(|service| service.spec.task.container.files.iter().any(|file| file.id == id));
     let mut keys: Vec<Key> = users.map(|service| Key::service(&service.spec.name)).collect();
     keys.push(key);
     world.ledger.rewritten.extend(keys);
+
     let plain = Plain(world.at_us.to_be_bytes().into());
     if let Some(Ok(_)) = world.command(at, Command::UpdateData { kind, id, plain }) {
         world.count("secrets and configs with other bytes");
@@ -80,7 +83,7 @@ pub(crate) fn rewrite(world: &mut World, object: u64, at: usize) {
 }
 
 fn name(object: u64) -> ObjectName {
-    ObjectName::new(&format!("thing{object}")).expect("a plain name")
+    ObjectName::new(&format!("thing{object}")).expect("the name is valid")
 }
 
 fn remove(kind: Kind, id: ObjectId) -> Command {
@@ -98,6 +101,7 @@ fn create(kind: Kind, object: u64, write: u64, roll: u64) -> Command {
     let new = NewObject { id, name: name(object), labels };
     let bytes = random.below(DATA_BYTES_MAX);
     let plain = Plain(vec![random.next() as u8; bytes as usize]);
+
     match kind {
         Kind::Secret => Command::CreateData { kind: DataKind::Secret, new, plain },
         Kind::Config => Command::CreateData { kind: DataKind::Config, new, plain },
@@ -105,7 +109,7 @@ fn create(kind: Kind, object: u64, write: u64, roll: u64) -> Command {
     }
 }
 
-/// Returns the object that a node holds under this key, and at which write it is.
+/// Returns the id and the write's sequence number of the object that a node holds under this key.
 pub(super) fn find(core: &Cluster, key: &Key) -> Option<(ObjectId, u64)> {
     let name = ObjectName::new(&key.name).ok()?;
     match key.kind()? {
@@ -120,7 +124,7 @@ fn seen<T>(object: &Object<T>) -> Option<(ObjectId, u64)> {
     Some((object.id, object.labels.get(WRITE_LABEL)?.parse().ok()?))
 }
 
-/// Returns the write of an object that an entry holds.
+/// Returns the sequence number of the object write that an entry holds.
 pub(super) fn number(entry: &Entry) -> Option<u64> {
     let value = entry.version.value.as_ref()?;
     let found = match entry.key.kind()? {
@@ -131,13 +135,14 @@ pub(super) fn number(entry: &Entry) -> Option<u64> {
     found.map(|(_, write)| write)
 }
 
-/// Lets some services use what their operator's node knows of.
+/// Attaches existing networks, secrets and configs to some services.
 pub(super) fn draw(core: &Cluster, spec: &mut ServiceSpec, roll: u64) {
     let mut random = Stream::new(&seed_bytes(roll), "uses");
     if random.below(USERS_OF) == 0 {
         let networks = core.intent().networks().keys().filter(|_| random.below(2) == 0).cloned();
-        let alias = Name::new("alias").expect("a plain name");
+        let alias = Name::new("alias").expect("the name is valid");
         spec.networks = networks.map(|network| Attachment { network, aliases: vec![alias.clone()] }).collect();
+
         let kinds = [DataKind::Secret, DataKind::Config];
         let objects =
             kinds.into_iter().flat_map(|kind| core.intent().data(kind).values().map(move |data| (kind, data)));
@@ -147,7 +152,7 @@ pub(super) fn draw(core: &Cluster, spec: &mut ServiceSpec, roll: u64) {
     drop_gone(core, spec);
 }
 
-/// Lets go of what was removed, without which no node takes the spec.
+/// Removes references to objects that no longer exist, because no node would accept the spec otherwise.
 pub(super) fn drop_gone(core: &Cluster, spec: &mut ServiceSpec) {
     spec.networks.retain(|attachment| core.intent().networks().contains_key(&attachment.network));
     let known = |file: &FileMount| core.intent().data(file.kind).values().any(|data| data.id == file.id);
@@ -155,11 +160,10 @@ pub(super) fn drop_gone(core: &Cluster, spec: &mut ServiceSpec) {
 }
 
 fn mount(kind: DataKind, data: &Object<DataSpec>) -> FileMount {
-    let (id, name, target) = (data.id, data.name.clone(), data.name.to_string());
-    FileMount { kind, id, name, target, uid: 0, gid: 0, mode: 0o444 }
+    FileMount { kind, id: data.id, name: data.name.clone(), target: data.name.to_string(), uid: 0, gid: 0, mode: 0o444 }
 }
 
-/// Returns the secrets and configs of which no node that is up has all bytes, apart from this one.
+/// Returns the secrets and configs whose contents are complete on no live node other than `node`.
 pub(super) fn unshared(world: &World, node: usize) -> BTreeSet<ObjectId> {
     let known =
         world.up().flat_map(|(_, core)| [DataKind::Secret, DataKind::Config].map(|kind| core.intent().data(kind)));
@@ -170,7 +174,7 @@ pub(super) fn unshared(world: &World, node: usize) -> BTreeSet<ObjectId> {
     unshared
 }
 
-/// Returns `true` if a node lacks bytes that a task is to get.
+/// Returns `true` if a node is missing the contents of a secret or config that a task needs.
 pub(crate) fn lacks_files(core: &Cluster, task: &TaskSpec) -> bool {
     task.container.files.iter().any(|file| !core.intent().encrypted().has(&file.id))
 }

@@ -1,4 +1,4 @@
-//! What operators write: the specs of services, drawn from a roll.
+//! Generates service specs from a random roll.
 
 use shoal_cluster::intent::model::constraint::{Constraint, Spread};
 use shoal_cluster::intent::model::service::{
@@ -19,13 +19,15 @@ pub(super) fn update(core: &Cluster, service: Service, write: u64, roll: u64) ->
     place(&mut spec, roll);
     draw_rebalance(&mut spec, roll);
     spec.labels.insert(WRITE_LABEL.to_owned(), write.to_string());
+
     if (roll >> 16) % 100 < 30 {
         spec.task.env.retain(|variable| variable == JOB);
         spec.task.env.push(format!("WRITE={write}"));
         let mut random = Stream::new(&seed_bytes(roll), "rollout");
         if !spec.mode.is_job() {
-            let together = together(core, spec.mode);
-            (spec.update, spec.rollback) = (config(&mut random, true, together), config(&mut random, false, together));
+            let scale = parallelism_scale(core, spec.mode);
+            spec.update = config(&mut random, true, scale);
+            spec.rollback = config(&mut random, false, scale);
             spec.task.restart = restart(roll);
         }
         objects::draw(core, &mut spec, roll);
@@ -35,31 +37,32 @@ pub(super) fn update(core: &Cluster, service: Service, write: u64, roll: u64) ->
     } else {
         objects::drop_gone(core, &mut spec);
     }
+
     Command::UpdateService { id, version, spec }
 }
 
-/// Returns how many slots move where one would in a small shoal: a global service has one on each node.
-fn together(core: &Cluster, mode: Mode) -> u32 {
+/// Returns the factor for the update parallelism. A global service in a large cluster has many slots to update.
+fn parallelism_scale(core: &Cluster, mode: Mode) -> u32 {
     if mode.is_global() { (core.membership().members().len() as u32 / 50).max(1) } else { 1 }
 }
 
-/// Draws how slots move: quickly, since much is to happen in a minute.
-fn config(random: &mut Stream, there: bool, together: u32) -> UpdateConfig {
+/// Generates an update or rollback config. The times are short, so that much happens within a minute.
+fn config(random: &mut Stream, may_roll_back: bool, scale: u32) -> UpdateConfig {
     let actions = [FailureAction::Pause, FailureAction::Continue, FailureAction::Rollback];
     UpdateConfig {
-        parallelism: random.below(4) as u32 * together,
+        parallelism: random.below(4) as u32 * scale,
         delay_ms: [0, 0, 200, 1_000][random.below(4) as usize],
         monitor_ms: [50, 300, 1_000, 3_000][random.below(4) as usize],
-        failure_action: actions[random.below(if there { 3 } else { 2 }) as usize],
+        failure_action: actions[random.below(if may_roll_back { 3 } else { 2 }) as usize],
         failure_ratio_max_ppm: [0, 0, 200_000, 500_000][random.below(4) as usize],
         order: [UpdateOrder::StopFirst, UpdateOrder::StartFirst][random.below(2) as usize],
     }
 }
 
-/// Draws after which ends a task is followed by another; most services want one after each.
+/// Generates a restart policy. Most services always restart their tasks.
 fn restart(roll: u64) -> RestartPolicy {
     use RestartCondition::{Any, None as Never, OnFailure};
-    // Apart, so that it shifts nothing.
+    // Use a separate stream, so that other draws do not shift.
     let mut random = Stream::new(&seed_bytes(roll), "restart");
     RestartPolicy {
         condition: [Any, Any, Any, Any, OnFailure, OnFailure, Never][random.below(7) as usize],
@@ -69,70 +72,74 @@ fn restart(roll: u64) -> RestartPolicy {
     }
 }
 
-/// What is wrong with an image.
+/// The way in which a bad image fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flaw {
     /// Its containers do not start.
     Start,
-    /// Its containers exit soon.
+    /// Its containers exit shortly after they start.
     Exit,
 }
 
-/// The variables by which an image is bad.
+/// The environment variables that mark an image as bad.
 pub(crate) const BAD_START: &str = "BAD=start";
 pub(crate) const BAD_EXIT: &str = "BAD=exit";
 
-/// Returns what is wrong with the image of a task.
+/// Returns how the task's image fails, if it is bad.
 pub(crate) fn flaw(order: &TaskOrder) -> Option<Flaw> {
     let env = |wanted: &str| order.spec.env.iter().any(|variable| variable == wanted);
     if env(BAD_START) { Some(Flaw::Start) } else { env(BAD_EXIT).then_some(Flaw::Exit) }
 }
 
-/// The variable by which a task does its work and ends.
+/// The environment variable that makes a task exit successfully after a while.
 const JOB: &str = "JOB=work";
 
-/// Returns `true` if a task ends by itself with exit code 0.
+/// Returns `true` if a task exits by itself with code 0.
 pub(crate) fn is_of_job(order: &TaskOrder) -> bool {
     order.spec.env.iter().any(|variable| variable == JOB)
 }
 
-/// Makes a service a job, of which so many tasks run at once.
+/// Turns a service into a job.
 fn make_job(spec: &mut ServiceSpec, mode: Mode) {
     spec.mode = mode;
     spec.task.restart.condition = RestartCondition::OnFailure;
     spec.task.env.push(JOB.to_owned());
 }
 
-/// Returns `true` if something is wrong with the image of a task, or bytes that it is to get are gone.
+/// Returns `true` if the task's image is bad, or the contents of one of its secrets or configs are lost.
 pub(crate) fn is_flawed(core: &Cluster, task: &TaskSpec) -> bool {
     task.env.iter().any(|variable| variable == BAD_START || variable == BAD_EXIT) || objects::lacks_files(core, task)
 }
 
 pub(super) fn spec(core: &Cluster, name: &str, write: u64, roll: u64) -> ServiceSpec {
     let image = ImageRef { reference: "whoami:latest".to_owned(), digest: Some(format!("sha256:{}", "0".repeat(64))) };
-    let mut spec = ServiceSpec::new(Name::new(name).expect("a plain name"), replicas(roll), TaskSpec::new(image));
+    let mut spec = ServiceSpec::new(Name::new(name).expect("the name is valid"), replicas(roll), TaskSpec::new(image));
     spec.labels.insert(WRITE_LABEL.to_owned(), write.to_string());
     if (roll >> 56) % FENCED_OF == 1 {
         spec.labels.insert(PARTITION_LABEL.to_owned(), "fenced".to_owned());
     }
+
     match (roll >> 28) % 100 {
         0..10 => spec.mode = Mode::Global,
         10..20 => make_job(&mut spec, Mode::ReplicatedJob { concurrent: 1 + (roll >> 60) as u32 % 3 }),
         20..23 => make_job(&mut spec, Mode::GlobalJob),
         _ => {}
     }
+
     if !spec.mode.is_job() {
         let mut random = Stream::new(&seed_bytes(roll), "created");
-        let together = together(core, spec.mode);
-        (spec.update, spec.rollback) = (config(&mut random, true, together), config(&mut random, false, together));
+        let scale = parallelism_scale(core, spec.mode);
+        spec.update = config(&mut random, true, scale);
+        spec.rollback = config(&mut random, false, scale);
         spec.task.restart = restart(roll);
     }
+
     place(&mut spec, roll);
     draw_rebalance(&mut spec, roll);
     spec
 }
 
-/// Draws whether what runs may move: a fifth of the services stay where they are. Apart, so that it shifts nothing.
+/// Pins a fifth of the services. Uses a separate stream, so that other draws do not shift.
 fn draw_rebalance(spec: &mut ServiceSpec, roll: u64) {
     spec.labels.remove(REBALANCE_LABEL);
     if Stream::new(&seed_bytes(roll), "rebalance").below(5) == 0 {
@@ -140,19 +147,21 @@ fn draw_rebalance(spec: &mut ServiceSpec, roll: u64) {
     }
 }
 
-/// Draws constraints and reservations; half of the services have none.
+/// Generates placement rules and reservations. About half of the services have none.
 fn place(spec: &mut ServiceSpec, roll: u64) {
-    let constraint = |text: &str| vec![Constraint::parse(text).expect("a plain constraint")];
+    let constraint = |text: &str| vec![Constraint::parse(text).expect("the constraint is valid")];
     spec.placement = PlacementSpec::default();
     match (roll >> 36) % 100 {
         0..12 => spec.placement.constraints = constraint(&format!("node.labels.{ZONE}=={}", zone(roll >> 8))),
         12..20 => spec.placement.constraints = constraint(&format!("node.hostname!=node{}", (roll >> 8) % 4)),
         20..32 => {
-            spec.placement.spread = vec![Spread::parse(&format!("node.labels.{ZONE}")).expect("a plain preference")];
+            spec.placement.spread =
+                vec![Spread::parse(&format!("node.labels.{ZONE}")).expect("the preference is valid")];
         }
         32..42 => spec.placement.replicas_per_node_max = 2,
         _ => {}
     }
+
     spec.reserved = Reserved::default();
     if (roll >> 44) % 100 < 30 {
         spec.reserved = Reserved { nano_cpus: 250_000_000 << ((roll >> 52) % 3), memory_bytes: 256 << 20 };

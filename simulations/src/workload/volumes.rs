@@ -1,4 +1,4 @@
-//! Volumes: in some worlds services mount named ones, of which there are so few that services share them.
+//! Operators who mount and release volumes. There are so few named volumes that services share them.
 
 use std::collections::BTreeMap;
 
@@ -8,22 +8,22 @@ use shoal_cluster::intent::model::service::container::{Mount, VolumeName, Volume
 use shoal_cluster::seed::Stream;
 use shoal_cluster::{Command, CommandError};
 
-use super::{hold_to, refused};
+use super::{refused, track_write};
 use crate::options::seed_bytes;
 use crate::world::World;
 
-/// Volumes that services mount.
+/// The number of named volumes.
 pub(crate) const VOLUMES: u64 = 4;
-/// Of so many services one mounts volumes.
+/// One in this many services mounts volumes.
 const USERS_OF: u64 = 3;
-/// Of so many updates one draws anew which.
+/// One in this many updates changes the mounts.
 const CHANGES_OF: u64 = 4;
 
 fn name(volume: u64) -> VolumeName {
-    VolumeName::new(&format!("data{volume}")).expect("a plain name")
+    VolumeName::new(&format!("data{volume}")).expect("the name is valid")
 }
 
-/// Lets some services that are made, or updated, mount one volume or two.
+/// Adds one or two named volumes to some new or updated services.
 pub(super) fn draw(command: &mut Command, roll: u64) {
     let mut random = Stream::new(&seed_bytes(roll), "volumes");
     match command {
@@ -40,37 +40,41 @@ fn mount(spec: &mut ServiceSpec, random: &mut Stream) {
     spec.task.container.mounts = volumes.into_values().map(Mount::volume).collect();
 }
 
-/// Lets some services mount a volume that lives elsewhere, of which the first release knows nothing.
-pub(super) fn draw_later(command: &mut Command, roll: u64) {
+/// Adds an NFS volume to some services. Format 1 does not support such volumes.
+pub(super) fn draw_nfs(command: &mut Command, roll: u64) {
     let mut random = Stream::new(&seed_bytes(roll), "elsewhere");
     let (spec, draws) = match command {
         Command::CreateService(spec) => (spec, true),
         Command::UpdateService { spec, .. } => (spec, random.below(CHANGES_OF) == 0),
         _ => return,
     };
-    let (container, volume) = (&mut spec.task.container, Mount::volume(name(VOLUMES)));
+
+    let container = &mut spec.task.container;
+    let volume = Mount::volume(name(VOLUMES));
     if draws && random.below(USERS_OF) == 0 {
         let options = VolumeOptions { kind: "nfs".to_owned(), device: ":/data".to_owned(), options: String::new() };
         container.volume_options.insert(name(VOLUMES), options);
     }
-    // The other mounts may have been drawn anew.
+
+    // `draw` may have replaced the list of mounts.
     if !container.volume_options.is_empty() && !container.mounts.contains(&volume) {
         container.mounts.push(volume);
     }
 }
 
-/// Lets an operator give a volume up, unless a service mounts it whose data can still be had.
+/// Tries to release a volume. The core rejects this if a service mounts the volume and its data is still reachable.
 pub(crate) fn release(world: &mut World, volume: u64, node: usize) {
     let at = world.manager(node);
-    if !world.nodes[at].hears(world.at_us) {
+    if !world.nodes[at].is_responsive(world.at_us) {
         return;
     }
+
     let name = name(volume);
     match world.command(at, Command::ReleaseVolume(name.clone())) {
         None => {}
         Some(Ok(_)) => {
             world.count("volumes given up");
-            hold_to(world, at, &Key::volume(&name));
+            track_write(world, at, &Key::volume(&name));
         }
         Some(Err(CommandError::VolumeInUse { .. })) => world.count("volumes in use"),
         Some(Err(error)) => world.ledger.violations.push(refused(at, &error)),

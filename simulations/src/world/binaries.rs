@@ -1,4 +1,4 @@
-//! Binaries: which nodes run the released one, and from when on it may not come back.
+//! Switches nodes between a released core and the current core.
 
 use std::time::Duration;
 
@@ -9,38 +9,40 @@ use super::World;
 
 /// How long a daemon is down while its binary is replaced.
 const REPLACED: Duration = Duration::from_millis(200);
-/// The kind of the record that a newer format was put in force (`docs/protocol.md#disk`).
+/// The kind of the record that raises the cluster's format (`docs/internals/protocol.md#disk`).
 const FORMAT_RAISED: u16 = 8;
-/// How many nodes run today's core at least when all is judged: what the shoal knows is read from them, and one may be
-/// lost.
+/// The minimum number of nodes that run the current core after the heal. The checkers read the cluster's state from
+/// these nodes, and one of them may be unplugged.
 const READERS: usize = 2;
 
 impl World {
-    /// Replaces the binary of a node, whose containers live on.
+    /// Replaces a node's binary. The node's containers keep running.
     pub(crate) fn install(&mut self, node: usize, released: bool) {
-        if self.nodes[node].is_released == released || (released && !self.may_go_back()) {
+        if self.nodes[node].is_released == released || (released && !self.may_downgrade()) {
             return;
         }
+
         self.nodes[node].is_released = released;
         self.count(if released { "nodes set back to the released binary" } else { "nodes upgraded" });
         self.kill(node, REPLACED);
     }
 
-    /// Returns the nodes that have the released binary.
+    /// Returns the nodes that run a released core.
     pub(crate) fn released(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].is_released).collect()
     }
 
-    /// Upgrades so many nodes that what the shoal knows can be read.
+    /// Upgrades enough nodes for the checkers to read the cluster's state.
     pub(super) fn upgrade_readers(&mut self) {
         let released = self.released();
         let lacking = READERS.saturating_sub(self.nodes.len() - released.len());
-        released.into_iter().take(lacking).for_each(|node| self.install(node, false));
+        for node in released.into_iter().take(lacking) {
+            self.install(node, false);
+        }
     }
 
-    /// Returns `true` as long as no newer format was put in force than the released core can read. After that no
-    /// operator may go back to that release.
-    pub(super) fn may_go_back(&self) -> bool {
+    /// Returns `true` if a downgrade is still allowed, because the released core can read the format in force.
+    pub(super) fn may_downgrade(&self) -> bool {
         let raises = |record: &Vec<u8>| match wire::open_envelope(record, RECORD_BYTES_MAX) {
             Ok(envelope) => envelope.kind == FORMAT_RAISED,
             Err(_) => false,

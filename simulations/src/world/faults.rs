@@ -1,4 +1,4 @@
-//! Doing the steps of a schedule.
+//! Carries out the steps of a script.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,31 +19,32 @@ use crate::node::Node;
 use crate::step::Step;
 use crate::workload::{self, trust};
 
-/// The kind of the entries that only newer binaries know.
+/// An entry kind that only a newer release would know.
 pub(crate) const FUTURE_KIND: u16 = 900;
-/// Kinds of messages that there are, from 1 (`docs/protocol.md#wire`).
+/// The number of message kinds, which are numbered from 1 (`docs/internals/protocol.md#wire`).
 const MESSAGE_KINDS: u64 = 13;
-/// Longest garbage, in bytes.
+/// The maximum length of a garbage message, in bytes.
 const GARBAGE_MAX: u64 = 600;
-/// How long a node that leaves waits for others to run what it runs.
+/// How long a leaving node waits for other nodes to take over its tasks.
 const HAND_OVER: Duration = Duration::from_secs(5);
-/// How long a node that leaves goes on, so that its goodbye is heard.
+/// How long a leaving node keeps running after it has announced that it leaves.
 const GOODBYE: Duration = Duration::from_millis(500);
 
 impl World {
-    /// Does one step. What it names may be gone or down by now; then it does nothing.
+    /// Carries out one step. The step does nothing if its target is gone or down.
     pub(crate) fn step(&mut self, step: &Step) {
         let nodes = self.options.nodes;
         let wrap = |node: usize| node % nodes;
-        if step.hides_news() {
+        if step.may_hide_reports() {
             self.hidden_until_us = u64::MAX;
         }
+
         match *step {
             Step::Write { service, node, roll } => workload::write(self, service, wrap(node), roll),
             Step::Edit { service, node, roll } => workload::edits::edit(self, service, wrap(node), roll),
             Step::Object { object, node, roll } => workload::objects::write(self, object, wrap(node), roll),
             Step::Release { volume, node } => workload::volumes::release(self, volume, wrap(node)),
-            Step::Want { node, at, roll } => workload::want(self, wrap(node), wrap(at), roll),
+            Step::Want { node, at, roll } => workload::update_node(self, wrap(node), wrap(at), roll),
             Step::Leave { node, back_ms } => self.leave(wrap(node), back_ms),
             Step::Remove { node, at, back_ms } => self.remove(wrap(node).max(wrap(1)), self.manager(at), back_ms),
             Step::Role { node, at } => trust::change_role(self, wrap(node), self.manager(at)),
@@ -62,9 +63,8 @@ impl World {
                 self.count("directions cut");
             }
             Step::Sever { a, b } => {
-                let (a, b) = (wrap(a), wrap(b));
-                self.network.cut(a, b);
-                self.network.cut(b, a);
+                self.network.cut(wrap(a), wrap(b));
+                self.network.cut(wrap(b), wrap(a));
                 self.count("pairs severed");
             }
             Step::Join => self.network.join(),
@@ -78,11 +78,13 @@ impl World {
             }
             Step::Storm { .. } => self.storm(),
             Step::LeaveAll { first, count, back_ms } => {
-                (first..first + count).for_each(|node| self.leave(wrap(node), back_ms));
+                for node in first..first + count {
+                    self.leave(wrap(node), back_ms);
+                }
             }
-            // The founder would found anew: who loses its disk joins as another node.
+            // Skip the first node. With an empty disk it would create a new cluster.
             Step::LoseDisk { node, down_ms } => self.lose_disk(wrap(node).max(wrap(1)), down_ms),
-            // The founder is the one that all others know from the start.
+            // Skip the first node, because all other nodes have its address as their contact.
             Step::Readdress { node, down_ms } => self.readdress(wrap(node).max(wrap(1)), down_ms),
             Step::FillDisk { node, ms } => {
                 self.nodes[wrap(node)].disk.full_until_us = self.at_us + ms * 1_000;
@@ -105,13 +107,13 @@ impl World {
         }
     }
 
-    /// Takes a node out, with its containers, until the world heals.
+    /// Cuts a machine's power until the world heals.
     pub(crate) fn unplug(&mut self, node: usize) {
         self.stop_node(node, true);
         self.nodes[node].unplugged = true;
     }
 
-    /// Kills a daemon, whose containers live on, and starts it again after a while.
+    /// Kills a daemon and restarts it after `down`. Its containers keep running.
     pub(crate) fn kill(&mut self, node: usize, down: Duration) {
         self.stop_node(node, false);
         self.queue_at(down, Event::Restart { node });
@@ -121,50 +123,54 @@ impl World {
         if let Err(what) = checkers::copies::check(self, node) {
             self.ledger.violations.push(format!("copies: node {node} {what}"));
         }
+
         workload::forget_unshared(self, node);
         self.stop_node(node, true);
         self.nodes[node].disk.lose();
         self.watch.removed.lost(node);
         self.nodes[node].lost_us = self.at_us;
-        self.nodes[node].told = 0;
+        self.nodes[node].sent_incarnation = 0;
         self.count("disks lost");
+
         self.queue_at(Duration::from_millis(down_ms), Event::Restart { node });
     }
 
-    /// Lets an operator remove a node. With fenced services only where the majority is: elsewhere they could run
-    /// twice.
+    /// Removes a node. If there are fenced services, only a node with the majority does so, because the services could
+    /// otherwise run twice.
     fn remove(&mut self, node: usize, at: usize, back_ms: u64) {
         let id = self.nodes[node].id;
-        let hears = self.nodes[at].hears(self.at_us);
+        let is_responsive = self.nodes[at].is_responsive(self.at_us);
         let may = self.nodes[at].core().is_some_and(is_safe);
-        if node != at && hears && may && self.nodes[node].removed_at.is_none() {
+        if node != at && is_responsive && may && self.nodes[node].removed_at.is_none() {
             let command = Command::RemoveNode { node: id, force: true };
-            trust::note_cut(self, node, at);
+            trust::note_revocation(self, node, at);
             if let Some(Ok(_)) = self.command(at, command) {
                 self.count("nodes removed");
                 self.nodes[node].removed_at = Some((at, self.at_us));
-                self.queue_at(Duration::from_millis(back_ms), Event::JoinAnew { node });
+                self.queue_at(Duration::from_millis(back_ms), Event::RejoinAsNewNode { node });
             }
         }
     }
 
-    /// Lets the machine of a removed node join as another, under its name.
-    pub(super) fn join_anew(&mut self, node: usize) {
+    /// Lets the machine of a removed node join as a new node with the same name.
+    pub(super) fn rejoin_as_new_node(&mut self, node: usize) {
         let Some((at, since_us)) = self.nodes[node].removed_at.take() else { return };
         if let Err(what) = checkers::outsiders::check(self, node, since_us) {
             self.ledger.violations.push(format!("outsiders: node {node} {what}"));
         }
+
         workload::forget_unshared(self, node);
         self.stop_node(node, true);
         self.watch.removed.lost(node);
         self.nodes[node].lost_us = self.at_us;
-        // The founder is known to all, unless it is the one that was removed.
+
+        // The first node is everyone's contact, unless it is the node that was removed.
         let contact = &self.nodes[if node == 0 { at } else { 0 }];
         let contact = (contact.id, contact.address());
         self.index.remove(&self.nodes[node].id);
         self.nodes[node].renew(contact);
-        // Nobody admits a release that cannot read the format in force.
-        self.nodes[node].is_released &= self.may_go_back();
+        // The cluster does not admit a release that cannot read the format in force.
+        self.nodes[node].is_released &= self.may_downgrade();
         self.index.insert(self.nodes[node].id, node);
         self.count("removed machines that joined anew");
         self.queue_at(Duration::ZERO, Event::Restart { node });
@@ -219,6 +225,7 @@ impl World {
         if !self.nodes[node].is_up() {
             return;
         }
+
         if after == 0 {
             self.stop_node(node, power);
         } else {
@@ -263,19 +270,19 @@ impl World {
         }
     }
 
-    /// Lets a node hand over its tasks, and leave after a while.
+    /// Makes a node hand over its tasks, and schedules its departure.
     fn leave(&mut self, node: usize, back_ms: u64) {
-        if self.nodes[node].hears(self.at_us) && self.nodes.iter().filter(|node| node.is_up()).count() > 1 {
+        if self.nodes[node].is_responsive(self.at_us) && self.nodes.iter().filter(|node| node.is_up()).count() > 1 {
             let _answered = self.command(node, Command::HandOver);
             self.queue_at(HAND_OVER, Event::Leave { node, back_ms });
         }
     }
 
-    /// Lets a node say goodbye; its containers end with it.
-    pub(super) fn say_goodbye(&mut self, node: usize, back_ms: u64) {
+    /// Makes a node announce that it leaves. The machine and its containers stop shortly afterwards.
+    pub(super) fn announce_leave(&mut self, node: usize, back_ms: u64) {
         if self.nodes[node].is_up() && !self.healed {
-            // One that stands still is ended without a word.
-            if self.nodes[node].hears(self.at_us) {
+            // A paused node is stopped without an announcement.
+            if self.nodes[node].is_responsive(self.at_us) {
                 let _answered = self.command(node, Command::Leave);
                 self.count("nodes that left");
             }
@@ -284,17 +291,19 @@ impl World {
         }
     }
 
-    /// Sets a node back: what it ran before knew a kind of intent that it does not, and wrote an entry of it. It says
-    /// that it plans by older rules, and all plans say so as long as it is up.
+    /// Simulates a downgrade. The node's log gets an entry of a kind that the node does not know, and the node
+    /// announces an older plan version.
     fn downgrade(&mut self, node: usize) {
-        // No worker writes of a kind that others do not know.
+        // Only managers may write entries of unknown kinds.
         if !self.nodes[node].is_up() || !self.is_manager(node) {
             return;
         }
+
         self.stop_node(node, false);
         let at_us = self.at_us;
         let machine = &mut self.nodes[node];
         machine.install(true);
+
         let actor = Actor { node: machine.id, epoch: machine.disk.starts() };
         let counter = 1 + last_counter(machine.disk.records(), actor);
         let wall_ms = machine.now(at_us).wall_ms;
@@ -308,9 +317,10 @@ impl World {
                 proof: AuthorProof::default(),
             },
         };
+
         let entry = entry.signed(&HashSigner::Manager);
         let written = machine.disk.append(at_us, vec![Record::Entry(entry).encode()]);
-        // What was not made durable may be there all the same.
+        // A write that failed to sync may still be on the disk.
         self.ledger.future_entries.1 += 1;
         if written.is_ok() {
             self.ledger.future_entries.0 += 1;
@@ -319,24 +329,29 @@ impl World {
         self.queue_at(Duration::from_millis(100), Event::Restart { node });
     }
 
-    /// Does something that must be harmless at any moment.
+    /// Triggers an event that must be harmless at any moment.
     fn poke(&mut self, node: usize, roll: u64) {
-        if !self.nodes[node].hears(self.at_us) {
+        if !self.nodes[node].is_responsive(self.at_us) {
             return;
         }
+
         self.count("pokes");
         let peer = (roll >> 8) as usize % self.nodes.len();
         match roll % 5 {
             0 => self.input(node, Input::Timeout),
-            1 => (0..3).for_each(|_| self.input(node, Input::Timeout)),
+            1 => {
+                for _ in 0..3 {
+                    self.input(node, Input::Timeout);
+                }
+            }
             2 => self.compact_now(node),
             3 if peer != node && self.network.connected(node, peer) => {
                 self.input(node, Input::PeerLost(self.nodes[peer].id));
                 self.input(node, Input::PeerConnected(self.nodes[peer].id));
             }
             _ => {
-                if let Some(Daemon::Today(core)) = &mut self.nodes[node].daemon {
-                    let _looked = core.views();
+                if let Some(Daemon::Current(core)) = &mut self.nodes[node].daemon {
+                    core.views();
                 }
             }
         }
@@ -353,12 +368,12 @@ impl World {
     }
 }
 
-/// Returns `true` if no fenced service can run twice because a node is removed here that others go on with.
+/// Returns `true` if removing a node on this core cannot make a fenced service run twice.
 fn is_safe(core: &Cluster) -> bool {
     core.membership().has_majority() || !core.intent().services().any(|service| service.spec.is_fenced())
 }
 
-/// Returns the last write of an actor that a log tells of.
+/// Returns the highest write counter of an actor in a log.
 fn last_counter(records: &[Vec<u8>], actor: Actor) -> u64 {
     let counters = records.iter().filter_map(|record| match Record::decode(record).ok()? {
         Record::Entry(entry) if entry.version.dot.actor == actor => Some(entry.version.dot.counter),
@@ -373,7 +388,7 @@ fn last_counter(records: &[Vec<u8>], actor: Actor) -> u64 {
     counters.max().unwrap_or(0)
 }
 
-/// Returns bytes that no core would send: nothing but noise, noise in an envelope, or a kind of the future.
+/// Returns bytes that no core would send: noise, noise in a valid envelope, or a message of an unknown kind.
 fn garbage(roll: u64) -> Vec<u8> {
     let mut random = Stream::new(&[7; 32], &format!("garbage {roll}"));
     let length = random.below(GARBAGE_MAX) as usize;
@@ -385,7 +400,7 @@ fn garbage(roll: u64) -> Vec<u8> {
     }
 }
 
-/// Returns the nodes that a schedule keeps out at first.
+/// Returns the nodes that start only when a join storm lets them in.
 pub(crate) fn kept_out<'a>(steps: impl Iterator<Item = &'a Step>, nodes: usize) -> BTreeSet<usize> {
     let first = steps.filter_map(|step| if let Step::Storm { first } = step { Some((*first).max(1)) } else { None });
     first.min().map_or(BTreeSet::new(), |first| (first..nodes).collect())

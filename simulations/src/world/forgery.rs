@@ -1,4 +1,4 @@
-//! Forgery: messages of a hostile member about intent that it may not write. It holds no key but its own.
+//! Forged messages from a hostile member that holds no key except its own.
 
 use shoal_cluster::NodeId;
 use shoal_cluster::clock::Stamp;
@@ -14,14 +14,15 @@ use shoal_cluster::wire::extension;
 use super::World;
 
 impl World {
-    /// Returns a message that removes or changes what others wrote, or hides it, though `from` may not; none if it
-    /// knows of nothing.
+    /// Returns a message in which `from` removes, changes or hides another node's write without permission. Returns
+    /// `None` if `from` knows no such write.
     pub(super) fn forge(&mut self, from: usize, roll: u64) -> Option<Vec<u8>> {
         let core = self.nodes[from].core()?;
         let others = core.intent().entries().filter(|entry| entry.version.dot.actor.node != self.nodes[from].id);
         let held: Vec<Entry> = others.collect();
         let entry = held.get((roll >> 8) as usize % held.len().max(1))?.clone();
-        // A manager may send these.
+
+        // Managers are allowed to send the last two kinds, so those would not be forgeries.
         let kinds = if self.is_manager(from) { 3 } else { 5 };
         let message = match roll % kinds {
             _ if (roll >> 32).is_multiple_of(4) && core.intent().format() >= ROLE_LOG_FORMAT => {
@@ -43,19 +44,21 @@ impl World {
                 }
             }
         };
+
         self.count("forgeries");
         Some(message.encode())
     }
 }
 
-/// Returns an entry that overwrites another: with a signature of the forger's own, with that one passed off as the
-/// managers', or with the one that the other has.
+/// Returns an entry that overwrites `entry`. Its proof is the forger's own signature, that signature passed off as the
+/// managers' signature, or the original entry's proof.
 fn forged(mut entry: Entry, dot: Dot, own: &HashSigner, roll: u64) -> Entry {
     let signed = entry.version.proof;
     entry.version.context.add(entry.version.dot);
     entry.version.dot = dot;
     entry.version.stamp = Stamp { wall_ms: entry.version.stamp.wall_ms + 1, logical: 0 };
     entry.version.value = entry.version.value.filter(|_| roll.is_multiple_of(2));
+
     let mut entry = entry.signed(own);
     match (roll / 2 % 3, entry.version.proof) {
         (0, AuthorProof::Author(signature)) => entry.version.proof = AuthorProof::Managers(signature),
@@ -65,32 +68,41 @@ fn forged(mut entry: Entry, dot: Dot, own: &HashSigner, roll: u64) -> Entry {
     entry
 }
 
-/// Returns the writes of one who gives itself a seat, revokes the shared key from there, and removes what another
-/// wrote.
+/// Returns the writes of a node that grants itself a manager term, revokes the shared key, and removes `entry`.
 fn usurped(mut entry: Entry, node: NodeId, epoch: u64) -> Vec<Entry> {
-    let (term, actor) = (u32::MAX, Actor { node, epoch });
+    let term = u32::MAX;
+    let actor = Actor { node, epoch };
     let revoke = RoleChange::Revoke { of: Signatory::Shared, for_good: true, acts: Vec::new(), pages: Vec::new() };
-    let act = |act: &RoleChange| {
-        let (context, value) = (Context::default(), Some(extension::encode(act)));
+    let role_entry = |change: &RoleChange| {
+        let context = Context::default();
+        let value = Some(extension::encode(change));
         Entry {
             key: Key::of(Kind::RoleLog, ""),
             version: Version { context, value, stamp: Stamp::default(), ..entry.version.clone() },
         }
     };
-    let acts = [act(&RoleChange::Grant { node, term }), act(&revoke)];
+    let changes = [role_entry(&RoleChange::Grant { node, term }), role_entry(&revoke)];
+
     entry.version.context.add(entry.version.dot);
-    (entry.version.value, entry.version.stamp.wall_ms) = (None, entry.version.stamp.wall_ms + 1);
-    let signed = acts.into_iter().chain([entry]).zip(1..).map(|(mut entry, counter)| {
+    entry.version.value = None;
+    entry.version.stamp.wall_ms += 1;
+
+    let signed = changes.into_iter().chain([entry]).zip(1..).map(|(mut entry, counter)| {
         entry.version.dot = Dot::new(actor, counter);
         entry.signed_as(Some(Signatory::ManagerTerm { node, term }), &HashSigner::Worker(node))
     });
     signed.collect()
 }
 
-/// Returns the claim that there is nothing up to a write and some beyond, and that all of it was removed long ago.
+/// Returns a message that claims that a write and its successors were removed and collected long ago.
 fn hidden(dot: Dot) -> Message {
     let upto = dot.counter + 2;
     let range = Range { actor: dot.actor, after: dot.counter - 1, upto, entries: Vec::new(), collected: upto };
-    let (span, buckets) = (Span::ALL, Buckets::default());
-    Message::Ranges(Ranges { span, buckets, intent: vec![range], reports: Vec::new(), more: false })
+    Message::Ranges(Ranges {
+        span: Span::ALL,
+        buckets: Buckets::default(),
+        intent: vec![range],
+        reports: Vec::new(),
+        more: false,
+    })
 }

@@ -1,4 +1,4 @@
-//! Tasks: starts and ends the containers that cores order, as each node's executor would.
+//! Starts and stops the containers that cores order, as each node's executor would.
 
 use std::time::Duration;
 
@@ -11,18 +11,19 @@ use crate::containers::{Container, Phase};
 use crate::options::{Fault, Sabotage};
 use crate::workload::{self, Flaw};
 
-/// How long a container may take to end before it is killed, in milliseconds: Docker's ten seconds.
+/// How long a container may take to exit before it is killed, in milliseconds. This is Docker's default.
 const KILL_MS: u64 = 10_000;
-/// How long a container takes to start at most, in milliseconds, and how long one whose image comes slowly.
+/// The longest normal start time of a container.
 const START_MS: u64 = 300;
-/// How long one of a bad image runs at most.
-const FLAWED_MS: u64 = 200;
-/// How long a task of a job works at most.
-const JOB_MS: u64 = 2_000;
+/// The longest start time of a container whose image is pulled slowly.
 const SLOW_START_MS: u64 = 8_000;
-/// How long a container waits for the bytes of its secrets and configs, in microseconds, and how often it looks.
+/// The longest time that a container with a bad image runs.
+const FLAWED_MS: u64 = 200;
+/// The longest time that a task of a job runs.
+const JOB_MS: u64 = 2_000;
+/// How long a container waits for the contents of its secrets and configs, and how often it checks for them.
 const FILES_US: u64 = 5_000_000;
-const FILES_LOOK: Duration = Duration::from_millis(500);
+const FILES_POLL: Duration = Duration::from_millis(500);
 
 impl World {
     pub(super) fn task(&mut self, node: usize, command: TaskCommand) {
@@ -30,11 +31,13 @@ impl World {
         let drains = matches!(command, TaskCommand::Drain(_));
         let fetches = self.options.has(Fault::SlowPull) && (!self.healed || self.nodes[node].has_returned);
         let slow = if fetches { SLOW_START_MS } else { START_MS };
+
         match command {
             TaskCommand::Start(order) => {
                 let id = order.id;
                 self.note(node, order.service);
                 let delay = Duration::from_millis(20 + self.containers.below(slow));
+
                 self.watch.fenced.starts(&order);
                 if let Err(what) = self.watch.starts(self.at_us, &self.nodes, node, &order) {
                     self.ledger.violations.push(format!("moves: node {node} {what}"));
@@ -42,6 +45,7 @@ impl World {
                 if let Err(what) = self.watch.claims.starts(&self.nodes[node], &order) {
                     self.ledger.violations.push(format!("volumes: node {node} {what}"));
                 }
+
                 if self.nodes[node].containers.start(self.at_us, order) {
                     self.queue_at(delay, Event::Started { node, id });
                 }
@@ -58,6 +62,7 @@ impl World {
                 {
                     self.ledger.violations.push(format!("moves: node {node} {what}"));
                 }
+
                 let hangs = container.hangs && !self.healed;
                 let delay = if hangs { KILL_MS } else { 5 + self.containers.below(200) };
                 let drain = if drains { DRAIN } else { Duration::ZERO };
@@ -68,7 +73,7 @@ impl World {
             }
             TaskCommand::Remove(id) => {
                 if self.nodes[node].containers.find(&id).is_some() {
-                    self.ledger.violations.push(format!("moves: node {node} removes task {id} which still runs"));
+                    self.ledger.violations.push(format!("moves: node {node} removes task {id}, which still runs"));
                 }
             }
         }
@@ -86,6 +91,7 @@ impl World {
         if self.waits_for_files(node, &id) {
             return;
         }
+
         let image = workload::flaw(&order);
         if image == Some(Flaw::Start) {
             self.count("containers of bad images");
@@ -95,6 +101,7 @@ impl World {
         if !self.nodes[node].containers.run(self.at_us, &id) {
             return;
         }
+
         if image == Some(Flaw::Exit) {
             self.count("containers of bad images");
             let delay = Duration::from_millis(20 + self.containers.below(FLAWED_MS));
@@ -104,34 +111,31 @@ impl World {
             let delay = Duration::from_millis(50 + self.containers.below(JOB_MS));
             self.queue_at(delay, Event::Ended { node, id, exit_code: Some(0), error: "" });
         }
+
         self.count("containers started");
         self.watch.available.runs(&order);
-        if let Some(container) = self.nodes[node].containers.find(&id) {
-            let service = container.order.service;
-            self.note(node, service);
-        }
-        if let Some(order) = self.nodes[node].containers.find(&id).map(|container| container.order.clone())
-            && let Err(what) = self.watch.runs(&self.nodes, node, &order)
-        {
+        self.note(node, order.service);
+        if let Err(what) = self.watch.runs(&self.nodes, node, &order) {
             self.ledger.violations.push(format!("addresses: {what}"));
         }
-        if let Some(order) = self.nodes[node].containers.find(&id).map(|container| &container.order)
-            && let Err(what) = self.watch.fenced.runs(&self.nodes, node, order)
-        {
+        if let Err(what) = self.watch.fenced.runs(&self.nodes, node, &order) {
             self.ledger.violations.push(format!("fenced: {what}"));
         }
+
         self.input(node, Input::Task(TaskEvent::Running(id)));
     }
 
-    /// Lets a container wait for the bytes of its secrets and configs, and fail if they do not come.
+    /// Returns `true` if a container is missing secrets or configs. It is then retried, or fails after a timeout.
     fn waits_for_files(&mut self, node: usize, id: &TaskId) -> bool {
         let machine = &self.nodes[node];
-        let (Some(daemon), Some(container)) = (&machine.daemon, machine.containers.find(id)) else { return false };
+        let Some(daemon) = &machine.daemon else { return false };
+        let Some(container) = machine.containers.find(id) else { return false };
         if !daemon.lacks_files(&container.order) {
             return false;
         }
+
         if self.at_us - container.ordered_us < FILES_US {
-            self.queue_at(FILES_LOOK, Event::Started { node, id: *id });
+            self.queue_at(FILES_POLL, Event::Started { node, id: *id });
         } else {
             self.count("containers without their secrets");
             self.ended(node, *id, None, "a secret is missing");
@@ -143,6 +147,7 @@ impl World {
         if let Some(container) = self.nodes[node].containers.end(&id) {
             self.count("containers ended");
             self.note(node, container.order.service);
+
             let by_itself = container.phase != Phase::Stopping;
             self.watch.ended(self.at_us, &self.nodes, node, &container, by_itself);
             if !by_itself && let Err(what) = self.watch.available.ended(&self.nodes, &container.order) {
@@ -151,24 +156,26 @@ impl World {
             if by_itself && exit_code == Some(0) && workload::is_of_job(&container.order) {
                 self.did_work(node, &container);
             }
+
             if let Some(exit_code) = exit_code.filter(|_| by_itself && !self.nodes[node].is_up()) {
                 self.nodes[node].containers.leave(container.order, exit_code);
             }
-            self.hears_of_end(node, id, exit_code, error);
+            self.report_exit(node, id, exit_code, error);
         }
     }
 
-    pub(super) fn hears_of_end(&mut self, node: usize, id: TaskId, exit_code: Option<i32>, error: &'static str) {
+    pub(super) fn report_exit(&mut self, node: usize, id: TaskId, exit_code: Option<i32>, error: &'static str) {
         self.input(node, Input::Task(TaskEvent::Ended { id, exit_code, error: error.to_owned() }));
     }
 
-    /// Ends the containers of fenced services on a machine whose daemon has not been heard since its lease began.
+    /// Stops the fenced containers of a machine whose daemon has been down or paused for the whole lease.
     pub(super) fn end_leases(&mut self, node: usize, run: u64, paused_until_us: u64) {
         let machine = &self.nodes[node];
         let silent = !machine.is_up() || paused_until_us > 0;
         if machine.run != run || machine.paused_until_us != paused_until_us || !silent {
             return;
         }
+
         for id in self.watch.fenced.running(machine) {
             if let Some(container) = self.nodes[node].containers.end(&id) {
                 self.count("containers whose lease ended");
@@ -178,7 +185,7 @@ impl World {
         }
     }
 
-    /// Records that a task of a job has completed, whether there is a daemon to report it or not.
+    /// Records that a task of a job has completed, even if no daemon is running to report it.
     fn did_work(&mut self, node: usize, container: &Container) {
         self.count("tasks of jobs that did their work");
         let is_excused = container.ordered_us < self.hidden_until_us;
@@ -186,8 +193,11 @@ impl World {
             Work::New => {}
             Work::Again => self.count("tasks of jobs that did what another had done"),
             Work::Twice => {
-                let (slot, name) = (container.order.slot, &container.order.service_name);
-                self.ledger.violations.push(format!("jobs: node {node} does slot {slot} of {name} once more"));
+                let order = &container.order;
+                self.ledger.violations.push(format!(
+                    "jobs: node {node} completes slot {} of {} a second time",
+                    order.slot, order.service_name
+                ));
             }
         }
     }

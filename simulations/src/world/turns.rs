@@ -1,5 +1,8 @@
-//! Turns: the driver of each node. It hands an input to the core and carries out the actions, as the real one does:
-//! first what must be durable, with one sync, then the rest in order; a node may crash between any two.
+//! The driver of each simulated node.
+//!
+//! Like the real driver, it passes an input to the core and carries out the resulting actions. It first makes all
+//! records durable with one sync, and then carries out the other actions in order. A node may crash between any two
+//! actions.
 
 use std::time::Duration;
 
@@ -13,25 +16,27 @@ use super::{Event, REMEMBERED, RETRY, World};
 use crate::checkers::removed;
 use crate::options::{Fault, Sabotage};
 
-/// The kinds of messages that carry entries and reports: ranges, pushes, repairs and deltas (`docs/protocol.md#wire`).
+/// The message kinds that carry entries and reports: ranges, pushes, repairs and deltas.
 const DELTA_KINDS: [u16; 4] = [4, 5, 7, 13];
 
-/// Where binaries are mixed, one machine in so many speaks as the next binary will.
+/// With mixed versions, one in this many machines sends messages as a future release would.
 const NEWER_OF: usize = 3;
 
 impl World {
     pub(super) fn deliver(&mut self, from: usize, to: usize, bytes: Vec<u8>) {
-        if !self.nodes[to].is_up() || !self.network.passes(from, to) || !self.shake_hands(from, to) {
+        if !self.nodes[to].is_up() || !self.network.passes(from, to) || !self.handshake(from, to) {
             return;
         }
+
         self.trace.record(self.at_us, to, "deliver", &bytes);
         self.count("messages delivered");
         if self.network.connect(from, to) {
             self.input(to, Input::PeerConnected(self.nodes[from].id));
-            if self.nodes[from].hears(self.at_us) {
+            if self.nodes[from].is_responsive(self.at_us) {
                 self.input(from, Input::PeerConnected(self.nodes[to].id));
             }
         }
+
         if self.sabotaged(to, Sabotage::DropDeltas) && carries_deltas(&bytes) {
             return;
         }
@@ -45,7 +50,7 @@ impl World {
         }
     }
 
-    /// Hands an input to a node's core, if it is up, and carries out what comes back.
+    /// Passes an input to a node's core, if the node is up, and carries out the resulting actions.
     pub(super) fn input(&mut self, node: usize, input: Input) {
         let now = self.nodes[node].now(self.at_us);
         if let Some(daemon) = self.nodes[node].daemon.as_mut() {
@@ -54,7 +59,7 @@ impl World {
         }
     }
 
-    /// Carries out a core's actions, unless it crashes in between, and queues its next time-out.
+    /// Carries out a core's actions and queues its next timeout. Stops early if the node crashes.
     pub(super) fn drain(&mut self, node: usize) {
         loop {
             let Some(daemon) = self.nodes[node].daemon.as_mut() else { return };
@@ -69,6 +74,7 @@ impl World {
             if records.is_empty() && others.is_empty() {
                 break;
             }
+
             self.note_verdicts(node, &records);
             if !self.persist(node, records) {
                 return;
@@ -80,14 +86,16 @@ impl World {
                 self.carry_out(node, action);
             }
         }
+
         if let Some(daemon) = &self.nodes[node].daemon {
             let incarnation = daemon.incarnation();
-            self.nodes[node].told = incarnation;
+            self.nodes[node].sent_incarnation = incarnation;
         }
         if let Some(core) = self.nodes[node].core().filter(|core| core.intent().role_log().revoked().next().is_some()) {
-            self.ledger.set_aside.extend(core.intent().revoked_keys().cloned());
+            self.ledger.revoked_keys.extend(core.intent().revoked_keys().cloned());
         }
-        self.show_leaf(node);
+
+        self.update_certificate(node);
         self.compact(node);
         self.queue_timer(node);
     }
@@ -104,7 +112,7 @@ impl World {
         }
     }
 
-    /// Makes a batch durable. Returns `true` if the daemon lives on.
+    /// Makes a batch durable. Returns `false` if the daemon crashed or stopped instead.
     fn persist(&mut self, node: usize, records: Vec<Vec<u8>>) -> bool {
         for record in &records {
             self.trace.record(self.at_us, node, "persist", record);
@@ -116,18 +124,20 @@ impl World {
                 return false;
             }
         }
+
         let entries = removed::entries(&records);
         if records.is_empty() || self.nodes[node].disk.append(self.at_us, records).is_ok() {
             removed::stored(self, node, entries);
             return true;
         }
+
         self.count("daemons stopped by their disk");
         self.stop_node(node, false);
         self.queue_at(RETRY, Event::Restart { node });
         false
     }
 
-    /// Counts down to a crash that is due. Returns `true` if it happened.
+    /// Counts down to a scheduled crash. Returns `true` if the node has just crashed.
     fn crashes_now(&mut self, node: usize) -> bool {
         let Some((left, power)) = self.nodes[node].crash_in else { return false };
         if left > 1 {
@@ -140,7 +150,7 @@ impl World {
 
     fn carry_out(&mut self, node: usize, action: Action) {
         match action {
-            // Persisted before, with the whole batch.
+            // `drain` has already persisted the whole batch.
             Action::Persist(_) => {}
             Action::Send { to, message } => self.send(node, to, message),
             Action::Task(command) => self.task(node, command),
@@ -154,13 +164,13 @@ impl World {
     }
 
     fn send(&mut self, from: usize, to: NodeId, message: Vec<u8>) {
-        assert!(message.len() <= MESSAGE_BYTES_MAX, "the core keeps its own bound");
+        assert!(message.len() <= MESSAGE_BYTES_MAX, "the core respects its own message size limit");
         let Some(&to) = self.index.get(&to) else { return };
         let is_newer = self.options.has(Fault::MixedVersions) && from.is_multiple_of(NEWER_OF);
         self.send_bytes(from, to, if is_newer { newer(&message) } else { message });
     }
 
-    /// Sends bytes that a core, or a hostile member, wants to send.
+    /// Sends bytes on behalf of a core or a hostile member.
     pub(super) fn send_bytes(&mut self, from: usize, to: usize, message: Vec<u8>) {
         if self.options.has(Fault::Hostile) && !self.healed {
             self.remember(from, to, &message);
@@ -168,6 +178,7 @@ impl World {
         if !self.network.connected(from, to) && !self.finds(from, to) {
             return self.count("messages to addresses that nobody has");
         }
+
         let late_us = self.lateness(from) + self.lateness(to);
         for copy in self.network.carry(from, to, message).into_iter().flatten() {
             let delay = Duration::from_micros(copy.delay_us + late_us);
@@ -175,14 +186,14 @@ impl World {
         }
     }
 
-    /// Returns `true` if a node knows where another is now. It may reach a node that it does not know, at an address
-    /// that it was given.
+    /// Returns `true` unless `from` has an outdated address for `to`. A node can reach a peer that is not a known
+    /// member through the contact address that it was given.
     fn finds(&self, from: usize, to: usize) -> bool {
         let known = self.nodes[from].daemon.as_ref().and_then(|daemon| daemon.address_of(&self.nodes[to].id));
         known.is_none_or(|address| address == self.nodes[to].address())
     }
 
-    /// Keeps some messages of the past, each for a random time.
+    /// Keeps a random sample of messages for replay.
     fn remember(&mut self, from: usize, to: usize, message: &[u8]) {
         let place = self.delays.below(8 * REMEMBERED as u64) as usize;
         if self.remembered.len() < REMEMBERED {
@@ -192,7 +203,7 @@ impl World {
         }
     }
 
-    /// Returns by how much a slow node is late this time, in microseconds.
+    /// Draws the extra delay of a slow node, in microseconds.
     fn lateness(&mut self, node: usize) -> u64 {
         let (until_us, most_us) = self.nodes[node].slow;
         if until_us > self.at_us { self.delays.below(most_us + 1) } else { 0 }
@@ -204,7 +215,7 @@ impl World {
         }
     }
 
-    /// Replaces a node's log by a snapshot.
+    /// Replaces a node's log with a snapshot.
     pub(super) fn compact_now(&mut self, node: usize) {
         let at_us = self.at_us;
         let node = &mut self.nodes[node];
@@ -218,27 +229,29 @@ impl World {
         if self.options.sabotage == Some(Sabotage::NoTimeouts) && self.healed {
             return;
         }
+
         let Some(daemon) = self.nodes[node].daemon.as_ref() else { return };
         let due_us = self.nodes[node].clock.reached(daemon.poll_timeout()).max(self.at_us);
         if self.nodes[node].timer_us.is_none_or(|queued| due_us < queued) {
             self.nodes[node].timer_us = Some(due_us);
-            let (run, late_us) = (self.nodes[node].run, self.lateness(node));
+            let run = self.nodes[node].run;
+            let late_us = self.lateness(node);
             self.queue_at(Duration::from_micros(due_us - self.at_us + late_us), Event::Timer { node, run });
         }
     }
 
-    /// Returns what a node that is up knows, to read.
+    /// Returns a node's state, if the node is up.
     pub(crate) fn core(&mut self, node: usize) -> Option<&Cluster> {
         self.nodes[node].read(self.at_us)
     }
 }
 
-/// Returns `true` if a message carries parts of the planes, for the core that drops them on purpose.
+/// Returns `true` if a message carries replicated state. Used by [`Sabotage::DropDeltas`].
 fn carries_deltas(bytes: &[u8]) -> bool {
     wire::open_envelope(bytes, MESSAGE_BYTES_MAX).is_ok_and(|envelope| DELTA_KINDS.contains(&envelope.kind))
 }
 
-/// Returns a message of the core as a newer binary sends it: of the next wire version, with a field more at its end.
+/// Rewrites a message as a future release would send it, with the next wire version and an extra trailing field.
 fn newer(message: &[u8]) -> Vec<u8> {
     let envelope = wire::open_envelope(message, MESSAGE_BYTES_MAX).expect("the core sends envelopes");
     wire::encode(&(envelope.version + 1, envelope.kind, Slice(&[envelope.body, &[7]].concat())))
