@@ -10,6 +10,7 @@ mod credentials;
 mod download;
 mod endpoint;
 mod error;
+mod redirect;
 mod session;
 
 use std::{
@@ -339,7 +340,7 @@ mod tests {
     /// Without a way out, it matters what the mirror said.
     #[test]
     fn the_error_names_mirrors_only_if_the_registry_cannot_be_reached() {
-        let endpoint = |host: &str, is_origin| Endpoint { is_tls: true, host: host.to_owned(), is_origin };
+        let endpoint = |host: &str, is_origin| Endpoint::new(host, true, is_origin);
         let unreachable = || RegistryError::Unreachable { host: "hub".to_owned(), cause: "no route".to_owned() };
         let missing = |host: &str| RegistryError::NotFound { host: host.to_owned(), what: "web".to_owned() };
         let error = |origin| {

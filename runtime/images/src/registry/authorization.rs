@@ -6,12 +6,15 @@
 
 use http_auth::ChallengeParser;
 use reqwest::{
-    Client, RequestBuilder, Url,
+    Client, Method, RequestBuilder, Response, Url,
     header::{HeaderMap, WWW_AUTHENTICATE},
 };
 use serde::Deserialize;
 
-use super::credentials::Login;
+use super::{
+    credentials::Login,
+    redirect::{self, SendError},
+};
 
 /// The name under which token services see this client.
 const CLIENT_ID: &str = "shoal";
@@ -22,6 +25,17 @@ pub(super) enum Authorization {
     None,
     Basic(Login),
     Bearer(String),
+}
+
+impl Authorization {
+    /// Adds the `Authorization` header to a request.
+    pub(super) fn add_to(&self, request: RequestBuilder) -> RequestBuilder {
+        match self {
+            Self::None => request,
+            Self::Basic(login) => request.basic_auth(&login.username, Some(&login.password)),
+            Self::Bearer(token) => request.bearer_auth(token),
+        }
+    }
 }
 
 /// What a registry asks for.
@@ -61,7 +75,8 @@ impl Challenge {
             if challenge.scheme.eq_ignore_ascii_case("basic") {
                 found = Some(Self::Basic);
             } else if challenge.scheme.eq_ignore_ascii_case("bearer")
-                && let Some(url) = parameter("realm").and_then(|realm| realm.parse().ok())
+                && let Some(url) =
+                    parameter("realm").and_then(|realm| realm.parse().ok()).map(redirect::without_user_info)
             {
                 let (service, scope) = (parameter("service"), parameter("scope"));
                 return Some(Self::Bearer(TokenService { url, service, scope }));
@@ -72,28 +87,72 @@ impl Challenge {
 }
 
 impl TokenService {
-    /// Returns the request for a token that may read `repository`, if the challenge does not say what the token is
-    /// for. Without a repository, the token only shows that the login is valid.
-    pub(super) fn request(&self, http: &Client, repository: &str, login: Option<&Login>) -> RequestBuilder {
-        let pull = (!repository.is_empty()).then(|| format!("repository:{repository}:pull"));
+    /// Requests a token for the scope in the challenge, or else for pulling `repository`. A token without a scope
+    /// only proves that the login is valid.
+    ///
+    /// The login is sent only to the origin of the token service. Redirects to other origins are followed anonymously.
+    pub(super) async fn request(
+        &self,
+        http: &Client,
+        repository: &str,
+        login: Option<&Login>,
+    ) -> Result<Response, SendError> {
+        let pull_scope = (!repository.is_empty()).then(|| format!("repository:{repository}:pull"));
         let mut parameters = Vec::new();
-        parameters.extend(self.service.as_deref().map(|service| ("service", service)));
-        parameters.extend(self.scope.as_deref().or(pull.as_deref()).map(|scope| ("scope", scope)));
+        if let Some(service) = &self.service {
+            parameters.push(("service", service.as_str()));
+        }
+        if let Some(scope) = self.scope.as_ref().or(pull_scope.as_ref()) {
+            parameters.push(("scope", scope.as_str()));
+        }
+
         match login {
-            None => http.get(self.url.clone()).query(&parameters),
-            Some(login) if login.is_identity_token() => {
-                parameters.extend([
-                    ("grant_type", "refresh_token"),
-                    ("client_id", CLIENT_ID),
-                    ("refresh_token", &login.password),
-                ]);
-                http.post(self.url.clone()).form(&parameters)
-            }
-            Some(login) => {
-                let request = http.get(self.url.clone()).query(&parameters);
+            Some(login) if login.is_identity_token() => self.post(http, &parameters, &login.password).await,
+            _ => self.get(http, &parameters, login).await,
+        }
+    }
+
+    /// Requests a token anonymously or with a user name and password.
+    async fn get(
+        &self,
+        http: &Client,
+        parameters: &[(&str, &str)],
+        login: Option<&Login>,
+    ) -> Result<Response, SendError> {
+        let mut url = self.url.clone();
+        if !parameters.is_empty() {
+            url.query_pairs_mut().extend_pairs(parameters);
+        }
+
+        let prepare = |request: RequestBuilder, _: &Method, url: &Url| match login {
+            Some(login) if redirect::is_same_origin(url, &self.url) => {
                 request.basic_auth(&login.username, Some(&login.password))
             }
-        }
+            _ => request,
+        };
+        redirect::send(http, Method::GET, url, prepare).await
+    }
+
+    /// Exchanges an identity token, which OAuth2 calls a refresh token, for an access token.
+    async fn post(
+        &self,
+        http: &Client,
+        parameters: &[(&str, &str)],
+        identity_token: &str,
+    ) -> Result<Response, SendError> {
+        let prepare = |request: RequestBuilder, method: &Method, url: &Url| {
+            if method != Method::POST {
+                return request;
+            }
+
+            let mut form = parameters.to_vec();
+            form.extend([("grant_type", "refresh_token"), ("client_id", CLIENT_ID)]);
+            if redirect::is_same_origin(url, &self.url) {
+                form.push(("refresh_token", identity_token));
+            }
+            request.form(&form)
+        };
+        redirect::send(http, Method::POST, self.url.clone(), prepare).await
     }
 }
 

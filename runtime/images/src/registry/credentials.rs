@@ -172,11 +172,15 @@ async fn read(path: &Path) -> Result<Option<ConfigFile>, CredentialsError> {
         Ok(metadata) if metadata.len() > FILE_BYTES_MAX => return Err(at(io::ErrorKind::FileTooLarge.into())),
         Ok(_) => tokio::fs::read(path).await.map_err(at)?,
     };
-    let malformed =
-        |error: serde_json::Error| CredentialsError::Malformed { path: path.to_owned(), what: error.to_string() };
+    let malformed = |error| CredentialsError::Malformed { path: path.to_owned(), what: describe_json_error(&error) };
     // Parsed as a map first, since a derived reader also accepts a list for a struct.
     let map: serde_json::Map<_, _> = serde_json::from_slice(&bytes).map_err(malformed)?;
     ConfigFile::deserialize(map).map(Some).map_err(malformed)
+}
+
+/// Describes a JSON error without quoting the input. serde quotes a value of the wrong type, which may be a password.
+fn describe_json_error(error: &serde_json::Error) -> String {
+    if error.is_data() { "a JSON value is missing or has the wrong type".to_owned() } else { error.to_string() }
 }
 
 /// Returns the name by which helpers know a registry.
@@ -251,7 +255,8 @@ async fn ask_helper(helper: &str, program: &Path, server: &str) -> Result<Option
         let message = message.trim();
         return if message == NOT_FOUND { Ok(None) } else { Err(failed(message.chars().take(200).collect())) };
     }
-    let answer: HelperAnswer = serde_json::from_slice(&output.stdout).map_err(|error| failed(error.to_string()))?;
+    let answer: HelperAnswer =
+        serde_json::from_slice(&output.stdout).map_err(|error| failed(describe_json_error(&error)))?;
     // Some helpers return an empty login instead of an error.
     let login = Login { username: answer.username, password: answer.secret };
     Ok(Some(login).filter(|login| !login.username.is_empty()))
@@ -353,6 +358,12 @@ mod tests {
         let server = "x".repeat(1 << 20);
         let login = ask_helper("helper", &directory.path().join("helper"), &server).await.unwrap().unwrap();
         assert_eq!((login.username.as_str(), login.password.as_str()), ("a", "b"));
+    }
+
+    #[tokio::test]
+    async fn parse_errors_do_not_quote_passwords() {
+        let error = found(r#"{"auths":{"x":"anna:geheim"}}"#, "x").await.unwrap_err();
+        assert!(!error.to_string().contains("geheim"), "{error}");
     }
 
     #[tokio::test]

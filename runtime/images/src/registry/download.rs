@@ -101,7 +101,7 @@ impl Download<'_> {
                 Err(error) => {
                     // Kept, so that the next attempt resumes after it.
                     self.write(&mut batch, breaks).await?;
-                    return Err(self.session.unreachable(&error));
+                    return Err(self.session.unreachable(error.into()));
                 }
             };
             let Some(chunk) = chunk else { break };

@@ -19,6 +19,9 @@ pub(super) struct Endpoint {
     pub(super) is_tls: bool,
     /// Its `host[:port]`.
     pub(super) host: String,
+    /// The `user:password@` prefix from a mirror's URL, or an empty string. It is separate from `host` so that
+    /// messages and logs do not show it.
+    user_info: String,
     /// Whether it is the registry that the image's name refers to, not a mirror.
     pub(super) is_origin: bool,
 }
@@ -40,22 +43,35 @@ impl Endpoint {
     fn of_mirror(mirror: &str, config: &RegistryConfig) -> Vec<Self> {
         let mirror = mirror.trim_end_matches('/');
         match mirror.split_once("://") {
-            Some((scheme, host)) => {
-                vec![Self { is_tls: scheme != "http", host: host.to_owned(), is_origin: false }]
-            }
+            Some((scheme, authority)) => vec![Self::new(authority, scheme != "http", false)],
             None => Self::both(mirror, config, false),
         }
     }
 
+    pub(super) fn new(authority: &str, is_tls: bool, is_origin: bool) -> Self {
+        let host_start = authority.rfind('@').map_or(0, |at| at + 1);
+        let (user_info, host) = authority.split_at(host_start);
+        Self { is_tls, host: host.to_owned(), user_info: user_info.to_owned(), is_origin }
+    }
+
     fn both(host: &str, config: &RegistryConfig, is_origin: bool) -> Vec<Self> {
-        let at = |is_tls| Self { is_tls, host: host.to_owned(), is_origin };
+        let at = |is_tls| Self::new(host, is_tls, is_origin);
         let may_be_plain = is_loopback(host) || config.insecure.iter().any(|insecure| insecure == host);
         if may_be_plain { vec![at(true), at(false)] } else { vec![at(true)] }
     }
 
-    /// Returns the beginning of its URLs.
+    /// Returns `scheme://host[:port]`.
     pub(super) fn base(&self) -> String {
-        format!("{}://{}", if self.is_tls { "https" } else { "http" }, self.host)
+        format!("{}://{}", self.scheme(), self.host)
+    }
+
+    /// Returns the URL of the API root, including the user info. Do not show it in messages.
+    pub(super) fn api_root(&self) -> String {
+        format!("{}://{}{}/v2/", self.scheme(), self.user_info, self.host)
+    }
+
+    fn scheme(&self) -> &'static str {
+        if self.is_tls { "https" } else { "http" }
     }
 }
 
@@ -97,5 +113,12 @@ mod tests {
         assert_eq!(bases("example.org/web", &config), ["https://example.org"]);
         let origins: Vec<bool> = Endpoint::of(&"web".parse().unwrap(), &config).iter().map(|e| e.is_origin).collect();
         assert_eq!(origins, [false, false, true]);
+    }
+
+    #[test]
+    fn mirror_host_excludes_the_password() {
+        let mirror = &Endpoint::of_mirror("https://anna:geheim@mirror:5000/", &RegistryConfig::default())[0];
+        assert_eq!(mirror.host, "mirror:5000");
+        assert_eq!(mirror.api_root(), "https://anna:geheim@mirror:5000/v2/");
     }
 }

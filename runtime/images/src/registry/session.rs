@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use reqwest::{
-    Method, RequestBuilder, Response, StatusCode,
-    header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, RANGE, RETRY_AFTER},
+    Method, RequestBuilder, Response, StatusCode, Url,
+    header::{ACCEPT, CONTENT_LENGTH, RANGE, RETRY_AFTER},
     redirect::Policy,
 };
 use serde::Deserialize;
@@ -16,6 +16,7 @@ use super::{
     credentials::Login,
     endpoint::Endpoint,
     error::RegistryError,
+    redirect::{self, SendError, is_same_origin},
 };
 use crate::{digest::Digest, document::DocumentError};
 
@@ -35,8 +36,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(20);
 const SHORT_DOCUMENT_BYTES_MAX: usize = 64 << 10;
 /// Most characters of a registry's error in a message.
 const DETAIL_CHARS_MAX: usize = 200;
-/// Most redirects of one request.
-const REDIRECTS_MAX: usize = 5;
 
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.oci.image.manifest.v1+json, \
@@ -46,23 +45,18 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
 const CONTENT_DIGEST: &str = "docker-content-digest";
 const USER_AGENT: &str = concat!("shoal/", env!("CARGO_PKG_VERSION"));
 
-/// Makes the HTTP client.
+/// Creates the HTTP client. It follows no redirects, because [`redirect::send`] does that.
 pub(super) fn http() -> Result<reqwest::Client, RegistryError> {
-    // A redirect may lead to the registry's own store of blobs, but never from TLS to plain text.
-    let policy = Policy::custom(|attempt| {
-        let was_tls = attempt.previous().first().is_some_and(|url| url.scheme() == "https");
-        match attempt.previous().len() {
-            REDIRECTS_MAX.. => attempt.error("too many redirects"),
-            _ if was_tls && attempt.url().scheme() != "https" => attempt.error("redirected from TLS to plain text"),
-            _ => attempt.follow(),
-        }
-    });
     let builder = || {
-        reqwest::Client::builder().user_agent(USER_AGENT).connect_timeout(CONNECT_TIME_MAX).read_timeout(SILENCE_MAX)
+        reqwest::Client::builder()
+            .user_agent(USER_AGENT)
+            .connect_timeout(CONNECT_TIME_MAX)
+            .read_timeout(SILENCE_MAX)
+            .redirect(Policy::none())
     };
-    let built = builder().redirect(policy).build();
-    // Without root certificates on this machine, registries that need none can still be asked.
-    built.or_else(|_| builder().tls_certs_only([]).redirect(Policy::none()).build()).map_err(RegistryError::Setup)
+
+    // A machine without root certificates can still use registries over plain HTTP.
+    builder().build().or_else(|_| builder().tls_certs_only([]).build()).map_err(RegistryError::Setup)
 }
 
 /// A conversation with one registry.
@@ -125,7 +119,7 @@ impl Session {
         let path = format!("manifests/{which}");
         let mut answer = self.request(&Method::GET, &path, 0).await?;
         let mut document = Vec::new();
-        while let Some(chunk) = answer.chunk().await.map_err(|error| self.unreachable(&error))? {
+        while let Some(chunk) = answer.chunk().await.map_err(|error| self.unreachable(error.into()))? {
             if (document.len() + chunk.len()) as u64 > bytes_max {
                 let bytes = answer.content_length().unwrap_or(bytes_max + 1).max(bytes_max + 1);
                 return Err(DocumentError::TooLong { what: "manifest", bytes, max: bytes_max }.into());
@@ -156,10 +150,9 @@ impl Session {
         let (mut attempts, mut is_authorized) = (0, false);
         loop {
             attempts += 1;
-            let request = self.prepared(method, path, from).await;
-            let error = match self.send(request, path).await {
+            let error = match self.send(method, path, from).await {
                 Ok(answer) if answer.status().is_success() => return Ok(answer),
-                Ok(answer) if answer.status() == StatusCode::UNAUTHORIZED && !is_authorized => {
+                Ok(answer) if answer.status() == StatusCode::UNAUTHORIZED && self.is_own(&answer) && !is_authorized => {
                     self.authorize(answer, path).await?;
                     is_authorized = true;
                     continue;
@@ -185,96 +178,173 @@ impl Session {
         }
     }
 
-    async fn send(&self, request: RequestBuilder, path: &str) -> Result<Response, RegistryError> {
-        let sent = match self.answer_time_max.filter(|_| path.starts_with("manifests/")) {
-            Some(time) => timeout(time, request.send()).await.map_err(|_| self.silent())?,
-            None => request.send().await,
-        };
-        sent.map_err(|error| self.unreachable(&error))
+    /// Sends a request once, with the response timeout for manifests if the session has one.
+    async fn send(&self, method: &Method, path: &str, from: u64) -> Result<Response, RegistryError> {
+        let sending = self.follow(method, path, from);
+        match self.answer_time_max.filter(|_| path.starts_with("manifests/")) {
+            Some(time) => timeout(time, sending).await.map_err(|_| self.silent())?,
+            None => sending.await,
+        }
     }
 
-    async fn prepared(&self, method: &Method, path: &str, from: u64) -> RequestBuilder {
+    /// Sends a request and follows its redirects. Only the registry's own origin receives the session's authorization.
+    ///
+    /// Some public registries redirect to another registry that requires an anonymous token. That token is requested
+    /// without the login and is sent only to the origin that asked for it.
+    async fn follow(&self, method: &Method, path: &str, from: u64) -> Result<Response, RegistryError> {
+        let registry_url = self.url(path)?;
+        let authorization = self.authorization.read().await.clone();
+        let prepare = |mut request: RequestBuilder, _: &Method, url: &Url| {
+            if path.starts_with("manifests/") {
+                request = request.header(ACCEPT, MANIFEST_TYPES);
+            }
+            if from > 0 {
+                request = request.header(RANGE, format!("bytes={from}-"));
+            }
+            if is_same_origin(url, &registry_url) { authorization.add_to(request) } else { request }
+        };
+
+        let sent = redirect::send(&self.http, method.clone(), registry_url.clone(), prepare).await;
+        let response = sent.map_err(|error| self.unreachable(error))?;
+
+        // An anonymous token would make every login look valid, so a login check never requests one.
+        let is_login_check = path.is_empty();
+        if response.status() != StatusCode::UNAUTHORIZED || self.is_own(&response) || is_login_check {
+            return Ok(response);
+        }
+        let Some(Challenge::Bearer(service)) = Challenge::parse(response.headers()) else { return Ok(response) };
+        let other_url = response.url().clone();
+        let token = match self.token(&service, &other_url, None, path).await {
+            Err(RegistryError::Denied { .. }) => return Ok(response),
+            result => result?,
+        };
+
+        let prepare_with_token = |request, method: &Method, url: &Url| {
+            let request = prepare(request, method, url);
+            if is_same_origin(url, &other_url) { request.bearer_auth(&token) } else { request }
+        };
+        let sent = redirect::send(&self.http, method.clone(), other_url.clone(), prepare_with_token).await;
+        sent.map_err(|error| self.unreachable(error))
+    }
+
+    /// Returns the URL of a path in the repository, or the URL of the API root if the path is empty.
+    fn url(&self, path: &str) -> Result<Url, RegistryError> {
         let url = match path {
-            "" => format!("{}/v2/", self.endpoint.base()),
-            path => format!("{}/v2/{}/{path}", self.endpoint.base(), self.repository),
+            "" => self.endpoint.api_root(),
+            path => format!("{}{}/{path}", self.endpoint.api_root(), self.repository),
         };
-        let mut request = self.http.request(method.clone(), url);
-        if path.starts_with("manifests/") {
-            request = request.header(ACCEPT, MANIFEST_TYPES);
-        }
-        if from > 0 {
-            request = request.header(RANGE, format!("bytes={from}-"));
-        }
-        match &*self.authorization.read().await {
-            Authorization::None => request,
-            Authorization::Basic(login) => request.basic_auth(&login.username, Some(&login.password)),
-            Authorization::Bearer(token) => request.header(AUTHORIZATION, format!("Bearer {token}")),
-        }
+        url.parse().map_err(|_| RegistryError::no_such(self.host()))
     }
 
-    /// Does what the registry's challenge asks for.
+    /// Returns `true` if the registry itself sent the response, and `false` if it came from another origin.
+    fn is_own(&self, response: &Response) -> bool {
+        self.url("").is_ok_and(|url| is_same_origin(&url, response.url()))
+    }
+
+    /// Answers a challenge from the registry itself, and stores the authorization for later requests.
     async fn authorize(&self, refusal: Response, path: &str) -> Result<(), RegistryError> {
         let authorization = match (Challenge::parse(refusal.headers()), &self.login) {
-            (Some(Challenge::Bearer(service)), _) => Authorization::Bearer(self.token(&service, path).await?),
+            (Some(Challenge::Bearer(service)), login) => {
+                Authorization::Bearer(self.token(&service, refusal.url(), login.as_ref(), path).await?)
+            }
             (Some(Challenge::Basic) | None, Some(login)) => Authorization::Basic(login.clone()),
             (Some(Challenge::Basic) | None, None) => return Err(self.refused(refusal, path).await),
         };
+
         *self.authorization.write().await = authorization;
         Ok(())
     }
 
-    async fn token(&self, service: &TokenService, path: &str) -> Result<String, RegistryError> {
+    /// Fetches a token from the service that the server at `challenger` named in its challenge.
+    async fn token(
+        &self,
+        service: &TokenService,
+        challenger: &Url,
+        login: Option<&Login>,
+        path: &str,
+    ) -> Result<String, RegistryError> {
         let unreachable = |cause: &str| {
             let cause = format!("its token service at {} {cause}", service.url.host_str().unwrap_or_default());
             RegistryError::Unreachable { host: self.host().to_owned(), cause }
         };
-        if self.endpoint.is_tls && service.url.scheme() != "https" {
+        if challenger.scheme() == "https" && service.url.scheme() != "https" {
             return Err(unreachable("does not use TLS"));
         }
-        let request = service.request(&self.http, &self.repository, self.login.as_ref());
-        let asking = async {
-            let answer = request.send().await.map_err(|error| unreachable(&format!("cannot be reached: {error}")))?;
-            Ok((answer.status(), beginning(answer).await))
+
+        let fetch = async {
+            let sent = service.request(&self.http, &self.repository, login).await;
+            let response = sent.map_err(|error| unreachable(&format!("cannot be reached: {error}")))?;
+            Ok((response.status(), beginning(response).await))
         };
-        let answered = timeout(TOKEN_TIME_MAX, asking).await;
-        let (status, document) = answered.unwrap_or_else(|_| Err(unreachable("does not answer in time")))?;
+        let fetched = timeout(TOKEN_TIME_MAX, fetch).await;
+        let (status, document) = fetched.unwrap_or_else(|_| Err(unreachable("does not answer in time")))?;
+
         match parse_token(&document) {
             Some(token) if status.is_success() => Ok(token),
             _ if status.is_server_error() => Err(unreachable(&format!("answers {}", status.as_u16()))),
-            _ => Err(self.denied(path, &words(&document))),
+            _ => Err(RegistryError::Denied {
+                host: self.host().to_owned(),
+                what: self.what(path),
+                detail: self.detail(&document).await,
+            }),
         }
     }
 
-    fn denied(&self, path: &str, detail: &str) -> RegistryError {
-        RegistryError::Denied { host: self.host().to_owned(), what: self.what(path), detail: after_colon(detail) }
-    }
+    /// Converts an unsuccessful response into an error.
+    async fn refused(&self, response: Response, path: &str) -> RegistryError {
+        let status = response.status();
+        let host = self.host().to_owned();
+        let what = self.what(path);
+        let wait = header(&response, RETRY_AFTER.as_str()).and_then(|text| text.parse().ok()).map(Duration::from_secs);
 
-    async fn refused(&self, answer: Response, path: &str) -> RegistryError {
-        let status = answer.status();
-        let (host, what) = (self.host().to_owned(), self.what(path));
-        let wait = header(&answer, RETRY_AFTER.as_str()).and_then(|text| text.parse().ok()).map(Duration::from_secs);
-        let body = beginning(answer).await;
+        // Only the origin of another server is shown, because its path, query and error text can contain a signature.
+        let is_own = self.is_own(&response);
+        let detail = if is_own {
+            self.detail(&beginning(response).await).await
+        } else {
+            format!(
+                " (redirected to {}, which does not receive your login)",
+                response.url().origin().ascii_serialization()
+            )
+        };
+
         match status {
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => self.denied(path, &words(&body)),
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if is_own => RegistryError::Denied { host, what, detail },
             StatusCode::NOT_FOUND => RegistryError::NotFound { host, what },
             StatusCode::TOO_MANY_REQUESTS => RegistryError::TooMany { host, wait },
-            _ => RegistryError::Status { host, status: status.as_u16(), what, detail: after_colon(&words(&body)) },
+            _ => RegistryError::Status { host, status: status.as_u16(), what, detail },
         }
+    }
+
+    /// Formats the message of an error document as ` (message)`.
+    ///
+    /// Returns an empty string if there is no message, or if the message repeats the password or the token. Errors are
+    /// logged and replicated to other nodes.
+    async fn detail(&self, document: &[u8]) -> String {
+        let refusal = serde_json::from_slice::<Refusal>(document).ok();
+        let Some(error) = refusal.and_then(|refusal| refusal.errors.into_iter().next()) else { return String::new() };
+
+        let repeats = |secret: &str| !secret.is_empty() && error.message.contains(secret);
+        let repeats_password = self.login.as_ref().is_some_and(|login| repeats(&login.password));
+        let repeats_token = matches!(&*self.authorization.read().await, Authorization::Bearer(token) if repeats(token));
+        if repeats_password || repeats_token {
+            return String::new();
+        }
+
+        let printable = error.message.chars().filter(|character| !character.is_control());
+        let message: String = printable.take(DETAIL_CHARS_MAX).collect();
+        if message.is_empty() { message } else { format!(" ({message})") }
     }
 
     fn silent(&self) -> RegistryError {
         RegistryError::Unreachable { host: self.host().to_owned(), cause: "it does not answer in time".to_owned() }
     }
 
-    pub(super) fn unreachable(&self, error: &reqwest::Error) -> RegistryError {
-        if error.is_timeout() {
-            return self.silent();
+    pub(super) fn unreachable(&self, error: SendError) -> RegistryError {
+        match error {
+            SendError::Http(error) if error.is_timeout() => self.silent(),
+            error => RegistryError::Unreachable { host: self.host().to_owned(), cause: error.to_string() },
         }
-        let mut cause: &dyn std::error::Error = error;
-        while let Some(inner) = cause.source() {
-            cause = inner;
-        }
-        RegistryError::Unreachable { host: self.host().to_owned(), cause: cause.to_string() }
     }
 
     /// Returns the thing that a path refers to, for messages.
@@ -302,16 +372,4 @@ async fn beginning(mut answer: Response) -> Vec<u8> {
         }
     }
     body
-}
-
-/// Returns the message in a registry's error document, or an empty text.
-fn words(body: &[u8]) -> String {
-    let refusal = serde_json::from_slice::<Refusal>(body).ok();
-    let message = refusal.and_then(|refusal| refusal.errors.into_iter().next()).map(|error| error.message);
-    let message = message.unwrap_or_default();
-    message.chars().filter(|character| !character.is_control()).take(DETAIL_CHARS_MAX).collect()
-}
-
-fn after_colon(detail: &str) -> String {
-    if detail.is_empty() { String::new() } else { format!(" ({detail})") }
 }

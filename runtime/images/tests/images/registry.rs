@@ -1,5 +1,7 @@
 //! Registries: the real one from the distribution's package, and one of our own that misbehaves as told.
 
+mod redirects;
+
 use std::{
     fs,
     io::{BufRead, BufReader, Read, Write},
@@ -225,11 +227,13 @@ async fn a_registry_that_wants_a_login_gets_it_from_the_file_or_the_caller() {
 }
 
 /// A request.
+#[derive(Clone, Debug)]
 struct Asked {
     /// Method and path.
     line: String,
     /// The first byte that it asks for.
     from: Option<usize>,
+    accept: Option<String>,
     authorization: Option<String>,
     body: String,
 }
@@ -237,14 +241,14 @@ struct Asked {
 /// A registry that answers as it is told, one request per connection.
 struct FakeRegistry {
     address: SocketAddr,
-    asked: Arc<Mutex<Vec<String>>>,
+    asked: Arc<Mutex<Vec<Asked>>>,
 }
 
 impl FakeRegistry {
     fn start(answer: impl Fn(SocketAddr, &Asked, usize) -> Vec<u8> + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
-        let asked = Arc::new(Mutex::new(Vec::new()));
+        let asked = Arc::new(Mutex::new(Vec::<Asked>::new()));
         let (log, answer) = (Arc::clone(&asked), Arc::new(answer));
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -253,8 +257,8 @@ impl FakeRegistry {
                     let Some(asked) = read_request(&stream) else { return };
                     let earlier = {
                         let mut log = log.lock().unwrap();
-                        let earlier = log.iter().filter(|line| **line == asked.line).count();
-                        log.push(asked.line.clone());
+                        let earlier = log.iter().filter(|other| other.line == asked.line).count();
+                        log.push(asked.clone());
                         earlier
                     };
                     // The other side may hang up as soon as it has seen enough.
@@ -270,7 +274,11 @@ impl FakeRegistry {
     }
 
     fn count(&self, part: &str) -> usize {
-        self.asked.lock().unwrap().iter().filter(|line| line.contains(part)).count()
+        self.requests().iter().filter(|asked| asked.line.contains(part)).count()
+    }
+
+    fn requests(&self) -> Vec<Asked> {
+        self.asked.lock().unwrap().clone()
     }
 }
 
@@ -286,11 +294,15 @@ fn read_request(stream: &TcpStream) -> Option<Asked> {
         stream.read_line(&mut line).ok().map(|_| line.trim_end().to_owned())
     };
     let line = next()?.trim_end_matches(" HTTP/1.1").to_owned();
-    let (mut from, mut authorization, mut length) = (None, None, 0);
+    let mut from = None;
+    let mut accept = None;
+    let mut authorization = None;
+    let mut length = 0;
     while let Some(header) = next().filter(|line| !line.is_empty()) {
         let (name, value) = header.split_once(": ")?;
         match name.to_ascii_lowercase().as_str() {
             "range" => from = value.trim_start_matches("bytes=").trim_end_matches('-').parse().ok(),
+            "accept" => accept = Some(value.to_owned()),
             "authorization" => authorization = Some(value.to_owned()),
             "content-length" => length = value.parse().ok()?,
             _ => {}
@@ -298,7 +310,7 @@ fn read_request(stream: &TcpStream) -> Option<Asked> {
     }
     let mut body = vec![0; length];
     stream.read_exact(&mut body).ok()?;
-    Some(Asked { line, from, authorization, body: String::from_utf8(body).ok()? })
+    Some(Asked { line, from, accept, authorization, body: String::from_utf8(body).ok()? })
 }
 
 fn answer(status: &str, headers: &str, length: usize, body: &[u8]) -> Vec<u8> {
