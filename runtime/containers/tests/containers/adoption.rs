@@ -1,4 +1,4 @@
-//! Ends that were not planned: the daemon's, the shim's, the host's.
+//! Tests recovery after the daemon, a shim or the host has crashed.
 
 use std::ffi::OsString;
 use std::fs;
@@ -14,29 +14,24 @@ use shoal_containers::{ContainerState, Runtime, RuntimeError, ShimCommand};
 use super::Case;
 use super::lab::{Lab, eventually, open, output, processes_with, until_output, within};
 
-pub(crate) const CASES: &[Case] = &[
-    ("containers_survive_the_daemon_and_are_adopted", containers_survive_the_daemon_and_are_adopted),
-    (
-        "a_daemon_killed_at_any_stage_leaves_what_can_be_adopted",
-        a_daemon_killed_at_any_stage_leaves_what_can_be_adopted,
-    ),
-    ("a_killed_shim_takes_its_container_along", a_killed_shim_takes_its_container_along),
-    ("a_runtime_that_was_dropped_writes_nothing_more", a_runtime_that_was_dropped_writes_nothing_more),
-    ("a_frozen_shim_does_not_keep_its_container", a_frozen_shim_does_not_keep_its_container),
-    ("after_a_reboot_the_dead_are_told_and_removed", after_a_reboot_the_dead_are_told_and_removed),
-    (
-        "a_crash_of_the_host_that_emptied_a_spec_leaves_no_bundle",
-        a_crash_of_the_host_that_emptied_a_spec_leaves_no_bundle,
-    ),
-    ("two_daemons_cannot_share_a_directory", two_daemons_cannot_share_a_directory),
-    ("broken_bundles_do_not_keep_the_daemon_from_opening", broken_bundles_do_not_keep_the_daemon_from_opening),
+pub(crate) const CASES: &[Case] = cases![
+    containers_survive_a_daemon_crash,
+    adoption_works_after_a_crash_at_any_stage,
+    killing_the_shim_kills_the_container,
+    dropped_runtime_stops_writing,
+    frozen_shim_does_not_block_removal,
+    reboot_is_reported_as_an_exit,
+    bundle_with_empty_spec_is_removed,
+    two_daemons_cannot_share_a_directory,
+    broken_bundles_do_not_prevent_startup
 ];
 
-/// `containers daemon STATE_DIR CGROUP_PARENT`: starts three containers, says so, and waits to be killed.
+/// Entry point for `--as-daemon STATE_DIR CGROUP_PARENT`. Creates three containers and waits to be killed.
 pub(crate) fn daemon(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let state_dir = PathBuf::from(arguments.next().unwrap());
     let mut lab = Lab::new();
     lab.cgroup_parent = arguments.next().unwrap().into_string().unwrap();
+
     lab.block_on(async {
         let runtime = open(state_dir).await;
         for (id, script) in
@@ -46,43 +41,45 @@ pub(crate) fn daemon(mut arguments: impl Iterator<Item = OsString>) -> ExitCode 
         }
         runtime.start("lasting").await.unwrap();
         runtime.start("short").await.unwrap();
+
         println!("ready");
         std::future::pending::<()>().await;
     });
     ExitCode::SUCCESS
 }
 
-fn containers_survive_the_daemon_and_are_adopted(lab: &Lab) {
+fn containers_survive_a_daemon_crash(lab: &Lab) {
     let mut child = Command::new(std::env::current_exe().unwrap());
-    child.arg("daemon").arg(lab.state_dir()).arg(&lab.cgroup_parent);
-    // Killed, it can remove nothing; so all that it makes is within what this test removes.
+    child.arg("--as-daemon").arg(lab.state_dir()).arg(&lab.cgroup_parent);
+    // The killed child cannot clean up, so its temporary files go into this test's directory.
     child.env("TMPDIR", lab.top());
     let mut child = child.stdout(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
     assert_eq!(line, "ready\n");
+
     child.kill().unwrap();
     child.wait().unwrap();
+
     lab.block_on(async {
         let runtime = lab.open().await;
-        let listed: Vec<(String, bool)> = runtime
-            .list()
-            .into_iter()
-            .map(|status| {
-                assert_eq!(status.labels["task"], status.id);
-                (status.id, matches!(status.state, ContainerState::Created { .. }))
-            })
-            .collect();
+        let mut listed = Vec::new();
+        for status in runtime.list() {
+            assert_eq!(status.labels["task"], status.id);
+            listed.push((status.id, matches!(status.state, ContainerState::Created { .. })));
+        }
         assert_eq!(listed, [("lasting".to_owned(), false), ("short".to_owned(), false), ("waiting".to_owned(), true)]);
+
         runtime.start("waiting").await.unwrap();
         for (id, code) in [("lasting", 9), ("short", 4), ("waiting", 6)] {
             let exit = within(runtime.wait(id)).await.unwrap();
             assert_eq!((exit.code, exit.error, exit.started_at_ms > 0), (code, None, true), "{id}");
         }
         assert_eq!(output(&runtime, "lasting").await, "up\nlater\n");
+
         runtime.acknowledge_exit("short").unwrap();
         drop(runtime);
-        let runtime = reopen(lab).await;
+        let runtime = lab.open().await;
         let exit_acknowledged: Vec<bool> = runtime.list().into_iter().map(|status| status.exit_acknowledged).collect();
         assert_eq!(exit_acknowledged, [false, true, false]);
         for id in ["lasting", "short", "waiting"] {
@@ -91,16 +88,19 @@ fn containers_survive_the_daemon_and_are_adopted(lab: &Lab) {
     });
 }
 
-/// `containers stages STATE_DIR CGROUP_PARENT`: takes containers through their lives, over and over, until killed.
-pub(crate) fn stages(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
+/// Entry point for `--as-looping-daemon STATE_DIR CGROUP_PARENT`. Creates, starts, stops and removes containers until
+/// it is killed.
+pub(crate) fn looping_daemon(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let state_dir = PathBuf::from(arguments.next().unwrap());
     let mut lab = Lab::new();
     lab.cgroup_parent = arguments.next().unwrap().into_string().unwrap();
+
     lab.block_on(async {
         let runtime = open(state_dir).await;
-        // The first spec makes the tools' layer, which takes longer than a container's whole life.
+        // Build the tools layer first, because that takes longer than a container's whole lifecycle.
         let _ = lab.spec("first", "true");
         println!("ready");
+
         for number in 0.. {
             let id = format!("staged-{number}");
             runtime.create(&lab.spec(&id, "echo up; while :; do sleep 0.05; done")).await.unwrap();
@@ -112,18 +112,20 @@ pub(crate) fn stages(mut arguments: impl Iterator<Item = OsString>) -> ExitCode 
     ExitCode::SUCCESS
 }
 
-/// Kills the daemon at one moment after the other, through all of a container's life and some more.
-fn a_daemon_killed_at_any_stage_leaves_what_can_be_adopted(lab: &Lab) {
+/// Kills the daemon a little later in each round, so that the kills cover a container's whole lifecycle.
+fn adoption_works_after_a_crash_at_any_stage(lab: &Lab) {
     let mut stages_seen = std::collections::BTreeSet::new();
     for round in 0..40_u64 {
         let mut child = Command::new(std::env::current_exe().unwrap());
-        child.arg("stages").arg(lab.state_dir()).arg(&lab.cgroup_parent).env("TMPDIR", lab.top());
+        child.arg("--as-looping-daemon").arg(lab.state_dir()).arg(&lab.cgroup_parent).env("TMPDIR", lab.top());
         let mut child = child.stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
+
         std::thread::sleep(std::time::Duration::from_millis(round * 7));
         child.kill().unwrap();
         child.wait().unwrap();
+
         lab.block_on(async {
             let runtime = lab.open().await;
             for status in runtime.list() {
@@ -141,20 +143,22 @@ fn a_daemon_killed_at_any_stage_leaves_what_can_be_adopted(lab: &Lab) {
             assert!(runtime.list().is_empty());
         });
     }
-    println!("  stages met: {stages_seen:?}");
-    assert!(stages_seen.len() > 1, "the kills met no container: {stages_seen:?}");
+
+    println!("  stages seen: {stages_seen:?}");
+    assert!(stages_seen.len() > 1, "the kills hit too few stages: {stages_seen:?}");
 }
 
 fn shims(lab: &Lab) -> Vec<i32> {
     processes_with(lab.state_dir().to_str().unwrap())
 }
 
-fn a_killed_shim_takes_its_container_along(lab: &Lab) {
+fn killing_the_shim_kills_the_container(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         let pid = runtime.create(&lab.spec("orphan", "echo up; sleep 1000 & sleep 1000")).await.unwrap().pid;
         runtime.start("orphan").await.unwrap();
         until_output(&runtime, "orphan", "up").await;
+
         let shims = shims(lab);
         assert_eq!(shims.len(), 1);
         kill(Pid::from_raw(shims[0]), Signal::SIGKILL).unwrap();
@@ -163,7 +167,8 @@ fn a_killed_shim_takes_its_container_along(lab: &Lab) {
         assert!(exit.error.unwrap().contains("shim was killed"));
         eventually("its process is gone", || !PathBuf::from(format!("/proc/{pid}/root/bin")).exists());
         runtime.remove("orphan").await.unwrap();
-        // The same while it is only created.
+
+        // Repeat with a container that has not been started.
         runtime.create(&lab.spec("orphan", "true")).await.unwrap();
         kill(Pid::from_raw(self::shims(lab)[0]), Signal::SIGKILL).unwrap();
         within(runtime.wait("orphan")).await.unwrap();
@@ -171,22 +176,24 @@ fn a_killed_shim_takes_its_container_along(lab: &Lab) {
     });
 }
 
-/// The next daemon may be removing the bundle at that moment.
-fn a_runtime_that_was_dropped_writes_nothing_more(lab: &Lab) {
+/// The next daemon may already be removing the bundle.
+fn dropped_runtime_stops_writing(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         runtime.create(&lab.spec("left", "sleep 1000")).await.unwrap();
         drop(runtime);
+
         kill(Pid::from_raw(shims(lab)[0]), Signal::SIGKILL).unwrap();
         tokio::time::sleep(std::time::Duration::from_millis(500)).await;
         assert!(!lab.state_dir().join("containers/left/exit.json").exists());
+
         let runtime = lab.open().await;
         assert_eq!(runtime.wait("left").await.unwrap().code, 137);
         runtime.remove("left").await.unwrap();
     });
 }
 
-fn a_frozen_shim_does_not_keep_its_container(lab: &Lab) {
+fn frozen_shim_does_not_block_removal(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         runtime.create(&lab.spec("frozen", "sleep 1000")).await.unwrap();
@@ -197,44 +204,43 @@ fn a_frozen_shim_does_not_keep_its_container(lab: &Lab) {
     });
 }
 
-/// A reboot leaves the files, and neither processes nor cgroups.
-fn after_a_reboot_the_dead_are_told_and_removed(lab: &Lab) {
+/// A reboot keeps the files but no processes or cgroups.
+fn reboot_is_reported_as_an_exit(lab: &Lab) {
     let bundle = lab.state_dir().join("containers/ghost");
     fs::create_dir_all(bundle.join("upper/some/dir")).unwrap();
     fs::write(bundle.join("spec.json"), serde_json::to_vec(&lab.spec("ghost", "true")).unwrap()).unwrap();
     leave_socket(&bundle);
+
     lab.block_on(async {
         let runtime = lab.open().await;
         let exit = runtime.wait("ghost").await.unwrap();
         assert!(exit.error.as_deref().unwrap().contains("host restarted"), "{exit:?}");
+
         drop(runtime);
-        let runtime = reopen(lab).await;
-        assert_eq!(runtime.wait("ghost").await.unwrap(), exit, "settled once and for all");
+        let runtime = lab.open().await;
+        assert_eq!(runtime.wait("ghost").await.unwrap(), exit, "the recorded exit must not change");
         runtime.remove("ghost").await.unwrap();
     });
 }
 
-/// What was not synced may be empty after a crash, though its name is there.
-fn a_crash_of_the_host_that_emptied_a_spec_leaves_no_bundle(lab: &Lab) {
+/// A file that was not synced can exist but be empty after a host crash.
+fn bundle_with_empty_spec_is_removed(lab: &Lab) {
     let bundle = lab.state_dir().join("containers/emptied");
     fs::create_dir_all(bundle.join("upper/some/dir")).unwrap();
     fs::write(bundle.join("spec.json"), "").unwrap();
     leave_socket(&bundle);
+
     lab.block_on(async {
         assert!(lab.open().await.list().is_empty());
     });
     assert!(!bundle.exists());
 }
 
-/// Leaves a socket where nobody listens. The bundle's path is longer than its address may be, so the working directory
-/// is moved there.
+/// Creates a socket file without a listener. The bundle's path is too long for a socket address, so this changes the
+/// working directory.
 fn leave_socket(bundle: &Path) {
     std::env::set_current_dir(bundle).unwrap();
     drop(UnixListener::bind("socket").unwrap());
-}
-
-async fn reopen(lab: &Lab) -> Runtime {
-    lab.open().await
 }
 
 fn two_daemons_cannot_share_a_directory(lab: &Lab) {
@@ -243,17 +249,19 @@ fn two_daemons_cannot_share_a_directory(lab: &Lab) {
         let exe = std::env::current_exe().unwrap();
         let second = Runtime::open(lab.state_dir(), ShimCommand { exe, runtime: None }).await;
         assert!(matches!(second, Err(RuntimeError::InUse(_))));
+
         drop(runtime);
-        reopen(lab).await;
+        lab.open().await;
     });
 }
 
-fn broken_bundles_do_not_keep_the_daemon_from_opening(lab: &Lab) {
+fn broken_bundles_do_not_prevent_startup(lab: &Lab) {
     let containers = lab.state_dir().join("containers");
     fs::create_dir_all(containers.join("empty")).unwrap();
     fs::create_dir_all(containers.join("torn/upper")).unwrap();
     fs::write(containers.join("torn/spec.json"), "{\"id\":").unwrap();
     fs::write(containers.join("stray"), "file").unwrap();
+
     lab.block_on(async {
         assert!(lab.open().await.list().is_empty());
     });

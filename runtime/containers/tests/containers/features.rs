@@ -1,4 +1,4 @@
-//! What a spec may ask for beyond a command: privileges, mounts, devices, limits of processes, a terminal, an init.
+//! Tests the options of a spec: privileges, mounts, devices, ulimits, terminals and `--init`.
 
 use std::fs;
 use std::path::Path;
@@ -9,28 +9,22 @@ use shoal_containers::{ContainerSpec, Device, FileSystem, Mount, MountSource, Pr
 use super::Case;
 use super::lab::{Lab, output, until_output, within};
 
-pub(crate) const CASES: &[Case] = &[
-    ("capabilities_are_added_and_dropped", capabilities_are_added_and_dropped),
-    ("new_privileges_and_the_filter_are_as_asked", new_privileges_and_the_filter_are_as_asked),
-    ("binds_and_tmpfs_are_mounted", binds_and_tmpfs_are_mounted),
-    ("a_bind_can_follow_what_its_host_mounts_later", a_bind_can_follow_what_its_host_mounts_later),
-    ("a_volume_is_filled_once_and_keeps_what_is_written", a_volume_is_filled_once_and_keeps_what_is_written),
-    (
-        "a_volume_that_lives_elsewhere_is_mounted_for_one_container",
-        a_volume_that_lives_elsewhere_is_mounted_for_one_container,
-    ),
-    ("a_missing_source_or_device_is_named", a_missing_source_or_device_is_named),
-    ("a_link_in_the_image_cannot_lead_a_mount_out", a_link_in_the_image_cannot_lead_a_mount_out),
-    ("devices_of_the_host_can_be_used", devices_of_the_host_can_be_used),
-    ("sysctls_ulimits_and_groups_are_set", sysctls_ulimits_and_groups_are_set),
-    ("an_init_reaps_and_hands_signals_on", an_init_reaps_and_hands_signals_on),
-    ("a_command_that_cannot_run_under_an_init_is_named", a_command_that_cannot_run_under_an_init_is_named),
-    ("a_terminal_is_given", a_terminal_is_given),
-    ("input_reaches_the_command_and_ends", input_reaches_the_command_and_ends),
-    (
-        "whoever_is_attached_sees_what_comes_and_holds_up_nothing",
-        whoever_is_attached_sees_what_comes_and_holds_up_nothing,
-    ),
+pub(crate) const CASES: &[Case] = cases![
+    capabilities_are_added_and_dropped,
+    new_privileges_and_seccomp_follow_the_spec,
+    binds_and_tmpfs_are_mounted,
+    rslave_bind_sees_later_host_mounts,
+    volume_is_filled_once_and_persists,
+    file_system_volume_is_mounted_privately,
+    missing_source_or_device_is_reported,
+    mount_cannot_escape_through_a_symlink,
+    host_devices_are_usable,
+    sysctls_ulimits_and_groups_are_set,
+    init_reaps_and_forwards_signals,
+    init_reports_a_failed_command,
+    container_gets_a_terminal,
+    stdin_is_delivered_and_closed,
+    attached_clients_never_block_output
 ];
 
 fn words(list: &[&str]) -> Vec<String> {
@@ -43,6 +37,7 @@ fn capabilities_are_added_and_dropped(lab: &Lab) {
         (&["CAP_SYS_TIME"], &["ALL"], "0000000002000000"),
         (&[], &["ALL"], "0000000000000000"),
     ];
+
     for (add, drop, expected) in sets {
         let privileges = Privileges { cap_add: words(add), cap_drop: words(drop), ..Privileges::default() };
         let (_, text) = lab.run(&ContainerSpec { privileges, ..lab.spec("caps", "cat /proc/self/status") });
@@ -52,10 +47,11 @@ fn capabilities_are_added_and_dropped(lab: &Lab) {
     }
 }
 
-fn new_privileges_and_the_filter_are_as_asked(lab: &Lab) {
+fn new_privileges_and_seccomp_follow_the_spec(lab: &Lab) {
     let privileges = Privileges { new_privileges: true, unfiltered: true, ..Privileges::default() };
     let (_, text) = lab.run(&ContainerSpec { privileges, ..lab.spec("free", "cat /proc/self/status") });
     assert!(text.contains("NoNewPrivs:\t0") && text.contains("Seccomp:\t0"), "{text}");
+
     let privileges = Privileges { new_privileges: true, ..Privileges::default() };
     for (user, held) in [("", "a00425fb"), ("web", "00000000")] {
         let user = user.to_owned();
@@ -75,6 +71,7 @@ fn binds_and_tmpfs_are_mounted(lab: &Lab) {
     let host = lab.top().join("host");
     fs::create_dir(&host).unwrap();
     fs::write(host.join("file"), "of the host\n").unwrap();
+
     let mounts = vec![
         mount("/new/place", false, MountSource::Bind(host.clone())),
         mount("/new/fixed", true, MountSource::Bind(host.clone())),
@@ -84,6 +81,7 @@ fn binds_and_tmpfs_are_mounted(lab: &Lab) {
     let script = "cat /new/place/file /etc/one-file; echo x >/new/place/written; (echo x >/new/fixed/no) || echo fixed; \
         ls -ld /scratch; dd if=/dev/zero of=/scratch/big bs=1024 count=100 2>/dev/null || echo full; \
         cat /proc/self/mounts";
+
     let (_, text) = lab.run(&ContainerSpec { mounts, shm_bytes: Some(1 << 20), ..lab.spec("mounts", script) });
     assert!(text.starts_with("of the host\nof the host\n"), "{text}");
     for expected in ["fixed\n", "drwx------", "full\n", "/dev/shm tmpfs rw,nosuid,nodev,noexec,relatime,size=1024k"] {
@@ -93,7 +91,7 @@ fn binds_and_tmpfs_are_mounted(lab: &Lab) {
     assert!(!host.join("no").exists());
 }
 
-/// Unmounts all that is mounted at a place, however the test ends.
+/// Unmounts a path recursively, even if the test fails.
 struct Mounted<'a>(&'a Path);
 
 impl Drop for Mounted<'_> {
@@ -102,33 +100,36 @@ impl Drop for Mounted<'_> {
     }
 }
 
-fn a_bind_can_follow_what_its_host_mounts_later(lab: &Lab) {
+fn rslave_bind_sees_later_host_mounts(lab: &Lab) {
     let host = lab.top().join("host");
     fs::create_dir_all(host.join("later")).unwrap();
+
     let run = |command: &mut Command| assert!(command.status().unwrap().success(), "{command:?}");
-    // As the root of a machine with systemd is.
+    // On a machine with systemd, the root mount is shared like this.
     run(Command::new("mount").arg("--bind").args([&host, &host]));
     let _mounted = Mounted(&host);
     run(Command::new("mount").arg("--make-shared").arg(&host));
+
     let mounts = vec![mount("/host", true, MountSource::BindSlave(host.clone()))];
     let script = "echo waiting; while ! [ -e /host/later/file ]; do sleep 0.1; done; cat /host/later/file";
     let spec = ContainerSpec { mounts, ..lab.spec("follows", script) };
-    let said = lab.block_on(async {
+    let text = lab.block_on(async {
         let runtime = lab.open().await;
         runtime.create(&spec).await.unwrap();
         runtime.start("follows").await.unwrap();
         until_output(&runtime, "follows", "waiting").await;
+
         run(Command::new("mount").args(["-t", "tmpfs", "later"]).arg(host.join("later")));
         fs::write(host.join("later/file"), "seen\n").unwrap();
         within(runtime.wait("follows")).await.unwrap();
-        let said = output(&runtime, "follows").await;
+        let text = output(&runtime, "follows").await;
         runtime.remove("follows").await.unwrap();
-        said
+        text
     });
-    assert_eq!(said, "waiting\nseen\n");
+    assert_eq!(text, "waiting\nseen\n");
 }
 
-fn a_volume_is_filled_once_and_keeps_what_is_written(lab: &Lab) {
+fn volume_is_filled_once_and_persists(lab: &Lab) {
     let volume = lab.top().join("volume");
     fs::create_dir(&volume).unwrap();
     let source = MountSource::Volume { directory: volume.clone(), copy: true, from: None };
@@ -136,32 +137,41 @@ fn a_volume_is_filled_once_and_keeps_what_is_written(lab: &Lab) {
         mounts: vec![mount("/home", false, source.clone())],
         ..lab.spec("volume", script)
     };
+
     let (_, text) = lab.run(&spec("ls /home; echo kept >/home/note"));
-    assert_eq!(text, "web\n", "what the image has there is in the volume");
+    assert_eq!(text, "web\n", "the image's files must be copied into the volume");
+
     let (_, text) = lab.run(&spec("cat /home/note; ls /home"));
     assert_eq!(text, "kept\nnote\nweb\n");
+
     let bare = lab.top().join("bare");
     fs::create_dir(&bare).unwrap();
     let mounts = vec![mount("/home", false, MountSource::Volume { directory: bare, copy: false, from: None })];
     assert_eq!(lab.run(&ContainerSpec { mounts, ..lab.spec("volume", "ls /home") }).1, "");
 }
 
-fn a_volume_that_lives_elsewhere_is_mounted_for_one_container(lab: &Lab) {
+fn file_system_volume_is_mounted_privately(lab: &Lab) {
     let elsewhere = lab.top().join("elsewhere");
     fs::create_dir(&elsewhere).unwrap();
     let from = |kind: &str, device: &Path, options: &str| {
-        let (kind, device, options) = (kind.to_owned(), device.display().to_string(), options.to_owned());
-        let from = Some(FileSystem { kind, device, options });
+        let from = Some(FileSystem {
+            kind: kind.to_owned(),
+            device: device.display().to_string(),
+            options: options.to_owned(),
+        });
         vec![mount("/data", false, MountSource::Volume { directory: "/nowhere".into(), copy: true, from })]
     };
     let run = |mounts, script: &str| lab.run(&ContainerSpec { mounts, ..lab.spec("share", script) }).1;
+
     run(from("none", &elsewhere, "bind"), "echo kept >/data/note");
     assert_eq!(fs::read_to_string(elsewhere.join("note")).unwrap(), "kept\n");
-    let said =
+
+    let text =
         run(from("tmpfs", Path::new("tmpfs"), "size=1m,ro"), "ls /data; touch /data/x 2>/dev/null || echo read-only");
-    assert_eq!(said, "read-only\n");
+    assert_eq!(text, "read-only\n");
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
-    assert!(!mounts.contains("share-0"), "the host does not see it");
+    assert!(!mounts.contains("share-0"), "the mount must not be visible on the host");
+
     let spec = ContainerSpec { mounts: from("ext4", Path::new("/dev/no-such"), ""), ..lab.spec("share", "true") };
     let text = refused(lab, &spec);
     assert!(text.contains("cannot mount the volume /dev/no-such"), "{text}");
@@ -169,13 +179,13 @@ fn a_volume_that_lives_elsewhere_is_mounted_for_one_container(lab: &Lab) {
 
 fn refused(lab: &Lab, spec: &ContainerSpec) -> String {
     lab.block_on(async {
-        let error = lab.open().await.create(spec).await.expect_err("it must not be created");
+        let error = lab.open().await.create(spec).await.expect_err("creation must fail");
         assert_eq!(error.exit_code(), 125);
         error.to_string()
     })
 }
 
-fn a_missing_source_or_device_is_named(lab: &Lab) {
+fn missing_source_or_device_is_reported(lab: &Lab) {
     let missing = lab.top().join("missing");
     for source in
         [MountSource::Bind(missing.clone()), MountSource::Volume { directory: missing.clone(), copy: true, from: None }]
@@ -184,6 +194,7 @@ fn a_missing_source_or_device_is_named(lab: &Lab) {
         let text = refused(lab, &spec);
         assert!(text.contains("missing does not exist on this node"), "{text}");
     }
+
     let device = |host: &str| Device { host: host.into(), target: "/dev/x".to_owned(), access: "rw".to_owned() };
     for (host, words) in [("/dev/no-such", "cannot be found"), ("/etc/passwd", "is neither")] {
         let text = refused(lab, &ContainerSpec { devices: vec![device(host)], ..lab.spec("missing", "true") });
@@ -191,24 +202,26 @@ fn a_missing_source_or_device_is_named(lab: &Lab) {
     }
 }
 
-fn a_link_in_the_image_cannot_lead_a_mount_out(lab: &Lab) {
-    let (layer, outside) = (lab.top().join("layer"), lab.top().join("outside"));
+fn mount_cannot_escape_through_a_symlink(lab: &Lab) {
+    let layer = lab.top().join("layer");
+    let outside = lab.top().join("outside");
     fs::create_dir(&layer).unwrap();
     fs::create_dir(&outside).unwrap();
     std::os::unix::fs::symlink(&outside, layer.join("trap")).unwrap();
     let mut spec = lab.spec("trap", "true");
     spec.layers.push(layer);
     spec.mounts = vec![mount("/trap/in", false, MountSource::Tmpfs { bytes_max: None, mode: None })];
+
     let _ = lab.block_on(async {
         let runtime = lab.open().await;
         let created = runtime.create(&spec).await;
         runtime.remove("trap").await.unwrap();
         created
     });
-    assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "nothing was made outside");
+    assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "nothing may be created outside the root");
 }
 
-fn devices_of_the_host_can_be_used(lab: &Lab) {
+fn host_devices_are_usable(lab: &Lab) {
     let device = Device { host: "/dev/full".into(), target: "/dev/my/full".to_owned(), access: "rw".to_owned() };
     let (_, text) = lab.run(&ContainerSpec {
         devices: vec![device],
@@ -226,8 +239,10 @@ fn sysctls_ulimits_and_groups_are_set(lab: &Lab) {
         groups: words(&["logs", "4321"]),
         ..lab.spec("set", "cat /proc/sys/net/core/somaxconn /proc/sys/kernel/msgmax /proc/self/limits; id")
     };
+
     let (_, text) = lab.run(&spec);
     assert!(text.starts_with("77\n9000\n"), "{text}");
+
     let line =
         |name: &str| text.lines().find(|line| line.starts_with(name)).unwrap().split_whitespace().collect::<Vec<_>>();
     assert_eq!(line("Max open files")[3..5], ["100", "200"]);
@@ -235,31 +250,34 @@ fn sysctls_ulimits_and_groups_are_set(lab: &Lab) {
     assert!(text.contains("1300(logs)") && text.contains("4321"), "{text}");
 }
 
-fn an_init_reaps_and_hands_signals_on(lab: &Lab) {
+fn init_reaps_and_forwards_signals(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
-        // It is up once nothing that ended is left to the init.
+        // The script prints "up" once the init has reaped all zombies.
         let script = "echo $$; trap 'echo term; exit 5' TERM; (sh -c 'sleep 0.1 & exit' &) ; sleep 0.5; \
             cat /proc/1/comm; while cat /proc/[0-9]*/stat | grep -q ') Z 1 '; do sleep 0.05; done; echo up; \
             while :; do sleep 0.05; done";
         runtime.create(&ContainerSpec { init: true, ..lab.spec("init", script) }).await.unwrap();
         runtime.start("init").await.unwrap();
         until_output(&runtime, "init", "up").await;
+
         let exit = runtime.stop("init", libc::SIGTERM, std::time::Duration::from_secs(50)).await.unwrap();
         assert_eq!((exit.code, exit.signal), (5, None));
         let text = output(&runtime, "init").await;
         assert!(!text.starts_with("1\n") && text.ends_with("term\n"), "{text}");
         runtime.remove("init").await.unwrap();
     });
+
     let (exit, _) = lab.run(&ContainerSpec { init: true, ..lab.spec("init", "kill -KILL $$") });
     assert_eq!(exit.code, 137);
 }
 
-fn a_command_that_cannot_run_under_an_init_is_named(lab: &Lab) {
+fn init_reports_a_failed_command(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         let spec = ContainerSpec { init: true, args: words(&["not-a-program"]), ..lab.spec("init", "") };
         runtime.create(&spec).await.unwrap();
+
         let error = runtime.start("init").await.unwrap_err();
         assert_eq!(error.exit_code(), 126, "{error}");
         assert_eq!(within(runtime.wait("init")).await.unwrap().code, 126);
@@ -267,26 +285,29 @@ fn a_command_that_cannot_run_under_an_init_is_named(lab: &Lab) {
     });
 }
 
-fn a_terminal_is_given(lab: &Lab) {
+fn container_gets_a_terminal(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         let script = "[ -t 0 ] && [ -t 1 ] && readlink /proc/self/fd/0; echo $TERM; echo err >&2; echo up; sleep 1000";
         runtime.create(&ContainerSpec { tty: true, ..lab.spec("tty", script) }).await.unwrap();
         runtime.start("tty").await.unwrap();
         until_output(&runtime, "tty", "up").await;
+
         let text = output(&runtime, "tty").await;
         assert_eq!(text, "/dev/pts/0\r\nxterm\r\nerr\r\nup\r\n");
+
         let size = shoal_containers::WindowSize { rows: 11, columns: 22 };
         runtime.resize("tty", size).await.unwrap();
         runtime.remove("tty").await.unwrap();
     });
+
     let user = "web".to_owned();
     let (exit, text) = lab.run(&ContainerSpec { tty: true, user, ..lab.spec("tty", "echo reopened >/dev/stderr") });
     assert_eq!((exit.code, text.as_str()), (0, "reopened\r\n"));
 }
 
-/// Half of what is printed before the end of a line is seen at once; a reader who does not read is let go.
-fn whoever_is_attached_sees_what_comes_and_holds_up_nothing(lab: &Lab) {
+/// An attached client sees partial lines immediately, and a client that does not read is disconnected.
+fn attached_clients_never_block_output(lab: &Lab) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     lab.block_on(async {
         let runtime = lab.open().await;
@@ -298,37 +319,45 @@ fn whoever_is_attached_sees_what_comes_and_holds_up_nothing(lab: &Lab) {
         let mut input = runtime.attach("tap").await.unwrap();
         let (mut out, err) = runtime.tap("tap", false).await.unwrap();
         let (mut slow, _) = runtime.tap("tap", false).await.unwrap();
+
         input.write_all(b"1\n").await.unwrap();
-        let (mut said, mut complained) = ([0; 8], [0; 4]);
-        within(out.read_exact(&mut said)).await.unwrap();
-        within(err.unwrap().read_exact(&mut complained)).await.unwrap();
-        assert_eq!((&said, &complained), (b"prompt> ", b"oops"));
+        let mut prompt = [0; 8];
+        let mut error = [0; 4];
+        within(out.read_exact(&mut prompt)).await.unwrap();
+        within(err.unwrap().read_exact(&mut error)).await.unwrap();
+        assert_eq!((&prompt, &error), (b"prompt> ", b"oops"));
+
         input.write_all(b"2\n").await.unwrap();
         let mut text = Vec::new();
         while !text.ends_with(b"last\n") {
-            assert!(within(out.read_buf(&mut text)).await.unwrap() > 0, "the quick one is let go after {}", text.len());
+            assert!(within(out.read_buf(&mut text)).await.unwrap() > 0, "disconnected after {} bytes", text.len());
         }
-        let (mut kept, mut late) = (Vec::new(), runtime.tap("tap", false).await.unwrap().0);
+
+        let mut kept = Vec::new();
+        let mut late = runtime.tap("tap", false).await.unwrap().0;
         within(slow.read_to_end(&mut kept)).await.unwrap();
         assert!(kept.len() < text.len() && text.starts_with(&kept[8..]), "{} of {}", kept.len(), text.len());
+
         input.write_all(b"3\n").await.unwrap();
         assert_eq!(within(runtime.wait("tap")).await.unwrap().code, 3);
         for reader in [&mut out, &mut late] {
-            assert_eq!(within(reader.read(&mut [0; 16])).await.unwrap(), 0, "it ends with the container");
+            assert_eq!(within(reader.read(&mut [0; 16])).await.unwrap(), 0, "the stream must end with the container");
         }
         runtime.remove("tap").await.unwrap();
     });
 }
 
-fn input_reaches_the_command_and_ends(lab: &Lab) {
+fn stdin_is_delivered_and_closed(lab: &Lab) {
     use tokio::io::AsyncWriteExt;
     lab.block_on(async {
         let runtime = lab.open().await;
         runtime.create(&ContainerSpec { stdin: true, ..lab.spec("input", "cat; echo end") }).await.unwrap();
         runtime.start("input").await.unwrap();
+
         let mut input = runtime.attach("input").await.unwrap();
         input.write_all(b"hello\n").await.unwrap();
         until_output(&runtime, "input", "hello").await;
+
         runtime.close_stdin("input").await.unwrap();
         drop(input);
         assert_eq!(within(runtime.wait("input")).await.unwrap().code, 0);

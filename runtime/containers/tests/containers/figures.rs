@@ -1,4 +1,4 @@
-//! Figures to print, not to assert as times: how fast a container starts, and what its shim costs.
+//! Prints a container's start time and its shim's memory usage. The values are not asserted.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -6,11 +6,14 @@ use std::time::{Duration, Instant};
 use super::Case;
 use super::lab::{Lab, output, processes_with};
 
-pub(crate) const CASES: &[Case] = &[("figures_of_start_and_shim", figures_of_start_and_shim)];
+pub(crate) const CASES: &[Case] = cases![start_time_and_memory];
 
 const ROUNDS: usize = 20;
 
-fn figures_of_start_and_shim(lab: &Lab) {
+fn start_time_and_memory(lab: &Lab) {
+    // The harness has printed the test name without a newline.
+    println!();
+
     lab.block_on(async {
         let runtime = lab.open().await;
         let mut figures: [Vec<Duration>; 4] = Default::default();
@@ -19,23 +22,28 @@ fn figures_of_start_and_shim(lab: &Lab) {
             let begin = Instant::now();
             runtime.create(&lab.spec(&id, "echo here; while :; do sleep 1; done")).await.unwrap();
             figures[0].push(begin.elapsed());
+
             runtime.start(&id).await.unwrap();
             figures[1].push(begin.elapsed());
+
             while !output(&runtime, &id).await.contains("here") {
                 tokio::time::sleep(Duration::from_micros(200)).await;
             }
             figures[2].push(begin.elapsed());
+
             if round == 0 {
                 print_memory(processes_with(&id)[0]);
             }
+
             let begin = Instant::now();
             runtime.remove(&id).await.unwrap();
             figures[3].push(begin.elapsed());
         }
+
         for (name, figures) in ["created", "started", "first byte logged", "removed"].iter().zip(&mut figures) {
             figures.sort();
-            let middle = figures[ROUNDS / 2];
-            println!("  {name}: median {middle:.1?}, worst {:.1?} of {ROUNDS}", figures[ROUNDS - 1]);
+            let median = figures[ROUNDS / 2];
+            println!("  {name}: median {median:.1?}, worst {:.1?} of {ROUNDS}", figures[ROUNDS - 1]);
         }
     });
 }
@@ -46,6 +54,7 @@ fn print_memory(shim: i32) {
         let line = rollup.lines().find(|line| line.starts_with(name)).unwrap_or_default();
         line.split_whitespace().nth(1).and_then(|value| value.parse::<u64>().ok()).unwrap_or(0)
     };
+
     let private = kib("Private_Clean") + kib("Private_Dirty");
     println!(
         "  shim: {private} KiB private ({} KiB dirty), PSS {} KiB, RSS {} KiB",

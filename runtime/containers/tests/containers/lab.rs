@@ -1,24 +1,24 @@
-//! A place to run containers in: a root file system made of the host's own tools, a state directory, a cgroup parent,
-//! and the check that nothing of it is left.
+//! Provides each test with a state directory, a parent cgroup, and a root file system built from the host's tools.
+//! After the test, it checks that nothing is left behind.
 
 use std::fs;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use shoal_containers::{ContainerSpec, Exit, Runtime, ShimCommand};
 
-/// Tools that the containers use; the shell's name is given to whatever shell the host has.
+/// The host programs that are copied into the root file system. `sh` is whichever shell the host uses.
 const TOOLS: [&str; 9] = ["sh", "cat", "sleep", "ls", "id", "mknod", "touch", "readlink", "dd"];
 
 const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nweb:x:1234:1235:web:/home/web:/bin/sh\n";
 const GROUP: &str = "root:x:0:\nweb:x:1235:\nlogs:x:1300:web\n";
 
-/// Generous: the machine may be busy with other tests.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout is generous because the machine may be busy with other tests.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 static LABS: AtomicU32 = AtomicU32::new(0);
 
@@ -26,6 +26,7 @@ pub(crate) struct Lab {
     top: tempfile::TempDir,
     pub(crate) cgroup_parent: String,
     tokio: tokio::runtime::Runtime,
+    skip_reason: OnceLock<String>,
 }
 
 impl Lab {
@@ -35,10 +36,20 @@ impl Lab {
             top: tempfile::Builder::new().prefix("shoal-lab-").tempdir().unwrap(),
             cgroup_parent: format!("shoal-lab-{}/{number}", std::process::id()),
             tokio: tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap(),
+            skip_reason: OnceLock::new(),
         }
     }
 
-    /// As long as the state directories of real nodes may be.
+    /// Marks the test as skipped. `reason` completes the sentence "this test …".
+    pub(crate) fn skip(&self, reason: &str) {
+        self.skip_reason.get_or_init(|| reason.to_owned());
+    }
+
+    pub(crate) fn skip_reason(&self) -> Option<&str> {
+        self.skip_reason.get().map(String::as_str)
+    }
+
+    /// Returns the state directory. Its path is padded to 90 bytes, because real nodes can have long paths.
     pub(crate) fn state_dir(&self) -> PathBuf {
         let length = self.top.path().as_os_str().len();
         self.top.path().join("s".repeat(90_usize.saturating_sub(length + 1)))
@@ -56,7 +67,7 @@ impl Lab {
         open(self.state_dir()).await
     }
 
-    /// A spec that runs a shell script.
+    /// Returns a spec that runs a shell script.
     pub(crate) fn spec(&self, id: &str, script: &str) -> ContainerSpec {
         ContainerSpec {
             id: id.to_owned(),
@@ -71,12 +82,13 @@ impl Lab {
         }
     }
 
-    /// Runs a container to its end and removes it. Returns the end and its output, both streams joined.
+    /// Runs a container until it exits and removes it. Returns the exit and the combined output of both streams.
     pub(crate) fn run(&self, spec: &ContainerSpec) -> (Exit, String) {
         self.block_on(async {
             let runtime = self.open().await;
             runtime.create(spec).await.unwrap();
             runtime.start(&spec.id).await.unwrap();
+
             let exit = within(runtime.wait(&spec.id)).await.unwrap();
             let output = output(&runtime, &spec.id).await;
             runtime.remove(&spec.id).await.unwrap();
@@ -89,9 +101,11 @@ impl Lab {
         let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
         assert!(!mounts.contains(top), "mounts are left:\n{mounts}");
         eventually("processes are gone", || processes_with(top).is_empty());
+
         let containers = self.state_dir().join("containers");
         let left: Vec<_> = fs::read_dir(containers).map(|entries| entries.flatten().collect()).unwrap_or_default();
         assert!(left.is_empty(), "bundles are left: {left:?}");
+
         let cgroups = cgroups_named(self.cgroup_parent.split('/').next().unwrap());
         assert!(cgroups.is_empty(), "cgroups are left: {cgroups:?}");
     }
@@ -103,19 +117,19 @@ pub(crate) async fn open(state_dir: PathBuf) -> Runtime {
 }
 
 pub(crate) async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.expect("patience is over")
+    tokio::time::timeout(TIMEOUT, future).await.expect("timed out")
 }
 
-/// Waits for a predicate.
+/// Waits until a condition is true.
 pub(crate) fn eventually(what: &str, holds: impl Fn() -> bool) {
     let begin = Instant::now();
     while !holds() {
-        assert!(begin.elapsed() < PATIENCE, "not so in time: {what}");
+        assert!(begin.elapsed() < TIMEOUT, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Waits until a container has written something.
+/// Waits until a container's log contains `text`.
 pub(crate) async fn until_output(runtime: &Runtime, id: &str, text: &str) {
     within(async {
         while !output(runtime, id).await.contains(text) {
@@ -129,7 +143,7 @@ pub(crate) async fn output(runtime: &Runtime, id: &str) -> String {
     runtime.log(id, 10_000).await.unwrap().into_iter().map(|line| line.log).collect()
 }
 
-/// Process numbers whose command line mentions `text`, zombies excepted (they have none).
+/// Returns the PIDs of other processes whose command line contains `text`. Zombies have no command line.
 pub(crate) fn processes_with(text: &str) -> Vec<i32> {
     let own = i32::try_from(std::process::id()).unwrap();
     let numbers = fs::read_dir("/proc").unwrap().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -155,23 +169,24 @@ pub(crate) fn cgroups_named(name: &str) -> Vec<PathBuf> {
 
 static TOOLS_LAYER: Mutex<Option<tempfile::TempDir>> = Mutex::new(None);
 
-/// The layer with the tools, made once per run.
+/// Returns the layer that contains the tools. It is built once per run.
 pub(crate) fn tools_layer() -> PathBuf {
-    TOOLS_LAYER.lock().unwrap().get_or_insert_with(make_tools_layer).path().to_path_buf()
+    TOOLS_LAYER.lock().unwrap().get_or_insert_with(build_tools_layer).path().to_path_buf()
 }
 
-/// Statics are not dropped, so that what is left on disk has to be removed at the end of `main`.
+/// Deletes the tools layer. Statics are never dropped, so call this before `main` returns.
 pub(crate) fn remove_tools() {
-    drop(TOOLS_LAYER.lock().unwrap().take());
+    *TOOLS_LAYER.lock().unwrap() = None;
 }
 
-fn make_tools_layer() -> tempfile::TempDir {
+fn build_tools_layer() -> tempfile::TempDir {
     let layer = tempfile::Builder::new().prefix("shoal-tools-").tempdir().unwrap();
     let root = layer.path();
     fs::set_permissions(root, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     for directory in ["bin", "etc", "tmp", "home/web"] {
         fs::create_dir_all(root.join(directory)).unwrap();
     }
+
     for tool in TOOLS {
         let path =
             ["/bin", "/usr/bin"].iter().map(|directory| Path::new(directory).join(tool)).find(|path| path.exists());
@@ -183,6 +198,7 @@ fn make_tools_layer() -> tempfile::TempDir {
             fs::copy(&library, target).unwrap();
         }
     }
+
     fs::write(root.join("etc/passwd"), PASSWD).unwrap();
     fs::write(root.join("etc/group"), GROUP).unwrap();
     fs::write(root.join("bin/not-executable"), "#!/bin/sh\n").unwrap();
@@ -195,7 +211,7 @@ fn make_tools_layer() -> tempfile::TempDir {
     layer
 }
 
-/// The dynamic loader lists what it would load.
+/// Asks the dynamic loader which libraries a program needs.
 fn libraries(program: &Path) -> Vec<PathBuf> {
     let listing = Command::new(program).env("LD_TRACE_LOADED_OBJECTS", "1").output().unwrap();
     let listing = String::from_utf8_lossy(&listing.stdout).into_owned();

@@ -1,53 +1,66 @@
-//! Real containers on this host: what the executor relies on, tried as root.
+//! Runs real containers on this host. The tests need root.
 //!
-//! This binary is also its own shim (`containers shim …`) and, for the tests of adoption, its own daemon
-//! (`containers daemon …`), which is why it has no test harness. Without root it says so and, in CI, fails.
+//! This binary has its own `main` because it re-executes itself: as the shim (`containers shim …`), as a daemon that
+//! the adoption tests kill, and for tests that change their own mounts or seccomp filter. A test that cannot run on
+//! this host is reported as ignored, or fails if `CI` is set.
 
-#![expect(clippy::unwrap_used, clippy::print_stdout, reason = "a test without the harness that would allow them")]
+#![expect(clippy::unwrap_used, clippy::print_stdout, reason = "clippy does not recognise these functions as tests")]
+
+/// Builds a list of [`Case`]s from test functions.
+macro_rules! cases {
+    ($($test:ident),* $(,)?) => {
+        &[$(crate::Case { module: module_path!(), name: stringify!($test), run: $test }),*]
+    };
+}
 
 mod adoption;
-mod bad_days;
 mod exec;
+mod faults;
 mod features;
 mod figures;
 mod isolation;
 mod lab;
-mod life;
+mod lifecycle;
 mod oci;
 mod oci_runtimes;
 mod old_kernel;
 mod users;
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
-use std::time::Instant;
 
 use lab::Lab;
+use libtest_mimic::{Arguments, Completion, Failed, Trial};
+use nix::unistd::{Gid, geteuid, setgroups};
 
-type Case = (&'static str, fn(&Lab));
+/// A test function and its name.
+#[derive(Clone, Copy)]
+struct Case {
+    module: &'static str,
+    name: &'static str,
+    run: fn(&Lab),
+}
 
 fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     let first = arguments.next();
     match first.as_ref().and_then(|first| first.to_str()) {
         Some("shim") => return shoal_containers::shim_main(arguments),
-        Some("daemon") => return adoption::daemon(arguments),
-        Some("stages") => return adoption::stages(arguments),
-        Some("hidden") => return isolation::behind_a_new_sys(),
-        Some("unified") => return isolation::with_cgroup_v2(),
-        Some("crun") => return oci_runtimes::without_unified(),
-        Some("old-kernel") => return old_kernel::without_mount_setattr(),
+        Some("--as-daemon") => return adoption::daemon(arguments),
+        Some("--as-looping-daemon") => return adoption::looping_daemon(arguments),
+        Some("--with-new-sysfs") => return isolation::with_new_sysfs(),
+        Some("--with-cgroup-v2") => return isolation::with_cgroup_v2(),
+        Some("--with-crun") => return oci_runtimes::with_crun(),
+        Some("--with-old-kernel") => return old_kernel::without_mount_setattr(),
         _ => {}
     }
-    if !nix::unistd::geteuid().is_root() {
-        println!("containers: skipped, they need root");
-        return if std::env::var_os("CI").is_some() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
+
+    if geteuid().is_root() {
+        // A daemon started from a login shell has supplementary groups, which containers must not inherit.
+        setgroups(&[0, 27].map(Gid::from_raw)).unwrap();
     }
-    // As a daemon that was started from a login shell.
-    nix::unistd::setgroups(&[0, 27].map(nix::unistd::Gid::from_raw)).unwrap();
-    let filters: Vec<String> = std::env::args().skip(1).filter(|argument| !argument.starts_with('-')).collect();
+
     let cases = [
-        life::CASES,
+        lifecycle::CASES,
         isolation::CASES,
         features::CASES,
         oci::CASES,
@@ -56,32 +69,45 @@ fn main() -> ExitCode {
         oci_runtimes::CASES,
         old_kernel::CASES,
         adoption::CASES,
-        bad_days::CASES,
+        faults::CASES,
         figures::CASES,
-    ]
-    .concat();
-    let wanted = |name: &str| filters.is_empty() || filters.iter().any(|filter| name.contains(filter.as_str()));
-    let cases: Vec<Case> = cases.into_iter().filter(|(name, _)| wanted(name)).collect();
-    let code = run(&cases);
-    lab::remove_tools();
-    code
+    ];
+    run(Arguments::from_args(), &cases.concat())
 }
 
-fn run(cases: &[Case]) -> ExitCode {
-    println!("\nrunning {} tests", cases.len());
-    let begin = Instant::now();
-    let mut failed = 0;
-    for (name, case) in cases {
-        let outcome = catch_unwind(AssertUnwindSafe(|| {
-            let lab = Lab::new();
-            case(&lab);
-            lab.assert_nothing_left();
-        }));
-        failed += usize::from(outcome.is_err());
-        println!("test {name} ... {}", if outcome.is_ok() { "ok" } else { "FAILED" });
+/// Runs the tests one at a time, because they share this process's working directory, descriptors and parent cgroup.
+fn run(mut arguments: Arguments, cases: &[Case]) -> ExitCode {
+    arguments.test_threads = Some(1);
+
+    let mut trials = Vec::new();
+    for &case in cases {
+        let name = format!("{}::{}", case.module.trim_start_matches("containers::"), case.name);
+        trials.push(Trial::ignorable_test(name, move || run_case(case)));
     }
-    let verdict = if failed == 0 { "ok" } else { "FAILED" };
-    let passed = cases.len() - failed;
-    println!("\ntest result: {verdict}. {passed} passed; {failed} failed; in {:.2?}\n", begin.elapsed());
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+
+    let conclusion = libtest_mimic::run(&arguments, trials);
+    lab::remove_tools();
+    conclusion.exit_code()
+}
+
+fn run_case(case: Case) -> Result<Completion, Failed> {
+    if !geteuid().is_root() {
+        return skipped("needs root");
+    }
+
+    let lab = Lab::new();
+    (case.run)(&lab);
+    lab.assert_nothing_left();
+
+    match lab.skip_reason() {
+        Some(reason) => skipped(reason),
+        None => Ok(Completion::Completed),
+    }
+}
+
+fn skipped(reason: &str) -> Result<Completion, Failed> {
+    if std::env::var_os("CI").is_some() {
+        return Err(format!("this test {reason}, and CI must not skip it").into());
+    }
+    Ok(Completion::ignored_with(reason))
 }

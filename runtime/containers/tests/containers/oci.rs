@@ -1,6 +1,6 @@
-//! What the OCI runtime spec asks of a runtime, item by item: the process is compared with its own `config.json`.
+//! Compares a running container with its own `config.json`, item by item.
 //!
-//! After `runtimetest` of github.com/opencontainers/runtime-tools, which Debian does not have.
+//! The checks follow `runtimetest` from github.com/opencontainers/runtime-tools, which Debian does not package.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,19 +15,16 @@ use super::Case;
 use super::exec::{outcome, shell};
 use super::lab::{Lab, until_output};
 
-pub(crate) const CASES: &[Case] = &[
-    ("a_plain_process_is_as_its_config_says", a_plain_process_is_as_its_config_says),
-    ("a_process_of_many_wishes_is_as_its_config_says", a_process_of_many_wishes_is_as_its_config_says),
-];
+pub(crate) const CASES: &[Case] = cases![default_container_matches_its_config, customised_container_matches_its_config];
 
-/// From linux/capability.h: the position is the number.
+/// The names from linux/capability.h. The position in the list is the capability number.
 const CAPABILITIES: &str = "CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID KILL SETGID SETUID SETPCAP \
     LINUX_IMMUTABLE NET_BIND_SERVICE NET_BROADCAST NET_ADMIN NET_RAW IPC_LOCK IPC_OWNER SYS_MODULE SYS_RAWIO SYS_CHROOT \
     SYS_PTRACE SYS_PACCT SYS_ADMIN SYS_BOOT SYS_NICE SYS_RESOURCE SYS_TIME SYS_TTY_CONFIG MKNOD LEASE AUDIT_WRITE \
     AUDIT_CONTROL SETFCAP MAC_OVERRIDE MAC_ADMIN SYSLOG WAKE_ALARM BLOCK_SUSPEND AUDIT_READ PERFMON BPF \
     CHECKPOINT_RESTORE";
 
-/// Devices and links that each container has (runtime-spec, config-linux.md, "Default Devices").
+/// The devices and links that every container has (runtime-spec, config-linux.md, "Default Devices").
 const DEVICES: [(&str, u32, u32); 6] =
     [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
 const LINKS: [(&str, &str); 5] = [
@@ -38,15 +35,16 @@ const LINKS: [(&str, &str); 5] = [
     ("ptmx", "pts/ptmx"),
 ];
 
-fn a_plain_process_is_as_its_config_says(lab: &Lab) {
+fn default_container_matches_its_config(lab: &Lab) {
     compare(lab, &lab.spec("plain", ""));
 }
 
-fn a_process_of_many_wishes_is_as_its_config_says(lab: &Lab) {
+fn customised_container_matches_its_config(lab: &Lab) {
     let bound = lab.top().join("bound");
     fs::create_dir(&bound).unwrap();
     let mount = |target: &str, readonly, source| Mount { target: target.to_owned(), readonly, source };
     let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+
     compare(
         lab,
         &ContainerSpec {
@@ -72,8 +70,8 @@ fn a_process_of_many_wishes_is_as_its_config_says(lab: &Lab) {
     );
 }
 
-/// A running container, and what its runtime was told.
-struct Seen {
+/// A running container's OCI configuration and `/proc` directory.
+struct Observed {
     config: Value,
     process: PathBuf,
 }
@@ -85,11 +83,12 @@ fn compare(lab: &Lab, spec: &ContainerSpec) {
         let pid = runtime.create(&ContainerSpec { args, ..spec.clone() }).await.unwrap().pid;
         runtime.start(&spec.id).await.unwrap();
         until_output(&runtime, &spec.id, "up").await;
+
         let config = lab.state_dir().join("containers").join(&spec.id).join("config.json");
         let config = serde_json::from_slice(&fs::read(config).unwrap()).unwrap();
-        let seen = Seen { config, process: format!("/proc/{pid}").into() };
+        let seen = Observed { config, process: format!("/proc/{pid}").into() };
         seen.user_and_privileges();
-        seen.surroundings();
+        seen.command_and_environment();
         seen.limits();
         seen.mounts();
         seen.devices();
@@ -104,7 +103,7 @@ fn texts(list: &Value) -> impl Iterator<Item = &str> {
     list.as_array().unwrap().iter().map(|text| text.as_str().unwrap())
 }
 
-impl Seen {
+impl Observed {
     fn read(&self, name: &str) -> String {
         fs::read_to_string(self.process.join(name)).unwrap()
     }
@@ -119,6 +118,7 @@ impl Seen {
             let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
             line.unwrap_or_else(|| panic!("no {name} in {status}")).trim().to_owned()
         };
+
         let process = &self.config["process"];
         let user = &process["user"];
         for (name, id) in [("Uid", &user["uid"]), ("Gid", &user["gid"])] {
@@ -128,12 +128,14 @@ impl Seen {
                 "{name}"
             );
         }
+
         let mut groups: Vec<u64> =
             user["additionalGids"].as_array().unwrap().iter().map(|id| id.as_u64().unwrap()).collect();
         groups.sort_unstable();
         let held: Vec<u64> = field("Groups").split_whitespace().map(|id| id.parse().unwrap()).collect();
         assert_eq!(held, groups);
         assert_eq!(u64::from_str_radix(&field("Umask"), 8).unwrap(), user["umask"].as_u64().unwrap());
+
         for (name, set) in [
             ("CapBnd", "bounding"),
             ("CapEff", "effective"),
@@ -148,11 +150,12 @@ impl Seen {
             let expected: u64 = texts(&process["capabilities"][set]).map(number).sum();
             assert_eq!(u64::from_str_radix(&field(name), 16).unwrap(), expected, "{name}");
         }
+
         assert_eq!(field("NoNewPrivs") == "1", process["noNewPrivileges"].as_bool().unwrap());
-        assert_eq!(field("Seccomp"), "2", "the filter is there, whoever installs it");
+        assert_eq!(field("Seccomp"), "2", "a seccomp filter must be installed");
     }
 
-    fn surroundings(&self) {
+    fn command_and_environment(&self) {
         let process = &self.config["process"];
         assert_eq!(fs::read_link(self.process.join("cwd")).unwrap(), Path::new(process["cwd"].as_str().unwrap()));
         let environment = self.read("environ");
@@ -181,19 +184,22 @@ impl Seen {
             let found = table.lines().enumerate().filter(|(_, line)| line.split(' ').nth(4) == Some(target)).last();
             let (number, line) = found.unwrap_or_else(|| panic!("{target} is not mounted: {table}"));
             order.push(number);
-            let (own, of_all) = line.split_once(" - ").unwrap();
-            let (kind, options) = of_all.split_once(' ').unwrap();
-            let asked = mount["type"].as_str().unwrap();
-            assert!(asked == "bind" || asked == kind, "{target}: {asked} is {kind}");
-            let own = own.split(' ').nth(5).unwrap();
-            let held: Vec<&str> = own.split(',').chain(options.split([',', ' '])).collect();
+
+            let (mount_fields, file_system_fields) = line.split_once(" - ").unwrap();
+            let (kind, options) = file_system_fields.split_once(' ').unwrap();
+            let requested = mount["type"].as_str().unwrap();
+            assert!(requested == "bind" || requested == kind, "{target}: expected {requested}, found {kind}");
+
+            let mount_options = mount_fields.split(' ').nth(5).unwrap();
+            let held: Vec<&str> = mount_options.split(',').chain(options.split([',', ' '])).collect();
             for option in texts(&mount["options"]) {
-                assert!(is_held(option, &held, line), "{target}: {option} is not in {line}");
+                assert!(is_in_effect(option, &held, line), "{target}: {option} is not in {line}");
             }
             let is_read_only = texts(&mount["options"]).any(|option| option == "ro");
-            assert_eq!(own.split(',').any(|option| option == "ro"), is_read_only, "{line}");
+            assert_eq!(mount_options.split(',').any(|option| option == "ro"), is_read_only, "{line}");
         }
-        assert!(order.is_sorted(), "mounted in the order of the list: {order:?}");
+
+        assert!(order.is_sorted(), "mounts must be created in the configured order: {order:?}");
         let read_only = statvfs(&self.inside("/")).unwrap().flags().contains(FsFlags::ST_RDONLY);
         assert_eq!(read_only, self.config["root"]["readonly"].as_bool().unwrap());
     }
@@ -210,6 +216,7 @@ impl Seen {
             assert!(metadata.file_type().is_char_device(), "{path}");
             assert_eq!(found, (major, minor, 0o666), "{path}");
         }
+
         for (name, target) in LINKS {
             assert_eq!(fs::read_link(self.inside(&format!("/dev/{name}"))).unwrap(), Path::new(target), "{name}");
         }
@@ -217,17 +224,18 @@ impl Seen {
 
     fn hidden_paths(&self) {
         let linux = &self.config["linux"];
-        let mut met = 0;
+        let mut checked = 0;
         for path in texts(&linux["maskedPaths"]).map(|path| self.inside(path)).filter(|path| path.exists()) {
-            met += 1;
+            checked += 1;
             let empty = if path.is_dir() { fs::read_dir(&path).unwrap().next().is_none() } else { is_null(&path) };
             assert!(empty, "{} is not masked", path.display());
         }
+
         for path in texts(&linux["readonlyPaths"]).map(|path| self.inside(path)).filter(|path| path.exists()) {
-            met += 1;
+            checked += 1;
             assert!(statvfs(&path).unwrap().flags().contains(FsFlags::ST_RDONLY), "{} is writable", path.display());
         }
-        assert!(met > 4, "this host has hardly any of them: {met}");
+        assert!(checked > 4, "too few of the paths exist on this host: {checked}");
     }
 
     fn namespaces(&self) {
@@ -242,12 +250,13 @@ impl Seen {
         }
     }
 
-    /// These are those of whoever reads them, so that they are read inside.
+    /// Sysctl values depend on the reader's namespaces, so they are read inside the container.
     async fn settings(&self, runtime: &Runtime, id: &str) {
         let settings = self.config["linux"]["sysctl"].as_object().unwrap();
         let mut settings: Vec<(String, &str)> =
             settings.iter().map(|(name, value)| (name.replace('.', "/"), value.as_str().unwrap())).collect();
         settings.push(("kernel/hostname".to_owned(), self.config["hostname"].as_str().unwrap()));
+
         for (name, value) in settings {
             let exec = runtime.exec(id, &shell(&format!("cat /proc/sys/{name}")), None).await.unwrap();
             let (_, text, _) = outcome(exec).await;
@@ -260,12 +269,12 @@ fn is_null(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| (libc::major(metadata.rdev()), libc::minor(metadata.rdev())) == (1, 3))
 }
 
-/// Returns `true` if the kernel shows an option of a mount as in force, in its own spelling.
-fn is_held(option: &str, held: &[&str], line: &str) -> bool {
+/// Returns `true` if a mount option is in effect. The kernel spells some options differently.
+fn is_in_effect(option: &str, held: &[&str], line: &str) -> bool {
     let value = |name: &str| held.iter().find_map(|held| held.strip_prefix(name));
     let octal = |text: &str| u32::from_str_radix(text, 8).unwrap();
     match option.split_once('=') {
-        // A tmpfs does not mention its default.
+        // tmpfs omits the default mode.
         Some(("mode", mode)) => value("mode=").map_or(0o1777, octal) == octal(mode),
         Some(("ptmxmode", mode)) => value("ptmxmode=").map(octal) == Some(octal(mode)),
         Some(("size", size)) => {
@@ -277,7 +286,7 @@ fn is_held(option: &str, held: &[&str], line: &str) -> bool {
         None => match option {
             "strictatime" => !held.iter().any(|held| held.ends_with("atime")),
             "rprivate" => !line.contains(" shared:") && !line.contains(" master:"),
-            // A kind of mount, not a property of one; `rro` is what `ro` is for all that is below.
+            // These options describe how the mount is created and do not appear in mountinfo.
             "rbind" | "newinstance" | "rro" => true,
             _ => held.contains(&option),
         },

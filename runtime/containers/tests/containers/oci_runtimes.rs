@@ -1,4 +1,4 @@
-//! The same containers made by `runc` and `crun`.
+//! Tests that containers behave the same with `runc` and `crun`.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -12,41 +12,39 @@ use super::Case;
 use super::exec::{outcome, shell};
 use super::lab::{Lab, output, until_output, within};
 
-pub(crate) const CASES: &[Case] = &[
-    ("runc_makes_the_same_containers", runc_makes_the_same_containers),
-    ("crun_makes_the_same_containers", crun_makes_the_same_containers),
-];
+pub(crate) const CASES: &[Case] = cases![containers_run_with_runc, containers_run_with_crun];
 
-/// Finds a program that Debian has a package of the same name for.
-fn find(name: &str) -> Option<PathBuf> {
-    let found = ["/usr/bin", "/usr/sbin"].iter().map(|directory| Path::new(directory).join(name));
-    let found = found.into_iter().find(|path| path.exists());
+/// Finds an OCI runtime, or skips the test if the runtime is not installed.
+fn find(lab: &Lab, name: &str) -> Option<PathBuf> {
+    let candidates = ["/usr/bin", "/usr/sbin"].map(|directory| Path::new(directory).join(name));
+    let found = candidates.into_iter().find(|path| path.exists());
     if found.is_none() {
-        println!("  skipped: there is no {name} here (apt-get install {name})");
-        assert!(std::env::var_os("CI").is_none(), "in CI it must be there");
+        lab.skip(&format!("needs {name} (apt-get install {name})"));
     }
     found
 }
 
-fn runc_makes_the_same_containers(lab: &Lab) {
-    if let Some(runtime) = find("runc") {
-        drive(lab, runtime);
+fn containers_run_with_runc(lab: &Lab) {
+    if let Some(runtime) = find(lab, "runc") {
+        check_runtime(lab, runtime);
     }
 }
 
-fn crun_makes_the_same_containers(_: &Lab) {
-    if find("crun").is_some() {
-        super::isolation::run_apart("crun");
+fn containers_run_with_crun(lab: &Lab) {
+    if find(lab, "crun").is_some() {
+        super::isolation::run_in_subprocess("--with-crun");
     }
 }
 
-/// `containers crun`: where a v2 without controllers is mounted beside v1, it takes the host for one with v2 alone.
-pub(crate) fn without_unified() -> ExitCode {
+/// Entry point for `--with-crun`. Hides the v2 hierarchy, because crun mistakes a hybrid host for a v2-only host.
+pub(crate) fn with_crun() -> ExitCode {
     unshare(CloneFlags::CLONE_NEWNS).unwrap();
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
     let hidden = mount(None::<&str>, "/sys/fs/cgroup/unified", Some("tmpfs"), MsFlags::empty(), None::<&str>).is_ok();
+
     let lab = Lab::new();
-    drive(&lab, find("crun").unwrap());
+    check_runtime(&lab, find(&lab, "crun").unwrap());
+
     if hidden {
         umount2("/sys/fs/cgroup/unified", MntFlags::MNT_DETACH).unwrap();
     }
@@ -55,7 +53,7 @@ pub(crate) fn without_unified() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn drive(lab: &Lab, runtime: PathBuf) {
+fn check_runtime(lab: &Lab, runtime: PathBuf) {
     lab.block_on(async {
         let exe = std::env::current_exe().unwrap();
         let runtime = Runtime::open(lab.state_dir(), ShimCommand { exe, runtime: Some(runtime) }).await.unwrap();
@@ -71,18 +69,23 @@ async fn life(lab: &Lab, runtime: &Runtime) {
     let script =
         "cat /proc/self/status; cat /etc/hostname; trap 'exit 9' TERM; echo ready; while :; do sleep 0.05; done";
     let spec = ContainerSpec { limits, privileges, ..lab.spec("other", script) };
+
     let created = runtime.create(&spec).await.unwrap();
     assert!(created.pid > 1);
     runtime.start("other").await.unwrap();
     until_output(runtime, "other", "ready").await;
+
     let text = output(runtime, "other").await;
     for expected in ["NoNewPrivs:\t1", "Seccomp:\t2", "CapEff:\t0000000000000000", "\nlab\n"] {
         assert!(text.contains(expected), "{expected} in {text}");
     }
+
     let (code, out, _) = outcome(runtime.exec("other", &shell("cat /etc/hostname; exit 8"), None).await.unwrap()).await;
     assert_eq!((code, out.as_str()), (8, "lab\n"));
+
     let stats = runtime.stats("other").await.unwrap();
     assert_eq!((stats.memory_limit_bytes, stats.pids_limit), (Some(64 << 20), Some(50)));
+
     let exit = runtime.stop("other", libc::SIGTERM, Duration::from_secs(50)).await.unwrap();
     assert_eq!((exit.code, exit.signal, exit.error), (9, None, None));
     runtime.remove("other").await.unwrap();
@@ -96,11 +99,13 @@ async fn failures(lab: &Lab, runtime: &Runtime) {
     };
     assert_eq!(failure.exit_code(), 127, "{failure}");
     runtime.remove("wrong").await.unwrap();
+
     let failure = runtime.create(&ContainerSpec { init: true, ..lab.spec("wrong", "true") }).await.unwrap_err();
-    assert!(failure.to_string().contains("has no --init"), "{failure}");
+    assert!(failure.to_string().contains("does not support --init"), "{failure}");
+
     let spec = ContainerSpec { user_namespace: Some(1 << 20), ..lab.spec("wrong", "true") };
     let failure = runtime.create(&spec).await.unwrap_err();
-    assert!(failure.to_string().contains("there is no --userns private"), "{failure}");
+    assert!(failure.to_string().contains("does not support --userns private"), "{failure}");
 }
 
 async fn terminal(lab: &Lab, runtime: &Runtime) {

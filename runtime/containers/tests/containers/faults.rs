@@ -1,4 +1,4 @@
-//! Hosts that lack something, and containers that misbehave.
+//! Tests a full disk and containers that misbehave.
 
 use std::fs;
 use std::io::Write;
@@ -10,13 +10,10 @@ use shoal_containers::{ContainerSpec, LogLimits};
 use super::Case;
 use super::lab::{Lab, output, within};
 
-pub(crate) const CASES: &[Case] = &[
-    ("a_full_disk_is_told_and_leaves_nothing", a_full_disk_is_told_and_leaves_nothing),
-    ("a_container_that_fills_its_log_keeps_its_last_lines", a_container_that_fills_its_log_keeps_its_last_lines),
-    ("orphans_and_zombies_end_with_their_container", orphans_and_zombies_end_with_their_container),
-];
+pub(crate) const CASES: &[Case] =
+    cases![full_disk_fails_cleanly, full_log_keeps_the_newest_lines, orphans_exit_with_their_container];
 
-/// A small file system, unmounted whatever the test does.
+/// A small file system that is unmounted even if the test fails.
 struct Disk(PathBuf);
 
 impl Drop for Disk {
@@ -25,11 +22,12 @@ impl Drop for Disk {
     }
 }
 
-fn a_full_disk_is_told_and_leaves_nothing(lab: &Lab) {
+fn full_disk_fails_cleanly(lab: &Lab) {
     let disk = lab.state_dir();
     fs::create_dir_all(&disk).unwrap();
     mount(Some("tmpfs"), &disk, Some("tmpfs"), MsFlags::empty(), Some("size=512k")).unwrap();
     let mounted = Disk(disk.clone());
+
     lab.block_on(async {
         let runtime = lab.open().await;
         let filler = disk.join("filler");
@@ -38,9 +36,11 @@ fn a_full_disk_is_told_and_leaves_nothing(lab: &Lab) {
         let error = runtime.create(&lab.spec("full", "true")).await.unwrap_err().to_string();
         assert!(error.contains("space left"), "{error}");
         assert!(runtime.list().is_empty());
+
         drop(file);
         fs::remove_file(&filler).unwrap();
-        // More output than the disk holds: lines are lost, the container is not.
+
+        // The container writes more than the disk holds. Lines are lost, but the container must keep running.
         let flood = "x=0; while [ $x -lt 20000 ]; do echo a line of the flood that fills the disk; x=$((x + 1)); done";
         runtime.create(&lab.spec("flood", flood)).await.unwrap();
         runtime.start("flood").await.unwrap();
@@ -52,32 +52,35 @@ fn a_full_disk_is_told_and_leaves_nothing(lab: &Lab) {
     drop(mounted);
 }
 
-fn a_container_that_fills_its_log_keeps_its_last_lines(lab: &Lab) {
+fn full_log_keeps_the_newest_lines(lab: &Lab) {
     let log = LogLimits { file_bytes_max: 32 * 1024, files_max: 3 };
-    // One line without an end, then many: each part of the first is a line of the log.
+    // The script prints one very long line, which the log splits into parts, and then many short lines.
     let script = "dd if=/dev/zero bs=1024 count=300 2>/dev/null; echo; \
         x=0; while [ $x -lt 5000 ]; do echo line $x of many; x=$((x + 1)); done";
+
     lab.block_on(async {
         let runtime = lab.open().await;
         runtime.create(&ContainerSpec { log, ..lab.spec("chatty", script) }).await.unwrap();
         runtime.start("chatty").await.unwrap();
         assert_eq!(within(runtime.wait("chatty")).await.unwrap().code, 0);
+
         let kept = output(&runtime, "chatty").await;
         assert!(kept.ends_with("line 4998 of many\nline 4999 of many\n"), "{}", &kept[kept.len() - 80..]);
+
         let bundle = lab.state_dir().join("containers/chatty");
         let logs = fs::read_dir(bundle)
             .unwrap()
             .flatten()
             .filter(|entry| entry.file_name().to_string_lossy().starts_with("log.json"));
         let bytes: u64 = logs.map(|entry| entry.metadata().unwrap().len()).sum();
-        // A file ends with the line that fills it: at most 16 KiB, of which each NUL is six characters.
+        // A file can exceed its limit by one line: up to 16 KiB, in which each NUL byte takes six characters.
         assert!((32 * 1024..=3 * (32 + 6 * 17) * 1024).contains(&bytes), "{bytes} bytes of log");
         runtime.remove("chatty").await.unwrap();
     });
 }
 
-fn orphans_and_zombies_end_with_their_container(lab: &Lab) {
-    // The first process never waits for its children, and leaves others behind that have none.
+fn orphans_exit_with_their_container(lab: &Lab) {
+    // The first process never waits for its children, and some children leave orphans behind.
     let script = "(sleep 1000 &) ; sh -c 'sleep 1000 & sleep 1000 &' ; sleep 0 & exec sleep 0.3";
     let (exit, _) = lab.run(&ContainerSpec { ..lab.spec("orphans", script) });
     assert_eq!((exit.code, exit.signal, exit.error), (0, None, None));

@@ -1,4 +1,4 @@
-//! From create to removal: output, ends of every kind, reasons for not starting, stopping, limits.
+//! Tests a container's lifecycle: output, exits, start failures, stopping, limits and removal.
 
 use std::time::{Duration, Instant};
 
@@ -7,28 +7,28 @@ use shoal_containers::{ContainerSpec, ContainerState, FailureKind, Lease, Limits
 use super::Case;
 use super::lab::{Lab, output, until_output, within};
 
-pub(crate) const CASES: &[Case] = &[
-    ("output_and_success_are_told", output_and_success_are_told),
-    ("an_exit_code_is_told", an_exit_code_is_told),
-    ("a_death_by_signal_is_told", a_death_by_signal_is_told),
-    ("a_command_that_cannot_run_is_named_with_dockers_codes", a_command_that_cannot_run_is_named_with_dockers_codes),
-    ("a_bad_user_or_directory_is_named", a_bad_user_or_directory_is_named),
-    ("a_missing_layer_is_named", a_missing_layer_is_named),
-    ("a_failure_of_exec_is_told_by_start_and_by_the_exit", a_failure_of_exec_is_told_by_start_and_by_the_exit),
-    ("stop_lets_a_willing_process_end_by_itself", stop_lets_a_willing_process_end_by_itself),
-    ("stop_kills_what_ignores_it", stop_kills_what_ignores_it),
-    ("what_was_only_created_can_be_stopped_and_removed", what_was_only_created_can_be_stopped_and_removed),
-    ("what_nobody_waits_to_be_created_is_removed_too", what_nobody_waits_to_be_created_is_removed_too),
-    ("a_lease_that_nobody_renews_ends_a_container", a_lease_that_nobody_renews_ends_a_container),
-    ("the_memory_limit_kills_and_says_so", the_memory_limit_kills_and_says_so),
-    ("a_fork_bomb_is_bounded_and_removed", a_fork_bomb_is_bounded_and_removed),
-    ("one_id_is_one_container", one_id_is_one_container),
-    ("twenty_start_at_once", twenty_start_at_once),
-    ("a_container_takes_one_descriptor_of_its_daemon", a_container_takes_one_descriptor_of_its_daemon),
-    ("five_hundred_layers_are_mounted", five_hundred_layers_are_mounted),
+pub(crate) const CASES: &[Case] = cases![
+    output_and_success_are_reported,
+    exit_code_is_reported,
+    fatal_signal_is_reported,
+    bad_commands_get_docker_exit_codes,
+    bad_user_or_directory_is_reported,
+    missing_layer_is_reported,
+    start_error_is_also_in_the_exit,
+    stop_allows_a_graceful_exit,
+    stop_kills_after_the_grace_period,
+    unstarted_container_can_be_stopped,
+    cancelled_creation_can_be_removed,
+    expired_lease_stops_the_container,
+    oom_kill_is_reported,
+    fork_bomb_is_limited_and_removed,
+    duplicate_id_is_rejected,
+    twenty_containers_start_concurrently,
+    container_uses_one_daemon_descriptor,
+    five_hundred_layers_are_mounted
 ];
 
-fn output_and_success_are_told(lab: &Lab) {
+fn output_and_success_are_reported(lab: &Lab) {
     let (exit, text) = lab.run(&lab.spec("echo", "echo out; echo err >&2; printf end"));
     assert_eq!((exit.code, exit.signal, exit.oom, exit.error), (0, None, false, None));
     assert!(exit.started_at_ms > 0 && exit.finished_at_ms >= exit.started_at_ms);
@@ -37,32 +37,34 @@ fn output_and_success_are_told(lab: &Lab) {
     }
 }
 
-/// A task that is stopped while its container is being made: the node drops the creation and removes the container.
-fn what_nobody_waits_to_be_created_is_removed_too(lab: &Lab) {
+/// When a task is stopped during creation, the node drops the `create` future and removes the container.
+fn cancelled_creation_can_be_removed(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
-        for patience in [0, 1, 5, 20] {
+        for timeout_ms in [0, 1, 5, 20] {
             let spec = lab.spec("dropped", "sleep 1000");
-            let creation = tokio::time::timeout(Duration::from_millis(patience), runtime.create(&spec));
-            // Whether it was in time makes no difference.
+            let creation = tokio::time::timeout(Duration::from_millis(timeout_ms), runtime.create(&spec));
+            // The result must be the same whether or not the creation finished in time.
             let _ = within(creation).await;
             runtime.remove("dropped").await.unwrap();
             assert!(runtime.list().is_empty() && runtime.status("dropped").is_none());
             assert!(!lab.state_dir().join("containers/dropped").exists());
         }
+
         runtime.create(&lab.spec("dropped", "exit 0")).await.unwrap();
         runtime.remove("dropped").await.unwrap();
     });
 }
 
-/// It goes on while its file is touched, is then asked to end, and is killed if it does not.
-fn a_lease_that_nobody_renews_ends_a_container(lab: &Lab) {
+/// A container runs while its lease file is touched. Then it gets its stop signal, and later SIGKILL.
+fn expired_lease_stops_the_container(lab: &Lab) {
     let file = lab.top().join("lease");
     let touch = || std::fs::write(&file, "").unwrap();
     let spec = |id: &str, script: &str| {
         let lease = Lease { file: file.clone(), timeout_ms: 2_500, signal: libc::SIGTERM, grace_ms: 1_000 };
         ContainerSpec { lease: Some(lease), ..lab.spec(id, script) }
     };
+
     lab.block_on(async {
         let runtime = lab.open().await;
         touch();
@@ -74,12 +76,14 @@ fn a_lease_that_nobody_renews_ends_a_container(lab: &Lab) {
             runtime.start(id).await.unwrap();
             until_output(&runtime, id, "up").await;
         }
+
         for _ in 0..10 {
             tokio::time::sleep(Duration::from_millis(500)).await;
             touch();
         }
         let running = |id: &str| matches!(runtime.status(id).unwrap().state, ContainerState::Running { .. });
-        assert!(running("willing") && running("deaf"), "five seconds are longer than the lease");
+        assert!(running("willing") && running("deaf"), "renewals must keep containers running beyond the timeout");
+
         let last = Instant::now();
         let exit = within(runtime.wait("willing")).await.unwrap();
         assert_eq!((exit.code, exit.signal), (3, None));
@@ -87,23 +91,24 @@ fn a_lease_that_nobody_renews_ends_a_container(lab: &Lab) {
         let exit = within(runtime.wait("deaf")).await.unwrap();
         assert_eq!((exit.code, exit.signal), (137, Some(9)));
         for id in ["willing", "deaf"] {
-            assert!(runtime.status(id).unwrap().exit_acknowledged, "its end is wanted");
+            assert!(runtime.status(id).unwrap().exit_acknowledged, "an exit caused by the lease needs no report");
             runtime.remove(id).await.unwrap();
         }
     });
 }
 
-fn an_exit_code_is_told(lab: &Lab) {
+fn exit_code_is_reported(lab: &Lab) {
     let (exit, _) = lab.run(&lab.spec("seven", "exit 7"));
     assert_eq!((exit.code, exit.signal, exit.error), (7, None, None));
 }
 
-fn a_death_by_signal_is_told(lab: &Lab) {
+fn fatal_signal_is_reported(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         runtime.create(&lab.spec("killed", "echo up; sleep 1000")).await.unwrap();
         runtime.start("killed").await.unwrap();
         until_output(&runtime, "killed", "up").await;
+
         let waiting = tokio::spawn({
             let runtime = runtime.clone();
             async move { runtime.wait("killed").await }
@@ -111,14 +116,15 @@ fn a_death_by_signal_is_told(lab: &Lab) {
         runtime.signal("killed", libc::SIGKILL).await.unwrap();
         let exit = within(waiting).await.unwrap().unwrap();
         assert_eq!((exit.code, exit.signal, exit.oom), (137, Some(9), false));
-        assert_eq!(runtime.wait("killed").await.unwrap(), exit, "waiting again gives the same");
+        assert_eq!(runtime.wait("killed").await.unwrap(), exit, "a second wait must return the same exit");
+
         runtime.signal("killed", libc::SIGTERM).await.unwrap();
         runtime.remove("killed").await.unwrap();
         runtime.remove("killed").await.unwrap();
     });
 }
 
-/// Creates, starts, and returns the failure of whichever of the two failed.
+/// Creates and starts a container, and returns the kind, exit code and message of the first error.
 fn failure(lab: &Lab, spec: &ContainerSpec) -> (Option<FailureKind>, i32, String) {
     lab.block_on(async {
         let runtime = lab.open().await;
@@ -126,14 +132,15 @@ fn failure(lab: &Lab, spec: &ContainerSpec) -> (Option<FailureKind>, i32, String
             Ok(_) => runtime.start(&spec.id).await,
             Err(error) => Err(error),
         };
-        let error = result.expect_err("it must not start");
+        let error = result.expect_err("the container must not start");
+
         runtime.remove(&spec.id).await.unwrap();
         let kind = if let StartError::Failed { kind, .. } = &error { Some(*kind) } else { None };
         (kind, error.exit_code(), error.to_string())
     })
 }
 
-fn a_command_that_cannot_run_is_named_with_dockers_codes(lab: &Lab) {
+fn bad_commands_get_docker_exit_codes(lab: &Lab) {
     let cases = [
         ("foo", 127, "executable \"foo\" not found in $PATH"),
         ("/bin/foo", 127, "executable \"/bin/foo\" not found"),
@@ -143,6 +150,7 @@ fn a_command_that_cannot_run_is_named_with_dockers_codes(lab: &Lab) {
         ("no-interpreter", 127, "interpreter or dynamic loader is missing"),
         ("not-a-program", 126, "exec format error"),
     ];
+
     for (command, code, message) in cases {
         let spec = ContainerSpec { args: vec![command.to_owned()], ..lab.spec("bad", "") };
         let (_, found, text) = failure(lab, &spec);
@@ -150,20 +158,22 @@ fn a_command_that_cannot_run_is_named_with_dockers_codes(lab: &Lab) {
     }
 }
 
-fn a_bad_user_or_directory_is_named(lab: &Lab) {
+fn bad_user_or_directory_is_reported(lab: &Lab) {
     let (kind, code, text) =
         failure(lab, &ContainerSpec { user: "nobody-here".to_owned(), ..lab.spec("user", "true") });
     assert_eq!((kind, code), (Some(FailureKind::User), 125));
     assert!(text.contains("unable to find user nobody-here"), "{text}");
+
     let (kind, code, text) = failure(lab, &ContainerSpec { cwd: "/etc/passwd".to_owned(), ..lab.spec("cwd", "true") });
     assert_eq!((kind, code), (Some(FailureKind::WorkingDirectory), 126));
     assert!(text.contains("working directory \"/etc/passwd\""), "{text}");
+
     let (exit, text) =
         lab.run(&ContainerSpec { cwd: "/new/dir".to_owned(), ..lab.spec("cwd", "readlink /proc/self/cwd") });
-    assert_eq!((exit.code, text.as_str()), (0, "/new/dir\n"), "a missing one is made, as Docker does");
+    assert_eq!((exit.code, text.as_str()), (0, "/new/dir\n"), "a missing directory must be created, as in Docker");
 }
 
-fn a_missing_layer_is_named(lab: &Lab) {
+fn missing_layer_is_reported(lab: &Lab) {
     let mut spec = lab.spec("layer", "true");
     spec.layers.push(lab.top().join("missing"));
     let (kind, _, text) = failure(lab, &spec);
@@ -171,26 +181,28 @@ fn a_missing_layer_is_named(lab: &Lab) {
     assert!(text.contains("missing") && text.contains("load the image again"), "{text}");
 }
 
-fn a_failure_of_exec_is_told_by_start_and_by_the_exit(lab: &Lab) {
+fn start_error_is_also_in_the_exit(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         let spec = ContainerSpec { args: vec!["no-interpreter".to_owned()], ..lab.spec("exec", "") };
         runtime.create(&spec).await.unwrap();
-        let told = runtime.start("exec").await.unwrap_err().to_string();
+
+        let message = runtime.start("exec").await.unwrap_err().to_string();
         let exit = within(runtime.wait("exec")).await.unwrap();
-        assert_eq!((exit.code, exit.error), (127, Some(told)));
+        assert_eq!((exit.code, exit.error), (127, Some(message)));
         assert!(matches!(runtime.start("exec").await, Err(StartError::NotCreated(_))));
         runtime.remove("exec").await.unwrap();
     });
 }
 
-fn stop_lets_a_willing_process_end_by_itself(lab: &Lab) {
+fn stop_allows_a_graceful_exit(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         let script = "trap 'echo bye; exit 3' TERM; echo up; while :; do sleep 0.05; done";
         runtime.create(&lab.spec("willing", script)).await.unwrap();
         runtime.start("willing").await.unwrap();
         until_output(&runtime, "willing", "up").await;
+
         let exit = runtime.stop("willing", libc::SIGTERM, Duration::from_secs(50)).await.unwrap();
         assert_eq!((exit.code, exit.signal), (3, None));
         assert!(output(&runtime, "willing").await.contains("bye"));
@@ -198,12 +210,13 @@ fn stop_lets_a_willing_process_end_by_itself(lab: &Lab) {
     });
 }
 
-fn stop_kills_what_ignores_it(lab: &Lab) {
+fn stop_kills_after_the_grace_period(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         runtime.create(&lab.spec("stubborn", "trap '' TERM; echo up; while :; do sleep 0.05; done")).await.unwrap();
         runtime.start("stubborn").await.unwrap();
         until_output(&runtime, "stubborn", "up").await;
+
         let begin = Instant::now();
         let exit = runtime.stop("stubborn", libc::SIGTERM, Duration::from_millis(300)).await.unwrap();
         assert_eq!((exit.code, exit.signal), (137, Some(9)));
@@ -212,24 +225,27 @@ fn stop_kills_what_ignores_it(lab: &Lab) {
     });
 }
 
-fn what_was_only_created_can_be_stopped_and_removed(lab: &Lab) {
+fn unstarted_container_can_be_stopped(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         let created = runtime.create(&lab.spec("created", "true")).await.unwrap();
         assert_eq!(runtime.status("created").unwrap().state, ContainerState::Created { pid: created.pid });
+
         let exit = runtime.stop("created", libc::SIGTERM, Duration::from_secs(50)).await.unwrap();
         assert_eq!((exit.signal, exit.started_at_ms), (Some(9), 0));
         runtime.remove("created").await.unwrap();
+
         runtime.create(&lab.spec("created", "true")).await.unwrap();
         runtime.remove("created").await.unwrap();
     });
 }
 
-fn the_memory_limit_kills_and_says_so(lab: &Lab) {
+fn oom_kill_is_reported(lab: &Lab) {
     let limits = Limits { memory_bytes: Some(32 * 1024 * 1024), ..Limits::default() };
     let spec = ContainerSpec { limits, ..lab.spec("hungry", "x=aaaaaaaa; while :; do x=$x$x; done") };
     let (exit, _) = lab.run(&spec);
     assert_eq!((exit.code, exit.signal, exit.oom), (137, Some(9), true));
+
     let limits = Limits {
         memory_bytes: Some(32 * 1024 * 1024),
         nano_cpus: Some(500_000_000),
@@ -240,7 +256,7 @@ fn the_memory_limit_kills_and_says_so(lab: &Lab) {
     assert_eq!((exit.code, exit.oom), (0, false));
 }
 
-fn a_fork_bomb_is_bounded_and_removed(lab: &Lab) {
+fn fork_bomb_is_limited_and_removed(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         let limits = Limits { pids_max: Some(50), ..Limits::default() };
@@ -248,26 +264,28 @@ fn a_fork_bomb_is_bounded_and_removed(lab: &Lab) {
         runtime.create(&ContainerSpec { limits, ..lab.spec("bomb", script) }).await.unwrap();
         runtime.start("bomb").await.unwrap();
         until_output(&runtime, "bomb", "up").await;
+
         tokio::time::sleep(Duration::from_millis(300)).await;
         within(runtime.remove("bomb")).await.unwrap();
     });
 }
 
-fn one_id_is_one_container(lab: &Lab) {
+fn duplicate_id_is_rejected(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         let spec = lab.spec("twin", "sleep 1000");
         let (one, two) = tokio::join!(runtime.create(&spec), runtime.create(&spec));
         assert!(one.is_ok() != two.is_ok());
         assert!(matches!(one.and(two), Err(StartError::Exists(id)) if id == "twin"));
+
         runtime.remove("twin").await.unwrap();
         assert!(matches!(runtime.start("twin").await, Err(StartError::Missing(_))));
         assert!(runtime.wait("twin").await.is_err());
     });
 }
 
-/// A node with hundreds of tasks has files left for those who read their logs.
-fn a_container_takes_one_descriptor_of_its_daemon(lab: &Lab) {
+/// A node with hundreds of tasks must have descriptors left for clients that read logs.
+fn container_uses_one_daemon_descriptor(lab: &Lab) {
     let open = || std::fs::read_dir("/proc/self/fd").unwrap().count();
     lab.block_on(async {
         let runtime = lab.open().await;
@@ -278,7 +296,8 @@ fn a_container_takes_one_descriptor_of_its_daemon(lab: &Lab) {
             runtime.start(id).await.unwrap();
             counts.push(open());
         }
-        // What the first one has opened for all, such as that for signals, stays.
+
+        // The first container also opens shared descriptors, such as the one for signals, so it is the baseline.
         assert!(counts[4] <= counts[0] + 4, "{counts:?}");
         for id in ids {
             runtime.remove(id).await.unwrap();
@@ -286,12 +305,13 @@ fn a_container_takes_one_descriptor_of_its_daemon(lab: &Lab) {
     });
 }
 
-fn twenty_start_at_once(lab: &Lab) {
+fn twenty_containers_start_concurrently(lab: &Lab) {
     lab.block_on(async {
         let runtime = lab.open().await;
         let mut starts = tokio::task::JoinSet::new();
         for number in 0..20 {
-            let (runtime, spec) = (runtime.clone(), lab.spec(&format!("many-{number}"), "echo here; exit 5"));
+            let runtime = runtime.clone();
+            let spec = lab.spec(&format!("many-{number}"), "echo here; exit 5");
             starts.spawn(async move {
                 runtime.create(&spec).await.unwrap();
                 runtime.start(&spec.id).await.unwrap();
@@ -301,6 +321,7 @@ fn twenty_start_at_once(lab: &Lab) {
                 (exit.code, text)
             });
         }
+
         for (code, text) in starts.join_all().await {
             assert_eq!((code, text.as_str()), (5, "here\n"));
         }
@@ -317,8 +338,10 @@ fn five_hundred_layers_are_mounted(lab: &Lab) {
         std::fs::write(layer.join("file"), format!("{number}\n")).unwrap();
         spec.layers.push(layer);
     }
+
     spec.layers.remove(1);
     spec.layers.insert(0, spec.layers[5].clone());
+
     let (exit, text) = lab.run(&spec);
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!((exit.code, lines[0], lines.len()), (0, "498", 499));
