@@ -1,10 +1,10 @@
-//! The bundle: the directory with all files of a container.
+//! Names and accesses the files in a bundle, the directory that holds one container's state.
 //!
-//! `spec.json` is the daemon's [`super::ContainerSpec`], `exit.json` the shim's [`super::Exit`], and the empty file
-//! `dismissed` means that this exit was acknowledged. `upper` and `work` hold what the container wrote, `l/` short
-//! names for the layers. `rootfs`, `cgroups`, `mount-N`, `share-N` and `runtime` (the OCI runtime's state) are mount
-//! points, which are empty on the host. There are also `socket`, `log.json` and `shim.log`. Files are replaced
-//! atomically.
+//! The daemon writes the [`super::ContainerSpec`] to `spec.json`, and the shim writes the [`super::Exit`] to
+//! `exit.json`. The empty file `dismissed` marks the exit as acknowledged. `upper` and `work` hold the container's
+//! writable layer, and `l/` holds short names for the image layers. `rootfs`, `cgroups`, `mount-N`, `share-N` and
+//! `runtime` (the OCI runtime's state) are mount points that look empty from the host. The bundle also contains
+//! `socket`, `log.json` and `shim.log`. JSON state files are replaced atomically.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -37,19 +37,20 @@ pub(super) const EXEC_CONSOLE: &str = "exec-console";
 pub(super) const EXEC_PROCESS: &str = "exec.json";
 pub(super) const LIBCONTAINER: &str = "runtime";
 
-/// Largest of our own JSON files that is read back.
+/// Maximum size of a state file that [`read`] accepts.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Makes a directory that only root may enter. Fails if it exists.
+/// Creates a directory that only its owner can enter. Fails if the directory exists.
 pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().mode(0o700).create(path)
 }
 
-/// Replaces a file atomically. It is not synced: a container ends when its host crashes, and needs no `exit.json`
-/// then.
+/// Replaces a JSON file atomically. The file is not synced, because a host crash stops the container anyway, and the
+/// daemon handles a missing `exit.json`.
 pub(super) fn write<T: Serialize>(directory: &Path, name: &str, value: &T) -> io::Result<()> {
     let bytes = serde_json::to_vec(value)?;
     let temporary = directory.join(format!("{name}.new"));
+
     let mut file = File::options().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
     file.write_all(&bytes)?;
     fs::rename(&temporary, directory.join(name))
@@ -59,14 +60,19 @@ pub(super) fn write<T: Serialize>(directory: &Path, name: &str, value: &T) -> io
 pub(super) fn read<T: DeserializeOwned>(directory: &Path, name: &str) -> io::Result<T> {
     let path = directory.join(name);
     if fs::metadata(&path)?.len() > FILE_BYTES_MAX {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("{} is too large to be ours", path.display())));
+        return Err(io::Error::new(
+            io::ErrorKind::FileTooLarge,
+            format!("{} is too large for a state file", path.display()),
+        ));
     }
+
     Ok(serde_json::from_slice(&fs::read(path)?)?)
 }
 
-/// Removes a tree of any depth, with constant stack and one open directory. A container can nest directories deeper
-/// than recursion could follow, so each one is moved up to the top before it is emptied. Others may still write below
-/// the top, but not to the top itself.
+/// Removes a directory tree of any depth, using constant stack space and one open directory.
+///
+/// A container can nest directories too deeply for recursion, so each directory is moved up into `root` before it is
+/// emptied. Other processes may still write to subdirectories, but must not write to `root` itself.
 pub fn remove_tree(root: &Path) -> io::Result<()> {
     match fs::symlink_metadata(root) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -74,22 +80,24 @@ pub fn remove_tree(root: &Path) -> io::Result<()> {
         Ok(metadata) if !metadata.is_dir() => return fs::remove_file(root),
         Ok(_) => {}
     }
-    // Differs from the prefix of an earlier, interrupted removal.
+
+    // The timestamp keeps the prefix distinct from the prefix of an earlier, interrupted removal.
     let prefix = format!(".removing-{}-", SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |age| age.as_nanos()));
     let mut pending: Vec<PathBuf> = vec![root.to_path_buf()];
     let mut moved: u64 = 0;
+
     while let Some(directory) = pending.pop() {
         for entry in fs::read_dir(&directory)? {
             let entry = entry?;
             if !entry.file_type()?.is_dir() {
                 fs::remove_file(entry.path())?;
             } else if entry.file_name().to_string_lossy().starts_with(&prefix) {
-                // Moved here by this function while the top is being read.
+                // This function moved the directory here while it was reading `root`.
             } else if fs::remove_dir(entry.path()).is_err() {
                 let flat = root.join(format!("{prefix}{moved}"));
                 moved += 1;
                 fs::rename(entry.path(), &flat)?;
-                // A process that still writes may have put a link in its place before the move.
+                // A running process may have replaced the directory with a symlink before the move.
                 if fs::symlink_metadata(&flat)?.is_dir() {
                     pending.push(flat);
                 } else {
@@ -97,10 +105,12 @@ pub fn remove_tree(root: &Path) -> io::Result<()> {
                 }
             }
         }
+
         if directory != root {
             fs::remove_dir(&directory)?;
         }
     }
+
     fs::remove_dir(root)
 }
 
@@ -109,14 +119,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tree_deeper_than_a_path_can_name_is_removed() {
+    fn removes_tree_deeper_than_path_max() {
         let top = tempfile::tempdir().unwrap();
         let root = top.path().join("bundle");
         let outside = top.path().join("outside");
         fs::create_dir(&outside).unwrap();
         fs::write(outside.join("kept"), "x").unwrap();
         fs::create_dir(&root).unwrap();
-        // Built from the inside out, as no path reaches the bottom: each round wraps what was there.
+
+        // No path can reach the bottom, so each iteration wraps the existing tree in a new directory.
         for depth in 0..1_500 {
             let wrap = root.join("wrap");
             fs::create_dir(&wrap).unwrap();
@@ -127,6 +138,7 @@ mod tests {
             fs::rename(&wrap, root.join("deep")).unwrap();
         }
         std::os::unix::fs::symlink(&outside, root.join("link")).unwrap();
+
         remove_tree(&root).unwrap();
         assert!(!root.exists());
         assert!(outside.join("kept").exists());
@@ -134,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_back_and_its_draft_is_gone() {
+    fn write_leaves_no_temporary_file() {
         let top = tempfile::tempdir().unwrap();
         write(top.path(), "value.json", &vec![1, 2, 3]).unwrap();
         assert_eq!(read::<Vec<i32>>(top.path(), "value.json").unwrap(), [1, 2, 3]);

@@ -1,7 +1,7 @@
-//! Terminals, and descriptors sent over sockets: receives a terminal's master end and sets its size.
+//! Receives and resizes pseudo-terminals, and passes file descriptors over Unix sockets.
 //!
-//! Input: the socket to which an OCI runtime sends the master end of a terminal that it made inside the container
-//! (runc's `--console-socket`, see its manual on terminals). Output: that descriptor.
+//! An OCI runtime creates the terminal inside the container and sends its master end to a socket. runc calls this
+//! socket `--console-socket` and describes it in its documentation on terminals.
 
 use std::fs;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -15,19 +15,19 @@ use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, UnixAddr, 
 
 use super::WindowSize;
 
-/// Most descriptors in a message: the three standard streams.
+/// Maximum number of descriptors in one message, enough for the three standard streams.
 pub(super) const DESCRIPTORS_MAX: usize = 3;
 
-/// The socket to which an OCI runtime sends the terminal that it made. The file is removed when this is dropped.
+/// The socket on which an OCI runtime delivers a terminal. Dropping it removes the socket file.
 pub(super) struct ConsoleSocket {
     listener: UnixListener,
-    /// The absolute path, since OCI runtimes change their working directory.
+    /// The path is absolute because OCI runtimes change their working directory.
     pub(super) path: PathBuf,
     name: &'static str,
 }
 
 impl ConsoleSocket {
-    /// Makes the socket in the working directory, under a name short enough for an address.
+    /// Creates the socket in the working directory. The absolute path could be too long for a socket address.
     pub(super) fn bind(name: &'static str) -> io::Result<Self> {
         let _ = fs::remove_file(name);
         let listener = UnixListener::bind(name)?;
@@ -35,7 +35,7 @@ impl ConsoleSocket {
         Ok(Self { listener, path: std::env::current_dir()?.join(name), name })
     }
 
-    /// Returns the terminal that has been sent. Does not wait: call it after the OCI runtime has succeeded.
+    /// Returns the terminal's master end. This does not block, so call it after the OCI runtime has succeeded.
     pub(super) fn receive(&self) -> io::Result<OwnedFd> {
         let (stream, _) = self.listener.accept()?;
         let (_, mut descriptors) = receive(&stream, &mut [0; 4096])?;
@@ -49,37 +49,39 @@ impl Drop for ConsoleSocket {
     }
 }
 
-/// Sets the size of a terminal. The kernel notifies its programs by SIGWINCH.
-#[expect(unsafe_code, reason = "the size of a terminal is set by ioctl")]
+/// Sets the size of a terminal. The kernel notifies the terminal's programs with SIGWINCH.
+#[expect(unsafe_code, reason = "setting the terminal size requires an ioctl")]
 pub(super) fn resize(master: BorrowedFd<'_>, size: WindowSize) -> io::Result<()> {
     let size = libc::winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 };
-    // SAFETY: the kernel reads one `winsize` at the address of one.
+    // SAFETY: The pointer refers to a valid `winsize`, which the kernel only reads.
     match unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCSWINSZ, &raw const size) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// Sends bytes, and descriptors with the first of them.
+/// Sends `bytes` and attaches `descriptors` to the first byte.
 pub(super) fn send(stream: &UnixStream, bytes: &[u8], descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
     let raw: Vec<RawFd> = descriptors.iter().map(|descriptor| descriptor.as_raw_fd()).collect();
     let rights = [ControlMessage::ScmRights(&raw)];
     let control = if raw.is_empty() { &[][..] } else { &rights };
+
     let sent = sendmsg::<UnixAddr>(stream.as_raw_fd(), &[IoSlice::new(bytes)], control, MsgFlags::MSG_NOSIGNAL, None)?;
     io::Write::write_all(&mut &*stream, &bytes[sent..])
 }
 
-/// Receives what has arrived. Returns the number of bytes, 0 at the end, and the descriptors that came with them.
-#[expect(unsafe_code, reason = "descriptors from a message have no owner yet")]
+/// Receives available data. Returns the number of bytes (0 at end of stream) and any attached descriptors.
+#[expect(unsafe_code, reason = "received descriptors have no owner yet")]
 pub(super) fn receive(stream: &UnixStream, buffer: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
     let mut space = cmsg_space!([RawFd; DESCRIPTORS_MAX]);
     debug_assert!(space.capacity() >= DESCRIPTORS_MAX * size_of::<RawFd>());
     let mut slices = [IoSliceMut::new(buffer)];
     let message = recvmsg::<UnixAddr>(stream.as_raw_fd(), &mut slices, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC)?;
+
     let mut owned = Vec::new();
     for control in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(descriptors) = control {
-            // SAFETY: the kernel has just made these descriptors for this process, and nothing else owns them.
+            // SAFETY: The kernel has just created these descriptors for this process, so nothing else owns them.
             owned.extend(descriptors.into_iter().map(|descriptor| unsafe { OwnedFd::from_raw_fd(descriptor) }));
         }
     }
@@ -99,9 +101,11 @@ mod tests {
         let (mut reader, writer) = std::io::pipe().unwrap();
         send(&one, b"hello", &[writer.as_fd()]).unwrap();
         drop(writer);
+
         let mut buffer = [0; 16];
         let (length, mut descriptors) = receive(&two, &mut buffer).unwrap();
         assert_eq!((&buffer[..length], descriptors.len()), (&b"hello"[..], 1));
+
         std::fs::File::from(descriptors.remove(0)).write_all(b"through").unwrap();
         let mut text = String::new();
         reader.read_to_string(&mut text).unwrap();

@@ -1,8 +1,7 @@
-//! Copy-up: fills an empty volume with what the image has at its target, as Docker does at first use.
+//! Fills an empty volume with the image's files at the mount target, as Docker does on first use.
 //!
-//! Input: an open directory of the container's root and the volume's directory. Output: the same files there, with
-//! owners, modes and times. The image is untrusted, but nothing of it runs yet, so that its files do not change
-//! meanwhile. Symbolic links are copied and never followed.
+//! Owners, modes and timestamps are preserved. The image is untrusted, but the container is not running yet, so its
+//! files cannot change during the copy. Symbolic links are copied and never followed.
 
 use std::fs::{self, File, FileTimes, Metadata};
 use std::io;
@@ -13,28 +12,34 @@ use std::path::{Path, PathBuf};
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 
-/// Most files and directories that are copied.
+/// Maximum number of files and directories to copy.
 const ENTRIES_MAX: usize = 1_000_000;
 
-/// Copies a directory's contents, owner and mode into `volume` if that is empty; otherwise does nothing. `root` is the
-/// user id of the source's root: 0, except in a user namespace. In the volume, root is always 0.
+/// Copies a directory's contents, owner and mode into `volume`. Does nothing if the volume is not empty.
+///
+/// `root` is the host UID of the container's root user, which is 0 except in a user namespace. IDs are shifted so
+/// that root is always 0 in the volume.
 pub(super) fn fill(source: &OwnedFd, volume: &Path, root: u32) -> io::Result<()> {
     if fs::read_dir(volume)?.next().is_some() {
         return Ok(());
     }
+
     let top = PathBuf::from(format!("/proc/self/fd/{}/.", source.as_raw_fd()));
     let mut pending = vec![(top, volume.to_path_buf())];
     let mut copied = 0;
-    // Directories get their times and modes when all entries are written.
+    // Timestamps and modes of directories are set last, after all entries have been written.
     let mut directories = Vec::new();
+
     while let Some((from, to)) = pending.pop() {
         for entry in fs::read_dir(&from)? {
             copied += 1;
             if copied > ENTRIES_MAX {
                 return Err(io::Error::other(format!("more than {ENTRIES_MAX} files to copy into the volume")));
             }
+
             let entry = entry?;
-            let (from, to) = (entry.path(), to.join(entry.file_name()));
+            let from = entry.path();
+            let to = to.join(entry.file_name());
             let metadata = entry.metadata()?;
             if metadata.is_dir() {
                 fs::create_dir(&to)?;
@@ -45,12 +50,17 @@ pub(super) fn fill(source: &OwnedFd, volume: &Path, root: u32) -> io::Result<()>
         }
         directories.push((fs::metadata(&from)?, to));
     }
-    directories.iter().rev().try_for_each(|(metadata, to)| copy_metadata(to, metadata, root))
+
+    for (metadata, to) in directories.iter().rev() {
+        copy_metadata(to, metadata, root)?;
+    }
+    Ok(())
 }
 
 fn copy_entry(from: &Path, to: &Path, metadata: &Metadata, root: u32) -> io::Result<()> {
     let (uid, gid) = owner(metadata, root);
     let kind = metadata.file_type();
+
     if kind.is_symlink() {
         symlink(fs::read_link(from)?, to)?;
         return lchown(to, uid, gid);
@@ -64,12 +74,13 @@ fn copy_entry(from: &Path, to: &Path, metadata: &Metadata, root: u32) -> io::Res
         chown(to, uid, gid)?;
         return fs::set_permissions(to, fs::Permissions::from_mode(metadata.mode() & 0o7777));
     }
+
     // Sockets and devices are not copied.
     Ok(())
 }
 
 fn owner(metadata: &Metadata, root: u32) -> (Option<u32>, Option<u32>) {
-    // Files of ids that the namespace does not have belong to nobody, whose number is below the root's.
+    // Unmapped IDs appear as `nobody`. That ID is lower than `root` and stays unchanged.
     let id = |id: u32| Some(id.checked_sub(root).unwrap_or(id));
     (id(metadata.uid()), id(metadata.gid()))
 }
@@ -77,8 +88,9 @@ fn owner(metadata: &Metadata, root: u32) -> (Option<u32>, Option<u32>) {
 fn copy_metadata(to: &Path, metadata: &Metadata, root: u32) -> io::Result<()> {
     let (uid, gid) = owner(metadata, root);
     chown(to, uid, gid)?;
-    // After the owner, since changing that clears the set-id bits.
+    // Set the mode after the owner, because chown clears the setuid and setgid bits.
     fs::set_permissions(to, fs::Permissions::from_mode(metadata.mode() & 0o7777))?;
+
     let times = FileTimes::new().set_accessed(metadata.accessed()?).set_modified(metadata.modified()?);
     File::open(to)?.set_times(times)
 }
@@ -88,9 +100,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_volume_is_filled_once_and_links_are_not_followed() {
+    fn fills_once_without_following_links() {
         let top = tempfile::tempdir().unwrap();
-        let (image, volume, outside) = (top.path().join("image"), top.path().join("volume"), top.path().join("out"));
+        let image = top.path().join("image");
+        let volume = top.path().join("volume");
+        let outside = top.path().join("out");
         for directory in [&image.join("deep/er"), &volume, &outside] {
             fs::create_dir_all(directory).unwrap();
         }
@@ -98,13 +112,15 @@ mod tests {
         fs::write(image.join("deep/er/file"), "text").unwrap();
         fs::set_permissions(image.join("deep"), fs::Permissions::from_mode(0o711)).unwrap();
         symlink(&outside, image.join("link")).unwrap();
+
         let open = || OwnedFd::from(File::open(&image).unwrap());
         fill(&open(), &volume, 0).unwrap();
         assert_eq!(fs::read_to_string(volume.join("deep/er/file")).unwrap(), "text");
         assert_eq!(fs::metadata(volume.join("deep")).unwrap().mode() & 0o7777, 0o711);
         assert_eq!(fs::read_link(volume.join("link")).unwrap(), outside);
+
         fs::remove_file(volume.join("deep/er/file")).unwrap();
         fill(&open(), &volume, 0).unwrap();
-        assert!(!volume.join("deep/er/file").exists(), "what is not empty is left alone");
+        assert!(!volume.join("deep/er/file").exists(), "a volume that is not empty must stay unchanged");
     }
 }

@@ -1,8 +1,8 @@
-//! Identity: how a command becomes its user if libcontainer cannot do it.
+//! Switches a process to the container's user in the cases that libcontainer cannot handle.
 //!
-//! Input: the `process` of an OCI spec. Output: the same with root and all capabilities of the shim, so that
-//! libcontainer drops nothing, and [`Identity::assume`], which does the rest at the end: it gives the terminal to the
-//! user, enters the user namespace, installs the system call filter, and drops all other privileges.
+//! [`Identity::defer`] changes the OCI spec to run as root with all of the shim's capabilities, so that libcontainer
+//! drops no privileges. [`Identity::assume`] runs last. It makes the user the owner of the terminal, enters the user
+//! namespace, installs the seccomp filter, and drops the remaining privileges.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -22,35 +22,38 @@ use super::user::User;
 use super::user_namespace::UserNamespace;
 use super::{ContainerSpec, Privileges};
 
-/// The user that a process becomes.
+/// The user and capabilities that a process switches to before it executes its command.
 #[derive(Clone)]
 pub(super) struct Identity {
     user: User,
-    /// The host's id of the user.
+    /// The user's UID on the host.
     owner: u32,
     capabilities: LinuxCapabilities,
     namespace: Option<Rc<UserNamespace>>,
 }
 
 impl Identity {
-    /// Takes the user and the capabilities out of `process`, and replaces them by root and all capabilities of the
-    /// shim.
+    /// Takes the user and capabilities from `process`, and replaces them with root and all of the shim's capabilities.
     pub(super) fn defer(
         process: &mut Value,
-        (spec, user, host): (&ContainerSpec, &User, &HostFacts),
+        spec: &ContainerSpec,
+        user: &User,
+        host: &HostFacts,
         namespace: Option<&Rc<UserNamespace>>,
     ) -> io::Result<Self> {
         let capabilities = serde_json::from_value(process["capabilities"].clone())?;
+
         let all = Privileges { cap_add: vec!["ALL".to_owned()], ..Privileges::default() };
-        let most = bounding(&all, host.capabilities);
+        let shim_capabilities = bounding(&all, host.capabilities);
         for set in ["permitted", "effective"] {
-            process["capabilities"][set] = json!(most);
+            process["capabilities"][set] = json!(shim_capabilities);
         }
         process["user"] = json!({ "uid": 0, "gid": 0, "umask": process["user"]["umask"] });
+
         Ok(Self { user: user.clone(), owner: spec.host_id(user.uid), capabilities, namespace: namespace.cloned() })
     }
 
-    /// Becomes the user. Only for a process with one thread, as root. `filter` installs the system call filter.
+    /// Switches to the user. The process must be single-threaded and root. `filter` installs the seccomp filter.
     pub(super) fn assume(&self, filter: impl FnOnce() -> io::Result<()>) -> Result<(), Box<dyn std::error::Error>> {
         let input = io::stdin();
         if isatty(input.as_fd()).unwrap_or(false) {
@@ -59,16 +62,19 @@ impl Identity {
         if let Some(namespace) = &self.namespace {
             namespace.enter()?;
         }
+
         let groups: Vec<Gid> = self.user.groups.iter().copied().map(Gid::from_raw).collect();
-        let (uid, gid) = (Uid::from_raw(self.user.uid), Gid::from_raw(self.user.gid));
+        let uid = Uid::from_raw(self.user.uid);
+        let gid = Gid::from_raw(self.user.gid);
         setgroups(&groups)?;
         prctl::set_keepcaps(true)?;
         setresgid(gid, gid, gid)?;
         setresuid(uid, uid, uid)?;
         prctl::set_keepcaps(false)?;
+
         let syscall = create_syscall();
         reset_effective(&*syscall)?;
-        // Without no-new-privileges, only a privileged process may install it.
+        // Without no-new-privileges, the filter must be installed while the process is still privileged.
         filter()?;
         Ok(drop_privileges(&self.capabilities, &*syscall)?)
     }

@@ -1,8 +1,8 @@
-//! The last steps of a process inside a container: finds the command and executes it.
+//! Finds and executes the command, in a process that libcontainer has already moved into the container.
 //!
-//! Input: the OCI spec, in a process that libcontainer has put into the container. Output: the process executes the
-//! command, or reports why it cannot ([`super::report`]). Before that, [`Payload`] ties it to its shim, resets
-//! signals, installs the system call filter, and with `--init` leaves a reaping first process behind.
+//! [`Payload`] first ties the process to the lifetime of its shim, resets signals and installs the seccomp filter.
+//! With `--init`, it also leaves an init process behind to reap orphans. If the command cannot be executed, the
+//! process reports the reason through [`super::report`].
 
 use std::convert::Infallible;
 use std::ffi::CString;
@@ -23,14 +23,14 @@ use super::protocol::Failure;
 use super::report::fail;
 use super::{FailureKind, WindowSize, console, reaper, seccomp};
 
-/// What a process inside the container does before it becomes the command.
+/// The steps that a process runs inside the container before it executes the command.
 #[derive(Clone)]
 pub(super) struct Payload {
-    /// Whether a first process stays as the parent of the command.
+    /// Whether an init process stays behind as the parent of the command.
     pub(super) init: bool,
-    /// Whether the system call filter is installed.
+    /// Whether to install the seccomp filter.
     pub(super) filtered: bool,
-    /// The user that the process becomes, if libcontainer does not do that.
+    /// The user to switch to, unless libcontainer switches users itself.
     pub(super) identity: Option<Identity>,
 }
 
@@ -39,10 +39,11 @@ impl Executor for Payload {
         if let Some(identity) = &self.identity
             && let Err(error) = identity.assume(|| self.filter(spec))
         {
-            let failure = Failure::host(format!("cannot become the user of the container: {error}"));
+            let failure = Failure::host(format!("cannot switch to the container's user: {error}"));
             return Err(ExecutorValidationError::ArgValidationError(fail(failure)));
         }
-        // The pid namespace ends with its first process: if the shim is killed, its container ends too.
+
+        // If the shim is killed, this kills PID 1, and the kernel then kills the rest of the PID namespace.
         let _ = prctl::set_pdeathsig(Signal::SIGKILL);
         match executable(spec) {
             Ok(_) => Ok(()),
@@ -60,9 +61,9 @@ impl Executor for Payload {
 
 impl Payload {
     fn filter(&self, spec: &Spec) -> io::Result<()> {
-        let held = spec.process().as_ref().and_then(|process| process.capabilities().as_ref());
-        let held = held.and_then(|sets| sets.bounding().as_ref()).into_iter().flatten();
-        let names: Vec<String> = held.map(|capability| format!("CAP_{capability}")).collect();
+        let sets = spec.process().as_ref().and_then(|process| process.capabilities().as_ref());
+        let bounding = sets.and_then(|sets| sets.bounding().as_ref()).into_iter().flatten();
+        let names: Vec<String> = bounding.map(|capability| format!("CAP_{capability}")).collect();
         if self.filtered { seccomp::install(&names) } else { Ok(()) }
     }
 
@@ -70,23 +71,25 @@ impl Payload {
         let path = executable(spec)?;
         let to_c = |text: &str| {
             CString::new(text)
-                .map_err(|_| Failure::new(FailureKind::CommandNotExecutable, "an argument holds a NUL byte"))
+                .map_err(|_| Failure::new(FailureKind::CommandNotExecutable, "an argument contains a NUL byte"))
         };
         let arguments = arguments(spec).iter().map(|argument| to_c(argument)).collect::<Result<Vec<_>, _>>()?;
         let program = to_c(&path.to_string_lossy())?;
+
         reset_signals();
         size_terminal(spec);
         if self.identity.is_none() {
-            self.filter(spec).map_err(Failure::doing(FailureKind::Host, "install the system call filter"))?;
+            self.filter(spec).map_err(Failure::doing(FailureKind::Host, "install the seccomp filter"))?;
         }
         if self.init {
             reaper::fork_command().map_err(Failure::doing(FailureKind::Host, "fork the command"))?;
         }
-        execv(&program, &arguments).map_err(|errno| not_executed(&arguments_name(spec), errno))
+
+        execv(&program, &arguments).map_err(|errno| exec_failure(&command_name(spec), errno))
     }
 }
 
-/// Sets the size of the terminal, before the command asks for it. Errors are ignored.
+/// Sets the terminal size before the command can query it. Errors are ignored.
 fn size_terminal(spec: &Spec) {
     let size = spec.process().as_ref().and_then(|process| process.console_size());
     let length = |length: u64| u16::try_from(length).unwrap_or(u16::MAX);
@@ -96,7 +99,7 @@ fn size_terminal(spec: &Spec) {
     }
 }
 
-fn not_executed(name: &str, errno: Errno) -> Failure {
+fn exec_failure(name: &str, errno: Errno) -> Failure {
     match errno {
         Errno::ENOENT => {
             let message = format!("executable {name:?} cannot be run: its interpreter or dynamic loader is missing");
@@ -113,14 +116,14 @@ fn not_executed(name: &str, errno: Errno) -> Failure {
     }
 }
 
-/// Resets signals. Ignored signals and the mask survive an `exec`, but the command must not inherit them.
-#[expect(unsafe_code, reason = "the C library hides two signals of its own, which a careless parent may have ignored")]
+/// Resets signal dispositions and the signal mask. Both survive `exec`, and the command must not inherit them.
+#[expect(unsafe_code, reason = "libc's sigaction cannot reset its two internal signals, which a parent may ignore")]
 fn reset_signals() {
-    // A kernel `sigaction` of zeroes means the default; it is 32 bytes on all 64-bit Linux platforms.
+    // A zeroed kernel `sigaction` selects the default action. It is 32 bytes on all 64-bit Linux platforms.
     let default = [0_u64; 4];
     for signal in 1..=libc::SIGRTMAX() {
-        // SAFETY: the kernel reads 32 bytes at the address of 32; numbers that cannot be set are refused without
-        // effect.
+        // SAFETY: The pointer refers to the 32 bytes that the kernel reads. The kernel rejects signals that cannot be
+        // changed, without side effects.
         unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, default.as_ptr(), std::ptr::null::<u64>(), 8) };
     }
     let _ = SigSet::empty().thread_set_mask();
@@ -130,16 +133,17 @@ fn arguments(spec: &Spec) -> &[String] {
     spec.process().as_ref().and_then(|process| process.args().as_deref()).unwrap_or_default()
 }
 
-fn arguments_name(spec: &Spec) -> String {
+fn command_name(spec: &Spec) -> String {
     arguments(spec).first().cloned().unwrap_or_default()
 }
 
-/// Finds the command as `execvp` would, but distinguishes a missing command from one that may not be executed.
+/// Finds the command like `execvp`, but distinguishes a missing command from a command that is not executable.
 fn executable(spec: &Spec) -> Result<PathBuf, Failure> {
-    let name = arguments_name(spec);
+    let name = command_name(spec);
     if name.contains('/') {
-        return check(Path::new(&name)).map_err(|error| refusal(&name, &error, ""));
+        return check(Path::new(&name)).map_err(|error| lookup_failure(&name, &error, ""));
     }
+
     let environment = spec.process().as_ref().and_then(|process| process.env().as_deref()).unwrap_or_default();
     let search = environment.iter().rev().find_map(|entry| entry.strip_prefix("PATH=")).unwrap_or_default();
     let mut refused = None;
@@ -151,9 +155,10 @@ fn executable(spec: &Spec) -> Result<PathBuf, Failure> {
             Err(_) => {}
         }
     }
+
     Err(match refused {
-        Some(error) => refusal(&name, &error, ""),
-        None => refusal(&name, &io::Error::from(io::ErrorKind::NotFound), " in $PATH"),
+        Some(error) => lookup_failure(&name, &error, ""),
+        None => lookup_failure(&name, &io::Error::from(io::ErrorKind::NotFound), " in $PATH"),
     })
 }
 
@@ -166,7 +171,7 @@ fn check(path: &Path) -> io::Result<PathBuf> {
     Ok(path.to_path_buf())
 }
 
-fn refusal(name: &str, error: &io::Error, place: &str) -> Failure {
+fn lookup_failure(name: &str, error: &io::Error, place: &str) -> Failure {
     let (kind, reason) = match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => (FailureKind::CommandNotFound, " not found"),
         io::ErrorKind::IsADirectory => (FailureKind::CommandNotExecutable, " is not a regular file"),

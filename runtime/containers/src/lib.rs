@@ -1,9 +1,9 @@
-//! OCI containers: processes isolated from their host and from each other. This crate knows Linux, not clusters.
+//! Runs OCI containers on one Linux host. This crate knows nothing about clusters.
 //!
-//! Input: a [`ContainerSpec`] (unpacked layers and what to run on them). Output: a running process, its log, and how
-//! it ended, an [`Exit`]. The daemon's half is [`Runtime`]: it starts one small single-threaded *shim* process per
-//! container ([`shim_main`]), which calls `libcontainer`, holds the mounts and waits for the process. A shim outlives
-//! the daemon; the next [`Runtime::open`] adopts it. See `docs/architecture.md`.
+//! A [`ContainerSpec`] names the unpacked image layers and the command to run. The daemon passes it to [`Runtime`],
+//! which starts one small, single-threaded *shim* process per container ([`shim_main`]). The shim calls
+//! `libcontainer`, owns the mounts, writes the log, and records the container's [`Exit`]. Shims keep running when the
+//! daemon stops, and the next [`Runtime::open`] adopts them. See `docs/internals/architecture.md`.
 
 mod bundle;
 mod capabilities;
@@ -44,16 +44,16 @@ pub use spec::{
 };
 pub use stats::{BlockStats, ContainerProcess, NetworkStats, Stats};
 
-/// How a container ended.
+/// The result of a container that has exited.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
-    /// The exit status; 128 + the number for a signal; 125, 126 or 127 if the command never ran, as in Docker.
+    /// The exit status. As in Docker, it is 128 + N after signal N, and 125, 126 or 127 if the command never ran.
     pub code: i32,
-    /// The signal that ended the process, if one did.
+    /// The signal that killed the process, if any.
     pub signal: Option<i32>,
-    /// Whether the kernel killed a process of this container because memory ran out.
+    /// Whether the OOM killer killed a process in this container.
     pub oom: bool,
-    /// Why the command never ran, or why its end is not known exactly.
+    /// The reason why the command never ran, or why its exit status is unknown.
     pub error: Option<String>,
     /// Milliseconds since the Unix epoch, by the host's clock.
     pub finished_at_ms: u64,
@@ -61,51 +61,49 @@ pub struct Exit {
     pub started_at_ms: u64,
 }
 
-/// A created container: its namespaces exist, its command does not run yet.
+/// A container whose namespaces exist but whose command has not started yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Created {
-    /// The first process, as seen from the daemon; `/proc/<pid>/ns/net` is the container's network. `lo` is up.
+    /// The host PID of the first process. `/proc/<pid>/ns/net` is the container's network namespace, with `lo` up.
     pub pid: i32,
 }
 
-/// Where a container is in its life.
+/// The lifecycle state of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ContainerState {
-    /// Entered by `create`, left by `start` or a kill.
+    /// The container has been created and waits for `start`.
     Created {
-        /// As [`Created::pid`].
+        /// See [`Created::pid`].
         pid: i32,
     },
-    /// Entered by `start`, left when the first process ends.
+    /// The container has been started and its first process is still running.
     Running {
-        /// As [`Created::pid`].
+        /// See [`Created::pid`].
         pid: i32,
     },
-    /// Entered when the first process has ended, its mounts and cgroup are gone and the shim has left.
+    /// The first process and the shim have exited, and the mounts and the cgroup have been removed.
     Exited(Exit),
 }
 
-/// One line of [`Runtime::list`].
+/// One entry in the result of [`Runtime::list`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerStatus {
-    /// As given at `create`.
     pub id: String,
-    /// As given at `create`.
+    /// The labels from the container's spec.
     pub labels: BTreeMap<String, String>,
-    /// The state at the time of the call.
     pub state: ContainerState,
     /// Milliseconds since the Unix epoch, or 0 if the container was never started.
     pub started_at_ms: u64,
-    /// Whether its end needs no report: see [`Runtime::acknowledge_exit`].
+    /// Whether the exit no longer needs to be reported. See [`Runtime::acknowledge_exit`].
     pub exit_acknowledged: bool,
 }
 
-/// What kept a container from starting.
+/// The category of error that prevented a container from starting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureKind {
-    /// No such executable in the image, or its interpreter is missing.
+    /// The executable or its interpreter is missing from the image.
     CommandNotFound,
-    /// It exists, but may not or cannot be executed.
+    /// The executable exists but cannot be executed, for example because of its permissions or format.
     CommandNotExecutable,
     /// The user or group is not in the image.
     User,
@@ -113,48 +111,42 @@ pub enum FailureKind {
     WorkingDirectory,
     /// The layers cannot be mounted, or files in `/etc` cannot be written.
     Rootfs,
-    /// The kernel refused a namespace, a limit or a mount.
+    /// The kernel rejected a namespace, a limit or a mount.
     Host,
     /// The source of a mount, a volume's directory or a device is missing or cannot be used.
     Mount,
 }
 
-/// Why `create` or `start` failed. Nothing is left of the container after a failed `create`; after a failed `start`
-/// it is exited, with the same message as its error.
+/// An error from `create`, `start` or `exec`.
+///
+/// A failed `create` leaves nothing behind. After a failed `start`, the container has exited and its [`Exit::error`]
+/// contains the same message.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The spec breaks a rule of [`ContainerSpec`]. Nothing was made.
+    /// The [`ContainerSpec`] is invalid. Nothing was created.
     #[error("invalid container: {0}")]
     Invalid(String),
-    /// The id is taken. The other container is unchanged.
-    #[error("container {0} exists already; remove it first")]
+    /// Another container has this ID. That container is unchanged.
+    #[error("container {0} already exists; remove it first")]
     Exists(String),
-    /// No such container.
     #[error("no container {0}")]
     Missing(String),
-    /// The container has been started before, or has ended.
-    #[error("container {0} cannot be started: it runs or has ended")]
+    #[error("container {0} cannot be started: it is already running or has exited")]
     NotCreated(String),
-    /// A further command was asked for in a container that does not run.
+    /// `exec` was called on a container that is not running.
     #[error("container {0} is not running")]
     NotRunning(String),
-    /// The container could not run; the message is for the operator.
+    /// The container could not run. The message is meant for the operator.
     #[error("{message}")]
-    Failed {
-        /// The class of the failure.
-        kind: FailureKind,
-        /// What, and where known why.
-        message: String,
-    },
-    /// The shim ended or fell silent without giving a reason.
+    Failed { kind: FailureKind, message: String },
+    /// The shim exited or stopped responding without giving a reason.
     #[error("the container's shim {0}")]
     Shim(String),
-    /// A file or process of the daemon's own side failed.
+    /// A file or process operation in the daemon failed.
     #[error("cannot {doing}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed, as a verb phrase.
         doing: String,
-        /// The system's reason.
         #[source]
         source: io::Error,
     },
@@ -189,29 +181,26 @@ impl FailureKind {
     }
 }
 
-/// Why another operation of [`Runtime`] failed.
+/// An error from any other operation of [`Runtime`].
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
-    /// Another process has this state directory open. Nothing was touched.
+    /// Another process has locked this state directory. Nothing was changed.
     #[error("the state directory {0} is in use by another process; stop it or choose another data directory")]
     InUse(PathBuf),
-    /// No such container.
     #[error("no container {0}")]
     Missing(String),
-    /// The shim refused or did not answer. The container is as it was.
+    /// The shim rejected the request or did not respond. The container is unchanged.
     #[error("the shim of container {id} {reason}")]
     Shim {
-        /// The container's id.
         id: String,
-        /// What the shim did instead.
+        /// A phrase that completes the message, such as "has no terminal".
         reason: String,
     },
-    /// A file or process of the daemon's own side failed.
+    /// A file or process operation in the daemon failed.
     #[error("cannot {doing}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed, as a verb phrase.
         doing: String,
-        /// The system's reason.
         #[source]
         source: io::Error,
     },

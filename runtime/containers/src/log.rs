@@ -1,8 +1,7 @@
-//! Container output on disk: JSON lines as Docker's `json-file`, in a few files of bounded size.
+//! Stores container output in rotated files, in the format of Docker's `json-file` log driver.
 //!
-//! Input: bytes from a container's standard output and error, which may be binary. Output: lines
-//! `{"log":…,"stream":…,"time":…}`, which a [`LogReader`] reads back and follows. On a full disk, lines are lost and
-//! the container goes on.
+//! The output may be binary. Each line is stored as `{"log":…,"stream":…,"time":…}`, and a [`LogReader`] reads or
+//! follows the lines. When the disk is full, lines are dropped and the container keeps running.
 
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom, Write};
@@ -21,17 +20,17 @@ pub(crate) use read::FILES_MAX;
 pub use read::{LogQuery, LogReader};
 pub use time::rfc3339;
 
-/// Longest line in bytes. Longer ones are split, as in Docker.
+/// Maximum line length in bytes. Longer lines are split, as in Docker.
 pub const LINE_BYTES_MAX: usize = 16 * 1024;
 
 /// One line of a container's output.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLine {
-    /// The text with its line feed, if it had one. Bytes that are not UTF-8 are replaced.
+    /// The text, including its newline if it had one. Invalid UTF-8 is replaced with U+FFFD.
     pub log: String,
     /// The stream, `stdout` or `stderr`.
     pub stream: String,
-    /// When the line was read, RFC 3339 in UTC with nanoseconds.
+    /// The time at which the shim read the line, as RFC 3339 in UTC with nanoseconds.
     pub time: String,
 }
 
@@ -51,7 +50,7 @@ pub(crate) struct LogFile {
 }
 
 impl LogFile {
-    /// Starts a log. If the file cannot be made, as on a full disk, lines are lost until it can.
+    /// Starts a log. If the file cannot be created, for example on a full disk, lines are dropped until that succeeds.
     pub(crate) fn create(path: PathBuf, limits: LogLimits) -> Self {
         let file = open(&path).ok();
         Self { path, file, bytes: 0, limits }
@@ -64,11 +63,12 @@ impl LogFile {
         if self.file.is_none() {
             self.file = open(&self.path).ok();
         }
+
         let Some(file) = &mut self.file else { return };
         match file.write_all(lines) {
             Ok(()) => self.bytes += lines.len() as u64,
             Err(_) => {
-                // Half a line would spoil the next one.
+                // Remove the partial line, which would corrupt the next line.
                 let _ = file.set_len(self.bytes).and_then(|()| file.seek(SeekFrom::Start(self.bytes)));
             }
         }
@@ -88,7 +88,7 @@ fn open(path: &Path) -> io::Result<File> {
     File::options().create(true).truncate(true).write(true).mode(0o600).open(path)
 }
 
-/// Returns the path of the file that was rotated `number` times. 0 is the one being written.
+/// Returns the path of the file that has been rotated `number` times. File 0 is the current file.
 fn numbered(path: &Path, number: u32) -> PathBuf {
     if number == 0 {
         return path.to_path_buf();
@@ -98,31 +98,32 @@ fn numbered(path: &Path, number: u32) -> PathBuf {
     name.into()
 }
 
-/// Cuts one stream into lines.
-pub(crate) struct LineCutter {
+/// Splits one output stream into lines.
+pub(crate) struct LineSplitter {
     stream: &'static str,
     partial: Vec<u8>,
 }
 
-impl LineCutter {
+impl LineSplitter {
     pub(crate) fn new(stream: &'static str) -> Self {
         Self { stream, partial: Vec::new() }
     }
 
-    /// Returns the name of the stream.
     pub(crate) fn stream(&self) -> &'static str {
         self.stream
     }
 
-    /// Takes output, and writes the lines that it completes.
+    /// Accepts more output and writes all completed lines to the log.
     pub(crate) fn feed(&mut self, mut bytes: &[u8], file: &mut LogFile) {
         let time = rfc3339(SystemTime::now());
         let mut out = Vec::new();
+
         while !bytes.is_empty() {
             let room = LINE_BYTES_MAX - self.partial.len();
             let window = &bytes[..bytes.len().min(room)];
             let end = window.iter().position(|byte| *byte == b'\n').map(|at| at + 1);
             let complete = end.is_some() || window.len() == room;
+
             let (head, rest) = bytes.split_at(end.unwrap_or(window.len()));
             self.partial.extend_from_slice(head);
             bytes = rest;
@@ -130,12 +131,13 @@ impl LineCutter {
                 self.flush(&time, &mut out);
             }
         }
+
         if !out.is_empty() {
             file.write(&out);
         }
     }
 
-    /// Writes what is left when the stream has ended without a line feed.
+    /// Writes the last line if the stream ended without a newline.
     pub(crate) fn finish(&mut self, file: &mut LogFile) {
         let mut out = Vec::new();
         self.flush(&rfc3339(SystemTime::now()), &mut out);
@@ -172,15 +174,17 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_joined_across_reads_and_split_when_endless() {
+    fn lines_are_joined_and_long_lines_split() {
         let top = tempfile::tempdir().unwrap();
         let path = top.path().join("log.json");
         let mut file = LogFile::create(path.clone(), LogLimits::default());
-        let mut lines = LineCutter::new("stdout");
+        let mut lines = LineSplitter::new("stdout");
+
         lines.feed(b"one\ntw", &mut file);
         lines.feed(b"o\n\xff\n", &mut file);
         lines.feed(&vec![b'x'; LINE_BYTES_MAX + 5], &mut file);
         lines.finish(&mut file);
+
         let read: Vec<String> = tail(&path, 100).into_iter().map(|line| line.log).collect();
         assert_eq!(read[..3], ["one\n", "two\n", "\u{fffd}\n"]);
         assert_eq!(read[3].len(), LINE_BYTES_MAX);
@@ -190,19 +194,21 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_output_keeps_files_of_bounded_number_and_size() {
+    fn rotation_limits_file_count_and_size() {
         for files_max in [1, 2, 5] {
             let top = tempfile::tempdir().unwrap();
             let path = top.path().join("log.json");
             let mut file = LogFile::create(path.clone(), LogLimits { file_bytes_max: 4096, files_max });
-            let mut lines = LineCutter::new("stderr");
+            let mut lines = LineSplitter::new("stderr");
             for number in 0..1000 {
                 lines.feed(format!("line {number}\n").as_bytes(), &mut file);
             }
+
             for number in 0..files_max {
                 assert!(fs::metadata(numbered(&path, number)).unwrap().len() <= 4096);
             }
             assert_eq!(fs::read_dir(top.path()).unwrap().count(), files_max as usize);
+
             let last = tail(&path, 10);
             assert_eq!((last.len(), last[9].log.as_str(), last[0].log.as_str()), (10, "line 999\n", "line 990\n"));
         }

@@ -1,7 +1,7 @@
-//! The OCI runtime spec (`config.json`) of a container: Docker's defaults, narrowed where the host allows less.
+//! Builds a container's OCI runtime spec (`config.json`) from Docker's defaults and the limits of the host.
 //!
-//! Input: a [`ContainerSpec`] and what the shim found out (user, devices, limits and capabilities of its own). Output:
-//! JSON. Stricter than Docker's default: no `CAP_MKNOD` and no-new-privileges, unless asked for.
+//! Two defaults are stricter than Docker's: containers do not get `CAP_MKNOD`, and no-new-privileges is set. The
+//! [`ContainerSpec`] can override both.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,16 +17,17 @@ const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/b
 /// Docker's `TERM` for a container with a terminal.
 const DEFAULT_TERM: &str = "TERM=xterm";
 
-/// The group `tty`, which may write to terminals.
-const TERMINALS: u32 = 5;
+/// The GID of the `tty` group, which may write to terminals.
+const TTY_GID: u32 = 5;
 
 /// Docker's size of `/dev/shm`, in bytes.
 const SHM_BYTES: u64 = 64 * 1024 * 1024;
 
-/// Open files: soft and hard, as systemd gives to services; Docker has moved to the same.
-const OPEN_FILES: (u64, u64) = (1024, 524_288);
+/// Default limits on open files. systemd uses these values for services, and Docker has adopted them.
+const OPEN_FILES_SOFT: u64 = 1024;
+const OPEN_FILES_HARD: u64 = 524_288;
 
-/// Length of one CPU scheduling period, in microseconds; the kernel's default.
+/// The kernel's default CPU scheduling period, in microseconds.
 const CPU_PERIOD_US: u64 = 100_000;
 
 const MASKED_PATHS: [&str; 12] = [
@@ -46,7 +47,7 @@ const MASKED_PATHS: [&str; 12] = [
 
 const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// The limits of a process that have a name in Docker, with their numbers for getrlimit(2).
+/// Docker's ulimit names and their resource numbers for getrlimit(2).
 pub(super) const ULIMITS: [(&str, libc::__rlimit_resource_t); 15] = [
     ("as", libc::RLIMIT_AS),
     ("core", libc::RLIMIT_CORE),
@@ -65,30 +66,30 @@ pub(super) const ULIMITS: [(&str, libc::__rlimit_resource_t); 15] = [
     ("stack", libc::RLIMIT_STACK),
 ];
 
-/// What the shim found out about its host and its own privileges. A container cannot get more.
+/// Properties of the host and privileges of the shim. A container never gets more privileges than its shim has.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HostFacts {
-    /// Bit set of the shim's permitted capabilities.
+    /// Bit mask of the shim's permitted capabilities.
     pub(super) capabilities: u64,
-    /// The shim's hard limits, by the names of [`ULIMITS`].
+    /// The shim's hard limits, keyed by the names in [`ULIMITS`].
     pub(super) ulimits: BTreeMap<&'static str, u64>,
-    /// `oom_score_adj` of the shim; a negative one is not handed on to containers.
+    /// The shim's `oom_score_adj`. Containers do not inherit a negative value.
     pub(super) oom_score_adj: i32,
-    /// Where cgroup hierarchies appear inside, innermost first; all are made read-only.
+    /// The mount points of the cgroup hierarchies in the container, innermost first. They are all made read-only.
     pub(super) cgroup_paths: Vec<String>,
-    /// A read-only directory with what the container sees of the cgroups. `None`: the OCI runtime mounts them.
+    /// A read-only directory to bind at `/sys/fs/cgroup`. If `None`, the OCI runtime mounts the hierarchies.
     pub(super) cgroup_view: Option<PathBuf>,
-    /// The network namespace to join. `None`: the container gets a new one.
+    /// The network namespace to join. If `None`, the container gets a new namespace.
     pub(super) network: Option<PathBuf>,
-    /// Whether cgroups can hold a list of devices, as in v1.
-    pub(super) device_list: bool,
-    /// Whether the kernel limits a container's swap.
-    pub(super) counts_swap: bool,
-    /// Where processors tell how often they were too hot, and so what other containers do.
+    /// Whether the cgroup v1 `devices` controller is available to restrict device access.
+    pub(super) has_device_controller: bool,
+    /// Whether the kernel can limit a container's swap usage.
+    pub(super) has_swap_limit: bool,
+    /// The CPU thermal throttling counters in sysfs. They are masked because they reveal other containers' activity.
     pub(super) thermal_paths: Vec<String>,
 }
 
-/// A device of the host, as the shim found it.
+/// A host device that the spec requests, with its metadata.
 #[derive(Clone, Debug)]
 pub(super) struct FoundDevice {
     pub(super) target: String,
@@ -102,12 +103,12 @@ pub(super) struct FoundDevice {
     pub(super) gid: u32,
 }
 
-/// Returns the host name inside: as given, or the id's beginning, as in Docker.
+/// Returns the container's host name. As in Docker, the default is the first 12 characters of the ID.
 pub(super) fn hostname(spec: &ContainerSpec) -> String {
     if spec.hostname.is_empty() { spec.id.chars().take(12).collect() } else { spec.hostname.clone() }
 }
 
-/// Builds `config.json`. With `filter`, it holds the system call filter, for OCI runtimes that install it themselves.
+/// Builds `config.json`. `filter` includes the seccomp profile, for OCI runtimes that install it themselves.
 pub(super) fn config(
     spec: &ContainerSpec,
     user: &User,
@@ -121,11 +122,13 @@ pub(super) fn config(
         Some(path) => json!({ "type": "network", "path": path }),
         None => json!({ "type": "network" }),
     });
+
     let masked: Vec<&str> = MASKED_PATHS.into_iter().chain(host.thermal_paths.iter().map(String::as_str)).collect();
     let mut read_only: Vec<String> = READONLY_PATHS.iter().map(|path| (*path).to_owned()).collect();
     if host.cgroup_view.is_none() {
         read_only.extend(host.cgroup_paths.iter().cloned());
     }
+
     let process = process(spec, user, host);
     let mut linux = json!({
         "cgroupsPath": format!("/{}/{}", spec.cgroup_parent.trim_matches('/'), spec.id),
@@ -139,6 +142,7 @@ pub(super) fn config(
     if filter && !spec.privileges.unfiltered {
         linux["seccomp"] = seccomp::profile(&capability_names(&process));
     }
+
     json!({
         "ociVersion": "1.0.2",
         "root": { "path": bundle::ROOTFS, "readonly": spec.readonly_rootfs },
@@ -149,7 +153,7 @@ pub(super) fn config(
     })
 }
 
-/// Builds the `process` of a further command in a running container.
+/// Builds the OCI `process` object for an exec command.
 pub(super) fn exec_process(
     spec: &ContainerSpec,
     exec: &ExecSpec,
@@ -166,10 +170,11 @@ pub(super) fn exec_process(
     }
     if exec.privileged {
         joined.privileges.cap_add = vec!["ALL".to_owned()];
-        // Without a device list in the kernel, whoever may make devices can read the host's disks.
-        joined.privileges.cap_drop = if host.device_list { Vec::new() } else { vec!["MKNOD".to_owned()] };
+        // Without the `devices` controller, `CAP_MKNOD` would give access to the host's disks.
+        joined.privileges.cap_drop = if host.has_device_controller { Vec::new() } else { vec!["MKNOD".to_owned()] };
         joined.privileges.new_privileges = true;
     }
+
     let mut process = process(&joined, user, host);
     if let Some(WindowSize { rows, columns }) = size.filter(|_| exec.tty) {
         process["consoleSize"] = json!({ "height": rows, "width": columns });
@@ -192,6 +197,7 @@ fn process(spec: &ContainerSpec, user: &User, host: &HostFacts) -> Value {
         },
         "rlimits": rlimits(&spec.ulimits, host),
     });
+
     if host.oom_score_adj < 0 {
         process["oomScoreAdj"] = json!(0);
     }
@@ -204,11 +210,11 @@ fn capability_names(process: &Value) -> Vec<String> {
 }
 
 fn rlimits(ulimits: &[Ulimit], host: &HostFacts) -> Vec<Value> {
-    let open_files = Ulimit { name: "nofile".to_owned(), soft: OPEN_FILES.0, hard: OPEN_FILES.1 };
+    let open_files = Ulimit { name: "nofile".to_owned(), soft: OPEN_FILES_SOFT, hard: OPEN_FILES_HARD };
     let default = if ulimits.iter().any(|ulimit| ulimit.name == open_files.name) { None } else { Some(&open_files) };
     let limit = |ulimit: &Ulimit| {
-        let most = host.ulimits.get(ulimit.name.as_str()).copied().unwrap_or(u64::MAX);
-        let hard = ulimit.hard.min(most);
+        let host_limit = host.ulimits.get(ulimit.name.as_str()).copied().unwrap_or(u64::MAX);
+        let hard = ulimit.hard.min(host_limit);
         let name = format!("RLIMIT_{}", ulimit.name.to_ascii_uppercase());
         json!({ "type": name, "soft": ulimit.soft.min(hard), "hard": hard })
     };
@@ -230,39 +236,45 @@ fn environment(spec: &ContainerSpec, home: &str) -> Vec<String> {
     if spec.tty && !has("TERM") {
         environment.push(DEFAULT_TERM.to_owned());
     }
+
     environment.extend(spec.env.iter().cloned());
     environment
 }
 
 fn resources(limits: Limits, devices: &[FoundDevice], host: &HostFacts) -> Value {
     let mut resources = json!({});
-    if host.device_list {
-        let allowed = devices.iter().map(
-            |found| json!({ "allow": true, "type": found.kind, "major": found.major, "minor": found.minor, "access": found.access }),
-        );
-        let rules: Vec<Value> = std::iter::once(json!({ "allow": false, "access": "rwm" })).chain(allowed).collect();
+    if host.has_device_controller {
+        let mut rules = vec![json!({ "allow": false, "access": "rwm" })];
+        for found in devices {
+            rules.push(json!({
+                "allow": true, "type": found.kind, "major": found.major, "minor": found.minor, "access": found.access,
+            }));
+        }
         resources["devices"] = json!(rules);
     }
+
     if let Some(bytes) = limits.memory_bytes {
         resources["memory"] = json!({ "limit": i64::try_from(bytes).unwrap_or(i64::MAX) });
-        if host.counts_swap {
-            // Memory and swap together, as in Docker. Otherwise what exceeds the limit would go to the host's swap.
+        if host.has_swap_limit {
+            // As in Docker, memory plus swap is limited to twice the memory. Otherwise swap usage would be unlimited.
             resources["memory"]["swap"] = json!(i64::try_from(bytes.saturating_mul(2)).unwrap_or(i64::MAX));
         }
     }
+
     if let Some(nano) = limits.nano_cpus {
-        // The kernel gives no less than a millisecond of a period.
+        // The minimum quota is one millisecond, so very small limits need a longer period.
         let period_us = if nano < 10_000_000 { 10 * CPU_PERIOD_US } else { CPU_PERIOD_US };
         let quota_us = nano.saturating_mul(period_us) / 1_000_000_000;
         resources["cpu"] = json!({ "quota": i64::try_from(quota_us).unwrap_or(i64::MAX), "period": period_us });
     }
+
     if let Some(pids) = limits.pids_max {
         resources["pids"] = json!({ "limit": i64::try_from(pids).unwrap_or(i64::MAX) });
     }
     resources
 }
 
-/// Describes the device node to make. It has the same owner inside as on the host.
+/// Describes a device node to create. It has the same owner in the container as on the host.
 fn device(spec: &ContainerSpec, found: &FoundDevice) -> Value {
     json!({
         "path": found.target, "type": found.kind, "major": found.major, "minor": found.minor,
@@ -282,8 +294,9 @@ fn sysctls(spec: &ContainerSpec) -> BTreeMap<String, String> {
 
 fn mounts(spec: &ContainerSpec, host: &HostFacts) -> Vec<Value> {
     let mount = |destination: &str, kind: &str, options: &[&str]| json!({ "destination": destination, "type": kind, "source": kind, "options": options });
-    let terminals = format!("gid={}", spec.host_id(TERMINALS));
+    let terminals = format!("gid={}", spec.host_id(TTY_GID));
     let shm_size = format!("size={}", spec.shm_bytes.unwrap_or(SHM_BYTES));
+
     let mut mounts = vec![
         mount("/proc", "proc", &["nosuid", "noexec", "nodev"]),
         mount("/dev", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"]),
@@ -299,25 +312,28 @@ fn mounts(spec: &ContainerSpec, host: &HostFacts) -> Vec<Value> {
         mount("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
         mount("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm_size]),
     ];
-    mounts.extend(spec.mounts.iter().map(own_mount));
+    mounts.extend(spec.mounts.iter().map(requested_mount));
+
     if spec.user_namespace.is_some() {
-        // The host's root makes them, and is nobody in the user namespace.
+        // The host's root creates these mounts, and would appear as `nobody` in the user namespace.
+        let owner = ["uid", "gid"].map(|id| json!(format!("{id}={}", spec.host_id(0))));
         for mount in mounts.iter_mut().filter(|mount| mount["type"] == "tmpfs") {
-            let owner = ["uid", "gid"].map(|id| json!(format!("{id}={}", spec.host_id(0))));
-            mount["options"].as_array_mut().into_iter().for_each(|options| options.extend(owner.clone()));
+            if let Some(options) = mount["options"].as_array_mut() {
+                options.extend(owner.clone());
+            }
         }
     }
     mounts
 }
 
-fn own_mount(mount: &Mount) -> Value {
+fn requested_mount(mount: &Mount) -> Value {
     let mut options: Vec<String> = Vec::new();
     let (kind, source) = match &mount.source {
         MountSource::Bind(path) | MountSource::BindSlave(path) | MountSource::Volume { directory: path, .. } => {
             let follows = matches!(mount.source, MountSource::BindSlave(_));
             options.extend(["rbind", if follows { "rslave" } else { "rprivate" }].map(str::to_owned));
             if mount.readonly {
-                // Also for mounts below it.
+                // Make submounts read-only too.
                 options.push("rro".to_owned());
             }
             ("bind", path.display().to_string())
@@ -325,10 +341,13 @@ fn own_mount(mount: &Mount) -> Value {
         MountSource::Tmpfs { bytes_max, mode } => {
             options.extend(["nosuid", "nodev", "noexec"].map(str::to_owned));
             options.push(format!("mode={:o}", mode.unwrap_or(0o1777)));
-            options.extend(bytes_max.map(|bytes| format!("size={bytes}")));
+            if let Some(bytes) = bytes_max {
+                options.push(format!("size={bytes}"));
+            }
             ("tmpfs", "tmpfs".to_owned())
         }
     };
+
     if mount.readonly {
         options.push("ro".to_owned());
     }
@@ -348,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_gets_no_more_than_its_host_has() {
+    fn privileges_are_capped_by_the_host() {
         let spec = ContainerSpec { id: "one".to_owned(), ..ContainerSpec::default() };
         let config = built(&spec, &User::default(), 0b11);
         assert_eq!(config["process"]["capabilities"]["bounding"], json!(["CAP_CHOWN", "CAP_DAC_OVERRIDE"]));
@@ -356,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_other_than_root_holds_no_capability() {
+    fn non_root_user_has_no_capabilities() {
         let spec = ContainerSpec { id: "one".to_owned(), ..ContainerSpec::default() };
         let config = built(&spec, &User { uid: 7, ..User::default() }, u64::MAX);
         assert_eq!(config["process"]["capabilities"]["effective"], json!([]));
@@ -364,9 +383,11 @@ mod tests {
     }
 
     #[test]
-    fn devices_have_the_same_owners_in_a_user_namespace() {
-        let (target, access) = ("/dev/kvm".to_owned(), "rw".to_owned());
+    fn device_owner_is_kept_in_user_namespace() {
+        let target = "/dev/kvm".to_owned();
+        let access = "rw".to_owned();
         let kvm = FoundDevice { target, access, kind: "c", major: 10, minor: 232, mode: 0o660, uid: 0, gid: 104 };
+
         for (user_namespace, owners) in [(None, [0, 104]), (Some(1_000_000), [1_000_000, 1_000_104])] {
             let spec = ContainerSpec { id: "one".to_owned(), user_namespace, ..ContainerSpec::default() };
             let devices = std::slice::from_ref(&kvm);
@@ -375,30 +396,30 @@ mod tests {
         }
     }
 
-    /// On a host with swap a task got as much memory as that had.
     #[test]
-    fn swap_is_bounded_with_memory_where_the_kernel_counts_it() {
+    fn memory_limit_also_limits_swap() {
         let limits = Limits { memory_bytes: Some(16), ..Limits::default() };
-        for (counts_swap, expected) in [(true, json!({ "limit": 16, "swap": 32 })), (false, json!({ "limit": 16 }))] {
-            let host = HostFacts { counts_swap, ..host(u64::MAX) };
+        for (has_swap_limit, expected) in [(true, json!({ "limit": 16, "swap": 32 })), (false, json!({ "limit": 16 }))]
+        {
+            let host = HostFacts { has_swap_limit, ..host(u64::MAX) };
             assert_eq!(resources(limits, &[], &host)["memory"], expected);
         }
     }
 
     #[test]
-    fn a_privileged_command_makes_devices_only_where_a_list_bounds_them() {
+    fn privileged_mknod_needs_device_controller() {
         let spec = ContainerSpec { id: "one".to_owned(), ..ContainerSpec::default() };
         let command = ExecSpec { args: vec!["sh".to_owned()], privileged: true, ..ExecSpec::default() };
-        for device_list in [false, true] {
-            let host = HostFacts { device_list, ..host(u64::MAX) };
+        for has_device_controller in [false, true] {
+            let host = HostFacts { has_device_controller, ..host(u64::MAX) };
             let held = capability_names(&exec_process(&spec, &command, None, &User::default(), &host));
             assert!(held.contains(&"CAP_SYS_ADMIN".to_owned()));
-            assert_eq!(held.contains(&"CAP_MKNOD".to_owned()), device_list);
+            assert_eq!(held.contains(&"CAP_MKNOD".to_owned()), has_device_controller);
         }
     }
 
     #[test]
-    fn the_environment_of_the_spec_wins_over_the_defaults() {
+    fn spec_environment_overrides_defaults() {
         let env = vec!["PATH=/only".to_owned(), "A=b=c".to_owned()];
         let spec = ContainerSpec { id: "abcdefghijklmnop".to_owned(), env, ..ContainerSpec::default() };
         assert_eq!(environment(&spec, "/root"), ["HOSTNAME=abcdefghijkl", "HOME=/root", "PATH=/only", "A=b=c"]);

@@ -1,8 +1,8 @@
-//! The OCI runtime, which makes a container from a bundle: libcontainer in this process, or `runc`/`crun` by path.
+//! Creates containers through an OCI runtime: either libcontainer in this process, or `runc` or `crun`.
 //!
-//! Input: the bundle in the working directory, with its root file system mounted and `config.json` written. Output:
-//! processes, which are children of the shim. The shim uses [`OciRuntime::create`], [`InitProcess::start`] and
-//! [`OciRuntime::exec`], and otherwise does not depend on which runtime it is.
+//! The working directory must be the bundle, with the root file system mounted and `config.json` written. The new
+//! processes become children of the shim. The shim calls [`OciRuntime::create`], [`InitProcess::start`] and
+//! [`OciRuntime::exec`], which behave the same for every runtime.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -20,27 +20,26 @@ use super::protocol::Failure;
 mod external;
 mod native;
 
-/// What makes containers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum OciRuntime {
-    /// libcontainer, within the shim.
+    /// libcontainer, running inside the shim.
     Native,
-    /// A program with the command line of `runc`.
+    /// A program with the same command line as `runc`.
     External(PathBuf),
 }
 
-/// Where a new process reads and writes.
+/// The standard streams of a new process.
 pub(super) enum Streams {
     Pipes {
         stdin: OwnedFd,
         stdout: OwnedFd,
         stderr: OwnedFd,
     },
-    /// A terminal, whose master end arrives here.
+    /// A terminal. The OCI runtime sends its master end to this socket.
     Console(ConsoleSocket),
 }
 
-/// The first process of a created container, which waits for its start.
+/// The first process of a created container. It waits until it is started.
 pub(super) struct InitProcess {
     pub(super) pid: Pid,
     start: StartHandle,
@@ -51,20 +50,20 @@ enum StartHandle {
     External(external::ExternalStart),
 }
 
-/// A further command for a running container.
+/// A command to execute in a running container.
 pub(super) struct ExecCommand<'a> {
     pub(super) spec: &'a ContainerSpec,
-    /// A file with the `process` of an OCI spec.
+    /// The path of a file that contains an OCI `process` object.
     pub(super) process: PathBuf,
     pub(super) streams: Streams,
-    /// Whether the system call filter is installed.
+    /// Whether to install the seccomp filter.
     pub(super) filtered: bool,
-    /// The user that it becomes, if [`Identity::defer`] took that out of `process`.
+    /// The user to switch to, if [`Identity::defer`] removed it from `process`.
     pub(super) identity: Option<Identity>,
 }
 
 impl OciRuntime {
-    /// Returns `true` if the runtime installs the system call filter of `config.json`; otherwise [`super::init`] does.
+    /// Returns `true` if the runtime installs the seccomp filter from `config.json`. Otherwise [`super::init`] does.
     pub(super) fn installs_filter(&self) -> bool {
         match self {
             Self::Native => false,
@@ -72,8 +71,7 @@ impl OciRuntime {
         }
     }
 
-    /// Returns `true` if the shim may mount what the container sees of the cgroups; other programs mount it
-    /// themselves.
+    /// Returns `true` if the shim may prepare the container's cgroup mounts. External runtimes create their own.
     pub(super) fn accepts_cgroup_view(&self) -> bool {
         match self {
             Self::Native => true,
@@ -81,24 +79,24 @@ impl OciRuntime {
         }
     }
 
-    /// Refuses a spec that this runtime cannot carry out.
+    /// Rejects a spec that uses features this runtime does not support.
     pub(super) fn check(&self, spec: &ContainerSpec) -> Result<(), Failure> {
         match self {
             Self::Native => Ok(()),
             Self::External(path) if spec.init => Err(Failure::host(format!(
-                "{} has no --init; leave it out, put an init into the image, or use the native runtime",
+                "{} does not support --init; remove the option, add an init to the image, or use the native runtime",
                 path.display()
             ))),
             Self::External(path) if spec.user_namespace.is_some() => Err(Failure::host(format!(
-                "with {} there is no --userns private; leave it out, or use the native runtime",
+                "{} does not support --userns private; remove the option or use the native runtime",
                 path.display()
             ))),
             Self::External(_) => Ok(()),
         }
     }
 
-    /// Creates the container of the bundle in the working directory. Its first process becomes `identity`, if
-    /// [`Identity::defer`] took that out of the bundle. Returns the terminal's master too, if there is a terminal.
+    /// Creates the container from the bundle in the working directory, and returns its first process and its
+    /// terminal, if any. The process switches to `identity` if [`Identity::defer`] removed the user from the bundle.
     pub(super) fn create(
         &self,
         spec: &ContainerSpec,
@@ -118,7 +116,7 @@ impl OciRuntime {
         Ok((InitProcess { pid, start }, streams.terminal()?))
     }
 
-    /// Runs a further command in the container. Returns its process, a child of the caller, and its terminal.
+    /// Runs a command in the container. Returns the new process, which is a child of the caller, and its terminal.
     pub(super) fn exec(&self, exec: &ExecCommand<'_>) -> Result<(Pid, Option<OwnedFd>), Failure> {
         let pid = match self {
             Self::Native => native::exec(exec)?,
@@ -129,7 +127,7 @@ impl OciRuntime {
 }
 
 impl InitProcess {
-    /// Starts the command and waits until it is executed, or has failed to be.
+    /// Starts the command and waits until `exec` has succeeded or failed.
     pub(super) fn start(&mut self) -> Result<(), Failure> {
         match &mut self.start {
             StartHandle::Native(start) => start.start(),
@@ -139,9 +137,9 @@ impl InitProcess {
 }
 
 impl Streams {
-    /// Makes the process's user the owner of the pipes: a process that logs to `/dev/stderr` opens them again. Files
-    /// that others share, such as `/dev/null`, keep their owner.
-    pub(super) fn give_to(&self, owner: u32) -> io::Result<()> {
+    /// Changes the owner of the pipes, so that the process can reopen them through paths such as `/dev/stderr`.
+    /// Shared files such as `/dev/null` keep their owner.
+    pub(super) fn set_owner(&self, owner: u32) -> io::Result<()> {
         for end in self.pipes().into_iter().flatten() {
             if SFlag::from_bits_truncate(fstat(end)?.st_mode & SFlag::S_IFMT.bits()) == SFlag::S_IFIFO {
                 fchown(end, Some(owner), None)?;
@@ -160,7 +158,7 @@ impl Streams {
         }
     }
 
-    /// Standard input, output and error, if they are not a terminal.
+    /// Returns standard input, output and error, or `None` for a terminal.
     fn pipes(&self) -> Option<[BorrowedFd<'_>; 3]> {
         match self {
             Self::Pipes { stdin, stdout, stderr } => Some([stdin.as_fd(), stdout.as_fd(), stderr.as_fd()]),

@@ -1,14 +1,15 @@
-//! The protocol between daemon and shim over the bundle's socket: one JSON value per line.
+//! Defines the protocol between the daemon and a shim: one JSON value per line on the bundle's socket.
 //!
-//! The shim sends a [`Greeting`] on each new connection. A client may then send [`Request`]s and gets one [`Reply`] to
-//! each. When the connection ends, the shim has exited, and the bundle holds the container's exit. A shim outlives
-//! upgrades of the daemon: names and fields here stay as they are, and new ones need a default.
+//! The shim sends a [`Greeting`] on each new connection. The client then sends [`Request`]s and receives one [`Reply`]
+//! per request. When the shim closes the connection it has exited, and the bundle contains the container's exit
+//! status. Shims keep running while the daemon is upgraded, so existing names and fields must not change, and new
+//! fields need a default.
 
 use serde::{Deserialize, Serialize};
 
 use super::{ExecSpec, FailureKind, Stats, WindowSize};
 
-/// Longest line that either side accepts, in bytes. The longest hold an exec's arguments and environment.
+/// Maximum line length in bytes. The longest lines carry the arguments and environment of an exec.
 pub(super) const LINE_BYTES_MAX: usize = 256 * 1024;
 
 /// The state of the container when a connection is accepted.
@@ -19,12 +20,11 @@ pub(super) enum Greeting {
     Failed(Failure),
 }
 
-/// A client's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Request {
     Start,
     Signal(i32),
-    /// Runs a further command. Comes with three descriptors for its standard streams, unless it gets a terminal.
+    /// Runs a command in the container. Carries three descriptors for its standard streams, unless it has a terminal.
     Exec {
         spec: ExecSpec,
         size: Option<WindowSize>,
@@ -34,19 +34,18 @@ pub(super) enum Request {
         pid: i32,
         signal: i32,
     },
-    /// Asks for the writing end of the container's standard input, or its terminal.
+    /// Requests the write end of the container's standard input, or its terminal.
     Attach,
-    /// Copies all further output to the pipes whose writing ends come with this request: one for standard output and
-    /// one for standard error, or only the first if there is a terminal. A pipe that is full is closed.
+    /// Copies all future output to the pipes whose write ends are attached: one for standard output and one for
+    /// standard error, or a single pipe if the container has a terminal. The shim closes a pipe that becomes full.
     Tap,
-    /// Closes the shim's own end of standard input, so that it ends as those handed out are closed.
+    /// Closes the shim's copy of standard input. The container sees EOF once all attached clients have closed theirs.
     CloseStdin,
     Resize(WindowSize),
     Stats,
     Processes,
 }
 
-/// The answer to one request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Reply {
     Started {
@@ -55,8 +54,8 @@ pub(super) enum Reply {
     Done,
     Refused(String),
     Failed(Failure),
-    /// The command runs. Comes with its terminal's descriptor, if it has one. [`Reply::ExecEnded`] follows on the same
-    /// connection.
+    /// The command is running. Carries the descriptor of its terminal, if any. [`Reply::ExecEnded`] follows on the
+    /// same connection.
     Executed {
         pid: i32,
     },
@@ -64,13 +63,13 @@ pub(super) enum Reply {
         code: i32,
         signal: Option<i32>,
     },
-    /// Comes with the descriptor of the container's standard input or terminal.
+    /// Carries the descriptor of the container's standard input or terminal.
     Attached,
     Stats(Box<Stats>),
     Processes(Vec<i32>),
 }
 
-/// What kept the container from starting.
+/// The reason why a container or an exec command could not start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Failure {
     pub(super) kind: FailureKind,
@@ -86,15 +85,15 @@ impl Failure {
         Self::new(FailureKind::Host, message)
     }
 
-    /// Returns a closure that names what failed, for `map_err`.
+    /// Returns a closure for `map_err` that creates the message "cannot {doing}: {error}".
     pub(super) fn doing<E: std::fmt::Display>(kind: FailureKind, doing: &str) -> impl Fn(E) -> Self {
         move |error| Self::new(kind, format!("cannot {doing}: {error}"))
     }
 }
 
-/// Renders a message as one line.
+/// Encodes a message as one line.
 pub(super) fn line<T: Serialize>(message: &T) -> Vec<u8> {
-    let mut bytes = serde_json::to_vec(message).expect("messages are plain enums, strings and integers");
+    let mut bytes = serde_json::to_vec(message).expect("messages contain only enums, strings and integers");
     bytes.push(b'\n');
     bytes
 }
@@ -104,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_with_line_breaks_stays_on_one_line() {
+    fn newlines_in_messages_are_escaped() {
         let failure = Greeting::Failed(Failure::host("one\ntwo"));
         let bytes = line(&failure);
         assert_eq!(bytes.iter().filter(|byte| **byte == b'\n').count(), 1);

@@ -1,8 +1,8 @@
-//! Docker's `--init` without a program of its own: the first process forks the command, forwards signals to it, and
-//! reaps orphans.
+//! Implements Docker's `--init` without a separate init binary.
 //!
-//! Input: a process that is about to execute a command. Output: the function returns in the child, which executes the
-//! command. The parent exits as the command does, and keeps only the standard descriptors open.
+//! The container's first process forks just before it executes the command. The child executes the command. The
+//! parent keeps only the standard descriptors open, forwards signals, reaps orphans, and exits with the command's
+//! status.
 
 use std::io;
 
@@ -13,15 +13,16 @@ use nix::unistd::{ForkResult, Pid, fork, setpgid};
 
 use super::report;
 
-/// Forks. Returns in the child only.
-#[expect(unsafe_code, reason = "fork is unsafe for processes with threads, which this one is not")]
+/// Forks the process and returns only in the child.
+#[expect(unsafe_code, reason = "fork is unsafe with multiple threads, and this process has one")]
 pub(super) fn fork_command() -> io::Result<()> {
-    // Blocked before the fork, so that none is lost between it and the first wait.
+    // Block signals before the fork, so that none is lost before the parent starts to wait.
     SigSet::all().thread_block()?;
-    // SAFETY: this process has one thread, and the parent's half below never returns.
+
+    // SAFETY: This process is single-threaded, and the parent branch never returns.
     match unsafe { fork() }? {
         ForkResult::Child => {
-            // A process group of its own and, with a terminal, the foreground: Ctrl-C reaches the command only.
+            // The command gets its own foreground process group, so that Ctrl-C reaches only the command.
             let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
             take_foreground();
             sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)?;
@@ -34,45 +35,46 @@ pub(super) fn fork_command() -> io::Result<()> {
     }
 }
 
-#[expect(unsafe_code, reason = "nix asks for a borrowed descriptor of standard input, which may be closed")]
+#[expect(unsafe_code, reason = "nix needs a borrowed descriptor, but standard input may be closed")]
 fn take_foreground() {
-    // SAFETY: plain integers; without a terminal the kernel refuses. SIGTTOU is blocked by the caller.
+    // SAFETY: The call takes only integers and fails harmlessly without a terminal. The caller has blocked SIGTTOU.
     unsafe { libc::tcsetpgrp(0, libc::getpgrp()) };
 }
 
 /// Waits for signals. Reaps children after SIGCHLD, and forwards all other signals to the command.
-#[expect(unsafe_code, reason = "close_range, sigwaitinfo and kill with real-time signals have no safe form")]
+#[expect(unsafe_code, reason = "close_range, sigwaitinfo and real-time signals have no safe wrappers")]
 fn reap(command: Pid) -> ! {
-    // SAFETY: nothing in this process uses a descriptor above 2 any more; it never returns.
+    // SAFETY: This function never returns, and nothing in it uses a descriptor above 2.
     unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_int::MAX, 0) };
+
     let all = SigSet::all();
     loop {
-        // SAFETY: the set is valid, and no details are asked for.
+        // SAFETY: The signal set is valid, and the info pointer may be null.
         let signal = unsafe { libc::sigwaitinfo(all.as_ref(), std::ptr::null_mut()) };
         if signal == libc::SIGCHLD {
             reap_children(command);
         } else if signal > 0 {
-            // SAFETY: plain integers.
+            // SAFETY: The call takes only integers.
             unsafe { libc::kill(command.as_raw(), signal) };
         }
     }
 }
 
-/// Reaps all ended children. Exits as the command did if it is among them.
+/// Reaps all exited children. If the command has exited, this process exits with the same status.
 fn reap_children(command: Pid) {
     loop {
         match waitpid(None, Some(nix::sys::wait::WaitPidFlag::WNOHANG)) {
             Ok(WaitStatus::Exited(pid, code)) if pid == command => std::process::exit(code),
-            Ok(WaitStatus::Signaled(pid, signal, _)) if pid == command => end_by(signal),
+            Ok(WaitStatus::Signaled(pid, signal, _)) if pid == command => exit_with_signal(signal),
             Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => return,
             Ok(_) | Err(_) => {}
         }
     }
 }
 
-/// Ends by the same signal as the command, or else with its number: the kernel does not deliver signals to a first
-/// process that has no handler for them.
-fn end_by(signal: Signal) -> ! {
+/// Tries to die from the signal that killed the command, and otherwise exits with 128 + its number. The kernel does
+/// not deliver a signal to PID 1 unless the process has a handler for it.
+fn exit_with_signal(signal: Signal) -> ! {
     let _ = kill(Pid::this(), signal);
     std::process::exit(128 + signal as i32)
 }

@@ -1,7 +1,7 @@
-//! The report pipe: reports to the shim why a command could not run.
+//! Reports to the shim, over a pipe, why a command could not run.
 //!
-//! Input: failures of this crate's code inside the container, and libcontainer's error events, from whichever process
-//! they occur in. Output: the best known reason, as a [`Failure`]. The pipe ends when the command has been executed.
+//! Processes forked by libcontainer write this crate's [`Failure`]s and libcontainer's error events to the pipe. The
+//! shim picks the most specific reason. The pipe closes when the command has been executed.
 
 use std::error::Error;
 use std::fmt::{self, Write as _};
@@ -18,14 +18,14 @@ use tracing::{Event, Level, Metadata, span};
 
 use super::protocol::Failure;
 
-/// Most bytes that are read from the pipe.
+/// Maximum number of bytes to read from the pipe.
 const REPORT_BYTES_MAX: u64 = 64 * 1024;
 
-/// Most bytes of libcontainer's own errors in a message.
+/// Maximum number of bytes of libcontainer's error events to include in a message.
 const TRACE_BYTES_MAX: usize = 600;
 
-/// The write end: in the shim while it creates, in a new process until it executes its command. Global because
-/// libcontainer clones executors and emits events in processes of its own.
+/// The write end of the pipe. The shim holds it while it creates a process, and the new process holds it until
+/// `exec`. It is global because libcontainer clones executors and emits events in the processes that it forks.
 static WRITE_END: AtomicI32 = AtomicI32::new(NO_PIPE);
 
 const NO_PIPE: RawFd = -1;
@@ -33,7 +33,7 @@ const NO_PIPE: RawFd = -1;
 /// The read end, which the shim holds.
 pub(super) struct ReportPipe(File);
 
-/// The write end as long as the shim itself has it.
+/// The shim's own copy of the write end.
 pub(super) struct Reporting(OwnedFd);
 
 impl Drop for Reporting {
@@ -51,18 +51,18 @@ enum Report {
 }
 
 impl ReportPipe {
-    /// Opens a pipe that processes forked from now on report to, until the second value is dropped.
+    /// Opens a pipe. Processes that are forked before the [`Reporting`] is dropped write their errors to it.
     pub(super) fn open() -> io::Result<(Self, Reporting)> {
         let (read_end, write_end) = pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
-        // Set once per shim; libcontainer's errors name no causes, its events do.
+        // libcontainer's errors omit the cause, but its tracing events include it. Only the first call has an effect.
         let _ = tracing::subscriber::set_global_default(Tracer);
         WRITE_END.store(write_end.as_raw_fd(), Ordering::Relaxed);
         Ok((Self(File::from(read_end)), Reporting(write_end)))
     }
 
-    /// Waits until the command has been executed. The error says why it was not.
+    /// Waits until the command has been executed, or returns the reason why it could not be.
     pub(super) fn executed(&mut self) -> Result<(), Failure> {
-        // Writers must not block, but this reader waits for the pipe's end.
+        // The pipe is non-blocking for the writers, but this reader must wait for EOF.
         let _ = nix::fcntl::fcntl(&self.0, nix::fcntl::FcntlArg::F_SETFL(OFlag::empty()));
         match self.read().0 {
             Some(failure) => Err(failure),
@@ -70,7 +70,7 @@ impl ReportPipe {
         }
     }
 
-    /// Returns the best known reason: a failure of this crate's code, else libcontainer's events, else its error.
+    /// Returns the most specific reason: this crate's own failure, then libcontainer's events, then `error`.
     pub(super) fn explain(&mut self, error: &dyn Error) -> Failure {
         let (failure, trace) = self.read();
         failure.unwrap_or_else(|| {
@@ -80,6 +80,7 @@ impl ReportPipe {
                 let _ = write!(text, ": {cause}");
                 source = cause.source();
             }
+
             let trace = if trace.is_empty() { text } else { trace };
             Failure::host(format!("cannot create the container: {trace}"))
         })
@@ -87,8 +88,9 @@ impl ReportPipe {
 
     fn read(&mut self) -> (Option<Failure>, String) {
         let mut bytes = Vec::new();
-        // If the pipe would block, there is nothing more to read.
+        // `WouldBlock` means that everything available has been read.
         let _ = (&mut self.0).take(REPORT_BYTES_MAX).read_to_end(&mut bytes);
+
         let mut trace = String::new();
         for line in bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             match serde_json::from_slice(line) {
@@ -110,18 +112,18 @@ pub(super) fn fail(failure: Failure) -> String {
     message
 }
 
-/// Closes the pipe in a process that goes on without executing anything.
-#[expect(unsafe_code, reason = "a descriptor inherited over fork has no owner to borrow from")]
+/// Closes the pipe in a forked process that keeps running without calling `exec`.
+#[expect(unsafe_code, reason = "a descriptor inherited through fork has no owner to borrow from")]
 pub(super) fn close_inherited() {
-    // SAFETY: the descriptor is not owned by any value of this process, which is a fork and never returns to them.
+    // SAFETY: The caller is a forked process that never returns to the code that owns the descriptor.
     unsafe { libc::close(WRITE_END.swap(NO_PIPE, Ordering::Relaxed)) };
 }
 
-#[expect(unsafe_code, reason = "a descriptor inherited over fork has no owner to borrow from")]
+#[expect(unsafe_code, reason = "a descriptor inherited through fork has no owner to borrow from")]
 fn write(report: &Report) {
     let Ok(mut bytes) = serde_json::to_vec(report) else { return };
     bytes.push(b'\n');
-    // SAFETY: a pointer and its length; without a pipe the descriptor is -1, which the kernel refuses.
+    // SAFETY: The pointer and length describe `bytes`. Without a pipe the descriptor is -1, which the kernel rejects.
     unsafe { libc::write(WRITE_END.load(Ordering::Relaxed), bytes.as_ptr().cast(), bytes.len()) };
 }
 

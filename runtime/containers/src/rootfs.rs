@@ -1,7 +1,7 @@
-//! The root file system: image layers and a writable layer joined by overlayfs, and the node's own files in `/etc`.
+//! Mounts a container's root file system with overlayfs and writes the generated files in its `/etc`.
 //!
-//! Runs in the shim, inside its private mount namespace and with the bundle as working directory. The image is
-//! untrusted: every path inside it is opened with `RESOLVE_IN_ROOT`, so that no symbolic link leads out of it.
+//! This module runs in the shim's private mount namespace, with the bundle as the working directory. The image is
+//! untrusted, so every path in it is opened with `RESOLVE_IN_ROOT` and no symbolic link can lead outside it.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -22,32 +22,32 @@ use super::protocol::Failure;
 use super::user_namespace::UserNamespace;
 use super::{ContainerSpec, FailureKind};
 
-/// Overlayfs' own limit.
+/// The maximum number of lower layers that overlayfs supports.
 pub(super) const LAYERS_MAX: usize = 500;
 
-/// Largest file of an image that is read (`passwd`, `group`).
+/// Maximum size of a file that is read from an image (`passwd` and `group`).
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
-/// Most tries of a lookup through `..`, which a rename or a mount anywhere on the machine makes fail.
+/// Maximum attempts for one lookup. A path with `..` fails with `EAGAIN` after any concurrent rename or mount.
 const LOOKUPS_MAX: usize = 1000;
 
 /// Mounts the layers at `rootfs` in the bundle.
 ///
-/// The layers get short relative names, so that 500 of them fit into the one page of mount options whatever their real
-/// paths are, and no character needs escaping.
-///
-/// With a user namespace, the layers are mounted under these names with mapped owners.
+/// The layers get short relative names. This lets 500 layers fit into the single page that mount options may use, and
+/// avoids escaping. With a user namespace, each name is an ID-mapped mount instead of a symbolic link.
 pub(super) fn mount_layers(spec: &ContainerSpec, namespace: Option<&UserNamespace>) -> Result<(), Failure> {
     let layers = &spec.layers;
     let failed = Failure::doing(FailureKind::Rootfs, "prepare the directories of the root file system");
     for directory in [bundle::LAYERS, bundle::UPPER, bundle::WORK, bundle::ROOTFS] {
         bundle::create_private_dir(Path::new(directory)).map_err(&failed)?;
     }
-    // Its mode is that of the container's `/`, which everybody may enter.
+
+    // The upper directory determines the mode of the container's `/`, which every user must be able to enter.
     fs::set_permissions(bundle::UPPER, std::os::unix::fs::PermissionsExt::from_mode(0o755)).map_err(&failed)?;
     chown(bundle::UPPER, Some(spec.host_id(0)), Some(spec.host_id(0))).map_err(&failed)?;
+
     let mut lower = Vec::new();
     for (index, layer) in layers.iter().enumerate() {
-        // Overlayfs refuses the same directory twice. The higher one hides the lower one anyway.
+        // Overlayfs rejects a repeated directory. The higher copy would hide the lower copy anyway.
         if layers[index + 1..].contains(layer) {
             continue;
         }
@@ -55,6 +55,7 @@ pub(super) fn mount_layers(spec: &ContainerSpec, namespace: Option<&UserNamespac
             let message = format!("layer {} is missing; load the image again", layer.display());
             return Err(Failure::new(FailureKind::Rootfs, message));
         }
+
         let name = format!("{}/{index}", bundle::LAYERS);
         match namespace {
             Some(namespace) => namespace.mount_mapped(layer, &name)?,
@@ -62,20 +63,23 @@ pub(super) fn mount_layers(spec: &ContainerSpec, namespace: Option<&UserNamespac
         }
         lower.insert(0, name);
     }
+
     let options = format!("lowerdir={},upperdir={},workdir={}", lower.join(":"), bundle::UPPER, bundle::WORK);
     mount_overlay(&options).map_err(|errno| {
         let hint = match errno {
-            Errno::EINVAL => "; is the data directory itself on overlayfs? put it on ext4, xfs, btrfs or tmpfs",
-            Errno::ENODEV => "; the kernel has no overlayfs: modprobe overlay",
+            Errno::EINVAL => "; if the data directory is itself on overlayfs, move it to ext4, xfs, btrfs or tmpfs",
+            Errno::ENODEV => "; the kernel has no overlayfs driver, run `modprobe overlay`",
             _ => "",
         };
         Failure::new(FailureKind::Rootfs, format!("cannot mount the layers with overlayfs: {errno}{hint}"))
     })
 }
 
-/// Mounts overlayfs at `rootfs`. `volatile` avoids syncing files that nobody reads after a restart, and `index=off`
-/// lets containers share layers. Both are left out if the kernel does not know them. Device nodes of the image do not
-/// work: `/dev` is a mount of its own.
+/// Mounts overlayfs at `rootfs`.
+///
+/// `volatile` skips syncing, because the files are not used after a reboot. `index=off` lets containers share layers.
+/// Each option is omitted if the kernel rejects it. `nodev` disables device nodes in the image and does not affect
+/// `/dev`, which is a separate mount.
 fn mount_overlay(options: &str) -> nix::Result<()> {
     for extra in [",index=off,volatile", ",index=off", ""] {
         let data = format!("{options}{extra}");
@@ -92,10 +96,10 @@ pub(super) fn unmount() {
     let _ = umount2(bundle::ROOTFS, MntFlags::MNT_DETACH);
 }
 
-/// Writes the node's own files in `/etc`: `hostname`, `resolv.conf` and `hosts`.
+/// Writes `/etc/hostname`, `/etc/resolv.conf` and `/etc/hosts` in the container.
 pub(super) fn write_etc(root: &Root, spec: &ContainerSpec, hostname: &str) -> Result<(), Failure> {
     let failed = Failure::doing(FailureKind::Rootfs, "write /etc in the container");
-    root.make_dir("/etc").map_err(io::Error::from).map_err(&failed)?;
+    root.create_dir("/etc").map_err(io::Error::from).map_err(&failed)?;
     root.replace_file("/etc", "hostname", &format!("{hostname}\n")).map_err(&failed)?;
     root.replace_file("/etc", "resolv.conf", &spec.resolv_conf).map_err(&failed)?;
     root.replace_file("/etc", "hosts", &hosts_file(&spec.hosts)).map_err(&failed)
@@ -111,10 +115,10 @@ fn hosts_file(hosts: &[(IpAddr, String)]) -> String {
     text
 }
 
-/// A container's root directory. No path inside it leads out of it.
+/// A container's root directory. Paths are resolved so that they cannot escape from it.
 pub(super) struct Root {
     top: OwnedFd,
-    /// The host's id of the container's root user, who owns all files that are made here.
+    /// The host UID of the container's root user, who owns every file created through this handle.
     pub(super) owner: u32,
 }
 
@@ -125,11 +129,17 @@ impl Root {
     }
 
     fn open_inside(&self, at: BorrowedFd<'_>, path: &str, flags: OFlag, mode: Mode) -> nix::Result<OwnedFd> {
-        // An absolute path, and every `..` above the top, means the top.
+        // Absolute paths start at `at`, and `..` cannot go above it.
         let resolve = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS;
         let open = || openat2(at, path, OpenHow::new().flags(flags | OFlag::O_CLOEXEC).mode(mode).resolve(resolve));
-        let mut tries = std::iter::repeat_with(open).take(LOOKUPS_MAX);
-        tries.find(|opened| !matches!(opened, Err(Errno::EAGAIN))).unwrap_or(Err(Errno::EAGAIN))
+
+        for _ in 0..LOOKUPS_MAX {
+            match open() {
+                Err(Errno::EAGAIN) => {}
+                result => return result,
+            }
+        }
+        Err(Errno::EAGAIN)
     }
 
     fn open_dir(&self, path: &str) -> nix::Result<OwnedFd> {
@@ -141,18 +151,19 @@ impl Root {
         self.open_dir(path).ok()
     }
 
-    /// Makes a directory and those above it, mode 755, where they are missing.
-    pub(super) fn make_dir(&self, path: &str) -> nix::Result<()> {
+    /// Creates a directory and any missing parents, with mode 755.
+    pub(super) fn create_dir(&self, path: &str) -> nix::Result<()> {
         let mut reached = String::new();
         for name in path.split('/').filter(|name| !name.is_empty() && *name != ".") {
             let parent = if reached.is_empty() { "/".to_owned() } else { reached.clone() };
             reached = format!("{reached}/{name}");
+
             match self.open_dir(&reached) {
                 Err(Errno::ENOENT) => {
                     let mode = Mode::from_bits_truncate(0o755);
                     match mkdirat(self.open_dir(&parent)?, name, mode) {
-                        Ok(()) => self.own(self.open_dir(&reached)?)?,
-                        // A symbolic link to nowhere.
+                        Ok(()) => self.set_owner(self.open_dir(&reached)?)?,
+                        // The name is a dangling symbolic link.
                         Err(Errno::EEXIST) => return Err(Errno::ENOTDIR),
                         Err(errno) => return Err(errno),
                     }
@@ -164,34 +175,36 @@ impl Root {
         Ok(())
     }
 
-    /// Makes a directory or an empty file to mount on, and the directories above it, where they are missing.
-    pub(super) fn make_mount_point(&self, path: &str, is_directory: bool) -> io::Result<()> {
+    /// Creates a directory or an empty file to mount on, and any missing parents.
+    pub(super) fn create_mount_point(&self, path: &str, is_directory: bool) -> io::Result<()> {
         if is_directory {
-            return Ok(self.make_dir(path)?);
+            return Ok(self.create_dir(path)?);
         }
+
         match self.open_mount_point(path) {
             Err(Errno::ENOENT) => {
                 let parent = path.rsplit_once('/').map_or("/", |(parent, _)| parent);
-                self.make_dir(parent)?;
+                self.create_dir(parent)?;
                 let flags = OFlag::O_WRONLY | OFlag::O_CREAT;
-                self.own(self.open_inside(self.top.as_fd(), path, flags, Mode::from_bits_truncate(0o644))?)?;
+                self.set_owner(self.open_inside(self.top.as_fd(), path, flags, Mode::from_bits_truncate(0o644))?)?;
                 Ok(())
             }
             found => Ok(found.map(drop)?),
         }
     }
 
-    /// Opens a file or directory, or what is mounted there, only to name it in further calls.
+    /// Opens a path, or the mount on top of it, with `O_PATH`.
     pub(super) fn open_mount_point(&self, path: &str) -> nix::Result<OwnedFd> {
         self.open_inside(self.top.as_fd(), path, OFlag::O_PATH, Mode::empty())
     }
 
-    /// Reads a regular file as text. Returns an empty text if the file is missing, special or too large.
+    /// Reads a regular file as text. Returns an empty string if the file is missing, special or too large.
     pub(super) fn read_text(&self, path: &str) -> String {
         let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
         let Ok(file) = self.open_inside(self.top.as_fd(), path, flags, Mode::empty()).map(File::from) else {
             return String::new();
         };
+
         let regular = file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() <= FILE_BYTES_MAX);
         let mut bytes = Vec::new();
         if !regular || file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).is_err() {
@@ -200,21 +213,22 @@ impl Root {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// Replaces whatever has this name by a new file: the image's may be a symbolic link.
+    /// Replaces a file with a new file. The old name is unlinked first, because it may be a symbolic link.
     fn replace_file(&self, directory: &str, name: &str, contents: &str) -> io::Result<()> {
         let directory = self.open_dir(directory)?;
         match unlinkat(&directory, name, UnlinkatFlags::NoRemoveDir) {
             Ok(()) | Err(Errno::ENOENT) => {}
             Err(errno) => return Err(errno.into()),
         }
+
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW;
         let file = self.open_inside(directory.as_fd(), name, flags, Mode::from_bits_truncate(0o644))?;
-        self.own(&file)?;
+        self.set_owner(&file)?;
         File::from(file).write_all(contents.as_bytes())
     }
 
-    fn own(&self, made: impl AsFd) -> nix::Result<()> {
-        fchown(made, Some(self.owner), Some(self.owner)).map_err(|error| Errno::try_from(error).unwrap_or(Errno::EIO))
+    fn set_owner(&self, file: impl AsFd) -> nix::Result<()> {
+        fchown(file, Some(self.owner), Some(self.owner)).map_err(|error| Errno::try_from(error).unwrap_or(Errno::EIO))
     }
 }
 
@@ -223,9 +237,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_inside_an_image_cannot_lead_out_of_it() {
+    fn symlinks_cannot_escape_the_root() {
         let top = tempfile::tempdir().unwrap();
-        let (inside, outside) = (top.path().join("root"), top.path().join("outside"));
+        let inside = top.path().join("root");
+        let outside = top.path().join("outside");
         fs::create_dir(&inside).unwrap();
         fs::create_dir(&outside).unwrap();
         fs::write(outside.join("passwd"), "secret").unwrap();
@@ -234,12 +249,14 @@ mod tests {
         symlink("../outside", inside.join("relative")).unwrap();
         fs::create_dir(inside.join("etc")).unwrap();
         symlink(outside.join("hosts"), inside.join("etc/hosts")).unwrap();
+
         let root = Root::open(inside.to_str().unwrap(), nix::unistd::geteuid().as_raw()).unwrap();
         assert_eq!(root.read_text("/absolute/passwd"), "");
         assert_eq!(root.read_text("/relative/passwd"), "");
-        assert!(root.make_dir("/relative/new").is_err());
-        root.make_dir("/../../a/./b/../c").unwrap();
+        assert!(root.create_dir("/relative/new").is_err());
+        root.create_dir("/../../a/./b/../c").unwrap();
         assert!(inside.join("a/c").is_dir());
+
         root.replace_file("/etc", "hosts", "new").unwrap();
         assert_eq!(fs::read_to_string(outside.join("hosts")).unwrap(), "kept");
         assert_eq!(fs::read_to_string(inside.join("etc/hosts")).unwrap(), "new");
@@ -247,19 +264,21 @@ mod tests {
     }
 
     #[test]
-    fn a_fifo_in_place_of_passwd_does_not_hang_the_shim() {
+    fn fifo_as_passwd_does_not_block() {
         let top = tempfile::tempdir().unwrap();
         nix::unistd::mkfifo(&top.path().join("passwd"), Mode::from_bits_truncate(0o600)).unwrap();
         assert_eq!(Root::open(top.path().to_str().unwrap(), 0).unwrap().read_text("/passwd"), "");
     }
 
     #[test]
-    fn renames_elsewhere_on_the_machine_fail_no_lookup() {
+    fn lookup_survives_concurrent_renames() {
         let top = tempfile::tempdir().unwrap();
-        let (here, there) = (top.path().join("here"), top.path().join("there"));
+        let here = top.path().join("here");
+        let there = top.path().join("there");
         fs::create_dir(&here).unwrap();
         fs::create_dir(top.path().join("etc")).unwrap();
         let root = Root::open(top.path().to_str().unwrap(), nix::unistd::geteuid().as_raw()).unwrap();
+
         let renames = std::thread::spawn(move || {
             (0..2_000).try_for_each(|_| fs::rename(&here, &there).and_then(|()| fs::rename(&there, &here)))
         });

@@ -1,8 +1,8 @@
-//! The daemon's half: makes bundles, starts shims, follows them, and adopts those of an earlier daemon.
+//! Manages containers from the daemon: creates bundles, starts shims, and adopts the shims of a previous daemon.
 //!
-//! Input: specs and commands. Output: the state of every container, which can be read and waited for at any time. A
-//! container is alive as long as the connection to its shim is; process numbers are reused, and do not survive a
-//! reboot. Nothing here calls libcontainer, mounts, or enters namespaces.
+//! Callers can read or wait for the state of any container at any time. A container is considered alive while the
+//! connection to its shim is open. PIDs are not used for this, because they are reused and do not survive a reboot.
+//! This module never calls libcontainer, creates mounts or enters namespaces.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -24,35 +24,34 @@ mod check;
 mod connection;
 mod exec;
 mod follow;
-mod turns;
+mod throttle;
 
 use connection::ShimConnection;
 pub use exec::{Exec, ExecEnd, ExecExit, ExecOutput, ExecTerminal, LogStream};
 
-/// The bundles, below the state directory.
+/// The subdirectory of the state directory that contains the bundles.
 const CONTAINERS: &str = "containers";
 
-/// How long a shim may take to create a container, or to answer a request.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a shim to create a container or to reply to a request.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long another daemon may take to release the state directory.
+/// Time to wait for another daemon to release the state directory.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the end may take after SIGKILL before the shim itself is killed.
+/// Time to wait for a container to exit after SIGKILL, before its shim is killed too.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How to start a shim.
+/// The command that starts a shim.
 #[derive(Clone, Debug)]
 pub struct ShimCommand {
-    /// The executable whose `main` calls [`super::shim_main`] if its first argument is `shim`; usually the daemon's
-    /// own.
+    /// An executable that calls [`super::shim_main`] when its first argument is `shim`, usually the daemon itself.
     pub exe: PathBuf,
-    /// A program with the command line of `runc` that makes the containers, for example `/usr/bin/crun`. `None`: the
-    /// shim does it itself. Running containers keep the OCI runtime that made them.
+    /// An external OCI runtime with the command line of `runc`, such as `/usr/bin/crun`. If `None`, the shim uses
+    /// libcontainer. Running containers keep using the runtime that created them.
     pub runtime: Option<PathBuf>,
 }
 
-/// All containers of one state directory. Cheap to clone; clones share everything.
+/// All containers in one state directory. Clones are cheap and share their state.
 #[derive(Clone, Debug)]
 pub struct Runtime {
     inner: Arc<Inner>,
@@ -69,12 +68,12 @@ struct Inner {
 
 #[derive(Clone, Debug)]
 enum Entry {
-    /// A `create` is under way; the channel closes when it has ended.
+    /// A `create` call is in progress. The channel closes when it finishes.
     Creating(watch::Receiver<()>),
     Known(Arc<Handle>),
 }
 
-/// One container as the daemon sees it.
+/// The daemon's view of one container.
 #[derive(Debug)]
 struct Handle {
     id: String,
@@ -90,25 +89,30 @@ struct Phase {
 }
 
 impl ContainerSpec {
-    /// Refuses a spec that breaks a rule. [`Runtime::create`] does the same first.
+    /// Validates the spec. [`Runtime::create`] also does this.
     pub fn check(&self) -> Result<(), StartError> {
         check::spec(self).map_err(StartError::Invalid)
     }
 }
 
 impl Runtime {
-    /// Opens a state directory and makes it if needed. Adopts the containers whose shims live, and records the end of
-    /// the others, so that [`list`](Self::list) is right about each. The path should be at most 2,000 bytes long.
+    /// Opens a state directory, creating it if needed. The path should be at most 2,000 bytes long.
+    ///
+    /// Containers whose shims are still running are adopted, and all others are recorded as exited. The result of
+    /// [`list`](Self::list) is therefore accurate as soon as this function returns.
     pub async fn open(state_dir: PathBuf, shim: ShimCommand) -> Result<Self, RuntimeError> {
         let io = |doing: &str| io_error(format!("{doing} {}", state_dir.display()));
-        fs::create_dir_all(&state_dir).map_err(io("make the state directory"))?;
+        fs::create_dir_all(&state_dir).map_err(io("create the state directory"))?;
         let state_dir = state_dir.canonicalize().map_err(io("open the state directory"))?;
+
         let containers = state_dir.join(CONTAINERS);
-        fs::create_dir_all(&containers).map_err(io("make directories in"))?;
+        fs::create_dir_all(&containers).map_err(io("create directories in"))?;
         let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-        fs::set_permissions(&containers, permissions).map_err(io("protect"))?;
-        let lock = File::create(state_dir.join("lock")).map_err(io("make a lock in"))?;
+        fs::set_permissions(&containers, permissions).map_err(io("set permissions in"))?;
+
+        let lock = File::create(state_dir.join("lock")).map_err(io("create a lock file in"))?;
         let lock = lock_exclusively(lock).await.map_err(|_| RuntimeError::InUse(state_dir.clone()))?;
+
         let inner = Inner { state_dir: containers, shim, containers: Mutex::default(), _lock: lock };
         let runtime = Self { inner: Arc::new(inner) };
         runtime.adopt_all().await?;
@@ -118,6 +122,7 @@ impl Runtime {
     async fn adopt_all(&self) -> Result<(), RuntimeError> {
         let directory = &self.inner.state_dir;
         let failed = || io_error(format!("read {}", directory.display()));
+
         let mut adoptions = JoinSet::new();
         for entry in fs::read_dir(directory).map_err(failed())? {
             let bundle = entry.map_err(failed())?.path();
@@ -126,6 +131,7 @@ impl Runtime {
             }
             adoptions.spawn(follow::adopt(self.inner.shim.clone(), bundle));
         }
+
         while let Some(adopted) = adoptions.join_next().await {
             if let Ok(Some(handle)) = adopted {
                 self.containers().insert(handle.id.clone(), Entry::Known(handle));
@@ -134,22 +140,26 @@ impl Runtime {
         Ok(())
     }
 
-    /// Creates a container: its namespaces, mounts, limits and cgroup, and a first process that waits for
-    /// [`start`](Self::start). Until then the network can be plugged in. If it fails, nothing is left behind; if the
-    /// future is dropped, the creation goes on by itself.
+    /// Creates a container's namespaces, mounts and cgroup, and a first process that waits for
+    /// [`start`](Self::start). The caller can connect the container's network in between.
+    ///
+    /// A failure leaves nothing behind. If the future is dropped, the creation continues in the background.
     pub async fn create(&self, spec: &ContainerSpec) -> Result<Created, StartError> {
         spec.check()?;
-        let (under_way, ended) = watch::channel(());
+
+        let (in_progress, finished) = watch::channel(());
         {
             let mut containers = self.containers();
             if containers.contains_key(&spec.id) {
                 return Err(StartError::Exists(spec.id.clone()));
             }
-            containers.insert(spec.id.clone(), Entry::Creating(ended));
+            containers.insert(spec.id.clone(), Entry::Creating(finished));
         }
-        let (runtime, spec) = (self.clone(), spec.clone());
+
+        let runtime = self.clone();
+        let spec = spec.clone();
         let creation = tokio::spawn(async move {
-            let _under_way = under_way;
+            let _in_progress = in_progress;
             let created = follow::create(&runtime.inner.shim, &runtime.inner.state_dir, &spec).await;
             let mut containers = runtime.containers();
             match created {
@@ -166,55 +176,57 @@ impl Runtime {
         creation.await.unwrap_or_else(|error| Err(StartError::Shim(format!("could not be started: {error}"))))
     }
 
-    /// Executes the command of a created container. Returns when it is executed, or with the reason why it cannot be.
+    /// Starts the command of a created container. Returns once the command has been executed or has failed to execute.
     pub async fn start(&self, id: &str) -> Result<(), StartError> {
         let handle = self.find(id).ok_or_else(|| StartError::Missing(id.to_owned()))?;
         if !matches!(handle.phase.borrow().state, ContainerState::Created { .. }) {
             return Err(StartError::NotCreated(id.to_owned()));
         }
-        let reply = timeout(ANSWER_TIMEOUT, handle.ask(&Request::Start)).await;
+
+        let reply = timeout(REPLY_TIMEOUT, handle.request(&Request::Start)).await;
         match reply {
             Ok(Ok(Reply::Started { started_at_ms })) => {
                 handle.phase.send_modify(|phase| phase.start(started_at_ms));
                 Ok(())
             }
             Ok(Ok(Reply::Failed(failure))) => {
-                // Callers that ask for its state after this error should find it exited.
+                // Wait for the exit, so that callers see the container as exited after this error.
                 let _ = timeout(KILL_TIMEOUT, handle.exited()).await;
                 Err(StartError::Failed { kind: failure.kind, message: failure.message })
             }
             Ok(Ok(_)) => Err(StartError::NotCreated(id.to_owned())),
-            Ok(Err(error)) => Err(StartError::Shim(format!("is gone: {error}"))),
-            Err(_) => Err(StartError::Shim("does not answer".to_owned())),
+            Ok(Err(error)) => Err(StartError::Shim(format!("has exited: {error}"))),
+            Err(_) => Err(StartError::Shim("is not responding".to_owned())),
         }
     }
 
-    /// Waits for a container's end; at once if it has ended. May be cancelled and called any number of times.
+    /// Waits until a container has exited. This is cancel-safe and can be called any number of times.
     pub async fn wait(&self, id: &str) -> Result<Exit, RuntimeError> {
-        Ok(self.found(id)?.exited().await)
+        Ok(self.require(id)?.exited().await)
     }
 
-    /// Sends a signal to a container's first process. Any signal kills a container that is only created. Nothing
-    /// happens if it has ended.
+    /// Sends a signal to a container's first process. Any signal kills a container that has not been started. Does
+    /// nothing if the container has exited.
     pub async fn signal(&self, id: &str, signal: i32) -> Result<(), RuntimeError> {
-        let handle = self.found(id)?;
+        let handle = self.require(id)?;
         if handle.exit().is_some() {
             return Ok(());
         }
+
         let refused = |reason: String| RuntimeError::Shim { id: id.to_owned(), reason };
-        match timeout(ANSWER_TIMEOUT, handle.ask(&Request::Signal(signal))).await {
+        match timeout(REPLY_TIMEOUT, handle.request(&Request::Signal(signal))).await {
             Ok(Ok(Reply::Done)) => Ok(()),
             Ok(Ok(Reply::Refused(reason))) => Err(refused(reason)),
-            Ok(Ok(_)) => Err(refused("gave an answer to another question".to_owned())),
-            // The shim exits because the container has ended.
+            Ok(Ok(_)) => Err(refused("sent an unexpected reply".to_owned())),
+            // The shim is exiting because the container has exited.
             Ok(Err(_)) => Ok(()),
-            Err(_) => Err(refused("does not answer".to_owned())),
+            Err(_) => Err(refused("is not responding".to_owned())),
         }
     }
 
-    /// Asks a container to end with `signal`, kills it and all its processes after `grace`, and waits for the end.
+    /// Sends `signal`, kills all of the container's processes after `grace`, and waits for the exit.
     pub async fn stop(&self, id: &str, signal: i32, grace: Duration) -> Result<Exit, RuntimeError> {
-        let handle = self.found(id)?;
+        let handle = self.require(id)?;
         if self.signal(id, signal).await.is_ok()
             && let Ok(exit) = timeout(grace, handle.exited()).await
         {
@@ -223,13 +235,14 @@ impl Runtime {
         self.kill(&handle).await
     }
 
-    /// Kills a container, and its shim if that does not react.
+    /// Kills a container. Also kills its shim if the shim does not respond.
     async fn kill(&self, handle: &Handle) -> Result<Exit, RuntimeError> {
-        let _ = timeout(KILL_TIMEOUT, handle.ask(&Request::Signal(libc::SIGKILL))).await;
+        let _ = timeout(KILL_TIMEOUT, handle.request(&Request::Signal(libc::SIGKILL))).await;
         if let Ok(exit) = timeout(KILL_TIMEOUT, handle.exited()).await {
             return Ok(exit);
         }
-        tracing::warn!(container = %handle.id, "the shim does not react, killing it");
+
+        tracing::warn!(container = %handle.id, "the shim is not responding; killing it");
         connection::kill_shim(&handle.bundle)
             .await
             .map_err(io_error(format!("kill the shim of container {}", handle.id)))?;
@@ -238,14 +251,16 @@ impl Runtime {
             .map_err(|_| RuntimeError::Shim { id: handle.id.clone(), reason: "cannot be killed".to_owned() })
     }
 
-    /// Removes a container and its files, and kills it first if it runs. Nothing happens if there is none.
+    /// Removes a container and its files, killing it first if necessary. Does nothing if the container does not exist.
     pub async fn remove(&self, id: &str) -> Result<(), RuntimeError> {
-        self.creation_has_ended(id).await;
+        self.wait_for_creation(id).await;
         let Some(handle) = self.find(id) else { return Ok(()) };
         if handle.exit().is_none() {
             self.kill(&handle).await?;
         }
+
         follow::discard(&self.inner.shim, &handle.bundle).await.map_err(io_error(format!("remove container {id}")))?;
+
         let mut containers = self.containers();
         if matches!(containers.get(id), Some(Entry::Known(known)) if Arc::ptr_eq(known, &handle)) {
             containers.remove(id);
@@ -253,7 +268,7 @@ impl Runtime {
         Ok(())
     }
 
-    /// Returns all containers, ordered by id. Those whose creation is under way are not among them yet.
+    /// Returns all containers, ordered by ID. Containers that are still being created are not included.
     #[must_use]
     pub fn list(&self) -> Vec<ContainerStatus> {
         let containers = self.containers();
@@ -270,7 +285,7 @@ impl Runtime {
         self.find(id).map(|handle| handle.status())
     }
 
-    /// Returns the directory of what a container has written beside its volumes. `state_dir` is that of
+    /// Returns the directory that holds a container's writable layer. `state_dir` is the directory that was passed to
     /// [`open`](Self::open).
     #[must_use]
     pub fn written(state_dir: &Path, id: &str) -> PathBuf {
@@ -278,19 +293,19 @@ impl Runtime {
     }
 
     fn containers(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
-        // Each change is a single call, so that a panic elsewhere leaves the map consistent.
+        // Every change is a single map operation, so the map is consistent even after a panic.
         self.inner.containers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for a `create` that is under way, which goes on when its caller is gone.
-    async fn creation_has_ended(&self, id: &str) {
-        let under_way = match self.containers().get(id) {
-            Some(Entry::Creating(ended)) => Some(ended.clone()),
+    /// Waits for a running `create` to finish. A creation continues even if its caller has been cancelled.
+    async fn wait_for_creation(&self, id: &str) {
+        let creation = match self.containers().get(id) {
+            Some(Entry::Creating(finished)) => Some(finished.clone()),
             Some(Entry::Known(_)) | None => None,
         };
-        if let Some(mut ended) = under_way {
-            // Nothing is ever sent: this returns an error when the channel closes.
-            let _ = ended.changed().await;
+        if let Some(mut finished) = creation {
+            // No value is ever sent, so this returns when the channel closes.
+            let _ = finished.changed().await;
         }
     }
 
@@ -301,7 +316,7 @@ impl Runtime {
         }
     }
 
-    fn found(&self, id: &str) -> Result<Arc<Handle>, RuntimeError> {
+    fn require(&self, id: &str) -> Result<Arc<Handle>, RuntimeError> {
         self.find(id).ok_or_else(|| RuntimeError::Missing(id.to_owned()))
     }
 }
@@ -317,14 +332,14 @@ impl Handle {
             if let Some(exit) = phases.borrow_and_update().exit() {
                 return exit;
             }
-            // Cannot fail: the handle owns the sender.
+            // This cannot fail, because the handle owns the sender.
             let _ = phases.changed().await;
         }
     }
 
-    async fn ask(&self, request: &Request) -> io::Result<Reply> {
+    async fn request(&self, request: &Request) -> io::Result<Reply> {
         let (mut connection, _) = ShimConnection::connect(&self.bundle).await?;
-        connection.ask(request).await
+        connection.request(request).await
     }
 
     fn status(&self) -> ContainerStatus {
@@ -351,7 +366,7 @@ impl Phase {
         }
     }
 
-    /// Only moves forward: the end may have been seen before the answer to `start`.
+    /// Marks a created container as running. An exit that was observed before the reply to `start` is kept.
     fn start(&mut self, started_at_ms: u64) {
         if let ContainerState::Created { pid } = self.state {
             self.state = ContainerState::Running { pid };
@@ -359,7 +374,7 @@ impl Phase {
         }
     }
 
-    /// Returns the phase that a greeting reports. After a failed start, the exit follows soon.
+    /// Returns the phase that a greeting reports. A container whose start failed stays created until its shim exits.
     fn greeted(greeting: &Greeting) -> Self {
         match greeting {
             Greeting::Created { pid } => Self { state: ContainerState::Created { pid: *pid }, started_at_ms: 0 },
@@ -371,8 +386,8 @@ impl Phase {
     }
 }
 
-/// Locks a file exclusively. A daemon that was just killed may have left a child between its fork and its exec, which
-/// holds the lock for a moment longer.
+/// Locks a file exclusively, retrying for a short time. A daemon that was just killed may have left a child between
+/// `fork` and `exec`, and that child still holds the lock.
 async fn lock_exclusively(mut file: File) -> Result<Flock<File>, nix::errno::Errno> {
     let begin = tokio::time::Instant::now();
     loop {

@@ -1,10 +1,9 @@
-//! The system call filter: Docker's default list, extended by the calls that the container's capabilities are for.
+//! Builds the seccomp filter: Docker's default allowlist, plus the system calls that added capabilities need.
 //!
-//! Input: the names of calls below, and of capabilities. Output: a classic BPF program, which a process installs on
-//! itself just before it becomes the command, or the same as an OCI profile for runtimes that install it themselves.
-//! Calls that are not listed fail with `EPERM`, calls newer than the list with `ENOSYS`, so that programs fall back.
-//! 32-bit programs have a section of their own, since their calls have other numbers. The program is made here because
-//! the usual C library for it would be a system dependency.
+//! The filter is a classic BPF program that a process installs just before it executes the command. External OCI
+//! runtimes get the same rules as an OCI profile. Unlisted calls fail with `EPERM`. Calls that are newer than the list
+//! fail with `ENOSYS`, so that programs fall back to older calls. 32-bit programs use different call numbers and have
+//! their own section. This module generates the program itself to avoid a system dependency on libseccomp.
 
 use std::io;
 use std::str::FromStr;
@@ -12,24 +11,24 @@ use std::str::FromStr;
 use libc::sock_filter;
 use serde_json::{Value, json};
 
-/// The calls of one architecture.
+/// The system call table of one architecture.
 struct Architecture {
-    /// Its name in OCI profiles.
+    /// The architecture's name in OCI profiles.
     name: &'static str,
-    /// Its number in `struct seccomp_data` (linux/audit.h).
+    /// The architecture's number in `struct seccomp_data` (linux/audit.h).
     number: u32,
     /// Returns the number of a call, if the architecture has it.
     call: fn(&str) -> Option<u32>,
 }
 
-/// Returns the function that finds a call's number in a table of the crate `syscalls`.
+/// Expands to a function that looks up a call's number in a table of the `syscalls` crate.
 macro_rules! numbers_of {
     ($architecture:ident) => {
         |name| syscalls::$architecture::Sysno::from_str(name).ok().map(|call| call.id().cast_unsigned())
     };
 }
 
-/// The architecture of this host, and that of its 32-bit programs.
+/// The host's architecture, followed by its 32-bit compatibility architecture.
 #[cfg(target_arch = "x86_64")]
 const ARCHITECTURES: [Architecture; 2] = [
     Architecture { name: "SCMP_ARCH_X86_64", number: 0xC000_003E, call: numbers_of!(x86_64) },
@@ -41,13 +40,13 @@ const ARCHITECTURES: [Architecture; 2] = [
     Architecture { name: "SCMP_ARCH_ARM", number: 0x4000_0028, call: arm_number },
 ];
 
-/// Calls from this number on are private to 32-bit ARM (arch/arm/include/uapi/asm/unistd.h).
+/// The first call number that is private to 32-bit ARM (arch/arm/include/uapi/asm/unistd.h).
 const ARM_PRIVATE: u32 = 0xF_0000;
 
-/// Flags of `clone` that make namespaces: NEWNS, NEWCGROUP, NEWUTS, NEWIPC, NEWUSER, NEWPID, NEWNET.
+/// The `clone` flags that create namespaces: NEWNS, NEWCGROUP, NEWUTS, NEWIPC, NEWUSER, NEWPID and NEWNET.
 const CLONE_NAMESPACES: u32 = 0x7E02_0000;
 
-/// Personalities that change no address layout: Linux, 32 bit, UNAME26, both, and the query.
+/// Personalities that do not affect address randomization: Linux, Linux32, both with UNAME26, and the query value.
 const PERSONALITIES: [u32; 5] = [0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
 const ALLOW: u32 = libc::SECCOMP_RET_ALLOW;
@@ -55,58 +54,61 @@ const DENY: u32 = libc::SECCOMP_RET_ERRNO | libc::EPERM as u32;
 const UNKNOWN: u32 = libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32;
 const KILL: u32 = libc::SECCOMP_RET_KILL_PROCESS;
 
-/// Offsets in `struct seccomp_data`. All these architectures are little-endian: the low half of an argument comes
-/// first.
+/// Offsets in `struct seccomp_data`. All supported architectures are little-endian, so the low half of an argument
+/// comes first.
 const NUMBER: u32 = 0;
 const ARCH: u32 = 4;
 const FIRST_ARGUMENT: u32 = 16;
 
-/// Installs the filter for the calling process and all that it becomes. Needs no-new-privileges, or `CAP_SYS_ADMIN`.
-#[expect(unsafe_code, reason = "the filter is handed to the kernel as a pointer")]
+/// Installs the filter for the calling process and its descendants. Requires no-new-privileges or `CAP_SYS_ADMIN`.
+#[expect(unsafe_code, reason = "the filter is passed to the kernel as a pointer")]
 pub(super) fn install(capabilities: &[String]) -> io::Result<()> {
     let mut program = program(capabilities);
     let header = libc::sock_fprog { len: program.len() as libc::c_ushort, filter: program.as_mut_ptr() };
-    // SAFETY: the header points at a live program of the stated length, which the kernel copies and checks.
+    // SAFETY: The header points to a live program of the stated length, which the kernel copies and validates.
     match unsafe { libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const header, 0, 0) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// Returns the same list as the `linux.seccomp` of an OCI runtime spec.
+/// Returns the same rules as a `linux.seccomp` object for an OCI runtime spec.
 pub(super) fn profile(capabilities: &[String]) -> Value {
     let mut names: Vec<&str> = allowed(capabilities).collect();
     names.sort_unstable();
     let mut rules = vec![json!({ "names": names, "action": "SCMP_ACT_ALLOW" })];
+
     let argument = |value: u64, mask: Option<u64>| match mask {
         Some(mask) => json!([{ "index": 0, "value": mask, "valueTwo": value, "op": "SCMP_CMP_MASKED_EQ" }]),
         None => json!([{ "index": 0, "value": value, "op": "SCMP_CMP_EQ" }]),
     };
-    if !may_make_namespaces(capabilities) {
+    if !may_create_namespaces(capabilities) {
         let args = argument(0, Some(u64::from(CLONE_NAMESPACES)));
         rules.push(json!({ "names": ["clone"], "action": "SCMP_ACT_ALLOW", "args": args }));
         rules.push(json!({ "names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": libc::ENOSYS }));
     }
+
     let not_vsock = json!([{ "index": 0, "value": libc::AF_VSOCK, "op": "SCMP_CMP_NE" }]);
     rules.push(json!({ "names": ["socket"], "action": "SCMP_ACT_ALLOW", "args": not_vsock }));
-    rules.extend(PERSONALITIES.iter().map(|personality| {
-        let args = argument(u64::from(*personality), None);
-        json!({ "names": ["personality"], "action": "SCMP_ACT_ALLOW", "args": args })
-    }));
+    for personality in PERSONALITIES {
+        let args = argument(u64::from(personality), None);
+        rules.push(json!({ "names": ["personality"], "action": "SCMP_ACT_ALLOW", "args": args }));
+    }
+
     json!({
         "defaultAction": "SCMP_ACT_ERRNO", "defaultErrnoRet": libc::EPERM,
         "architectures": ARCHITECTURES.map(|architecture| architecture.name), "syscalls": rules,
     })
 }
 
-fn may_make_namespaces(capabilities: &[String]) -> bool {
+fn may_create_namespaces(capabilities: &[String]) -> bool {
     capabilities.iter().any(|name| name == "CAP_SYS_ADMIN")
 }
 
-/// Returns the names of the calls that are allowed with all arguments.
+/// Returns the names of the calls that are allowed with any arguments.
 fn allowed(capabilities: &[String]) -> impl Iterator<Item = &'static str> {
-    let further = CAPABLE.iter().filter(|(name, _)| capabilities.iter().any(|held| held == name));
-    ALLOWED.split_whitespace().chain(further.flat_map(|(_, names)| names.split_whitespace()))
+    let granted = CAPABILITY_CALLS.iter().filter(|(name, _)| capabilities.iter().any(|held| held == name));
+    ALLOWED.split_whitespace().chain(granted.flat_map(|(_, names)| names.split_whitespace()))
 }
 
 #[cfg(target_arch = "aarch64")]
@@ -120,12 +122,12 @@ fn arm_number(name: &str) -> Option<u32> {
     }
 }
 
-/// Builds the program: a section for each architecture, and the end of any process that uses another one.
+/// Builds the program, with one section per architecture. A call from any other architecture kills the process.
 fn program(capabilities: &[String]) -> Vec<sock_filter> {
     let mut code = vec![load(ARCH)];
     for architecture in &ARCHITECTURES {
         let section = section(architecture, capabilities);
-        // Conditional jumps are short, so that the section is skipped by another one.
+        // Conditional jumps have only 8-bit offsets, so an unconditional jump skips the section.
         code.extend([jump(JEQ, architecture.number, 1, 0), skip(section.len() as u32)]);
         code.extend(section);
     }
@@ -137,26 +139,33 @@ fn section(architecture: &Architecture, capabilities: &[String]) -> Vec<sock_fil
     let mut numbers: Vec<u32> = allowed(capabilities).filter_map(architecture.call).collect();
     numbers.sort_unstable();
     numbers.dedup();
+
     let mut code = vec![load(NUMBER)];
     for (first, last) in ranges(&numbers) {
         code.extend([jump(JGE, first, 0, 2), jump(JGT, last, 1, 0), ret(ALLOW)]);
     }
+
+    // These calls need special handling. The filter cannot read the flags of `clone3`, so programs must use `clone`.
     let number = |name| (architecture.call)(name).unwrap_or(u32::MAX);
     code.extend([jump(JEQ, number("clone3"), 0, 1), ret(UNKNOWN)]);
     code.extend([jump(JEQ, number("clone"), 0, 4), load(FIRST_ARGUMENT)]);
     code.extend([jump(JSET, CLONE_NAMESPACES, 0, 1), ret(DENY), ret(ALLOW)]);
+
     code.extend([jump(JEQ, number("socket"), 0, 4), load(FIRST_ARGUMENT)]);
     code.extend([jump(JEQ, libc::AF_VSOCK as u32, 0, 1), ret(DENY), ret(ALLOW)]);
+
     let personalities = PERSONALITIES.len() as u8;
     code.extend([jump(JEQ, number("personality"), 0, personalities * 2 + 2), load(FIRST_ARGUMENT)]);
     code.extend(PERSONALITIES.iter().flat_map(|personality| [jump(JEQ, *personality, 0, 1), ret(ALLOW)]));
     code.push(ret(DENY));
+
+    // Any remaining call is either newer than the allowlist or denied.
     let newest = numbers.iter().copied().rfind(|number| *number < ARM_PRIVATE).unwrap_or(0);
     code.extend([jump(JGT, newest, 0, 1), ret(UNKNOWN), ret(DENY)]);
     code
 }
 
-/// Joins sorted numbers to inclusive ranges.
+/// Merges sorted numbers into inclusive ranges.
 fn ranges(numbers: &[u32]) -> Vec<(u32, u32)> {
     let mut ranges: Vec<(u32, u32)> = Vec::new();
     for number in numbers {
@@ -181,7 +190,7 @@ fn jump(test: u32, value: u32, if_true: u8, if_false: u8) -> sock_filter {
     sock_filter { code: (libc::BPF_JMP | test | libc::BPF_K) as u16, jt: if_true, jf: if_false, k: value }
 }
 
-/// Skips so many instructions.
+/// Jumps unconditionally over the given number of instructions.
 fn skip(instructions: u32) -> sock_filter {
     sock_filter { code: (libc::BPF_JMP | libc::BPF_JA) as u16, jt: 0, jf: 0, k: instructions }
 }
@@ -190,9 +199,9 @@ fn ret(value: u32) -> sock_filter {
     sock_filter { code: (libc::BPF_RET | libc::BPF_K) as u16, jt: 0, jf: 0, k: value }
 }
 
-/// Calls that are allowed with all arguments, on the architectures that have them.
+/// Calls that are allowed with any arguments, on the architectures that have them.
 ///
-/// A 32-bit program may also make sockets by `socketcall`, whose arguments a filter cannot see.
+/// A 32-bit program can also create sockets with `socketcall`, whose arguments the filter cannot inspect.
 const ALLOWED: &str = "\
     accept accept4 access adjtimex alarm arch_prctl arm_fadvise64_64 arm_sync_file_range bind breakpoint brk \
     cacheflush capget capset chdir chmod chown chown32 chroot clock_adjtime clock_adjtime64 clock_getres \
@@ -231,7 +240,7 @@ const ALLOWED: &str = "\
     utimensat_time64 utimes vfork vmsplice wait4 waitid waitpid write writev";
 
 /// Calls that a capability allows, as in Docker's profile.
-const CAPABLE: &[(&str, &str)] = &[
+const CAPABILITY_CALLS: &[(&str, &str)] = &[
     (
         "CAP_SYS_ADMIN",
         "bpf clone clone3 fanotify_init fsconfig fsmount fsopen fspick mount mount_setattr move_mount open_tree \
@@ -258,13 +267,14 @@ mod tests {
     const NATIVE: &Architecture = &ARCHITECTURES[0];
     const COMPATIBLE: &Architecture = &ARCHITECTURES[1];
 
-    /// Runs the program as the kernel would, on one call.
+    /// Evaluates the default filter for one system call, as the kernel would.
     fn decide(architecture: &Architecture, call: &str, argument: u32) -> u32 {
         run(&program(&[]), architecture.number, (architecture.call)(call).unwrap(), argument)
     }
 
     fn run(program: &[sock_filter], arch: u32, number: u32, argument: u32) -> u32 {
-        let (mut at, mut accumulator) = (0_usize, 0_u32);
+        let mut at = 0_usize;
+        let mut accumulator = 0_u32;
         loop {
             let step = program[at];
             at += 1;
@@ -295,13 +305,14 @@ mod tests {
     }
 
     #[test]
-    fn every_call_is_decided_as_the_list_says() {
+    fn filter_matches_the_allowlist() {
         let program = program(&[]);
         for architecture in &ARCHITECTURES {
             let numbers =
                 |names: &[&str]| -> Vec<u32> { names.iter().copied().filter_map(architecture.call).collect() };
             let listed = numbers(&allowed(&[]).collect::<Vec<_>>());
             assert!(listed.len() > 200, "{}: {}", architecture.name, listed.len());
+
             let special = numbers(&["clone", "clone3", "socket", "personality"]);
             for number in (0..600).filter(|number| !special.contains(number)) {
                 let is_allowed = run(&program, architecture.number, number, 0) == ALLOW;
@@ -312,48 +323,32 @@ mod tests {
     }
 
     #[test]
-    fn every_name_is_that_of_a_call() {
+    fn all_listed_names_are_system_calls() {
         let tables: [fn(&str) -> Option<u32>; 4] =
             [numbers_of!(x86_64), numbers_of!(x86), numbers_of!(aarch64), numbers_of!(arm)];
         let others = ["breakpoint", "cacheflush", "set_tls", "sync_file_range2"];
-        let all: Vec<String> = CAPABLE.iter().map(|(name, _)| (*name).to_owned()).collect();
+        let all: Vec<String> = CAPABILITY_CALLS.iter().map(|(name, _)| (*name).to_owned()).collect();
         for name in allowed(&all).filter(|name| !others.contains(name)) {
             assert!(tables.iter().any(|table| table(name).is_some()), "{name}");
         }
     }
 
     #[test]
-    fn what_could_break_out_is_refused() {
+    fn dangerous_calls_are_denied() {
+        let dangerous = "mount umount2 unshare setns bpf kexec_load reboot keyctl add_key init_module \
+            perf_event_open userfaultfd io_uring_setup open_by_handle_at pivot_root";
+        // The other calls that Docker's manual lists as blocked, where that is still true on current kernels.
+        let blocked_by_docker = "acct clock_settime create_module delete_module finit_module get_kernel_syms \
+            get_mempolicy io_uring_enter io_uring_register ioperm iopl kcmp kexec_file_load lookup_dcookie mbind \
+            move_pages nfsservctl query_module quotactl request_key set_mempolicy settimeofday stime swapon swapoff \
+            sysfs _sysctl umount uselib ustat vm86 vm86old";
+
         for architecture in [NATIVE, COMPATIBLE] {
-            for call in [
-                "mount",
-                "umount2",
-                "unshare",
-                "setns",
-                "bpf",
-                "kexec_load",
-                "reboot",
-                "keyctl",
-                "add_key",
-                "init_module",
-                "perf_event_open",
-                "userfaultfd",
-                "io_uring_setup",
-                "open_by_handle_at",
-                "pivot_root",
-            ]
-            .into_iter()
-            // The rest of what Docker's manual names as blocked, as far as it is so on today's kernels.
-            .chain(
-                "acct clock_settime create_module delete_module finit_module get_kernel_syms get_mempolicy io_uring_enter \
-                 io_uring_register ioperm iopl kcmp kexec_file_load lookup_dcookie mbind move_pages nfsservctl \
-                 query_module quotactl request_key set_mempolicy settimeofday stime swapon swapoff sysfs _sysctl umount \
-                 uselib ustat vm86 vm86old"
-                    .split(' ')
-                    .filter(|call| (architecture.call)(call).is_some()),
-            ) {
+            let available = blocked_by_docker.split(' ').filter(|call| (architecture.call)(call).is_some());
+            for call in dangerous.split(' ').chain(available) {
                 assert_eq!(decide(architecture, call, 0), DENY, "{}: {call}", architecture.name);
             }
+
             assert_eq!(decide(architecture, "clone", libc::SIGCHLD as u32), ALLOW);
             assert_eq!(decide(architecture, "clone", libc::CLONE_NEWUSER as u32), DENY);
             assert_eq!(decide(architecture, "clone3", 0), UNKNOWN);
@@ -363,14 +358,15 @@ mod tests {
             assert_eq!(decide(architecture, "personality", 0x0004_0000), DENY);
             assert_eq!(run(&program(&[]), architecture.number, 1000, 0), UNKNOWN);
         }
+
         let read = (NATIVE.call)("read").unwrap();
-        // The x32 convention of x86_64, which most kernels do not have.
+        // This bit selects the x32 ABI on x86_64, which most kernels do not enable.
         assert_eq!(run(&program(&[]), NATIVE.number, 0x4000_0000 | read, 0), UNKNOWN);
         assert_eq!(run(&program(&[]), 0xC000_0016, read, 0), KILL, "another architecture");
     }
 
     #[test]
-    fn capabilities_widen_the_list() {
+    fn capabilities_allow_more_calls() {
         let admin = program(&["CAP_SYS_ADMIN".to_owned()]);
         let decide = |call, argument| run(&admin, NATIVE.number, (NATIVE.call)(call).unwrap(), argument);
         for call in ["mount", "clone3", "setns"] {
@@ -381,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn the_profile_names_what_the_program_allows() {
+    fn oci_profile_lists_allowed_calls() {
         let profile = profile(&[]);
         let names = profile["syscalls"][0]["names"].as_array().unwrap();
         assert!(names.len() > 200 && names.contains(&json!("openat")) && !names.contains(&json!("mount")));

@@ -1,10 +1,11 @@
-//! The shim: one small single-threaded process per container, which outlives the daemon.
+//! Implements the shim, a small single-threaded process that runs one container and outlives the daemon.
 //!
-//! Input: `shim <bundle> run [<runtime>]` with a socket to the daemon as standard input and a listening one as
-//! standard output, or `shim <bundle> sweep`. Output: a container, answers on the bundle's socket, the log, and at
-//! last `exit.json`. When its process has ended, the shim removes mounts and cgroup and exits; the daemon learns of it
-//! by the end of the connection. If the shim is killed, the kernel kills the container with it; `sweep` then removes
-//! what was left.
+//! The daemon starts `shim <bundle> run [<runtime>]` with a connected socket as standard input and a listening socket
+//! as standard output. The shim creates the container, serves requests and writes the log. When the container's
+//! process exits, the shim writes `exit.json`, removes the mounts and the cgroup, and exits. The daemon detects this
+//! when the connection closes.
+//!
+//! If the shim is killed, the kernel kills the container too. `shim <bundle> sweep` then removes the remains.
 
 use std::env;
 use std::ffi::OsString;
@@ -33,29 +34,32 @@ use super::{ContainerSpec, Exit, FailureKind, bundle, classic_mounts, rootfs};
 const RESERVE_BYTES: usize = 16 * 1024;
 
 mod clients;
+mod create;
 mod exec;
 mod lease;
-mod make;
 mod serve;
 mod share;
 mod taps;
 
-/// Runs a shim instead of the daemon. Call it with the arguments after `shim`, before the process has any thread,
-/// async runtime or logger.
+/// Runs the shim. Call this with the arguments after `shim`, before the process starts any thread, async runtime or
+/// logger.
 #[must_use]
 pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut arguments = arguments.into_iter();
-    let (bundle, mode, runtime) = (arguments.next(), arguments.next(), arguments.next());
-    let oci_runtime = runtime.map_or(OciRuntime::Native, |path| OciRuntime::External(path.into()));
+    let bundle = arguments.next();
+    let mode = arguments.next();
+    let oci_runtime = arguments.next().map_or(OciRuntime::Native, |path| OciRuntime::External(path.into()));
+
     let result = match (bundle, mode.as_ref().and_then(|mode| mode.to_str())) {
         (Some(bundle), Some("run")) => run(Path::new(&bundle), &oci_runtime),
         (Some(bundle), Some("sweep")) => sweep(Path::new(&bundle)),
-        (Some(bundle), Some("mount")) => classic_mounts::make_deferred(Path::new(&bundle)),
+        (Some(bundle), Some("mount")) => classic_mounts::create_deferred(Path::new(&bundle)),
         _ => Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            "usage: shim BUNDLE run|sweep|mount; only the daemon runs this",
+            "usage: shim BUNDLE run|sweep|mount (internal command, started by the daemon)",
         )),
     };
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -76,14 +80,16 @@ fn run(bundle: &Path, oci_runtime: &OciRuntime) -> io::Result<()> {
     env::set_current_dir(bundle)?;
     let spec: ContainerSpec = bundle::read(Path::new(""), bundle::SPEC)?;
     fs::write(bundle::RESERVE, [0; RESERVE_BYTES])?;
+
     let outcome = enter_private_namespace().map_err(|failure| failure.message).and_then(|()| {
         Cgroup::locate(cgroup_path(&spec)).map_err(|error| format!("cannot read the cgroup mounts: {error}"))
     });
     let cgroup = match outcome {
         Ok(cgroup) => cgroup,
-        Err(message) => return refuse(&daemon, Failure::host(message)),
+        Err(message) => return report_failure(&daemon, Failure::host(message)),
     };
-    match make::make(&spec, &cgroup, oci_runtime) {
+
+    match create::create(&spec, &cgroup, oci_runtime) {
         Ok(container) => {
             release_unused_memory();
             let served = serve::serve(container, &listener, daemon, &cgroup, oci_runtime)?;
@@ -91,15 +97,15 @@ fn run(bundle: &Path, oci_runtime: &OciRuntime) -> io::Result<()> {
             clean(&cgroup)
         }
         Err(failure) => {
-            // Cleaned first: the daemon may create the same container again as soon as it knows of the failure.
+            // Clean up first, because the daemon may retry with the same ID as soon as it sees the failure.
             let cleaned = clean(&cgroup);
-            refuse(&daemon, failure)?;
+            report_failure(&daemon, failure)?;
             cleaned
         }
     }
 }
 
-/// Writes `exit.json`. On a full disk it frees the reserve first, then the container's log.
+/// Frees the reserved space and writes `exit.json`. If the disk is still full, deletes the log and retries.
 fn write_exit(exit: &Exit) -> io::Result<()> {
     let write = || bundle::write(Path::new(""), bundle::EXIT, exit);
     let _ = fs::remove_file(bundle::RESERVE);
@@ -109,8 +115,8 @@ fn write_exit(exit: &Exit) -> io::Result<()> {
     })
 }
 
-/// Reports that there will be no container, to the daemon and in `exit.json`.
-fn refuse(daemon: &UnixStream, failure: Failure) -> io::Result<()> {
+/// Reports a failed creation to the daemon and in `exit.json`.
+fn report_failure(daemon: &UnixStream, failure: Failure) -> io::Result<()> {
     let exit = Exit {
         code: failure.kind.exit_code(),
         signal: None,
@@ -120,12 +126,13 @@ fn refuse(daemon: &UnixStream, failure: Failure) -> io::Result<()> {
         started_at_ms: 0,
     };
     write_exit(&exit)?;
+
     let mut daemon = daemon;
     let _ = io::Write::write_all(&mut daemon, &line(&Greeting::Failed(failure)));
     Ok(())
 }
 
-/// Removes mounts and cgroup. The socket goes last: while it exists, something may be left to sweep.
+/// Removes the mounts and the cgroup. The socket is removed last, because it marks a bundle as needing a sweep.
 fn clean(cgroup: &Cgroup) -> io::Result<()> {
     rootfs::unmount();
     cgroup.remove()?;
@@ -136,7 +143,7 @@ fn ignore_missing(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
 }
 
-/// Kills and removes what a shim that was killed itself has left.
+/// Removes the processes, cgroup and socket that a killed shim left behind.
 fn sweep(bundle: &Path) -> io::Result<()> {
     env::set_current_dir(bundle)?;
     match bundle::read::<ContainerSpec>(Path::new(""), bundle::SPEC) {
@@ -145,7 +152,7 @@ fn sweep(bundle: &Path) -> io::Result<()> {
             Cgroup::locate(cgroup_path(&spec))?.remove()?;
         }
         Err(error) if UnixStream::connect(bundle::SOCKET).is_ok() => return Err(error),
-        // The host crashed before the spec was on its disk, and its mounts and cgroups ended with it.
+        // The host crashed before the spec reached the disk. The mounts and cgroups did not survive the crash.
         Err(_) => {}
     }
     fs::remove_file(bundle::SOCKET).or_else(ignore_missing)
@@ -155,47 +162,51 @@ fn cgroup_path(spec: &ContainerSpec) -> PathBuf {
     Path::new(spec.cgroup_parent.trim_matches('/')).join(&spec.id)
 }
 
-/// Takes the connection to the daemon from standard input and the bundle's socket from standard output, closes all
-/// other descriptors but standard error, and leaves the daemon's session.
-#[expect(unsafe_code, reason = "descriptors inherited over exec have no owner yet")]
+/// Takes the daemon connection from standard input and the listening socket from standard output. Also closes all
+/// other descriptors except standard error, and detaches from the daemon's session.
+#[expect(unsafe_code, reason = "descriptors inherited through exec have no owner yet")]
 fn take_sockets() -> io::Result<(UnixStream, UnixListener)> {
-    // SAFETY: nothing in this process owns a descriptor above 2 yet; a kernel without the call changes nothing.
+    // SAFETY: Nothing in this process owns a descriptor above 2 yet. On older kernels the call fails harmlessly.
     unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_int::MAX, 0) };
+
     let socket = fcntl(io::stdin(), FcntlArg::F_DUPFD_CLOEXEC(3))?;
     let listener = fcntl(io::stdout(), FcntlArg::F_DUPFD_CLOEXEC(3))?;
-    // SAFETY: the descriptors were made on the lines above and belong to nobody else.
-    let (socket, listener) = unsafe { (OwnedFd::from_raw_fd(socket), OwnedFd::from_raw_fd(listener)) };
-    let listener = UnixListener::from(listener);
-    // Called again by this process, so that the socket's credentials name it: the daemon kills that process if need
-    // be.
+    // SAFETY: The descriptor was created just above, and nothing else owns it.
+    let socket = unsafe { OwnedFd::from_raw_fd(socket) };
+    // SAFETY: The descriptor was created just above, and nothing else owns it.
+    let listener = UnixListener::from(unsafe { OwnedFd::from_raw_fd(listener) });
+
+    // Calling `listen` again puts this process into the socket's credentials, which the daemon uses to kill the shim.
     listen(&listener, Backlog::MAXCONN)?;
+
     let null = File::options().read(true).write(true).open("/dev/null")?;
     dup2_stdin(&null)?;
     dup2_stdout(null.as_fd())?;
-    // Fails if the daemon made us a session leader already; either way we have a session of our own.
+
+    // This fails if the process already leads a process group, which also separates it from the daemon.
     let _ = setsid();
     prctl::set_child_subreaper(true)?;
     let _ = prctl::set_name(c"shoal-shim");
-    // libcontainer leaves a user without further groups those of the shim: root's, if the daemon was started by hand.
+    // libcontainer lets a user without supplementary groups inherit the shim's groups, which may be root's groups.
     setgroups(&[])?;
     umask(Mode::from_bits_truncate(0o022));
     Ok((UnixStream::from(socket), listener))
 }
 
-/// Enters a mount namespace of its own: other processes do not see its mounts, which end with it.
+/// Enters a new mount namespace. Its mounts are invisible to other processes and disappear when the shim exits.
 fn enter_private_namespace() -> Result<(), Failure> {
     let failed = Failure::doing(FailureKind::Host, "enter a mount namespace (is the daemon root?)");
     unshare(CloneFlags::CLONE_NEWNS).map_err(&failed)?;
-    // Slave, not private: what the host unmounts later is unmounted here too.
+    // Use slave instead of private propagation, so that later unmounts on the host also apply here.
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>).map_err(&failed)?;
     cgroup::ensure_mounted().map_err(Failure::doing(FailureKind::Host, "mount the cgroup hierarchies"))
 }
 
-/// Returns the memory that the creation needed: shims are many, and live as long as their containers.
-#[expect(unsafe_code, reason = "the allocator's own call has no safe form")]
+/// Returns the memory used during creation to the kernel. A host runs many shims, and they are long-lived.
+#[expect(unsafe_code, reason = "malloc_trim has no safe wrapper")]
 fn release_unused_memory() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: no arguments that could be wrong; the allocator is not in use by anybody else.
+    // SAFETY: The call takes only an integer, and no other thread is using the allocator.
     unsafe {
         libc::malloc_trim(0);
     }

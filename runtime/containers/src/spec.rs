@@ -1,7 +1,7 @@
-//! The container spec: everything that decides how a container runs.
+//! Defines the container spec, which describes how a container runs.
 //!
-//! Plain data, which the daemon writes to the bundle as `spec.json` and the shim carries out. All fields but the id,
-//! the layers and the command have defaults, so that a newer daemon adopts the containers of an older one.
+//! The daemon writes the spec to `spec.json` in the bundle, and the shim applies it. Every field except the ID, the
+//! layers and the command has a usable default, so a newer daemon can adopt containers created by an older daemon.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,141 +9,136 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// Everything that decides how a container runs. Fixed from `create` on.
+/// The complete configuration of a container. It cannot change after `create`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerSpec {
-    /// Name of the container on this node: 1 to 64 of `a-z A-Z 0-9 _ . -`, not starting with a dot.
+    /// The container's name on this node: 1 to 64 characters from `a-z A-Z 0-9 _ . -`, not starting with a dot.
     pub id: String,
-    /// Data of the daemon, which it finds again after a restart. Not read here.
+    /// Metadata that the daemon reads back after a restart. This crate does not interpret it.
     pub labels: BTreeMap<String, String>,
-    /// Unpacked layers, bottom to top, 1 to 500 absolute paths. They are never written to.
+    /// The absolute paths of 1 to 500 unpacked layers, lowest first. The layers are never modified.
     pub layers: Vec<PathBuf>,
     /// The command and its arguments. The command is looked up in `PATH` unless it contains a slash.
     pub args: Vec<String>,
-    /// Variables as `NAME=value`. The later of two equal names wins. `PATH`, `HOME` and `HOSTNAME` have defaults.
+    /// Variables as `NAME=value`. If a name repeats, the last value wins. `PATH`, `HOME` and `HOSTNAME` have defaults.
     pub env: Vec<String>,
-    /// The working directory, an absolute path inside the container. Made if missing. Empty: `/`.
+    /// The absolute working directory in the container, which is created if missing. The default is `/`.
     pub cwd: String,
-    /// The user, as in an image: empty (root), `uid`, `uid:gid`, `name` or `name:group`, with names of the rootfs.
+    /// `uid`, `uid:gid`, `name` or `name:group`. Names are looked up in the image. The default is root.
     pub user: String,
-    /// Further groups of the user, each a name of the rootfs or a number.
+    /// Supplementary groups, as numbers or as names from the image.
     pub groups: Vec<String>,
-    /// Host name inside. Empty: the first 12 characters of the id.
+    /// The container's host name. The default is the first 12 characters of the ID.
     pub hostname: String,
     /// Contents of `/etc/resolv.conf`.
     pub resolv_conf: String,
-    /// Lines of `/etc/hosts` beyond those for `localhost`.
+    /// Entries to add to `/etc/hosts` after the `localhost` entries.
     pub hosts: Vec<(IpAddr, String)>,
-    /// Whether the container may not write to its root file system.
     pub readonly_rootfs: bool,
-    /// Whether a small first process reaps orphans and forwards signals to the command (Docker's `--init`).
+    /// Whether an init process reaps orphans and forwards signals to the command (Docker's `--init`).
     pub init: bool,
-    /// Whether the command gets a terminal. Its output is then one stream, `stdout`.
+    /// Whether the command gets a terminal. All output then goes to `stdout`.
     pub tty: bool,
     /// Whether standard input stays open for [`attach`](super::Runtime::attach). Otherwise it is empty.
     pub stdin: bool,
-    /// Mounts in the root file system, made in this order.
+    /// Mounts, in the order in which they are created.
     pub mounts: Vec<Mount>,
-    /// Size of `/dev/shm` in bytes. `None`: 64 MiB, as in Docker.
+    /// The size of `/dev/shm` in bytes. The default is 64 MiB, as in Docker.
     pub shm_bytes: Option<u64>,
-    /// Devices of the host that the container may use.
+    /// Host devices that the container may use.
     pub devices: Vec<Device>,
-    /// Kernel parameters of the container's own namespaces, for example `net.core.somaxconn`.
+    /// Namespaced kernel parameters, such as `net.core.somaxconn`.
     pub sysctls: BTreeMap<String, String>,
-    /// Limits of each process (setrlimit(2)); lowered to the daemon's own where those are lower.
+    /// Per-process limits (setrlimit(2)). They are capped at the daemon's own hard limits.
     pub ulimits: Vec<Ulimit>,
-    /// The first of 65,536 user ids of the host that belong to this container alone: the container's root. `None`: the
-    /// container has the user ids of the host.
+    /// The host UID of the container's root user, which starts a range of 65,536 IDs reserved for this container. If
+    /// `None`, the container has no user namespace and uses the host's IDs.
     pub user_namespace: Option<u32>,
-    /// Capabilities, set-uid programs and the system call filter.
     pub privileges: Privileges,
-    /// Limits on memory, processor time and processes.
     pub limits: Limits,
-    /// How much output is kept.
     pub log: LogLimits,
-    /// Parent cgroup, relative to the root of the hierarchy, for example `shoal/<node>`. Different for each daemon on
-    /// a host.
+    /// The parent cgroup relative to the root of the hierarchy, such as `shoal/<node>`. Each daemon on a host needs
+    /// its own parent.
     pub cgroup_parent: String,
-    /// Ends the container if its daemon is gone for too long. `None`: it outlives its daemon.
+    /// Stops the container if its daemon is down for too long. If `None`, the container keeps running.
     pub lease: Option<Lease>,
 }
 
 impl ContainerSpec {
-    /// Returns the host's id of a user or group of the container.
+    /// Maps a UID or GID in the container to the corresponding ID on the host.
     pub(super) fn host_id(&self, id: u32) -> u32 {
         self.user_namespace.unwrap_or(0).saturating_add(id)
     }
 }
 
-/// How long a container runs without its daemon.
+/// Limits how long a container keeps running without its daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// Absolute path of the file that the daemon touches every second.
     pub file: PathBuf,
-    /// Milliseconds without a touch after which the container is asked to end. Time that the host slept counts.
+    /// The container is stopped if the file is not touched for this many milliseconds, including time in suspend.
     pub timeout_ms: u64,
-    /// The signal that asks the container to end.
+    /// The container's stop signal.
     pub signal: i32,
     /// Milliseconds between that signal and SIGKILL.
     pub grace_ms: u64,
 }
 
-/// Privileges beyond and below Docker's default.
+/// Changes to a container's default privileges.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Privileges {
-    /// Capabilities added to the default set, as `NET_ADMIN` or `CAP_NET_ADMIN`; `ALL` means all that the host has.
+    /// Capabilities to add, such as `NET_ADMIN` or `CAP_NET_ADMIN`. `ALL` adds every capability that the host allows.
     pub cap_add: Vec<String>,
-    /// Capabilities removed, in the same form. `ALL` means all but those of `cap_add`.
+    /// Capabilities to remove, in the same format. `ALL` removes every capability that `cap_add` does not name.
     pub cap_drop: Vec<String>,
-    /// Whether set-uid programs may raise privileges. Off by default, unlike Docker's.
+    /// Whether setuid programs may gain privileges. Unlike in Docker, this is off by default.
     pub new_privileges: bool,
-    /// Whether the container runs without the system call filter.
+    /// Whether the container runs without the seccomp filter.
     pub unfiltered: bool,
 }
 
 /// A mount in a container's root file system.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
-    /// Absolute path inside the container. Made if missing.
+    /// The absolute path in the container. It is created if missing.
     pub target: String,
-    /// Whether the container may not write to it.
     pub readonly: bool,
-    /// What is mounted.
     pub source: MountSource,
 }
 
-/// What is mounted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountSource {
-    /// A file or directory of the host, with what is mounted below it. It must exist.
+    /// An existing file or directory on the host, including its submounts.
     Bind(PathBuf),
-    /// A bind mount in which later mounts and unmounts of the host appear too.
+    /// A bind mount that also receives later mounts and unmounts from the host (`rslave` propagation).
     BindSlave(PathBuf),
-    /// A volume: a directory that the daemon keeps. If it is empty and `copy` is set, the image's files at the target
-    /// are copied into it first, with owners and modes, as in Docker.
+    /// A directory that the daemon manages. As in Docker, an empty volume is first filled with the image's files at
+    /// the target, with their owners and modes, if `copy` is set.
     Volume {
         /// The directory on the host. It must exist.
         directory: PathBuf,
         /// Whether an empty volume is filled from the image.
         copy: bool,
-        /// The file system that is the volume, if it does not live in the directory: the shim mounts it, as the host
-        /// sees the network, for as long as the container is there.
+        /// A file system to use instead of `directory`. The shim mounts it using the host's network, and keeps it
+        /// mounted for the lifetime of the container.
         #[serde(with = "named", default)]
         from: Option<FileSystem>,
     },
-    /// A file system in memory, which ends with the container.
+    /// An in-memory file system that is discarded when the container exits.
     Tmpfs {
-        /// Its size in bytes. `None`: half of the host's memory. The container's memory limit applies in any case.
+        /// The size in bytes. The default is half of the host's memory. The container's memory limit also applies.
         bytes_max: Option<u64>,
-        /// Mode of its top directory. `None`: 1777, as in Docker.
+        /// The mode of the root directory. The default is 1777, as in Docker.
         mode: Option<u32>,
     },
 }
 
-/// Fields that came after the first release are written where fields have names, as in `spec.json`. In binary forms,
-/// by which nodes of different releases tell each other of containers, there is no place for them.
+/// Serializes a field only in formats with field names, such as `spec.json`.
+///
+/// This is for fields added after the first release. Nodes of different releases exchange container specs in a
+/// positional binary format, which has no room for new fields.
 mod named {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -160,36 +155,36 @@ mod named {
     }
 }
 
-/// A file system to mount, such as a share: what `mount -t KIND -o OPTIONS DEVICE` takes.
+/// A file system to mount, described by the arguments of `mount -t KIND -o OPTIONS DEVICE`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileSystem {
-    /// Its kind, such as `nfs`; empty or `none` with the option `bind`.
+    /// The file system type, such as `nfs`. It is empty or `none` when the options contain `bind`.
     pub kind: String,
-    /// Where it is, such as `:/export`.
+    /// The device or remote path, such as `:/export`.
     pub device: String,
-    /// Options, separated by commas. A host name in `addr=` is looked up.
+    /// Comma-separated mount options. A host name in `addr=` is resolved before mounting.
     pub options: String,
 }
 
-/// A device of the host.
+/// A host device to expose in a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
     /// Absolute path on the host.
     pub host: PathBuf,
-    /// Absolute path inside, below `/dev`.
+    /// Absolute path in the container, below `/dev`.
     pub target: String,
-    /// Any of `r`, `w` and `m` (mknod). Enforced on cgroup v1 only.
+    /// A combination of `r`, `w` and `m` (mknod). It is enforced only on cgroup v1.
     pub access: String,
 }
 
-/// A limit of each process, see setrlimit(2).
+/// A per-process resource limit. See setrlimit(2).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ulimit {
-    /// The name, as in Docker: `nofile`, `nproc`, `core`, …
+    /// Docker's name for the limit, such as `nofile`, `nproc` or `core`.
     pub name: String,
-    /// The limit in force. `u64::MAX` means none.
+    /// The limit that the kernel enforces. `u64::MAX` means unlimited.
     pub soft: u64,
-    /// How far a process may raise the limit itself. `u64::MAX` means as far as it wants.
+    /// The highest value to which a process may raise its soft limit. `u64::MAX` means unlimited.
     pub hard: u64,
 }
 
@@ -197,18 +192,17 @@ pub struct Ulimit {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Limits {
-    /// Memory in bytes, page cache included. Beyond it the kernel kills a process of the container.
+    /// Memory in bytes, including page cache. Above this limit the OOM killer kills a process in the container.
     pub memory_bytes: Option<u64>,
-    /// Processor time in billionths of one processor, as in Docker. At least 10,000,000 (a hundredth).
+    /// CPU time in billionths of one CPU, as in Docker. The minimum is 1,000,000 (0.001 CPUs).
     pub nano_cpus: Option<u64>,
     /// Number of processes and threads.
     pub pids_max: Option<u64>,
-    /// Whether a limit that this host cannot enforce, because it lacks the cgroup controller, is ignored. Otherwise
-    /// such a container is refused.
+    /// Whether to ignore a limit whose cgroup controller is missing on this host. Otherwise the container is rejected.
     pub where_possible: bool,
 }
 
-/// How much of the newest output is kept on disk. Full files are rotated.
+/// Limits on the output that is kept on disk. Full files are rotated, and the oldest file is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLimits {
     /// Size of one file in bytes, 4 KiB to 1 GiB. Default 10 MiB.
@@ -223,29 +217,27 @@ impl Default for LogLimits {
     }
 }
 
-/// A further command in a running container.
+/// A command to run in a running container, as with `docker exec`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecSpec {
-    /// The command and its arguments, as [`ContainerSpec::args`].
+    /// The command and its arguments. See [`ContainerSpec::args`].
     pub args: Vec<String>,
-    /// Variables as `NAME=value`, in addition to the environment of the container's own command.
+    /// Variables as `NAME=value`, added to the container's environment.
     pub env: Vec<String>,
-    /// The working directory, an absolute path inside the container. Empty: that of the container's command.
+    /// The absolute working directory in the container. The default is the container's working directory.
     pub cwd: String,
-    /// The user, as [`ContainerSpec::user`]. Empty: that of the container's command.
+    /// The user, in the format of [`ContainerSpec::user`]. The default is the container's user.
     pub user: String,
-    /// Whether the command gets a terminal. Its output is then one stream.
+    /// Whether the command gets a terminal. All output then goes to a single stream.
     pub tty: bool,
-    /// Whether the command gets all capabilities of the host and no system call filter. `CAP_MKNOD` is included only
-    /// if the kernel holds a list of devices (cgroup v1).
+    /// Whether the command gets all of the host's capabilities and no seccomp filter. `CAP_MKNOD` is included only
+    /// if the cgroup v1 `devices` controller is available.
     pub privileged: bool,
 }
 
 /// The size of a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WindowSize {
-    /// Number of lines.
     pub rows: u16,
-    /// Number of characters in a line.
     pub columns: u16,
 }

@@ -1,7 +1,7 @@
-//! Statistics: a container's processor time, memory, processes, and network and disk traffic.
+//! Reads a container's CPU, memory, process, network and disk statistics.
 //!
-//! Input: the files of its cgroups, v1 or v2, and `/proc/<pid>/net/dev`. Output: [`Stats`], the kernel's own counters.
-//! What a host does not count is 0 or `None`.
+//! The values are the kernel's counters from cgroup v1 or v2 and from `/proc/<pid>/net/dev`. A counter that the host
+//! does not provide is 0 or `None`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,57 +11,55 @@ use serde::{Deserialize, Serialize};
 
 use super::cgroup::Cgroup;
 
-/// Nanoseconds in one tick of `cpuacct.stat`: `USER_HZ` is 100 on all Linux platforms.
+/// Nanoseconds per tick in `cpuacct.stat`. `USER_HZ` is 100 on all supported platforms.
 const TICK_NS: u64 = 10_000_000;
 
-/// Most block devices in [`Stats`].
+/// Maximum number of block devices in [`Stats`].
 const BLOCKS_MAX: usize = 64;
 
-/// Above this, a v1 memory limit means none.
+/// A cgroup v1 memory limit above this value means unlimited.
 const NO_LIMIT: u64 = i64::MAX as u64 / 2;
 
-/// What a container has used since its start, or uses now.
+/// A container's current resource usage, and its totals since it started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stats {
-    /// When it was read, milliseconds since the Unix epoch.
+    /// The time of the reading, in milliseconds since the Unix epoch.
     pub read_at_ms: u64,
-    /// Processor time in nanoseconds, over all processors.
+    /// CPU time in nanoseconds, summed over all CPUs.
     pub cpu_ns: u64,
-    /// Of that, in user mode.
+    /// The part of `cpu_ns` spent in user mode.
     pub cpu_user_ns: u64,
-    /// Of that, in the kernel.
+    /// The part of `cpu_ns` spent in the kernel.
     pub cpu_system_ns: u64,
-    /// Scheduling periods with a CPU limit in force.
+    /// The number of scheduling periods during which a CPU limit applied.
     pub cpu_periods: u64,
-    /// Of those, in which the container was throttled.
+    /// The number of periods in which the container was throttled.
     pub cpu_throttled_periods: u64,
-    /// How long the container was throttled, in nanoseconds.
+    /// The total time for which the container was throttled.
     pub cpu_throttled_ns: u64,
-    /// Memory in bytes, page cache included.
+    /// Memory usage, including page cache.
     pub memory_bytes: u64,
-    /// Of that, page cache that the kernel would reclaim first. Docker shows memory usage without it.
+    /// The page cache that the kernel would reclaim first. Docker subtracts it from the memory usage that it shows.
     pub memory_inactive_file_bytes: u64,
-    /// The highest memory usage in bytes, page cache included.
+    /// The highest memory usage so far, including page cache.
     pub memory_peak_bytes: u64,
-    /// The memory limit in bytes, if there is one.
     pub memory_limit_bytes: Option<u64>,
-    /// Processes that the kernel killed because memory ran out.
+    /// The number of processes that the OOM killer has killed.
     pub oom_kills: u64,
-    /// Processes and threads.
+    /// The number of processes and threads.
     pub pids: u64,
-    /// The limit of processes and threads, if there is one.
     pub pids_limit: Option<u64>,
-    /// Links of its network but `lo`, by name.
+    /// All network interfaces except `lo`.
     pub networks: Vec<NetworkStats>,
-    /// Block devices that it read or wrote, by number.
+    /// The block devices that the container has read or written, ordered by device number.
     pub blocks: Vec<BlockStats>,
 }
 
-/// Traffic with one block device. Writes count when they leave the page cache.
+/// I/O counters for one block device. Writes are counted when they leave the page cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockStats {
-    /// Numbers of the device.
+    /// The major and minor device numbers.
     pub device: (u64, u64),
     /// Bytes and requests read.
     pub read: [u64; 2],
@@ -69,10 +67,10 @@ pub struct BlockStats {
     pub written: [u64; 2],
 }
 
-/// Traffic over one link.
+/// Traffic counters for one network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkStats {
-    /// Name inside the container.
+    /// The interface name in the container.
     pub name: String,
     /// Received bytes, packets, errors, drops.
     pub received: [u64; 4],
@@ -83,17 +81,17 @@ pub struct NetworkStats {
 /// One process of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerProcess {
-    /// Number on the host.
+    /// The PID on the host.
     pub pid: i32,
-    /// Number of its parent on the host.
+    /// The parent's PID on the host.
     pub parent: i32,
-    /// User id on the host.
+    /// The UID on the host.
     pub uid: u32,
-    /// Processor time in milliseconds.
+    /// CPU time in milliseconds.
     pub cpu_ms: u64,
     /// Resident memory in bytes.
     pub memory_bytes: u64,
-    /// Command line, or the name in brackets if it has none.
+    /// The command line, or the process name in brackets if the command line is empty.
     pub command: String,
 }
 
@@ -104,11 +102,12 @@ pub(super) fn read(cgroup: &Cgroup, pid: i32, read_at_ms: u64) -> Stats {
     if cgroup.has_v1() {
         read_v1(&mut stats, &group("cpu"), &group("cpuacct"), &group("memory"));
         let blkio = group("blkio");
-        let of = |file: &str| text(&blkio, &format!("blkio.throttle.{file}_recursive"));
-        stats.blocks = blocks_v1(&of("io_service_bytes"), &of("io_serviced"));
+        let counters = |file: &str| text(&blkio, &format!("blkio.throttle.{file}_recursive"));
+        stats.blocks = blocks_v1(&counters("io_service_bytes"), &counters("io_serviced"));
     } else {
         read_v2(&mut stats, &cgroup.any_group().unwrap_or_default());
     }
+
     let pids = group("pids");
     stats.pids = number(&pids, "pids.current").unwrap_or(0);
     stats.pids_limit = number(&pids, "pids.max");
@@ -121,10 +120,12 @@ fn read_v1(stats: &mut Stats, cpu: &Path, cpuacct: &Path, memory: &Path) {
     let modes = text(cpuacct, "cpuacct.stat");
     stats.cpu_user_ns = field(&modes, "user") * TICK_NS;
     stats.cpu_system_ns = field(&modes, "system") * TICK_NS;
+
     let throttling = text(cpu, "cpu.stat");
     stats.cpu_periods = field(&throttling, "nr_periods");
     stats.cpu_throttled_periods = field(&throttling, "nr_throttled");
     stats.cpu_throttled_ns = field(&throttling, "throttled_time");
+
     stats.memory_bytes = number(memory, "memory.usage_in_bytes").unwrap_or(0);
     stats.memory_inactive_file_bytes = field(&text(memory, "memory.stat"), "total_inactive_file");
     stats.memory_peak_bytes = number(memory, "memory.max_usage_in_bytes").unwrap_or(0);
@@ -140,6 +141,7 @@ fn read_v2(stats: &mut Stats, group: &Path) {
     stats.cpu_periods = field(&cpu, "nr_periods");
     stats.cpu_throttled_periods = field(&cpu, "nr_throttled");
     stats.cpu_throttled_ns = ns("throttled_usec");
+
     stats.memory_bytes = number(group, "memory.current").unwrap_or(0);
     stats.memory_inactive_file_bytes = field(&text(group, "memory.stat"), "inactive_file");
     stats.memory_peak_bytes = number(group, "memory.peak").unwrap_or(0);
@@ -147,19 +149,18 @@ fn read_v2(stats: &mut Stats, group: &Path) {
     stats.blocks = blocks_v2(&text(group, "io.stat"));
 }
 
-/// Parses the two files of `blkio.throttle`: lines `MAJOR:MINOR Read|Write N`, and others.
+/// Parses the `MAJOR:MINOR Read|Write N` lines of the two `blkio.throttle` files, and ignores all other lines.
 fn blocks_v1(bytes: &str, requests: &str) -> Vec<BlockStats> {
     let mut blocks = BTreeMap::new();
     for (index, text) in [bytes, requests].into_iter().enumerate() {
         for line in text.lines() {
             let mut words = line.split_whitespace();
-            let (Some(device), Some(what), Some(Ok(value))) =
-                (words.next().and_then(device), words.next(), words.next().map(str::parse))
-            else {
-                continue;
-            };
+            let Some(device) = words.next().and_then(device) else { continue };
+            let Some(operation) = words.next() else { continue };
+            let Some(Ok(value)) = words.next().map(str::parse) else { continue };
+
             let block: &mut BlockStats = blocks.entry(device).or_default();
-            match what {
+            match operation {
                 "Read" => block.read[index] = value,
                 "Write" => block.written[index] = value,
                 _ => {}
@@ -169,12 +170,13 @@ fn blocks_v1(bytes: &str, requests: &str) -> Vec<BlockStats> {
     in_order(blocks)
 }
 
-/// Parses `io.stat`: lines `MAJOR:MINOR rbytes=N wbytes=N rios=N wios=N …`.
+/// Parses `io.stat`, whose lines have the form `MAJOR:MINOR rbytes=N wbytes=N rios=N wios=N …`.
 fn blocks_v2(text: &str) -> Vec<BlockStats> {
     let mut blocks = BTreeMap::new();
     for line in text.lines() {
         let mut words = line.split_whitespace();
         let Some(device) = words.next().and_then(device) else { continue };
+
         let block: &mut BlockStats = blocks.entry(device).or_default();
         for (name, value) in words.filter_map(|word| word.split_once('=')) {
             let Ok(value) = value.parse() else { continue };
@@ -214,36 +216,39 @@ fn field(text: &str, name: &str) -> u64 {
     values.next().unwrap_or(0)
 }
 
-/// Parses `/proc/<pid>/net/dev`, see proc(5).
+/// Parses `/proc/<pid>/net/dev`. See proc(5).
 fn networks(text: &str) -> Vec<NetworkStats> {
     let parse = |line: &str| {
         let (name, numbers) = line.split_once(':')?;
         let numbers: Vec<u64> = numbers.split_whitespace().filter_map(|number| number.parse().ok()).collect();
-        let (received, sent) = (numbers.get(..4)?.try_into().ok()?, numbers.get(8..12)?.try_into().ok()?);
+        let received = numbers.get(..4)?.try_into().ok()?;
+        let sent = numbers.get(8..12)?.try_into().ok()?;
         Some(NetworkStats { name: name.trim().to_owned(), received, sent })
     };
     text.lines().filter_map(parse).filter(|link| link.name != "lo").collect()
 }
 
-/// Describes a process. Returns `None` if it has ended.
+/// Describes a process. Returns `None` if it has exited.
 pub(super) fn process(pid: i32) -> Option<ContainerProcess> {
     let directory = PathBuf::from(format!("/proc/{pid}"));
     let stat = fs::read_to_string(directory.join("stat")).ok()?;
-    // The name is in brackets and may hold any character: the last bracket ends it.
+    // The name is in parentheses and may contain any character, so it ends at the last parenthesis.
     let (head, tail) = stat.rsplit_once(')')?;
     let name = head.split_once('(')?.1;
     let fields: Vec<&str> = tail.split_whitespace().collect();
     let ticks = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok()).unwrap_or(0);
+
     let status = fs::read_to_string(directory.join("status")).ok()?;
-    let of = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
+    let status_field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
     let line = fs::read(directory.join("cmdline")).ok()?;
     let line = String::from_utf8_lossy(&line).trim_end_matches('\0').replace('\0', " ");
+
     Some(ContainerProcess {
         pid,
         parent: fields.get(1)?.parse().ok()?,
-        uid: of("Uid:")?.parse().ok()?,
+        uid: status_field("Uid:")?.parse().ok()?,
         cpu_ms: (ticks(11) + ticks(12)) * (TICK_NS / 1_000_000),
-        memory_bytes: of("VmRSS:").and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) * 1024,
+        memory_bytes: status_field("VmRSS:").and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) * 1024,
         command: if line.is_empty() { format!("[{name}]") } else { line },
     })
 }
@@ -253,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_of_v2_are_read() {
+    fn reads_cgroup_v2_counters() {
         let top = tempfile::tempdir().unwrap();
         let write = |file: &str, text: &str| fs::write(top.path().join(file), text).unwrap();
         write(
@@ -263,8 +268,10 @@ mod tests {
         write("memory.current", "4096\n");
         write("memory.max", "max\n");
         write("memory.stat", "anon 1\ninactive_file 2048\n");
+
         let mut stats = Stats::default();
         read_v2(&mut stats, top.path());
+
         assert_eq!((stats.cpu_ns, stats.cpu_user_ns, stats.cpu_throttled_ns), (1_500_000, 1_000_000, 9_000));
         assert_eq!(
             (stats.memory_bytes, stats.memory_inactive_file_bytes, stats.memory_limit_bytes),
@@ -274,19 +281,20 @@ mod tests {
     }
 
     #[test]
-    fn block_devices_are_read_alike_in_both_versions() {
+    fn block_stats_match_in_v1_and_v2() {
         let bytes =
             "8:16 Read 4096\n8:16 Write 100\n8:16 Sync 1\n8:16 Total 4196\n254:0 Read 0\n254:0 Write 0\nTotal 4196\n";
         let requests = "8:16 Read 2\n8:16 Write 1\nTotal 3\n";
         let v2 = "8:16 rbytes=4096 wbytes=100 rios=2 wios=1 dbytes=0 dios=0\n254:0 \nnonsense\n7:x rbytes=1\n";
         let block = BlockStats { device: (8, 16), read: [4096, 2], written: [100, 1] };
+
         assert_eq!(blocks_v1(bytes, requests), blocks_v2(v2));
         assert_eq!(blocks_v2(v2), [block]);
         assert_eq!((blocks_v1("", "\n"), blocks_v2("8:0")), (Vec::new(), Vec::new()));
     }
 
     #[test]
-    fn links_are_read_without_loopback() {
+    fn network_stats_exclude_loopback() {
         let text = "Inter-|   Receive\n face |bytes\n    lo: 1 1 0 0 0 0 0 0 1 1 0 0 0 0 0 0\n  eth0: 100 2 3 4 0 0 0 0 50 6 7 8 0 0 0 0\n";
         let links = networks(text);
         assert_eq!(links.len(), 1);
@@ -294,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_is_described() {
+    fn describes_the_current_process() {
         let own = process(i32::try_from(std::process::id()).unwrap()).unwrap();
         assert!(own.command.contains("shoal") && own.memory_bytes > 0 && own.parent > 0);
         assert_eq!(process(-1), None);

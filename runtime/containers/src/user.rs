@@ -1,7 +1,7 @@
-//! Users: resolves an image's `USER` to numbers, by the image's own `/etc/passwd` and `/etc/group`.
+//! Resolves a container's user to a UID, a GID and supplementary groups.
 //!
-//! Input: the text of the two files, which is untrusted. Output: uid, gid and supplementary groups. The forms and
-//! defaults are Docker's: `""`, `user`, `user:group`, each a name or a number.
+//! Names are looked up in the image's own `/etc/passwd` and `/etc/group`, which are untrusted. The formats and
+//! defaults match Docker: `""`, `user` or `user:group`, where each part is a name or a number.
 
 /// The user and groups that a process runs as.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -9,11 +9,11 @@ pub(super) struct User {
     pub(super) uid: u32,
     pub(super) gid: u32,
     pub(super) groups: Vec<u32>,
-    /// The home directory. `/` for a user without a name, as in Docker.
+    /// The home directory. As in Docker, it is `/` for a user without a passwd entry.
     pub(super) home: String,
 }
 
-/// Most supplementary groups taken from an image; the kernel's own limit is higher.
+/// Maximum number of supplementary groups to take from an image. The kernel's limit is higher.
 const GROUPS_MAX: usize = 256;
 
 struct PasswdEntry<'a> {
@@ -29,10 +29,11 @@ struct GroupEntry<'a> {
     members: &'a str,
 }
 
-/// Resolves `user` within an image's own files. The error is a sentence for the operator.
+/// Resolves `user` using the contents of the image's files. The error is a message for the operator.
 pub(super) fn resolve(user: &str, passwd: &str, group: &str) -> Result<User, String> {
     let (user_part, group_part) = user.split_once(':').unwrap_or((user, ""));
     let user_part = if user_part.is_empty() { "0" } else { user_part };
+
     let entry = passwd_entries(passwd)
         .find(|entry| entry.name == user_part)
         .or_else(|| passwd_entries(passwd).find(|entry| number(user_part) == Some(entry.uid)));
@@ -42,6 +43,7 @@ pub(super) fn resolve(user: &str, passwd: &str, group: &str) -> Result<User, Str
         (None, None) => return Err(format!("unable to find user {user_part}: no matching entries in passwd file")),
     };
     let home = entry.as_ref().map(|entry| entry.home).filter(|home| !home.is_empty()).unwrap_or("/").to_owned();
+
     if !group_part.is_empty() {
         let named = group_entries(group).find(|entry| entry.name == group_part).map(|entry| entry.gid);
         let gid = named
@@ -49,6 +51,7 @@ pub(super) fn resolve(user: &str, passwd: &str, group: &str) -> Result<User, Str
             .ok_or_else(|| format!("unable to find group {group_part}: no matching entries in group file"))?;
         return Ok(User { uid, gid, groups: Vec::new(), home });
     }
+
     let gid = entry.as_ref().map_or(0, |entry| entry.gid);
     let groups = match &entry {
         Some(entry) => group_entries(group)
@@ -61,7 +64,7 @@ pub(super) fn resolve(user: &str, passwd: &str, group: &str) -> Result<User, Str
     Ok(User { uid, gid, groups, home })
 }
 
-/// Resolves further groups, each a name or a number, and adds them to a user's.
+/// Resolves group names or numbers and adds them to the user's supplementary groups.
 pub(super) fn add_groups(user: &mut User, names: &[String], group: &str) -> Result<(), String> {
     for name in names {
         let named = group_entries(group).find(|entry| entry.name == name).map(|entry| entry.gid);
@@ -75,7 +78,7 @@ pub(super) fn add_groups(user: &mut User, names: &[String], group: &str) -> Resu
     Ok(())
 }
 
-/// Parses a user or group id. The highest ones are not valid in Docker either.
+/// Parses a UID or GID. Like Docker, this rejects values above `i32::MAX`.
 fn number(text: &str) -> Option<u32> {
     text.parse().ok().filter(|id| *id <= i32::MAX as u32)
 }
@@ -110,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn each_form_of_user_resolves_as_docker_does() {
+    fn user_formats_resolve_like_docker() {
         assert_eq!(resolved(""), Ok((0, 0, vec![])));
         assert_eq!(resolved("web"), Ok((33, 44, vec![55])));
         assert_eq!(resolved("33"), Ok((33, 44, vec![55])));
@@ -119,13 +122,14 @@ mod tests {
         assert_eq!(resolved("4242"), Ok((4242, 0, vec![])));
         assert_eq!(resolved("4242:4243"), Ok((4242, 4243, vec![])));
         assert_eq!(resolved(":www"), Ok((0, 44, vec![])));
+
         let home = |user| resolve(user, PASSWD, GROUP).unwrap().home;
         assert_eq!([home(""), home("web"), home("4242")], ["/root", "/", "/"]);
-        assert_eq!(resolved("1000"), Ok((7, 7, vec![])), "a name of digits wins over the number");
+        assert_eq!(resolved("1000"), Ok((7, 7, vec![])), "a numeric name takes precedence over a UID");
     }
 
     #[test]
-    fn an_unknown_user_or_group_is_named_in_the_error() {
+    fn error_names_the_unknown_user_or_group() {
         assert!(resolved("nobody").unwrap_err().contains("unable to find user nobody"));
         assert!(resolved("web:nope").unwrap_err().contains("unable to find group nope"));
         assert!(resolved("-1").is_err());

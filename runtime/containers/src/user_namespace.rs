@@ -1,8 +1,8 @@
-//! User namespaces: a container whose users, including root, have no privileges and no files on the host.
+//! Creates user namespaces, in which a container's users (including root) have no privileges or files on the host.
 //!
-//! Input: the first of 65,536 ids of the host. Output: a namespace in which they count from 0, a network namespace
-//! that belongs to it, and ID-mapped mounts, which show files with the owners of that namespace (mount_setattr(2)).
-//! Commands enter the namespace last, in [`super::identity`]. See `docs/containers.md`.
+//! A namespace maps the IDs 0 to 65,535 to a range of host IDs and owns the container's network namespace. ID-mapped
+//! mounts (mount_setattr(2)) make files appear with their usual owners inside the namespace. Commands enter the
+//! namespace as their last step, in [`super::identity`]. See `docs/guides/containers.md`.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,24 +22,24 @@ use super::protocol::Failure;
 use super::user::User;
 use super::{FailureKind, bundle};
 
-/// Number of ids in a namespace.
+/// The number of IDs in a namespace.
 pub(super) const IDS: u32 = 65_536;
 
-/// The flag of mount_setattr(2) that maps ids (linux/mount.h).
+/// The mount_setattr(2) flag for an ID-mapped mount (linux/mount.h).
 const MOUNT_ATTR_IDMAP: u64 = 0x0010_0000;
 
-/// Stack of the process that makes the namespaces, in bytes: it calls three functions.
+/// Stack size of the temporary process that creates the namespaces. That process only waits to be killed.
 const STACK_BYTES: usize = 64 * 1024;
 
-/// A user namespace and a network namespace that belongs to it.
+/// A user namespace and the network namespace that it owns.
 pub(super) struct UserNamespace {
     user: OwnedFd,
     network: OwnedFd,
 }
 
 impl UserNamespace {
-    /// Makes a namespace with the host's ids from `first` on. Only for a process with one thread.
-    #[expect(unsafe_code, reason = "clone is unsafe for processes with threads, which this one is not")]
+    /// Creates a namespace whose ID 0 is the host ID `first`. The calling process must be single-threaded.
+    #[expect(unsafe_code, reason = "clone is unsafe with multiple threads, and this process has one")]
     pub(super) fn new(first: u32) -> io::Result<Self> {
         let mut stack = vec![0; STACK_BYTES];
         let flags = CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET;
@@ -49,47 +49,50 @@ impl UserNamespace {
                 pause();
             }
         };
-        // SAFETY: this process has one thread; the new one has a copy of its memory, with room on the stack for a
-        // call.
+
+        // SAFETY: This process is single-threaded. The child gets a copy of its memory, and `stack` is large enough
+        // for `wait`.
         let holder = unsafe { clone(Box::new(wait), &mut stack, flags, Some(libc::SIGCHLD)) }?;
-        let made = Self::of(holder, first);
+        let namespace = Self::from_process(holder, first);
         kill(holder, Signal::SIGKILL)?;
         waitpid(holder, None)?;
-        made
+        namespace
     }
 
-    fn of(holder: Pid, first: u32) -> io::Result<Self> {
+    fn from_process(holder: Pid, first: u32) -> io::Result<Self> {
         for map in ["uid_map", "gid_map"] {
             fs::write(format!("/proc/{holder}/{map}"), format!("0 {first} {IDS}"))?;
         }
+
         let open = |kind: &str| File::open(format!("/proc/{holder}/ns/{kind}")).map(OwnedFd::from);
         Ok(Self { user: open("user")?, network: open("net")? })
     }
 
-    /// Returns a path of the network namespace that this process and its children can open.
+    /// Returns a path to the network namespace that this process and its children can open.
     pub(super) fn network(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.network.as_raw_fd()).into()
     }
 
-    /// Enters the user namespace, with all capabilities in it and none outside. Only for a process with one thread.
+    /// Enters the namespace, with all capabilities inside it and none outside. The process must be single-threaded.
     pub(super) fn enter(&self) -> io::Result<()> {
         Ok(setns(&self.user, CloneFlags::CLONE_NEWUSER)?)
     }
 
-    /// Mounts `source` and all below it at `name` in the bundle, with mapped owners: files of id 0 belong to the
-    /// namespace's root there, and files that this root writes belong to id 0 in `source`.
+    /// Creates a recursive, ID-mapped mount of `source` at `name` in the bundle. Files owned by ID 0 appear to belong
+    /// to the namespace's root, and files written by that root are stored with ID 0.
     pub(super) fn mount_mapped(&self, source: &Path, name: &str) -> Result<(), Failure> {
-        let failed = Failure::doing(FailureKind::Mount, "make a place for a mount");
+        let failed = Failure::doing(FailureKind::Mount, "create a mount point");
         if source.is_dir() {
             bundle::create_private_dir(Path::new(name)).map_err(&failed)?;
         } else {
             File::create(name).map_err(&failed)?;
         }
+
         self.mount_tree(source, Path::new(name)).map_err(|error| {
             let source = source.display();
             let message = format!(
-                "cannot map the owners of {source} into a user namespace: {error}; that takes Linux 5.19 and ext4, xfs, \
-                btrfs or, from Linux 6.3 on, tmpfs; mount something else, or leave out --userns private"
+                "cannot map the owners of {source} into a user namespace: {error}; this requires Linux 5.19 with ext4, \
+                 xfs or btrfs, or Linux 6.3 with tmpfs; use another source, or remove --userns private"
             );
             Failure::new(FailureKind::Mount, message)
         })
@@ -100,6 +103,7 @@ impl UserNamespace {
         let recursive = libc::AT_RECURSIVE as u32;
         let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | recursive;
         let tree = syscall.open_tree(libc::AT_FDCWD, source.to_str(), flags)?;
+
         let attributes = MountAttr {
             attr_set: MOUNT_ATTR_IDMAP,
             attr_clr: 0,
@@ -108,20 +112,21 @@ impl UserNamespace {
         };
         let whole = AT_EMPTY_PATH | recursive;
         syscall.mount_setattr(tree.as_fd(), Path::new(""), whole, &attributes, size_of::<MountAttr>())?;
+
         let target = File::open(target)?;
         let by_descriptors = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH;
         Ok(syscall.move_mount(tree.as_fd(), None, target.as_fd(), None, by_descriptors)?)
     }
 }
 
-/// Refuses a user with ids that a namespace does not have.
+/// Rejects a user whose UID or GIDs are outside the range of a user namespace.
 pub(super) fn check(user: &User) -> Result<(), Failure> {
     let ids = user.groups.iter().chain([&user.uid, &user.gid]);
     match ids.copied().find(|id| *id >= IDS) {
         None => Ok(()),
         Some(id) => Err(Failure::new(
             FailureKind::User,
-            format!("the id {id} is not in a user namespace: they end at {}", IDS - 1),
+            format!("the id {id} is not in a user namespace, where the highest id is {}", IDS - 1),
         )),
     }
 }

@@ -1,8 +1,8 @@
-//! Reads a log from any point on, while its shim writes and rotates it.
+//! Reads a container's log while its shim writes and rotates the files.
 //!
-//! Input: the path of the log and a [`LogQuery`]. Output: lines in the order in which they were written, in batches.
-//! An empty batch means that there is nothing more for now. A reader that is slower than the writer misses lines that
-//! were removed meanwhile, and goes on with the next.
+//! Lines are returned in batches, in the order in which they were written. An empty batch means that no more lines
+//! are available yet. A reader that falls behind skips the lines that rotation has deleted and continues with the
+//! oldest remaining line.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -14,26 +14,26 @@ use super::{LogLine, numbered};
 /// Bytes per read.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Longest line in JSON, in bytes: escapes take up to six bytes for each one of the text. Longer lines are skipped.
+/// Maximum length of an encoded line. JSON escapes need up to six bytes per input byte. Longer lines are skipped.
 const JSON_BYTES_MAX: usize = 8 * super::LINE_BYTES_MAX;
 
-/// Most files of a log, the maximum of `LogLimits::files_max`.
+/// The highest allowed value of `LogLimits::files_max`.
 pub(crate) const FILES_MAX: u32 = 100;
 
-/// Which lines to read.
+/// Selects the log lines to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogQuery {
-    /// Number of lines from the end, of both streams together. `None`: all that are kept.
+    /// Start this many lines before the end, counting both streams. `None` starts at the oldest line.
     pub tail: Option<usize>,
-    /// Only lines of this time or later, as [`super::rfc3339`] renders it.
+    /// Return only lines from this time or later. The time is formatted by [`super::rfc3339`].
     pub since: Option<String>,
-    /// Only lines before this time.
+    /// Return only lines from before this time.
     pub until: Option<String>,
     /// Whether to read standard output.
     pub stdout: bool,
     /// Whether to read standard error.
     pub stderr: bool,
-    /// Whether to go on with new lines until the container has ended.
+    /// Whether to wait for new lines until the container exits.
     pub follow: bool,
 }
 
@@ -43,35 +43,39 @@ impl Default for LogQuery {
     }
 }
 
-/// A place in a log.
+/// A read position in a container's log.
 #[derive(Debug)]
 pub struct LogReader {
     path: PathBuf,
     query: LogQuery,
     file: Option<File>,
-    /// Bytes of a line whose end has not been read.
+    /// The start of a line whose end has not been read yet.
     partial: Vec<u8>,
 }
 
 impl LogReader {
-    /// Opens a log at the first line that `query` asks for. A log that does not exist is empty.
+    /// Opens a log at the first line that `query` selects. A missing log is treated as empty.
     pub fn open(path: PathBuf, query: LogQuery) -> io::Result<Self> {
         let mut reader = Self { path, query, file: None, partial: Vec::new() };
         let mut left = reader.query.tail.unwrap_or(usize::MAX);
+
         for number in 0..FILES_MAX {
             let Some(mut file) = reader.open_file(number)? else { break };
             let (begin, found) = if left == usize::MAX { (0, 0) } else { find_last_lines(&mut file, left)? };
             file.seek(SeekFrom::Start(begin))?;
             reader.file = Some(file);
-            left = if left == usize::MAX { left } else { left - found };
+            if left != usize::MAX {
+                left -= found;
+            }
             if left == 0 {
                 break;
             }
         }
+
         Ok(reader)
     }
 
-    /// Returns the next lines, at most some hundred. None if there are no more for now.
+    /// Returns the next batch of up to a few hundred lines. The batch is empty if no more lines are available yet.
     pub fn read(&mut self) -> io::Result<Vec<LogLine>> {
         loop {
             let Some(file) = &mut self.file else {
@@ -81,6 +85,7 @@ impl LogReader {
                 }
                 continue;
             };
+
             let mut chunk = vec![0; CHUNK_BYTES];
             let length = file.read(&mut chunk)?;
             if length > 0 {
@@ -99,7 +104,11 @@ impl LogReader {
         for piece in chunk.split_inclusive(|byte| *byte == b'\n') {
             self.partial.extend_from_slice(piece);
             if piece.ends_with(b"\n") {
-                lines.extend(serde_json::from_slice(&self.partial).ok().filter(|line| self.wanted(line)));
+                if let Ok(line) = serde_json::from_slice(&self.partial)
+                    && self.wanted(&line)
+                {
+                    lines.push(line);
+                }
                 self.partial.clear();
             } else if self.partial.len() > JSON_BYTES_MAX {
                 self.partial.clear();
@@ -116,10 +125,11 @@ impl LogReader {
             && query.until.as_ref().is_none_or(|until| line.time < *until)
     }
 
-    /// Moves on from a rotated file to the next one. Returns `false` if there is nothing to read now.
+    /// Moves from a rotated file to the next newer file. Returns `false` if there is nothing to read yet.
     fn advance(&mut self) -> io::Result<bool> {
         let Some(file) = &mut self.file else { return Ok(false) };
         let own = file.metadata()?;
+
         let mut next = None;
         for number in 0..FILES_MAX {
             match fs::metadata(numbered(&self.path, number)) {
@@ -133,14 +143,16 @@ impl LogReader {
                 Err(_) => break,
             }
         }
-        // The file was rotated since the last read: first read what was written to it before.
+
+        // The file has been rotated. Finish reading the lines that were written before the rotation.
         let position = file.stream_position()?;
         if file.metadata()?.len() > position {
             return Ok(true);
         }
+
         self.partial.clear();
         let Some(number) = next else { return Ok(false) };
-        // If it was rotated once more in between, the next call finds that out.
+        // If another rotation has happened in the meantime, the next call detects it.
         self.file = self.open_file(number)?;
         Ok(self.file.is_some())
     }
@@ -165,16 +177,18 @@ impl LogReader {
     }
 }
 
-/// Returns where the last `wanted` lines of a file begin, and how many there are.
+/// Returns the offset at which the last `wanted` lines of a file begin, and the number of lines found.
 fn find_last_lines(file: &mut File, wanted: usize) -> io::Result<(u64, usize)> {
-    let size = file.metadata()?.len();
-    let (mut end, mut found) = (size, 0);
+    let mut end = file.metadata()?.len();
+    let mut found = 0;
     let mut chunk = vec![0; CHUNK_BYTES];
+
     while end > 0 {
         let begin = end.saturating_sub(CHUNK_BYTES as u64);
         let part = &mut chunk[..usize::try_from(end - begin).unwrap_or(CHUNK_BYTES)];
         file.seek(SeekFrom::Start(begin))?;
         file.read_exact(part)?;
+
         for (index, _) in part.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n') {
             if found == wanted {
                 return Ok((begin + index as u64 + 1, found));
@@ -183,12 +197,13 @@ fn find_last_lines(file: &mut File, wanted: usize) -> io::Result<(u64, usize)> {
         }
         end = begin;
     }
+
     Ok((0, found))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{LineCutter, LogFile};
+    use super::super::{LineSplitter, LogFile};
     use super::*;
     use crate::LogLimits;
 
@@ -204,36 +219,40 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_misses_nothing_while_files_are_rotated() {
+    fn follower_misses_nothing_on_rotation() {
         let top = tempfile::tempdir().unwrap();
         let path = top.path().join("log.json");
         let mut file = LogFile::create(path.clone(), LogLimits { file_bytes_max: 1000, files_max: 4 });
-        let mut cutter = LineCutter::new("stdout");
+        let mut splitter = LineSplitter::new("stdout");
         let mut reader = LogReader::open(path, LogQuery { follow: true, ..LogQuery::default() }).unwrap();
+
         let mut seen = Vec::new();
         for number in 0..500 {
-            cutter.feed(format!("{number}\n").as_bytes(), &mut file);
-            // Less often than files are rotated, more often than they are removed.
+            splitter.feed(format!("{number}\n").as_bytes(), &mut file);
+            // Read less often than files are rotated, but before they are deleted.
             if number % 13 == 0 {
                 seen.extend(all(&mut reader));
             }
         }
         seen.extend(all(&mut reader));
+
         assert_eq!(seen, (0..500).map(|number| number.to_string()).collect::<Vec<_>>());
     }
 
     #[test]
-    fn a_reader_that_was_left_behind_goes_on_with_what_is_left() {
+    fn slow_reader_skips_deleted_lines() {
         let top = tempfile::tempdir().unwrap();
         let path = top.path().join("log.json");
         let mut file = LogFile::create(path.clone(), LogLimits { file_bytes_max: 1000, files_max: 2 });
-        let mut cutter = LineCutter::new("stdout");
-        cutter.feed(b"first\n", &mut file);
+        let mut splitter = LineSplitter::new("stdout");
+        splitter.feed(b"first\n", &mut file);
         let mut reader = LogReader::open(path, LogQuery::default()).unwrap();
         assert_eq!(all(&mut reader), ["first"]);
+
         for number in 0..500 {
-            cutter.feed(format!("{number}\n").as_bytes(), &mut file);
+            splitter.feed(format!("{number}\n").as_bytes(), &mut file);
         }
+
         let seen = all(&mut reader);
         let numbers: Vec<u32> = seen.iter().map(|line| line.parse().unwrap()).collect();
         assert_eq!(numbers.last(), Some(&499));
@@ -241,26 +260,30 @@ mod tests {
     }
 
     #[test]
-    fn tail_spans_files_and_times_and_streams_select() {
+    fn query_selects_by_tail_stream_and_time() {
         let top = tempfile::tempdir().unwrap();
         let path = top.path().join("log.json");
         let mut file = LogFile::create(path.clone(), LogLimits { file_bytes_max: 500, files_max: 10 });
-        let (mut out, mut err) = (LineCutter::new("stdout"), LineCutter::new("stderr"));
+        let mut out = LineSplitter::new("stdout");
+        let mut err = LineSplitter::new("stderr");
         for number in 0..20 {
-            let cutter = if number % 2 == 0 { &mut out } else { &mut err };
-            cutter.feed(format!("{number}\n").as_bytes(), &mut file);
+            let splitter = if number % 2 == 0 { &mut out } else { &mut err };
+            splitter.feed(format!("{number}\n").as_bytes(), &mut file);
         }
+
         let read = |query: LogQuery| all(&mut LogReader::open(path.clone(), query).unwrap());
         let default = LogQuery::default();
         assert_eq!(read(default.clone()).len(), 20);
         assert_eq!(read(LogQuery { tail: Some(9), ..default.clone() })[0], "11");
         assert_eq!(read(LogQuery { tail: Some(4), stderr: false, ..default.clone() }), ["16", "18"]);
+
         let mut reader = LogReader::open(path.clone(), default.clone()).unwrap();
         let mut lines = Vec::new();
         while lines.len() < 20 {
             lines.extend(reader.read().unwrap());
         }
-        let (since, until) = (Some(lines[5].time.clone()), Some(lines[15].time.clone()));
+        let since = Some(lines[5].time.clone());
+        let until = Some(lines[15].time.clone());
         assert_eq!(read(LogQuery { since, until, ..default })[0], "5");
     }
 }

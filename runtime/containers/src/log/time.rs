@@ -1,10 +1,10 @@
-//! Times in logs: RFC 3339 in UTC with nine digits of nanoseconds, so that they sort as text.
+//! Formats log timestamps as RFC 3339 in UTC. They always have nine fractional digits, so they sort as text.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use time::OffsetDateTime;
 
-/// Renders a time as `2024-02-29T12:34:56.000000789Z`. Times before 1970 become 1970.
+/// Formats a time as `2024-02-29T12:34:56.000000789Z`. Earlier times than 1970 are clamped to the Unix epoch.
 pub fn rfc3339(time: SystemTime) -> String {
     let at = OffsetDateTime::from(time.max(UNIX_EPOCH));
     let (year, month, day) = at.to_calendar_date();
@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_rendered_as_docker_does() {
+    fn timestamps_match_docker_format() {
         let at = |seconds, nanos| rfc3339(UNIX_EPOCH + Duration::new(seconds, nanos));
         assert_eq!(at(0, 0), "1970-01-01T00:00:00.000000000Z");
         assert_eq!(at(1_709_210_096, 789), "2024-02-29T12:34:56.000000789Z");

@@ -1,6 +1,7 @@
-//! `runc` or `crun` as the OCI runtime, by the command line that both have (github.com/opencontainers/runc, man/).
+//! Uses `runc` or `crun` as the OCI runtime. Both have the command line described in runc's manual pages.
 //!
-//! The program exits when the container's processes are made. They then become children of the shim, a subreaper.
+//! The program exits after it has created the container's processes. The shim is a subreaper, so those processes
+//! become its children.
 
 use std::fs;
 use std::io;
@@ -16,7 +17,7 @@ use super::{ExecCommand, Streams};
 const PID_FILE: &str = "pid";
 const ERROR_LOG: &str = "runtime.log";
 
-/// Most bytes of the program's own error in a message.
+/// Maximum number of bytes of the program's error text to include in a message.
 const ERROR_BYTES_MAX: usize = 600;
 
 /// A container between `create` and `start`.
@@ -56,20 +57,23 @@ fn base(runtime: &Path) -> Command {
 fn run(runtime: &Path, mut command: Command, streams: &Streams, id: &str) -> Result<Pid, Failure> {
     let failed = Failure::doing(FailureKind::Host, "open the streams of the container");
     let _ = fs::remove_file(PID_FILE);
+
     match streams.cloned_pipes().map_err(failed)? {
         Some([stdin, stdout, stderr]) => command.stdin(stdin).stdout(stdout).stderr(stderr),
         None => {
-            // By its name in the bundle: the whole path may be longer than a socket's address can hold.
+            // Pass the relative name, because the absolute path may be too long for a socket address.
             let socket = streams.console().unwrap_or_default();
             command.arg("--console-socket").arg(socket.file_name().unwrap_or_default());
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null())
         }
     };
+
     command.arg(id);
     finish(runtime, command)?;
+
     let text = fs::read_to_string(PID_FILE).unwrap_or_default();
     let pid = text.trim().parse().ok().filter(|pid| *pid > 1);
-    pid.map(Pid::from_raw).ok_or_else(|| Failure::host(format!("{} named no process", runtime.display())))
+    pid.map(Pid::from_raw).ok_or_else(|| Failure::host(format!("{} did not write a valid PID file", runtime.display())))
 }
 
 fn finish(runtime: &Path, mut command: Command) -> Result<(), Failure> {
@@ -80,7 +84,7 @@ fn finish(runtime: &Path, mut command: Command) -> Result<(), Failure> {
     if status.success() { Ok(()) } else { Err(explain(runtime, &last_error())) }
 }
 
-/// The last error in the program's log, which is one JSON value per line.
+/// Returns the last message in the program's log, which has one JSON object per line.
 fn last_error() -> String {
     let log = fs::read(ERROR_LOG).unwrap_or_default();
     let text = String::from_utf8_lossy(&log);
@@ -88,6 +92,7 @@ fn last_error() -> String {
         let line: serde_json::Value = serde_json::from_str(line).ok()?;
         line["msg"].as_str().map(str::to_owned)
     });
+
     let mut error = messages.next_back().unwrap_or_else(|| text.trim().to_owned());
     while error.len() > ERROR_BYTES_MAX {
         error.pop();
@@ -95,7 +100,7 @@ fn last_error() -> String {
     error
 }
 
-/// Classifies a failure as Docker does, by the words that both programs use.
+/// Classifies a failure as Docker does, by matching phrases that both programs use.
 fn explain(runtime: &Path, error: &str) -> Failure {
     let lower = error.to_lowercase();
     let has = |text: &str| lower.contains(text);
@@ -108,6 +113,7 @@ fn explain(runtime: &Path, error: &str) -> Failure {
     } else {
         FailureKind::Host
     };
+
     Failure::new(kind, format!("{}: {error}", runtime.display()))
 }
 
@@ -116,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_of_runc_and_crun_become_dockers_exit_codes() {
+    fn errors_map_to_docker_exit_codes() {
         let code = |error| explain(Path::new("runc"), error).kind.exit_code();
         assert_eq!(code("exec: \"foo\": executable file not found in $PATH"), 127);
         assert_eq!(code("executable file `foo` not found in $PATH: No such file or directory"), 127);

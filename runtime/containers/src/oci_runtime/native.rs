@@ -1,4 +1,6 @@
-//! libcontainer as the OCI runtime: this process makes namespaces, cgroups and mounts itself. It must have one thread.
+//! Uses libcontainer as the OCI runtime.
+//!
+//! The shim creates the namespaces, cgroups and mounts itself, and must be single-threaded.
 
 use std::fs;
 use std::io;
@@ -23,7 +25,7 @@ pub(super) struct NativeStart {
     report: ReportPipe,
 }
 
-/// Creates the container of the bundle in the working directory.
+/// Creates the container from the bundle in the working directory.
 pub(super) fn create(
     spec: &ContainerSpec,
     streams: &Streams,
@@ -31,22 +33,25 @@ pub(super) fn create(
 ) -> Result<(Pid, NativeStart), Failure> {
     let failed = Failure::doing(FailureKind::Host, "open the pipes of the container");
     let (mut report, reporting) = ReportPipe::open().map_err(&failed)?;
+
     let payload = Payload { init: spec.init, filtered: !spec.privileges.unfiltered, identity };
     let built = builder(&spec.id, payload, streams).map_err(&failed)?.and_then(|builder| {
         let here = std::env::current_dir().map_err(LibcontainerError::OtherIO)?;
         builder.as_init(here).with_systemd(false).build()
     });
     drop(reporting);
+
     let container = built.map_err(|error| report.explain(&error))?;
     let pid = container.pid().map(|pid| Pid::from_raw(pid.as_raw()));
     let pid = pid.ok_or_else(|| Failure::host("the created container has no process"))?;
     Ok((pid, NativeStart { container, report }))
 }
 
-/// Runs a further command; returns when it is executed.
+/// Starts a command in the container and returns once it has been executed.
 pub(super) fn exec(exec: &ExecCommand<'_>) -> Result<Pid, Failure> {
     let failed = Failure::doing(FailureKind::Host, "open the pipes of the command");
     let (mut report, reporting) = ReportPipe::open().map_err(&failed)?;
+
     let payload = Payload { init: false, filtered: exec.filtered, identity: exec.identity.clone() };
     let built = builder(&exec.spec.id, payload, &exec.streams).map_err(&failed)?.and_then(|builder| {
         let tenant = builder.as_tenant().with_process(Some(&exec.process));
@@ -54,12 +59,13 @@ pub(super) fn exec(exec: &ExecCommand<'_>) -> Result<Pid, Failure> {
     });
     drop(reporting);
     remove_sockets(&exec.spec.id);
+
     let pid = built.map_err(|error| report.explain(&error))?;
     report.executed()?;
     Ok(Pid::from_raw(pid.as_raw()))
 }
 
-/// libcontainer leaves a socket behind for each command; health checks are many.
+/// Removes the socket that libcontainer leaves behind for each exec. Health checks would accumulate many of them.
 fn remove_sockets(id: &str) {
     let directory = Path::new(bundle::LIBCONTAINER).join(id);
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
@@ -73,6 +79,7 @@ fn builder(id: &str, payload: Payload, streams: &Streams) -> io::Result<Result<C
     let root = std::env::current_dir()?.join(bundle::LIBCONTAINER);
     let builder = ContainerBuilder::new(id.to_owned(), SyscallType::default()).with_root_path(root);
     let pipes = streams.cloned_pipes()?;
+
     Ok(builder.map(|builder| {
         let builder = builder.with_executor(payload).with_console_socket(streams.console());
         match pipes {

@@ -1,66 +1,76 @@
-//! Checks a [`ContainerSpec`] before anything is made from it: a valid one cannot reach another container's files.
+//! Validates a [`ContainerSpec`] before anything is created. A valid spec cannot reach another container's files.
 
 use super::super::rootfs::LAYERS_MAX;
 use super::super::{ContainerSpec, Device, ExecSpec, Mount, MountSource, capabilities, oci};
 use crate::log::FILES_MAX;
 
-/// Longest id, in characters: it is a directory, a cgroup and the head of a host name.
+/// Maximum length of an ID, which is used as a directory name, a cgroup name and the default host name.
 const ID_CHARS_MAX: usize = 64;
 
-/// Most bytes of arguments and environment together; the kernel's own limit for an `exec` is a quarter of the stack.
+/// Maximum total size of arguments and environment. The kernel's own limit is a quarter of the stack size.
 const TEXT_BYTES_MAX: usize = 1024 * 1024;
 
-/// Most bytes of arguments and environment of a further command, which is sent in one message.
+/// Maximum total size of an exec's arguments and environment, which must fit into one message to the shim.
 const EXEC_TEXT_BYTES_MAX: usize = 96 * 1024;
 
-/// Returns what is wrong with a spec, as a sentence for the operator.
+/// Validates a container spec. The error is a message for the operator.
 pub(super) fn spec(spec: &ContainerSpec) -> Result<(), String> {
     if !name(&spec.id) {
-        return Err(format!("the id {:?} is not 1 to {ID_CHARS_MAX} of a-z A-Z 0-9 _ . -", spec.id));
+        return Err(format!("the id {:?} must be 1 to {ID_CHARS_MAX} characters from a-z A-Z 0-9 _ . -", spec.id));
     }
     if spec.layers.is_empty() || spec.layers.len() > LAYERS_MAX {
-        return Err(format!("{} layers, not 1 to {LAYERS_MAX}", spec.layers.len()));
+        return Err(format!("the image has {} layers, but must have 1 to {LAYERS_MAX}", spec.layers.len()));
     }
     if let Some(layer) = spec.layers.iter().find(|layer| !layer.is_absolute()) {
         return Err(format!("the layer {} is not an absolute path", layer.display()));
     }
+
     command(&spec.args, &spec.env, &spec.cwd, TEXT_BYTES_MAX)?;
     if spec.hostname.len() > ID_CHARS_MAX || spec.hostname.contains(['\0', '\n']) {
         return Err(format!("{:?} is not a host name", spec.hostname));
     }
     if spec.hosts.iter().any(|(_, name)| name.contains(['\n', '\0'])) {
-        return Err("a name in the hosts holds a line break".to_owned());
+        return Err("an entry for /etc/hosts contains a line break or a NUL byte".to_owned());
     }
+
     let parent: Vec<&str> = spec.cgroup_parent.split('/').collect();
     if parent.len() > 8 || !parent.iter().all(|part| name(part)) {
         return Err(format!("the cgroup parent {:?} is not a relative path of plain names", spec.cgroup_parent));
     }
-    spec.mounts.iter().try_for_each(mount)?;
-    let follower = spec.mounts.iter().find(|mount| matches!(mount.source, MountSource::BindSlave(_)));
-    if let Some(mount) = follower.filter(|_| spec.user_namespace.is_some()) {
+
+    for requested in &spec.mounts {
+        mount(requested)?;
+    }
+    let slave_mount = spec.mounts.iter().find(|mount| matches!(mount.source, MountSource::BindSlave(_)));
+    if let Some(mount) = slave_mount
+        && spec.user_namespace.is_some()
+    {
         return Err(format!(
-            "the bind at {} follows its node's mounts (bind-propagation=rslave), and what comes later cannot be mapped into a \
-            user namespace: leave out rslave, or --userns private",
+            "the bind mount at {} uses bind-propagation=rslave, but propagated mounts cannot be mapped into a user \
+             namespace; remove either rslave or --userns private",
             mount.target
         ));
     }
-    spec.devices.iter().try_for_each(device)?;
+    for requested in &spec.devices {
+        device(requested)?;
+    }
+
     privileges(spec)?;
     settings(spec)?;
     limits(spec)
 }
 
-/// Returns what is wrong with a further command.
+/// Validates an exec command. The error is a message for the operator.
 pub(super) fn exec(exec: &ExecSpec) -> Result<(), String> {
     command(&exec.args, &exec.env, &exec.cwd, EXEC_TEXT_BYTES_MAX)
 }
 
 fn command(args: &[String], env: &[String], cwd: &str, bytes_max: usize) -> Result<(), String> {
     if args.first().is_none_or(String::is_empty) {
-        return Err("no command: neither the service nor the image names one".to_owned());
+        return Err("no command: neither the service nor the image specifies one".to_owned());
     }
     if args.iter().chain(env).any(|text| text.contains('\0')) {
-        return Err("an argument or environment variable holds a NUL byte".to_owned());
+        return Err("an argument or environment variable contains a NUL byte".to_owned());
     }
     if args.iter().chain(env).map(String::len).sum::<usize>() > bytes_max {
         return Err(format!("arguments and environment are larger than {} KiB", bytes_max / 1024));
@@ -81,15 +91,16 @@ fn mount(mount: &Mount) -> Result<(), String> {
         return Err(format!("the mount target {:?} is not an absolute path below /", mount.target));
     }
     if parts.first() == Some(&"proc") {
-        return Err(format!("the mount target {:?} would hide what keeps the container in", mount.target));
+        return Err(format!("the mount target {:?} is in /proc, where mounts could break isolation", mount.target));
     }
+
     match &mount.source {
         MountSource::Bind(path) | MountSource::BindSlave(path) | MountSource::Volume { directory: path, .. }
             if !path.is_absolute() =>
         {
             Err(format!("the mount source {} is not an absolute path", path.display()))
         }
-        MountSource::Tmpfs { bytes_max: Some(0), .. } => Err("a tmpfs of no bytes holds nothing".to_owned()),
+        MountSource::Tmpfs { bytes_max: Some(0), .. } => Err("the size of a tmpfs must be greater than 0".to_owned()),
         MountSource::Bind(_) | MountSource::BindSlave(_) | MountSource::Volume { .. } | MountSource::Tmpfs { .. } => {
             Ok(())
         }
@@ -100,61 +111,64 @@ fn device(device: &Device) -> Result<(), String> {
     let inside = device.target.strip_prefix("/dev/").is_some_and(|rest| !rest.is_empty());
     if !device.host.is_absolute() || !inside || device.target.split('/').any(|part| part == "..") {
         return Err(format!(
-            "the device {}:{} is not a path to a path below /dev",
+            "the device {}:{} must map an absolute host path to a path below /dev",
             device.host.display(),
             device.target
         ));
     }
     if device.access.is_empty() || !device.access.chars().all(|letter| "rwm".contains(letter)) {
-        return Err(format!("the device access {:?} is not any of r, w and m", device.access));
+        return Err(format!("the device access {:?} must be a combination of r, w and m", device.access));
     }
     Ok(())
 }
 
 fn privileges(spec: &ContainerSpec) -> Result<(), String> {
     let privileges = &spec.privileges;
-    let named = privileges.cap_add.iter().chain(&privileges.cap_drop);
-    if let Some(name) = named.into_iter().find(|name| capabilities::parse(name).is_none()) {
-        return Err(format!("there is no capability {name:?}"));
+    let mut names = privileges.cap_add.iter().chain(&privileges.cap_drop);
+    if let Some(name) = names.find(|name| capabilities::parse(name).is_none()) {
+        return Err(format!("unknown capability {name:?}"));
     }
     Ok(())
 }
 
-/// Checks kernel parameters, ulimits and the log's size. Only parameters of the container's own namespaces are
-/// allowed.
+/// Validates sysctls, ulimits and log limits. Only namespaced sysctls are allowed.
 fn settings(spec: &ContainerSpec) -> Result<(), String> {
-    let of_ipc = ["shmmax", "shmall", "shmmni", "shm_rmid_forced", "msgmax", "msgmnb", "msgmni", "sem"];
-    let own = |name: &str| {
-        let ipc = name.strip_prefix("kernel.").is_some_and(|rest| of_ipc.contains(&rest));
+    let ipc_sysctls = ["shmmax", "shmall", "shmmni", "shm_rmid_forced", "msgmax", "msgmnb", "msgmni", "sem"];
+    let is_namespaced = |name: &str| {
+        let ipc = name.strip_prefix("kernel.").is_some_and(|rest| ipc_sysctls.contains(&rest));
         ipc || name.starts_with("fs.mqueue.") || name.starts_with("net.")
     };
     let plain = |text: &str| text.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-".contains(letter));
-    if let Some(name) = spec.sysctls.keys().find(|name| !own(name) || !plain(name) || name.contains("..")) {
-        return Err(format!("the sysctl {name:?} is not one that a container has for itself"));
+    if let Some(name) = spec.sysctls.keys().find(|name| !is_namespaced(name) || !plain(name) || name.contains("..")) {
+        return Err(format!(
+            "the sysctl {name:?} cannot be set per container; only network and IPC sysctls are allowed"
+        ));
     }
+
     let known = |name: &str| oci::ULIMITS.iter().any(|(known, _)| *known == name);
     if let Some(ulimit) = spec.ulimits.iter().find(|ulimit| !known(&ulimit.name) || ulimit.soft > ulimit.hard) {
         return Err(format!(
-            "the ulimit {}={}:{} is unknown, or soft is above hard",
+            "the ulimit {}={}:{} is unknown, or its soft limit exceeds its hard limit",
             ulimit.name, ulimit.soft, ulimit.hard
         ));
     }
+
     let log = spec.log;
     if !(4096..=1 << 30).contains(&log.file_bytes_max) || !(1..=FILES_MAX).contains(&log.files_max) {
-        return Err(format!("a log is 1 to {FILES_MAX} files of 4 KiB to 1 GiB"));
+        return Err(format!("the log must have 1 to {FILES_MAX} files of 4 KiB to 1 GiB each"));
     }
     Ok(())
 }
 
 fn limits(spec: &ContainerSpec) -> Result<(), String> {
     if spec.limits.memory_bytes.is_some_and(|bytes| bytes < 6 * 1024 * 1024) {
-        return Err("the memory limit is below 6 MiB, the least that Docker allows".to_owned());
+        return Err("the memory limit is below 6 MiB, the minimum that Docker allows".to_owned());
     }
     if spec.limits.nano_cpus.is_some_and(|nano| nano < 1_000_000) {
-        return Err("the CPU limit is below a thousandth of a processor".to_owned());
+        return Err("the CPU limit is below the minimum of 0.001".to_owned());
     }
     if spec.limits.pids_max == Some(0) {
-        return Err("a limit of no processes lets nothing run".to_owned());
+        return Err("the PID limit must be at least 1".to_owned());
     }
     Ok(())
 }
@@ -179,17 +193,18 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_spec_is_accepted() {
+    fn minimal_spec_is_accepted() {
         assert_eq!(spec(&valid()), Ok(()));
     }
 
     #[test]
-    fn what_could_reach_beyond_the_container_is_refused() {
+    fn unsafe_specs_are_rejected() {
         let refused = |change: fn(&mut ContainerSpec)| {
             let mut changed = valid();
             change(&mut changed);
             spec(&changed).unwrap_err()
         };
+
         assert!(refused(|spec| spec.id = "../other".to_owned()).contains("id"));
         assert!(refused(|spec| spec.id = String::new()).contains("id"));
         assert!(refused(|spec| spec.id = "x".repeat(65)).contains("id"));
@@ -213,11 +228,12 @@ mod tests {
     }
 
     #[test]
-    fn a_bind_that_follows_its_node_and_users_of_its_own_exclude_each_other() {
+    fn rslave_conflicts_with_user_namespace() {
         let source = MountSource::BindSlave("/media".into());
         let following = Mount { target: "/media".to_owned(), readonly: false, source };
         let mut both = ContainerSpec { mounts: vec![following], ..valid() };
         assert_eq!(spec(&both), Ok(()));
+
         both.user_namespace = Some(1 << 20);
         let error = spec(&both).unwrap_err();
         assert!(error.contains("rslave") && error.contains("--userns private"), "{error}");

@@ -1,7 +1,7 @@
-//! A connection from the daemon to one shim.
+//! Connects the daemon to a shim.
 //!
-//! Input: a bundle. Output: the shim's greeting, its answers, and when it ends. The socket is opened through a
-//! descriptor of the bundle, since its path may be longer than a Unix socket's address can hold.
+//! The socket is opened through a descriptor of the bundle directory, because its full path may be too long for a
+//! Unix socket address.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -19,7 +19,7 @@ use tokio::net::UnixStream;
 use super::super::bundle;
 use super::super::protocol::{Greeting, LINE_BYTES_MAX, Reply, Request, line};
 
-/// A connection to a shim, which may be dropped at any time.
+/// A connection to a shim. Dropping it does not affect the container.
 #[derive(Debug)]
 pub(super) struct ShimConnection {
     stream: UnixStream,
@@ -27,12 +27,12 @@ pub(super) struct ShimConnection {
 }
 
 impl ShimConnection {
-    /// Connects and reads the greeting. An error means that there is no shim, or that it is about to exit.
+    /// Connects and reads the greeting. An error means that the shim has exited or is about to exit.
     pub(super) async fn connect(bundle: &Path) -> io::Result<(Self, Greeting)> {
         Self::greeted(connect(bundle).await?).await
     }
 
-    /// Takes the daemon's end of the socket that a new shim has as standard input, and reads the greeting.
+    /// Wraps the daemon's end of a new shim's standard input socket, and reads the greeting.
     pub(super) async fn inherited(stream: StdUnixStream) -> io::Result<(Self, Greeting)> {
         stream.set_nonblocking(true)?;
         Self::greeted(UnixStream::from_std(stream)?).await
@@ -44,23 +44,23 @@ impl ShimConnection {
         Ok((connection, greeting))
     }
 
-    /// Takes a connection whose greeting has been read.
+    /// Wraps a connection whose greeting has already been read.
     pub(super) fn from_std(stream: StdUnixStream) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
         Ok(Self { stream: UnixStream::from_std(stream)?, received: Vec::new() })
     }
 
-    /// Waits for the shim's next message. May be cancelled.
+    /// Waits for the shim's next message. This is cancel-safe.
     pub(super) async fn next<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         self.read().await
     }
 
-    pub(super) async fn ask(&mut self, request: &Request) -> io::Result<Reply> {
+    pub(super) async fn request(&mut self, request: &Request) -> io::Result<Reply> {
         self.stream.write_all(&line(request)).await?;
         self.read().await
     }
 
-    /// Waits for the end of the shim.
+    /// Waits until the shim exits.
     pub(super) async fn closed(mut self) {
         let mut ignored = [0; 64];
         while !matches!(self.stream.read(&mut ignored).await, Ok(0) | Err(_)) {}
@@ -72,6 +72,7 @@ impl ShimConnection {
                 let line: Vec<u8> = self.received.drain(..=end).collect();
                 return Ok(serde_json::from_slice(&line)?);
             }
+
             if self.received.len() > LINE_BYTES_MAX {
                 return Err(io::ErrorKind::FileTooLarge.into());
             }
@@ -82,14 +83,16 @@ impl ShimConnection {
     }
 }
 
-/// Makes the socket on which the shim of a bundle will listen. It exists before the shim does, so that the next daemon
-/// finds every shim, also one that was just starting when this daemon was killed.
+/// Creates the socket on which a bundle's shim will listen.
+///
+/// The socket exists before the shim starts. The next daemon can therefore find every shim, even a shim that was
+/// still starting when this daemon was killed.
 pub(super) fn listen(bundle: &Path) -> io::Result<StdUnixListener> {
     let directory = open(bundle)?;
     StdUnixListener::bind(format!("/proc/self/fd/{}/{}", directory.as_raw_fd(), bundle::SOCKET))
 }
 
-/// Connects without a reactor; blocks if the shim has too many connections waiting.
+/// Connects synchronously. Blocks if the shim's listen backlog is full.
 pub(super) fn connect_std(bundle: &Path) -> io::Result<StdUnixStream> {
     let directory = open(bundle)?;
     StdUnixStream::connect(format!("/proc/self/fd/{}/{}", directory.as_raw_fd(), bundle::SOCKET))
@@ -104,15 +107,17 @@ async fn connect(bundle: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(format!("/proc/self/fd/{}/{}", directory.as_raw_fd(), bundle::SOCKET)).await
 }
 
-/// Kills a shim that does not react. Its process number comes from the open socket, and is therefore the right one.
+/// Kills an unresponsive shim. The PID comes from the socket's peer credentials, so it cannot be stale.
 pub(super) async fn kill_shim(bundle: &Path) -> io::Result<()> {
     let pid = connect(bundle).await?.peer_cred()?.pid();
     let pid = pid.filter(|pid| *pid > 1 && u32::try_from(*pid).is_ok_and(|pid| pid != std::process::id()));
-    let pid = pid.ok_or_else(|| io::Error::other("the shim has no process number here"))?;
-    // Until the shim has taken the socket over, this is the process that made it: perhaps a daemon that ended since.
+    let pid = pid.ok_or_else(|| io::Error::other("the shim's PID is not known in this PID namespace"))?;
+
+    // Until the shim calls `listen`, the credentials name the daemon that created the socket, which may have exited.
     let command = std::fs::read(format!("/proc/{pid}/cmdline"))?;
     if command.split(|byte| *byte == 0).nth(1) != Some(b"shim") {
-        return Err(io::Error::other("the shim has no process number yet"));
+        return Err(io::Error::other("the shim has not taken over its socket yet"));
     }
+
     Ok(kill(Pid::from_raw(pid), Signal::SIGKILL)?)
 }

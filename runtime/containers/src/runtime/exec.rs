@@ -1,6 +1,6 @@
-//! Operations on a running container: further commands, statistics, the log.
+//! Runs exec commands in a container, and reads its statistics, processes and log.
 //!
-//! Each call has its own connection to the container's shim, so that none waits for another.
+//! Each call opens its own connection to the container's shim, so that calls do not wait for each other.
 
 use std::fs::File;
 use std::io;
@@ -21,39 +21,38 @@ use super::super::{
     WindowSize, bundle, console, stats,
 };
 use super::connection::{self, ShimConnection};
-use super::{ANSWER_TIMEOUT, Handle, Runtime, check, io_error};
+use super::{Handle, REPLY_TIMEOUT, Runtime, check, io_error};
 use crate::log::{LogLine, LogQuery, LogReader};
 
-/// How long a follower of a log sleeps when there is nothing new: the first pause and, after doubling, the longest.
-const FOLLOW_PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(160));
+/// A log follower polls for new lines. The pause starts at the minimum and doubles up to the maximum.
+const FOLLOW_PAUSE_MIN: Duration = Duration::from_millis(10);
+const FOLLOW_PAUSE_MAX: Duration = Duration::from_millis(160);
 
-/// A further command in a running container.
+/// A command that was started in a running container, as with `docker exec`.
 #[derive(Debug)]
 pub struct Exec {
-    /// The command's process, as seen from the daemon.
+    /// The host PID of the command.
     pub pid: i32,
-    /// Standard input. It ends when this is dropped, unless there is a terminal.
+    /// Dropping this closes the command's standard input, unless the command has a terminal.
     pub stdin: pipe::Sender,
-    /// Standard output.
     pub stdout: ExecOutput,
-    /// Standard error. `None` with a terminal, whose output has both.
+    /// `None` with a terminal, where `stdout` carries both streams.
     pub stderr: Option<ExecOutput>,
-    /// The terminal, apart from the streams so that each may be used by another task.
+    /// The terminal is separate from the streams, so that different tasks can use them.
     pub terminal: ExecTerminal,
-    /// Waits for the command to end.
     pub end: ExecEnd,
 }
 
-/// How a further command ended.
+/// The result of an exec command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExecExit {
-    /// The exit status; 128 + the number for a signal.
+    /// The exit status, or 128 + N after signal N.
     pub code: i32,
-    /// The signal that ended it, if one did.
+    /// The signal that killed the command, if any.
     pub signal: Option<i32>,
 }
 
-/// The reading end of a command's output. It ends when a terminal is hung up.
+/// The read end of a command's output. A terminal hangup is reported as EOF.
 #[derive(Debug)]
 pub struct ExecOutput(pipe::Receiver);
 
@@ -70,11 +69,11 @@ impl AsyncRead for ExecOutput {
     }
 }
 
-/// The terminal of a further command, if it has one. It is hung up when this and the streams are dropped.
+/// The terminal of an exec command, if any. The terminal hangs up when this value and the streams are dropped.
 #[derive(Debug)]
 pub struct ExecTerminal(Option<OwnedFd>);
 
-/// Waits for the end of a further command.
+/// A handle for waiting until an exec command exits.
 #[derive(Debug)]
 pub struct ExecEnd(ShimConnection);
 
@@ -84,7 +83,7 @@ impl Exec {
         self.terminal.resize(size)
     }
 
-    /// Waits for the command to end, as [`ExecEnd::exit`].
+    /// Waits for the command to exit. See [`ExecEnd::exit`].
     pub async fn exit(&mut self) -> ExecExit {
         self.end.exit().await
     }
@@ -104,8 +103,9 @@ impl ExecTerminal {
 }
 
 impl ExecEnd {
-    /// Waits for the end. If the container ends first, the command counts as killed. May be cancelled, and called
-    /// again until it has returned.
+    /// Waits for the command to exit. If the container exits first, the command is reported as killed.
+    ///
+    /// This is cancel-safe, but must not be called again after it has returned.
     pub async fn exit(&mut self) -> ExecExit {
         match self.0.next::<Reply>().await {
             Ok(Reply::ExecEnded { code, signal }) => ExecExit { code, signal },
@@ -114,7 +114,7 @@ impl ExecEnd {
     }
 }
 
-/// Lines of a container's log as they come; see [`Runtime::logs`].
+/// A stream of lines from a container's log. See [`Runtime::logs`].
 #[derive(Debug)]
 pub struct LogStream {
     reader: Option<LogReader>,
@@ -123,13 +123,14 @@ pub struct LogStream {
 }
 
 impl LogStream {
-    /// Returns the next lines, at least one; `None` at the end: at once, or when following, when the container has
-    /// ended. Not to be called again after a call that was cancelled.
+    /// Returns the next non-empty batch of lines, or `None` at the end of the log. When following, the log ends when
+    /// the container exits. This is not cancel-safe: do not call it again after a cancelled call.
     pub async fn next(&mut self) -> Option<io::Result<Vec<LogLine>>> {
-        let mut pause = FOLLOW_PAUSES.0;
+        let mut pause = FOLLOW_PAUSE_MIN;
         loop {
-            // Checked before reading: once the end is known, everything has been written.
+            // Check before reading. If the container has already exited, the read sees all of its output.
             let ended = !self.follow || self.handle.exit().is_some();
+
             let mut reader = self.reader.take()?;
             let read = tokio::task::spawn_blocking(move || {
                 let lines = reader.read();
@@ -142,26 +143,29 @@ impl LogStream {
                 }
                 Err(error) => Err(io::Error::other(error)),
             };
+
             match lines {
                 Ok(lines) if lines.is_empty() && ended => return None,
                 Ok(lines) if lines.is_empty() => {}
                 lines => return Some(lines),
             }
+
             let _ = timeout(pause, self.handle.exited()).await;
-            pause = (pause * 2).min(FOLLOW_PAUSES.1);
+            pause = (pause * 2).min(FOLLOW_PAUSE_MAX);
         }
     }
 }
 
 impl Runtime {
-    /// Runs a further command in a running container. Returns when it is executed, or with the reason why it cannot
-    /// be; `size` is that of its terminal, if it gets one.
+    /// Starts a command in a running container. Returns once the command has been executed or has failed to execute.
+    /// `size` is the initial size of the command's terminal, if it has one.
     pub async fn exec(&self, id: &str, spec: &ExecSpec, size: Option<WindowSize>) -> Result<Exec, StartError> {
         check::exec(spec).map_err(StartError::Invalid)?;
         let handle = self.find(id).ok_or_else(|| StartError::Missing(id.to_owned()))?;
         if !matches!(handle.phase.borrow().state, ContainerState::Running { .. }) {
             return Err(StartError::NotRunning(id.to_owned()));
         }
+
         let failed = |source| StartError::Io { doing: format!("run a command in container {id}"), source };
         let spec = spec.clone();
         let started = tokio::task::spawn_blocking(move || start_exec(&handle, spec, size)).await;
@@ -171,12 +175,12 @@ impl Runtime {
         }
     }
 
-    /// Signals a command started by [`exec`](Self::exec). Nothing happens if it has ended.
+    /// Signals a command that was started by [`exec`](Self::exec). Does nothing if the command has exited.
     pub async fn signal_exec(&self, id: &str, pid: i32, signal: i32) -> Result<(), RuntimeError> {
         self.request_done(id, Request::SignalExec { pid, signal }).await
     }
 
-    /// Reads the resource usage of a container that has not ended.
+    /// Reads the resource usage of a container that has not exited.
     pub async fn stats(&self, id: &str) -> Result<Stats, RuntimeError> {
         match self.request(id, Request::Stats).await? {
             Reply::Stats(stats) => Ok(*stats),
@@ -184,7 +188,7 @@ impl Runtime {
         }
     }
 
-    /// Lists the processes of a container, ordered by their numbers.
+    /// Lists the processes of a container, ordered by PID.
     pub async fn processes(&self, id: &str) -> Result<Vec<ContainerProcess>, RuntimeError> {
         match self.request(id, Request::Processes).await? {
             Reply::Processes(pids) => Ok(pids.into_iter().filter_map(stats::process).collect()),
@@ -194,17 +198,19 @@ impl Runtime {
 
     /// Reads a container's output, line by line in the order in which it was written.
     pub async fn logs(&self, id: &str, query: LogQuery) -> Result<LogStream, RuntimeError> {
-        let handle = self.found(id)?;
-        let (path, follow) = (handle.bundle.join(bundle::LOG), query.follow);
+        let handle = self.require(id)?;
+        let path = handle.bundle.join(bundle::LOG);
+        let follow = query.follow;
+
         let failed = io_error(format!("read the log of container {id}"));
         let opened = tokio::task::spawn_blocking(move || LogReader::open(path, query)).await;
         let reader = opened.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(failed)?;
         Ok(LogStream { reader: Some(reader), follow, handle })
     }
 
-    /// Reads what a container was made from.
+    /// Reads the spec that a container was created with.
     pub async fn spec(&self, id: &str) -> Result<ContainerSpec, RuntimeError> {
-        let path = self.found(id)?.bundle.clone();
+        let path = self.require(id)?.bundle.clone();
         let read = tokio::task::spawn_blocking(move || bundle::read(&path, bundle::SPEC)).await;
         let failed = io_error(format!("read the spec of container {id}"));
         read.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(failed)
@@ -219,11 +225,12 @@ impl Runtime {
         {
             lines.extend(batch.map_err(io_error(format!("read the log of container {id}")))?);
         }
+
         lines.truncate(lines_max);
         Ok(lines)
     }
 
-    /// Makes a request that is answered by [`Reply::Done`].
+    /// Sends a request whose expected reply is [`Reply::Done`].
     pub(super) async fn request_done(&self, id: &str, request: Request) -> Result<(), RuntimeError> {
         match self.request(id, request).await? {
             Reply::Done => Ok(()),
@@ -232,12 +239,12 @@ impl Runtime {
     }
 
     async fn request(&self, id: &str, request: Request) -> Result<Reply, RuntimeError> {
-        let handle = self.found(id)?;
+        let handle = self.require(id)?;
         let refused = |reason: &str| RuntimeError::Shim { id: id.to_owned(), reason: reason.to_owned() };
-        match timeout(ANSWER_TIMEOUT, handle.ask(&request)).await {
+        match timeout(REPLY_TIMEOUT, handle.request(&request)).await {
             Ok(Ok(reply)) => Ok(reply),
-            Ok(Err(_)) => Err(refused("is gone: the container has ended")),
-            Err(_) => Err(refused("does not answer")),
+            Ok(Err(_)) => Err(refused("has exited together with the container")),
+            Err(_) => Err(refused("is not responding")),
         }
     }
 }
@@ -245,7 +252,7 @@ impl Runtime {
 pub(super) fn unexpected(id: &str, reply: Reply) -> RuntimeError {
     let reason = match reply {
         Reply::Refused(reason) => reason,
-        reply => format!("gave an answer to another question: {reply:?}"),
+        reply => format!("sent an unexpected reply: {reply:?}"),
     };
     RuntimeError::Shim { id: id.to_owned(), reason }
 }
@@ -262,18 +269,22 @@ enum ExecStreams {
     Terminal(OwnedFd),
 }
 
-/// Asks the shim to start a command. Blocks: tokio's sockets cannot send descriptors.
+/// Asks the shim to start a command. This blocks, because tokio's sockets cannot send descriptors.
 fn start_exec(handle: &Handle, spec: ExecSpec, size: Option<WindowSize>) -> io::Result<Result<StartedExec, Failure>> {
     let stream = connect(handle)?;
     let tty = spec.tty;
     let request = line(&Request::Exec { spec, size });
+
     let (stdin_end, stdin) = io::pipe()?;
     let (stdout, stdout_end) = io::pipe()?;
     let (stderr, stderr_end) = io::pipe()?;
     let ends = [stdin_end.as_fd(), stdout_end.as_fd(), stderr_end.as_fd()];
     console::send(&stream, &request, if tty { &[] } else { &ends })?;
-    drop((stdin_end, stdout_end, stderr_end));
-    let streams = match read_reply(&stream)? {
+    drop(stdin_end);
+    drop(stdout_end);
+    drop(stderr_end);
+
+    let (pid, streams) = match read_reply(&stream)? {
         (Reply::Executed { pid }, None) if !tty => {
             let streams = ExecStreams::Pipes { stdin: stdin.into(), stdout: stdout.into(), stderr: stderr.into() };
             (pid, streams)
@@ -283,15 +294,15 @@ fn start_exec(handle: &Handle, spec: ExecSpec, size: Option<WindowSize>) -> io::
         (Reply::Refused(reason), _) => {
             return Ok(Err(Failure::new(FailureKind::Host, format!("the container {reason}"))));
         }
-        _ => return Err(io::Error::other("the shim gave an answer to another question")),
+        _ => return Err(io::Error::other("the shim sent an unexpected reply")),
     };
-    Ok(Ok(StartedExec { pid: streams.0, streams: streams.1, stream }))
+    Ok(Ok(StartedExec { pid, streams, stream }))
 }
 
 pub(super) fn connect(handle: &Handle) -> io::Result<StdUnixStream> {
     let stream = connection::connect_std(&handle.bundle)?;
-    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
-    // The handle knows already what the greeting says.
+    stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    // Skip the greeting. The handle already knows the container's state.
     let _ = read_line(&stream)?;
     Ok(stream)
 }
@@ -301,23 +312,26 @@ pub(super) fn read_reply(stream: &StdUnixStream) -> io::Result<(Reply, Option<Ow
     Ok((serde_json::from_slice(&text)?, descriptor))
 }
 
-/// Reads one line, byte by byte, so that what follows it stays in the socket for tokio.
+/// Reads one line, one byte at a time, so that later messages stay in the socket for tokio to read.
 fn read_line(stream: &StdUnixStream) -> io::Result<(Vec<u8>, Option<OwnedFd>)> {
-    let (mut text, mut descriptor) = (Vec::new(), None);
+    let mut text = Vec::new();
+    let mut descriptor = None;
     let mut byte = [0];
-    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    let deadline = Instant::now() + REPLY_TIMEOUT;
+
     while text.last() != Some(&b'\n') {
         let (length, mut descriptors) = match console::receive(stream, &mut byte) {
-            // The kernel does not resume a read that has a timeout after a signal, such as that of a child's end.
+            // The kernel does not restart a read that has a timeout after a signal such as SIGCHLD.
             Err(error) if error.kind() == io::ErrorKind::Interrupted && Instant::now() < deadline => continue,
             Err(error) if matches!(error.kind(), io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock) => {
-                return Err(io::Error::new(io::ErrorKind::TimedOut, "its shim does not answer"));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "its shim is not responding"));
             }
             received => received?,
         };
         if length == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         text.push(byte[0]);
         descriptor = descriptors.pop().or(descriptor);
         if text.len() > super::super::protocol::LINE_BYTES_MAX {
@@ -331,6 +345,7 @@ impl StartedExec {
     fn into_exec(self) -> io::Result<Exec> {
         self.stream.set_read_timeout(None)?;
         let connection = ShimConnection::from_std(self.stream)?;
+
         match self.streams {
             ExecStreams::Pipes { stdin, stdout, stderr } => Ok(Exec {
                 pid: self.pid,
@@ -352,18 +367,18 @@ impl StartedExec {
     }
 }
 
-/// Opens a descriptor for writing. A terminal is not a pipe, but behaves like one.
+/// Wraps a descriptor for asynchronous writing. A terminal is not a pipe, but it can be used in the same way.
 pub(super) fn sender(descriptor: OwnedFd) -> io::Result<pipe::Sender> {
-    not_blocking(&descriptor)?;
+    set_nonblocking(&descriptor)?;
     pipe::Sender::from_file_unchecked(File::from(descriptor))
 }
 
 pub(super) fn receiver(descriptor: OwnedFd) -> io::Result<ExecOutput> {
-    not_blocking(&descriptor)?;
+    set_nonblocking(&descriptor)?;
     Ok(ExecOutput(pipe::Receiver::from_file_unchecked(File::from(descriptor))?))
 }
 
-fn not_blocking(descriptor: &OwnedFd) -> io::Result<()> {
+fn set_nonblocking(descriptor: &OwnedFd) -> io::Result<()> {
     let flags = nix::fcntl::OFlag::O_NONBLOCK;
     nix::fcntl::fcntl(descriptor, nix::fcntl::FcntlArg::F_SETFL(flags))?;
     Ok(())

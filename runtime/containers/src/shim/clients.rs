@@ -1,4 +1,4 @@
-//! The connections to a shim: bytes and descriptors in, replies out. The shim never waits for a client.
+//! Handles client connections to the shim. The sockets are non-blocking, so the shim never waits for a client.
 
 use std::io::{self, Write as _};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -9,7 +9,6 @@ use serde::Serialize;
 use super::super::console;
 use super::super::protocol::{LINE_BYTES_MAX, Request, line};
 
-/// A connection to the shim.
 pub(super) struct Client {
     stream: UnixStream,
     received: Vec<u8>,
@@ -17,7 +16,7 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Takes a new connection and sends the greeting.
+    /// Wraps a new connection and sends the greeting.
     pub(super) fn greet<T: Serialize>(stream: UnixStream, greeting: &T) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
         let mut client = Self { stream, received: Vec::new(), descriptors: Vec::new() };
@@ -25,7 +24,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Reads what has arrived. After an error, the client must be dropped.
+    /// Reads all available data. After an error, the client must be dropped.
     pub(super) fn receive(&mut self) -> io::Result<()> {
         let mut buffer = [0; 4096];
         loop {
@@ -38,6 +37,7 @@ impl Client {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 Err(error) => return Err(error),
             }
+
             if self.received.len() > LINE_BYTES_MAX || self.descriptors.len() > console::DESCRIPTORS_MAX {
                 return Err(io::ErrorKind::FileTooLarge.into());
             }
@@ -63,7 +63,7 @@ impl Client {
         console::send(&self.stream, &line(reply), &descriptor.into_iter().collect::<Vec<_>>())
     }
 
-    /// Returns the same connection once more, for a later reply.
+    /// Duplicates the connection, so that a reply can be sent later.
     pub(super) fn clone_stream(&self) -> io::Result<UnixStream> {
         self.stream.try_clone()
     }
@@ -73,7 +73,7 @@ impl Client {
     }
 }
 
-/// Sends a reply on a connection whose client may be gone.
+/// Sends a reply and ignores errors, because the client may have disconnected.
 pub(super) fn send_reply<T: Serialize>(mut stream: &UnixStream, reply: &T) {
     let _ = stream.write_all(&line(reply));
 }

@@ -1,4 +1,4 @@
-//! Further commands in the running container: starts them for clients, and reports their ends.
+//! Starts exec commands in the running container and reports their exits to the clients.
 
 use std::fs;
 use std::io;
@@ -13,14 +13,14 @@ use super::super::oci_runtime::{ExecCommand, OciRuntime, Streams};
 use super::super::protocol::{Failure, Reply};
 use super::super::{ExecSpec, FailureKind, WindowSize, bundle, oci};
 use super::clients::{Client, send_reply};
-use super::make::{Container, absolute, open_root, resolve_user};
+use super::create::{Container, absolute, open_root, resolve_user};
 
-/// The running commands, and the connections on which their ends are reported.
+/// The running commands, each with the connection that waits for its exit.
 #[derive(Default)]
 pub(super) struct Execs(Vec<(Pid, UnixStream)>);
 
 impl Execs {
-    /// Starts a command and answers the client. After an error, the client must be dropped.
+    /// Starts a command and replies to the client. After an error, the client must be dropped.
     pub(super) fn start(
         &mut self,
         container: &Container,
@@ -30,7 +30,7 @@ impl Execs {
         size: Option<WindowSize>,
     ) -> io::Result<()> {
         let streams = client.take_descriptors();
-        match run(container, oci_runtime, (spec, size), streams) {
+        match run(container, oci_runtime, spec, size, streams) {
             Ok((pid, terminal)) => {
                 self.0.push((pid, client.clone_stream()?));
                 client.reply(&Reply::Executed { pid: pid.as_raw() }, terminal.as_ref().map(AsFd::as_fd))
@@ -39,7 +39,7 @@ impl Execs {
         }
     }
 
-    /// Reports the end of a command, if `pid` is one.
+    /// Reports an exit to the waiting client. Does nothing if `pid` is not an exec command.
     pub(super) fn ended(&mut self, pid: Pid, code: i32, signal: Option<i32>) {
         let Some(index) = self.0.iter().position(|(known, _)| *known == pid) else { return };
         let (_, stream) = self.0.swap_remove(index);
@@ -54,7 +54,8 @@ impl Execs {
 fn run(
     container: &Container,
     oci_runtime: &OciRuntime,
-    (exec, size): (&ExecSpec, Option<WindowSize>),
+    exec: &ExecSpec,
+    size: Option<WindowSize>,
     streams: Vec<OwnedFd>,
 ) -> Result<(Pid, Option<OwnedFd>), Failure> {
     let spec = &container.spec;
@@ -64,18 +65,25 @@ fn run(
     } else {
         resolve_user(&root, spec, &exec.user, &[])?
     };
+
     let failed = Failure::doing(FailureKind::Host, "prepare the command");
     let streams = streams_of(exec.tty, streams).map_err(&failed)?;
-    streams.give_to(spec.host_id(user.uid)).map_err(&failed)?;
+    streams.set_owner(spec.host_id(user.uid)).map_err(&failed)?;
+
     let mut process = oci::exec_process(spec, exec, size, &user, &container.host);
-    // As for the container's own command. Its terminal does not exist yet, so that this process cannot set its owner.
-    let identity = (*oci_runtime == OciRuntime::Native)
-        .then(|| Identity::defer(&mut process, (spec, &user, &container.host), container.namespace.as_ref()));
-    let identity = identity.transpose().map_err(&failed)?;
+    // The terminal does not exist yet, so the new process must set its owner and then switch users itself.
+    let identity = if *oci_runtime == OciRuntime::Native {
+        let namespace = container.namespace.as_ref();
+        Some(Identity::defer(&mut process, spec, &user, &container.host, namespace).map_err(&failed)?)
+    } else {
+        None
+    };
     fs::write(bundle::EXEC_PROCESS, process.to_string()).map_err(&failed)?;
+
     let filtered = !(spec.privileges.unfiltered || exec.privileged);
     let command = ExecCommand { spec, process: absolute(bundle::EXEC_PROCESS)?, streams, filtered, identity };
     let started = oci_runtime.exec(&command);
+
     let _ = fs::write("/proc/self/oom_score_adj", container.host.oom_score_adj.to_string());
     let _ = fs::remove_file(bundle::EXEC_PROCESS);
     started
@@ -87,6 +95,6 @@ fn streams_of(tty: bool, descriptors: Vec<OwnedFd>) -> io::Result<Streams> {
     }
     match <[OwnedFd; 3]>::try_from(descriptors) {
         Ok([stdin, stdout, stderr]) => Ok(Streams::Pipes { stdin, stdout, stderr }),
-        Err(_) => Err(io::Error::new(io::ErrorKind::InvalidInput, "the request came without its three streams")),
+        Err(_) => Err(io::Error::new(io::ErrorKind::InvalidInput, "the request must carry three stream descriptors")),
     }
 }

@@ -1,6 +1,4 @@
-//! The shim's loop: writes output to the log and answers requests until the container's process has ended.
-//!
-//! Input: a created container and its daemon's connection. Output: its [`Exit`], from `waitpid`.
+//! Runs the shim's event loop, which logs output and serves requests until the container's process exits.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -20,17 +18,17 @@ use super::super::oci_runtime::OciRuntime;
 use super::super::protocol::{Failure, Greeting, Reply, Request};
 use super::super::{Exit, WindowSize, bundle, console, stats};
 use super::clients::Client;
+use super::create::Container;
 use super::exec::Execs;
 use super::lease::{self, LeaseWatch};
-use super::make::Container;
 use super::now_ms;
 use super::taps::Taps;
-use crate::log::{LineCutter, LogFile};
+use crate::log::{LineSplitter, LogFile};
 
-/// Most connections at the same time. A daemon needs two or three, and one for each exec.
+/// Maximum number of open connections. A daemon needs two or three, plus one per exec.
 const CLIENTS_MAX: usize = 256;
 
-/// Bytes of output per read: a quarter of a pipe, so that two busy streams take turns.
+/// Bytes of output per read. This is a quarter of a pipe's capacity, so that two busy streams alternate.
 const READ_BYTES: usize = 16 * 1024;
 
 enum State {
@@ -38,7 +36,7 @@ enum State {
     Running {
         started_at_ms: u64,
     },
-    /// The command could not be executed, and the process is about to end.
+    /// The command could not be executed, and the process is about to exit.
     Failed(Failure),
 }
 
@@ -57,17 +55,17 @@ struct Shim<'a> {
 
 struct Output {
     pipe: File,
-    lines: LineCutter,
+    lines: LineSplitter,
     taps: Taps,
 }
 
-/// How a container ended. The connections stay open until the shim has cleaned up: their end reports that.
+/// The container's exit, and the connections. Closing the connections tells the daemon that cleanup is complete.
 pub(super) struct Served {
     pub(super) exit: Exit,
     _clients: Vec<Client>,
 }
 
-/// Serves until the container's process has ended.
+/// Serves requests until the container's process exits.
 pub(super) fn serve(
     mut container: Container,
     listener: &UnixListener,
@@ -75,17 +73,33 @@ pub(super) fn serve(
     cgroup: &Cgroup,
     oci_runtime: &OciRuntime,
 ) -> io::Result<Served> {
-    // Nothing but SIGKILL ends a shim before its container.
+    // Block all signals, so that only SIGKILL can stop the shim before its container exits.
     SigSet::all().thread_block()?;
     let children =
         SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?;
     listener.set_nonblocking(true)?;
-    let outputs = container.outputs.drain(..).map(output).collect::<io::Result<Vec<_>>>()?;
+
+    let mut outputs = Vec::new();
+    for (pipe, stream) in container.outputs.drain(..) {
+        outputs.push(Output::new(pipe, stream)?);
+    }
     let log = LogFile::create(bundle::LOG.into(), container.spec.log);
-    let (pid, state, execs) = (container.init_process.pid, State::Created, Execs::default());
+    let pid = container.init_process.pid;
     let lease = container.spec.lease.clone().map(LeaseWatch::new);
-    let mut shim = Shim { container, pid, state, log, outputs, clients: Vec::new(), execs, cgroup, oci_runtime, lease };
+    let mut shim = Shim {
+        container,
+        pid,
+        state: State::Created,
+        log,
+        outputs,
+        clients: Vec::new(),
+        execs: Execs::default(),
+        cgroup,
+        oci_runtime,
+        lease,
+    };
     shim.greet(daemon);
+
     let status = loop {
         let ready = shim.wait(&children, listener)?;
         if ready.children {
@@ -94,26 +108,23 @@ pub(super) fn serve(
                 break status;
             }
         }
+
         if let Some(signal) = shim.lease.as_mut().and_then(LeaseWatch::check) {
-            // The next daemon need not report this end. On a full disk it does.
+            // The next daemon does not need to report this exit. If the disk is full, it reports the exit anyway.
             let _ = File::create(bundle::ACKNOWLEDGED);
-            // Fails if the container has just ended.
+            // This fails if the container has just exited.
             let _reply = shim.signal(signal);
         }
+
         shim.read_outputs();
         if ready.listener {
             shim.accept(listener);
         }
         shim.serve_clients();
     };
-    shim.read_outputs_to_their_end();
-    Ok(Served { exit: shim.exit(status, cgroup.oom_kills() > 0), _clients: shim.clients })
-}
 
-fn output((pipe, stream): (OwnedFd, &'static str)) -> io::Result<Output> {
-    let pipe = File::from(pipe);
-    fcntl(&pipe, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-    Ok(Output { pipe, lines: LineCutter::new(stream), taps: Taps::default() })
+    shim.drain_outputs();
+    Ok(Served { exit: shim.exit(status, cgroup.oom_kills() > 0), _clients: shim.clients })
 }
 
 struct Ready {
@@ -122,22 +133,25 @@ struct Ready {
 }
 
 impl Shim<'_> {
-    /// Sleeps until there is something to do. The streams do not block, so that trying each of them is cheap.
+    /// Blocks until a descriptor is ready. The streams are non-blocking, so the caller can simply try all of them.
     fn wait(&self, children: &SignalFd, listener: &UnixListener) -> io::Result<Ready> {
         let mut descriptors =
             vec![PollFd::new(children.as_fd(), PollFlags::POLLIN), PollFd::new(listener.as_fd(), PollFlags::POLLIN)];
         descriptors.extend(self.outputs.iter().map(|output| PollFd::new(output.pipe.as_fd(), PollFlags::POLLIN)));
         descriptors.extend(self.clients.iter().map(|client| PollFd::new(client.as_fd(), PollFlags::POLLIN)));
-        let most = PollTimeout::try_from(lease::CHECK_INTERVAL).unwrap_or(PollTimeout::NONE);
-        match poll(&mut descriptors, if self.lease.is_some() { most } else { PollTimeout::NONE }) {
+
+        let lease_interval = PollTimeout::try_from(lease::CHECK_INTERVAL).unwrap_or(PollTimeout::NONE);
+        let timeout = if self.lease.is_some() { lease_interval } else { PollTimeout::NONE };
+        match poll(&mut descriptors, timeout) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
         }
+
         let readable = |index: usize| descriptors.get(index).and_then(PollFd::any).unwrap_or(false);
         Ok(Ready { children: readable(0), listener: readable(1) })
     }
 
-    /// Reaps ended children. Returns the status of the container's first process if that has ended.
+    /// Reaps exited children. Returns the status of the container's first process if it has exited.
     fn reap(&mut self) -> io::Result<Option<WaitStatus>> {
         loop {
             match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
@@ -159,8 +173,9 @@ impl Shim<'_> {
         let (code, signal) = match status {
             WaitStatus::Exited(_, code) => (code, None),
             WaitStatus::Signaled(_, signal, _) => (128 + signal as i32, Some(signal as i32)),
-            other => unreachable!("only ends are collected, not {other:?}"),
+            other => unreachable!("`reap` returns only exit statuses, not {other:?}"),
         };
+
         let exit = Exit { code, signal, oom, error: None, finished_at_ms: now_ms(), started_at_ms: 0 };
         match &self.state {
             State::Created => exit,
@@ -171,14 +186,14 @@ impl Shim<'_> {
         }
     }
 
-    /// Reads once from each stream, and drops those that have ended.
+    /// Reads once from each stream, and drops the streams that have reached EOF.
     fn read_outputs(&mut self) {
         let log = &mut self.log;
         self.outputs.retain_mut(|output| output.read(log) != Progress::End);
     }
 
-    /// Reads what is left in the pipes. All writers have ended.
-    fn read_outputs_to_their_end(&mut self) {
+    /// Drains the pipes after all writers have exited.
+    fn drain_outputs(&mut self) {
         for mut output in self.outputs.drain(..) {
             while output.read(&mut self.log) == Progress::Read {}
             output.lines.finish(&mut self.log);
@@ -213,7 +228,7 @@ impl Shim<'_> {
         }
     }
 
-    /// Answers a client's requests. After an error, the client must be dropped.
+    /// Handles a client's pending requests. After an error, the client must be dropped.
     fn serve_client(&mut self, client: &mut Client) -> io::Result<()> {
         client.receive()?;
         while let Some(request) = client.next_request() {
@@ -221,12 +236,11 @@ impl Shim<'_> {
                 Ok(Request::Start) => self.start(),
                 Ok(Request::Signal(signal)) => self.signal(signal),
                 Ok(Request::Exec { spec, size }) => {
-                    if !matches!(self.state, State::Running { .. }) {
-                        Reply::Refused("runs no command yet, or no more".to_owned())
-                    } else {
+                    if matches!(self.state, State::Running { .. }) {
                         self.execs.start(&self.container, self.oci_runtime, client, &spec, size)?;
                         continue;
                     }
+                    Reply::Refused("is not running".to_owned())
                 }
                 Ok(Request::SignalExec { pid, signal }) => self.signal_exec(pid, signal),
                 Ok(Request::Attach) => match &self.container.stdin {
@@ -244,7 +258,7 @@ impl Shim<'_> {
                 Ok(Request::Resize(size)) => self.resize(size),
                 Ok(Request::Stats) => Reply::Stats(Box::new(stats::read(self.cgroup, self.pid.as_raw(), now_ms()))),
                 Ok(Request::Processes) => Reply::Processes(self.cgroup.processes()),
-                Err(error) => Reply::Refused(format!("does not know this request: {error}")),
+                Err(error) => Reply::Refused(format!("does not support this request: {error}")),
             };
             client.reply(&reply, None)?;
         }
@@ -253,8 +267,9 @@ impl Shim<'_> {
 
     fn start(&mut self) -> Reply {
         if !matches!(self.state, State::Created) {
-            return Reply::Refused("has been started before".to_owned());
+            return Reply::Refused("has already been started".to_owned());
         }
+
         match self.container.init_process.start() {
             Ok(()) => {
                 let started_at_ms = now_ms();
@@ -263,7 +278,7 @@ impl Shim<'_> {
             }
             Err(failure) => {
                 self.state = State::Failed(failure.clone());
-                // Usually the process ends by itself after a failure, but it must end in any case.
+                // The process usually exits by itself after a failure. Kill it in case it does not.
                 let _ = send(self.pid, libc::SIGKILL);
                 Reply::Failed(failure)
             }
@@ -272,27 +287,30 @@ impl Shim<'_> {
 
     fn signal(&mut self, signal: i32) -> Reply {
         let signal = match &self.state {
-            // There is no signal handler yet.
+            // The command has not started, so no signal handler exists yet.
             State::Created if signal != 0 => libc::SIGKILL,
             State::Created | State::Running { .. } | State::Failed(_) => signal,
         };
-        signalled(self.pid, signal)
+        signal_reply(self.pid, signal)
     }
 
     fn signal_exec(&self, pid: i32, signal: i32) -> Reply {
         let pid = Pid::from_raw(pid);
-        if self.execs.contains(pid) { signalled(pid, signal) } else { Reply::Done }
+        if self.execs.contains(pid) { signal_reply(pid, signal) } else { Reply::Done }
     }
 
-    /// Copies each stream to the pipe that came for it, unless the stream has ended.
+    /// Starts copying each open stream to the corresponding pipe.
     fn tap(&mut self, pipes: Vec<OwnedFd>) -> Reply {
         let wanted = if self.container.terminal.is_some() { 1 } else { 2 };
         if pipes.len() != wanted {
-            return Reply::Refused(format!("was sent {} pipes to copy its output to, not {wanted}", pipes.len()));
+            return Reply::Refused(format!("expected {wanted} pipes for its output, but received {}", pipes.len()));
         }
+
         for (pipe, stream) in pipes.into_iter().zip(["stdout", "stderr"]) {
             let output = self.outputs.iter_mut().find(|output| output.lines.stream() == stream);
-            if let Some(Err(error)) = output.map(|output| output.taps.add(pipe)) {
+            if let Some(output) = output
+                && let Err(error) = output.taps.add(pipe)
+            {
                 return Reply::Refused(format!("cannot copy its output: {error}"));
             }
         }
@@ -310,17 +328,17 @@ impl Shim<'_> {
     }
 }
 
-fn signalled(pid: Pid, signal: i32) -> Reply {
+fn signal_reply(pid: Pid, signal: i32) -> Reply {
     match send(pid, signal) {
         Ok(()) => Reply::Done,
         Err(error) => Reply::Refused(format!("cannot send signal {signal}: {error}")),
     }
 }
 
-/// Sends a signal to a child that was not reaped yet, so that its number cannot be another's.
-#[expect(unsafe_code, reason = "nix has no way to name the real-time signals, which images do use")]
+/// Sends a signal to a child. The child must not have been reaped, or its PID could belong to another process.
+#[expect(unsafe_code, reason = "nix does not support real-time signals, which some images use")]
 fn send(pid: Pid, signal: i32) -> io::Result<()> {
-    // SAFETY: plain integers.
+    // SAFETY: The call takes only integers.
     match unsafe { libc::kill(pid.as_raw(), signal) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
@@ -335,6 +353,12 @@ enum Progress {
 }
 
 impl Output {
+    fn new(pipe: OwnedFd, stream: &'static str) -> io::Result<Self> {
+        let pipe = File::from(pipe);
+        fcntl(&pipe, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+        Ok(Self { pipe, lines: LineSplitter::new(stream), taps: Taps::default() })
+    }
+
     fn read(&mut self, log: &mut LogFile) -> Progress {
         let mut buffer = [0; READ_BYTES];
         match self.pipe.read(&mut buffer) {

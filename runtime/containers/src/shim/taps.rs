@@ -1,4 +1,4 @@
-//! Taps: copies of the container's output for attached clients. A slow one never delays the container.
+//! Copies a container's output to attached clients. Each copy is called a tap. A slow tap never blocks the container.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
-/// Most copies of one stream at the same time.
+/// Maximum number of taps on one stream.
 const TAPS_MAX: usize = 64;
 
 /// The pipes that one stream is copied to.
@@ -14,18 +14,19 @@ const TAPS_MAX: usize = 64;
 pub(super) struct Taps(Vec<File>);
 
 impl Taps {
-    /// Adds a pipe that gets all further output.
+    /// Adds a pipe that receives all future output.
     pub(super) fn add(&mut self, pipe: OwnedFd) -> io::Result<()> {
         if self.0.len() >= TAPS_MAX {
-            return Err(io::Error::other(format!("{TAPS_MAX} are attached already")));
+            return Err(io::Error::other(format!("{TAPS_MAX} clients are already attached")));
         }
+
         let pipe = File::from(pipe);
         fcntl(&pipe, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         self.0.push(pipe);
         Ok(())
     }
 
-    /// Writes output to all pipes. Closes those whose readers are gone or too slow.
+    /// Writes output to all pipes, and closes any pipe whose reader has disconnected or is too slow.
     pub(super) fn copy(&mut self, piece: &[u8]) {
         self.0.retain_mut(|pipe| pipe.write_all(piece).is_ok());
     }
@@ -38,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_that_is_too_slow_is_disconnected_and_the_others_go_on() {
+    fn slow_reader_is_disconnected() {
         let (slow, slow_end) = io::pipe().unwrap();
         let (mut quick, quick_end) = io::pipe().unwrap();
         let (gone, gone_end) = io::pipe().unwrap();
@@ -47,6 +48,7 @@ mod tests {
         for end in [slow_end.into(), quick_end.into(), gone_end.into()] {
             taps.add(end).unwrap();
         }
+
         let piece = [7; 4096];
         let mut read = [0; 4096];
         for _ in 0..64 {
@@ -55,9 +57,11 @@ mod tests {
             assert_eq!(read, piece);
         }
         assert_eq!(taps.0.len(), 1);
+
         let mut kept = Vec::new();
         (&slow).read_to_end(&mut kept).unwrap();
-        assert!(!kept.is_empty() && kept.len() < 64 * piece.len(), "what was there is still read, and then its end");
+        assert!(!kept.is_empty() && kept.len() < 64 * piece.len(), "the slow reader gets buffered data, then EOF");
+
         for _ in taps.0.len()..TAPS_MAX {
             taps.add(io::pipe().unwrap().1.into()).unwrap();
         }

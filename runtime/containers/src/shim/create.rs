@@ -1,7 +1,6 @@
-//! Creates a container from its spec: prepares mounts, files and streams, then calls the OCI runtime.
+//! Creates a container from its spec: prepares the mounts, files and streams, and then calls the OCI runtime.
 //!
-//! Input: a [`ContainerSpec`], in the shim's own mount namespace with the bundle as working directory. Output: the
-//! container's first process, the shim's ends of its streams, and what a later exec needs.
+//! This module runs in the shim's private mount namespace, with the bundle as the working directory.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -28,34 +27,32 @@ use super::super::user_namespace::{self, UserNamespace};
 use super::super::{ContainerSpec, Device, FailureKind, MountSource, bundle, classic_mounts, copy_up, network};
 use super::share;
 
-/// A created container, and what the shim holds of it.
+/// A created container and the resources that the shim holds for it.
 pub(super) struct Container {
     pub(super) spec: ContainerSpec,
     pub(super) host: HostFacts,
     pub(super) init_process: InitProcess,
-    /// Its user namespace, if it has one.
     pub(super) namespace: Option<Rc<UserNamespace>>,
-    /// Its output streams with their names: two pipes, or the terminal.
+    /// The output streams and their names: either two pipes or the terminal.
     pub(super) outputs: Vec<(OwnedFd, &'static str)>,
-    /// The writing end of its standard input, if that is open.
+    /// The write end of standard input, while it is open.
     pub(super) stdin: Option<OwnedFd>,
-    /// Its terminal, if it has one.
     pub(super) terminal: Option<OwnedFd>,
 }
 
-pub(super) fn make(spec: &ContainerSpec, cgroup: &Cgroup, oci_runtime: &OciRuntime) -> Result<Container, Failure> {
+pub(super) fn create(spec: &ContainerSpec, cgroup: &Cgroup, oci_runtime: &OciRuntime) -> Result<Container, Failure> {
     oci_runtime.check(spec)?;
     let mut spec = spec.clone();
     share::mount_all(&mut spec)?;
-    let spec = &spec;
-    let namespace = spec.user_namespace.map(UserNamespace::new).transpose().map(|made| made.map(Rc::new));
-    let namespace = namespace.map_err(Failure::doing(FailureKind::Host, "make a user namespace"))?;
-    let user = prepare_rootfs(spec, namespace.as_deref())?;
+
+    let namespace = spec.user_namespace.map(UserNamespace::new).transpose();
+    let namespace = namespace.map_err(Failure::doing(FailureKind::Host, "create a user namespace"))?.map(Rc::new);
+    let user = prepare_rootfs(&spec, namespace.as_deref())?;
     let devices = spec.devices.iter().map(find_device).collect::<Result<Vec<_>, _>>()?;
-    mount_runtime_state().map_err(Failure::doing(FailureKind::Host, "mount a place for the container's state"))?;
-    let failed = Failure::doing(FailureKind::Host, "write the container's configuration");
-    cgroup.create().map_err(Failure::doing(FailureKind::Host, "make the container's cgroup"))?;
-    let mut spec = with_possible_limits(spec, cgroup)?;
+    mount_runtime_state().map_err(Failure::doing(FailureKind::Host, "mount a tmpfs for the container's state"))?;
+
+    cgroup.create().map_err(Failure::doing(FailureKind::Host, "create the container's cgroup"))?;
+    let mut spec = with_supported_limits(&spec, cgroup)?;
     let mut host = host(cgroup).map_err(Failure::doing(FailureKind::Host, "read the limits of the daemon"))?;
     if oci_runtime.accepts_cgroup_view() && cgroup.has_v1() {
         host.cgroup_view = Some(mount_cgroup_view(cgroup)?);
@@ -64,37 +61,45 @@ pub(super) fn make(spec: &ContainerSpec, cgroup: &Cgroup, oci_runtime: &OciRunti
         map_mounts(&mut spec, namespace)?;
         host.network = Some(namespace.network());
     }
-    guard_devices(&spec, &host)?;
+    check_mknod(&spec, &host)?;
+
+    let failed = Failure::doing(FailureKind::Host, "write the container's configuration");
     let mut config = oci::config(&spec, &user, &devices, &host, oci_runtime.installs_filter());
-    // libcontainer does not enter the namespace, install a filter without no-new-privileges, or give a terminal away.
-    let own = *oci_runtime == OciRuntime::Native && (namespace.is_some() || spec.privileges.new_privileges || spec.tty);
-    let identity =
-        own.then(|| Identity::defer(&mut config["process"], (&spec, &user, &host), namespace.as_ref())).transpose();
-    let identity = identity.map_err(&failed)?;
-    let are_mounts_deferred = *oci_runtime == OciRuntime::Native && classic_mounts::are_needed();
+    let is_native = *oci_runtime == OciRuntime::Native;
+    // In these cases we switch users ourselves. libcontainer does not enter our user namespace, install our seccomp
+    // filter without no-new-privileges, or change the owner of a terminal.
+    let identity = if is_native && (namespace.is_some() || spec.privileges.new_privileges || spec.tty) {
+        Some(Identity::defer(&mut config["process"], &spec, &user, &host, namespace.as_ref()).map_err(&failed)?)
+    } else {
+        None
+    };
+    let are_mounts_deferred = is_native && classic_mounts::are_needed();
     if are_mounts_deferred {
         classic_mounts::defer(&mut config, &open_root(&spec)?)?;
     }
     fs::write(bundle::CONFIG, config.to_string()).map_err(failed)?;
+
     let (streams, ends) = open_streams(&spec, spec.host_id(user.uid))
         .map_err(Failure::doing(FailureKind::Host, "open the pipes of the container"))?;
     let created = oci_runtime.create(&spec, streams, identity);
     let created =
         created.map_err(|failure| classic_mounts::failure().filter(|_| are_mounts_deferred).unwrap_or(failure));
+
     if host.cgroup_view.is_some() {
-        // The container has a mount of its own now.
+        // The container now has its own copy of this mount.
         let _ = umount2(bundle::CGROUPS, MntFlags::MNT_DETACH);
     }
     let _ = fs::write("/proc/self/oom_score_adj", host.oom_score_adj.to_string());
     let (init_process, terminal) = created?;
-    network::raise_loopback(init_process.pid.as_raw())
-        .map_err(Failure::doing(FailureKind::Host, "raise the loopback link"))?;
+
+    network::bring_up_loopback(init_process.pid.as_raw())
+        .map_err(Failure::doing(FailureKind::Host, "bring up the loopback interface"))?;
     let container = assemble(spec, host, init_process, ends, terminal)
         .map_err(Failure::doing(FailureKind::Host, "take over the streams of the container"))?;
     Ok(Container { namespace, ..container })
 }
 
-/// Replaces the sources of bind mounts and volumes by mounts that show the owners as the user namespace sees them.
+/// Replaces the sources of bind mounts and volumes with ID-mapped mounts for the user namespace.
 fn map_mounts(spec: &mut ContainerSpec, namespace: &UserNamespace) -> Result<(), Failure> {
     for (number, mount) in spec.mounts.iter_mut().enumerate() {
         if let MountSource::Bind(path) | MountSource::Volume { directory: path, .. } = &mut mount.source {
@@ -106,7 +111,7 @@ fn map_mounts(spec: &mut ContainerSpec, namespace: &UserNamespace) -> Result<(),
     Ok(())
 }
 
-/// Mounts a tmpfs for the OCI runtime's state: it is written often, and only this shim reads it.
+/// Mounts a tmpfs for the OCI runtime's state, which is written often and read only by this shim.
 fn mount_runtime_state() -> io::Result<()> {
     bundle::create_private_dir(Path::new(bundle::LIBCONTAINER))?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
@@ -131,6 +136,7 @@ fn open_streams(spec: &ContainerSpec, owner: u32) -> io::Result<(Streams, PipeEn
         let ends = PipeEnds { outputs: Vec::new(), stdin: None };
         return Ok((Streams::Console(ConsoleSocket::bind(bundle::CONSOLE)?), ends));
     }
+
     let (stdout, stdout_end) = pipe2(OFlag::O_CLOEXEC)?;
     let (stderr, stderr_end) = pipe2(OFlag::O_CLOEXEC)?;
     let (stdin_end, stdin) = if spec.stdin {
@@ -139,9 +145,10 @@ fn open_streams(spec: &ContainerSpec, owner: u32) -> io::Result<(Streams, PipeEn
     } else {
         (File::open("/dev/null")?.into(), None)
     };
+
     let ends = PipeEnds { outputs: vec![(stdout, "stdout"), (stderr, "stderr")], stdin };
     let streams = Streams::Pipes { stdin: stdin_end, stdout: stdout_end, stderr: stderr_end };
-    streams.give_to(owner)?;
+    streams.set_owner(owner)?;
     Ok((streams, ends))
 }
 
@@ -164,13 +171,15 @@ fn prepare_rootfs(spec: &ContainerSpec, namespace: Option<&UserNamespace>) -> Re
     rootfs::mount_layers(spec, namespace)?;
     let root = open_root(spec)?;
     rootfs::write_etc(&root, spec, &oci::hostname(spec))?;
-    root.make_dir(&spec.cwd).map_err(|errno| {
+
+    root.create_dir(&spec.cwd).map_err(|errno| {
         let reason = errno.desc().to_lowercase();
         Failure::new(FailureKind::WorkingDirectory, format!("working directory {:?}: {reason}", spec.cwd))
     })?;
     for mount in &spec.mounts {
         prepare_mount(&root, &mount.target, &mount.source)?;
     }
+
     resolve_user(&root, spec, &spec.user, &spec.groups)
 }
 
@@ -186,6 +195,7 @@ pub(super) fn resolve_user(root: &Root, spec: &ContainerSpec, user: &str, groups
         Ok(user)
     });
     let user = resolved.map_err(|message| Failure::new(FailureKind::User, message))?;
+
     if spec.user_namespace.is_some() {
         user_namespace::check(&user)?;
     }
@@ -196,6 +206,7 @@ fn prepare_mount(root: &Root, target: &str, source: &MountSource) -> Result<(), 
     let missing = |what: &str, path: &Path| {
         Failure::new(FailureKind::Mount, format!("{what} {} does not exist on this node", path.display()))
     };
+
     match source {
         MountSource::Bind(path) | MountSource::BindSlave(path) if !path.exists() => {
             Err(missing("the bind source", path))
@@ -205,7 +216,7 @@ fn prepare_mount(root: &Root, target: &str, source: &MountSource) -> Result<(), 
             Err(missing("the volume's directory", directory))
         }
         MountSource::Volume { directory, copy, .. } => {
-            // The image may have a file there, or nothing.
+            // There is nothing to copy if the target is missing from the image or is not a directory.
             let Some(inside) = root.directory(target).filter(|_| *copy) else { return Ok(()) };
             let failed =
                 |error| Failure::new(FailureKind::Mount, format!("cannot fill the volume at {target}: {error}"));
@@ -223,7 +234,9 @@ fn find_device(device: &Device) -> Result<FoundDevice, Failure> {
         kind if kind.is_block_device() => "b",
         _ => return Err(refused("is neither a character nor a block device")),
     };
-    let (major, minor) = (libc::major(metadata.rdev()), libc::minor(metadata.rdev()));
+
+    let major = libc::major(metadata.rdev());
+    let minor = libc::minor(metadata.rdev());
     Ok(FoundDevice {
         target: device.target.clone(),
         access: device.access.clone(),
@@ -236,8 +249,8 @@ fn find_device(device: &Device) -> Result<FoundDevice, Failure> {
     })
 }
 
-/// Refuses limits that this host cannot hold, or leaves them out if the spec says so.
-fn with_possible_limits(spec: &ContainerSpec, cgroup: &Cgroup) -> Result<ContainerSpec, Failure> {
+/// Rejects limits that this host cannot enforce, or removes them if the spec sets `where_possible`.
+fn with_supported_limits(spec: &ContainerSpec, cgroup: &Cgroup) -> Result<ContainerSpec, Failure> {
     let mut spec = spec.clone();
     let limits = &mut spec.limits;
     let where_possible = limits.where_possible;
@@ -250,29 +263,31 @@ fn with_possible_limits(spec: &ContainerSpec, cgroup: &Cgroup) -> Result<Contain
             return Ok(());
         }
         Err(Failure::host(format!(
-            "the limit on {controller} cannot be held: this node's cgroups have no {controller} controller; \
-            enable it in the kernel, or leave the limit out"
+            "the limit on {controller} cannot be enforced: this node's cgroups have no {controller} controller; \
+             enable the controller in the kernel, or remove the limit"
         )))
     };
+
     drop_if_missing(&mut limits.memory_bytes, "memory")?;
     drop_if_missing(&mut limits.nano_cpus, "cpu")?;
     drop_if_missing(&mut limits.pids_max, "pids")?;
     Ok(spec)
 }
 
-/// Refuses `CAP_MKNOD` if the kernel holds no list of devices: the container could read the host's disks.
-fn guard_devices(spec: &ContainerSpec, host: &HostFacts) -> Result<(), Failure> {
+/// Rejects `CAP_MKNOD` if the `devices` controller is missing, because the container could read the host's disks.
+fn check_mknod(spec: &ContainerSpec, host: &HostFacts) -> Result<(), Failure> {
     let held = super::super::capabilities::bounding(&spec.privileges, host.capabilities);
-    if host.device_list || !held.iter().any(|name| name == "CAP_MKNOD") {
+    if host.has_device_controller || !held.iter().any(|name| name == "CAP_MKNOD") {
         return Ok(());
     }
-    Err(Failure::host("CAP_MKNOD on a node with cgroup v2 alone would hand over all devices of the node; leave it out"))
+    Err(Failure::host("CAP_MKNOD would expose all devices on a node that has only cgroup v2; drop this capability"))
 }
 
 fn host(cgroup: &Cgroup) -> io::Result<HostFacts> {
     let status = fs::read_to_string("/proc/self/status")?;
     let permitted = status.lines().find_map(|line| line.strip_prefix("CapPrm:")).unwrap_or_default();
     let oom_score_adj = fs::read_to_string("/proc/self/oom_score_adj")?;
+
     Ok(HostFacts {
         capabilities: u64::from_str_radix(permitted.trim(), 16).unwrap_or_default(),
         ulimits: hard_limits(),
@@ -280,8 +295,8 @@ fn host(cgroup: &Cgroup) -> io::Result<HostFacts> {
         cgroup_paths: cgroup.paths_inside(),
         cgroup_view: None,
         network: None,
-        device_list: cgroup.group_with("devices").is_some(),
-        counts_swap: cgroup.counts_swap(),
+        has_device_controller: cgroup.group_with("devices").is_some(),
+        has_swap_limit: cgroup.has_swap_limit(),
         thermal_paths: thermal_paths(),
     })
 }
@@ -292,14 +307,17 @@ fn thermal_paths() -> Vec<String> {
     paths.filter(|path| path.exists()).map(|path| path.display().to_string()).collect()
 }
 
-#[expect(unsafe_code, reason = "nix names only some of the limits")]
+#[expect(unsafe_code, reason = "nix supports only some of the resource limits")]
 fn hard_limits() -> BTreeMap<&'static str, u64> {
-    let read = |(name, number)| {
+    let mut limits = BTreeMap::new();
+    for (name, resource) in oci::ULIMITS {
         let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-        // SAFETY: the kernel writes one `rlimit` at the address of one.
-        (unsafe { libc::getrlimit(number, &raw mut limit) } == 0).then_some((name, limit.rlim_max))
-    };
-    oci::ULIMITS.into_iter().filter_map(read).collect()
+        // SAFETY: The pointer refers to a valid `rlimit`, which the kernel fills in.
+        if unsafe { libc::getrlimit(resource, &raw mut limit) } == 0 {
+            limits.insert(name, limit.rlim_max);
+        }
+    }
+    limits
 }
 
 /// Returns the absolute path of a file in the bundle, for programs that change their working directory.
