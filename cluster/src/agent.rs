@@ -42,6 +42,7 @@ mod reconcile;
 mod restart;
 mod rolling;
 mod room;
+mod single_writer;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -50,6 +51,7 @@ use block::HostNumbers;
 use fence::Fence;
 use restart::Restart;
 use rolling::Goals;
+use single_writer::SingleWriter;
 use task::Task;
 
 /// One replica of one service.
@@ -114,6 +116,7 @@ pub struct Agent {
     /// The nodes for whose confirmation tasks here wait.
     awaited: BTreeSet<NodeId>,
     fence: Fence,
+    single_writer: SingleWriter,
     actions: VecDeque<AgentAction>,
 }
 
@@ -136,6 +139,7 @@ impl Agent {
             block_due: Instant::default(),
             awaited: BTreeSet::new(),
             fence: Fence::default(),
+            single_writer: SingleWriter::default(),
             actions: VecDeque::new(),
         }
     }
@@ -167,6 +171,7 @@ impl Agent {
         self.count_early(planes, &mut goals);
         self.watch_moved(now, planes, &mut goals);
         self.watch_fence(now, planes);
+        self.watch_writers(now, planes, &mut goals);
         self.stop_unwanted(now, planes, block, &mut goals);
         self.replace_outdated(now, planes, &mut goals);
         self.start_missing(now, planes, block, &mut goals);

@@ -124,11 +124,13 @@ pub enum Mutation {
     StandbyForgotten,
     /// No certificate is issued twice.
     NeverRenewed,
+    /// A service that writes to a volume moves like a stateless one, so its old and new tasks overlap.
+    WritersOverlap,
 }
 
 impl Mutation {
     /// All of them that must be caught.
-    pub const ALL: [Self; 58] = [
+    pub const ALL: [Self; 59] = [
         Self::DroppedDelta,
         Self::ReusedDot,
         Self::VectorOverHole,
@@ -187,6 +189,7 @@ impl Mutation {
         Self::CutIgnored,
         Self::StandbyForgotten,
         Self::NeverRenewed,
+        Self::WritersOverlap,
     ];
 }
 

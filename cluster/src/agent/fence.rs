@@ -62,6 +62,11 @@ struct Hold {
 }
 
 impl Fence {
+    /// Returns when this node first saw that a member is not up.
+    pub(super) fn away_since(&self, node: &NodeId) -> Option<Instant> {
+        self.away.get(node).copied()
+    }
+
     /// Returns `true` if fenced tasks have to end here.
     pub(super) fn is_lost(&self, now: Instant) -> bool {
         let returns = !self.had && self.began.is_some_and(|began| now.since(began) < RETURN);
@@ -148,7 +153,7 @@ impl Agent {
 
 /// Returns `true` if a member has confirmed, since it came up and after so many confirmations of all, what it runs.
 /// What others pass on of its report may be older than what it runs.
-fn has_confirmed(planes: Planes<'_>, node: &NodeId, asked: u64) -> bool {
+pub(super) fn has_confirmed(planes: Planes<'_>, node: &NodeId, asked: u64) -> bool {
     planes.reports.has_confirmed_since(node, asked) && planes.reports.of(node).is_some()
 }
 

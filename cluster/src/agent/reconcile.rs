@@ -9,7 +9,7 @@ use super::restart::{Restart, STABLE};
 use super::rolling::{Goals, wake};
 use super::room::is_crowded;
 use super::task::{Task, Trial};
-use super::{Agent, AgentAction, Slot, block};
+use super::{Agent, AgentAction, Slot, block, single_writer};
 use crate::address::{Addresses, Block};
 use crate::clock::Now;
 use crate::id::{NodeId, TaskId};
@@ -51,7 +51,8 @@ impl Agent {
         let live = self.tasks.values().filter(|task| task.report.state == TaskState::Running);
         let nodes = live.filter_map(|task| planes.plan.assignments.get(&task.slot())).filter(|node| **node != self.own);
         let unconfirmed = |node: &&NodeId| planes.membership.is_up(node) && !planes.reports.is_confirmed(node);
-        let awaited: BTreeSet<NodeId> = nodes.filter(unconfirmed).chain(self.silent(planes)).copied().collect();
+        let mut awaited: BTreeSet<NodeId> = nodes.filter(unconfirmed).chain(self.silent(planes)).copied().collect();
+        awaited.extend(&self.single_writer.unconfirmed);
         let fresh = awaited.difference(&self.awaited).copied();
         self.actions.extend(fresh.map(AgentAction::AskConfirmation));
         self.awaited = awaited;
@@ -157,6 +158,9 @@ impl Agent {
             Some(node) if self.is_succeeded(node, task, planes, service, goals) => Decision::StopSoon,
             // Nobody starts a job's task elsewhere while it runs here.
             Some(_) if job && self.must_go(report, planes) => Decision::Stop,
+            Some(node) if !job && single_writer::applies_to(service, &goals.of(service)) => {
+                self.decide_writer(now, task, node, planes, service, &goals.of(service))
+            }
             Some(node)
                 if is_crowded(node, planes) && (self.must_go(report, planes) || self.exceeds(planes, service)) =>
             {
@@ -174,10 +178,14 @@ impl Agent {
     /// Returns `true` if a task has to end though no node takes its slot: its node is drained, leaves, or does not
     /// meet its service's constraints any more, or it is of a global service, which this node should not run.
     pub(super) fn must_go(&self, report: &TaskReport, planes: Planes<'_>) -> bool {
-        let drained =
-            planes.intent.nodes().get(&self.own).map(|node| node.spec.availability) == Some(Availability::Drain);
         let global = planes.intent.service(&report.service).is_some_and(|service| service.spec.mode.is_global());
-        drained || planes.membership.own().meta.leaving || global || !planes.plan.may_run(&self.own, &report.service)
+        self.is_evacuating(planes) || global || !planes.plan.may_run(&self.own, &report.service)
+    }
+
+    /// Returns `true` if this node is drained or is leaving the cluster.
+    pub(super) fn is_evacuating(&self, planes: Planes<'_>) -> bool {
+        let availability = planes.intent.nodes().get(&self.own).map(|node| node.spec.availability);
+        availability == Some(Availability::Drain) || planes.membership.own().meta.leaving
     }
 
     /// Stops tasks of another revision than their slot is to run, in slots assigned here: those that do not run at
@@ -253,6 +261,9 @@ impl Agent {
             // Beside a predecessor it needs no room of its own: it will have that of the predecessor.
             let beside = live.contains_key(&slot);
             let Some(block) = block.filter(|_| ready) else { continue };
+            if !self.is_only_writer(now, planes, slot, service, &goals.of(service)) {
+                continue;
+            }
             let starts = (beside || room.take(service)) && {
                 self.claim_volumes(planes, service, aim.task);
                 let trial = goals.trial(service, aim.revision);

@@ -27,6 +27,7 @@ mod moved;
 mod random;
 mod rollouts;
 mod room;
+mod single_writer;
 mod situations;
 
 const SHOAL: [u8; 32] = [9; 32];
@@ -206,6 +207,16 @@ impl World {
     fn hand_over(&mut self) {
         self.settle();
         self.pass(SECOND);
+    }
+
+    /// Waits until newly assigned single-writer slots ask for confirmations, and lets node 1 confirm its report.
+    fn confirm_arrivals(&mut self) {
+        if self.reports.of(&id(1)).is_none() {
+            report(&mut self.reports, 1, 1, []);
+        }
+        self.pass(SECOND * 2);
+        self.reports.confirm(&id(1), self.reports.head(&id(1)));
+        self.settle();
     }
 
     /// What holds at every moment: no slot has two live tasks, no two containers share an address, all is in the

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::WireError;
 
 /// The newest format that this code reads and writes. The release that adds a field, a kind or a rule raises it.
-pub const FORMAT: u16 = 5;
+pub const FORMAT: u16 = 6;
 
 /// The format of the first release: that of a value without later fields.
 pub const FORMAT_FIRST: u16 = 1;

@@ -89,7 +89,11 @@ fn a_volume_is_claimed_before_the_task_that_makes_it_starts() {
         let mut service = service(1, "web", 2, 1);
         service.spec.mode = mode;
         service.spec.task.container.mounts = [Mount::volume(name.clone())].into();
-        World::new(&[service]).recovered(Vec::new())
+        let mut world = World::new(&[service]).recovered(Vec::new());
+        // The second slot is assigned only after the first slot has claimed the volume.
+        world.confirm_arrivals();
+        world.confirm_arrivals();
+        world
     };
     let world = mounting(Mode::Replicated);
     assert_eq!(world.intent.volumes().get(&name), Some(&id(0)));
@@ -108,9 +112,10 @@ fn a_slot_does_not_start_without_the_data_that_another_node_holds() {
     let theirs = Intent::new(Actor { node: id(1), epoch: 1 }, HashSigner::manager()).claim_volume(1, &name);
     world.intent.learn(theirs);
     let mut world = world.recovered(Vec::new());
+    world.confirm_arrivals();
     assert!(world.started.is_empty());
     world.intent.release_volume(2, &name);
-    world.settle();
+    world.confirm_arrivals();
     assert_eq!(world.running(), [(1, 1)]);
     // Whoever did not know of this task gave the volume up, and the next task would have begun with an empty one
     // elsewhere.

@@ -1,0 +1,286 @@
+//! Prevents two tasks of one slot from writing to the same data while the slot moves to another node.
+//!
+//! The rule applies to the services that [`applies_to`] selects. The old node stops its task without waiting for a
+//! successor, and the new node starts a task only after the old task has exited. The rule covers planned moves. It
+//! ignores nodes that are down, so only a fenced service is also safe in a partition. See
+//! `docs/internals/design/0056-single-writer-moves.md`.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::handover::Decision;
+use super::rolling::{Goals, wake};
+use super::room::is_crowded;
+use super::task::Task;
+use super::{Agent, Slot, fence};
+use crate::clock::{Instant, Now};
+use crate::id::{NodeId, ServiceId};
+use crate::intent::model::service::container::{Mount, MountSource};
+use crate::intent::model::service::{Service, TaskSpec};
+use crate::intent::model::update::UpdateOrder;
+use crate::io::DRAIN;
+use crate::membership::member::{Member, MemberState};
+use crate::mutation::{self, Mutation};
+use crate::plan::Planes;
+use crate::plan::rollout::{Goal, Stage};
+use crate::reports::task::TaskState;
+
+/// The first format whose nodes follow this rule. An older node keeps its task until a successor runs, so waiting for
+/// an older node would deadlock.
+const SINGLE_WRITER_FORMAT: u16 = 6;
+
+/// How long a slot must be assigned to this node before the node asks the others to confirm their reports. The delay
+/// lets the new plan reach every node, so that no node starts a task in the slot after it has confirmed.
+const SETTLE_DELAY: Duration = Duration::from_secs(2);
+
+/// How long a slot waits for confirmations. After the timeout the node relies on relayed reports, so that one broken
+/// link between two live nodes does not keep the service down.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a queued slot waits for each batch of slots ahead of it, if none of those slots finishes its move.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How often a waiting slot is checked. Confirmations and the exits of remote tasks do not wake the agent.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The state of the slots that move to or from this node.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SingleWriter {
+    /// Every slot that is assigned to this node. Slots of stateless services are included, so that an update that adds
+    /// a volume is not mistaken for a move.
+    arrivals: BTreeMap<Slot, Arrival>,
+    /// The slots that are assigned elsewhere, and whose task keeps running here until other slots have moved.
+    queued: BTreeMap<Slot, QueuePosition>,
+    /// The nodes whose confirmation a slot was waiting for in the last reconciliation.
+    pub(super) unconfirmed: BTreeSet<NodeId>,
+}
+
+/// How far this node has come in taking over a slot.
+#[derive(Clone, Copy, Debug)]
+enum Arrival {
+    /// The slot was assigned less than [`SETTLE_DELAY`] ago, or has not tried to start a task yet.
+    Settling { until: Instant },
+    /// The other nodes must confirm their reports. Only confirmations with a number above `after` are recent enough.
+    Confirming { after: u64, until: Instant },
+    /// The other nodes' reports are known to be recent enough, for as long as the slot stays on this node.
+    Confirmed,
+}
+
+/// The best position that a queued slot has had, and when the slot reached that position.
+#[derive(Clone, Copy, Debug)]
+struct QueuePosition {
+    ahead: u32,
+    since: Instant,
+}
+
+/// A slot whose assigned node does not run it yet.
+#[derive(Clone, Copy, Debug)]
+struct PendingSlot {
+    number: u32,
+    /// Whether no node runs the slot.
+    is_down: bool,
+}
+
+/// Returns `true` if the old task of a moving slot must exit before the new task starts.
+///
+/// The result depends only on intent, so the old and the new node agree. Fenced services have a stricter rule.
+pub(super) fn applies_to(service: &Service, goal: &Goal<'_>) -> bool {
+    let spec = &service.spec;
+    if spec.mode.is_global() || spec.is_fenced() || mutation::on(Mutation::WritersOverlap) {
+        return false;
+    }
+
+    spec.update.order == UpdateOrder::StopFirst
+        && startable_specs(goal).any(|task| task.container.mounts.iter().any(holds_data))
+}
+
+/// Returns the specs that a node may start: the target, and the previous spec until the rollout has completed.
+fn startable_specs<'a>(goal: &Goal<'a>) -> impl Iterator<Item = &'a TaskSpec> + use<'a> {
+    [Some(goal.target), goal.base].into_iter().flatten().map(|aim| aim.task)
+}
+
+/// Returns `true` if a task can write data to the mount that a task on another node might also see.
+fn holds_data(mount: &Mount) -> bool {
+    let outlives_task = match &mount.source {
+        MountSource::Bind(path) | MountSource::BindSlave(path) => !path.ends_with(".sock"),
+        MountSource::Volume { name, .. } => name.is_some(),
+        MountSource::Tmpfs { .. } => false,
+    };
+    outlives_task && !mount.read_only
+}
+
+impl Agent {
+    /// Records which slots are assigned to this node, and which departing slots must wait for their turn.
+    pub(super) fn watch_writers<'a>(&mut self, now: Now, planes: Planes<'a>, goals: &mut Goals<'a>) {
+        let assignments = &planes.plan.assignments;
+        let state = &mut self.single_writer;
+        state.unconfirmed.clear();
+
+        state.arrivals.retain(|slot, _| assignments.get(slot) == Some(&self.own));
+        for slot in assignments.of(&self.own) {
+            state.arrivals.entry(slot).or_insert(Arrival::Settling { until: now.mono + SETTLE_DELAY });
+        }
+
+        // A slot that already has a task here has not moved. This covers tasks that outlived a daemon restart.
+        for task in self.tasks.values().filter(|task| task.report.state < TaskState::Stopping) {
+            if let Some(arrival) = state.arrivals.get_mut(&task.slot()) {
+                *arrival = Arrival::Confirmed;
+            }
+        }
+
+        self.queue_departures(now, planes, goals);
+    }
+
+    /// Queues the departing slots that would take more replicas down than the update parallelism allows.
+    fn queue_departures<'a>(&mut self, now: Now, planes: Planes<'a>, goals: &mut Goals<'a>) {
+        let previous = core::mem::take(&mut self.single_writer.queued);
+        if self.is_evacuating(planes) {
+            return;
+        }
+
+        let mut pending_by_service: BTreeMap<ServiceId, Vec<PendingSlot>> = BTreeMap::new();
+        for task in self.tasks.values().filter(|task| task.report.state == TaskState::Running) {
+            let slot = task.slot();
+            let departs = planes.plan.assignments.get(&slot).is_some_and(|node| *node != self.own);
+            let Some(service) = planes.intent.service(&slot.0).filter(|_| departs) else { continue };
+            let parallelism = service.spec.update.parallelism;
+            if parallelism == 0 || service.spec.mode.is_job() || !applies_to(service, &goals.of(service)) {
+                continue;
+            }
+
+            // A slot never waits for a higher slot that still runs, so the slots cannot wait for each other in a
+            // cycle.
+            let pending = pending_by_service.entry(service.id).or_insert_with(|| pending_slots(planes, service.id));
+            let is_ahead = |other: &&PendingSlot| other.number < slot.1 || (other.number > slot.1 && other.is_down);
+            let ahead = pending.iter().filter(is_ahead).count() as u32;
+            if ahead < parallelism {
+                continue;
+            }
+
+            let unchanged = previous.get(&slot).copied().filter(|position| position.ahead <= ahead);
+            let position = unchanged.unwrap_or(QueuePosition { ahead, since: now.mono });
+            self.single_writer.queued.insert(slot, position);
+            wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
+        }
+    }
+
+    /// Decides whether to stop a running single-writer task whose slot is assigned to `new_node`.
+    pub(super) fn decide_writer(
+        &self,
+        now: Now,
+        task: &Task,
+        new_node: &NodeId,
+        planes: Planes<'_>,
+        service: &Service,
+        goal: &Goal<'_>,
+    ) -> Decision {
+        if let Some(position) = self.single_writer.queued.get(&task.slot()) {
+            let batches_ahead = position.ahead / service.spec.update.parallelism.max(1);
+            if now.mono.since(position.since) < QUEUE_TIMEOUT.saturating_mul(batches_ahead) {
+                return Decision::Keep;
+            }
+        }
+
+        // The new node may have no room for a long time. Keep the task unless something depends on the move.
+        let is_current = goal.stage == Stage::Settled && task.report.revision == goal.target.revision;
+        let may_stay = is_current && !self.must_go(&task.report, planes) && !self.exceeds(planes, service);
+        if may_stay && is_crowded(new_node, planes) { Decision::Keep } else { Decision::StopSoon }
+    }
+
+    /// Returns `true` if no other node can still be writing to the slot's data. Otherwise schedules another check.
+    pub(super) fn is_only_writer(
+        &mut self,
+        now: Now,
+        planes: Planes<'_>,
+        slot: Slot,
+        service: &Service,
+        goal: &Goal<'_>,
+    ) -> bool {
+        if !applies_to(service, goal) || planes.membership.members().len() == 1 {
+            return true;
+        }
+
+        let is_free = self.has_recent_reports(now, planes, slot) && !self.has_remote_writer(now, planes, slot, goal);
+        if !is_free {
+            wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
+        }
+        is_free
+    }
+
+    /// Advances the slot's [`Arrival`]. Returns `true` once it is confirmed.
+    fn has_recent_reports(&mut self, now: Now, planes: Planes<'_>, slot: Slot) -> bool {
+        let state = &mut self.single_writer;
+        let Some(arrival) = state.arrivals.get_mut(&slot) else { return false };
+
+        if let Arrival::Settling { until } = *arrival
+            && now.mono >= until
+        {
+            let after = planes.reports.confirmations();
+            *arrival = Arrival::Confirming { after, until: now.mono + CONFIRMATION_TIMEOUT };
+        }
+
+        if let Arrival::Confirming { after, until } = *arrival {
+            let is_unconfirmed = |peer: &&Member| peer.state.is_up() && !fence::has_confirmed(planes, &peer.id, after);
+            let unconfirmed: Vec<NodeId> = peers(planes).filter(is_unconfirmed).map(|peer| peer.id).collect();
+            if unconfirmed.is_empty() || now.mono >= until {
+                *arrival = Arrival::Confirmed;
+            } else {
+                state.unconfirmed.extend(unconfirmed);
+            }
+        }
+
+        matches!(arrival, Arrival::Confirmed)
+    }
+
+    /// Returns `true` if a task in the slot has not exited on a node that is up, or on a node that has just left.
+    fn has_remote_writer(&self, now: Now, planes: Planes<'_>, slot: Slot, goal: &Goal<'_>) -> bool {
+        let grace_ms = startable_specs(goal).map(|task| task.stop_grace_ms).max().unwrap_or_default();
+        let stop_time = DRAIN + Duration::from_millis(grace_ms);
+
+        // A node that left on purpose stops its remaining tasks, but can no longer report that they have exited.
+        let is_still_stopping = |peer: &Member| {
+            let left = peer.state == MemberState::Left && peer.meta.leaving;
+            left && self.fence.away_since(&peer.id).is_some_and(|since| now.mono.since(since) < stop_time)
+        };
+
+        peers(planes)
+            .filter(|peer| peer.state.is_up() || is_still_stopping(peer))
+            .filter_map(|peer| planes.reports.of(&peer.id))
+            .flat_map(|report| report.tasks_in(slot.0, slot.1..=slot.1))
+            .any(|task| !task.state.is_final())
+    }
+}
+
+/// Returns the other members that follow the single-writer rule, in any state.
+fn peers<'a>(planes: Planes<'a>) -> impl Iterator<Item = &'a Member> + use<'a> {
+    let own = planes.membership.own().id;
+    let members = planes.membership.members().values();
+    members.filter(move |member| member.id != own && member.meta.wire_version >= SINGLE_WRITER_FORMAT)
+}
+
+/// Returns the assigned slots of a service that have not finished moving or starting.
+///
+/// A slot has finished once its latest task on the assigned node runs or has exited by itself, or once the slot has no
+/// attempts left. A slot that keeps failing therefore does not block the queue. Neither does a slot that keeps running
+/// on its old node because its new node is full.
+fn pending_slots(planes: Planes<'_>, service: ServiceId) -> Vec<PendingSlot> {
+    let live_reports = planes.reports.iter().filter(|(node, _)| planes.membership.is_up(node));
+    let tasks = live_reports.flat_map(|(_, report)| report.tasks_in(service, 0..=u32::MAX));
+    let running: BTreeSet<u32> = tasks.filter(|task| task.state == TaskState::Running).map(|task| task.slot).collect();
+
+    let has_finished = |number: u32, node: &NodeId| {
+        let Some(report) = planes.reports.of(node) else { return false };
+        let latest =
+            report.tasks_in(service, number..=number).max_by_key(|task| (!task.state.is_final(), task.since_ms));
+        let state = latest.map(|task| task.state);
+
+        matches!(state, Some(TaskState::Running | TaskState::Complete | TaskState::Failed))
+            || report.attempts_in(service, number..=number).any(|(_, attempts)| attempts.is_over())
+    };
+
+    let assigned = planes.plan.assignments.slots(&service);
+    let may_stay = |number: u32, node: &NodeId| running.contains(&number) && is_crowded(node, planes);
+    let pending = assigned.filter(|(number, node)| !has_finished(*number, node) && !may_stay(*number, node));
+    pending.map(|(number, _)| PendingSlot { number, is_down: !running.contains(&number) }).collect()
+}
