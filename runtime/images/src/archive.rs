@@ -1,9 +1,11 @@
-//! Archives: images in one file, as `docker save` and OCI tools write them.
+//! Loads image archives written by `docker save` or by OCI tools.
 //!
-//! Input: a tar, perhaps gzipped, in one of three layouts: `docker save` before version 25 (`manifest.json` and one
-//! folder per layer), since then (the same and an OCI layout), or an OCI layout alone. Output: verified blobs in the
-//! store and the images to register. Everything goes to temporary files first; blobs are taken over when the whole
-//! archive has been understood and checked, so a bad archive leaves nothing.
+//! An archive is a tar file, optionally compressed, in one of three layouts. Before version 25, `docker save` wrote a
+//! `manifest.json` and one directory per layer. Newer versions write a `manifest.json` plus an OCI layout. Other tools
+//! write only an OCI layout.
+//!
+//! All entries go to temporary files first. Blobs move into the store only after the whole archive has been verified,
+//! so an invalid archive leaves nothing behind.
 
 mod docker;
 mod oci;
@@ -29,122 +31,97 @@ use super::{
 };
 pub(super) use spool::Spool;
 
-/// An image that an archive held.
+/// An image that was loaded from an archive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loaded {
-    /// The names that the archive gives it. May be empty.
+    /// The image's names in the archive. The list may be empty.
     pub references: Vec<Reference>,
-    /// The digest of its manifest.
+    /// The digest of the image's manifest.
     pub digest: Digest,
 }
 
-/// A loaded image, and what the store's index needs.
+/// A loaded image with the configuration digest that the store's index needs.
 pub(super) struct LoadedImage {
     pub(super) loaded: Loaded,
     pub(super) config: Digest,
 }
 
-/// Why an archive was not loaded. The store is unchanged, except that after the last two errors unreferenced blobs may
-/// remain until [`super::ImageStore::prune`].
+/// An error from loading an archive.
+///
+/// The store is unchanged, except that [`LoadError::Io`] and [`LoadError::Store`] may leave unreferenced blobs until
+/// the next [`super::ImageStore::prune`].
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// The archive itself is broken or exceeds a limit.
+    /// The tar stream is corrupt or exceeds a limit.
     #[error(transparent)]
     Tar(#[from] TarError),
     /// The archive's compression is not supported.
     #[error("the archive cannot be read")]
     Compression(#[from] CompressionError),
-    /// An entry's name is absolute, leads upwards, or is not text.
+    /// An entry's path is absolute, contains `..`, or is not UTF-8.
     #[error("archive entry {0:?} has a path that is not allowed; the file may have been tampered with")]
     Path(String),
-    /// A device or another special file, which image archives do not have.
-    #[error("archive entry {0:?} is neither a file nor a directory nor a link")]
+    /// An entry is a device or another special file, which image archives never contain.
+    #[error("archive entry {0:?} is not a file, a directory or a link")]
     Kind(String),
-    /// A file's bytes do not have the digest that it is named by.
+    /// A file's contents do not match its digest.
     #[error("wrong digest: {path} has {found}, expected {expected}; the file may be damaged")]
     Digest {
-        /// The entry.
         path: String,
-        /// What its name or the configuration says.
+        /// The digest from the file name or the image configuration.
         expected: Digest,
-        /// What its bytes have.
         found: Digest,
     },
-    /// A file has a name that should be a digest.
-    #[error("archive entry {path:?} should be named by a digest")]
+    /// A file below `blobs/` has a name that is not a valid digest.
+    #[error("the name of archive entry {path:?} must be a digest")]
     Name {
-        /// The entry.
         path: String,
-        /// What is wrong with its name.
         #[source]
         source: DigestError,
     },
-    /// Something that the archive refers to is not in it.
+    /// The archive refers to a file that it does not contain.
     #[error("the archive is incomplete: {0} is missing")]
     Missing(String),
-    /// A blob is longer or shorter than the manifest says.
-    #[error("blob {digest} has {found} bytes, the manifest says {declared}")]
-    Size {
-        /// The blob.
-        digest: Digest,
-        /// What the manifest says.
-        declared: u64,
-        /// How long it is.
-        found: u64,
-    },
-    /// Neither `manifest.json` nor `index.json` is in the archive.
+    #[error("blob {digest} has {found} bytes, but the manifest declares {declared}")]
+    Size { digest: Digest, declared: u64, found: u64 },
     #[error(
-        "the archive holds no image: neither manifest.json nor index.json is in it; make it with docker save or as an OCI layout"
+        "the archive contains no image: it has neither manifest.json nor index.json; create it with `docker save` \
+         or as an OCI layout"
     )]
     NoImage,
-    /// The archive has images for other processors or systems only.
-    #[error("the archive has no image for {wanted}, it has {found}")]
+    /// All images in the archive are for other architectures or operating systems.
+    #[error("the archive has no image for {wanted}, only for {found}")]
     Platform {
         /// This machine's platform.
         wanted: String,
-        /// Those of the archive.
+        /// The platforms in the archive.
         found: String,
     },
-    /// More images than [`Limits::archive_images_max`], or indexes nested deeper than any tool does.
-    #[error("the archive holds more than {max} images or nests them too deeply")]
-    Images {
-        /// The bound.
-        max: usize,
-    },
-    /// A manifest, index or configuration is not usable.
+    /// The archive exceeds [`Limits::archive_images_max`], or its indexes are nested deeper than any tool nests them.
+    #[error("the archive contains more than {max} images or nests them too deeply")]
+    Images { max: usize },
+    /// A manifest, index or configuration is invalid.
     #[error("{path} cannot be used")]
     Document {
-        /// The entry.
         path: String,
-        /// What is wrong with it.
         #[source]
         source: DocumentError,
     },
-    /// The archive gives an image an invalid name.
-    #[error("the archive names an image {name:?}")]
+    #[error("the archive contains the invalid image name {name:?}")]
     Reference {
-        /// The name.
         name: String,
-        /// What is wrong with it.
         #[source]
         source: ReferenceError,
     },
-    /// The disk failed.
     #[error("cannot store the archive's contents")]
     Io(#[source] io::Error),
-    /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Finds the images of an archive, and moves their blobs to the store.
-pub(super) fn take_over(
-    spool: Spool,
-    blobs: &Blobs,
-    temp: &Temp,
-    limits: &Limits,
-) -> Result<Vec<LoadedImage>, LoadError> {
-    let mut plan = Plan { spool, blobs, limits, images: BTreeMap::new(), made: BTreeMap::new() };
+/// Finds the images in a spooled archive and moves their blobs into the store.
+pub(super) fn import(spool: Spool, blobs: &Blobs, temp: &Temp, limits: &Limits) -> Result<Vec<LoadedImage>, LoadError> {
+    let mut plan = Plan { spool, blobs, limits, images: BTreeMap::new(), generated: BTreeMap::new() };
     if plan.spool.contains(oci::INDEX) {
         oci::plan(&mut plan)?;
     } else if plan.spool.contains(docker::MANIFEST) {
@@ -152,22 +129,28 @@ pub(super) fn take_over(
     } else {
         return Err(LoadError::NoImage);
     }
-    plan.carry_out()
+    plan.commit()
 }
 
-/// The images of an archive that will be moved to the store.
+/// The verified images of an archive, ready to be moved into the store.
 struct Plan<'a> {
     spool: Spool,
     blobs: &'a Blobs,
     limits: &'a Limits,
-    /// By the digest of the manifest.
-    images: BTreeMap<Digest, (Image, Manifest, Vec<Reference>)>,
-    /// Manifests made for archives without manifests, with their lengths.
-    made: BTreeMap<Digest, (TempFile, u64)>,
+    /// The images, keyed by manifest digest.
+    images: BTreeMap<Digest, PlannedImage>,
+    /// Manifests that were generated for an archive without OCI manifests.
+    generated: BTreeMap<Digest, TempFile>,
+}
+
+struct PlannedImage {
+    image: Image,
+    manifest: Manifest,
+    references: Vec<Reference>,
 }
 
 impl Plan<'_> {
-    /// Checks an image and all its blobs, and adds it, or only its names if it is there already.
+    /// Verifies an image and its blobs and adds it to the plan. If it is already in the plan, only adds the names.
     fn add_image(&mut self, digest: Digest, manifest: &[u8], references: Vec<Reference>) -> Result<(), LoadError> {
         let at = |path: &Digest| {
             let path = format!("blob {path}");
@@ -179,12 +162,15 @@ impl Plan<'_> {
         }
         let config = self.document("image configuration", &manifest.config.digest)?;
         let image = manifest.clone().into_image(digest, &config).map_err(at(&manifest.config.digest))?;
-        let names = &mut self.images.entry(digest).or_insert((image, manifest, Vec::new())).2;
+
+        let planned = PlannedImage { image, manifest, references: Vec::new() };
+        let names = &mut self.images.entry(digest).or_insert(planned).references;
         for reference in references {
             if !names.contains(&reference) {
                 names.push(reference);
             }
         }
+
         if self.images.len() > self.limits.archive_images_max {
             return Err(LoadError::Images { max: self.limits.archive_images_max });
         }
@@ -199,17 +185,19 @@ impl Plan<'_> {
                 None => return Err(LoadError::Missing(format!("blob {}", blob.digest))),
             },
         };
+
         if found != blob.size_bytes {
             return Err(LoadError::Size { digest: blob.digest, declared: blob.size_bytes, found });
         }
         Ok(())
     }
 
-    /// Reads a document from the archive or, if that does not have it, from the store.
+    /// Reads a document from the archive, or from the store if the archive does not contain it.
     fn document(&self, what: &'static str, digest: &Digest) -> Result<Vec<u8>, LoadError> {
         if let Some(spooled) = self.spool.by_digest(digest) {
             return spooled.document(what, self.limits.document_bytes_max);
         }
+
         let missing = || LoadError::Missing(format!("{what} {digest}"));
         let (file, bytes) = self.blobs.open_blob(digest).map_err(LoadError::Io)?.ok_or_else(missing)?;
         super::store::blob::read_document(what, file, bytes, self.limits.document_bytes_max)
@@ -217,16 +205,21 @@ impl Plan<'_> {
             .map_err(|source| LoadError::Document { path: format!("blob {digest}"), source })
     }
 
-    fn carry_out(mut self) -> Result<Vec<LoadedImage>, LoadError> {
+    fn commit(mut self) -> Result<Vec<LoadedImage>, LoadError> {
         let mut wanted: BTreeSet<Digest> = self.images.keys().copied().collect();
-        wanted.extend(self.images.values().flat_map(|(_, manifest, _)| manifest.blobs().map(|blob| blob.digest)));
-        let mut take =
-            |digest: &Digest| self.made.remove(digest).map(|(file, _)| file).or_else(|| self.spool.take(digest));
-        let files = wanted.into_iter().filter_map(|digest| Some((take(&digest)?, digest))).collect();
+        wanted.extend(self.images.values().flat_map(|planned| planned.manifest.blobs().map(|blob| blob.digest)));
+
+        let mut files = Vec::new();
+        for digest in wanted {
+            if let Some(file) = self.generated.remove(&digest).or_else(|| self.spool.take(&digest)) {
+                files.push((file, digest));
+            }
+        }
         self.blobs.adopt(files).map_err(LoadError::Io)?;
-        let images = self.images.into_iter().map(|(digest, (image, _, references))| LoadedImage {
-            loaded: Loaded { references, digest },
-            config: image.config_digest,
+
+        let images = self.images.into_iter().map(|(digest, planned)| LoadedImage {
+            loaded: Loaded { references: planned.references, digest },
+            config: planned.image.config_digest,
         });
         Ok(images.collect())
     }

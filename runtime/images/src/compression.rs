@@ -1,7 +1,6 @@
-//! Decompression: recognises the format of a stream by its first bytes, and decompresses it.
+//! Detects a stream's compression format from its first bytes and decompresses the stream.
 //!
-//! Input: any reader. Output: the plain bytes. Media types are ignored, since they are often wrong. The length of the
-//! output is not limited here: the reader must do that.
+//! Media types are ignored because they are often wrong. The caller must limit the size of the output.
 
 mod zstd;
 
@@ -13,21 +12,16 @@ use zstd::Frames;
 
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Why a stream cannot be decompressed.
+/// The reason why a stream cannot be decompressed.
 #[derive(Debug, thiserror::Error)]
 pub enum CompressionError {
-    /// Reading the first bytes failed.
     #[error("cannot read the first bytes")]
     Read(#[from] io::Error),
-    /// A format that this build cannot read.
-    #[error("compressed with {format}, only gzip, zstd and uncompressed are supported; convert it to gzip")]
-    Unsupported {
-        /// The format's name.
-        format: &'static str,
-    },
+    #[error("{format} compression is not supported; use gzip, zstd or no compression")]
+    Unsupported { format: &'static str },
 }
 
-/// A stream of plain bytes.
+/// A reader that returns the decompressed bytes.
 pub(super) enum Decoder<R> {
     Plain(BufReader<R>),
     Gzip(Box<MultiGzDecoder<BufReader<R>>>),
@@ -50,7 +44,7 @@ impl<R: Read> Decoder<R> {
     }
 }
 
-/// Returns the first bytes of a stream. A single read has the magic numbers of any real source.
+/// Peeks at the start of a stream. For any real source, a single read returns enough bytes for the magic number.
 fn fill<R: Read>(reader: &mut BufReader<R>) -> io::Result<&[u8]> {
     loop {
         match reader.fill_buf() {

@@ -1,6 +1,6 @@
-//! Digest: the name of a blob, which is the hash of its bytes.
+//! Computes and parses digests, the content hashes that identify blobs.
 //!
-//! Only SHA-256 is supported: all images in use have it, and a single algorithm cannot be downgraded.
+//! Only SHA-256 is supported. All images in use have SHA-256 digests, and a single algorithm rules out downgrades.
 
 use std::{
     fmt,
@@ -15,18 +15,16 @@ use sha2::{Digest as _, Sha256};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest([u8; 32]);
 
-/// Why a text is not a digest.
+/// An error from parsing a digest.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DigestError {
-    /// There is an algorithm, but not ours.
-    #[error("digest algorithm {0:?} is not supported, only sha256 is")]
+    #[error("digest algorithm {0:?} is not supported; only sha256 is supported")]
     Algorithm(String),
-    /// Not of the form `sha256:<64 lower-case hexadecimal digits>`.
-    #[error("{0:?} is not a digest, expected sha256: and 64 lower-case hexadecimal digits")]
+    #[error("{0:?} is not a digest; expected `sha256:` followed by 64 lower-case hexadecimal digits")]
     Form(String),
 }
 
-/// Longest text in an error message, so that untrusted input cannot fill a log.
+/// Maximum number of input characters to quote in an error, so that untrusted input cannot flood the log.
 const SHOWN_CHARS_MAX: usize = 100;
 
 impl Digest {
@@ -35,12 +33,10 @@ impl Digest {
         Self(Sha256::digest(bytes).into())
     }
 
-    /// Returns the digest that has these 32 bytes.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// Returns the 32 bytes.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -48,25 +44,28 @@ impl Digest {
     /// Returns the 64 hexadecimal digits without the algorithm.
     pub fn hex(&self) -> String {
         use fmt::Write as _;
-        self.0.iter().fold(String::with_capacity(64), |mut text, byte| {
-            // Writing to a String cannot fail.
+        let mut text = String::with_capacity(64);
+        for byte in self.0 {
+            // Writing to a `String` cannot fail.
             let _ = write!(text, "{byte:02x}");
-            text
-        })
+        }
+        text
     }
 
     /// Parses the 64 hexadecimal digits without the algorithm.
     ///
     /// # Errors
-    /// [`DigestError::Form`] for anything else.
+    /// Returns [`DigestError::Form`] for any other input.
     pub fn from_hex(text: &str) -> Result<Self, DigestError> {
         let form = || DigestError::Form(text.chars().take(SHOWN_CHARS_MAX).collect());
         if text.len() != 64 {
             return Err(form());
         }
+
         let mut bytes = [0u8; 32];
         for (byte, pair) in bytes.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
-            let (high, low) = (nibble(pair[0]).ok_or_else(form)?, nibble(pair[1]).ok_or_else(form)?);
+            let high = nibble(pair[0]).ok_or_else(form)?;
+            let low = nibble(pair[1]).ok_or_else(form)?;
             *byte = high << 4 | low;
         }
         Ok(Self(bytes))
@@ -119,7 +118,7 @@ impl<'de> Deserialize<'de> for Digest {
     }
 }
 
-/// Computes the digest of bytes that arrive in pieces, and counts them.
+/// Computes a digest incrementally and counts the bytes.
 #[derive(Clone, Default)]
 pub struct Hasher {
     state: Sha256,
@@ -133,24 +132,22 @@ impl fmt::Debug for Hasher {
 }
 
 impl Hasher {
-    /// Takes the next piece.
     pub fn update(&mut self, piece: &[u8]) {
         self.state.update(piece);
         self.bytes += piece.len() as u64;
     }
 
-    /// Returns how many bytes were taken.
+    /// Returns the number of bytes hashed so far.
     pub const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Returns the digest of everything taken.
     pub fn finish(self) -> Digest {
         Digest(self.state.finalize().into())
     }
 }
 
-/// Hashes what is read through it.
+/// A reader that hashes all bytes read through it.
 #[derive(Debug)]
 pub struct HashingReader<R> {
     inner: R,
@@ -158,17 +155,15 @@ pub struct HashingReader<R> {
 }
 
 impl<R> HashingReader<R> {
-    /// Wraps `inner`.
     pub fn new(inner: R) -> Self {
         Self { inner, hasher: Hasher::default() }
     }
 
-    /// Returns how many bytes were read.
+    /// Returns the number of bytes read so far.
     pub const fn read_bytes(&self) -> u64 {
         self.hasher.bytes()
     }
 
-    /// Returns the state after all that was read.
     pub fn into_hasher(self) -> Hasher {
         self.hasher
     }
@@ -182,7 +177,7 @@ impl<R: Read> Read for HashingReader<R> {
     }
 }
 
-/// Hashes what is written through it.
+/// A writer that hashes all bytes written through it.
 #[derive(Debug)]
 pub struct HashingWriter<W> {
     inner: W,
@@ -190,12 +185,10 @@ pub struct HashingWriter<W> {
 }
 
 impl<W> HashingWriter<W> {
-    /// Wraps `inner`.
     pub fn new(inner: W) -> Self {
         Self { inner, hasher: Hasher::default() }
     }
 
-    /// Returns the state after all that was written.
     pub fn into_hasher(self) -> Hasher {
         self.hasher
     }
@@ -220,11 +213,12 @@ mod tests {
     const EMPTY: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
-    fn text_and_back() {
+    fn digest_round_trips_through_text() {
         let digest: Digest = EMPTY.parse().unwrap();
         assert_eq!(digest, Digest::of(b""));
         assert_eq!(digest.to_string(), EMPTY);
         assert_eq!(serde_json::from_str::<Digest>(&serde_json::to_string(&digest).unwrap()).unwrap(), digest);
+
         let mut hasher = Hasher::default();
         hasher.update(b"ab");
         hasher.update(b"c");
@@ -233,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_digest_is_refused() {
+    fn invalid_digests_are_rejected() {
         let upper = EMPTY.to_uppercase().replace("SHA256", "sha256");
         for text in ["", "sha256", "sha256:", ":00", &EMPTY[7..], &EMPTY[..70], &format!("{EMPTY}0"), &upper] {
             assert!(matches!(text.parse::<Digest>(), Err(DigestError::Form(_))), "{text}");

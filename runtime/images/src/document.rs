@@ -1,7 +1,7 @@
-//! Documents: manifests and configurations, parsed and checked against each other.
+//! Parses image manifests and configurations and checks them against each other.
 //!
-//! Input: JSON bytes whose digest was verified, but whose content may be invalid. Output: [`Image`], whose layers and
-//! diff ids agree in number and are within [`Limits`].
+//! The digests of the documents have already been verified, but their contents may be invalid. In the resulting
+//! [`Image`], every layer has a diff ID and all [`Limits`] are met.
 
 use std::collections::BTreeSet;
 
@@ -18,50 +18,46 @@ use super::{
 /// A blob's digest and length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Descriptor {
-    /// The digest of its bytes.
     pub digest: Digest,
-    /// Its length in bytes, as the manifest states it. For a manifest that is not here yet: the longest that is
-    /// allowed.
+    /// The size declared in the manifest. For a manifest that has not been fetched yet, the maximum allowed size.
     pub size_bytes: u64,
 }
 
 /// A layer of an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layer {
-    /// The layer as stored, perhaps compressed.
+    /// The layer as stored, which may be compressed.
     pub blob: Descriptor,
     /// The digest of the uncompressed tar.
     pub diff_id: Digest,
 }
 
-/// An image that is complete in the store.
+/// An image whose blobs are all in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Image {
-    /// The digest of its manifest, which is how nodes name it to each other.
+    /// The manifest digest, which nodes use to identify the image to each other.
     pub digest: Digest,
-    /// The digest of its configuration, which Docker shows as the image id.
+    /// The configuration digest, which Docker shows as the image ID.
     pub config_digest: Digest,
-    /// The configuration: command, environment, user and more.
+    /// The OCI configuration, including the command, environment and user.
     pub config: ImageConfiguration,
-    /// The parts of the configuration that only Docker has.
     pub docker: DockerConfig,
-    /// Its layers, the lowest first.
+    /// The layers, lowest first.
     pub layers: Vec<Layer>,
-    /// Bytes of configuration and layers as stored.
+    /// The total stored size of the configuration and the layers.
     pub size_bytes: u64,
-    /// Its names in this store.
+    /// The image's names in this store.
     pub references: BTreeSet<Reference>,
-    /// Digests of the indexes through which it was fetched. They name the image too.
+    /// The digests of the multi-platform indexes through which the image was fetched. They also identify the image.
     pub indexes: BTreeSet<Digest>,
 }
 
-/// What Docker writes into an image's configuration beyond the OCI specification.
+/// Docker's extensions to the OCI image configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct DockerConfig {
-    /// The image's health check.
     pub healthcheck: Option<ImageHealth>,
-    /// The shell for command lines. Default: `/bin/sh -c`.
+    /// The shell for commands in shell form. The default is `/bin/sh -c`.
     pub shell: Option<Vec<String>>,
 }
 
@@ -71,82 +67,52 @@ pub struct DockerConfig {
 pub struct ImageHealth {
     /// `NONE`, `CMD` and a command, or `CMD-SHELL` and a command line.
     pub test: Option<Vec<String>>,
-    /// Time between two checks.
+    /// The time between checks.
     pub interval: Option<i64>,
-    /// Time that a check may take.
     pub timeout: Option<i64>,
-    /// Time after the start in which failures do not count.
+    /// The time after the container starts during which failures are ignored.
     pub start_period: Option<i64>,
-    /// Time between two checks in that period.
+    /// The time between checks during the start period.
     pub start_interval: Option<i64>,
-    /// Failures in a row that make it unhealthy.
+    /// The number of consecutive failures after which the container is unhealthy.
     pub retries: Option<i64>,
 }
 
-/// The part of a configuration that [`DockerConfig`] is in.
+/// The part of an image configuration that contains the [`DockerConfig`].
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Extended {
     config: Option<DockerConfig>,
 }
 
-/// Why a manifest or configuration was refused.
+/// The reason why a manifest or configuration was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum DocumentError {
-    /// Longer than [`Limits::document_bytes_max`].
-    #[error("the {what} is {bytes} bytes long, at most {max} are allowed")]
-    TooLong {
-        /// Which document.
-        what: &'static str,
-        /// Its length.
-        bytes: u64,
-        /// The bound.
-        max: u64,
-    },
-    /// Not the JSON that it should be.
+    /// The document exceeds [`Limits::document_bytes_max`].
+    #[error("the {what} is {bytes} bytes long, but at most {max} are allowed")]
+    TooLong { what: &'static str, bytes: u64, max: u64 },
+    /// The document is not valid JSON or does not have the expected structure.
     #[error("the {what} is malformed")]
     Json {
-        /// Which document.
         what: &'static str,
-        /// What the parser found.
         #[source]
         source: serde_json::Error,
     },
-    /// A digest in it is none.
-    #[error("the {what} holds an invalid digest")]
+    #[error("the {what} contains an invalid digest")]
     Digest {
-        /// Which document.
         what: &'static str,
-        /// What is wrong with it.
         #[source]
         source: DigestError,
     },
-    /// More than [`Limits::layers_max`].
-    #[error("the image has {layers} layers, at most {max} are allowed")]
-    Layers {
-        /// How many it has.
-        layers: usize,
-        /// The bound.
-        max: usize,
-    },
-    /// A blob is longer than [`Limits::blob_bytes_max`].
-    #[error("the manifest names a blob of {bytes} bytes, at most {max} are allowed")]
-    Blob {
-        /// The stated length.
-        bytes: u64,
-        /// The bound.
-        max: u64,
-    },
-    /// Manifest and configuration disagree.
-    #[error("the manifest lists {layers} layers but the configuration {diff_ids} diff ids")]
-    Mismatch {
-        /// Layers in the manifest.
-        layers: usize,
-        /// Diff ids in the configuration.
-        diff_ids: usize,
-    },
-    /// An image for another operating system.
-    #[error("the image is for {0}, only linux images can run here")]
+    /// The image exceeds [`Limits::layers_max`].
+    #[error("the image has {layers} layers, but at most {max} are allowed")]
+    Layers { layers: usize, max: usize },
+    /// A blob exceeds [`Limits::blob_bytes_max`].
+    #[error("the manifest declares a blob of {bytes} bytes, but at most {max} are allowed")]
+    Blob { bytes: u64, max: u64 },
+    #[error("the manifest lists {layers} layers, but the configuration lists {diff_ids} diff ids")]
+    Mismatch { layers: usize, diff_ids: usize },
+    #[error("the image is for {0}, but only linux images can run here")]
     Os(Os),
 }
 
@@ -168,12 +134,13 @@ impl Manifest {
         if layers > limits.layers_max {
             return Err(DocumentError::Layers { layers, max: limits.layers_max });
         }
+
         let config = descriptor(manifest.config(), limits.document_bytes_max)?;
         let layers = manifest.layers().iter().map(|layer| descriptor(layer, limits.blob_bytes_max));
         Ok(Self { config, layers: layers.collect::<Result<_, _>>()? })
     }
 
-    /// Returns all blobs that it refers to, the configuration first.
+    /// Returns the configuration blob, followed by the layers.
     pub(super) fn blobs(&self) -> impl Iterator<Item = &Descriptor> {
         std::iter::once(&self.config).chain(&self.layers)
     }
@@ -182,13 +149,14 @@ impl Manifest {
         self.blobs().fold(0, |sum, blob| sum.saturating_add(blob.size_bytes))
     }
 
-    /// Puts a manifest and its configuration together.
+    /// Combines the manifest with its configuration.
     pub(super) fn into_image(self, digest: Digest, config: &[u8]) -> Result<Image, DocumentError> {
         let docker = parse_json::<Extended>("image configuration", config)?.config.unwrap_or_default();
         let (config, diff_ids) = parse_config(config)?;
         if diff_ids.len() != self.layers.len() {
             return Err(DocumentError::Mismatch { layers: self.layers.len(), diff_ids: diff_ids.len() });
         }
+
         let size_bytes = self.size_bytes();
         let layers = self.layers.into_iter().zip(diff_ids).map(|(blob, diff_id)| Layer { blob, diff_id }).collect();
         Ok(Image {
@@ -204,13 +172,14 @@ impl Manifest {
     }
 }
 
-/// Parses a configuration and its diff ids.
+/// Parses a configuration and its diff IDs.
 pub(super) fn parse_config(bytes: &[u8]) -> Result<(ImageConfiguration, Vec<Digest>), DocumentError> {
     let what = "image configuration";
     let config: ImageConfiguration = parse_json(what, bytes)?;
     if *config.os() != Os::Linux {
         return Err(DocumentError::Os(config.os().clone()));
     }
+
     let diff_ids = config.rootfs().diff_ids().iter().map(|id| id.parse());
     let diff_ids = diff_ids.collect::<Result<_, _>>().map_err(|source| DocumentError::Digest { what, source })?;
     Ok((config, diff_ids))

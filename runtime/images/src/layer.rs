@@ -1,8 +1,8 @@
-//! Layers: unpacks a tar of changes to a directory that overlayfs can stack.
+//! Unpacks a layer into a directory that overlayfs can use.
 //!
-//! Input: an untrusted layer blob, plain or compressed. Output: its files in an empty directory, with whiteouts in
-//! overlayfs's form. No entry can change anything outside that directory, and the uncompressed bytes must have the
-//! expected diff id. Needs root, for owners, devices and `trusted` attributes.
+//! The layer is an untrusted tar file, optionally compressed. No entry can modify anything outside the target
+//! directory, and the uncompressed bytes must match the expected diff ID. Whiteouts are converted to overlayfs's
+//! format. Unpacking requires root, in order to set owners, create devices and write `trusted` attributes.
 
 mod metadata;
 mod path;
@@ -23,10 +23,10 @@ use super::{
 use path::{LayerPath, Marker};
 use tree::Tree;
 
-/// Why a layer was refused. The directory is incomplete and must be removed.
+/// The reason why a layer was rejected. The target directory is incomplete and must be removed.
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
-    /// The archive is broken or exceeds a limit.
+    /// The tar stream is corrupt or exceeds a limit.
     #[error(transparent)]
     Tar(#[from] TarError),
     /// The layer's compression is not supported.
@@ -34,57 +34,39 @@ pub enum LayerError {
     Compression(#[from] CompressionError),
     /// A path or link target leads out of the layer.
     #[error("entry {path:?} points outside the layer")]
-    Escape {
-        /// The path, as written.
-        path: String,
-    },
+    Escape { path: String },
     /// A path is nested deeper than [`Limits::layer_depth_max`].
     #[error("entry {path:?} is nested deeper than {max} directories")]
-    Depth {
-        /// The path, as written.
-        path: String,
-        /// The bound.
-        max: usize,
-    },
+    Depth { path: String, max: usize },
     /// The paths of all directories together exceed [`Limits::layer_directory_bytes_max`].
-    #[error("the layer's directory names take more than {max} bytes")]
-    Directories {
-        /// The bound.
-        max: u64,
-    },
-    /// The system refused an entry.
+    #[error("the layer's directory paths exceed {max} bytes in total")]
+    Directories { max: u64 },
+    /// A system call failed while creating an entry.
     #[error("cannot create {path:?}")]
     Entry {
-        /// The path, as written.
         path: String,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
-    /// The kernel has no `openat2`, without which paths cannot be confined.
-    #[error("this kernel is too old to unpack images safely, Linux 5.6 or newer is needed")]
+    /// The kernel lacks `openat2`, which is needed to keep paths inside the layer.
+    #[error("this kernel is too old to unpack images safely; upgrade to Linux 5.6 or newer")]
     Kernel,
-    /// The bytes are not those that the image's configuration names.
+    /// The uncompressed layer does not match the diff ID in the image configuration.
     #[error("wrong diff id: the layer has {found}, expected {expected}")]
-    DiffId {
-        /// What the configuration says.
-        expected: Digest,
-        /// What the bytes have.
-        found: Digest,
-    },
+    DiffId { expected: Digest, found: Digest },
 }
 
 /// The size of an unpacked layer, and whether it depends on the layers below.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unpacked {
-    /// Length of the uncompressed tar in bytes.
+    /// The size of the uncompressed tar.
     pub bytes: u64,
-    /// Number of directories that the layer has files in but does not describe. They got the owner and mode that they
-    /// have in the layers below.
-    pub borrowed_directories: usize,
+    /// The number of directories that contain files in this layer but have no tar entry. They inherit their owner and
+    /// mode from the lower layers.
+    pub inherited_directories: usize,
 }
 
-/// A layer whose files are written. Its directories still need the metadata of the layers below.
+/// A layer whose files have been written. Its directories may still need metadata from the lower layers.
 pub(super) struct Extracted {
     tree: Tree,
     bytes: u64,
@@ -105,10 +87,12 @@ pub(super) fn extract(
     };
     let plain = ReadAhead::new(Decoder::new(blob)?).map_err(TarError::Read)?;
     let mut stream = TarStream::new(HashingReader::new(plain), tar_limits);
+
     let mut tree = Tree::open(root, limits)?;
     while let Some(entry) = stream.next_entry()? {
         apply(&mut tree, &mut stream, &entry)?;
     }
+
     let (bytes, found) = drain(stream.into_inner(), limits.layer_bytes_max)?;
     if found != expected {
         return Err(LayerError::DiffId { expected, found });
@@ -117,10 +101,10 @@ pub(super) fn extract(
 }
 
 impl Extracted {
-    /// Completes the directories. `lowers` has the layers below, the lowest first.
+    /// Sets the final metadata of the directories. `lowers` lists the lower layers, lowest first.
     pub(super) fn finish(self, lowers: &[PathBuf]) -> Result<Unpacked, LayerError> {
-        let borrowed_directories = self.tree.finish(lowers)?;
-        Ok(Unpacked { bytes: self.bytes, borrowed_directories })
+        let inherited_directories = self.tree.finish(lowers)?;
+        Ok(Unpacked { bytes: self.bytes, inherited_directories })
     }
 }
 
@@ -132,6 +116,7 @@ fn apply<R: Read>(tree: &mut Tree, stream: &mut TarStream<R>, entry: &Entry) -> 
         Some(Marker::Internal) => return Ok(()),
         None => {}
     }
+
     match entry.kind {
         Kind::Directory => tree.directory(&path, entry),
         Kind::File => {
@@ -164,8 +149,8 @@ fn copy_body<R: Read>(
     }
 }
 
-/// Reads the rest of the stream after the end of the tar, which is a part of the diff id. Returns length and digest of
-/// the whole stream.
+/// Reads the bytes after the end of the tar, which the diff ID also covers. Returns the length and the digest of the
+/// whole stream.
 fn drain<R: Read>(mut reader: HashingReader<R>, max: u64) -> Result<(u64, Digest), LayerError> {
     let mut buffer = vec![0u8; 64 << 10];
     loop {
@@ -177,6 +162,7 @@ fn drain<R: Read>(mut reader: HashingReader<R>, max: u64) -> Result<(u64, Digest
             Err(error) => return Err(TarError::Read(error).into()),
         }
     }
+
     let hasher = reader.into_hasher();
     Ok((hasher.bytes(), hasher.finish()))
 }

@@ -1,9 +1,10 @@
-//! OCI images: fetched, read from archives, built from an executable, kept by digest, and unpacked for overlayfs.
+//! Pulls, loads, stores and unpacks OCI images.
 //!
-//! Input: archives (`docker save`, OCI layout), registries, blobs that another node sent, or an executable on disk.
-//! Output: verified blobs, and layer directories that overlayfs can stack. All input is untrusted: [`Limits`] bounds
-//! sizes, counts and paths, and every byte is checked against its digest before anything refers to it. Calls block,
-//! except those of [`registry`]; asynchronous callers wrap them in `spawn_blocking`.
+//! Images come from registries, from archives (`docker save` or an OCI layout), or as blobs from other nodes. The
+//! store keeps the blobs by digest and unpacks layers into directories for overlayfs.
+//!
+//! All input is untrusted. [`Limits`] restricts sizes, counts and paths, and every blob is verified against its digest
+//! before it is used. All functions outside [`registry`] block, so async callers wrap them in `spawn_blocking`.
 
 mod archive;
 mod compression;

@@ -1,37 +1,37 @@
-//! Limits on images: how much memory and disk an untrusted image may take.
+//! Limits the memory and disk space that an untrusted image can consume.
 //!
-//! Each limit is checked before the memory or disk is used. The defaults accept every ordinary image.
+//! Each limit is checked before the resource is used. The defaults accept every ordinary image.
 
-/// Bounds on archives, documents and layers. All are inclusive.
+/// Inclusive limits for archives, documents and layers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Longest JSON document (manifest, index, configuration) in bytes. They are parsed in memory. Default 4 MiB,
-    /// the size that registries accept.
+    /// Maximum size of a manifest, index or configuration, which is parsed in memory. The default is 4 MiB, the size
+    /// that registries accept.
     pub document_bytes_max: u64,
-    /// Most entries in one archive. Default 20,000: an image has two or three per layer.
+    /// Maximum number of entries in an archive. The default is 20,000. An image needs two or three per layer.
     pub archive_entries_max: u64,
-    /// Longest path inside an archive in bytes; together with `archive_entries_max` it bounds the memory for names.
-    /// Default 512: the longest real ones are `blobs/sha256/` and 64 digits.
+    /// Maximum length of a path in an archive. Together with `archive_entries_max`, it limits the memory used for
+    /// names. The default is 512. The longest real paths are `blobs/sha256/` followed by 64 digits.
     pub archive_path_bytes_max: u64,
-    /// Most bytes of one archive after decompression. Default 64 GiB.
+    /// Maximum size of an archive after decompression. The default is 64 GiB.
     pub archive_bytes_max: u64,
-    /// Most images that one archive may hold. Default 256.
+    /// Maximum number of images in an archive. The default is 256.
     pub archive_images_max: usize,
-    /// Most layers of one image. Default 127, Docker's own bound (overlayfs itself takes 500).
+    /// Maximum number of layers in an image. The default is 127, as in Docker. Overlayfs supports 500.
     pub layers_max: usize,
-    /// Most bytes of one blob as stored. Default 16 GiB.
+    /// Maximum stored size of a blob. The default is 16 GiB.
     pub blob_bytes_max: u64,
-    /// Most bytes of one layer after decompression, headers included. Default 32 GiB.
+    /// Maximum size of a layer after decompression, including tar headers. The default is 32 GiB.
     pub layer_bytes_max: u64,
-    /// Most entries of one layer. Default 2 million; a full desktop distribution has about a quarter of that.
+    /// Maximum number of entries in a layer. The default is 2 million, about four times a full desktop distribution.
     pub layer_entries_max: u64,
-    /// Most bytes of directory paths of one layer, which are remembered until its end. Default 128 MiB.
+    /// Maximum total length of a layer's directory paths, which are kept in memory. The default is 128 MiB.
     pub layer_directory_bytes_max: u64,
-    /// Longest path or link target inside a layer in bytes. Default 4,096, the kernel's own bound.
+    /// Maximum length of a path or link target in a layer. The default is 4,096, the kernel's limit.
     pub layer_path_bytes_max: u64,
-    /// Most path components below the layer root. Default 256.
+    /// Maximum number of path components below the layer root. The default is 256.
     pub layer_depth_max: usize,
-    /// Longest block of extended headers (long names, xattrs) of one entry in bytes. Default 1 MiB.
+    /// Maximum size of one entry's extended headers (long names and xattrs). The default is 1 MiB.
     pub extension_bytes_max: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Progress reports of a fetch, from a registry or from other nodes.
+//! Reports the progress of fetching an image from a registry or from other nodes.
 
 use super::digest::Digest;
 
@@ -7,20 +7,13 @@ use super::digest::Digest;
 pub enum Step {
     /// The blob is needed and will be fetched.
     Wanted(Digest),
-    /// The blob is in the store already.
+    /// The blob is already in the store.
     Exists(Digest),
     /// A part of the blob has arrived.
-    Downloading {
-        /// The blob's digest.
-        digest: Digest,
-        /// Number of bytes that have arrived.
-        done_bytes: u64,
-        /// The blob's length in bytes.
-        total_bytes: u64,
-    },
+    Downloading { digest: Digest, done_bytes: u64, total_bytes: u64 },
     /// The blob is complete and verified.
     Complete(Digest),
 }
 
-/// A function that gets each [`Step`]. It must not block.
+/// A callback that receives each [`Step`]. It must not block.
 pub type Progress = dyn Fn(Step) + Send + Sync;

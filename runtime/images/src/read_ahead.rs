@@ -1,7 +1,7 @@
-//! Read-ahead: a thread decompresses a stream while the chunks before are hashed and written.
+//! Reads a stream on a separate thread, so that decompression overlaps with hashing and writing.
 //!
-//! Input: a reader that takes processor time. Output: the same bytes, errors and end. A few chunks are buffered at any
-//! time, and their memory is reused. If the thread panics, the reader gets an error.
+//! The reader returns the same bytes and errors as the source. A few chunks are buffered, and their memory is reused.
+//! If the thread panics, the reader returns an error.
 
 use std::{
     io::{self, Read},
@@ -9,14 +9,14 @@ use std::{
     thread,
 };
 
-/// Size of a chunk: large enough that passing it on costs little, small enough for a processor's cache.
+/// The chunk size is large enough to make the handover cheap, and small enough to fit in the CPU cache.
 const CHUNK_BYTES: usize = 128 << 10;
-/// Most chunks that wait, besides the one being filled and the one being read.
+/// Maximum number of queued chunks, in addition to the chunk being filled and the chunk being read.
 const CHUNKS_WAITING_MAX: usize = 4;
 
-/// Reads from a thread that reads ahead.
+/// A reader whose data is produced by a background thread.
 pub(super) struct ReadAhead {
-    /// An empty chunk marks the end. If the thread ends without one, it has panicked.
+    /// An empty chunk marks the end of the stream. If the channel closes before that, the thread has panicked.
     chunks: Receiver<io::Result<Vec<u8>>>,
     spent: Sender<Vec<u8>>,
     current: Vec<u8>,
@@ -25,7 +25,7 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Starts the thread. It ends with the stream, or at its next chunk after this was dropped.
+    /// Starts the thread. It exits at the end of the stream, or after its next chunk once the reader is dropped.
     pub(super) fn new(source: impl Read + Send + 'static) -> io::Result<Self> {
         let (filled, chunks) = sync_channel(CHUNKS_WAITING_MAX);
         let (spent, empty) = channel();
@@ -34,11 +34,11 @@ impl ReadAhead {
     }
 
     fn next_chunk(&mut self) -> io::Result<()> {
-        let panicked = || io::Error::other("the thread that decompresses has panicked");
+        let panicked = || io::Error::other("the decompression thread panicked");
         let next = self.chunks.recv().map_err(|_| panicked())??;
         self.ended = next.is_empty();
         self.position = 0;
-        // The thread may be done and gone.
+        // Return the old buffer for reuse. This fails if the thread has already exited.
         let _ = self.spent.send(std::mem::replace(&mut self.current, next));
         Ok(())
     }
@@ -49,6 +49,7 @@ impl Read for ReadAhead {
         if self.position == self.current.len() && !self.ended {
             self.next_chunk()?;
         }
+
         let rest = &self.current[self.position..];
         let count = rest.len().min(buffer.len());
         buffer[..count].copy_from_slice(&rest[..count]);
@@ -63,6 +64,7 @@ fn fill(mut source: impl Read, filled: &SyncSender<io::Result<Vec<u8>>>, empty: 
         chunk.resize(CHUNK_BYTES, 0);
         let (count, failed) = fill_chunk(&mut source, &mut chunk);
         chunk.truncate(count);
+
         let ended = count == 0 || failed.is_some();
         if (count > 0 || failed.is_none()) && filled.send(Ok(chunk)).is_err() {
             return;
@@ -77,7 +79,7 @@ fn fill(mut source: impl Read, filled: &SyncSender<io::Result<Vec<u8>>>, empty: 
     }
 }
 
-/// Reads until the chunk is full or the stream ends. Returns the number of bytes before an error, and the error.
+/// Reads until the chunk is full, the stream ends or an error occurs. Returns the byte count and the error, if any.
 fn fill_chunk(source: &mut impl Read, chunk: &mut [u8]) -> (usize, Option<io::Error>) {
     let mut count = 0;
     while count < chunk.len() {
@@ -101,37 +103,43 @@ mod tests {
         (bytes, end.err().map(|error| error.kind()))
     }
 
-    struct Failing(usize, bool);
+    /// Returns `remaining` bytes and then fails or panics.
+    struct Failing {
+        remaining: usize,
+        panics: bool,
+    }
 
     impl Read for Failing {
         fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-            if self.0 == 0 {
-                assert!(!self.1, "as told");
+            if self.remaining == 0 {
+                assert!(!self.panics, "intentional panic");
                 return Err(io::ErrorKind::InvalidData.into());
             }
-            let count = self.0.min(buffer.len()).min(1000);
-            self.0 -= count;
+
+            let count = self.remaining.min(buffer.len()).min(1000);
+            self.remaining -= count;
             buffer[..count].fill(7);
             Ok(count)
         }
     }
 
     #[test]
-    fn bytes_come_whole_and_errors_after_them() {
+    fn all_bytes_arrive_before_an_error() {
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES * 9 + 1] {
             assert_eq!(read(io::Cursor::new(vec![7; length])), (vec![7; length], None), "{length}");
-            let failed = read(Failing(length, false));
+            let failed = read(Failing { remaining: length, panics: false });
             assert_eq!(failed, (vec![7; length], Some(io::ErrorKind::InvalidData)), "{length}");
         }
     }
 
     #[test]
-    fn a_panic_is_an_error_and_no_end() {
-        assert_eq!(read(Failing(CHUNK_BYTES, true)), (vec![7; CHUNK_BYTES], Some(io::ErrorKind::Other)));
+    fn panic_is_reported_as_an_error() {
+        let failed = read(Failing { remaining: CHUNK_BYTES, panics: true });
+        assert_eq!(failed, (vec![7; CHUNK_BYTES], Some(io::ErrorKind::Other)));
     }
 
     #[test]
-    fn a_reader_that_gives_up_lets_the_thread_go() {
+    fn dropping_the_reader_stops_the_thread() {
         let (sender, receiver) = channel::<()>();
         struct Endless(#[expect(dead_code, reason = "dropped with the thread")] Sender<()>);
         impl Read for Endless {
@@ -139,6 +147,7 @@ mod tests {
                 Ok(buffer.len())
             }
         }
+
         drop(ReadAhead::new(Endless(sender)).unwrap());
         assert!(receiver.recv().is_err());
     }

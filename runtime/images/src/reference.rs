@@ -1,8 +1,7 @@
-//! References: the names that people give to images, by Docker's grammar.
+//! Parses image references of the form `[domain/]path[:tag][@digest]`.
 //!
-//! Input: `[domain/]path[:tag][@digest]` as typed. Output: a [`Reference`], always normalised as Docker does it
-//! (`web` means `docker.io/library/web:latest` and is shown as `web:latest`), so that equal names are equal values.
-//! The grammar is that of the `distribution/reference` library which Docker uses.
+//! The grammar is that of Docker's `distribution/reference` library. References are normalised as in Docker, so that
+//! equivalent names compare equal: `web` means `docker.io/library/web:latest` and is displayed as `web:latest`.
 
 use std::{fmt, str::FromStr};
 
@@ -14,15 +13,15 @@ const DEFAULT_DOMAIN: &str = "docker.io";
 const LEGACY_DEFAULT_DOMAIN: &str = "index.docker.io";
 const OFFICIAL_PREFIX: &str = "library/";
 const DEFAULT_TAG: &str = "latest";
-/// Domain and path together, as in Docker.
+/// Maximum length of the domain and the path together, as in Docker.
 const NAME_BYTES_MAX: usize = 255;
 const TAG_BYTES_MAX: usize = 128;
-/// Longest valid reference: name, tag, digest and two separators.
+/// Maximum length of a reference: the name, the tag, the digest and two separators.
 const REFERENCE_BYTES_MAX: usize = NAME_BYTES_MAX + 1 + TAG_BYTES_MAX + 1 + 71;
 
 /// A normalised image reference. It has a tag, a digest, or both.
 ///
-/// Displayed in Docker's familiar form; [`Reference::canonical`] and serde give the full form.
+/// `Display` uses Docker's short form. [`Reference::canonical`] and serde use the full form.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Reference {
     domain: String,
@@ -31,50 +30,40 @@ pub struct Reference {
     digest: Option<Digest>,
 }
 
-/// Why a text is not an image reference.
+/// An error from parsing an image reference.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReferenceError {
-    /// Nothing was given, or nothing before the tag or digest.
-    #[error("the image name is empty, expected a name like web or example.org/team/web:1.2")]
+    /// The text is empty, or has nothing before the tag or digest.
+    #[error("the image name is empty; expected a name like web or example.org/team/web:1.2")]
     Empty,
-    /// Longer than any valid reference.
-    #[error("the image name is {bytes} bytes long, at most {REFERENCE_BYTES_MAX} are allowed")]
-    TooLong {
-        /// Length of what was given.
-        bytes: usize,
-    },
-    /// Domain and path together are longer than 255 bytes.
-    #[error("the repository name is {bytes} bytes long, at most {NAME_BYTES_MAX} are allowed")]
-    NameTooLong {
-        /// Length of domain and path.
-        bytes: usize,
-    },
-    /// 64 hexadecimal digits would be mistaken for an image id.
+    #[error("the image name is {bytes} bytes long, but at most {REFERENCE_BYTES_MAX} are allowed")]
+    TooLong { bytes: usize },
+    #[error("the repository name is {bytes} bytes long, but at most {NAME_BYTES_MAX} are allowed")]
+    NameTooLong { bytes: usize },
+    /// A name of 64 hexadecimal digits could be confused with an image ID.
     #[error("{0:?} cannot be an image name because it looks like an image id")]
     LooksLikeId(String),
-    /// A capital letter in the path.
     #[error("repository name {0:?} must be lower case")]
     Uppercase(String),
     /// The part before the first slash is not `host[:port]`.
-    #[error("{0:?} is not a registry, expected host or host:port")]
+    #[error("{0:?} is not a registry; expected host or host:port")]
     Domain(String),
     /// A path component has characters that are not allowed.
     #[error(
-        "{0:?} is not a repository name, expected lower-case letters and digits separated by one of . _ __ or dashes"
+        "{0:?} is not a repository name; expected lower-case letters and digits, separated by `.`, `_`, `__` or dashes"
     )]
     Path(String),
-    /// The tag has characters that are not allowed, or is longer than 128.
     #[error(
-        "{0:?} is not a tag, expected at most 128 letters, digits, dots, dashes and underscores, the first not a dot or dash"
+        "{0:?} is not a tag; expected at most 128 letters, digits, dots, dashes and underscores, not starting with a \
+         dot or dash"
     )]
     Tag(String),
-    /// The part after `@` is not a digest that we know.
     #[error("invalid digest after @ in the image name")]
     Digest(#[from] DigestError),
 }
 
 impl Reference {
-    /// Returns the registry's host, with port if one was given.
+    /// Returns the registry's host, including the port if there is one.
     pub fn domain(&self) -> &str {
         &self.domain
     }
@@ -84,7 +73,6 @@ impl Reference {
         &self.path
     }
 
-    /// Returns the tag.
     pub fn tag(&self) -> Option<&str> {
         self.tag.as_deref()
     }
@@ -94,7 +82,7 @@ impl Reference {
         self.digest
     }
 
-    /// Returns the repository in Docker's familiar form, without tag and digest, as in `web` or `example.org/web`.
+    /// Returns the repository in Docker's short form, without tag or digest, such as `web` or `example.org/web`.
     pub fn familiar_name(&self) -> String {
         if self.domain != DEFAULT_DOMAIN {
             return format!("{}/{}", self.domain, self.path);
@@ -136,6 +124,7 @@ impl FromStr for Reference {
         if text.len() > REFERENCE_BYTES_MAX {
             return Err(ReferenceError::TooLong { bytes: text.len() });
         }
+
         let (rest, digest) = match text.split_once('@') {
             Some((rest, digest)) => (rest, Some(digest.parse::<Digest>()?)),
             None => (text, None),
@@ -147,6 +136,7 @@ impl FromStr for Reference {
         if Digest::from_hex(name).is_ok() {
             return Err(ReferenceError::LooksLikeId(name.to_owned()));
         }
+
         let (domain, path) = split_domain(name);
         check_domain(&domain)?;
         check_path(&path)?;
@@ -154,6 +144,7 @@ impl FromStr for Reference {
         if bytes > NAME_BYTES_MAX {
             return Err(ReferenceError::NameTooLong { bytes });
         }
+
         let tag = match (tag, digest) {
             (Some(tag), _) => Some(check_tag(tag)?.to_owned()),
             (None, Some(_)) => None,
@@ -163,7 +154,7 @@ impl FromStr for Reference {
     }
 }
 
-/// A colon after the last slash starts a tag; before it, a port.
+/// Splits off the tag. A colon after the last slash starts a tag, and an earlier colon starts a port.
 fn split_tag(text: &str) -> (&str, Option<&str>) {
     match text.rfind(':') {
         Some(colon) if !text[colon..].contains('/') => (&text[..colon], Some(&text[colon + 1..])),
@@ -171,8 +162,8 @@ fn split_tag(text: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// The part before the first slash is a registry only if it looks like a host: a dot, a colon, a capital, or
-/// `localhost`.
+/// Splits a name into domain and path. The first component is a domain only if it is `localhost` or contains a dot, a
+/// colon or an upper-case letter.
 fn split_domain(name: &str) -> (String, String) {
     let (domain, path) = match name.split_once('/') {
         Some((first, rest))
@@ -182,6 +173,7 @@ fn split_domain(name: &str) -> (String, String) {
         }
         _ => (DEFAULT_DOMAIN, name),
     };
+
     let domain = if domain == LEGACY_DEFAULT_DOMAIN { DEFAULT_DOMAIN } else { domain };
     let official = domain == DEFAULT_DOMAIN && !path.contains('/');
     (domain.to_owned(), if official { format!("{OFFICIAL_PREFIX}{path}") } else { path.to_owned() })
@@ -196,6 +188,7 @@ fn check_domain(domain: &str) -> Result<(), ReferenceError> {
     if port.is_some_and(|port| port.is_empty() || !port.bytes().all(|byte| byte.is_ascii_digit())) {
         return Err(wrong());
     }
+
     let valid = match host.strip_prefix('[') {
         Some(rest) => rest.strip_suffix(']').is_some_and(|address| {
             !address.is_empty() && address.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b':')
@@ -220,7 +213,7 @@ fn check_path(path: &str) -> Result<(), ReferenceError> {
     if path.split('/').all(is_path_component) { Ok(()) } else { Err(ReferenceError::Path(shown.to_owned())) }
 }
 
-/// Runs of letters and digits, joined by `.`, `_`, `__` or any number of `-`.
+/// Returns `true` for runs of lower-case letters and digits that are joined by `.`, `_`, `__` or any number of `-`.
 fn is_path_component(component: &str) -> bool {
     let is_word = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = component.as_bytes();
@@ -231,6 +224,7 @@ fn is_path_component(component: &str) -> bool {
             return false;
         }
         at += word;
+
         let separator = bytes[at..].iter().take_while(|byte| !is_word(**byte)).count();
         match &bytes[at..at + separator] {
             [] => return true,
@@ -284,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_normalised_and_shown_as_docker_does() {
+    fn names_are_normalised_like_docker() {
         let pinned = format!("web@sha256:{HEX}");
         let both = format!("web:1@sha256:{HEX}");
         for (typed, canonical, shown) in [
@@ -315,19 +309,20 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_found() {
+    fn accessors_return_the_parts() {
         let reference = parse("example.org:80/a/b:v1");
         assert_eq!(
             (reference.domain(), reference.path(), reference.tag(), reference.digest()),
             ("example.org:80", "a/b", Some("v1"), None)
         );
+
         let pinned = parse(&format!("web:1@sha256:{HEX}"));
         assert_eq!(pinned.without_digest(), Some(parse("web:1")));
         assert_eq!(parse(&format!("web@sha256:{HEX}")).without_digest(), None);
     }
 
     #[test]
-    fn what_is_not_a_reference_is_refused() {
+    fn invalid_references_are_rejected() {
         type Check = fn(&ReferenceError) -> bool;
         let long_name = format!("a/{}", "b".repeat(254));
         let long_tag = format!("web:{}", "t".repeat(129));
@@ -355,6 +350,7 @@ mod tests {
             (&long_name, |e| matches!(e, ReferenceError::NameTooLong { .. })),
             (&too_long, |e| matches!(e, ReferenceError::TooLong { .. })),
         ];
+
         for (text, check) in cases {
             let error = text.parse::<Reference>().unwrap_err();
             assert!(check(&error), "{text}: {error:?}");

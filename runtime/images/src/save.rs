@@ -1,7 +1,7 @@
-//! Saves images as an archive, in the layout of `docker save` since version 25.
+//! Writes images to an archive in the layout that `docker save` has used since version 25.
 //!
-//! Input: images of the store, with a name for each. Output: a tar with an OCI layout and a `manifest.json`, which all
-//! versions of Docker, OCI tools and shoal itself can load. The same images give the same bytes.
+//! The archive contains an OCI layout and a `manifest.json`, so every Docker version, OCI tools and shoal can load it.
+//! Saving the same images always produces the same bytes.
 
 use std::{
     collections::BTreeSet,
@@ -19,25 +19,27 @@ use super::{
 
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 
-/// Why an archive was not written. The output is incomplete.
+/// An error from saving images. The output is incomplete.
 #[derive(Debug, thiserror::Error)]
 pub enum SaveError {
-    /// An image is not complete, or the store failed.
+    /// An image is incomplete, or the store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The archive cannot be written, or a blob not be read.
+    /// Writing the archive or reading a blob failed.
     #[error("cannot write the archive")]
     Io(#[from] io::Error),
 }
 
 impl ImageStore {
-    /// Writes images as one archive, each under the reference given with it.
+    /// Writes images to one archive. Each image is named by the reference that is paired with it.
     ///
     /// # Errors
-    /// [`SaveError`]. The archive is incomplete then.
+    /// Returns a [`SaveError`], and leaves the archive incomplete.
     pub fn save(&self, images: &[(Digest, Option<Reference>)], archive: impl Write) -> Result<(), SaveError> {
         let mut tar = Builder::new(archive);
-        let (mut manifests, mut entries, mut blobs) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let mut manifests = Vec::new();
+        let mut entries = Vec::new();
+        let mut blobs = BTreeSet::new();
         for (digest, reference) in images {
             let image = self.image(digest)?;
             let parts = image.layers.iter().map(|layer| layer.blob.digest);
@@ -49,12 +51,14 @@ impl ImageStore {
                 "Layers": image.layers.iter().map(|layer| path(&layer.blob.digest)).collect::<Vec<_>>(),
             }));
         }
+
         directory(&mut tar, "blobs/")?;
         directory(&mut tar, "blobs/sha256/")?;
         for digest in blobs {
             let (blob, bytes) = self.blob(&digest)?;
             append(&mut tar, &path(&digest), bytes, blob)?;
         }
+
         let index = json!({ "schemaVersion": 2, "manifests": manifests });
         for (name, document) in [
             ("index.json", index),
@@ -64,6 +68,7 @@ impl ImageStore {
             let bytes = document.to_string().into_bytes();
             append(&mut tar, name, bytes.len() as u64, &bytes[..])?;
         }
+
         tar.into_inner()?.flush()?;
         Ok(())
     }

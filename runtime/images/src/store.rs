@@ -1,9 +1,14 @@
-//! The store: images of one node, on disk.
+//! Stores one node's images on disk.
 //!
-//! Input: archives, blobs from peers, names. Output: images, blobs for peers, layer directories for overlayfs. Its
-//! directory has `blobs/sha256/<hex>`, `layers/<diff id>/` (a cache, rebuilt from the blobs), `index.json` (which
-//! manifests are images, and their names), `tmp/` (unfinished files) and `lock`. Blobs and names survive a power
-//! failure, and are visible only when they are complete and verified.
+//! The store's directory contains:
+//!
+//! - `blobs/sha256/<hex>`: manifests, configurations and layers.
+//! - `layers/<diff id>/`: unpacked layers, which are a cache and can be rebuilt from the blobs.
+//! - `index.json`: the registered images and their names.
+//! - `tmp/`: unfinished files.
+//! - `lock`: keeps other processes out.
+//!
+//! Blobs and names survive a power failure. They become visible only when they are complete and verified.
 
 pub(super) mod blob;
 mod hold;
@@ -44,10 +49,10 @@ use blob::Blobs;
 use index::Index;
 use temp::Temp;
 
-/// Shortest beginning of an image id that [`ImageStore::resolve`] accepts.
+/// Minimum length of an image ID prefix that [`ImageStore::resolve`] accepts.
 const ID_PREFIX_CHARS_MIN: usize = 4;
 
-/// The images of one node. Threads share it by reference. Only one process at a time can open it.
+/// The images of one node. Threads can share a store, but only one process can open it at a time.
 #[derive(Debug)]
 pub struct ImageStore {
     root: PathBuf,
@@ -55,99 +60,86 @@ pub struct ImageStore {
     blobs: Arc<Blobs>,
     temp: Temp,
     index: Mutex<Index>,
-    /// Images that are needed or being fetched, with the number of [`ImageHold`]s.
+    /// The number of [`ImageHold`]s on each image that is needed or being fetched.
     held: Mutex<BTreeMap<Digest, usize>>,
-    /// Locked while unpacking: the first for images without an [`ImageHold`], the second for the others.
+    /// Locks that serialise unpacking: the first for images without an [`ImageHold`], and the second for held images.
     unpacking: [Mutex<()>; 2],
     _lock: File,
 }
 
-/// Why an operation of the store failed. The store is as it was before the call.
+/// An error from a store operation. The store is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The disk failed, or the store's files are not accessible.
     #[error("cannot {what} {}", path.display())]
     Io {
-        /// What was tried.
+        /// The operation that failed, as a verb phrase.
         what: &'static str,
-        /// On which file or directory.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
     /// Another process has the store open.
     #[error("the image store {} is in use by another process; stop it or choose another data directory", .0.display())]
     InUse(PathBuf),
-    /// `index.json` is there but cannot be read.
-    #[error("cannot read the image index {}; move it away to start with an empty one, then load the images again", path.display())]
+    /// `index.json` exists but cannot be read.
+    #[error("cannot read the image index {}; move it away to start with an empty index, then load the images again", path.display())]
     Index {
-        /// The file.
         path: PathBuf,
-        /// What is wrong with it.
         #[source]
         source: io::Error,
     },
     /// No image has this manifest digest.
     #[error("no image {0} in this store")]
     Unknown(Digest),
-    /// Some blobs of the image are not here yet.
+    /// Some of the image's blobs are not in the store yet.
     #[error("image {digest} is incomplete: {missing} blobs are missing")]
     Incomplete {
-        /// The image's manifest.
         digest: Digest,
-        /// How many blobs it still needs, as far as is known.
+        /// The number of blobs that are known to be missing.
         missing: usize,
     },
-    /// A reference pins another digest than that of the image it should name.
-    #[error("{reference} cannot name image {digest}: it pins another digest")]
-    Pinned {
-        /// The name.
-        reference: Box<Reference>,
-        /// The image's manifest.
-        digest: Digest,
-    },
-    /// A manifest or configuration is not usable.
+    /// A reference contains a digest that differs from the image's digest.
+    #[error("{reference} cannot name image {digest}: it pins a different digest")]
+    Pinned { reference: Box<Reference>, digest: Digest },
+    /// A manifest or configuration is invalid.
     #[error("image {digest} cannot be used")]
     Document {
-        /// The blob that holds it.
+        /// The digest of the invalid document.
         digest: Digest,
-        /// What is wrong with it.
         #[source]
         source: DocumentError,
     },
-    /// The digest is that of an index without an image for this machine.
-    #[error("image {digest} is not for {wanted}, it is for {found}")]
+    /// The digest refers to an index that has no image for this machine.
+    #[error("image {digest} is not for {wanted}, only for {found}")]
     Platform {
-        /// The index.
         digest: Digest,
         /// This machine's platform.
         wanted: String,
-        /// Those of the index.
+        /// The platforms in the index.
         found: String,
     },
 }
 
-/// An image in a list.
+/// One entry in the result of [`ImageStore::list`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageSummary {
     /// The digest of the manifest.
     pub digest: Digest,
-    /// The digest of the configuration: Docker's image id.
+    /// The digest of the configuration, which Docker shows as the image ID.
     pub config_digest: Digest,
-    /// Its names in this store.
+    /// The image's names in this store.
     pub references: BTreeSet<Reference>,
-    /// Digests of the indexes that name it too.
+    /// The digests of the multi-platform indexes that also identify the image.
     pub indexes: BTreeSet<Digest>,
-    /// When it was made, as its configuration says (RFC 3339).
+    /// The creation time from the configuration, in RFC 3339 format.
     pub created: Option<String>,
-    /// Bytes of configuration and layers as stored.
+    /// The total stored size of the configuration and the layers.
     pub size_bytes: u64,
-    /// The processor it is for, in Go's words (`amd64`, `arm64`).
+    /// The CPU architecture in Docker's notation, such as `amd64` or `arm64`.
     pub architecture: String,
-    /// The operating system it is for.
     pub os: String,
-    /// The configuration, whose labels are used by filters.
+    /// The configuration, which contains the labels that filters match.
     pub config: ImageConfiguration,
 }
 
@@ -156,29 +148,31 @@ fn io_error<'a>(what: &'static str, path: &'a Path) -> impl FnOnce(io::Error) ->
 }
 
 impl ImageStore {
-    /// Opens the store at `root` with default limits, and makes it if it is not there.
+    /// Opens the store at `root` with the default limits, creating it if needed.
     ///
     /// # Errors
-    /// [`StoreError::InUse`] if another process has it, [`StoreError::Index`] if its index is damaged,
-    /// [`StoreError::Io`] otherwise.
+    /// Returns [`StoreError::InUse`] if another process has opened the store, [`StoreError::Index`] if its index is
+    /// corrupt, and [`StoreError::Io`] for other failures.
     pub fn open(root: &Path) -> Result<Self, StoreError> {
         Self::open_with(root, Limits::default())
     }
 
-    /// As [`ImageStore::open`], with limits of the caller's choice.
+    /// Opens the store at `root` with custom limits.
     ///
     /// # Errors
-    /// As [`ImageStore::open`].
+    /// See [`ImageStore::open`].
     pub fn open_with(root: &Path, limits: Limits) -> Result<Self, StoreError> {
-        // Layers have set-user-id programs, which the users of this machine must not execute.
+        // Layers contain setuid programs, which other users of this machine must not be able to execute.
         let mut builder = DirBuilder::new();
         builder.recursive(true).mode(0o700).create(root).map_err(io_error("create", root))?;
         let lock = lock(&root.join("lock"))?;
+
         let path = root.join("tmp");
         let temp = Temp::open(path.clone()).map_err(io_error("empty", &path))?;
         let path = root.join("blobs/sha256");
         let blobs = Arc::new(Blobs::open(path.clone()).map_err(io_error("create", &path))?);
         unpack::open_layers(root, &temp)?;
+
         let path = root.join("index.json");
         let index = Index::read(&path).map_err(|source| StoreError::Index { path, source })?;
         Ok(Self {
@@ -193,7 +187,6 @@ impl ImageStore {
         })
     }
 
-    /// Returns the directory that it is in.
     pub fn root(&self) -> &Path {
         &self.root
     }
@@ -203,14 +196,15 @@ impl ImageStore {
         &self.limits
     }
 
-    /// Reads an archive (`docker save` or OCI layout, perhaps compressed) and registers the images in it.
+    /// Reads an archive (`docker save` or an OCI layout, optionally compressed) and registers its images.
     ///
     /// # Errors
-    /// [`LoadError`] says what is wrong with the archive. The store is unchanged then.
+    /// Returns a [`LoadError`] if the archive is invalid. No image is registered in that case.
     pub fn load(&self, archive: impl Read) -> Result<Vec<Loaded>, LoadError> {
         let spool = archive::Spool::read(archive, &self.temp, &self.limits)?;
+
         let _activity = self.blobs.activity.read();
-        let images = archive::take_over(spool, &self.blobs, &self.temp, &self.limits)?;
+        let images = archive::import(spool, &self.blobs, &self.temp, &self.limits)?;
         self.change(|index| {
             for image in &images {
                 index.register(image.loaded.digest, image.config, image.loaded.references.iter().cloned().collect());
@@ -219,53 +213,60 @@ impl ImageStore {
         Ok(images.into_iter().map(|image| image.loaded).collect())
     }
 
-    /// Returns all images, in the order of their digests. Images whose documents have become unreadable are left out,
-    /// with a warning.
+    /// Returns all images, ordered by digest. Images with unreadable documents are skipped with a warning.
     pub fn list(&self) -> Vec<ImageSummary> {
         let digests: Vec<Digest> = self.index.lock().images.keys().copied().collect();
-        let images = digests.iter().filter_map(|digest| match self.image(digest) {
-            Ok(image) => Some(image),
-            Err(error) => {
-                tracing::warn!(%digest, error = &error as &dyn std::error::Error, "image left out of the list");
-                None
+
+        let mut summaries = Vec::new();
+        for digest in digests {
+            match self.image(&digest) {
+                Ok(image) => summaries.push(image.into()),
+                Err(error) => {
+                    tracing::warn!(%digest, error = &error as &dyn std::error::Error, "skipping an unreadable image");
+                }
             }
-        });
-        images.map(ImageSummary::from).collect()
+        }
+        summaries
     }
 
-    /// Finds the image that `text` names: a reference, a digest of a manifest or configuration with or without
-    /// `sha256:`, or at least four digits of one that no other image shares. Returns the digest of its manifest.
+    /// Finds an image and returns its manifest digest.
+    ///
+    /// `text` is a reference, or a manifest or configuration digest with or without `sha256:`. A digest can be
+    /// shortened to a unique prefix of at least four digits.
     pub fn resolve(&self, text: &str) -> Option<Digest> {
         self.index.lock().resolve(text)
     }
 
-    /// Returns the digest of the index through which the image with this manifest was fetched, or else of the
-    /// manifest.
+    /// Returns the digest of the multi-platform index through which an image was fetched. Returns the manifest digest
+    /// if there is no such index.
     pub fn index_of(&self, digest: &Digest) -> Digest {
         let index = self.index.lock();
         index.images.get(digest).and_then(|record| record.indexes.last().copied()).unwrap_or(*digest)
     }
 
-    /// Adds an image whose blobs are all here to the index, under `reference` if one is given. `digest` is that of its
-    /// manifest, or of an index that leads to it. The index's digest then names the image too.
+    /// Registers an image whose blobs are all in the store, optionally with a name.
+    ///
+    /// `digest` refers to the image's manifest or to a multi-platform index. In the second case, both digests identify
+    /// the image afterwards.
     ///
     /// # Errors
-    /// As [`ImageStore::image`]; [`StoreError::Pinned`] if the reference pins another digest.
+    /// Returns [`StoreError::Pinned`] if the reference pins a different digest. See also [`ImageStore::image`].
     pub fn register(&self, digest: Digest, reference: Option<Reference>) -> Result<(), StoreError> {
         let image = self.image(&digest)?;
         let references = reference.map(|reference| pinned(reference, digest)).transpose()?;
         let indexes = BTreeSet::from_iter((digest != image.digest).then_some(digest));
+
         self.change(|index| {
             index.register(image.digest, image.config_digest, references.into_iter().collect());
             index.add_indexes(image.digest, indexes);
         })
     }
 
-    /// Gives an image one more name. If another image has that name, it loses it.
+    /// Adds a name to an image. If another image has that name, the name moves.
     ///
     /// # Errors
-    /// [`StoreError::Unknown`] if the image is not registered, [`StoreError::Pinned`] if the reference pins another
-    /// digest, [`StoreError::Io`] if the disk fails.
+    /// Returns [`StoreError::Unknown`] if the image is not registered, [`StoreError::Pinned`] if the reference pins a
+    /// different digest, and [`StoreError::Io`] if the disk fails.
     pub fn tag(&self, digest: &Digest, reference: Reference) -> Result<(), StoreError> {
         let reference = pinned(reference, *digest)?;
         let known = {
@@ -274,32 +275,32 @@ impl ImageStore {
             manifest.and_then(|manifest| Some((manifest, index.images.get(&manifest)?.config)))
         };
         let (manifest, config) = known.ok_or(StoreError::Unknown(*digest))?;
+
         self.change(|index| index.register(manifest, config, BTreeSet::from([reference])))
     }
 
-    /// Removes a name. The image stays until it is removed or pruned. Returns `true` if the name was there.
+    /// Removes a name and returns `true` if it existed. The image stays until it is removed or pruned.
     ///
     /// # Errors
-    /// [`StoreError::Io`] if the disk fails.
+    /// Returns [`StoreError::Io`] if the disk fails.
     pub fn untag(&self, reference: &Reference) -> Result<bool, StoreError> {
         self.change(|index| index.untag(reference))
     }
 
-    /// Removes the image with this manifest and all its names from the index. [`ImageStore::prune`] reclaims its
-    /// space. Returns `true` if it was there.
+    /// Unregisters an image and all its names, and returns `true` if it was registered. [`ImageStore::prune`] frees
+    /// its disk space.
     ///
     /// # Errors
-    /// [`StoreError::Io`] if the disk fails.
+    /// Returns [`StoreError::Io`] if the disk fails.
     pub fn remove(&self, digest: &Digest) -> Result<bool, StoreError> {
         self.change(|index| index.images.remove(digest).is_some())
     }
 
-    /// Returns `true` if the blob is here.
     pub fn contains_blob(&self, digest: &Digest) -> bool {
         self.blobs.contains(digest)
     }
 
-    /// Opens a blob. Returns it with its length in bytes, or `None` if it is not here. Read errors are logged.
+    /// Opens a blob and returns it with its size. Returns `None` if it is missing or unreadable, and logs any error.
     pub fn open_blob(&self, digest: &Digest) -> Option<(File, u64)> {
         self.blobs.open_blob(digest).unwrap_or_else(|error| {
             tracing::warn!(%digest, %error, "cannot open a blob");
@@ -307,19 +308,20 @@ impl ImageStore {
         })
     }
 
-    /// Returns a writer for a blob from elsewhere. More than `bytes_max` bytes are refused.
+    /// Returns a writer for a new blob. The writer rejects more than `bytes_max` bytes.
     ///
     /// # Errors
-    /// [`BlobError::Io`] if no temporary file can be made.
+    /// Returns [`BlobError::Io`] if a temporary file cannot be created.
     pub fn writer(&self, expected: Digest, bytes_max: u64) -> Result<BlobWriter, BlobError> {
         BlobWriter::new(Arc::clone(&self.blobs), &self.temp, expected, bytes_max)
     }
 
-    /// Applies a change to a copy of the index, which replaces the index once it is on disk.
+    /// Applies a change to a copy of the index. The copy replaces the index only after it has been written to disk.
     fn change<T>(&self, apply: impl FnOnce(&mut Index) -> T) -> Result<T, StoreError> {
         let mut index = self.index.lock();
         let mut changed = index.clone();
         let result = apply(&mut changed);
+
         if changed != *index {
             let path = self.root.join("index.json");
             changed.write(&path, &self.temp).map_err(io_error("write", &path))?;
@@ -329,7 +331,7 @@ impl ImageStore {
     }
 }
 
-/// Checks the digest that a reference pins, and removes it if the reference has a tag too.
+/// Verifies a reference's pinned digest, and removes the digest if the reference also has a tag.
 fn pinned(reference: Reference, digest: Digest) -> Result<Reference, StoreError> {
     if reference.digest().is_some_and(|pinned| pinned != digest) {
         return Err(StoreError::Pinned { reference: Box::new(reference), digest });

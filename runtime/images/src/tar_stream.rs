@@ -1,8 +1,7 @@
-//! Tar streams: reads entries one after the other with limited memory.
+//! Reads the entries of a tar stream sequentially, with bounded memory.
 //!
-//! Input: any reader. Output: [`Entry`] values and their bodies. The `tar` crate decodes the header fields, but is not
-//! used to read the stream: it reads extended headers of any length into memory, and cuts binary attributes at line
-//! breaks.
+//! The `tar` crate decodes the header fields but does not read the stream. It would load extended headers of any size
+//! into memory, and it truncates binary attribute values at newlines.
 
 mod header;
 
@@ -13,66 +12,50 @@ use tar::Header;
 use header::{Extensions, field};
 
 const BLOCK_BYTES: u64 = 512;
-/// Most extended headers before an entry. Tools write at most three.
+/// Maximum number of extended headers before one entry. Real tools write at most three.
 const EXTENSIONS_MAX: u32 = 16;
 
-/// Why a tar stream could not be read on. The stream must be dropped.
+/// An error from reading a tar stream. The stream cannot be used afterwards.
 #[derive(Debug, thiserror::Error)]
 pub enum TarError {
-    /// The source failed, or its compression is broken.
+    /// Reading or decompressing the source failed.
     #[error("cannot read the archive")]
     Read(#[source] io::Error),
     /// The stream ends inside an entry.
     #[error("the archive is truncated: it ends inside {inside}")]
     Truncated {
-        /// What was being read.
+        /// The entry or header that was being read.
         inside: String,
     },
-    /// The first block is no tar header.
+    /// The first block is not a tar header.
     #[error("not a tar archive")]
     NotTar,
-    /// A header does not follow the format.
     #[error("broken tar header at byte {position}: {reason}")]
     Header {
-        /// Where the header begins, counted after decompression.
+        /// The offset of the header in the decompressed stream.
         position: u64,
-        /// What is wrong with it.
         reason: &'static str,
     },
-    /// More entries than allowed.
     #[error("the archive has more than {max} entries")]
-    Entries {
-        /// The bound.
-        max: u64,
-    },
-    /// The stream is longer than allowed after decompression, or declares to be.
-    #[error("the archive holds or declares more than {max} bytes")]
-    Size {
-        /// The bound.
-        max: u64,
-    },
-    /// The extended headers of one entry are longer than allowed.
+    Entries { max: u64 },
+    /// The decompressed stream exceeds the limit, or an entry declares a size that would exceed it.
+    #[error("the archive contains or declares more than {max} bytes")]
+    Size { max: u64 },
+    /// The extended headers of one entry exceed the limit.
     #[error("the extended header at byte {position} is longer than {max} bytes")]
     Extension {
-        /// Where the header begins, counted after decompression.
+        /// The offset of the header in the decompressed stream.
         position: u64,
-        /// The bound.
         max: u64,
     },
-    /// A path or link target is longer than allowed.
-    #[error("an archive entry has a path of {bytes} bytes, at most {max} are allowed")]
-    Path {
-        /// How long it is.
-        bytes: usize,
-        /// The bound.
-        max: u64,
-    },
-    /// A kind of entry that images do not use, as sparse files and parts of multi-volume archives.
+    /// A path or link target exceeds the limit.
+    #[error("an archive entry has a path of {bytes} bytes, but at most {max} are allowed")]
+    Path { bytes: usize, max: u64 },
+    /// An entry type that images do not use, such as a sparse file or part of a multi-volume archive.
     #[error("entry {path:?} has the unsupported type {kind:?}")]
     Kind {
-        /// The entry's path.
         path: String,
-        /// The type byte of its header.
+        /// The type byte in the header.
         kind: char,
     },
 }
@@ -98,7 +81,7 @@ pub(super) enum Kind {
     Fifo,
 }
 
-/// The header of an entry. Of `path` and `link`, only the length is checked, and that they have no NUL.
+/// The header of an entry. `path` and `link` have only been checked for their length and for NUL bytes.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub(super) path: Vec<u8>,
@@ -116,13 +99,13 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Returns the path for a message, shortened.
+    /// Returns the path, shortened for use in a message.
     pub(super) fn shown_path(&self) -> String {
         shown(&self.path)
     }
 }
 
-/// Returns untrusted bytes as text for a message, shortened.
+/// Converts untrusted bytes to a short text for use in a message.
 pub(super) fn shown(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&bytes[..bytes.len().min(200)]).into_owned()
 }
@@ -133,9 +116,9 @@ pub(super) struct TarStream<R> {
     limits: TarLimits,
     position: u64,
     entries: u64,
-    /// Bytes of the current entry's body that were not read yet.
+    /// The number of unread bytes in the current entry's body.
     body_left: u64,
-    /// Bytes of the padding after it that were not read yet.
+    /// The number of unread padding bytes after the body.
     padding_left: u64,
     /// The current entry's path, for messages.
     current: String,
@@ -158,6 +141,7 @@ impl<R: Read> TarStream<R> {
                 }
                 return Ok(None);
             };
+
             let broken = |reason| TarError::Header { position: begin, reason };
             let size = field(&header.as_old().size, header.entry_size());
             let size = size.ok_or_else(|| broken("the size is not a number"))?;
@@ -185,7 +169,7 @@ impl<R: Read> TarStream<R> {
         Body { stream: self }
     }
 
-    /// Returns the reader, to read what follows the end of the archive.
+    /// Returns the underlying reader, which is positioned after the end of the archive.
     pub(super) fn into_inner(self) -> R {
         self.inner
     }
@@ -204,6 +188,7 @@ impl<R: Read> TarStream<R> {
         if end.is_none_or(|end| end > max) {
             return Err(TarError::Size { max });
         }
+
         self.body_left = size;
         self.padding_left = size.next_multiple_of(BLOCK_BYTES) - size;
         self.current = path;
@@ -218,6 +203,7 @@ impl<R: Read> TarStream<R> {
             if count == 0 {
                 return Err(TarError::Truncated { inside: self.current.clone() });
             }
+
             let body = self.body_left.min(count as u64);
             self.body_left -= body;
             self.padding_left -= count as u64 - body;
@@ -225,7 +211,7 @@ impl<R: Read> TarStream<R> {
         Ok(())
     }
 
-    /// Reads one header block. `None` at a clean end: no more bytes, or a block of zeros.
+    /// Reads one header block. Returns `None` at the end of the archive, which is either EOF or a block of zeros.
     fn read_header(&mut self) -> Result<Option<Header>, TarError> {
         let begin = self.position;
         let mut header = Header::new_old();
@@ -239,6 +225,7 @@ impl<R: Read> TarStream<R> {
                 count => filled += count,
             }
         }
+
         if self.position > self.limits.bytes_max {
             return Err(TarError::Size { max: self.limits.bytes_max });
         }
@@ -261,6 +248,7 @@ impl<R: Read> TarStream<R> {
         if extensions.bytes > max || extensions.count > EXTENSIONS_MAX {
             return Err(TarError::Extension { position: begin, max });
         }
+
         self.begin_body(size, "an extended header".into())?;
         let mut bytes = Vec::new();
         match self.body().read_to_end(&mut bytes) {
@@ -306,6 +294,7 @@ impl<R: Read> Read for Body<'_, R> {
         if want == 0 {
             return Ok(0);
         }
+
         let count = self.stream.inner.read(&mut buffer[..want])?;
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -319,7 +308,7 @@ impl<R: Read> Read for Body<'_, R> {
 fn checksum(header: &Header) -> u32 {
     let bytes = header.as_bytes();
     let sum = |part: &[u8]| part.iter().map(|byte| u32::from(*byte)).sum::<u32>();
-    // The field of the checksum itself counts as eight spaces.
+    // The checksum field itself is summed as eight spaces.
     sum(&bytes[..148]) + 8 * 32 + sum(&bytes[156..])
 }
 
@@ -370,10 +359,12 @@ mod tests {
                 .unwrap();
             file(builder, "b", &[7; 1000]);
         });
+
         let entries = walk(&bytes).unwrap();
         assert_eq!(entries[0].0.path, long.as_bytes());
         assert_eq!(entries[0].1, b"one");
         assert!(entries[0].0.xattrs.is_empty());
+
         let second = &entries[1].0;
         assert_eq!(second.xattrs, [(b"user.a".to_vec(), b"x\ny=\0z".to_vec())]);
         assert_eq!((second.mtime_s, second.mtime_ns, second.uid), (-2, 750_000_000, 70_000));
@@ -381,14 +372,15 @@ mod tests {
     }
 
     #[test]
-    fn every_truncation_is_an_error_or_a_shorter_archive() {
+    fn truncation_is_detected() {
         let bytes = archive(|builder| {
             file(builder, &"n".repeat(150), b"one");
             file(builder, "b", &[7; 1000]);
         });
+
         for end in 0..bytes.len() {
             match walk(&bytes[..end]) {
-                // One of the two blocks at the end is enough.
+                // One of the two end-of-archive blocks is enough.
                 Ok(entries) => {
                     assert!(end % 512 == 0 || (end > bytes.len() - 512 && entries.len() == 2), "{end}");
                 }
@@ -400,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn absurd_claims_are_refused_before_they_cost_anything() {
+    fn oversized_input_is_rejected_early() {
         let huge = archive(|builder| {
             let mut header = Header::new_gnu();
             header.set_path("x").unwrap();
@@ -409,20 +401,29 @@ mod tests {
             builder.append(&header, io::empty()).unwrap();
         });
         assert!(matches!(walk(&huge), Err(TarError::Size { .. })));
-        let many = archive(|builder| (0..11).for_each(|_| file(builder, "x", b"")));
+
+        let many = archive(|builder| {
+            for _ in 0..11 {
+                file(builder, "x", b"");
+            }
+        });
         assert!(matches!(walk(&many), Err(TarError::Entries { max: 10 })));
+
         let extension = archive(|builder| {
             builder.append_pax_extensions([("comment", &[b'c'; 5000][..])]).unwrap();
             file(builder, "x", b"");
         });
         assert!(matches!(walk(&extension), Err(TarError::Extension { .. })));
+
         let path = archive(|builder| file(builder, &"p".repeat(301), b""));
         assert!(matches!(walk(&path), Err(TarError::Path { .. })));
+
         let size = archive(|builder| {
             builder.append_pax_extensions([("size", &b"99999999999999"[..])]).unwrap();
             file(builder, "x", b"");
         });
         assert!(matches!(walk(&size), Err(TarError::Size { .. })));
+
         assert!(matches!(walk(b"hello"), Err(TarError::NotTar)));
         assert!(matches!(walk(&[b'a'; 2000]), Err(TarError::NotTar)));
     }

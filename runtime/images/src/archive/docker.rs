@@ -1,7 +1,8 @@
-//! The layout of `docker save` before version 25: `manifest.json`, one configuration per image, one tar per layer.
+//! Reads the layout of `docker save` before version 25: `manifest.json`, one configuration per image, and one tar per
+//! layer.
 //!
-//! Input: the spooled files. Output: images with an OCI manifest made for each, always the same for the same image, so
-//! that nodes that load it separately name it alike.
+//! This layout has no OCI manifests, so one is generated for each image. Generation is deterministic, so nodes that
+//! load the same image separately agree on its digest.
 
 use std::io::{Read, Write};
 
@@ -29,11 +30,12 @@ pub(super) struct ManifestEntry {
     layers: Option<Vec<String>>,
 }
 
-/// Reads `manifest.json`; an archive without one has no entries.
+/// Reads `manifest.json`. Returns no entries if the archive does not contain that file.
 pub(super) fn entries(plan: &Plan<'_>) -> Result<Vec<ManifestEntry>, LoadError> {
     if !plan.spool.contains(MANIFEST) {
         return Ok(Vec::new());
     }
+
     let document = plan.spool.by_path(MANIFEST)?.document(MANIFEST, plan.limits.document_bytes_max)?;
     let entries: Vec<ManifestEntry> =
         parse_json(MANIFEST, &document).map_err(|source| LoadError::Document { path: MANIFEST.to_owned(), source })?;
@@ -43,30 +45,35 @@ pub(super) fn entries(plan: &Plan<'_>) -> Result<Vec<ManifestEntry>, LoadError> 
     Ok(entries)
 }
 
-/// Returns the names that `entries` give to the image with this configuration. There may also be entries of images for
-/// other platforms, which are not in the archive.
+/// Returns the names that `entries` give to the image with this configuration digest. Entries whose configuration is
+/// not in the archive belong to other platforms and are ignored.
 pub(super) fn references_of(
     plan: &Plan<'_>,
     entries: &[ManifestEntry],
     config: &Digest,
 ) -> Result<Vec<Reference>, LoadError> {
-    let is_of = |entry: &&ManifestEntry| plan.spool.by_path(&entry.config).is_ok_and(|file| file.digest == *config);
-    let references = entries.iter().filter(is_of).map(parse_tags).collect::<Result<Vec<_>, _>>()?;
-    Ok(references.into_iter().flatten().collect())
+    let mut references = Vec::new();
+    for entry in entries {
+        if plan.spool.by_path(&entry.config).is_ok_and(|file| file.digest == *config) {
+            references.extend(parse_tags(entry)?);
+        }
+    }
+    Ok(references)
 }
 
-/// Adds all images of the archive.
+/// Adds all images in the archive to the plan.
 pub(super) fn plan(plan: &mut Plan<'_>, temp: &Temp) -> Result<(), LoadError> {
     let entries = entries(plan)?;
     if entries.is_empty() {
         return Err(LoadError::NoImage);
     }
+
     for entry in entries {
-        let manifest = make_manifest(plan, &entry)?;
+        let manifest = generate_manifest(plan, &entry)?;
         let digest = Digest::of(&manifest);
         let (guard, mut file) = temp.file().map_err(LoadError::Io)?;
         file.write_all(&manifest).map_err(LoadError::Io)?;
-        plan.made.insert(digest, (guard, manifest.len() as u64));
+        plan.generated.insert(digest, guard);
         plan.add_image(digest, &manifest, parse_tags(&entry)?)?;
     }
     Ok(())
@@ -77,21 +84,24 @@ fn parse_tags(entry: &ManifestEntry) -> Result<Vec<Reference>, LoadError> {
     tags.map(|tag| parse_reference(tag)).collect()
 }
 
-fn make_manifest(plan: &Plan<'_>, entry: &ManifestEntry) -> Result<Vec<u8>, LoadError> {
+fn generate_manifest(plan: &Plan<'_>, entry: &ManifestEntry) -> Result<Vec<u8>, LoadError> {
     let config = plan.spool.by_path(&entry.config)?;
     check_config_name(&entry.config, config)?;
     let document = config.document("image configuration", plan.limits.document_bytes_max)?;
     let at = |source| LoadError::Document { path: entry.config.clone(), source };
     let (_, diff_ids) = parse_config(&document).map_err(at)?;
+
     let paths = entry.layers.as_deref().unwrap_or_default();
     if paths.len() != diff_ids.len() {
         return Err(at(DocumentError::Mismatch { layers: paths.len(), diff_ids: diff_ids.len() }));
     }
+
     let mut layers = Vec::new();
     for (path, diff_id) in paths.iter().zip(&diff_ids) {
         let layer = plan.spool.by_path(path)?;
         layers.push(descriptor(layer_type(layer, path, diff_id)?, layer)?);
     }
+
     let manifest = ImageManifestBuilder::default()
         .schema_version(SCHEMA_VERSION)
         .media_type(MediaType::ImageManifest)
@@ -102,7 +112,7 @@ fn make_manifest(plan: &Plan<'_>, entry: &ManifestEntry) -> Result<Vec<u8>, Load
     serde_json::to_vec(&manifest).map_err(|error| LoadError::Io(error.into()))
 }
 
-/// Checks the digest in a configuration's name. Docker writes one, other tools may not.
+/// Verifies the digest in a configuration's file name, if there is one. Docker always writes one.
 fn check_config_name(path: &str, config: &Spooled) -> Result<(), LoadError> {
     let named = path.strip_suffix(".json").and_then(|name| Digest::from_hex(name).ok());
     match named {
@@ -113,12 +123,13 @@ fn check_config_name(path: &str, config: &Spooled) -> Result<(), LoadError> {
     }
 }
 
-/// Returns a layer's media type. An uncompressed layer must have its diff id as digest; a gzipped one is checked when
-/// it is unpacked.
+/// Returns a layer's media type. The digest of an uncompressed layer must equal its diff ID. A gzipped layer is
+/// verified when it is unpacked.
 fn layer_type(layer: &Spooled, path: &str, diff_id: &Digest) -> Result<MediaType, LoadError> {
     if layer.digest == *diff_id {
         return Ok(MediaType::ImageLayer);
     }
+
     let mut magic = Vec::new();
     layer.open()?.take(2).read_to_end(&mut magic).map_err(LoadError::Io)?;
     if magic == [0x1f, 0x8b] {

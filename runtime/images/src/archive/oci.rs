@@ -1,7 +1,7 @@
-//! The OCI image layout: `index.json` names manifests, and indexes of manifests for several platforms, by digest.
+//! Reads the OCI image layout, in which `index.json` lists manifests and multi-platform indexes by digest.
 //!
-//! Input: the spooled files. Output: the images for this machine's platform, with the names that annotations or an
-//! accompanying `manifest.json` give them. (OCI image specification, image layout and image index.)
+//! Only images for this machine's platform are loaded. Their names come from annotations or from an accompanying
+//! `manifest.json`. See "Image Layout" and "Image Index" in the OCI image specification.
 
 use oci_spec::image::{ANNOTATION_REF_NAME, Descriptor as OciDescriptor, ImageIndex};
 
@@ -13,12 +13,12 @@ use crate::{
 };
 
 pub(super) const INDEX: &str = "index.json";
-/// The full name, as containerd and Docker write it.
+/// The annotation in which containerd and Docker store the full image name.
 const ANNOTATION_IMAGE_NAME: &str = "io.containerd.image.name";
-/// `index.json`, an index for several platforms, and one more.
+/// Maximum nesting of indexes: `index.json`, a multi-platform index, and one more level.
 const DEPTH_MAX: usize = 3;
 
-/// Adds all images of the archive that can run here.
+/// Adds all images in the archive that can run on this machine to the plan.
 pub(super) fn plan(plan: &mut Plan<'_>) -> Result<(), LoadError> {
     let document = plan.spool.by_path(INDEX)?.document(INDEX, plan.limits.document_bytes_max)?;
     let index: ImageIndex =
@@ -26,16 +26,18 @@ pub(super) fn plan(plan: &mut Plan<'_>) -> Result<(), LoadError> {
     if index.manifests().len() > plan.limits.archive_images_max {
         return Err(LoadError::Images { max: plan.limits.archive_images_max });
     }
+
     let tags = docker::entries(plan)?;
     let mut foreign = Vec::new();
     for descriptor in index.manifests().iter().filter(|descriptor| is_image(descriptor)) {
         if fits(descriptor) {
             let references = annotated_references(descriptor)?;
             add(plan, descriptor, references, &tags, &mut foreign, 1)?;
-        } else {
-            foreign.extend(platform::shown(descriptor));
+        } else if let Some(platform) = platform::shown(descriptor) {
+            foreign.push(platform);
         }
     }
+
     if !plan.images.is_empty() {
         return Ok(());
     }
@@ -45,7 +47,7 @@ pub(super) fn plan(plan: &mut Plan<'_>) -> Result<(), LoadError> {
     Err(LoadError::Platform { wanted: platform::host(), found: platform::listed(foreign) })
 }
 
-/// Adds the image that a descriptor names, directly or by an index of which one part fits this machine.
+/// Adds the image that a descriptor refers to. For an index, adds the entry that matches this machine.
 fn add(
     plan: &mut Plan<'_>,
     descriptor: &OciDescriptor,
@@ -58,12 +60,14 @@ fn add(
         digest_of("index", descriptor).map_err(|source| LoadError::Document { path: INDEX.to_owned(), source })?;
     let at = |source| LoadError::Document { path: format!("blob {digest}"), source };
     let document = plan.document("manifest", &digest)?;
+
     if !is_index(&document).map_err(at)? {
         let manifest = Manifest::parse(&document, plan.limits).map_err(at)?;
         let named = docker::references_of(plan, tags, &manifest.config.digest)?;
         references.extend(named);
         return plan.add_image(digest, &document, references);
     }
+
     if depth >= DEPTH_MAX {
         return Err(LoadError::Images { max: plan.limits.archive_images_max });
     }
@@ -77,8 +81,9 @@ fn add(
     }
 }
 
-/// Returns the name in a descriptor's annotations: the full name if there is one, else the OCI name. That may be a
-/// whole reference, a repository, or only a tag, which names nothing by itself. `latest` alone counts as a tag.
+/// Returns the image name from a descriptor's annotations, preferring containerd's full name over the OCI name.
+///
+/// The OCI name may be a full reference, a repository, or only a tag. `latest` is treated as a tag and ignored.
 fn annotated_references(descriptor: &OciDescriptor) -> Result<Vec<Reference>, LoadError> {
     if let Some(name) = annotation(descriptor, ANNOTATION_IMAGE_NAME) {
         return Ok(without_digest(parse_reference(name)?));
@@ -87,7 +92,7 @@ fn annotated_references(descriptor: &OciDescriptor) -> Result<Vec<Reference>, Lo
     Ok(name.and_then(|name| name.parse().ok()).map(without_digest).unwrap_or_default())
 }
 
-/// Removes the digest of a name: the manifest in the archive may differ from the one at the registry.
+/// Removes the digest from a name, because the manifest in the archive may differ from the registry's manifest.
 fn without_digest(reference: Reference) -> Vec<Reference> {
     reference.without_digest().into_iter().collect()
 }

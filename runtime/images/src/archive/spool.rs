@@ -1,7 +1,6 @@
-//! The spool: an archive's files, hashed and kept in temporary files until the whole archive has been read.
+//! Copies an archive's files to temporary files and indexes them by path and by digest.
 //!
-//! Input: a tar stream. Output: temporary files by path and by digest. The archive's table of contents may come first,
-//! last or in between.
+//! The whole archive must be read before it can be interpreted, because its manifest may appear at any position.
 
 use std::{
     collections::BTreeMap,
@@ -22,12 +21,12 @@ use crate::{
 };
 
 const BLOB_FOLDER: &str = "blobs/";
-/// Most links to follow for one path. `docker save` makes links to files only.
+/// Maximum number of links to follow for one path. `docker save` only links directly to files.
 const LINKS_MAX: usize = 8;
-/// Most bytes after the end of the tar that are read, so that the sender can finish.
+/// Maximum number of bytes to read after the end of the tar. Reading them lets the sender finish its upload.
 const TRAILER_BYTES_MAX: u64 = 1 << 20;
 
-/// A file of the archive, in a temporary file.
+/// One file from the archive, stored in a temporary file.
 pub(super) struct Spooled {
     file: TempFile,
     path: String,
@@ -35,7 +34,7 @@ pub(super) struct Spooled {
     pub(super) bytes: u64,
 }
 
-/// All files and links of the archive.
+/// All files and links in an archive.
 pub(crate) struct Spool {
     files: BTreeMap<Digest, Spooled>,
     paths: BTreeMap<String, Item>,
@@ -43,12 +42,12 @@ pub(crate) struct Spool {
 
 enum Item {
     File(Digest),
-    /// Another path of the archive.
+    /// A link to another path in the archive.
     Link(String),
 }
 
 impl Spooled {
-    /// Reads the file into memory, if it is not too long for that.
+    /// Reads the file into memory. Fails if it is larger than `max` bytes.
     pub(super) fn document(&self, what: &'static str, max: u64) -> Result<Vec<u8>, LoadError> {
         let file = self.open()?;
         let document = read_document(what, file, self.bytes, max).map_err(LoadError::Io)?;
@@ -71,6 +70,7 @@ impl Spool {
         };
         let mut stream = TarStream::new(Decoder::new(archive)?, tar_limits);
         let mut spool = Self { files: BTreeMap::new(), paths: BTreeMap::new() };
+
         while let Some(entry) = stream.next_entry()? {
             let path = parse_path(&entry.path)?;
             match entry.kind {
@@ -86,7 +86,8 @@ impl Spool {
                 Kind::CharDevice | Kind::BlockDevice | Kind::Fifo => return Err(LoadError::Kind(entry.shown_path())),
             }
         }
-        // An error after the end of the tar does not matter.
+
+        // Errors after the end of the tar are harmless.
         let _ = io::copy(&mut stream.into_inner().take(TRAILER_BYTES_MAX), &mut io::sink());
         Ok(spool)
     }
@@ -100,6 +101,7 @@ impl Spool {
                 return Err(LoadError::Digest { path: spooled.path, expected, found: spooled.digest });
             }
         }
+
         self.paths.insert(spooled.path.clone(), Item::File(spooled.digest));
         self.files.entry(spooled.digest).or_insert(spooled);
         Ok(())
@@ -113,7 +115,7 @@ impl Spool {
         self.files.get(digest)
     }
 
-    /// Finds a file by a path that a document of the archive gives.
+    /// Finds a file by a path from one of the archive's documents, following links.
     pub(super) fn by_path(&self, path: &str) -> Result<&Spooled, LoadError> {
         let missing = || LoadError::Missing(path.chars().take(200).collect());
         let mut at = parse_path(path.as_bytes())?;
@@ -126,7 +128,7 @@ impl Spool {
         Err(missing())
     }
 
-    /// Takes a file out, to keep it.
+    /// Removes a file from the spool, so that the caller can keep it.
     pub(super) fn take(&mut self, digest: &Digest) -> Option<TempFile> {
         self.files.remove(digest).map(|spooled| spooled.file)
     }
@@ -136,6 +138,7 @@ fn spool_file<R: Read>(stream: &mut TarStream<R>, path: String, temp: &Temp) -> 
     let (guard, mut file) = temp.file().map_err(LoadError::Io)?;
     let mut hasher = Hasher::default();
     let mut buffer = vec![0u8; 64 << 10];
+
     loop {
         match stream.body().read(&mut buffer) {
             Ok(0) => break,
@@ -147,38 +150,44 @@ fn spool_file<R: Read>(stream: &mut TarStream<R>, path: String, temp: &Temp) -> 
             Err(error) => return Err(stream.body_error(error).into()),
         }
     }
+
     let bytes = hasher.bytes();
     Ok(Spooled { file: guard, path, digest: hasher.finish(), bytes })
 }
 
-/// Normalises a path: removes empty and `.` components, and refuses absolute paths and `..`.
+/// Normalises a path by removing empty and `.` components. Rejects absolute paths and `..`.
 fn parse_path(bytes: &[u8]) -> Result<String, LoadError> {
-    let refuse = || LoadError::Path(crate::tar_stream::shown(bytes));
-    let text = std::str::from_utf8(bytes).map_err(|_| refuse())?;
+    let reject = || LoadError::Path(crate::tar_stream::shown(bytes));
+    let text = std::str::from_utf8(bytes).map_err(|_| reject())?;
     if text.starts_with('/') || text.split('/').any(|component| component == "..") {
-        return Err(refuse());
+        return Err(reject());
     }
     Ok(text.split('/').filter(|component| !matches!(*component, "" | ".")).collect::<Vec<_>>().join("/"))
 }
 
-/// Returns the path that a link refers to. A hard link names a path of the archive, a symbolic link is relative to its
-/// own folder. Old archives link repeated layers as `../<other>/layer.tar`, so that `..` is allowed inside the
-/// archive.
+/// Returns the archive path that a link refers to.
+///
+/// A hard link is relative to the archive's root, and a symbolic link is relative to its own directory. Old archives
+/// link repeated layers as `../<other>/layer.tar`, so `..` is allowed as long as it stays inside the archive.
 fn link_target(entry: &Entry, path: &str) -> Result<String, LoadError> {
     if entry.kind == Kind::HardLink {
         return parse_path(&entry.link);
     }
-    let refuse = || LoadError::Path(crate::tar_stream::shown(&entry.link));
-    let target = std::str::from_utf8(&entry.link).map_err(|_| refuse())?;
+
+    let reject = || LoadError::Path(crate::tar_stream::shown(&entry.link));
+    let target = std::str::from_utf8(&entry.link).map_err(|_| reject())?;
     if target.starts_with('/') {
-        return Err(refuse());
+        return Err(reject());
     }
+
     let mut components: Vec<&str> = path.split('/').collect();
     components.pop();
     for component in target.split('/') {
         match component {
             "" | "." => {}
-            ".." => drop(components.pop().ok_or_else(refuse)?),
+            ".." => {
+                components.pop().ok_or_else(reject)?;
+            }
             name => components.push(name),
         }
     }

@@ -1,21 +1,21 @@
-//! Zstandard: decompresses all frames of a stream.
+//! Decompresses Zstandard streams that consist of several frames.
 //!
-//! Tools that make layers seekable (`zstd:chunked`) write many frames, and also skippable ones (RFC 8878 §3.1). Memory
-//! depends on the window size, which the stream declares and [`WINDOW_BYTES_MAX`] limits.
+//! Tools that make layers seekable (`zstd:chunked`) write many frames, including skippable frames (RFC 8878 §3.1).
+//! Memory use depends on the window size that the stream declares, which [`WINDOW_BYTES_MAX`] limits.
 
 use std::io::{self, BufRead, Read};
 
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
-/// Largest window that is accepted, in bytes: the default of the `zstd` command, enough for its level 22.
+/// Maximum window size. This is the default limit of the `zstd` command and is enough for level 22.
 const WINDOW_BYTES_MAX: u64 = 128 << 20;
 
-/// The plain bytes of all frames.
+/// A reader that returns the decompressed bytes of all frames.
 pub(crate) struct Frames<R> {
     source: R,
     decoder: FrameDecoder,
-    /// Whether a frame was started whose end has not been checked.
+    /// Whether a frame has been started and its checksum has not been verified yet.
     inside: bool,
 }
 
@@ -26,7 +26,7 @@ impl<R: BufRead> Frames<R> {
         Self { source, decoder, inside: false }
     }
 
-    /// Starts the next frame. Returns `true` if there is one.
+    /// Starts the next frame. Returns `false` at the end of the stream.
     fn next_frame(&mut self) -> io::Result<bool> {
         while !self.at_end()? {
             match self.decoder.reset(&mut self.source) {
@@ -46,15 +46,16 @@ impl<R: BufRead> Frames<R> {
         Ok(false)
     }
 
-    /// Decodes the next part of a frame, or checks its end.
+    /// Decodes the next block, or verifies the checksum if the frame is complete.
     fn advance(&mut self) -> io::Result<()> {
         if !self.decoder.is_finished() {
             let decoded = self.decoder.decode_blocks(&mut self.source, BlockDecodingStrategy::UptoBlocks(1));
             return decoded.map(drop).map_err(|error| self.broken(error));
         }
+
         self.inside = false;
-        let told = self.decoder.get_checksum_from_data();
-        if told.is_some() && told != self.decoder.get_calculated_checksum() {
+        let declared = self.decoder.get_checksum_from_data();
+        if declared.is_some() && declared != self.decoder.get_calculated_checksum() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "a zstd frame has a wrong checksum"));
         }
         Ok(())
@@ -70,7 +71,7 @@ impl<R: BufRead> Frames<R> {
         }
     }
 
-    /// Returns the I/O error for a decoder's error, which does not say whether the stream was truncated.
+    /// Converts a decoder error to an I/O error. The decoder does not distinguish truncation from corruption.
     fn broken(&mut self, error: FrameDecoderError) -> io::Error {
         match self.at_end() {
             Ok(true) => io::Error::new(io::ErrorKind::UnexpectedEof, error),
@@ -111,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_follow_each_other_and_some_are_skipped() {
+    fn frames_are_concatenated_or_skipped() {
         let text = b"the quick brown fox ".repeat(50_000);
         let skipped = [&0x184D_2A50_u32.to_le_bytes()[..], &3_u32.to_le_bytes(), b"abc"].concat();
         let packed = [&skipped[..], &frame(&text), &skipped, &frame(b"second"), &frame(b""), &skipped].concat();
@@ -119,21 +120,23 @@ mod tests {
     }
 
     #[test]
-    fn what_is_short_or_broken_is_an_error_and_never_a_panic() {
+    fn corrupt_input_never_panics() {
         let packed = frame(&b"the quick brown fox ".repeat(1_000));
         for end in 1..packed.len() {
             assert_eq!(plain(&packed[..end]).unwrap_err().kind(), io::ErrorKind::UnexpectedEof, "{end}");
         }
+
         for at in 0..packed.len() {
             let mut changed = packed.clone();
             changed[at] ^= 0x55;
             let _ = plain(&changed);
         }
+
         assert!(plain(&[&packed[..], b"trailer of another kind"].concat()).is_err());
     }
 
     #[test]
-    fn a_window_of_gigabytes_is_refused_before_it_is_made() {
+    fn huge_window_is_rejected() {
         // A frame header without a size: magic number, descriptor 0, window descriptor of 2^41 bytes.
         let error = plain(&[0x28, 0xb5, 0x2f, 0xfd, 0, 31 << 3, 1, 0, 0]).unwrap_err();
         assert!(error.to_string().contains("indow"), "{error}");

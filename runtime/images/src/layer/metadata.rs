@@ -1,7 +1,7 @@
-//! Metadata: owner, mode, attributes and time of a layer's files.
+//! Sets the owner, mode, extended attributes and modification time of a layer's files.
 //!
-//! Input: a tar entry, or a directory of a lower layer. Output: the same metadata on an open file. An image may only
-//! set `user.*` attributes and file capabilities. Overlayfs's own attributes are never taken from an archive.
+//! The metadata comes from a tar entry or from a directory in a lower layer. An image may set only `user.*` attributes
+//! and file capabilities. Overlayfs's own attributes are never taken from an archive.
 
 use std::{io, os::fd::AsFd};
 
@@ -30,8 +30,7 @@ pub(super) fn mode(bits: u32) -> Mode {
     Mode::from_raw_mode(bits & 0o7777)
 }
 
-/// Sets owner, mode and attributes, in the order in which none undoes another: a new owner clears set-user-id bits
-/// and capabilities.
+/// Sets the owner, mode and attributes. The owner comes first, because chown clears setuid bits and file capabilities.
 pub(super) fn apply(file: impl AsFd, entry: &Entry) -> io::Result<()> {
     fchown(&file, Some(Uid::from_raw(entry.uid)), Some(Gid::from_raw(entry.gid)))?;
     fchmod(&file, mode(entry.mode))?;
@@ -43,11 +42,12 @@ pub(super) fn apply(file: impl AsFd, entry: &Entry) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies owner, mode, attributes and time.
+/// Copies the owner, mode, attributes and modification time.
 pub(super) fn copy(from: impl AsFd, to: impl AsFd) -> io::Result<()> {
     let stat = fstat(&from)?;
     fchown(&to, Some(Uid::from_raw(stat.st_uid)), Some(Gid::from_raw(stat.st_gid)))?;
     fchmod(&to, mode(stat.st_mode))?;
+
     let mut names = vec![0u8; XATTR_BYTES_MAX];
     let count = match flistxattr(&from, &mut names[..]) {
         Ok(count) => count,
@@ -59,6 +59,7 @@ pub(super) fn copy(from: impl AsFd, to: impl AsFd) -> io::Result<()> {
         let count = fgetxattr(&from, name, &mut value[..])?;
         set_xattr(&to, name, &value[..count])?;
     }
+
     Ok(rustix::fs::futimens(&to, &times(stat.st_mtime, u32::try_from(stat.st_mtime_nsec).unwrap_or(0)))?)
 }
 
@@ -66,8 +67,8 @@ fn is_allowed(name: &[u8]) -> bool {
     name == b"security.capability" || (name.starts_with(b"user.") && !name.starts_with(b"user.overlay."))
 }
 
-/// Sets an attribute. If the file system or the kind of file does not support `user` attributes, they are left out.
-/// File capabilities are not: programs would not work without them.
+/// Sets an extended attribute. `user` attributes are skipped if the file system or file type does not support them.
+/// A failure to set file capabilities is an error, because programs depend on them.
 fn set_xattr(file: impl AsFd, name: &[u8], value: &[u8]) -> io::Result<()> {
     match fsetxattr(file, name, value, XattrFlags::empty()) {
         Err(Errno::NOTSUP | Errno::PERM) if name.starts_with(b"user.") => Ok(()),

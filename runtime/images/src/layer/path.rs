@@ -1,7 +1,6 @@
-//! Paths inside a layer.
+//! Normalises the paths in a layer and recognises whiteout markers.
 //!
-//! Input: bytes from a tar. Output: a normalised [`LayerPath`] without `..`, and the AUFS markers by which image
-//! layers delete files (OCI image specification, layer, "whiteouts").
+//! Layers delete files with AUFS-style marker names. See "Whiteouts" in the OCI image specification.
 
 use std::{ffi::OsStr, io, os::unix::ffi::OsStrExt, path::Path};
 
@@ -12,23 +11,23 @@ const MARKER_PREFIX: &[u8] = b".wh.";
 const INTERNAL_PREFIX: &[u8] = b".wh..wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
 
-/// A path below the layer's root, normalised: components joined by single slashes, empty for the root itself.
+/// A normalised path relative to the layer's root. Components are joined by single slashes, and the root is empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LayerPath(Vec<u8>);
 
 /// The meaning of an entry with a reserved name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Marker {
-    /// Hides what the layers below have at this path.
+    /// Hides this path in the lower layers.
     Whiteout(LayerPath),
-    /// Hides what the layers below have in this directory.
+    /// Hides the contents of this directory in the lower layers.
     Opaque(LayerPath),
-    /// Internal to the AUFS driver, and ignored.
+    /// Internal data of the AUFS driver, which is ignored.
     Internal,
 }
 
 impl LayerPath {
-    /// Parses a path. Absolute paths are relative to the layer's root, as in Docker. `..` is refused.
+    /// Parses a path and rejects `..`. As in Docker, absolute paths are relative to the layer's root.
     pub(super) fn parse(bytes: &[u8], depth_max: usize) -> Result<Self, LayerError> {
         let mut path = Vec::with_capacity(bytes.len());
         let mut depth = 0;
@@ -45,6 +44,7 @@ impl LayerPath {
                 }
             }
         }
+
         if depth > depth_max {
             return Err(LayerError::Depth { path: shown(bytes), max: depth_max });
         }
@@ -76,14 +76,14 @@ impl LayerPath {
         Some((Self(parent.to_vec()), OsStr::from_bytes(name)))
     }
 
-    /// Returns all directories above the path except the root, the uppermost first, and the path itself.
+    /// Returns the path's ancestors from the top down, without the root, followed by the path itself.
     pub(super) fn prefixes(&self) -> impl Iterator<Item = Self> + '_ {
         let slashes = self.0.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
         let ends = slashes.chain((!self.is_root()).then_some(self.0.len()));
         ends.map(|end| Self(self.0[..end].to_vec()))
     }
 
-    /// Returns the AUFS marker that the name stands for, if any.
+    /// Returns the marker that the file name represents, if any.
     pub(super) fn marker(&self) -> Result<Option<Marker>, LayerError> {
         let Some((parent, name)) = self.split() else { return Ok(None) };
         let name = name.as_bytes();
@@ -93,9 +93,10 @@ impl LayerPath {
         if name.starts_with(INTERNAL_PREFIX) {
             return Ok(Some(Marker::Internal));
         }
+
         match name.strip_prefix(MARKER_PREFIX) {
             None => Ok(None),
-            // These would name the directory itself, or the one above.
+            // These names would hide the directory itself or its parent.
             Some(b"" | b"." | b"..") => Err(LayerError::Escape { path: shown(&self.0) }),
             Some(hidden) => {
                 let mut path = parent.0;
@@ -108,7 +109,7 @@ impl LayerPath {
         }
     }
 
-    /// Returns an error about this path.
+    /// Wraps an I/O error with this path.
     pub(super) fn error(&self, source: impl Into<io::Error>) -> LayerError {
         LayerError::Entry { path: shown(&self.0), source: source.into() }
     }
@@ -123,26 +124,29 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_normalised_or_refused() {
+    fn paths_are_normalised_or_rejected() {
         assert_eq!(parse("./a//b/./c/").as_bytes(), b"a/b/c");
         assert_eq!(parse("/etc/passwd").as_bytes(), b"etc/passwd");
         assert!(parse("./").is_root() && parse("").is_root() && parse("/").is_root());
+
         for text in ["..", "../a", "a/../b", "/..", "a/.."] {
             assert!(matches!(LayerPath::parse(text.as_bytes(), 8), Err(LayerError::Escape { .. })), "{text}");
         }
         assert!(matches!(LayerPath::parse(b"1/2/3/4/5/6/7/8/9", 8), Err(LayerError::Depth { .. })));
+
         assert_eq!(parse("a/b/c").prefixes().collect::<Vec<_>>(), [parse("a"), parse("a/b"), parse("a/b/c")]);
         assert_eq!(parse("").prefixes().count(), 0);
     }
 
     #[test]
-    fn markers_name_what_they_hide_and_never_a_parent() {
+    fn markers_never_hide_a_parent() {
         assert_eq!(parse("a/.wh.b").marker().unwrap(), Some(Marker::Whiteout(parse("a/b"))));
         assert_eq!(parse(".wh.b").marker().unwrap(), Some(Marker::Whiteout(parse("b"))));
         assert_eq!(parse("a/.wh..wh..opq").marker().unwrap(), Some(Marker::Opaque(parse("a"))));
         assert_eq!(parse(".wh..wh.plnk/x").marker().unwrap(), None);
         assert_eq!(parse(".wh..wh.aufs").marker().unwrap(), Some(Marker::Internal));
         assert_eq!(parse("a/b").marker().unwrap(), None);
+
         for text in [".wh.", ".wh..", "a/.wh...", "a/.wh."] {
             assert!(matches!(parse(text).marker(), Err(LayerError::Escape { .. })), "{text}");
         }

@@ -1,9 +1,8 @@
-//! The directory tree of a layer that is being unpacked.
+//! Creates the files, links, devices and whiteouts of a layer that is being unpacked.
 //!
-//! Input: paths and entries of a layer. Output: files, links, devices and overlayfs whiteouts. Parent directories are
-//! opened by `openat2` confined to the root, and the last component of a path is only used by calls that do not follow
-//! links. So a link made by one entry cannot lead the next one out of the tree. No other process writes to it
-//! meanwhile.
+//! Parent directories are opened with `openat2` and confined to the root. The last path component is passed only to
+//! calls that do not follow links. A link created by one entry therefore cannot lead a later entry out of the tree.
+//! No other process writes to the tree during unpacking.
 
 use std::{
     collections::BTreeMap,
@@ -32,21 +31,21 @@ use crate::{
 };
 
 const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
-/// Mode of directories that neither this layer nor those below describe. They belong to root.
+/// The mode of a directory that has no entry in this layer or any lower layer. Such a directory belongs to root.
 const DIRECTORY_MODE: u32 = 0o755;
 const FIND: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 const READ_DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 const UNDER_ROOT: ResolveFlags = ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS);
 const IN_ROOT: ResolveFlags = ResolveFlags::IN_ROOT.union(ResolveFlags::NO_MAGICLINKS);
-/// Most attempts of a confined lookup, which can fail because of a rename anywhere on the machine.
+/// Maximum attempts for a confined lookup, which can fail with `EAGAIN` after any concurrent rename on the machine.
 const LOOKUPS_MAX: usize = 1000;
 
-/// The metadata that a directory gets when the layer is complete, since files made in it change its time.
+/// The source of a directory's final metadata. It is applied last, because creating files changes the timestamp.
 enum Directory {
-    /// The layer has an entry for it, with this time.
+    /// The layer has an entry for the directory, with this modification time.
     Described { mtime_s: i64, mtime_ns: u32 },
-    /// The layer has no entry for it, only files in it.
-    Borrowed,
+    /// The layer has no entry for the directory, so it inherits its metadata from the lower layers.
+    Inherited,
 }
 
 /// A directory tree that is being filled.
@@ -64,6 +63,7 @@ impl Tree {
         let at_root = |source| LayerError::Entry { path: root.display().to_string(), source };
         let root_path = fs::canonicalize(root).map_err(at_root)?;
         let fd = openat(CWD, &root_path, READ_DIRECTORY, Mode::empty()).map_err(|errno| at_root(errno.into()))?;
+
         Ok(Self {
             root: fd,
             root_path,
@@ -78,57 +78,59 @@ impl Tree {
         self.depth_max
     }
 
-    /// Makes a directory, or sets the metadata of one that exists.
+    /// Creates a directory, or updates the metadata of an existing directory.
     pub(super) fn directory(&mut self, path: &LayerPath, entry: &Entry) -> Result<(), LayerError> {
         let directory = match path.split() {
             None => self.root.try_clone().map_err(|error| path.error(error))?,
             Some((parent, name)) => {
                 let parent = self.parent(&parent)?;
-                make_directory(&parent, name).map_err(|errno| path.error(errno))?
+                create_directory(&parent, name).map_err(|errno| path.error(errno))?
             }
         };
+
         metadata::apply(&directory, entry).map_err(|error| path.error(error))?;
         self.remember(path, Directory::Described { mtime_s: entry.mtime_s, mtime_ns: entry.mtime_ns })
     }
 
-    /// Makes an empty file, and replaces whatever is there.
+    /// Creates an empty file, replacing any existing entry.
     pub(super) fn file(&mut self, path: &LayerPath) -> Result<File, LayerError> {
-        let (parent, name) = self.vacant(path)?;
+        let (parent, name) = self.clear_path(path)?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let file = openat(&parent, name, flags, metadata::mode(0o600)).map_err(|errno| path.error(errno))?;
         Ok(File::from(file))
     }
 
-    /// Sets the owner, mode, attributes and time of a file that was written.
+    /// Sets the owner, mode, attributes and modification time of a file after its contents have been written.
     pub(super) fn finish_file(&self, file: &File, path: &LayerPath, entry: &Entry) -> Result<(), LayerError> {
         metadata::apply(file, entry).map_err(|error| path.error(error))?;
         futimens(file, &metadata::times(entry.mtime_s, entry.mtime_ns)).map_err(|errno| path.error(errno))
     }
 
-    /// Makes a symbolic link. Any target is allowed, since only the container resolves it.
+    /// Creates a symbolic link. Any target is allowed, because links are resolved only inside the root.
     pub(super) fn symlink(&mut self, path: &LayerPath, entry: &Entry) -> Result<(), LayerError> {
-        let (parent, name) = self.vacant(path)?;
+        let (parent, name) = self.clear_path(path)?;
         symlinkat(OsStr::from_bytes(&entry.link), &parent, name).map_err(|errno| path.error(errno))?;
         finish_node(&parent, name, entry).map_err(|errno| path.error(errno))
     }
 
-    /// Makes a hard link to a file of this layer.
+    /// Creates a hard link to a file in this layer.
     pub(super) fn hard_link(&mut self, path: &LayerPath, target: &LayerPath) -> Result<(), LayerError> {
         let Some((target_parent, target_name)) = target.split() else {
             return Err(path.error(Errno::PERM));
         };
         let target_parent = self.find(&target_parent)?.ok_or_else(|| path.error(Errno::NOENT))?;
-        // A link to itself exists already, and must not be replaced.
+
+        // A link to itself only requires that the file exists. Replacing it would delete the file.
         if path == target {
-            return statat(&target_parent, target_name, AtFlags::SYMLINK_NOFOLLOW)
-                .map(drop)
-                .map_err(|errno| path.error(errno));
+            statat(&target_parent, target_name, AtFlags::SYMLINK_NOFOLLOW).map_err(|errno| path.error(errno))?;
+            return Ok(());
         }
-        let (parent, name) = self.vacant(path)?;
+
+        let (parent, name) = self.clear_path(path)?;
         linkat(&target_parent, target_name, &parent, name, AtFlags::empty()).map_err(|errno| path.error(errno))
     }
 
-    /// Makes a device node or a fifo.
+    /// Creates a device node or a FIFO.
     pub(super) fn node(&mut self, path: &LayerPath, entry: &Entry) -> Result<(), LayerError> {
         let file_type = match entry.kind {
             Kind::CharDevice => FileType::CharacterDevice,
@@ -136,20 +138,22 @@ impl Tree {
             Kind::Fifo => FileType::Fifo,
             Kind::File | Kind::Directory | Kind::Symlink | Kind::HardLink => return Err(path.error(Errno::INVAL)),
         };
-        let (parent, name) = self.vacant(path)?;
+
+        let (parent, name) = self.clear_path(path)?;
         let device = makedev(entry.device.0, entry.device.1);
-        let made = mknodat(&parent, name, file_type, metadata::mode(entry.mode), device);
-        made.and_then(|()| finish_node(&parent, name, entry))
-            // mknodat applies the umask.
-            .and_then(|()| chmodat(&parent, name, metadata::mode(entry.mode), AtFlags::empty()))
-            .map_err(|errno| path.error(errno))
+        let mode = metadata::mode(entry.mode);
+        mknodat(&parent, name, file_type, mode, device).map_err(|errno| path.error(errno))?;
+        finish_node(&parent, name, entry).map_err(|errno| path.error(errno))?;
+
+        // Set the mode again, because mknodat applies the umask.
+        chmodat(&parent, name, mode, AtFlags::empty()).map_err(|errno| path.error(errno))
     }
 
-    /// Hides what the layers below have at `path`. Files of this layer stay, whether they come before or after the
-    /// marker.
+    /// Hides `path` in the lower layers. Files in this layer are kept, whether they come before or after the marker.
     pub(super) fn whiteout(&mut self, path: &LayerPath) -> Result<(), LayerError> {
         let Some((parent, name)) = path.split() else { return Ok(()) };
         let parent = self.parent(&parent)?;
+
         let hidden = match stat(&parent, name).map_err(|errno| path.error(errno))? {
             None => mknodat(&parent, name, FileType::CharacterDevice, Mode::empty(), makedev(0, 0)),
             Some(stat) if is_directory(&stat) => {
@@ -160,32 +164,33 @@ impl Tree {
         hidden.map_err(|errno| path.error(errno))
     }
 
-    /// Hides what the layers below have inside the directory `path`.
+    /// Hides the contents of the directory `path` in the lower layers.
     pub(super) fn opaque(&mut self, path: &LayerPath) -> Result<(), LayerError> {
         let found = self.parent(path)?;
         let directory = openat(&found, ".", READ_DIRECTORY, Mode::empty());
         directory.and_then(|directory| set_opaque(&directory)).map_err(|errno| path.error(errno))
     }
 
-    /// Sets the times of all directories, and copies the metadata of those without an entry from the layers below.
-    /// Returns the number of the latter.
+    /// Sets the timestamps of all directories. Directories without an entry inherit their metadata from the lower
+    /// layers. Returns the number of such directories.
     pub(super) fn finish(mut self, lowers: &[PathBuf]) -> Result<usize, LayerError> {
-        let mut borrowed = 0;
+        let mut inherited = 0;
         let directories = std::mem::take(&mut self.directories);
         if !directories.contains_key(&b""[..]) {
             self.finish_root()?;
         }
+
         for (bytes, state) in directories {
             let path = LayerPath::parse(&bytes, self.depth_max)?;
-            // A later entry may have replaced it.
+            // A later entry may have replaced the directory.
             let Some(found) = self.find(&path)? else { continue };
             let directory = openat(&found, ".", READ_DIRECTORY, Mode::empty()).map_err(|errno| path.error(errno))?;
             match state {
                 Directory::Described { mtime_s, mtime_ns } => {
                     futimens(&directory, &metadata::times(mtime_s, mtime_ns)).map_err(|errno| path.error(errno))?;
                 }
-                Directory::Borrowed => {
-                    borrowed += 1;
+                Directory::Inherited => {
+                    inherited += 1;
                     if let Some(lower) = find_lower(lowers, &path) {
                         metadata::copy(lower, &directory).map_err(|error| path.error(error))?;
                     } else {
@@ -194,10 +199,11 @@ impl Tree {
                 }
             }
         }
-        Ok(borrowed)
+
+        Ok(inherited)
     }
 
-    /// Sets a fixed mode for the root, for which most layers have no entry.
+    /// Gives the root directory default metadata. Most layers have no entry for it.
     fn finish_root(&self) -> Result<(), LayerError> {
         rustix::fs::fchmod(&self.root, metadata::mode(DIRECTORY_MODE))
             .and_then(|()| futimens(&self.root, &metadata::times(0, 0)))
@@ -214,14 +220,14 @@ impl Tree {
         Ok(())
     }
 
-    /// Opens the parent directory of `path`, and removes what is at `path`.
-    fn vacant<'a>(&mut self, path: &'a LayerPath) -> Result<(OwnedFd, &'a OsStr), LayerError> {
+    /// Removes any existing entry at `path`, and returns the parent directory and the file name.
+    fn clear_path<'a>(&mut self, path: &'a LayerPath) -> Result<(OwnedFd, &'a OsStr), LayerError> {
         let Some((parent, name)) = path.split() else { return Err(path.error(Errno::ISDIR)) };
         let parent = self.parent(&parent)?;
         match stat(&parent, name).map_err(|errno| path.error(errno))? {
             None => {}
             Some(stat) if is_directory(&stat) => {
-                // The standard library does not follow links here, and the descriptor keeps the parent the same.
+                // `remove_dir_all` does not follow links, and the descriptor pins the parent directory.
                 let tree = Path::new("/proc/self/fd").join(parent.as_raw_fd().to_string()).join(name);
                 fs::remove_dir_all(tree).map_err(|error| path.error(error))?;
             }
@@ -230,30 +236,29 @@ impl Tree {
         Ok((parent, name))
     }
 
-    /// Opens a directory, and makes it and those above it if they are missing.
+    /// Opens a directory, creating it and any missing ancestors.
     fn parent(&mut self, path: &LayerPath) -> Result<OwnedFd, LayerError> {
-        match self.find(path) {
-            Ok(Some(directory)) => return Ok(directory),
-            Ok(None) => {}
-            Err(error) => return Err(error),
+        if let Some(directory) = self.find(path)? {
+            return Ok(directory);
         }
+
         let mut directory = self.root.try_clone().map_err(|error| path.error(error))?;
         for prefix in path.prefixes() {
             directory = match self.find(&prefix)? {
                 Some(found) => found,
                 None => {
                     let Some((_, name)) = prefix.split() else { continue };
-                    let made = make_missing(&directory, name).map_err(|errno| prefix.error(errno))?;
-                    self.remember(&prefix, Directory::Borrowed)?;
-                    made
+                    let created = create_missing_directory(&directory, name).map_err(|errno| prefix.error(errno))?;
+                    self.remember(&prefix, Directory::Inherited)?;
+                    created
                 }
             };
         }
         Ok(directory)
     }
 
-    /// Opens a directory below the root. Follows links, but not out of the root. Returns `None` if the directory does
-    /// not exist or a whiteout of this layer hides it.
+    /// Opens a directory, following links without leaving the root. Returns `None` if the directory does not exist or
+    /// is hidden by a whiteout in this layer.
     fn find(&self, path: &LayerPath) -> Result<Option<OwnedFd>, LayerError> {
         let found = match confined(&self.root, path.as_path(), UNDER_ROOT) {
             Err(Errno::LOOP) => confined(&self.root, path.as_path(), IN_ROOT).map(|found| (found, true)),
@@ -269,7 +274,7 @@ impl Tree {
         }
     }
 
-    /// Checks the real depth of a directory that was found through links: with these, directories could be nested too
+    /// Checks the real depth of a directory that was reached through links. Links could otherwise nest directories too
     /// deeply to be removed.
     fn check_depth(&self, directory: &OwnedFd, path: &LayerPath) -> Result<(), LayerError> {
         let too_deep = || LayerError::Depth { path: shown(path.as_bytes()), max: self.depth_max };
@@ -314,27 +319,28 @@ fn set_opaque(directory: &OwnedFd) -> Result<(), Errno> {
     fsetxattr(directory, OPAQUE_XATTR, b"y", XattrFlags::empty())
 }
 
-/// Makes a directory for an entry. An existing directory stays, anything else is replaced. A directory that replaces a
-/// whiteout is opaque, so that it hides the same.
-fn make_directory(parent: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
+/// Creates a directory for an entry. An existing directory is kept, and any other file is replaced. A directory that
+/// replaces a whiteout becomes opaque, so that the lower layers stay hidden.
+fn create_directory(parent: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
     match stat(parent, name)? {
         Some(stat) if is_directory(&stat) => return openat(parent, name, READ_DIRECTORY, Mode::empty()),
-        Some(stat) if is_whiteout(&stat) => return make_missing(parent, name),
+        Some(stat) if is_whiteout(&stat) => return create_missing_directory(parent, name),
         Some(_) => unlinkat(parent, name, AtFlags::empty())?,
         None => {}
     }
-    make_missing(parent, name)
+    create_missing_directory(parent, name)
 }
 
-/// Makes a directory where there is nothing, or only a whiteout.
-fn make_missing(parent: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
+/// Creates a directory at a name that is unused or holds a whiteout.
+fn create_missing_directory(parent: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
     let whiteout = stat(parent, name)?.as_ref().is_some_and(is_whiteout);
     if whiteout {
         unlinkat(parent, name, AtFlags::empty())?;
     }
+
     mkdirat(parent, name, metadata::mode(0o700))?;
     let directory = openat(parent, name, READ_DIRECTORY, Mode::empty())?;
-    // Not left to the umask.
+    // Set the mode explicitly, so that it does not depend on the umask.
     rustix::fs::fchmod(&directory, metadata::mode(DIRECTORY_MODE))?;
     if whiteout {
         set_opaque(&directory)?;
@@ -342,22 +348,22 @@ fn make_missing(parent: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
     Ok(directory)
 }
 
-/// Sets the owner and time of a file that cannot be opened.
+/// Sets the owner and modification time of a link or special file, which cannot be opened.
 fn finish_node(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), Errno> {
     let flags = AtFlags::SYMLINK_NOFOLLOW;
     chownat(parent, name, Some(Uid::from_raw(entry.uid)), Some(Gid::from_raw(entry.gid)), flags)?;
     utimensat(parent, name, &metadata::times(entry.mtime_s, entry.mtime_ns), flags)
 }
 
-/// Opens the directory that overlayfs would merge with the one at `path`: the one in the highest layer below, unless
-/// something hides it.
+/// Opens the directory at `path` in the highest lower layer that has it, unless another entry hides it. Overlayfs
+/// merges that directory with this layer's directory.
 fn find_lower(lowers: &[PathBuf], path: &LayerPath) -> Option<OwnedFd> {
     for lower in lowers.iter().rev() {
         let root = openat(CWD, lower, FIND, Mode::empty()).ok()?;
         match confined(&root, path.as_path(), UNDER_ROOT) {
             Ok(found) => return openat(&found, ".", READ_DIRECTORY, Mode::empty()).ok(),
             Err(Errno::NOENT) => {}
-            // A file, link or whiteout hides all layers further below.
+            // A file, link or whiteout hides the directory in all layers below.
             Err(_) => return None,
         }
     }

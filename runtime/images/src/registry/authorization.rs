@@ -1,8 +1,8 @@
-//! Authorization: answers a registry's challenge with a token, or with name and password.
+//! Parses a registry's authentication challenge and requests tokens.
 //!
-//! Input: the headers of an answer with status 401, and the login if there is one. Output: what further requests show.
-//! The challenge of the refused request counts, not that of `/v2/`: some registries ask for a login only at the
-//! repository. (RFC 7235; Distribution documentation, "Token Authentication" and "OAuth2 Token Authentication".)
+//! The challenge comes from the rejected request instead of from `/v2/`, because some registries require a login only
+//! for certain repositories. See RFC 7235, and "Token Authentication" and "OAuth2 Token Authentication" in the
+//! Distribution documentation.
 
 use http_auth::ChallengeParser;
 use reqwest::{
@@ -16,10 +16,10 @@ use super::{
     redirect::{self, SendError},
 };
 
-/// The name under which token services see this client.
+/// The OAuth2 client ID that is sent to token services.
 const CLIENT_ID: &str = "shoal";
 
-/// What requests show to the registry.
+/// The credentials that are sent with each request to the registry.
 #[derive(Clone)]
 pub(super) enum Authorization {
     None,
@@ -38,12 +38,12 @@ impl Authorization {
     }
 }
 
-/// What a registry asks for.
+/// The authentication scheme that a server requests in a 401 response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Challenge {
-    /// Name and password.
+    /// The server wants a user name and password.
     Basic,
-    /// A token of this service.
+    /// The server wants a token from this service.
     Bearer(TokenService),
 }
 
@@ -55,7 +55,7 @@ pub(super) struct TokenService {
     scope: Option<String>,
 }
 
-/// A token service's answer. One of the two is there.
+/// The response of a token service, which uses one of the two fields.
 #[derive(Deserialize)]
 struct TokenDocument {
     token: Option<String>,
@@ -63,7 +63,7 @@ struct TokenDocument {
 }
 
 impl Challenge {
-    /// Returns the challenge in an answer's headers: a token if the registry takes one, else name and password.
+    /// Returns the challenge in a response's headers. Bearer is preferred if the server also offers Basic.
     pub(super) fn parse(headers: &HeaderMap) -> Option<Self> {
         let values = headers.get_all(WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
         let mut found = None;
@@ -72,14 +72,18 @@ impl Challenge {
                 let mut parameters = challenge.params.iter();
                 parameters.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.to_unescaped())
             };
+
             if challenge.scheme.eq_ignore_ascii_case("basic") {
                 found = Some(Self::Basic);
             } else if challenge.scheme.eq_ignore_ascii_case("bearer")
                 && let Some(url) =
                     parameter("realm").and_then(|realm| realm.parse().ok()).map(redirect::without_user_info)
             {
-                let (service, scope) = (parameter("service"), parameter("scope"));
-                return Some(Self::Bearer(TokenService { url, service, scope }));
+                return Some(Self::Bearer(TokenService {
+                    url,
+                    service: parameter("service"),
+                    scope: parameter("scope"),
+                }));
             }
         }
         found
@@ -156,7 +160,7 @@ impl TokenService {
     }
 }
 
-/// Returns the token in a token service's answer.
+/// Extracts the token from a token service's response.
 pub(super) fn parse_token(document: &[u8]) -> Option<String> {
     let document: TokenDocument = serde_json::from_slice(document).ok()?;
     document.token.or(document.access_token).filter(|token| !token.is_empty())
@@ -174,13 +178,14 @@ mod tests {
     }
 
     #[test]
-    fn a_token_comes_before_a_password_in_whichever_order_they_are_offered() {
+    fn bearer_is_preferred_over_basic() {
         let bearer = r#"Bearer realm="https://auth.example.org/token",service="a, b",scope="repository:x:pull,push""#;
         let service = TokenService {
             url: "https://auth.example.org/token".parse().unwrap(),
             service: Some("a, b".to_owned()),
             scope: Some("repository:x:pull,push".to_owned()),
         };
+
         for values in [&[bearer][..], &[r#"Basic realm="x""#, bearer], &[bearer, r#"Basic realm="x""#]] {
             assert_eq!(challenge(values), Some(Challenge::Bearer(service.clone())), "{values:?}");
         }

@@ -1,8 +1,7 @@
-//! Credentials: finds the login to a registry that `docker login` or `shoal login` stored.
+//! Finds the registry logins that `docker login` or `shoal login` has stored.
 //!
-//! Input: Docker's `config.json` and a registry. Output: a [`Login`], if there is one. It may be in the file itself,
-//! or in a store behind a program `docker-credential-…`. Passwords are never logged or shown. (Docker CLI
-//! documentation, "docker login", credential stores and helpers.)
+//! A login is either in Docker's `config.json` or behind a `docker-credential-…` helper program. Passwords are never
+//! logged or displayed. See credential stores and helpers under "docker login" in the Docker CLI documentation.
 
 use std::{
     collections::BTreeMap,
@@ -16,24 +15,24 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::Deserialize;
 use tokio::io::AsyncWriteExt;
 
-/// Longest file of logins in bytes.
+/// Maximum size of `config.json`.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// How long a helper may take.
-const HELPER_TIME_MAX: Duration = Duration::from_secs(10);
-/// The user name with which helpers return an identity token.
+/// Timeout for a credential helper.
+const HELPER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The user name that marks the secret as an identity token.
 const TOKEN_USER: &str = "<token>";
-/// What a helper prints if it has no login for a registry.
+/// The message that a helper prints if it has no login for a registry.
 const NOT_FOUND: &str = "credentials not found in native keychain";
-/// The name of Docker Hub in the file and for helpers.
+/// The key for Docker Hub in `config.json` and in credential helpers.
 const HUB_URL: &str = "https://index.docker.io/v1/";
 
-/// A user's name with a password or access token. With the name `<token>`, an identity token, which a token service
-/// exchanges for access tokens.
+/// A user name with a password or access token.
+///
+/// If the user name is `<token>`, the password is an identity token, which a token service exchanges for access
+/// tokens.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login {
-    /// The name.
     pub username: String,
-    /// The secret.
     pub password: String,
 }
 
@@ -43,7 +42,7 @@ impl Login {
         self.username == TOKEN_USER
     }
 
-    /// Returns the login of somebody who has an identity token.
+    /// Creates a login from an identity token.
     #[must_use]
     pub fn identity_token(token: String) -> Self {
         Self { username: TOKEN_USER.to_owned(), password: token }
@@ -51,42 +50,28 @@ impl Login {
 }
 
 impl fmt::Debug for Login {
-    /// Leaves out the password.
+    /// Omits the password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Login").field("username", &self.username).finish_non_exhaustive()
     }
 }
 
-/// Why a login was not found out. Nothing was asked of the registry.
+/// An error from looking up a login. No request was sent to the registry.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
-    /// The file is there but cannot be read.
+    /// The file exists but cannot be read.
     #[error("cannot read the registry logins in {}", path.display())]
     Io {
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
-    /// The file is not what `docker login` writes.
+    /// The file does not have the format that `docker login` writes.
     #[error("the registry logins in {} are malformed: {what}", path.display())]
-    Malformed {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        what: String,
-    },
-    /// The credential helper that the file names for this registry failed.
+    Malformed { path: PathBuf, what: String },
+    /// The credential helper for this registry failed.
     #[error("the credential helper docker-credential-{helper} failed for {host}: {what}")]
-    Helper {
-        /// Its name.
-        helper: String,
-        /// The registry.
-        host: String,
-        /// What happened.
-        what: String,
-    },
+    Helper { helper: String, host: String, what: String },
 }
 
 #[derive(Deserialize, Default)]
@@ -108,13 +93,13 @@ struct AuthEntry {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct HelperAnswer {
+struct HelperResponse {
     username: String,
     secret: String,
 }
 
-/// Returns Docker's file of logins of the user who runs this process: in `DOCKER_CONFIG`, or `.docker` in the home
-/// directory. A process without `HOME`, such as a service of systemd, finds its home directory in the user database.
+/// Returns the path of the current user's Docker `config.json`, which is in `$DOCKER_CONFIG` or `~/.docker`. If `HOME`
+/// is unset, as in a systemd service, the home directory comes from the user database.
 #[must_use]
 pub fn logins_file() -> Option<PathBuf> {
     let docker = env::var_os("DOCKER_CONFIG").filter(|path| !path.is_empty()).map(PathBuf::from);
@@ -126,12 +111,12 @@ fn home_dir() -> Option<PathBuf> {
     env::home_dir().filter(|home| !home.as_os_str().is_empty())
 }
 
-/// Returns the login for the registry at `host`, if there is one. A missing file has none.
+/// Returns the login for the registry at `host`, if any. A missing file contains no logins.
 pub(super) async fn find(path: &Path, host: &str) -> Result<Option<Login>, CredentialsError> {
     find_by(path, host, |helper| format!("docker-credential-{helper}").into()).await
 }
 
-/// As [`find`]. `program` returns the program of a helper.
+/// Implements [`find`]. `program` maps a helper's name to its executable.
 async fn find_by(
     path: &Path,
     host: &str,
@@ -140,21 +125,23 @@ async fn find_by(
     let Some(file) = read(path).await? else { return Ok(None) };
     let helper = named(&file.cred_helpers, host).map(|(_, helper)| helper);
     if let Some(helper) = helper
-        && let Some(login) = ask_helper(helper, &program(helper), server_of(host)).await?
+        && let Some(login) = run_helper(helper, &program(helper), server_of(host)).await?
     {
         return Ok(Some(login));
     }
+
     let entry = named(&file.auths, host);
     let malformed = |what| CredentialsError::Malformed { path: path.to_owned(), what };
     if let Some(login) = entry.map(|(key, entry)| entry.login(key)).transpose().map_err(malformed)?.flatten() {
         return Ok(Some(login));
     }
-    // The store is for all registries without a helper of their own.
+
+    // The default store applies to all registries that have no helper of their own.
     let Some(store) = file.creds_store.as_ref().filter(|_| helper.is_none()) else { return Ok(None) };
     let server = entry.map_or(server_of(host), |(key, _)| key);
-    match ask_helper(store, &program(store), server).await {
+    match run_helper(store, &program(store), server).await {
         Err(error) if entry.is_none() => {
-            // Nothing says that there is a login for this registry, and most images are public.
+            // The file has no entry for this registry, and most images are public, so continue anonymously.
             tracing::warn!(%host, error = &error as &dyn std::error::Error, "continuing without a registry login");
             Ok(None)
         }
@@ -172,8 +159,9 @@ async fn read(path: &Path) -> Result<Option<ConfigFile>, CredentialsError> {
         Ok(metadata) if metadata.len() > FILE_BYTES_MAX => return Err(at(io::ErrorKind::FileTooLarge.into())),
         Ok(_) => tokio::fs::read(path).await.map_err(at)?,
     };
+
     let malformed = |error| CredentialsError::Malformed { path: path.to_owned(), what: describe_json_error(&error) };
-    // Parsed as a map first, since a derived reader also accepts a list for a struct.
+    // Parse into a map first, because a derived deserializer would also accept an array.
     let map: serde_json::Map<_, _> = serde_json::from_slice(&bytes).map_err(malformed)?;
     ConfigFile::deserialize(map).map(Some).map_err(malformed)
 }
@@ -183,18 +171,18 @@ fn describe_json_error(error: &serde_json::Error) -> String {
     if error.is_data() { "a JSON value is missing or has the wrong type".to_owned() } else { error.to_string() }
 }
 
-/// Returns the name by which helpers know a registry.
+/// Returns the server name to pass to a credential helper.
 fn server_of(host: &str) -> &str {
     if plain(host) == "docker.io" { HUB_URL } else { host }
 }
 
-/// Finds the entry of a host, under any of the keys that Docker has used for it.
+/// Finds the entry for a host under any of the key formats that Docker has used.
 fn named<'a, T>(entries: &'a BTreeMap<String, T>, host: &str) -> Option<(&'a str, &'a T)> {
     let wanted = plain(host);
     entries.iter().find(|(key, _)| plain(key) == wanted).map(|(key, entry)| (key.as_str(), entry))
 }
 
-/// Returns the host of a key, without scheme and path. All names of Docker Hub are `docker.io`.
+/// Strips the scheme and path from a key. All of Docker Hub's host names become `docker.io`.
 fn plain(key: &str) -> &str {
     let host = key.split_once("://").map_or(key, |(_, rest)| rest);
     match host.split('/').next().unwrap_or_default() {
@@ -204,7 +192,7 @@ fn plain(key: &str) -> &str {
 }
 
 impl AuthEntry {
-    /// Returns the login, or `None` for the empty entry that `docker login` leaves for what it put into a store.
+    /// Returns the login, or `None` for the empty entry that `docker login` writes when it uses a credential store.
     fn login(&self, key: &str) -> Result<Option<Login>, String> {
         if let Some(token) = self.identitytoken.as_ref().filter(|token| !token.is_empty()) {
             return Ok(Some(Login::identity_token(token.clone())));
@@ -212,6 +200,7 @@ impl AuthEntry {
         if let (Some(username), Some(password)) = (&self.username, &self.password) {
             return Ok(Some(Login { username: username.clone(), password: password.clone() }));
         }
+
         let Some(auth) = self.auth.as_ref().filter(|auth| !auth.is_empty()) else { return Ok(None) };
         let form = || format!("the entry {key:?} is not base64 of NAME:PASSWORD");
         let decoded = STANDARD.decode(auth.trim()).map_err(|_| form())?;
@@ -222,16 +211,19 @@ impl AuthEntry {
 }
 
 /// Asks a credential helper for a login. Returns `None` if it has none for this server.
-async fn ask_helper(helper: &str, program: &Path, server: &str) -> Result<Option<Login>, CredentialsError> {
+async fn run_helper(helper: &str, program: &Path, server: &str) -> Result<Option<Login>, CredentialsError> {
     let failed = |what: String| CredentialsError::Helper { helper: helper.to_owned(), host: server.to_owned(), what };
     let valid = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_' || byte == b'.';
     if helper.is_empty() || !helper.bytes().all(valid) {
-        return Err(failed("its name is not allowed".to_owned()));
+        return Err(failed("its name is invalid".to_owned()));
     }
-    let asking = async {
+
+    let run = async {
         let mut command = tokio::process::Command::new(program);
-        // Helpers keep their own files there.
-        command.envs(home_dir().map(|home| ("HOME", home)));
+        // Helpers keep their own files in the home directory.
+        if let Some(home) = home_dir() {
+            command.env("HOME", home);
+        }
         let mut child = command
             .arg("get")
             .stdin(Stdio::piped())
@@ -239,26 +231,29 @@ async fn ask_helper(helper: &str, program: &Path, server: &str) -> Result<Option
             .stderr(Stdio::null())
             .kill_on_drop(true)
             .spawn()?;
+
         if let Some(mut input) = child.stdin.take() {
             match input.write_all(server.as_bytes()).await {
-                // It knows without being told for which registry: what it prints counts.
+                // Some helpers exit without reading their input. Their output is still valid.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
                 written => written?,
             }
         }
         child.wait_with_output().await
     };
-    let answered = tokio::time::timeout(HELPER_TIME_MAX, asking).await.map_err(|_| failed("it hangs".to_owned()))?;
-    let output = answered.map_err(|error| failed(error.to_string()))?;
+    let finished = tokio::time::timeout(HELPER_TIMEOUT, run).await.map_err(|_| failed("it timed out".to_owned()))?;
+    let output = finished.map_err(|error| failed(error.to_string()))?;
+
     if !output.status.success() {
         let message = String::from_utf8_lossy(&output.stdout);
         let message = message.trim();
         return if message == NOT_FOUND { Ok(None) } else { Err(failed(message.chars().take(200).collect())) };
     }
-    let answer: HelperAnswer =
+
+    let response: HelperResponse =
         serde_json::from_slice(&output.stdout).map_err(|error| failed(describe_json_error(&error)))?;
     // Some helpers return an empty login instead of an error.
-    let login = Login { username: answer.username, password: answer.secret };
+    let login = Login { username: response.username, password: response.secret };
     Ok(Some(login).filter(|login| !login.username.is_empty()))
 }
 
@@ -274,12 +269,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn logins_are_found_under_all_keys_that_docker_writes() {
+    async fn logins_are_found_under_all_key_formats() {
         // anna:geheim:mit:doppelpunkt
         let auth = "YW5uYTpnZWhlaW06bWl0OmRvcHBlbHB1bmt0";
         let file = format!(
             r#"{{"auths":{{"https://index.docker.io/v1/":{{"auth":"{auth}"}},"reg:5000":{{"username":"b","password":"p"}},"empty":{{}}}},"HttpHeaders":{{}}}}"#
         );
+
         let hub = found(&file, "registry-1.docker.io").await.unwrap().unwrap();
         assert_eq!((hub.username.as_str(), hub.password.as_str()), ("anna", "geheim:mit:doppelpunkt"));
         assert_eq!(found(&file, "reg:5000").await.unwrap().unwrap().username, "b");
@@ -290,9 +286,9 @@ mod tests {
         assert!(!format!("{hub:?}").contains("geheim"));
     }
 
-    /// What `az acr login` writes: a name without a password, and a token.
+    /// `az acr login` writes a user name with an empty password, and a token.
     #[tokio::test]
-    async fn an_identity_token_comes_before_the_empty_password_beside_it() {
+    async fn identity_token_takes_precedence() {
         let file = r#"{"auths":{"x":{"auth":"YW5uYTo=","identitytoken":"a.b.c"}}}"#;
         let login = found(file, "x").await.unwrap().unwrap();
         assert!(login.is_identity_token() && login.password == "a.b.c");
@@ -312,16 +308,16 @@ mod tests {
     /// Installs a credential helper.
     fn install(script: &str, directory: &Path) {
         std::fs::write(directory.join("text"), script).unwrap();
-        // By another program: a file that this process has open for writing cannot be executed, and tests fork all the
-        // time.
+        // Let another process create the file. If a concurrent test forked while this process had the file open for
+        // writing, executing it would fail with ETXTBSY.
         let installed =
             std::process::Command::new("install").arg(directory.join("text")).arg(directory.join("helper")).status();
         assert!(installed.unwrap().success());
     }
 
-    /// The helpers of cloud registries ask for `{"credsStore": "ecr-login"}` and nothing else in the file.
+    /// The helpers of cloud registries are configured with only `{"credsStore": "ecr-login"}`.
     #[tokio::test]
-    async fn a_credential_store_is_asked_for_every_registry_and_need_not_know_it() {
+    async fn default_store_applies_to_all_registries() {
         let directory = tempfile::tempdir().unwrap();
         install(HELPER, directory.path());
         let path = directory.path().join("config.json");
@@ -330,6 +326,7 @@ mod tests {
             let found = find_by(&path, host, |helper| directory.path().join(helper)).await;
             found.map(|login| login.map(|login| format!("{}:{}", login.username, login.password)))
         };
+
         let store = r#"{"credsStore":"helper"}"#;
         for (text, host, login) in [
             (store, "known.example.org", Some("AWS:s")),
@@ -340,23 +337,24 @@ mod tests {
             (r#"{"credsStore":"helper","auths":{"public.example.org":{}}}"#, "public.example.org", None),
             (r#"{"credHelpers":{"known.example.org":"helper"}}"#, "known.example.org", Some("AWS:s")),
             (r#"{"credHelpers":{"public.example.org":"helper"}}"#, "public.example.org", None),
-            // Kept by `shoal login`, which writes to the file only.
+            // `shoal login` stores logins only in the file.
             (r#"{"credsStore":"missing","auths":{"x":{"auth":"YTpi"}}}"#, "x", Some("a:b")),
         ] {
             assert_eq!(find(text, host).await.unwrap().as_deref(), login, "{host} by {text}");
         }
+
         let broken = r#"{"credHelpers":{"broken.example.org":"helper"}}"#;
         let error = find(broken, "broken.example.org").await.unwrap_err().to_string();
         assert!(error.contains("cannot open the keychain"), "{error}");
     }
 
     #[tokio::test]
-    async fn a_helper_that_does_not_read_its_input_counts_by_what_it_prints() {
+    async fn helper_may_ignore_its_input() {
         let directory = tempfile::tempdir().unwrap();
         install("#!/bin/sh\nexec <&-\necho '{\"Username\":\"a\",\"Secret\":\"b\"}'\n", directory.path());
-        // More than a pipe holds, so that writing cannot be over before the helper closes its end.
+        // The input is larger than a pipe, so the write cannot finish before the helper closes its end.
         let server = "x".repeat(1 << 20);
-        let login = ask_helper("helper", &directory.path().join("helper"), &server).await.unwrap().unwrap();
+        let login = run_helper("helper", &directory.path().join("helper"), &server).await.unwrap().unwrap();
         assert_eq!((login.username.as_str(), login.password.as_str()), ("a", "b"));
     }
 
@@ -367,7 +365,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn broken_files_and_helpers_are_said_to_be_broken() {
+    async fn broken_files_and_helpers_are_errors() {
         for text in ["", "[]", r#"{"auths":{"x":{"auth":"!"}}}"#, r#"{"auths":{"x":{"auth":"YQ=="}}}"#] {
             assert!(matches!(found(text, "x").await, Err(CredentialsError::Malformed { .. })), "{text}");
         }

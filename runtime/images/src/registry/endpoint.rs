@@ -1,28 +1,27 @@
-//! Endpoints: the registries to ask for an image, in order, and whether by TLS.
+//! Lists the endpoints to try for an image, in order.
 //!
-//! Input: a reference and the configuration. Output: [`Endpoint`]s. Docker's rules: mirrors are for Docker Hub's
-//! images only, the registry itself comes last, and only loopback and named registries may be asked in plain text.
+//! The rules match Docker's. Mirrors apply only to Docker Hub, and the registry itself comes last. Plain HTTP is
+//! allowed only for loopback registries and for registries that are configured as insecure.
 
 use std::net::Ipv4Addr;
 
 use super::RegistryConfig;
 use crate::reference::Reference;
 
-/// Docker Hub in references, and its host.
+/// Docker Hub's domain in references, and the host that serves its API.
 const HUB: &str = "docker.io";
 const HUB_HOST: &str = "registry-1.docker.io";
 
-/// A registry or mirror to ask.
+/// A registry or mirror, with the scheme to use for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Endpoint {
-    /// Whether it is asked by TLS.
     pub(super) is_tls: bool,
-    /// Its `host[:port]`.
+    /// The `host[:port]`.
     pub(super) host: String,
     /// The `user:password@` prefix from a mirror's URL, or an empty string. It is separate from `host` so that
     /// messages and logs do not show it.
     user_info: String,
-    /// Whether it is the registry that the image's name refers to, not a mirror.
+    /// `true` for the registry named in the image reference, and `false` for a mirror.
     pub(super) is_origin: bool,
 }
 
@@ -34,7 +33,7 @@ impl Endpoint {
         mirrors.chain(Self::of_registry(reference.domain(), config)).collect()
     }
 
-    /// Returns the endpoints of a registry itself.
+    /// Returns the endpoints of the registry itself, without mirrors.
     pub(super) fn of_registry(registry: &str, config: &RegistryConfig) -> Vec<Self> {
         let host = if registry == HUB || registry == "index.docker.io" { HUB_HOST } else { registry };
         Self::both(host, config, true)
@@ -93,12 +92,13 @@ mod tests {
     }
 
     #[test]
-    fn only_loopback_and_named_registries_may_be_asked_in_plain_text() {
+    fn plain_http_needs_loopback_or_insecure() {
         let config = RegistryConfig { insecure: vec!["cache.lan:5000".to_owned()], ..RegistryConfig::default() };
         for host in ["localhost:5000", "127.0.0.1:5000", "127.9.8.7", "[::1]:5000", "cache.lan:5000"] {
             let both = [format!("https://{host}"), format!("http://{host}")];
             assert_eq!(bases(&format!("{host}/web"), &config), both);
         }
+
         for host in ["cache.lan:5001", "128.0.0.1:5000", "127.0.0.1.example.org", "localhost.example.org", "[::2]:1"] {
             assert_eq!(bases(&format!("{host}/web"), &config), [format!("https://{host}")]);
         }
@@ -111,6 +111,7 @@ mod tests {
         let hub = "https://registry-1.docker.io";
         assert_eq!(bases("web", &config), ["http://mirror:5000", "https://mirror.example.org", hub]);
         assert_eq!(bases("example.org/web", &config), ["https://example.org"]);
+
         let origins: Vec<bool> = Endpoint::of(&"web".parse().unwrap(), &config).iter().map(|e| e.is_origin).collect();
         assert_eq!(origins, [false, false, true]);
     }

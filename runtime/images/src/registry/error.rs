@@ -1,4 +1,4 @@
-//! Errors of registries, with messages that tell an operator what to do.
+//! Defines registry errors, with messages that help the operator fix the problem.
 
 use std::{io, time::Duration};
 
@@ -9,123 +9,92 @@ use crate::{
     store::{BlobError, StoreError},
 };
 
-/// Why an image did not come from a registry. Nothing is registered; blobs that came whole are kept for another try.
+/// An error from a registry operation. No image is registered, but completed blobs are kept for a retry.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    /// TLS cannot be set up on this machine.
-    #[error("cannot set up TLS for registries: is the package ca-certificates installed?")]
+    #[error("cannot set up TLS for registries; check that the ca-certificates package is installed")]
     Setup(#[source] reqwest::Error),
-    /// The login could not be read.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// The registry cannot be reached, or the connection broke too often.
+    /// The registry is unreachable, or the connection failed too often.
     #[error("cannot reach registry {host}: {cause}")]
-    Unreachable {
-        /// The registry.
-        host: String,
-        /// What happened.
-        cause: String,
-    },
-    /// 401 or 403: it wants a login, or another one.
+    Unreachable { host: String, cause: String },
+    /// Status 401 or 403: the login is missing or was rejected.
     #[error("registry {host} refuses access to {what}{detail}: log in with `shoal login {host}`, or check the name")]
     Denied {
-        /// The registry.
         host: String,
-        /// What was asked for.
+        /// The requested image or blob.
         what: String,
-        /// The registry's words, after a colon.
+        /// The registry's own message as ` (message)`, or an empty string.
         detail: String,
     },
-    /// 404.
+    /// Status 404.
     #[error("registry {host} has no {what}")]
-    NotFound {
-        /// The registry.
-        host: String,
-        /// What was asked for.
-        what: String,
-    },
-    /// 429: it limits how often it may be asked.
-    #[error("registry {host} is asked too often (429): try again in {}, log in, or name a mirror", shown(*wait))]
+    NotFound { host: String, what: String },
+    /// Status 429.
+    #[error("registry {host} is rate limiting requests (429): try again in {}, log in, or use a mirror", shown(*wait))]
     TooMany {
-        /// The registry.
         host: String,
-        /// How long it wants us to wait, if it said so.
+        /// The delay from the `Retry-After` header.
         wait: Option<Duration>,
     },
-    /// Any other answer that is no success.
-    #[error("registry {host} answers {status} for {what}{detail}")]
+    /// Any other unsuccessful status.
+    #[error("registry {host} returned status {status} for {what}{detail}")]
     Status {
-        /// The registry.
         host: String,
-        /// The status.
         status: u16,
-        /// What was asked for.
         what: String,
-        /// The registry's words, after a colon.
+        /// More information as ` (message)`, or an empty string.
         detail: String,
     },
-    /// It sends more or less than it announced.
-    #[error("registry {host} sends {sent} for {what}, but announced {announced} bytes")]
+    /// The size of a blob differs from the size in the manifest.
+    #[error("registry {host} sent {sent} for {what}, but declared {announced} bytes")]
     Size {
-        /// The registry.
         host: String,
-        /// What was asked for.
         what: String,
-        /// What the manifest or its header says.
         announced: u64,
-        /// What came, or was about to come.
+        /// A description of the response, such as "12 bytes".
         sent: String,
     },
-    /// Its bytes are not those that the digest names.
-    #[error("registry {host} sends wrong bytes for {what}: they have the digest {found}")]
-    Digest {
-        /// The registry.
-        host: String,
-        /// What was asked for.
-        what: String,
-        /// What its bytes have.
-        found: Digest,
-    },
-    /// It has the image for other machines only.
-    #[error("the registry has no image for {wanted}, it has {found}")]
+    /// The content does not match its digest.
+    #[error("registry {host} sent the wrong content for {what}: its digest is {found}")]
+    Digest { host: String, what: String, found: Digest },
+    /// The image exists only for other platforms.
+    #[error("the registry has no image for {wanted}, only for {found}")]
     Platform {
         /// This machine's platform.
         wanted: String,
-        /// Those of the index.
+        /// The platforms in the index.
         found: String,
     },
-    /// A manifest or index is not usable.
+    /// A manifest or index is invalid.
     #[error("the registry's image cannot be used")]
     Document(#[from] DocumentError),
     /// A blob could not be stored, or has the wrong digest.
     #[error(transparent)]
     Blob(#[from] BlobError),
-    /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Writing failed in the middle.
     #[error("cannot write the image to disk")]
     Io(#[source] io::Error),
-    /// It took longer than it may.
-    #[error("{what} did not arrive from {host} within {} s{before}", time.as_secs())]
+    /// The operation timed out.
+    #[error("timed out fetching {what} from {host} after {} s{before}", time.as_secs())]
     Slow {
-        /// The image.
         what: String,
-        /// Who was asked last.
+        /// The endpoint that was being tried.
         host: String,
-        /// The bound.
         time: Duration,
-        /// What others said before, each after a semicolon.
+        /// The errors from earlier endpoints, each preceded by a semicolon.
         before: String,
     },
 }
 
 fn shown(wait: Option<Duration>) -> String {
-    wait.map_or_else(|| "some minutes".to_owned(), |wait| format!("{} s", wait.as_secs()))
+    wait.map_or_else(|| "a few minutes".to_owned(), |wait| format!("{} s", wait.as_secs()))
 }
 
 impl RegistryError {
-    /// Returns `true` if the same request may succeed a little later.
+    /// Returns `true` if retrying the same request may succeed.
     pub(super) const fn is_transient(&self) -> bool {
         match self {
             Self::Unreachable { .. } | Self::TooMany { .. } => true,
@@ -145,8 +114,8 @@ impl RegistryError {
         }
     }
 
-    /// Returns `true` if another registry with the same image may give it. An error of our own disk stays the same.
-    pub(super) const fn may_be_elsewhere(&self) -> bool {
+    /// Returns `true` if another endpoint may succeed. Local errors, such as a full disk, would recur everywhere.
+    pub(super) const fn may_succeed_elsewhere(&self) -> bool {
         match self {
             Self::Unreachable { .. }
             | Self::Denied { .. }
@@ -166,13 +135,13 @@ impl RegistryError {
         }
     }
 
-    /// Returns the error for a name that is no host.
-    pub(super) fn no_such(registry: &str) -> Self {
-        Self::Unreachable { host: registry.chars().take(255).collect(), cause: "it is not a host name".to_owned() }
+    /// Returns the error for a registry name that is not a valid host.
+    pub(super) fn invalid_host(registry: &str) -> Self {
+        Self::Unreachable { host: registry.chars().take(255).collect(), cause: "invalid host name".to_owned() }
     }
 
-    /// A part of the work panicked or was ended.
-    pub(super) fn broken(error: tokio::task::JoinError) -> Self {
+    /// Converts the error of a background task that panicked or was cancelled.
+    pub(super) fn task_failed(error: tokio::task::JoinError) -> Self {
         Self::Io(io::Error::other(error))
     }
 }

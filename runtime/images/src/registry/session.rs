@@ -1,4 +1,4 @@
-//! A conversation with one registry about one repository: requests, authorization, retries, and limits on answers.
+//! Sends requests for one repository to one registry, and handles authorization, retries and size limits.
 
 use std::time::Duration;
 
@@ -20,28 +20,27 @@ use super::{
 };
 use crate::{digest::Digest, document::DocumentError};
 
-/// How long connecting may take.
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
-/// How long a registry may be silent in the middle of an answer.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// How long a token service may take to answer.
-const TOKEN_TIME_MAX: Duration = Duration::from_secs(30);
-/// Most attempts of a request, if the error may be temporary.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time without receiving any data from a registry.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a request to a token service.
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of attempts for a request that fails with a transient error.
 const ATTEMPTS_MAX: u32 = 4;
-/// The first pause between attempts. Each further one is twice as long.
+/// The delay before the first retry. It doubles for each further retry.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The longest pause that a registry may ask for. Beyond it the request fails.
+/// Maximum `Retry-After` delay to wait for. A longer delay fails the request.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
-/// Most bytes that are read of an error document or a token.
+/// Maximum number of bytes to read from an error response or a token response.
 const SHORT_DOCUMENT_BYTES_MAX: usize = 64 << 10;
-/// Most characters of a registry's error in a message.
+/// Maximum number of characters of a registry's error text to include in a message.
 const DETAIL_CHARS_MAX: usize = 200;
 
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
      application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.oci.image.manifest.v1+json, \
      application/vnd.docker.distribution.manifest.v2+json";
 
-/// The header by which registries name what they send.
+/// The header in which a registry reports the digest of a response.
 const CONTENT_DIGEST: &str = "docker-content-digest";
 const USER_AGENT: &str = concat!("shoal/", env!("CARGO_PKG_VERSION"));
 
@@ -50,8 +49,8 @@ pub(super) fn http() -> Result<reqwest::Client, RegistryError> {
     let builder = || {
         reqwest::Client::builder()
             .user_agent(USER_AGENT)
-            .connect_timeout(CONNECT_TIME_MAX)
-            .read_timeout(SILENCE_MAX)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .read_timeout(READ_TIMEOUT)
             .redirect(Policy::none())
     };
 
@@ -59,24 +58,24 @@ pub(super) fn http() -> Result<reqwest::Client, RegistryError> {
     builder().build().or_else(|_| builder().tls_certs_only([]).build()).map_err(RegistryError::Setup)
 }
 
-/// A conversation with one registry.
+/// The state shared by all requests for one repository at one endpoint.
 pub(super) struct Session {
     http: reqwest::Client,
     endpoint: Endpoint,
     repository: String,
     login: Option<Login>,
-    /// How long a manifest may take. `None`: as long as the registry is not silent for [`SILENCE_MAX`].
-    answer_time_max: Option<Duration>,
+    /// Timeout for the response to a manifest request. If `None`, only [`READ_TIMEOUT`] applies.
+    response_timeout: Option<Duration>,
     authorization: RwLock<Authorization>,
 }
 
 #[derive(Deserialize)]
-struct Refusal {
-    errors: Vec<RefusalError>,
+struct ErrorDocument {
+    errors: Vec<ErrorEntry>,
 }
 
 #[derive(Deserialize)]
-struct RefusalError {
+struct ErrorEntry {
     #[serde(default)]
     message: String,
 }
@@ -84,28 +83,28 @@ struct RefusalError {
 impl Session {
     pub(super) fn new(http: reqwest::Client, endpoint: Endpoint, repository: String, login: Option<Login>) -> Self {
         let authorization = RwLock::new(Authorization::None);
-        Self { http, endpoint, repository, login, answer_time_max: None, authorization }
+        Self { http, endpoint, repository, login, response_timeout: None, authorization }
     }
 
-    /// Limits the time that a manifest may take, for registries that are not the only ones to ask.
-    pub(super) fn with_answer_time_max(self, time: Duration) -> Self {
-        Self { answer_time_max: Some(time), ..self }
+    /// Sets a timeout for manifest requests, for use when other endpoints remain to be tried.
+    pub(super) fn with_response_timeout(self, time: Duration) -> Self {
+        Self { response_timeout: Some(time), ..self }
     }
 
     pub(super) fn host(&self) -> &str {
         &self.endpoint.host
     }
 
-    /// Returns `true` if this is the registry that the image's name refers to, `false` if it is a mirror.
+    /// Returns `true` for the registry named in the image reference, and `false` for a mirror.
     pub(super) fn is_origin(&self) -> bool {
         self.endpoint.is_origin
     }
 
-    /// Asks for the digest of a manifest, by a request that registries do not count against their limits.
+    /// Looks up a manifest's digest with a HEAD request, which registries do not count towards their rate limits.
     pub(super) async fn resolve(&self, which: &str) -> Result<Resolved, RegistryError> {
-        let answer = self.request(&Method::HEAD, &format!("manifests/{which}"), 0).await?;
-        let size_bytes = header(&answer, CONTENT_LENGTH.as_str()).and_then(|text| text.parse().ok());
-        match header(&answer, CONTENT_DIGEST).and_then(|text| text.parse().ok()) {
+        let response = self.request(&Method::HEAD, &format!("manifests/{which}"), 0).await?;
+        let size_bytes = header(&response, CONTENT_LENGTH.as_str()).and_then(|text| text.parse().ok());
+        match header(&response, CONTENT_DIGEST).and_then(|text| text.parse().ok()) {
             Some(digest) => Ok(Resolved { digest, size_bytes }),
             None => {
                 let (digest, document) = self.manifest(which, 4 << 20).await?;
@@ -114,62 +113,70 @@ impl Session {
         }
     }
 
-    /// Fetches a manifest or index by tag or digest, verified.
+    /// Fetches a manifest or index by tag or digest, and verifies its digest.
     pub(super) async fn manifest(&self, which: &str, bytes_max: u64) -> Result<(Digest, Vec<u8>), RegistryError> {
         let path = format!("manifests/{which}");
-        let mut answer = self.request(&Method::GET, &path, 0).await?;
+        let mut response = self.request(&Method::GET, &path, 0).await?;
         let mut document = Vec::new();
-        while let Some(chunk) = answer.chunk().await.map_err(|error| self.unreachable(error.into()))? {
+        while let Some(chunk) = response.chunk().await.map_err(|error| self.unreachable(error.into()))? {
             if (document.len() + chunk.len()) as u64 > bytes_max {
-                let bytes = answer.content_length().unwrap_or(bytes_max + 1).max(bytes_max + 1);
+                let bytes = response.content_length().unwrap_or(bytes_max + 1).max(bytes_max + 1);
                 return Err(DocumentError::TooLong { what: "manifest", bytes, max: bytes_max }.into());
             }
             document.extend_from_slice(&chunk);
         }
+
         let found = Digest::of(&document);
-        let named = header(&answer, CONTENT_DIGEST).and_then(|text| text.parse().ok());
+        let named = header(&response, CONTENT_DIGEST).and_then(|text| text.parse().ok());
         let expected = which.parse::<Digest>().ok().or(named);
         if expected.is_some_and(|expected| expected != found) {
-            return Err(RegistryError::Digest { host: self.host().to_owned(), what: self.what(&path), found });
+            return Err(RegistryError::Digest { host: self.host().to_owned(), what: self.describe(&path), found });
         }
         Ok((found, document))
     }
 
-    /// Opens a blob from byte `from` on.
+    /// Requests a blob, starting at the byte offset `from`.
     pub(super) async fn blob(&self, digest: &Digest, from: u64) -> Result<Response, RegistryError> {
         self.request(&Method::GET, &format!("blobs/{digest}"), from).await
     }
 
     /// Checks that the registry accepts the login.
     pub(super) async fn check(&self) -> Result<(), RegistryError> {
-        self.request(&Method::GET, "", 0).await.map(drop)
+        self.request(&Method::GET, "", 0).await?;
+        Ok(())
     }
 
-    /// Makes a request, and repeats it after temporary errors.
+    /// Sends a request, authenticates if challenged, and retries after transient errors.
     async fn request(&self, method: &Method, path: &str, from: u64) -> Result<Response, RegistryError> {
-        let (mut attempts, mut is_authorized) = (0, false);
+        let mut attempts = 0;
+        let mut is_authorized = false;
         loop {
             attempts += 1;
             let error = match self.send(method, path, from).await {
-                Ok(answer) if answer.status().is_success() => return Ok(answer),
-                Ok(answer) if answer.status() == StatusCode::UNAUTHORIZED && self.is_own(&answer) && !is_authorized => {
-                    self.authorize(answer, path).await?;
+                Ok(response) if response.status().is_success() => return Ok(response),
+                Ok(response)
+                    if response.status() == StatusCode::UNAUTHORIZED && self.is_own(&response) && !is_authorized =>
+                {
+                    self.authorize(response, path).await?;
                     is_authorized = true;
                     continue;
                 }
-                Ok(answer) => self.refused(answer, path).await,
+                Ok(response) => self.status_error(response, path).await,
                 Err(error) => error,
             };
+
             let pause = match &error {
                 RegistryError::TooMany { wait: Some(wait), .. } => *wait,
                 _ => PAUSE * 2u32.pow(attempts.min(6) - 1),
             };
-            // A registry that cannot be reached will not be there a second later, and there may be others to ask.
+            // An unreachable registry is unlikely to recover within seconds, and other endpoints may be waiting.
             let is_unreachable = matches!(&error, RegistryError::Unreachable { .. }) && from == 0;
-            let attempts_max = match is_unreachable {
-                true if self.is_origin() => 2,
-                true => 1,
-                false => ATTEMPTS_MAX,
+            let attempts_max = if !is_unreachable {
+                ATTEMPTS_MAX
+            } else if self.is_origin() {
+                2
+            } else {
+                1
             };
             if !error.is_transient() || attempts >= attempts_max || pause > PAUSE_MAX {
                 return Err(error);
@@ -181,8 +188,8 @@ impl Session {
     /// Sends a request once, with the response timeout for manifests if the session has one.
     async fn send(&self, method: &Method, path: &str, from: u64) -> Result<Response, RegistryError> {
         let sending = self.follow(method, path, from);
-        match self.answer_time_max.filter(|_| path.starts_with("manifests/")) {
-            Some(time) => timeout(time, sending).await.map_err(|_| self.silent())?,
+        match self.response_timeout.filter(|_| path.starts_with("manifests/")) {
+            Some(time) => timeout(time, sending).await.map_err(|_| self.timed_out())?,
             None => sending.await,
         }
     }
@@ -233,7 +240,7 @@ impl Session {
             "" => self.endpoint.api_root(),
             path => format!("{}{}/{path}", self.endpoint.api_root(), self.repository),
         };
-        url.parse().map_err(|_| RegistryError::no_such(self.host()))
+        url.parse().map_err(|_| RegistryError::invalid_host(self.host()))
     }
 
     /// Returns `true` if the registry itself sent the response, and `false` if it came from another origin.
@@ -248,7 +255,7 @@ impl Session {
                 Authorization::Bearer(self.token(&service, refusal.url(), login.as_ref(), path).await?)
             }
             (Some(Challenge::Basic) | None, Some(login)) => Authorization::Basic(login.clone()),
-            (Some(Challenge::Basic) | None, None) => return Err(self.refused(refusal, path).await),
+            (Some(Challenge::Basic) | None, None) => return Err(self.status_error(refusal, path).await),
         };
 
         *self.authorization.write().await = authorization;
@@ -274,33 +281,33 @@ impl Session {
         let fetch = async {
             let sent = service.request(&self.http, &self.repository, login).await;
             let response = sent.map_err(|error| unreachable(&format!("cannot be reached: {error}")))?;
-            Ok((response.status(), beginning(response).await))
+            Ok((response.status(), read_short_body(response).await))
         };
-        let fetched = timeout(TOKEN_TIME_MAX, fetch).await;
-        let (status, document) = fetched.unwrap_or_else(|_| Err(unreachable("does not answer in time")))?;
+        let fetched = timeout(TOKEN_TIMEOUT, fetch).await;
+        let (status, document) = fetched.unwrap_or_else(|_| Err(unreachable("timed out")))?;
 
         match parse_token(&document) {
             Some(token) if status.is_success() => Ok(token),
-            _ if status.is_server_error() => Err(unreachable(&format!("answers {}", status.as_u16()))),
+            _ if status.is_server_error() => Err(unreachable(&format!("returned status {}", status.as_u16()))),
             _ => Err(RegistryError::Denied {
                 host: self.host().to_owned(),
-                what: self.what(path),
+                what: self.describe(path),
                 detail: self.detail(&document).await,
             }),
         }
     }
 
     /// Converts an unsuccessful response into an error.
-    async fn refused(&self, response: Response, path: &str) -> RegistryError {
+    async fn status_error(&self, response: Response, path: &str) -> RegistryError {
         let status = response.status();
         let host = self.host().to_owned();
-        let what = self.what(path);
+        let what = self.describe(path);
         let wait = header(&response, RETRY_AFTER.as_str()).and_then(|text| text.parse().ok()).map(Duration::from_secs);
 
         // Only the origin of another server is shown, because its path, query and error text can contain a signature.
         let is_own = self.is_own(&response);
         let detail = if is_own {
-            self.detail(&beginning(response).await).await
+            self.detail(&read_short_body(response).await).await
         } else {
             format!(
                 " (redirected to {}, which does not receive your login)",
@@ -321,7 +328,7 @@ impl Session {
     /// Returns an empty string if there is no message, or if the message repeats the password or the token. Errors are
     /// logged and replicated to other nodes.
     async fn detail(&self, document: &[u8]) -> String {
-        let refusal = serde_json::from_slice::<Refusal>(document).ok();
+        let refusal = serde_json::from_slice::<ErrorDocument>(document).ok();
         let Some(error) = refusal.and_then(|refusal| refusal.errors.into_iter().next()) else { return String::new() };
 
         let repeats = |secret: &str| !secret.is_empty() && error.message.contains(secret);
@@ -336,36 +343,36 @@ impl Session {
         if message.is_empty() { message } else { format!(" ({message})") }
     }
 
-    fn silent(&self) -> RegistryError {
-        RegistryError::Unreachable { host: self.host().to_owned(), cause: "it does not answer in time".to_owned() }
+    fn timed_out(&self) -> RegistryError {
+        RegistryError::Unreachable { host: self.host().to_owned(), cause: "the request timed out".to_owned() }
     }
 
     pub(super) fn unreachable(&self, error: SendError) -> RegistryError {
         match error {
-            SendError::Http(error) if error.is_timeout() => self.silent(),
+            SendError::Http(error) if error.is_timeout() => self.timed_out(),
             error => RegistryError::Unreachable { host: self.host().to_owned(), cause: error.to_string() },
         }
     }
 
-    /// Returns the thing that a path refers to, for messages.
-    pub(super) fn what(&self, path: &str) -> String {
+    /// Describes the resource at a path, for use in messages.
+    pub(super) fn describe(&self, path: &str) -> String {
         match path.split_once('/') {
             Some(("manifests", which)) if which.contains(':') => format!("image {}@{which}", self.repository),
             Some(("manifests", which)) => format!("image {}:{which}", self.repository),
             Some((_, digest)) => format!("blob {digest} of {}", self.repository),
-            None => "its users".to_owned(),
+            None => "its API".to_owned(),
         }
     }
 }
 
-fn header<'a>(answer: &'a Response, name: &str) -> Option<&'a str> {
-    answer.headers().get(name)?.to_str().ok()
+fn header<'a>(response: &'a Response, name: &str) -> Option<&'a str> {
+    response.headers().get(name)?.to_str().ok()
 }
 
-/// Reads the beginning of a body. Stops at an error.
-async fn beginning(mut answer: Response) -> Vec<u8> {
+/// Reads up to [`SHORT_DOCUMENT_BYTES_MAX`] bytes of a body. After an error, returns the bytes read so far.
+async fn read_short_body(mut response: Response) -> Vec<u8> {
     let mut body = Vec::new();
-    while let Ok(Some(chunk)) = answer.chunk().await {
+    while let Ok(Some(chunk)) = response.chunk().await {
         body.extend_from_slice(&chunk[..chunk.len().min(SHORT_DOCUMENT_BYTES_MAX - body.len())]);
         if body.len() == SHORT_DOCUMENT_BYTES_MAX {
             break;

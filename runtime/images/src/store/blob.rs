@@ -1,7 +1,6 @@
-//! Blobs: files that are named by the digest of their bytes.
+//! Stores blobs, which are files named after the digest of their contents.
 //!
-//! Input: bytes from archives, registries and peers. Output: verified files, opened for reading. A file gets its name
-//! by a rename, after its digest was verified and its bytes were synced.
+//! A blob is written to a temporary file. It is renamed into place after it has been verified and synced.
 
 use std::{
     fs::{self, File},
@@ -23,38 +22,29 @@ use crate::{
     document::DocumentError,
 };
 
-/// Number of files that are synced at the same time, each by a thread.
+/// The number of files to sync concurrently, each on its own thread.
 const SYNCS_AT_ONCE: usize = 8;
 
-/// Why a blob was not stored. The store is unchanged.
+/// An error from storing a blob. The store is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum BlobError {
-    /// The bytes are not those that the digest names.
+    /// The contents do not match the expected digest.
     #[error("wrong digest: the bytes have {found}, expected {expected}")]
-    Digest {
-        /// The digest that the blob should have.
-        expected: Digest,
-        /// The digest that its bytes have.
-        found: Digest,
-    },
-    /// The store's disk failed.
+    Digest { expected: Digest, found: Digest },
     #[error("cannot store blob {digest}")]
     Io {
-        /// The digest that the blob should have.
         digest: Digest,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
 }
 
-/// The directory of blobs.
 #[derive(Debug)]
 pub(crate) struct Blobs {
     root: PathBuf,
-    /// Pruning locks it for writing, and whoever adds or uses blobs for reading, so that none is pruned meanwhile.
+    /// Pruning takes the write lock. Code that adds or uses blobs takes the read lock, so that they are not pruned.
     pub(super) activity: RwLock<()>,
-    /// Blobs that are still being written, and can be read already.
+    /// Blobs that are still being written but can already be read.
     pub(super) unfinished: UnfinishedBlobs,
 }
 
@@ -83,14 +73,15 @@ impl Blobs {
         }
     }
 
-    /// Gives verified files their names, after syncing their bytes.
+    /// Syncs verified temporary files and renames them into place.
     pub(crate) fn adopt(&self, files: Vec<(TempFile, Digest)>) -> io::Result<()> {
         let files: Vec<_> = files.into_iter().filter(|(_, digest)| !self.contains(digest)).collect();
         if files.is_empty() {
             return Ok(());
         }
-        for some in files.chunks(SYNCS_AT_ONCE) {
-            sync_files(some)?;
+
+        for batch in files.chunks(SYNCS_AT_ONCE) {
+            sync_files(batch)?;
         }
         for (file, digest) in files {
             file.keep(&self.path(&digest))?;
@@ -98,7 +89,7 @@ impl Blobs {
         sync_dir(&self.root)
     }
 
-    /// Returns all blobs with their lengths, in the order of their digests. Leaves out files with other names.
+    /// Returns all blobs and their sizes, ordered by digest. Files whose name is not a digest are ignored.
     pub(super) fn list(&self) -> io::Result<Vec<(Digest, u64)>> {
         let mut blobs = Vec::new();
         for entry in fs::read_dir(&self.root)? {
@@ -107,6 +98,7 @@ impl Blobs {
                 blobs.push((digest, entry.metadata()?.len()));
             }
         }
+
         blobs.sort_unstable();
         Ok(blobs)
     }
@@ -115,7 +107,7 @@ impl Blobs {
         fs::remove_file(self.path(digest))
     }
 
-    /// Removes a blob if it was damaged on disk, so that it is fetched or loaded again.
+    /// Removes a blob if it is corrupt on disk, so that it can be fetched or loaded again.
     pub(super) fn remove_if_damaged(&self, digest: &Digest) {
         let check = || {
             let Some((mut file, _)) = self.open_blob(digest)? else { return Ok(()) };
@@ -124,23 +116,29 @@ impl Blobs {
             if hashed.into_hasher().finish() == *digest {
                 return Ok(());
             }
-            tracing::warn!(%digest, "a blob was damaged on disk and is removed: it has to come again");
+            tracing::warn!(%digest, "removing a corrupt blob; it must be fetched or loaded again");
             self.remove(digest)
         };
+
         if let Err(error) = check() {
             tracing::warn!(%digest, %error, "cannot check a blob");
         }
     }
 }
 
-/// Syncs files in parallel, which takes little more time than a single one.
+/// Syncs files in parallel, which takes little longer than syncing a single file.
 fn sync_files(files: &[(TempFile, Digest)]) -> io::Result<()> {
     let sync = |(file, _): &(TempFile, Digest)| File::open(file.path())?.sync_all();
     let [first, others @ ..] = files else { return Ok(()) };
+
     thread::scope(|scope| {
         let threads: Vec<_> = others.iter().map(|file| scope.spawn(move || sync(file))).collect();
-        let panicked = |_| Err(io::Error::other("a thread that syncs has panicked"));
-        threads.into_iter().fold(sync(first), |all, thread| all.and(thread.join().unwrap_or_else(panicked)))
+        let mut result = sync(first);
+        for thread in threads {
+            let synced = thread.join().unwrap_or_else(|_| Err(io::Error::other("a sync thread panicked")));
+            result = result.and(synced);
+        }
+        result
     })
 }
 
@@ -164,9 +162,10 @@ pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Writes a blob to the store, if its bytes have the expected digest.
+/// Writes a blob to the store and verifies its digest.
 ///
-/// Writing more bytes than announced fails. If it is dropped before [`BlobWriter::commit`], the store is unchanged.
+/// Writing more than the declared size fails. Dropping the writer before [`BlobWriter::commit`] leaves the store
+/// unchanged.
 #[derive(Debug)]
 pub struct BlobWriter {
     blobs: Arc<Blobs>,
@@ -185,43 +184,41 @@ impl BlobWriter {
         Ok(Self { blobs, temp, file, hasher: Hasher::default(), expected, bytes_max, written: None })
     }
 
-    /// Returns how many bytes were written.
+    /// Returns the number of bytes written so far.
     pub fn written_bytes(&self) -> u64 {
         self.hasher.bytes()
     }
 
-    /// Makes the blob readable while it is written, by [`super::ImageStore::open_unfinished`]. `bytes_max` must be its
-    /// exact length. Nothing happens if another writer shares the same blob already.
+    /// Lets [`super::ImageStore::open_unfinished`] read the blob while it is being written. `bytes_max` must be the
+    /// blob's exact size. Does nothing if another writer already shares the same blob.
     ///
     /// # Errors
-    /// [`BlobError::Io`] if the file cannot be opened once more.
+    /// Returns [`BlobError::Io`] if the file cannot be reopened.
     pub fn share(&mut self) -> Result<(), BlobError> {
         let file = File::open(self.temp.path()).map_err(|source| BlobError::Io { digest: self.expected, source })?;
         let (sender, written) = watch::channel(self.written_bytes());
-        if self
-            .blobs
-            .unfinished
-            .add(self.expected, UnfinishedBlob { file: Arc::new(file), bytes: self.bytes_max, written })
-        {
+        let unfinished = UnfinishedBlob { file: Arc::new(file), bytes: self.bytes_max, written };
+        if self.blobs.unfinished.add(self.expected, unfinished) {
             self.written = Some(sender);
         }
         Ok(())
     }
 
-    /// Stops sharing, because no more bytes come at the moment. Readers see the end of the stream.
+    /// Stops sharing the blob, for example while its download is stalled. Readers see the end of the stream.
     pub fn unshare(&mut self) {
         self.written = None;
     }
 
-    /// Verifies the digest and adds the blob to the store, durably.
+    /// Verifies the digest and durably adds the blob to the store.
     ///
     /// # Errors
-    /// [`BlobError::Digest`] if the bytes are not the expected ones, [`BlobError::Io`] if the disk fails.
+    /// Returns [`BlobError::Digest`] if the contents do not match, and [`BlobError::Io`] if the disk fails.
     pub fn commit(self) -> Result<(), BlobError> {
         let found = self.hasher.finish();
         if found != self.expected {
             return Err(BlobError::Digest { expected: self.expected, found });
         }
+
         drop(self.file);
         let _activity = self.blobs.activity.read();
         self.blobs.adopt(vec![(self.temp, found)]).map_err(|source| BlobError::Io { digest: found, source })
@@ -231,9 +228,11 @@ impl BlobWriter {
 impl Write for BlobWriter {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
         if self.hasher.bytes().saturating_add(buffer.len() as u64) > self.bytes_max {
-            let message = format!("blob {} is longer than the {} bytes announced", self.expected, self.bytes_max);
+            let message =
+                format!("blob {} is longer than its declared size of {} bytes", self.expected, self.bytes_max);
             return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
         }
+
         let count = self.file.write(buffer)?;
         self.hasher.update(&buffer[..count]);
         if let Some(written) = &self.written {

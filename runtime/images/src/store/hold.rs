@@ -1,11 +1,11 @@
-//! Holds: keep an image from being pruned while it is fetched or needed, though no name refers to it.
+//! Protects an image from pruning while it is being fetched or is needed, even if it has no name.
 
 use std::sync::Arc;
 
 use super::ImageStore;
 use crate::digest::Digest;
 
-/// Keeps an image from being pruned until this is dropped.
+/// A guard that protects an image from pruning until it is dropped.
 #[derive(Debug)]
 pub struct ImageHold {
     store: Arc<ImageStore>,
@@ -13,7 +13,7 @@ pub struct ImageHold {
 }
 
 impl ImageHold {
-    /// Keeps the image with this manifest or index, which need not be here yet.
+    /// Protects the image with this manifest or index digest. The image does not have to be in the store yet.
     pub fn new(store: &Arc<ImageStore>, digest: Digest) -> Self {
         *store.held.lock().entry(digest).or_default() += 1;
         Self { store: Arc::clone(store), digest }

@@ -1,7 +1,7 @@
-//! The index: the images of this store and their names.
+//! Keeps the list of registered images and their names in `index.json`.
 //!
-//! Input and output: `index.json`, which is replaced atomically and durably at each change. It has only names and
-//! digests; everything else is in the blobs.
+//! The file is replaced atomically and durably on every change. It contains only names and digests, and all other
+//! data is in the blobs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,19 +16,19 @@ use super::{blob::sync_dir, temp::Temp};
 use crate::{digest::Digest, reference::Reference};
 
 const VERSION: u32 = 1;
-/// Longest index file in bytes, far above what any machine's images need.
+/// Maximum size of the index file, which is far more than any machine needs.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// One image of the store.
+/// One registered image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) config: Digest,
     pub(super) references: BTreeSet<Reference>,
-    /// Indexes for several platforms through which the image was fetched. Their digests name it too.
+    /// The multi-platform indexes through which the image was fetched. Their digests also identify it.
     pub(super) indexes: BTreeSet<Digest>,
 }
 
-/// Images by the digest of their manifest. A reference belongs to at most one.
+/// The images, keyed by manifest digest. Each reference belongs to at most one image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Index {
     pub(super) images: BTreeMap<Digest, Record>,
@@ -50,7 +50,7 @@ struct ImageEntry {
 }
 
 impl Index {
-    /// Reads the file. A missing file is an empty index.
+    /// Reads the index file. A missing file is treated as an empty index.
     pub(super) fn read(path: &Path) -> io::Result<Self> {
         match fs::metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
@@ -58,11 +58,14 @@ impl Index {
             Ok(metadata) if metadata.len() > FILE_BYTES_MAX => return Err(io::ErrorKind::FileTooLarge.into()),
             Ok(_) => {}
         }
+
         let file: IndexFile = serde_json::from_slice(&fs::read(path)?).map_err(io::Error::from)?;
         if file.version != VERSION {
-            let message = format!("its version is {}, this binary reads version {VERSION}", file.version);
+            let message =
+                format!("the index has version {}, but this binary reads only version {VERSION}", file.version);
             return Err(io::Error::new(io::ErrorKind::Unsupported, message));
         }
+
         let mut index = Self::default();
         for ImageEntry { manifest, config, references, indexes } in file.images {
             index.register(manifest, config, references);
@@ -71,7 +74,7 @@ impl Index {
         Ok(index)
     }
 
-    /// Replaces the file. After an error, the old one is still there.
+    /// Replaces the index file atomically.
     pub(super) fn write(&self, path: &Path, temp: &Temp) -> io::Result<()> {
         let images = self.images.iter().map(|(manifest, record)| ImageEntry {
             manifest: *manifest,
@@ -80,6 +83,7 @@ impl Index {
             indexes: record.indexes.clone(),
         });
         let document = serde_json::to_vec_pretty(&IndexFile { version: VERSION, images: images.collect() })?;
+
         let (guard, mut file): (_, File) = temp.file()?;
         file.write_all(&document)?;
         file.sync_all()?;
@@ -87,11 +91,12 @@ impl Index {
         path.parent().map_or(Ok(()), sync_dir)
     }
 
-    /// Adds an image, or more names of one. Other images lose these names.
+    /// Adds an image, or adds names to an existing image. The names are removed from all other images.
     pub(super) fn register(&mut self, manifest: Digest, config: Digest, references: BTreeSet<Reference>) {
         for record in self.images.values_mut() {
             record.references.retain(|reference| !references.contains(reference));
         }
+
         let record = self.images.entry(manifest).or_insert_with(|| Record {
             config,
             references: BTreeSet::new(),
@@ -100,14 +105,14 @@ impl Index {
         record.references.extend(references);
     }
 
-    /// Adds digests of indexes that name an image.
+    /// Records the digests of multi-platform indexes that refer to an image.
     pub(super) fn add_indexes(&mut self, manifest: Digest, indexes: BTreeSet<Digest>) {
         if let Some(record) = self.images.get_mut(&manifest) {
             record.indexes.extend(indexes);
         }
     }
 
-    /// Returns the manifest of the image with this digest, which may also be that of an index.
+    /// Returns the manifest digest of the image that has this manifest or index digest.
     pub(super) fn by_digest(&self, digest: &Digest) -> Option<Digest> {
         if self.images.contains_key(digest) {
             return Some(*digest);
@@ -115,12 +120,12 @@ impl Index {
         self.images.iter().find(|(_, record)| record.indexes.contains(digest)).map(|(manifest, _)| *manifest)
     }
 
-    /// Removes a name. Returns `true` if it was there.
+    /// Removes a name and returns `true` if it existed.
     pub(super) fn untag(&mut self, reference: &Reference) -> bool {
         self.images.values_mut().any(|record| record.references.remove(reference))
     }
 
-    /// Finds an image by digest, name, or a unique beginning of an id. See [`super::ImageStore::resolve`].
+    /// Finds an image by digest, name or unique ID prefix. See [`super::ImageStore::resolve`].
     pub(super) fn resolve(&self, text: &str) -> Option<Digest> {
         if let Ok(reference) = text.parse::<Reference>() {
             if let Some(digest) = reference.digest() {
@@ -131,6 +136,7 @@ impl Index {
                 return Some(*manifest);
             }
         }
+
         self.resolve_id(text.strip_prefix("sha256:").unwrap_or(text))
     }
 
@@ -139,12 +145,13 @@ impl Index {
         if prefix.len() < super::ID_PREFIX_CHARS_MIN || prefix.len() > 64 || !is_hex {
             return None;
         }
+
         let matches = |digest: &Digest| digest.hex().starts_with(prefix);
         let mut found = self.images.iter().filter(|(manifest, record)| {
             matches(manifest) || matches(&record.config) || record.indexes.iter().any(matches)
         });
         let (manifest, record) = found.next()?;
-        // Several manifests of one configuration are the same image, packed differently.
+        // Manifests with the same configuration are the same image, compressed differently.
         found.all(|(_, other)| other.config == record.config).then_some(*manifest)
     }
 }

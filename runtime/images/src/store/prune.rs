@@ -1,6 +1,4 @@
-//! Pruning: removes images without a name, then blobs and layer directories that no remaining image refers to.
-//!
-//! Input: the images in use. Output: what was removed.
+//! Removes unnamed images, and then the blobs and unpacked layers that no remaining image uses.
 
 use std::{collections::BTreeSet, fs, thread, time::Duration};
 
@@ -9,36 +7,36 @@ use parking_lot::RwLockWriteGuard;
 use super::{ImageStore, StoreError, io_error, unpack::layer_of};
 use crate::{digest::Digest, disk::tree_bytes};
 
-/// Time between two attempts to lock the store.
+/// The interval between attempts to lock the store.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// What pruning removed.
+/// The result of pruning.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pruned {
-    /// Manifests of images that had no name and were not in use.
+    /// The manifest digests of the removed images, which had no name and were not in use.
     pub images: Vec<Digest>,
-    /// Blobs that were removed.
     pub blobs: Vec<Digest>,
-    /// Number of layer directories that were removed.
+    /// The number of removed layer directories.
     pub layers: usize,
-    /// Bytes on disk that were freed.
+    /// The disk space that was freed.
     pub bytes: u64,
 }
 
 impl ImageStore {
-    /// Removes images without a name, and blobs and layers that no image needs.
+    /// Removes unnamed images, and the blobs and layers that no image needs.
     ///
-    /// `in_use` has the manifests that must stay although they have no name here: those of tasks that run or will run,
-    /// and those that will be fetched, even if they are not here yet. It may have digests of other blobs too. Images
-    /// with an [`ImageHold`](super::ImageHold) stay in any case.
+    /// `in_use` lists the digests to keep even without a name: the images of current and planned tasks, and images
+    /// that are about to be fetched. It may include digests that are not in the store, and digests of other blobs.
+    /// Images with an [`ImageHold`](super::ImageHold) are always kept.
     ///
     /// # Errors
-    /// [`StoreError::Io`] if the disk fails, [`StoreError::Document`] if a manifest cannot be read. What was removed
-    /// until then stays removed; all remaining images are still complete.
+    /// Returns [`StoreError::Io`] if the disk fails, and [`StoreError::Document`] if a manifest cannot be read.
+    /// Earlier removals are not undone, and all remaining images are still complete.
     pub fn prune(&self, in_use: &BTreeSet<Digest>) -> Result<Pruned, StoreError> {
-        let _activity = self.alone();
+        let _activity = self.lock_exclusively();
         let in_use = &in_use.iter().copied().chain(self.held()).collect();
-        let mut pruned = Pruned { images: self.drop_nameless(in_use)?, ..Pruned::default() };
+        let mut pruned = Pruned { images: self.remove_unnamed(in_use)?, ..Pruned::default() };
+
         let mut kept: BTreeSet<Digest> = {
             let index = self.index.lock();
             let indexes = index.images.values().flat_map(|record| &record.indexes);
@@ -49,7 +47,9 @@ impl ImageStore {
         for digest in kept.clone() {
             self.keep_parts(&digest, in_use, &mut kept, &mut kept_layers)?;
         }
+
         self.prune_layers(&kept_layers, &mut pruned)?;
+
         let path = self.root.join("blobs/sha256");
         for (digest, bytes) in self.blobs.list().map_err(io_error("list", &path))? {
             if !kept.contains(&digest) {
@@ -61,9 +61,9 @@ impl ImageStore {
         Ok(pruned)
     }
 
-    /// Waits until nothing is unpacked or added. Tries the lock instead of waiting in its queue: there it would delay
-    /// all who come later, and with them every task that starts.
-    fn alone(&self) -> RwLockWriteGuard<'_, ()> {
+    /// Waits until no blob is being added or unpacked. This polls the lock, because a queued writer would block all
+    /// later readers and so delay every task start.
+    fn lock_exclusively(&self) -> RwLockWriteGuard<'_, ()> {
         loop {
             match self.blobs.activity.try_write() {
                 Some(guard) => return guard,
@@ -72,19 +72,19 @@ impl ImageStore {
         }
     }
 
-    fn drop_nameless(&self, in_use: &BTreeSet<Digest>) -> Result<Vec<Digest>, StoreError> {
+    fn remove_unnamed(&self, in_use: &BTreeSet<Digest>) -> Result<Vec<Digest>, StoreError> {
         self.change(|index| {
-            let nameless = index.images.iter().filter(|(digest, record)| {
+            let unnamed = index.images.iter().filter(|(digest, record)| {
                 let mut names = [*digest, &record.config].into_iter().chain(&record.indexes);
                 record.references.is_empty() && !names.any(|name| in_use.contains(name))
             });
-            let nameless: Vec<Digest> = nameless.map(|(digest, _)| *digest).collect();
-            index.images.retain(|digest, _| !nameless.contains(digest));
-            nameless
+            let unnamed: Vec<Digest> = unnamed.map(|(digest, _)| *digest).collect();
+            index.images.retain(|digest, _| !unnamed.contains(digest));
+            unnamed
         })
     }
 
-    /// Adds the blobs and layers that a kept manifest refers to.
+    /// Adds the blobs and layers of a kept manifest to `kept` and `kept_layers`.
     fn keep_parts(
         &self,
         digest: &Digest,
@@ -101,6 +101,7 @@ impl ImageStore {
             Err(StoreError::Document { .. } | StoreError::Platform { .. }) if in_use.contains(digest) => return Ok(()),
             Err(error) => return Err(error),
         }
+
         match self.image(digest) {
             Ok(image) => kept_layers.extend(image.layers.iter().map(|layer| layer.diff_id)),
             // An incomplete image has no layer directories.
@@ -118,6 +119,7 @@ impl ImageStore {
             if layer.is_some_and(|layer| kept.contains(&layer)) {
                 continue;
             }
+
             let path = entry.path();
             pruned.bytes += tree_bytes(&path);
             self.temp.discard(&path).map_err(io_error("remove", &path))?;
@@ -132,9 +134,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_waits_for_a_prune_that_waits() {
+    fn waiting_prune_does_not_block_readers() {
         let folder = tempfile::tempdir().unwrap();
         let store = ImageStore::open(folder.path()).unwrap();
+
         thread::scope(|scope| {
             let unpacking = store.blobs.activity.read();
             let pruning = scope.spawn(|| store.prune(&BTreeSet::new()).unwrap());
@@ -142,6 +145,7 @@ mod tests {
                 thread::sleep(PAUSE);
                 assert!(store.blobs.activity.try_read().is_some());
             }
+
             assert!(!pruning.is_finished());
             drop(unpacking);
         });

@@ -1,7 +1,7 @@
-//! Reads images: finds the image that a digest names, or the blobs that it still needs.
+//! Reads an image from the store, or lists the blobs that it still needs.
 //!
-//! Input: the digest of a manifest, or of an index, which leads to the manifest for this machine. Output: the image
-//! with its configuration, or the missing blobs.
+//! An image is identified by the digest of its manifest, or by the digest of a multi-platform index that leads to the
+//! manifest for this machine.
 
 use std::collections::BTreeSet;
 
@@ -16,18 +16,18 @@ use crate::{
 
 /// The result of looking up a digest.
 enum Lookup {
-    /// The manifest, which is here.
+    /// The manifest is in the store.
     Manifest(Digest, Manifest),
-    /// A document that is needed first and is not here.
+    /// This index or manifest must be fetched first.
     Missing(Descriptor),
 }
 
 impl ImageStore {
-    /// Returns the image with this manifest or index, registered or not, if all its blobs are here.
+    /// Returns the image with this manifest or index digest. The image must be complete, but need not be registered.
     ///
     /// # Errors
-    /// [`StoreError::Incomplete`] if blobs are missing, [`StoreError::Document`] if it cannot be run,
-    /// [`StoreError::Platform`] if it is for other machines, [`StoreError::Io`] if the disk fails.
+    /// Returns [`StoreError::Incomplete`] if blobs are missing, [`StoreError::Document`] if a document is invalid,
+    /// [`StoreError::Platform`] if the image is for other platforms, and [`StoreError::Io`] if the disk fails.
     pub fn image(&self, digest: &Digest) -> Result<Image, StoreError> {
         let (manifest_digest, manifest) = match self.follow(digest)? {
             Lookup::Manifest(digest, manifest) => (digest, manifest),
@@ -37,12 +37,14 @@ impl ImageStore {
         if missing > 0 {
             return Err(StoreError::Incomplete { digest: *digest, missing });
         }
+
         let config_digest = manifest.config.digest;
         let config = self.document("image configuration", &config_digest)?;
         let config = config.ok_or(StoreError::Incomplete { digest: *digest, missing: 1 })?;
         let mut image = manifest
             .into_image(manifest_digest, &config)
             .map_err(|source| StoreError::Document { digest: config_digest, source })?;
+
         if let Some(record) = self.index.lock().images.get(&manifest_digest) {
             image.references = record.references.clone();
             image.indexes = record.indexes.clone();
@@ -50,14 +52,15 @@ impl ImageStore {
         Ok(image)
     }
 
-    /// Returns the blobs that the image with this manifest or index still needs: first that document itself, for an
-    /// index then the manifest for this machine, and then configuration and layers. To fetch an image, call this until
-    /// nothing is missing, then [register](ImageStore::register) it. Sizes are upper limits for
-    /// [`ImageStore::writer`].
+    /// Returns the next blobs that an image needs: first its index or manifest, then the manifest for this machine,
+    /// and then the configuration and the layers.
+    ///
+    /// To fetch an image, fetch the returned blobs until the list is empty, and then [register](ImageStore::register)
+    /// the image. The sizes are upper limits for [`ImageStore::writer`].
     ///
     /// # Errors
-    /// [`StoreError::Document`] if a document is here but is none or exceeds the limits, [`StoreError::Platform`] if
-    /// the image is for other machines, [`StoreError::Io`] if the disk fails.
+    /// Returns [`StoreError::Document`] if a stored document is invalid or exceeds a limit, [`StoreError::Platform`]
+    /// if the image is for other platforms, and [`StoreError::Io`] if the disk fails.
     pub fn missing(&self, digest: &Digest) -> Result<Vec<Descriptor>, StoreError> {
         match self.follow(digest)? {
             Lookup::Manifest(_, manifest) => Ok(self.missing_of(&manifest)),
@@ -76,15 +79,18 @@ impl ImageStore {
         let Some(bytes) = self.document("manifest", digest)? else {
             return Ok(Lookup::Missing(Descriptor { digest: *digest, size_bytes: bytes_max }));
         };
+
         if !platform::is_index(&bytes).map_err(unusable)? {
             let manifest = Manifest::parse(&bytes, &self.limits).map_err(unusable)?;
             return Ok(Lookup::Manifest(*digest, manifest));
         }
+
         let index: ImageIndex = parse_json("image index", &bytes).map_err(unusable)?;
         let Some(part) = platform::choose(&index) else {
             let found = platform::listed(index.manifests().iter().filter_map(platform::shown).collect());
             return Err(StoreError::Platform { digest: *digest, wanted: platform::host(), found });
         };
+
         let part = descriptor(part, bytes_max).map_err(unusable)?;
         match self.manifest(&part.digest)? {
             Some(manifest) => Ok(Lookup::Manifest(part.digest, manifest)),
@@ -92,7 +98,7 @@ impl ImageStore {
         }
     }
 
-    /// Returns the manifest that a digest names, directly or through an index, if it is here.
+    /// Returns the manifest that a digest refers to, directly or through an index, if it is in the store.
     pub(super) fn manifest_of(&self, digest: &Digest) -> Result<Option<(Digest, Manifest)>, StoreError> {
         match self.follow(digest)? {
             Lookup::Manifest(digest, manifest) => Ok(Some((digest, manifest))),
@@ -106,12 +112,13 @@ impl ImageStore {
         manifest.map(Some).map_err(|source| StoreError::Document { digest: *digest, source })
     }
 
-    /// Reads a document. One that was damaged on disk is removed, and counts as missing.
+    /// Reads a document. A corrupt document is removed and reported as missing.
     pub(super) fn document(&self, what: &'static str, digest: &Digest) -> Result<Option<Vec<u8>>, StoreError> {
         let read = || {
             let Some((file, bytes)) = self.blobs.open_blob(digest)? else { return Ok(None) };
             read_document(what, file, bytes, self.limits.document_bytes_max).map(Some)
         };
+
         match read().map_err(io_error("read", &self.root.join("blobs/sha256").join(digest.hex())))? {
             Some(Ok(document)) if Digest::of(&document) != *digest => {
                 self.blobs.remove_if_damaged(digest);

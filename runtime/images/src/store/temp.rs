@@ -1,5 +1,6 @@
-//! Temporary files and directories of a store, in `tmp/`. They are removed when their guards are dropped, or at the
-//! next start.
+//! Manages the temporary files and directories in a store's `tmp/`.
+//!
+//! They are removed when their guards are dropped, or the next time the store is opened.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -9,7 +10,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-/// Makes temporary files in a directory that no other process uses.
+/// Creates temporary files in a directory that no other process uses.
 #[derive(Debug)]
 pub(crate) struct Temp {
     root: PathBuf,
@@ -23,7 +24,7 @@ pub(crate) struct TempFile {
     kept: bool,
 }
 
-/// A directory that is removed with all it holds, unless it is [kept](TempDir::keep).
+/// A directory that is removed with its contents unless it is [kept](TempDir::keep).
 #[derive(Debug)]
 pub(crate) struct TempDir {
     path: PathBuf,
@@ -31,7 +32,7 @@ pub(crate) struct TempDir {
 }
 
 impl Temp {
-    /// Opens the directory `root` and empties it: its files are left from a process that was killed.
+    /// Opens the directory `root` and deletes any files that a killed process left there.
     pub(crate) fn open(root: PathBuf) -> io::Result<Self> {
         match fs::remove_dir_all(&root) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -57,11 +58,11 @@ impl Temp {
         Ok(TempDir { path, kept: false })
     }
 
-    /// Removes a directory tree. It is moved to `tmp/` first, so that a crash never leaves a part of it under its
-    /// name.
+    /// Removes a directory tree. The tree is moved to `tmp/` first, so a crash never leaves a partial tree at `path`.
     pub(crate) fn discard(&self, path: &Path) -> io::Result<()> {
-        let doomed = TempDir { path: self.path(), kept: false };
-        fs::rename(path, &doomed.path)
+        // Dropping the guard deletes the tree.
+        let guard = TempDir { path: self.path(), kept: false };
+        fs::rename(path, &guard.path)
     }
 }
 
@@ -70,7 +71,7 @@ impl TempFile {
         &self.path
     }
 
-    /// Moves the file to its final place on the same file system, replacing what is there.
+    /// Moves the file to its final path on the same file system, replacing any existing file.
     pub(crate) fn keep(mut self, to: &Path) -> io::Result<()> {
         fs::rename(&self.path, to)?;
         self.kept = true;
@@ -81,7 +82,7 @@ impl TempFile {
 impl Drop for TempFile {
     fn drop(&mut self) {
         if !self.kept {
-            // If this fails, the next start removes the file.
+            // If this fails, the file is removed the next time the store is opened.
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -92,7 +93,7 @@ impl TempDir {
         &self.path
     }
 
-    /// Moves the directory to its final place on the same file system, where nothing may be yet.
+    /// Moves the directory to its final path on the same file system. That path must not exist yet.
     pub(crate) fn keep(mut self, to: &Path) -> io::Result<()> {
         fs::rename(&self.path, to)?;
         self.kept = true;

@@ -1,7 +1,7 @@
-//! Unfinished blobs: a blob that is still being written can be read up to that point.
+//! Lets readers stream a blob while it is still being written.
 //!
-//! So a node passes a blob on to the next while it still fetches it, and the first source sends it only once. The
-//! bytes are not verified yet: the reader checks the digest at the end.
+//! A node can forward a blob to the next node while it is still downloading, so the original source sends the blob
+//! only once. The bytes are not verified yet, so the reader must check the digest at the end.
 
 use std::{collections::BTreeMap, fs::File, sync::Arc};
 
@@ -14,21 +14,21 @@ use crate::digest::Digest;
 /// A blob that is still being written.
 #[derive(Clone, Debug)]
 pub struct UnfinishedBlob {
-    /// The file that it is written to, which stays readable when the blob is complete. Shared: read it by position
-    /// only.
+    /// The file that is being written. It stays readable after the blob is complete. The descriptor is shared, so use
+    /// only positional reads.
     pub file: Arc<File>,
-    /// Length of the whole blob in bytes.
+    /// The size of the complete blob.
     pub bytes: u64,
-    /// Number of bytes written. The sender is dropped with the writer. If bytes are missing then, the blob has failed.
+    /// The number of bytes written so far. If the channel closes before this reaches `bytes`, the download has failed.
     pub written: watch::Receiver<u64>,
 }
 
-/// All unfinished blobs. Those whose writers are gone are removed when the next is added or looked for.
+/// All unfinished blobs. Entries whose writer has been dropped are removed on the next access.
 #[derive(Debug, Default)]
 pub(super) struct UnfinishedBlobs(Mutex<BTreeMap<Digest, UnfinishedBlob>>);
 
 impl UnfinishedBlobs {
-    /// Adds a blob unless it is there already. Returns `true` if it was added.
+    /// Adds a blob unless it is already present. Returns `true` if it was added.
     pub(super) fn add(&self, digest: Digest, unfinished: UnfinishedBlob) -> bool {
         let mut all = self.0.lock();
         all.retain(|_, unfinished| unfinished.written.has_changed().is_ok());

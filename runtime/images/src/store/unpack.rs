@@ -1,7 +1,7 @@
-//! Layer directories: each layer is unpacked once and shared by all images that have it.
+//! Unpacks each layer once into a directory that all images with that layer share.
 //!
-//! Input: an image whose blobs are here. Output: directories for overlayfs, the lowest first. They are a cache, which
-//! is not synced: it is removed after a restart of the machine, since a power failure may have emptied files.
+//! The directories are a cache and are not synced to disk. They are discarded after a reboot, because a power failure
+//! may have truncated their files.
 
 use std::{
     collections::BTreeMap,
@@ -24,35 +24,35 @@ use crate::{
 
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// Why an image could not be unpacked. The layers that were complete before the error stay.
+/// An error from unpacking an image. Layers that were completed before the error are kept.
 #[derive(Debug, thiserror::Error)]
 pub enum UnpackError {
-    /// The image is not complete, or the store failed.
+    /// The image is incomplete, or the store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
     /// A layer is malformed, exceeds a limit, or could not be written.
     #[error("cannot unpack layer {diff_id}")]
     Layer {
-        /// The layer.
         diff_id: Digest,
-        /// What is wrong with it.
         #[source]
         source: LayerError,
     },
 }
 
-/// Makes the directory for layers, and empties it if the machine was restarted since it was filled.
+/// Creates the `layers` directory, and empties it if the machine has rebooted since it was last used.
 pub(super) fn open_layers(root: &Path, temp: &Temp) -> Result<(), StoreError> {
     let layers = root.join("layers");
     let mark = root.join("layers.boot");
     fs::create_dir_all(&layers).map_err(io_error("create", &layers))?;
-    // Without /proc it is unknown whether the machine was restarted, and running containers may use these layers.
+
+    // Without /proc a reboot cannot be detected. Keep the layers, because running containers may be using them.
     let Ok(boot) = fs::read(BOOT_ID) else { return Ok(()) };
     match fs::read(&mark) {
         Ok(last) if last == boot => return Ok(()),
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error("read", &mark)(error)),
         Ok(_) | Err(_) => {}
     }
+
     for entry in fs::read_dir(&layers).map_err(io_error("list", &layers))? {
         let path = entry.map_err(io_error("list", &layers))?.path();
         temp.discard(&path).map_err(io_error("remove", &path))?;
@@ -60,40 +60,42 @@ pub(super) fn open_layers(root: &Path, temp: &Temp) -> Result<(), StoreError> {
     fs::write(&mark, boot).map_err(io_error("write", &mark))
 }
 
-/// Returns the layer that a directory's name begins with, see [`ImageStore::unpack`].
+/// Returns the diff ID at the start of a layer directory's name. See [`ImageStore::unpack`].
 pub(super) fn layer_of(name: &str) -> Option<Digest> {
     Digest::from_hex(name.split('-').next()?).ok()
 }
 
 impl ImageStore {
-    /// Unpacks the layers of an image that are not unpacked yet, and returns the directories of all of them, the
-    /// lowest first, for overlayfs. A layer that occurs twice is returned once, in the higher place.
+    /// Unpacks an image's missing layers and returns the directories of all its layers for overlayfs, lowest first. A
+    /// repeated layer is returned once, at its highest position.
     ///
-    /// A layer is in `layers/<diff id>`. If it has files in directories that it does not describe itself, it copies
-    /// the owner and mode of these from the layers below. It is then valid only above them, and in `layers/<diff
-    /// id>-<chain>`.
+    /// A layer is normally stored in `layers/<diff id>`. A layer that inherits directory metadata from lower layers is
+    /// valid only on top of those layers, and is stored in `layers/<diff id>-<chain>`.
     ///
-    /// A caller that needs the image now should have an [`ImageHold`](super::ImageHold) on it. It then does not wait
-    /// until images without one are unpacked.
+    /// A caller that needs the image immediately should have an [`ImageHold`](super::ImageHold) on it. Held images do
+    /// not wait for other images to be unpacked.
+    ///
+    /// Unpacking requires root, because layers contain files of other users, devices and overlay attributes.
     ///
     /// # Errors
-    /// [`UnpackError::Store`] if the image is incomplete, [`UnpackError::Layer`] if a layer is not what it should be.
-    /// Needs root: layers hold foreign owners, devices and overlay attributes.
+    /// Returns [`UnpackError::Store`] if the image is incomplete, and [`UnpackError::Layer`] if a layer is invalid.
     pub fn unpack(&self, digest: &Digest) -> Result<Vec<PathBuf>, UnpackError> {
         let _activity = self.blobs.activity.read();
         let image = self.image(digest)?;
-        let places = self.places(&image.layers);
-        // The usual case, which needs no lock.
-        let ready: Option<Vec<PathBuf>> = places.iter().map(Place::finished).collect();
+        let layer_paths = self.layer_paths(&image.layers);
+
+        // Usually all layers are already unpacked, and no lock is needed.
+        let ready: Option<Vec<PathBuf>> = layer_paths.iter().map(LayerPaths::finished).collect();
         let directories = match ready {
             Some(directories) => directories,
             None => {
                 let is_needed = self.held().contains(digest);
-                let _turn = self.unpacking[usize::from(is_needed)].lock();
-                self.unpack_missing(&places)?
+                let _guard = self.unpacking[usize::from(is_needed)].lock();
+                self.unpack_missing(&layer_paths)?
             }
         };
-        // Overlayfs refuses the same directory twice. The higher one hides the lower one anyway.
+
+        // Overlayfs rejects a repeated directory. The higher copy would hide the lower copy anyway.
         let mut stacked: Vec<PathBuf> = Vec::new();
         for directory in directories {
             stacked.retain(|other| *other != directory);
@@ -105,33 +107,38 @@ impl ImageStore {
     /// Returns `true` if the image is here and completely unpacked.
     pub fn is_unpacked(&self, digest: &Digest) -> bool {
         let image = self.image(digest);
-        image.is_ok_and(|image| self.places(&image.layers).iter().all(|place| place.finished().is_some()))
+        image.is_ok_and(|image| self.layer_paths(&image.layers).iter().all(|paths| paths.finished().is_some()))
     }
 
-    fn places<'a>(&self, layers: &'a [Layer]) -> Vec<Place<'a>> {
+    fn layer_paths<'a>(&self, layers: &'a [Layer]) -> Vec<LayerPaths<'a>> {
         let directory = self.root.join("layers");
         let mut chain = Hasher::default();
-        let place = |layer: &'a Layer| {
+
+        let mut layer_paths = Vec::new();
+        for layer in layers {
             chain.update(layer.diff_id.as_bytes());
-            let (name, chain) = (layer.diff_id.hex(), chain.clone().finish().hex());
-            let stacked = directory.join(format!("{name}-{}", &chain[..16]));
-            Place { layer, shared: directory.join(name), stacked }
-        };
-        layers.iter().map(place).collect()
+            let name = layer.diff_id.hex();
+            let chain_hex = chain.clone().finish().hex();
+            let stacked = directory.join(format!("{name}-{}", &chain_hex[..16]));
+            layer_paths.push(LayerPaths { layer, shared: directory.join(name), stacked });
+        }
+        layer_paths
     }
 
-    /// Extracts layers in parallel, then completes them from the lowest up, since each may need those below it.
-    fn unpack_missing(&self, places: &[Place<'_>]) -> Result<Vec<PathBuf>, UnpackError> {
-        let missing = places.iter().filter(|place| place.finished().is_none());
-        let missing: BTreeMap<Digest, &Layer> = missing.map(|place| (place.layer.diff_id, place.layer)).collect();
-        let mut filled = self.fill_all(missing.into_values().collect());
+    /// Extracts the layers in parallel, and then completes them lowest first, because each may need its lower layers.
+    fn unpack_missing(&self, layer_paths: &[LayerPaths<'_>]) -> Result<Vec<PathBuf>, UnpackError> {
+        let missing = layer_paths.iter().filter(|paths| paths.finished().is_none());
+        let missing: BTreeMap<Digest, &Layer> = missing.map(|paths| (paths.layer.diff_id, paths.layer)).collect();
+        let mut extracted = self.extract_all(missing.into_values().collect());
+
         let mut directories = Vec::new();
-        for place in places {
-            let directory = match place.finished() {
+        for paths in layer_paths {
+            let directory = match paths.finished() {
                 Some(directory) => directory,
                 None => {
-                    let filled = filled.remove(&place.layer.diff_id).unwrap_or_else(|| self.fill(place.layer));
-                    self.complete(place, filled?, &directories)?
+                    let extracted =
+                        extracted.remove(&paths.layer.diff_id).unwrap_or_else(|| self.extract_layer(paths.layer));
+                    self.complete(paths, extracted?, &directories)?
                 }
             };
             directories.push(directory);
@@ -139,30 +146,33 @@ impl ImageStore {
         Ok(directories)
     }
 
-    /// Extracts as many layers at the same time as there are processors.
-    fn fill_all(&self, layers: Vec<&Layer>) -> BTreeMap<Digest, Result<Filled, UnpackError>> {
+    /// Extracts layers in parallel, with one thread per CPU.
+    fn extract_all(&self, layers: Vec<&Layer>) -> BTreeMap<Digest, Result<ExtractedLayer, UnpackError>> {
         let workers = std::thread::available_parallelism().map_or(1, usize::from).min(layers.len());
-        // The largest first, so that no worker starts a long one when the others have finished.
+        // Workers pop the largest layer first, so that no worker starts a large layer after the others have finished.
         let mut queue = layers;
         queue.sort_by_key(|layer| layer.blob.size_bytes);
-        let (queue, filled) = (Mutex::new(queue), Mutex::new(BTreeMap::new()));
+        let queue = Mutex::new(queue);
+
+        let extracted = Mutex::new(BTreeMap::new());
         let work = || {
             loop {
                 let Some(layer) = queue.lock().pop() else { return };
-                let result = self.fill(layer);
-                filled.lock().insert(layer.diff_id, result);
+                let result = self.extract_layer(layer);
+                extracted.lock().insert(layer.diff_id, result);
             }
         };
+
         std::thread::scope(|scope| {
             for _ in 1..workers {
                 scope.spawn(work);
             }
             work();
         });
-        filled.into_inner()
+        extracted.into_inner()
     }
 
-    fn fill(&self, layer: &Layer) -> Result<Filled, UnpackError> {
+    fn extract_layer(&self, layer: &Layer) -> Result<ExtractedLayer, UnpackError> {
         let temp = self.temp.dir().map_err(io_error("create a directory in", &self.root.join("tmp")))?;
         let blob = self.layer_blob(layer)?;
         let contents = layer::extract(blob, temp.path(), layer.diff_id, &self.limits).map_err(|source| {
@@ -171,15 +181,21 @@ impl ImageStore {
             }
             UnpackError::Layer { diff_id: layer.diff_id, source }
         })?;
-        Ok(Filled { temp, contents })
+        Ok(ExtractedLayer { temp, contents })
     }
 
-    fn complete(&self, place: &Place<'_>, filled: Filled, lowers: &[PathBuf]) -> Result<PathBuf, UnpackError> {
-        let unpacked = filled.contents.finish(lowers);
-        let unpacked = unpacked.map_err(|source| UnpackError::Layer { diff_id: place.layer.diff_id, source })?;
-        let path = if unpacked.borrowed_directories == 0 { &place.shared } else { &place.stacked };
-        match filled.temp.keep(path) {
-            // The same layer of another image was finished first.
+    fn complete(
+        &self,
+        paths: &LayerPaths<'_>,
+        extracted: ExtractedLayer,
+        lowers: &[PathBuf],
+    ) -> Result<PathBuf, UnpackError> {
+        let unpacked = extracted.contents.finish(lowers);
+        let unpacked = unpacked.map_err(|source| UnpackError::Layer { diff_id: paths.layer.diff_id, source })?;
+
+        let path = if unpacked.inherited_directories == 0 { &paths.shared } else { &paths.stacked };
+        match extracted.temp.keep(path) {
+            // Another image with the same layer finished first.
             Err(_) if path.is_dir() => {}
             kept => kept.map_err(io_error("create", path))?,
         }
@@ -194,21 +210,21 @@ impl ImageStore {
     }
 }
 
-/// The directory of a layer: which of the two it is, is known when it is unpacked.
-struct Place<'a> {
+/// The two possible directories of a layer. Which one applies is known only after the layer has been unpacked.
+struct LayerPaths<'a> {
     layer: &'a Layer,
     shared: PathBuf,
     stacked: PathBuf,
 }
 
-impl Place<'_> {
+impl LayerPaths<'_> {
     fn finished(&self) -> Option<PathBuf> {
         [&self.shared, &self.stacked].into_iter().find(|path| path.is_dir()).cloned()
     }
 }
 
-/// A layer whose files are written, but whose directories are not complete.
-struct Filled {
+/// A layer whose files have been written but whose directory metadata is not final yet.
+struct ExtractedLayer {
     temp: TempDir,
     contents: Extracted,
 }
@@ -251,17 +267,21 @@ mod tests {
         tar_of(&[("manifest.json", manifest), ("config.json", config.to_string().as_bytes()), ("layer.tar", &layer)])
     }
 
-    /// A large image is being unpacked ahead of time, when a task moves here from a failed node.
+    /// A task can move here from a failed node while a large image is being unpacked in advance.
     #[test]
-    fn an_image_that_is_needed_does_not_wait_for_one_that_is_not() {
+    fn held_image_does_not_wait_for_prefetch() {
         if !nix::unistd::geteuid().is_root() {
+            assert!(std::env::var_os("CI").is_none(), "this test needs root, and CI must not skip it");
             return;
         }
+
         let folder = tempfile::tempdir().unwrap();
         let store = Arc::new(ImageStore::open(folder.path()).unwrap());
         let digest = store.load(&small_image()[..]).unwrap()[0].digest;
+
         let _ahead = store.unpacking[0].lock();
         let _held = ImageHold::new(&store, digest);
+
         let (sender, unpacked) = mpsc::channel();
         let needing = Arc::clone(&store);
         thread::spawn(move || sender.send(needing.unpack(&digest).is_ok()));

@@ -1,6 +1,4 @@
-//! Headers of tar entries: combines the fixed fields with the extended headers before them.
-//!
-//! Input: header blocks and the bodies of extended headers (POSIX pax, GNU long names). Output: an [`Entry`].
+//! Builds an [`Entry`] from a tar header and the extended headers (POSIX pax and GNU long names) that precede it.
 
 use std::{io, str};
 
@@ -27,15 +25,19 @@ impl Extensions {
         if kind == b'x' {
             return self.take_pax(&body);
         }
+
         while body.last() == Some(&0) {
             body.pop();
         }
-        *(if kind == b'L' { &mut self.path } else { &mut self.link }) = Some(body);
+        if kind == b'L' {
+            self.path = Some(body);
+        } else {
+            self.link = Some(body);
+        }
         Ok(())
     }
 
-    /// Parses records of the form `length key=value\n`. The length counts the whole record, and values may have any
-    /// byte.
+    /// Parses records of the form `length key=value\n`. The length covers the whole record, and values may be binary.
     fn take_pax(&mut self, mut rest: &[u8]) -> Result<(), &'static str> {
         const BROKEN: &str = "an extended record is malformed";
         while !rest.is_empty() {
@@ -44,6 +46,7 @@ impl Extensions {
             if length <= space + 1 || length > rest.len() || rest[length - 1] != b'\n' {
                 return Err(BROKEN);
             }
+
             let record = &rest[space + 1..length - 1];
             let equals = record.iter().position(|byte| *byte == b'=').ok_or(BROKEN)?;
             self.take_record(&record[..equals], &record[equals + 1..])?;
@@ -84,19 +87,20 @@ impl Extensions {
                 return Err(TarError::Path { bytes: text.len(), max: limits.path_bytes_max });
             }
             if text.contains(&0) {
-                return Err(broken("a path holds a NUL"));
+                return Err(broken("a path contains a NUL byte"));
             }
         }
+
         let kind = kind_of(header, &path)?;
         let fields = header.as_old();
         let id = |extended: Option<u64>, plain: Option<u64>| {
             let id = extended.or(plain).and_then(|id| u32::try_from(id).ok());
-            // For the kernel, the highest value means "do not change the owner".
+            // chown interprets the highest value as "leave unchanged".
             id.filter(|id| *id != u32::MAX).ok_or_else(|| broken("an owner is out of range"))
         };
         let (mtime_s, mtime_ns) = match self.mtime {
             Some(time) => time,
-            // Binary fields hold negative times in two's complement.
+            // Binary fields store negative times in two's complement.
             None => {
                 let time = field(&fields.mtime, header.mtime()).ok_or_else(|| broken("the time is not a number"))?;
                 (time.cast_signed(), 0)
@@ -108,6 +112,7 @@ impl Extensions {
             }
             Kind::File | Kind::Directory | Kind::Symlink | Kind::HardLink | Kind::Fifo => Ok(0),
         };
+
         Ok(Entry {
             kind,
             size_bytes: if kind == Kind::File { self.size_bytes.unwrap_or(size) } else { 0 },
@@ -126,7 +131,7 @@ impl Extensions {
 
 fn kind_of(header: &Header, path: &[u8]) -> Result<Kind, TarError> {
     Ok(match header.entry_type().as_byte() {
-        // Archives older than POSIX mark a directory by the slash alone.
+        // Pre-POSIX archives mark a directory only with a trailing slash.
         b'\0' | b'0' if path.ends_with(b"/") => Kind::Directory,
         b'\0' | b'0' | b'7' => Kind::File,
         b'1' => Kind::HardLink,
@@ -139,7 +144,7 @@ fn kind_of(header: &Header, path: &[u8]) -> Result<Kind, TarError> {
     })
 }
 
-/// Returns the value of a header field. An empty field counts as zero.
+/// Returns the value of a header field. An empty field is treated as zero.
 pub(super) fn field<N: Default>(raw: &[u8], parsed: io::Result<N>) -> Option<N> {
     if raw.iter().all(|byte| matches!(byte, 0 | b' ')) { Some(N::default()) } else { parsed.ok() }
 }
@@ -156,8 +161,9 @@ fn time(text: &[u8]) -> Option<(i64, u32)> {
     if !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
+
     let nanoseconds: u32 = format!("{fraction:0<9}").get(..9)?.parse().ok()?;
-    // The fraction of a negative time counts down in the text, but up in the kernel.
+    // For a negative time, the text's fraction is negative too, but the kernel expects non-negative nanoseconds.
     match (whole.starts_with('-'), nanoseconds) {
         (true, 1..) => Some((seconds.checked_sub(1)?, 1_000_000_000 - nanoseconds)),
         (true, 0) | (false, _) => Some((seconds, nanoseconds)),

@@ -1,4 +1,4 @@
-//! Layers, honest and hostile, unpacked.
+//! Tests unpacking valid and malicious layers.
 
 use std::{
     fs,
@@ -16,17 +16,17 @@ fn load(store: &ImageStore, image: &TestImage) -> Digest {
     store.load(&image.docker_save(&["web"])[..]).unwrap()[0].digest
 }
 
-/// Unpacks an image of these layers.
+/// Loads and unpacks an image that consists of these layers.
 fn unpack(store: &ImageStore, layers: impl IntoIterator<Item = Tar>) -> Result<Vec<PathBuf>, UnpackError> {
     let image = TestImage::new(layers.into_iter().map(Tar::end));
     store.unpack(&load(store, &image))
 }
 
-fn refused(layer: Tar) -> LayerError {
-    refused_with(layer, Limits::default())
+fn rejected(layer: Tar) -> LayerError {
+    rejected_with(layer, Limits::default())
 }
 
-fn refused_with(layer: Tar, limits: Limits) -> LayerError {
+fn rejected_with(layer: Tar, limits: Limits) -> LayerError {
     let sandbox = Sandbox::new();
     let store = sandbox.store_with(limits);
     let error = unpack(&store, [layer]).unwrap_err();
@@ -51,13 +51,14 @@ fn is_whiteout(path: &Path) -> bool {
 }
 
 #[test]
-fn everything_that_a_layer_says_of_a_file_is_kept() {
+fn file_metadata_is_preserved() {
     if !is_root() {
         return;
     }
+
     let sandbox = Sandbox::new();
     let store = sandbox.store();
-    // cap_net_bind_service, effective and permitted, as the kernel stores it; with a byte that ends lines elsewhere.
+    // The kernel's binary encoding of cap_net_bind_service, effective and permitted.
     let capability = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let layer = Tar::new()
         .directory("./", 0o711)
@@ -86,6 +87,7 @@ fn everything_that_a_layer_says_of_a_file_is_kept() {
             header.set_device_major(1).unwrap();
             header.set_device_minor(3).unwrap();
         });
+
     let root = unpack(&store, [layer]).unwrap().remove(0);
     assert_eq!(fs::metadata(&root).unwrap().mode() & 0o7777, 0o711);
     let opt = fs::metadata(root.join("opt")).unwrap();
@@ -103,21 +105,24 @@ fn everything_that_a_layer_says_of_a_file_is_kept() {
     assert!(fifo.file_type().is_fifo() && fifo.mode() & 0o777 == 0o622);
     let null = fs::metadata(root.join("opt/null")).unwrap();
     assert_eq!((null.mode() & 0o777, null.rdev()), (0o666, rustix::fs::makedev(1, 3)));
-    // A second time nothing is done.
+
+    // Unpacking again changes nothing.
     let digest = store.resolve("web").unwrap();
     let before = fs::metadata(&root).unwrap().ctime_nsec();
     assert_eq!(store.unpack(&digest).unwrap(), std::slice::from_ref(&root));
     assert_eq!(fs::metadata(&root).unwrap().ctime_nsec(), before);
-    // Programs with set-user-id bits are out of reach for the users of this machine.
+
+    // Other users of this machine must not be able to reach setuid programs.
     assert_eq!(fs::metadata(sandbox.store_path()).unwrap().permissions().mode() & 0o777, 0o700);
     sandbox.assert_tidy();
 }
 
 #[test]
-fn whiteouts_become_those_of_overlayfs() {
+fn whiteouts_are_converted_for_overlayfs() {
     if !is_root() {
         return;
     }
+
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let lower = Tar::new()
@@ -135,13 +140,14 @@ fn whiteouts_become_those_of_overlayfs() {
         .directory("b/", 0o755)
         .file("b/new", "2")
         .file("b/.wh..wh..opq", "")
-        // Deleted and made again, in either order: only what this layer has may show.
+        // A path that is deleted and recreated, in either order, must show only this layer's contents.
         .file(".wh.c", "")
         .directory("c/", 0o755)
         .file("c/new", "2")
         .file("d", "2")
         .file(".wh.d", "")
         .file(".wh..wh.plnk", "");
+
     let directories = unpack(&store, [lower, upper]).unwrap();
     let top = &directories[1];
     assert!(is_whiteout(&top.join("a/gone")));
@@ -168,21 +174,24 @@ fn whiteouts_become_those_of_overlayfs() {
 }
 
 #[test]
-fn directories_without_an_entry_are_like_those_below() {
+fn implicit_directories_inherit_metadata() {
     if !is_root() {
         return;
     }
+
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let tmp = |mode| Tar::new().directory("tmp/", mode).directory("tmp/deep/", 0o700);
     let bare = Tar::new().file("tmp/deep/x", "x").file("own/y", "y");
+
     let first = unpack(&store, [tmp(0o1777), bare.clone()]).unwrap();
     let mode = |path: PathBuf| fs::metadata(path).unwrap().mode() & 0o7777;
     assert_eq!(mode(first[1].join("tmp")), 0o1777);
     assert_eq!(mode(first[1].join("tmp/deep")), 0o700);
     assert_eq!(mode(first[1].join("own")), 0o755);
     assert_eq!(mode(first[1].clone()), 0o755);
-    // On another base, the same layer is another directory.
+
+    // On top of a different base, the same layer needs its own directory.
     let second = unpack(&store, [tmp(0o711), bare]).unwrap();
     assert_eq!(mode(second[1].join("tmp")), 0o711);
     assert_ne!(first[1], second[1]);
@@ -190,10 +199,11 @@ fn directories_without_an_entry_are_like_those_below() {
 }
 
 #[test]
-fn layers_are_shared_between_images_and_a_repeated_one_is_given_once() {
+fn layers_are_shared_and_deduplicated() {
     if !is_root() {
         return;
     }
+
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let base = || Tar::new().file("base", "b");
@@ -205,25 +215,28 @@ fn layers_are_shared_between_images_and_a_repeated_one_is_given_once() {
 }
 
 #[test]
-fn paths_that_lead_out_of_a_layer_are_refused() {
+fn escaping_paths_are_rejected() {
     if !is_root() {
         return;
     }
     for path in ["../evil", "a/../../evil", "..", "a/.wh...", ".wh.."] {
-        assert!(matches!(refused(Tar::new().file(path, "x")), LayerError::Escape { .. }), "{path}");
+        assert!(matches!(rejected(Tar::new().file(path, "x")), LayerError::Escape { .. }), "{path}");
     }
+
     for target in ["../outside/canary", "a/../../../../../../../../etc/passwd"] {
-        assert!(matches!(refused(Tar::new().hard_link("a", target)), LayerError::Escape { .. }), "{target}");
+        assert!(matches!(rejected(Tar::new().hard_link("a", target)), LayerError::Escape { .. }), "{target}");
     }
-    // Taken as a path in the layer, where it does not exist.
-    assert!(matches!(refused(Tar::new().hard_link("a", "/etc/passwd")), LayerError::Entry { .. }));
+
+    // An absolute target is resolved inside the layer, where it does not exist.
+    assert!(matches!(rejected(Tar::new().hard_link("a", "/etc/passwd")), LayerError::Entry { .. }));
 }
 
 #[test]
-fn a_link_made_by_one_entry_does_not_lead_the_next_out() {
+fn symlinks_cannot_escape_the_layer() {
     if !is_root() {
         return;
     }
+
     let probe = Sandbox::new();
     let outside = probe.outside().display().to_string();
     for target in [outside.as_str(), "../../../outside", "/proc/self/root/etc", "/"] {
@@ -235,11 +248,12 @@ fn a_link_made_by_one_entry_does_not_lead_the_next_out() {
         if target == "/" {
             assert_eq!(read(layers.unwrap()[0].join("canary")), "overwritten");
         } else {
-            // Inside the layer the target does not exist.
+            // The link's target does not exist inside the layer.
             assert!(matches!(layers, Err(UnpackError::Layer { source: LayerError::Entry { .. }, .. })), "{layers:?}");
         }
     }
-    // Replaced, not written through; and neither are modes, owners and times set through it.
+
+    // An entry replaces a link at its own path. Neither contents nor metadata are written through the link.
     let canary = format!("{outside}/canary");
     let sandbox = Sandbox::new();
     let store = sandbox.store();
@@ -252,6 +266,7 @@ fn a_link_made_by_one_entry_does_not_lead_the_next_out() {
         .hard_link("hard", "left")
         .symlink("white", &outside)
         .file(".wh.white", "");
+
     let root = unpack(&store, [layer]).unwrap().remove(0);
     assert_eq!(read(root.join("file")), "mine");
     assert!(fs::symlink_metadata(root.join("dir")).unwrap().is_dir());
@@ -263,10 +278,11 @@ fn a_link_made_by_one_entry_does_not_lead_the_next_out() {
 }
 
 #[test]
-fn a_link_inside_the_layer_is_followed_inside() {
+fn symlinks_resolve_inside_the_layer() {
     if !is_root() {
         return;
     }
+
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let layer = Tar::new()
@@ -276,32 +292,35 @@ fn a_link_inside_the_layer_is_followed_inside() {
         .symlink("usr/lib64", "../../../../usr/lib")
         .file("usr/lib64/y", "y")
         .hard_link("z", "lib/x");
+
     let root = unpack(&store, [layer]).unwrap().remove(0);
     assert_eq!(
         (read(root.join("usr/lib/x")), read(root.join("usr/lib/y")), read(root.join("z"))),
         ("x".into(), "y".into(), "x".into())
     );
+
     for layer in [
         Tar::new().symlink("loop", "loop").file("loop/x", "x"),
         Tar::new().file("file", "x").file("file/x", "x"),
         Tar::new().symlink("dangling", "nowhere").file("dangling/x", "x"),
     ] {
-        assert!(matches!(refused(layer), LayerError::Entry { .. }));
+        assert!(matches!(rejected(layer), LayerError::Entry { .. }));
     }
 }
 
-/// Directories nested by links that lead ever deeper could not be removed again.
+/// Links could otherwise create directories that are nested too deeply to be removed.
 #[test]
 fn links_cannot_nest_deeper_than_paths() {
     if !is_root() {
         return;
     }
+
     let limits = Limits { layer_depth_max: 20, ..Limits::default() };
     let deep = "d/".repeat(15);
     let mut layer = Tar::new().directory(&deep, 0o755).symlink("s", deep.trim_end_matches('/'));
     layer = layer.directory(&format!("s/{deep}"), 0o755);
-    assert!(matches!(refused_with(layer, limits.clone()), LayerError::Depth { .. } | LayerError::Entry { .. }));
-    assert!(matches!(refused_with(Tar::new().directory(&"d/".repeat(21), 0o755), limits), LayerError::Depth { .. }));
+    assert!(matches!(rejected_with(layer, limits.clone()), LayerError::Depth { .. } | LayerError::Entry { .. }));
+    assert!(matches!(rejected_with(Tar::new().directory(&"d/".repeat(21), 0o755), limits), LayerError::Depth { .. }));
 }
 
 #[test]
@@ -309,6 +328,7 @@ fn later_entries_replace_earlier_ones() {
     if !is_root() {
         return;
     }
+
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let layer = Tar::new()
@@ -320,6 +340,7 @@ fn later_entries_replace_earlier_ones() {
         .file("f/g", "3")
         .file("h", "4")
         .hard_link("h", "h");
+
     let root = unpack(&store, [layer]).unwrap().remove(0);
     assert_eq!(
         (read(root.join("a")), read(root.join("f/g")), read(root.join("h"))),
@@ -333,6 +354,7 @@ fn bombs_are_stopped_at_the_limit() {
     if !is_root() {
         return;
     }
+
     let limits = Limits {
         layer_bytes_max: 1 << 20,
         layer_entries_max: 100,
@@ -353,10 +375,11 @@ fn bombs_are_stopped_at_the_limit() {
         }),
     ];
     for (layer, check) in cases {
-        let error = refused_with(layer, limits.clone());
+        let error = rejected_with(layer, limits.clone());
         assert!(check(&error), "{error:?}");
     }
-    // What follows the end of the tar counts too.
+
+    // Bytes after the end of the tar also count towards the limit.
     let sandbox = Sandbox::new();
     let store = sandbox.store_with(limits);
     let mut tail = Tar::new().file("x", "x").end();
@@ -369,10 +392,11 @@ fn bombs_are_stopped_at_the_limit() {
 }
 
 #[test]
-fn a_layer_with_another_diff_id_is_refused() {
+fn wrong_diff_id_is_rejected() {
     if !is_root() {
         return;
     }
+
     let image = TestImage::plain();
     let (_, manifest) = image.plain_blobs();
     let mut manifest: serde_json::Value = serde_json::from_slice(&manifest).unwrap();
@@ -384,6 +408,7 @@ fn a_layer_with_another_diff_id_is_refused() {
     let index = serde_json::json!({ "schemaVersion": 2, "manifests": [{
         "mediaType": "application/vnd.oci.image.manifest.v1+json", "digest": Digest::of(&manifest), "size": manifest.len(),
     }]});
+
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let digest = store.load(&crate::support::layout(&blobs, &index)[..]).unwrap()[0].digest;
@@ -393,24 +418,27 @@ fn a_layer_with_another_diff_id_is_refused() {
 }
 
 #[test]
-fn an_unknown_image_is_not_unpacked() {
+fn unknown_image_is_not_unpacked() {
     let sandbox = Sandbox::new();
     let error = sandbox.store().unpack(&Digest::of(b"nothing")).unwrap_err();
     assert!(matches!(error, UnpackError::Store(StoreError::Incomplete { .. })));
 }
 
-/// Layers as `skopeo` packs them with zstd, which has many ways to write a stream.
+/// A zstd stream can be encoded in many ways, so this test uses layers compressed by `skopeo`.
 #[test]
-fn layers_packed_with_zstd_are_unpacked() {
+fn zstd_layers_are_unpacked() {
     if !is_root() || !has("skopeo") {
         return;
     }
+
     let sandbox = Sandbox::new();
     let text = "the quick brown fox jumps over the lazy dog\n".repeat(20_000);
     let image = TestImage::new([Tar::new().file("text", &text).end(), Tar::new().file("word", "fox").end()]);
-    let apart = tempfile::tempdir().unwrap();
-    let (plain, packed) = (apart.path().join("plain"), apart.path().join("packed"));
+    let directory = tempfile::tempdir().unwrap();
+    let plain = directory.path().join("plain");
+    let packed = directory.path().join("packed");
     fs::write(&plain, image.docker_save(&["web:1"])).unwrap();
+
     let copied = Command::new("skopeo")
         .args(["--insecure-policy", "copy", "--quiet", "--dest-compress-format", "zstd"])
         .arg(format!("docker-archive:{}", plain.display()))
@@ -419,7 +447,8 @@ fn layers_packed_with_zstd_are_unpacked() {
         .unwrap();
     assert!(copied.status.success(), "{}", String::from_utf8_lossy(&copied.stderr));
     let bytes = fs::read(&packed).unwrap();
-    assert!(bytes.windows(8).any(|part| part == b"tar+zstd"), "skopeo packs with zstd");
+    assert!(bytes.windows(8).any(|part| part == b"tar+zstd"), "skopeo must have used zstd");
+
     let store = sandbox.store();
     let loaded = store.load(&bytes[..]).unwrap();
     let layers = store.unpack(&loaded[0].digest).unwrap();
@@ -427,19 +456,22 @@ fn layers_packed_with_zstd_are_unpacked() {
     sandbox.assert_tidy();
 }
 
-/// Of layers that are unpacked side by side, those below a bad one stay, and the image is refused.
+/// Layers are unpacked in parallel. If a layer is invalid, the image is rejected and only lower layers are kept.
 #[test]
-fn layers_below_a_bad_one_stay() {
+fn layers_below_an_invalid_layer_are_kept() {
     if !is_root() {
         return;
     }
+
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let layer = |name: &str| Tar::new().directory("d/", 0o755).file(&format!("d/{name}"), name);
     let bad = layer("bad").file("../out", "").end();
     let image = TestImage::new([layer("one").end(), layer("two").end(), bad, layer("four").end()]);
+
     let error = store.unpack(&load(&store, &image)).unwrap_err();
     assert!(matches!(&error, UnpackError::Layer { source: LayerError::Escape { .. }, .. }), "{error:?}");
+
     let mut expected: Vec<String> = image.layers[..2].iter().map(|layer| Digest::of(layer).hex()).collect();
     expected.sort();
     assert_eq!(sandbox.layers(), expected);

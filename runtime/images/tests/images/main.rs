@@ -1,8 +1,8 @@
-//! Images from archive to root file system: what is good must survive the way unchanged, what is bad must leave
-//! nothing.
+//! Tests images from archive or registry to root file system. Valid images must arrive unchanged, and invalid images
+//! must leave nothing behind.
 
-#![allow(clippy::print_stdout, reason = "a test that cannot run says so")]
-#![allow(clippy::unwrap_used, reason = "in a test, a panic with its place is the best message")]
+#![allow(clippy::print_stdout, reason = "skipped tests print the reason")]
+#![allow(clippy::unwrap_used, reason = "in a test, a panic with its location is the most useful message")]
 
 mod archives;
 mod layers;

@@ -1,4 +1,4 @@
-//! Registries: the real one from the distribution's package, and one of our own that misbehaves as told.
+//! Tests pulling from a real `docker-registry` and from a fake registry with scripted failures.
 
 mod redirects;
 
@@ -33,7 +33,7 @@ async fn pull(store: &Arc<ImageStore>, name: &str) -> Result<Pulled, RegistryErr
     registries().pull(store, &name.parse().unwrap(), None, &quiet()).await
 }
 
-/// The registry of the package `docker-registry`, on the loopback.
+/// A registry from the `docker-registry` package, listening on loopback.
 struct RealRegistry {
     child: Child,
     address: SocketAddr,
@@ -53,15 +53,17 @@ impl RealRegistry {
             fs::write(directory.path().join("htpasswd"), users).unwrap();
             config["auth"] = json!({ "htpasswd": { "realm": "here", "path": directory.path().join("htpasswd") } });
         }
-        // JSON is YAML.
+
+        // JSON is valid YAML.
         fs::write(directory.path().join("config.yml"), config.to_string()).unwrap();
         let log = || Stdio::from(fs::File::create(directory.path().join("log")).unwrap());
         let mut command = Command::new("docker-registry");
         command.arg("serve").arg(directory.path().join("config.yml")).stdout(log()).stderr(log());
+
         let child = command.spawn().unwrap();
         let deadline = Instant::now() + Duration::from_secs(20);
         while TcpStream::connect(address).is_err() {
-            assert!(Instant::now() < deadline, "the registry does not listen");
+            assert!(Instant::now() < deadline, "the registry did not start listening");
             thread::sleep(Duration::from_millis(20));
         }
         Self { child, address, directory }
@@ -71,7 +73,7 @@ impl RealRegistry {
         format!("{}/{image}", self.address)
     }
 
-    /// Puts an image there by `skopeo`.
+    /// Pushes an image with `skopeo`.
     fn push(&self, image: &TestImage, name: &str, login: &[&str]) {
         let archive = self.directory.path().join("image.tar");
         fs::write(&archive, image.docker_save(&["x:1"])).unwrap();
@@ -94,15 +96,15 @@ impl RealRegistry {
         )
         .unwrap();
         stream.write_all(document).unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        assert!(answer.starts_with("HTTP/1.1 201"), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 201"), "{response}");
     }
 }
 
 impl Drop for RealRegistry {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -117,31 +119,34 @@ fn layered(content: &str) -> TestImage {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_is_pulled_by_tag_and_by_digest_from_a_real_registry() {
+async fn pull_by_tag_and_by_digest() {
     if !has("docker-registry") || !has("skopeo") {
         return;
     }
+
     let real = RealRegistry::start(None);
     real.push(&layered("one"), "team/web:1", &[]);
     let sandbox = Sandbox::new();
     let store = Arc::new(sandbox.store());
     let name = real.name("team/web:1");
     let steps = Arc::new(Mutex::new(Vec::new()));
-    let told = {
+    let progress = {
         let steps = Arc::clone(&steps);
         Arc::new(move |step| steps.lock().unwrap().push(step)) as Arc<Progress>
     };
-    let pulled = registries().pull(&store, &name.parse().unwrap(), None, &told).await.unwrap();
+    let pulled = registries().pull(&store, &name.parse().unwrap(), None, &progress).await.unwrap();
     assert!(pulled.is_newer);
     assert_eq!(store.resolve(&name), Some(pulled.digest));
     let image = store.image(&pulled.digest).unwrap();
     assert_eq!((image.layers.len(), &image.config_digest), (3, &Digest::of(&layered("one").config())));
+
     let steps = std::mem::take(&mut *steps.lock().unwrap());
     assert_eq!(steps.iter().filter(|step| matches!(step, Step::Complete(_))).count(), 4);
     let is_whole =
         |step: &Step| matches!(step, Step::Downloading { done_bytes, total_bytes, .. } if done_bytes == total_bytes);
     assert!(steps.iter().any(is_whole));
-    // Once more: nothing to fetch. The tag moves: only what differs. By digest: the old one still.
+
+    // A second pull fetches nothing. After the tag has moved, the old image is still available by digest.
     assert!(!pull(&store, &name).await.unwrap().is_newer);
     real.push(&layered("two"), "team/web:1", &[]);
     let reference: Reference = name.parse().unwrap();
@@ -151,16 +156,18 @@ async fn an_image_is_pulled_by_tag_and_by_digest_from_a_real_registry() {
     assert_ne!(moved.digest, pulled.digest);
     let pinned = real.name(&format!("team/web@{}", pulled.digest));
     assert_eq!(pull(&store, &pinned).await.unwrap().digest, pulled.digest);
+
     let absent = pull(&store, &real.name("team/web:9")).await.unwrap_err();
     assert!(matches!(absent, RegistryError::NotFound { .. }), "{absent}");
     sandbox.assert_tidy();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_several_platforms_the_one_for_this_machine_is_taken() {
+async fn host_platform_is_selected() {
     if !has("docker-registry") || !has("skopeo") {
         return;
     }
+
     let real = RealRegistry::start(None);
     let mut parts = Vec::new();
     let foreign = if host_architecture() == "amd64" { "arm64" } else { "amd64" };
@@ -174,17 +181,20 @@ async fn of_several_platforms_the_one_for_this_machine_is_taken() {
             "size": resolved.size_bytes.unwrap(), "platform": { "os": "linux", "architecture": architecture },
         }));
     }
+
     let media_type = "application/vnd.docker.distribution.manifest.list.v2+json";
     let index = |parts: &[Value]| {
         json!({ "schemaVersion": 2, "mediaType": media_type, "manifests": parts }).to_string().into_bytes()
     };
     real.put_manifest("web/manifests/all", media_type, &index(&parts));
     real.put_manifest("web/manifests/foreign-only", media_type, &index(&parts[..1]));
+
     let sandbox = Sandbox::new();
     let store = Arc::new(sandbox.store());
     let pulled = pull(&store, &real.name("web:all")).await.unwrap();
     assert_eq!(pulled.digest, Digest::of(&index(&parts)));
-    // It goes by the index's digest and by its own, here and after a restart, and stays when others are pruned.
+
+    // The image resolves by the index digest and by its own digest, also after a prune and a restart.
     let own: Digest = parts[1]["digest"].as_str().unwrap().parse().unwrap();
     for text in [real.name("web:all"), format!("web@{}", pulled.digest), own.to_string()] {
         assert_eq!(store.resolve(&text), Some(own), "{text}");
@@ -195,30 +205,34 @@ async fn of_several_platforms_the_one_for_this_machine_is_taken() {
     let store = Arc::new(sandbox.store());
     assert_eq!(store.resolve(&pulled.digest.to_string()), Some(own));
     assert!(store.contains_blob(&pulled.digest));
+
     let refused = pull(&store, &real.name("web:foreign-only")).await.unwrap_err();
     assert!(matches!(&refused, RegistryError::Platform { found, .. } if found.contains(foreign)), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_registry_that_wants_a_login_gets_it_from_the_file_or_the_caller() {
+async fn login_comes_from_file_or_caller() {
     if !has("docker-registry") || !has("skopeo") {
         return;
     }
-    // anna:geheim, by bcrypt.
+    // The password is `geheim`, hashed with bcrypt.
     let real = RealRegistry::start(Some("anna:$2y$05$u9A.GGjzSldhHLNRZjAEEeJO4ZmfD6h40huU1jReOirK0vCE3pLxW\n"));
     real.push(&layered("one"), "web:1", &["--dest-creds=anna:geheim"]);
     let sandbox = Sandbox::new();
+
     let store = Arc::new(sandbox.store());
     let name = real.name("web:1");
     let denied = pull(&store, &name).await.unwrap_err();
     assert!(matches!(denied, RegistryError::Denied { .. }) && denied.to_string().contains("shoal login"), "{denied}");
+
     let login = |password: &str| Login { username: "anna".into(), password: password.into() };
     let host = real.address.to_string();
     assert!(matches!(registries().check_login(&host, &login("falsch")).await, Err(RegistryError::Denied { .. })));
     registries().check_login(&host, &login("geheim")).await.unwrap();
     assert!(store.list().is_empty());
+
     let file = real.directory.path().join("config.json");
-    // base64 of anna:geheim
+    // This is the base64 encoding of `anna:geheim`.
     fs::write(&file, json!({ "auths": { &host: { "auth": "YW5uYTpnZWhlaW0=" } } }).to_string()).unwrap();
     let from_file = Registries::new(RegistryConfig { logins: Some(file), ..RegistryConfig::default() }).unwrap();
     from_file.pull(&store, &name.parse().unwrap(), None, &quiet()).await.unwrap();
@@ -226,47 +240,52 @@ async fn a_registry_that_wants_a_login_gets_it_from_the_file_or_the_caller() {
     assert!(!given.is_newer);
 }
 
-/// A request.
+/// A request that the fake registry received.
 #[derive(Clone, Debug)]
-struct Asked {
+struct Request {
     /// Method and path.
     line: String,
-    /// The first byte that it asks for.
+    /// The start of the requested range.
     from: Option<usize>,
     accept: Option<String>,
     authorization: Option<String>,
     body: String,
 }
 
-/// A registry that answers as it is told, one request per connection.
+/// A registry that serves one request per connection. Its handler receives the registry's address, the request, and
+/// the number of earlier requests with the same method and path.
 struct FakeRegistry {
     address: SocketAddr,
-    asked: Arc<Mutex<Vec<Asked>>>,
+    requests: Arc<Mutex<Vec<Request>>>,
 }
 
 impl FakeRegistry {
-    fn start(answer: impl Fn(SocketAddr, &Asked, usize) -> Vec<u8> + Send + Sync + 'static) -> Self {
+    fn start(handler: impl Fn(SocketAddr, &Request, usize) -> Vec<u8> + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
-        let asked = Arc::new(Mutex::new(Vec::<Asked>::new()));
-        let (log, answer) = (Arc::clone(&asked), Arc::new(answer));
+        let requests = Arc::new(Mutex::new(Vec::<Request>::new()));
+
+        let log = Arc::clone(&requests);
+        let handler = Arc::new(handler);
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let (log, answer) = (Arc::clone(&log), Arc::clone(&answer));
+                let log = Arc::clone(&log);
+                let handler = Arc::clone(&handler);
                 thread::spawn(move || {
-                    let Some(asked) = read_request(&stream) else { return };
+                    let Some(request) = read_request(&stream) else { return };
+
                     let earlier = {
                         let mut log = log.lock().unwrap();
-                        let earlier = log.iter().filter(|other| other.line == asked.line).count();
-                        log.push(asked.clone());
+                        let earlier = log.iter().filter(|other| other.line == request.line).count();
+                        log.push(request.clone());
                         earlier
                     };
-                    // The other side may hang up as soon as it has seen enough.
-                    let _ = (&stream).write_all(&answer(address, &asked, earlier));
+                    // The client may disconnect before it has read the whole response.
+                    let _ = (&stream).write_all(&handler(address, &request, earlier));
                 });
             }
         });
-        Self { address, asked }
+        Self { address, requests }
     }
 
     fn name(&self, image: &str) -> String {
@@ -274,26 +293,28 @@ impl FakeRegistry {
     }
 
     fn count(&self, part: &str) -> usize {
-        self.requests().iter().filter(|asked| asked.line.contains(part)).count()
+        self.requests().iter().filter(|request| request.line.contains(part)).count()
     }
 
-    fn requests(&self) -> Vec<Asked> {
-        self.asked.lock().unwrap().clone()
+    fn requests(&self) -> Vec<Request> {
+        self.requests.lock().unwrap().clone()
     }
 }
 
-fn read_request(stream: &TcpStream) -> Option<Asked> {
+fn read_request(stream: &TcpStream) -> Option<Request> {
     let mut first = [0];
-    // A TLS client says something else than a letter.
+    // A TLS handshake does not start with a letter.
     if stream.peek(&mut first).ok()? == 0 || !first[0].is_ascii_uppercase() {
         return None;
     }
+
     let mut stream = BufReader::new(stream);
     let mut next = || {
         let mut line = String::new();
         stream.read_line(&mut line).ok().map(|_| line.trim_end().to_owned())
     };
     let line = next()?.trim_end_matches(" HTTP/1.1").to_owned();
+
     let mut from = None;
     let mut accept = None;
     let mut authorization = None;
@@ -308,12 +329,13 @@ fn read_request(stream: &TcpStream) -> Option<Asked> {
             _ => {}
         }
     }
+
     let mut body = vec![0; length];
     stream.read_exact(&mut body).ok()?;
-    Some(Asked { line, from, accept, authorization, body: String::from_utf8(body).ok()? })
+    Some(Request { line, from, accept, authorization, body: String::from_utf8(body).ok()? })
 }
 
-fn answer(status: &str, headers: &str, length: usize, body: &[u8]) -> Vec<u8> {
+fn response(status: &str, headers: &str, length: usize, body: &[u8]) -> Vec<u8> {
     let mut bytes =
         format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {length}\r\n{headers}\r\n").into_bytes();
     bytes.extend_from_slice(body);
@@ -321,10 +343,10 @@ fn answer(status: &str, headers: &str, length: usize, body: &[u8]) -> Vec<u8> {
 }
 
 fn whole(body: &[u8]) -> Vec<u8> {
-    answer("200 OK", "", body.len(), body)
+    response("200 OK", "", body.len(), body)
 }
 
-/// An image as a registry has it: its manifest, and blobs by digest.
+/// The manifest and blobs of an image in a registry.
 #[derive(Clone)]
 struct Published {
     manifest: Vec<u8>,
@@ -336,7 +358,9 @@ impl Published {
     fn new() -> Self {
         let body: Vec<u8> = (0..3_000_000u32).map(|number| (number.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
         let image = TestImage::new([Tar::new().file("x", body).end()]);
-        let (config, layer) = (image.config(), gzip(&image.layers[0]));
+        let config = image.config();
+        let layer = gzip(&image.layers[0]);
+
         let descriptor = |kind: &str, bytes: &[u8]| json!({ "mediaType": format!("application/vnd.oci.image.{kind}"), "digest": Digest::of(bytes), "size": bytes.len() });
         let manifest = json!({
             "schemaVersion": 2, "config": descriptor("config.v1+json", &config),
@@ -345,45 +369,46 @@ impl Published {
         Self { manifest: manifest.to_string().into_bytes(), config, layer }
     }
 
-    /// What an honest registry answers.
-    fn answer(&self, asked: &Asked) -> Vec<u8> {
-        let ends = |bytes: &[u8]| asked.line.ends_with(&Digest::of(bytes).to_string());
-        if asked.line.contains("/manifests/") {
+    /// Returns the response of a correct registry.
+    fn response(&self, request: &Request) -> Vec<u8> {
+        let ends = |bytes: &[u8]| request.line.ends_with(&Digest::of(bytes).to_string());
+        if request.line.contains("/manifests/") {
             return whole(&self.manifest);
         }
         match [&self.config, &self.layer].into_iter().find(|blob| ends(blob)) {
-            None => answer("404 Not Found", "", 0, b""),
-            Some(blob) => match asked.from {
+            None => response("404 Not Found", "", 0, b""),
+            Some(blob) => match request.from {
                 Some(from) => {
                     let range = format!("content-range: bytes {from}-{}/{}\r\n", blob.len() - 1, blob.len());
-                    answer("206 Partial Content", &range, blob.len() - from, &blob[from..])
+                    response("206 Partial Content", &range, blob.len() - from, &blob[from..])
                 }
                 None => whole(blob),
             },
         }
     }
 
-    fn is_layer(&self, asked: &Asked) -> bool {
-        asked.line.ends_with(&Digest::of(&self.layer).to_string())
+    fn is_layer(&self, request: &Request) -> bool {
+        request.line.ends_with(&Digest::of(&self.layer).to_string())
     }
 }
 
 #[tokio::test]
-async fn a_download_that_breaks_goes_on_where_it_stopped() {
+async fn interrupted_download_resumes() {
     for honours_ranges in [true, false] {
         let image = Published::new();
         let published = image.clone();
-        let fake = FakeRegistry::start(move |_, asked, earlier| {
-            let mut bytes = match (published.is_layer(asked), honours_ranges) {
+        let fake = FakeRegistry::start(move |_, request, earlier| {
+            let mut bytes = match (published.is_layer(request), honours_ranges) {
                 (true, false) => whole(&published.layer),
-                _ => published.answer(asked),
+                _ => published.response(request),
             };
-            // Twice it breaks off: after two thirds, then (of the rest, or of all) after nine tenths.
-            if published.is_layer(asked) && earlier < 2 {
+            // The first response is cut off after 66% of its length, and the second after 90%.
+            if published.is_layer(request) && earlier < 2 {
                 bytes.truncate(bytes.len() * [66, 90][earlier] / 100);
             }
             bytes
         });
+
         let sandbox = Sandbox::new();
         let store = Arc::new(sandbox.store());
         let pulled = pull(&store, &fake.name("web:1")).await.unwrap();
@@ -393,21 +418,23 @@ async fn a_download_that_breaks_goes_on_where_it_stopped() {
     }
 }
 
-/// Pulls from a registry that answers layers so, and returns the error. Nothing may be left but whole blobs.
+/// Pulls from a registry that serves the layer with this handler. Returns the error and the number of layer requests,
+/// and checks that only complete blobs remain.
 async fn failing(
-    layer: impl Fn(&Published, &Asked, usize) -> Vec<u8> + Send + Sync + 'static,
+    layer: impl Fn(&Published, &Request, usize) -> Vec<u8> + Send + Sync + 'static,
 ) -> (RegistryError, usize) {
     let image = Published::new();
     let published = image.clone();
-    let fake = FakeRegistry::start(move |_, asked, earlier| match published.is_layer(asked) {
-        true => layer(&published, asked, earlier),
-        false => published.answer(asked),
+    let fake = FakeRegistry::start(move |_, request, earlier| {
+        if published.is_layer(request) { layer(&published, request, earlier) } else { published.response(request) }
     });
+
     let sandbox = Sandbox::new();
     let store = Arc::new(sandbox.store());
     let error = pull(&store, &fake.name("web:1")).await.unwrap_err();
     assert!(store.list().is_empty() && !store.contains_blob(&Digest::of(&image.layer)));
-    // The other blob's last write may still be under way when the failure is told.
+
+    // The other blob may still be being written when the error is returned.
     let deadline = Instant::now() + Duration::from_secs(10);
     while fs::read_dir(sandbox.store_path().join("tmp")).unwrap().next().is_some() && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -417,14 +444,15 @@ async fn failing(
 }
 
 #[tokio::test]
-async fn lies_about_sizes_and_bytes_are_found_out() {
-    let (error, asked) = failing(|image, _, _| whole(&image.layer[1..])).await;
+async fn wrong_sizes_and_digests_are_detected() {
+    let (error, requests) = failing(|image, _, _| whole(&image.layer[1..])).await;
     assert!(matches!(error, RegistryError::Size { .. }), "{error}");
-    assert_eq!(asked, 1);
+    assert_eq!(requests, 1);
     let longer = |image: &Published| [&image.layer[..], &[0; 5 << 20]].concat();
     let (error, _) = failing(move |image, _, _| whole(&longer(image))).await;
     assert!(matches!(error, RegistryError::Size { .. }), "{error}");
-    // Without a length, and longer or shorter than the manifest says.
+
+    // These responses have no Content-Length, and are longer or shorter than the manifest declares.
     let (error, _) =
         failing(move |image, _, _| [&b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n"[..], &longer(image)].concat())
             .await;
@@ -434,55 +462,60 @@ async fn lies_about_sizes_and_bytes_are_found_out() {
     assert!(matches!(error, RegistryError::Size { .. }), "{error}");
     let (error, _) = failing(|image, _, _| whole(&vec![1; image.layer.len()])).await;
     assert!(matches!(error, RegistryError::Digest { .. }), "{error}");
-    // It breaks again and again at the same byte: an end, not a loop.
-    let (error, asked) = failing(|image, _, _| answer("200 OK", "", image.layer.len(), b"")).await;
+
+    // A download that keeps failing at the same byte must give up.
+    let (error, requests) = failing(|image, _, _| response("200 OK", "", image.layer.len(), b"")).await;
     assert!(matches!(error, RegistryError::Unreachable { .. }), "{error}");
-    assert_eq!(asked, 5);
+    assert_eq!(requests, 5);
 }
 
 #[tokio::test]
-async fn refusals_are_told_apart_and_only_what_may_pass_is_tried_again() {
+async fn only_transient_errors_are_retried() {
     let cases: [(&str, &str, usize); 5] = [
         ("404 Not Found", "has no image", 1),
         ("403 Forbidden", "refuses access", 1),
-        ("500 Internal Server Error", "answers 500", 4),
-        ("429 Too Many Requests", "asked too often", 4),
-        ("418 I'm a teapot", "answers 418", 1),
+        ("500 Internal Server Error", "returned status 500", 4),
+        ("429 Too Many Requests", "rate limiting", 4),
+        ("418 I'm a teapot", "returned status 418", 1),
     ];
     for (status, words, tries) in cases {
-        let fake = FakeRegistry::start(move |_, _, _| answer(status, "", 0, b""));
+        let fake = FakeRegistry::start(move |_, _, _| response(status, "", 0, b""));
         let sandbox = Sandbox::new();
         let error = pull(&Arc::new(sandbox.store()), &fake.name("web:1")).await.unwrap_err();
         assert!(error.to_string().contains(words), "{error}");
         assert_eq!(fake.count("/manifests/1"), tries, "{status}");
         sandbox.assert_empty();
     }
-    // It says when to come again: in a moment is waited for, in an hour is told.
+
+    // The client waits for a short Retry-After delay, and reports a long delay as an error.
     let image = Published::new();
-    let busy = FakeRegistry::start(move |_, asked, earlier| match earlier {
-        0 => answer("429 Too Many Requests", "retry-after: 1\r\n", 0, b""),
-        _ => image.answer(asked),
+    let busy = FakeRegistry::start(move |_, request, earlier| match earlier {
+        0 => response("429 Too Many Requests", "retry-after: 1\r\n", 0, b""),
+        _ => image.response(request),
     });
+
     let sandbox = Sandbox::new();
     pull(&Arc::new(sandbox.store()), &busy.name("web:1")).await.unwrap();
-    let fake = FakeRegistry::start(|_, _, _| answer("429 Too Many Requests", "retry-after: 3600\r\n", 0, b""));
+    let fake = FakeRegistry::start(|_, _, _| response("429 Too Many Requests", "retry-after: 3600\r\n", 0, b""));
     let sandbox = Sandbox::new();
     let error = pull(&Arc::new(sandbox.store()), &fake.name("web:1")).await.unwrap_err();
     assert!(error.to_string().contains("3600 s"), "{error}");
     assert_eq!(fake.count("/manifests/1"), 1);
-    // Nobody there at all.
+
+    // Nothing listens on this port.
     let gone = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
     let error = pull(&Arc::new(Sandbox::new().store()), &format!("{gone}/web:1")).await.unwrap_err();
     assert!(matches!(error, RegistryError::Unreachable { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn an_endless_manifest_is_not_taken_into_memory() {
+async fn oversized_manifest_is_rejected() {
     let fake = FakeRegistry::start(|_, _, _| {
         let mut bytes = b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n".to_vec();
         bytes.resize(8 << 20, b' ');
         bytes
     });
+
     let sandbox = Sandbox::new();
     let limits = Limits { document_bytes_max: 1 << 20, ..Limits::default() };
     let error = pull(&Arc::new(sandbox.store_with(limits)), &fake.name("web:1")).await.unwrap_err();
@@ -490,33 +523,35 @@ async fn an_endless_manifest_is_not_taken_into_memory() {
     sandbox.assert_empty();
 }
 
-/// The token service of the registry gives a token to who asks for it with the right password, or to anybody.
+/// The token service issues tokens either to anyone or only for the correct password.
 #[tokio::test]
-async fn a_token_is_fetched_where_the_registry_says_and_shown_to_it() {
+async fn bearer_token_is_fetched_and_used() {
     for anonymous in [true, false] {
         let image = Published::new();
-        let fake = FakeRegistry::start(move |address, asked, _| {
-            if asked.line.starts_with("GET /token?") {
+        let fake = FakeRegistry::start(move |address, request, _| {
+            if request.line.starts_with("GET /token?") {
                 assert!(
-                    asked.line.contains("service=fake") && asked.line.contains("scope=repository%3Ateam%2Fweb%3Apull"),
+                    request.line.contains("service=fake")
+                        && request.line.contains("scope=repository%3Ateam%2Fweb%3Apull"),
                     "{}",
-                    asked.line
+                    request.line
                 );
                 // anna:geheim
-                let taken = anonymous || asked.authorization.as_deref() == Some("Basic YW5uYTpnZWhlaW0=");
+                let taken = anonymous || request.authorization.as_deref() == Some("Basic YW5uYTpnZWhlaW0=");
                 return if taken {
                     whole(br#"{"token":"abc.def.ghi"}"#)
                 } else {
-                    answer("401 Unauthorized", "", 0, b"")
+                    response("401 Unauthorized", "", 0, b"")
                 };
             }
-            if asked.authorization.as_deref() != Some("Bearer abc.def.ghi") {
+            if request.authorization.as_deref() != Some("Bearer abc.def.ghi") {
                 let challenge =
                     format!("www-authenticate: Bearer realm=\"http://{address}/token\",service=\"fake\"\r\n");
-                return answer("401 Unauthorized", &challenge, 0, b"");
+                return response("401 Unauthorized", &challenge, 0, b"");
             }
-            image.answer(asked)
+            image.response(request)
         });
+
         let name: Reference = fake.name("team/web:1").parse().unwrap();
         let sandbox = Sandbox::new();
         let store = Arc::new(sandbox.store());
@@ -527,37 +562,37 @@ async fn a_token_is_fetched_where_the_registry_says_and_shown_to_it() {
     }
 }
 
-/// Everybody may ask for `/v2/` there.
+/// This registry allows anonymous requests for `/v2/`.
 #[tokio::test]
-async fn a_registry_may_ask_for_a_token_only_at_the_repository() {
+async fn challenge_may_come_from_the_repository() {
     let image = Published::new();
-    let fake = FakeRegistry::start(move |address, asked, _| match asked.line.as_str() {
+    let fake = FakeRegistry::start(move |address, request, _| match request.line.as_str() {
         "GET /v2/" => whole(b"{}"),
         "GET /token?scope=repository%3Ateam%2Fweb%3Apull" => whole(br#"{"access_token":"abc"}"#),
-        _ if asked.authorization.as_deref() == Some("Bearer abc") => image.answer(asked),
+        _ if request.authorization.as_deref() == Some("Bearer abc") => image.response(request),
         _ => {
             let scope = "repository:team/web:pull";
             let challenge = format!("www-authenticate: Bearer realm=\"http://{address}/token\",scope=\"{scope}\"\r\n");
-            answer("401 Unauthorized", &challenge, 0, b"")
+            response("401 Unauthorized", &challenge, 0, b"")
         }
     });
     pull(&Arc::new(Sandbox::new().store()), &fake.name("team/web:1")).await.unwrap();
 }
 
-/// As `az acr login` stores it, and the credential helpers of some clouds return it.
+/// `az acr login` and the credential helpers of some clouds provide identity tokens.
 #[tokio::test]
-async fn an_identity_token_is_exchanged_for_one_that_the_registry_takes() {
+async fn identity_token_is_exchanged() {
     let image = Published::new();
-    let fake = FakeRegistry::start(move |address, asked, _| match &*asked.line {
+    let fake = FakeRegistry::start(move |address, request, _| match &*request.line {
         "POST /token" => {
             let form = "service=fake&scope=repository%3Aweb%3Apull&grant_type=refresh_token&client_id=shoal&refresh_token=a%26b";
-            assert_eq!((asked.body.as_str(), &asked.authorization), (form, &None));
+            assert_eq!((request.body.as_str(), &request.authorization), (form, &None));
             whole(br#"{"access_token":"abc"}"#)
         }
-        _ if asked.authorization.as_deref() == Some("Bearer abc") => image.answer(asked),
+        _ if request.authorization.as_deref() == Some("Bearer abc") => image.response(request),
         _ => {
             let challenge = format!("www-authenticate: Bearer realm=\"http://{address}/token\",service=\"fake\"\r\n");
-            answer("401 Unauthorized", &challenge, 0, b"")
+            response("401 Unauthorized", &challenge, 0, b"")
         }
     });
     let login = Login { username: "<token>".into(), password: "a&b".into() };
@@ -566,45 +601,47 @@ async fn an_identity_token_is_exchanged_for_one_that_the_registry_takes() {
     registries().pull(&store, &fake.name("web:1").parse().unwrap(), Some(&login), &quiet()).await.unwrap();
 }
 
-/// As systemd starts services.
+/// systemd starts services without `HOME`.
 #[test]
-fn a_process_without_home_finds_its_logins() {
-    const NAME: &str = "registry::a_process_without_home_finds_its_logins";
+fn logins_are_found_without_home() {
+    const NAME: &str = "registry::logins_are_found_without_home";
     if std::env::var_os("SHOAL_TEST_CHILD").is_some() {
         return println!("logins: {}", shoal_images::registry::logins_file().unwrap().display());
     }
     let mut child = Command::new(std::env::current_exe().unwrap());
     let child = child.args([NAME, "--exact", "--nocapture"]).env_clear().env("SHOAL_TEST_CHILD", "1");
-    let said = String::from_utf8(child.output().unwrap().stdout).unwrap();
+    let output = String::from_utf8(child.output().unwrap().stdout).unwrap();
     let users = fs::read_to_string("/etc/passwd").unwrap();
     let uid = nix::unistd::geteuid().to_string();
     let home = users.lines().map(|line| line.split(':').collect::<Vec<_>>()).find(|user| user[2] == uid).unwrap()[5];
-    assert!(said.contains(&format!("logins: {home}/.docker/config.json")), "{said}");
+    assert!(output.contains(&format!("logins: {home}/.docker/config.json")), "{output}");
 }
 
-/// As one that hangs, or is behind a firewall that drops packets.
+/// The silent mirror behaves like a hung server, or a server behind a firewall that drops packets.
 #[tokio::test]
-async fn a_mirror_that_never_answers_delays_the_first_pull_only() {
+async fn silent_mirror_delays_only_the_first_pull() {
     let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let image = Published::new();
-    let works = FakeRegistry::start(move |_, asked, _| image.answer(asked));
+    let works = FakeRegistry::start(move |_, request, _| image.response(request));
     let mirrors = vec![format!("http://{}", silent.local_addr().unwrap()), format!("http://{}", works.address)];
     let registries = Registries::new(RegistryConfig { mirrors, ..RegistryConfig::default() }).unwrap();
     let sandbox = Sandbox::new();
     let store = Arc::new(sandbox.store());
+
     let begin = Instant::now();
     registries.pull(&store, &"web:1".parse().unwrap(), None, &quiet()).await.unwrap();
     assert!(begin.elapsed() < Duration::from_secs(20), "{:?}", begin.elapsed());
+
     let begin = Instant::now();
     registries.resolve(&"web:1".parse().unwrap(), None).await.unwrap();
     assert!(begin.elapsed() < Duration::from_secs(2), "{:?}", begin.elapsed());
 }
 
 #[tokio::test]
-async fn a_mirror_is_asked_first_and_the_next_when_it_has_nothing() {
+async fn mirrors_are_tried_in_order() {
     let image = Published::new();
-    let empty = FakeRegistry::start(|_, _, _| answer("404 Not Found", "", 0, b""));
-    let mirror = FakeRegistry::start(move |_, asked, _| image.answer(asked));
+    let empty = FakeRegistry::start(|_, _, _| response("404 Not Found", "", 0, b""));
+    let mirror = FakeRegistry::start(move |_, request, _| image.response(request));
     let mirrors = vec![format!("http://{}", empty.address), format!("http://{}/", mirror.address)];
     let registries = Registries::new(RegistryConfig { mirrors, ..RegistryConfig::default() }).unwrap();
     let sandbox = Sandbox::new();
@@ -614,31 +651,35 @@ async fn a_mirror_is_asked_first_and_the_next_when_it_has_nothing() {
     assert_eq!((empty.count("/v2/library/web/manifests/1"), mirror.count("/v2/library/web/manifests/1")), (1, 1));
 }
 
-/// What is being fetched is not pruned, and what came whole need not come again.
+/// Blobs are protected from pruning during a pull, and completed blobs are not downloaded again.
 #[tokio::test]
-async fn a_failed_pull_goes_on_from_the_blobs_that_came() {
+async fn retry_reuses_completed_blobs() {
     let image = Published::new();
-    let (published, works) = (image.clone(), Arc::new(std::sync::atomic::AtomicBool::new(false)));
+    let published = image.clone();
+    let works = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let sandbox = Sandbox::new();
     let store = Arc::new(sandbox.store());
-    let (pruning, working) = (Arc::clone(&store), Arc::clone(&works));
-    let fake = FakeRegistry::start(move |_, asked, _| {
-        if published.is_layer(asked) {
+
+    let pruning = Arc::clone(&store);
+    let working = Arc::clone(&works);
+    let fake = FakeRegistry::start(move |_, request, _| {
+        if published.is_layer(request) {
             pruning.prune(&Default::default()).unwrap();
             if !working.load(std::sync::atomic::Ordering::Relaxed) {
-                // The configuration comes meanwhile.
+                // Give the configuration time to download.
                 thread::sleep(Duration::from_millis(700));
-                return answer("404 Not Found", "", 0, b"");
+                return response("404 Not Found", "", 0, b"");
             }
         }
-        published.answer(asked)
+        published.response(request)
     });
     let name = fake.name("web:1");
     assert!(pull(&store, &name).await.is_err());
     works.store(true, std::sync::atomic::Ordering::Relaxed);
     pull(&store, &name).await.unwrap();
     assert_eq!(fake.count(&Digest::of(&image.config).to_string()), 1);
-    // After the fetch nothing holds it any more.
+
+    // The hold is released after the pull.
     store.remove(&Digest::of(&image.manifest)).unwrap();
     assert_eq!(store.prune(&Default::default()).unwrap().blobs.len(), 3);
 }

@@ -1,4 +1,4 @@
-//! The store: names, ids, peers, pruning, and what a restart finds.
+//! Tests the store: names, IDs, transfers between nodes, pruning, and recovery after a restart.
 
 use std::{
     collections::BTreeSet,
@@ -23,7 +23,7 @@ fn reference(text: &str) -> Reference {
     text.parse().unwrap()
 }
 
-/// What a node does that has nothing of an image but the digest of its manifest.
+/// Fetches an image from another store, given only its manifest digest. Returns the number of blobs in each round.
 fn fetch(from: &ImageStore, to: &ImageStore, digest: &Digest) -> Vec<usize> {
     let mut rounds = Vec::new();
     loop {
@@ -44,10 +44,13 @@ fn fetch(from: &ImageStore, to: &ImageStore, digest: &Digest) -> Vec<usize> {
 }
 
 #[test]
-fn an_image_is_fetched_blob_by_blob_from_another_store() {
-    let (here, there) = (Sandbox::new(), Sandbox::new());
-    let (from, to) = (here.store(), there.store());
+fn image_is_fetched_from_another_store() {
+    let here = Sandbox::new();
+    let there = Sandbox::new();
+    let from = here.store();
+    let to = there.store();
     let digest = load(&from, "web:1", "one");
+
     assert!(matches!(to.register(digest, None), Err(StoreError::Incomplete { missing: 1, .. })));
     assert_eq!(fetch(&from, &to, &digest), [1, 3]);
     assert_eq!(to.resolve("web:1"), None);
@@ -55,29 +58,34 @@ fn an_image_is_fetched_blob_by_blob_from_another_store() {
     assert_eq!(to.resolve("web:1"), Some(digest));
     let same = |store: &ImageStore| -> Image { store.image(&digest).unwrap() };
     assert_eq!(same(&from), same(&to));
-    // Of the next revision only what differs is needed: manifest, then configuration and one layer.
+
+    // The next version needs only the blobs that differ: the manifest, then the configuration and one layer.
     let next = load(&from, "web:2", "two");
     assert_eq!(fetch(&from, &to, &next), [1, 2]);
     there.assert_tidy();
 }
 
 #[test]
-fn wrong_or_too_many_bytes_from_a_peer_are_not_kept() {
+fn invalid_blobs_are_not_stored() {
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let digest = Digest::of(b"right");
+
     let mut writer = store.writer(digest, 100).unwrap();
     writer.write_all(b"wrong").unwrap();
     assert!(matches!(writer.commit(), Err(BlobError::Digest { .. })));
+
     let mut writer = store.writer(digest, 5).unwrap();
     writer.write_all(b"rig").unwrap();
     assert!(writer.write_all(b"ht and more").is_err());
     drop(writer);
+
     let mut unfinished = store.writer(digest, 5).unwrap();
     unfinished.write_all(b"rig").unwrap();
     drop(unfinished);
     assert!(!store.contains_blob(&digest) && store.open_blob(&digest).is_none());
     sandbox.assert_empty();
+
     for _ in 0..2 {
         let mut writer = store.writer(digest, 5).unwrap();
         writer.write_all(b"right").unwrap();
@@ -89,9 +97,9 @@ fn wrong_or_too_many_bytes_from_a_peer_are_not_kept() {
     sandbox.assert_tidy();
 }
 
-/// A peer may send a manifest that has the right digest and is still of no use.
+/// A peer can send a manifest that has the correct digest but is invalid.
 #[test]
-fn hostile_manifests_are_refused() {
+fn malicious_manifests_are_rejected() {
     let config = TestImage::plain().config();
     let descriptor = |bytes: &[u8]| json!({ "mediaType": "x/y", "digest": Digest::of(bytes), "size": bytes.len() });
     let layer = json!({ "mediaType": "x/y", "digest": Digest::of(b"l"), "size": 1 });
@@ -103,6 +111,7 @@ fn hostile_manifests_are_refused() {
         |layers: Vec<serde_json::Value>| json!({ "schemaVersion": 2, "config": descriptor(&config), "layers": layers });
     let mut traversal = layer.clone();
     traversal["digest"] = json!("sha256:../../../../etc/passwd");
+
     for document in [
         json!("text"),
         json!({ "schemaVersion": 2 }),
@@ -122,7 +131,8 @@ fn hostile_manifests_are_refused() {
         assert!(matches!(store.register(digest, None), Err(StoreError::Document { .. })));
         assert!(store.list().is_empty());
     }
-    // Fewer layers than diff ids, found when all is here.
+
+    // A manifest with fewer layers than diff IDs is detected once all blobs are present.
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let bytes = manifest(vec![]).to_string().into_bytes();
@@ -135,12 +145,13 @@ fn hostile_manifests_are_refused() {
 }
 
 #[test]
-fn images_are_found_by_name_digest_and_beginning_of_an_id() {
+fn images_resolve_by_name_digest_or_prefix() {
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let one = load(&store, "web:1", "one");
     let two = load(&store, "web:2", "two");
     let id = store.image(&one).unwrap().config_digest;
+
     for text in [
         "web:1",
         "docker.io/library/web:1",
@@ -157,33 +168,38 @@ fn images_are_found_by_name_digest_and_beginning_of_an_id() {
     for text in ["web", "web:3", "", "abc", "sha256:", &id.hex()[..3], &format!("web@{id}"), "../../x", "WEB:1"] {
         assert_eq!(store.resolve(text), None, "{text}");
     }
-    // A name moves to the image that took it last.
+
+    // A name moves to the image that was tagged last.
     store.tag(&two, reference("web:1")).unwrap();
     assert_eq!(store.resolve("web:1"), Some(two));
     assert!(store.image(&one).unwrap().references.is_empty());
     assert_eq!(store.list().len(), 2);
+
     assert!(store.untag(&reference("web:1")).unwrap());
     assert!(!store.untag(&reference("web:1")).unwrap());
     assert!(matches!(store.tag(&Digest::of(b"?"), reference("x")), Err(StoreError::Unknown(_))));
     assert!(matches!(store.tag(&two, reference(&format!("x@{one}"))), Err(StoreError::Pinned { .. })));
+
     assert!(store.remove(&one).unwrap());
     assert_eq!(store.resolve(&one.to_string()), None);
 }
 
 #[test]
-fn a_restart_finds_what_was_there_and_no_half_things() {
+fn restart_keeps_images_and_clears_tmp() {
     let sandbox = Sandbox::new();
     let digest = {
         let store = sandbox.store();
         assert!(matches!(ImageStore::open(&sandbox.store_path()), Err(StoreError::InUse(_))));
         load(&store, "web:1", "one")
     };
+
     fs::write(sandbox.store_path().join("tmp/17"), "half").unwrap();
     fs::create_dir_all(sandbox.store_path().join("tmp/18/etc")).unwrap();
     let store = sandbox.store();
     assert_eq!(store.resolve("web:1"), Some(digest));
     assert_eq!(store.list()[0].references, BTreeSet::from([reference("web:1")]));
     sandbox.assert_tidy();
+
     drop(store);
     fs::write(sandbox.store_path().join("index.json"), "{\"version\":1,\"im").unwrap();
     let error = ImageStore::open(&sandbox.store_path()).unwrap_err();
@@ -193,12 +209,13 @@ fn a_restart_finds_what_was_there_and_no_half_things() {
     assert!(matches!(ImageStore::open(&sandbox.store_path()), Err(StoreError::Index { .. })));
 }
 
-/// After a power failure, files of a layer may be empty; blobs were synced.
+/// After a power failure, the files of an unpacked layer may be empty. The blobs were synced and are intact.
 #[test]
-fn layers_from_before_a_reboot_are_unpacked_again() {
+fn layers_are_unpacked_again_after_reboot() {
     if !is_root() {
         return;
     }
+
     let sandbox = Sandbox::new();
     let digest = {
         let store = sandbox.store();
@@ -211,6 +228,7 @@ fn layers_from_before_a_reboot_are_unpacked_again() {
         assert_eq!(sandbox.layers().len(), 2);
         drop(store);
     }
+
     fs::write(sandbox.store_path().join("layers.boot"), "another boot").unwrap();
     let store = sandbox.store();
     assert_eq!(sandbox.layers().len(), 0);
@@ -220,10 +238,11 @@ fn layers_from_before_a_reboot_are_unpacked_again() {
 }
 
 #[test]
-fn pruning_takes_what_nobody_needs_and_nothing_else() {
+fn prune_removes_only_unused_data() {
     if !is_root() {
         return;
     }
+
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let kept = load(&store, "web:1", "one");
@@ -234,7 +253,8 @@ fn pruning_takes_what_nobody_needs_and_nothing_else() {
     }
     store.untag(&reference("web:2")).unwrap();
     store.remove(&gone).unwrap();
-    // Half fetched: its manifest is here, a layer is, the configuration is not.
+
+    // Add a partly fetched image, which has its manifest and layers but no configuration.
     let other = Sandbox::new();
     let peer = other.store();
     let half = load(&peer, "next", "half");
@@ -266,15 +286,17 @@ fn many_threads_load_and_unpack_one_image() {
     if !is_root() {
         return;
     }
+
     let sandbox = Sandbox::new();
     let store = Arc::new(sandbox.store_with(Limits::default()));
+
     thread::scope(|scope| {
         let threads: Vec<_> = (0..8)
             .map(|number| {
                 let store = &store;
                 scope.spawn(move || {
                     let digest = load(store, &format!("web:{number}"), "same");
-                    // Who holds it does not wait for who does not.
+                    // Held and unheld images use different locks, so they are unpacked concurrently.
                     let _held = (number % 2 == 0).then(|| ImageHold::new(store, digest));
                     store.unpack(&digest).unwrap()
                 })
@@ -283,20 +305,22 @@ fn many_threads_load_and_unpack_one_image() {
         let results: BTreeSet<_> = threads.into_iter().map(|thread| thread.join().unwrap()).collect();
         assert_eq!(results.len(), 1);
     });
+
     assert_eq!(store.list()[0].references.len(), 8);
     sandbox.assert_tidy();
 }
 
-/// A blob can be read while it comes, by whoever knows its digest; when it is whole it is an ordinary blob, and when
-/// its writer gave up, its readers know.
+/// A shared blob is readable while it is being written. It becomes an ordinary blob when it is committed, and its
+/// readers notice if the writer is dropped.
 #[test]
-fn a_blob_that_grows_is_read_as_far_as_it_has_come() {
+fn unfinished_blob_is_readable() {
     use std::os::unix::fs::FileExt;
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let digest = Digest::of(b"0123456789");
+
     let mut writer = store.writer(digest, 10).unwrap();
-    assert!(store.open_unfinished(&digest).is_none(), "only what is shared");
+    assert!(store.open_unfinished(&digest).is_none(), "only shared blobs are readable");
     writer.share().unwrap();
     writer.write_all(b"0123").unwrap();
     let unfinished = store.open_unfinished(&digest).unwrap();
@@ -304,10 +328,12 @@ fn a_blob_that_grows_is_read_as_far_as_it_has_come() {
     let mut there = [0; 4];
     unfinished.file.read_exact_at(&mut there, 0).unwrap();
     assert_eq!(&there, b"0123");
-    // A second writer of the same blob does not take its place.
+
+    // A second writer for the same blob does not replace the first writer.
     let mut second = store.writer(digest, 10).unwrap();
     second.share().unwrap();
     drop(second);
+
     writer.write_all(b"456789").unwrap();
     assert_eq!(*store.open_unfinished(&digest).unwrap().written.borrow(), 10);
     writer.commit().unwrap();
@@ -316,6 +342,7 @@ fn a_blob_that_grows_is_read_as_far_as_it_has_come() {
     let mut there = [0; 10];
     unfinished.file.read_exact_at(&mut there, 0).unwrap();
     assert_eq!(&there, b"0123456789");
+
     let mut given_up = store.writer(Digest::of(b"x"), 1).unwrap();
     given_up.share().unwrap();
     let unfinished = store.open_unfinished(&Digest::of(b"x")).unwrap();
@@ -324,27 +351,29 @@ fn a_blob_that_grows_is_read_as_far_as_it_has_come() {
     sandbox.assert_tidy();
 }
 
-/// While a task runs or a fetch goes on, nothing of its image is pruned, whoever asks for it.
+/// The image of a running task or of a fetch in progress must never be pruned.
 #[test]
-fn what_is_held_is_not_pruned() {
+fn held_image_is_not_pruned() {
     let sandbox = Sandbox::new();
     let store = Arc::new(sandbox.store());
     let digest = load(&store, "web:1", "one");
     store.untag(&reference("web:1")).unwrap();
+
     let held = [ImageHold::new(&store, digest), ImageHold::new(&store, digest)];
-    for one in held {
+    for hold in held {
         assert_eq!(store.prune(&BTreeSet::new()).unwrap(), shoal_images::Pruned::default());
-        drop(one);
+        drop(hold);
     }
     assert_eq!(store.prune(&BTreeSet::new()).unwrap().images, [digest]);
 }
 
-/// Pruning goes on while a client is still sending.
+/// A reader that prunes the store, to check that pruning works while a client is still uploading.
 struct Pruning(Arc<ImageStore>);
 
 impl Read for Pruning {
     fn read(&mut self, _: &mut [u8]) -> std::io::Result<usize> {
-        let (store, (sender, done)) = (Arc::clone(&self.0), mpsc::channel());
+        let store = Arc::clone(&self.0);
+        let (sender, done) = mpsc::channel();
         thread::spawn(move || sender.send(store.prune(&BTreeSet::new()).is_ok()));
         assert!(done.recv_timeout(Duration::from_secs(60)).unwrap());
         Ok(0)
@@ -352,7 +381,7 @@ impl Read for Pruning {
 }
 
 #[test]
-fn an_archive_that_comes_slowly_holds_up_nobody() {
+fn slow_upload_does_not_block_prune() {
     let sandbox = Sandbox::new();
     let store = Arc::new(sandbox.store());
     let archive = TestImage::plain().docker_save(&["web"]);
@@ -361,31 +390,35 @@ fn an_archive_that_comes_slowly_holds_up_nobody() {
 }
 
 #[test]
-fn what_the_disk_has_changed_is_missing_and_comes_again() {
+fn corrupt_blob_is_reported_as_missing() {
     if !is_root() {
         return;
     }
+
     let sandbox = Sandbox::new();
     let store = sandbox.store();
     let archive = TestImage::plain().docker_save(&["web"]);
     let digest = store.load(&archive[..]).unwrap()[0].digest;
     let image = store.image(&digest).unwrap();
+
     for damaged in [image.layers[1].blob.digest, image.config_digest, digest] {
         let path = sandbox.store_path().join("blobs/sha256").join(damaged.hex());
         let mut bytes = fs::read(&path).unwrap();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         fs::write(&path, bytes).unwrap();
+
         assert!(store.unpack(&digest).is_err());
         let missing: Vec<Digest> = store.missing(&digest).unwrap().iter().map(|blob| blob.digest).collect();
         assert_eq!(missing, [damaged]);
+
         store.load(&archive[..]).unwrap();
         store.unpack(&digest).unwrap();
     }
     sandbox.assert_tidy();
 }
 
-/// A file system of a few megabytes, gone with the test.
+/// A small tmpfs that is unmounted at the end of the test.
 struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
@@ -405,13 +438,14 @@ impl Drop for SmallDisk {
     }
 }
 
-/// The disk is full at every stage: while an archive is loaded, a blob is fetched, a layer is unpacked. Each says so,
-/// registers nothing by halves, gives back what it took, and works once there is room.
+/// Fills the disk during loading, fetching and unpacking. Each operation must report the error, register nothing,
+/// free its temporary files, and succeed once there is space again.
 #[test]
-fn a_full_disk_leaves_nothing_half_registered() {
+fn full_disk_leaves_the_store_consistent() {
     if !is_root() {
         return;
     }
+
     let disk = SmallDisk::new(4 << 20);
     let root = disk.0.path().join("store");
     let store = ImageStore::open(&root).unwrap();
@@ -422,38 +456,45 @@ fn a_full_disk_leaves_nothing_half_registered() {
             texts.push(error.to_string());
             cause = error.source();
         }
-        texts.last().is_some_and(|text| text.contains("No space left")).then_some(()).ok_or(texts)
+        if texts.last().is_some_and(|text| text.contains("No space left")) { Ok(()) } else { Err(texts) }
     };
     let names = |below: &str| fs::read_dir(root.join(below)).unwrap().count();
-    // Bytes that gzip cannot make smaller.
+
+    // This data is incompressible.
     let noise: Vec<u8> = (0..3_000_000u32)
         .map(|number| (number.wrapping_mul(2_654_435_761) >> 11) as u8 ^ (number >> 7) as u8)
         .collect();
     let image = TestImage::new([Tar::new().file("noise", &noise).end()]);
     let filler = root.parent().unwrap().join("filler");
     fs::write(&filler, vec![1; 2 << 20]).unwrap();
+
     // Loading.
     is_full(&store.load(&image.docker_save(&["web:1"])[..]).unwrap_err()).unwrap();
     assert_eq!((names("tmp"), names("blobs/sha256"), store.list().len()), (0, 0, 0));
+
     // Fetching.
     let mut writer = store.writer(Digest::of(&noise), noise.len() as u64).unwrap();
     assert_eq!(writer.write_all(&noise).unwrap_err().kind(), std::io::ErrorKind::StorageFull);
     drop(writer);
     assert_eq!(names("tmp"), 0);
-    // Unpacking: the blob fits, the same bytes again do not.
+
+    // Unpacking: the blob fits, but its unpacked copy does not.
     fs::remove_file(&filler).unwrap();
     let digest = store.load(&image.docker_save(&["web:1"])[..]).unwrap()[0].digest;
     is_full(&store.unpack(&digest).unwrap_err()).unwrap();
     assert_eq!((names("tmp"), names("layers")), (0, 0));
-    assert!(store.image(&digest).is_ok(), "the image itself is as it was");
-    // The index: it stays as it was when there is no room for the next.
+    assert!(store.image(&digest).is_ok(), "the image must still be complete");
+
+    // Tagging: the index stays unchanged if the new version cannot be written.
     fs::write(&filler, vec![1; 4 << 20]).unwrap_err();
     is_full(&store.tag(&digest, reference("web:2")).unwrap_err()).unwrap();
     assert_eq!(store.resolve("web:2"), None);
+
     fs::remove_file(&filler).unwrap();
     drop(store);
     let store = ImageStore::open(&root).unwrap();
     assert_eq!((store.resolve("web:1"), store.resolve("web:2")), (Some(digest), None));
+
     drop(store);
     nix::mount::mount(
         None::<&str>,

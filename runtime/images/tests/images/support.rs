@@ -1,4 +1,4 @@
-//! Sandboxes, tars with entries that no tool would write, and archives in all layouts.
+//! Provides temporary stores, a builder for arbitrary tar files, and test images in every archive layout.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,7 @@ use shoal_images::{Digest, ImageStore, Limits};
 use tar::{EntryType, Header};
 use tempfile::TempDir;
 
-/// A directory with a store in it, and files beside it that nothing may touch.
+/// A temporary directory with a store, and a canary file outside the store that must never change.
 pub(crate) struct Sandbox {
     root: TempDir,
 }
@@ -56,7 +56,7 @@ impl Sandbox {
         self.names("store/blobs/sha256")
     }
 
-    /// Nothing unfinished is left, and nothing beside the store was touched.
+    /// Asserts that no temporary files remain and that nothing outside the store was modified.
     pub(crate) fn assert_tidy(&self) {
         assert_eq!(self.names("store/tmp"), [""; 0]);
         assert_eq!(self.names(""), ["outside", "store"]);
@@ -66,7 +66,7 @@ impl Sandbox {
         assert!(self.names("store").iter().all(|name| known.contains(&name.as_str())), "{:?}", self.names("store"));
     }
 
-    /// As [`Sandbox::assert_tidy`], and the store holds nothing at all.
+    /// Like [`Sandbox::assert_tidy`], and also asserts that the store has no blobs or layers.
     pub(crate) fn assert_empty(&self) {
         self.assert_tidy();
         assert_eq!(self.blobs(), [""; 0]);
@@ -74,17 +74,18 @@ impl Sandbox {
     }
 }
 
-/// Says whether the test may run: unpacking needs root.
+/// Returns `true` if the test runs as root, which unpacking requires. Otherwise the test is skipped, or fails in CI.
 pub(crate) fn is_root() -> bool {
     if nix::unistd::geteuid().is_root() {
         return true;
     }
+
     assert!(std::env::var_os("CI").is_none(), "this test needs root, and CI must not skip it");
     println!("skipped: unpacking layers needs root");
     false
 }
 
-/// A tar that may hold anything.
+/// A tar builder that also accepts invalid and malicious entries.
 #[derive(Clone, Default)]
 pub(crate) struct Tar {
     bytes: Vec<u8>,
@@ -110,11 +111,13 @@ impl Tar {
         header.set_gid(0);
         header.set_mtime(1_000_000);
         header.set_size(body.len() as u64);
-        // The crate refuses paths that attackers use.
+
+        // Write the fields directly, because the `tar` crate rejects unsafe paths.
         header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
         header.as_old_mut().linkname[..link.len()].copy_from_slice(link.as_bytes());
         change(&mut header);
         header.set_cksum();
+
         self.bytes.extend_from_slice(header.as_bytes());
         self.bytes.extend_from_slice(body);
         self.bytes.resize(self.bytes.len().next_multiple_of(512), 0);
@@ -143,6 +146,7 @@ impl Tar {
         while length != length.to_string().len() + key.len() + value.len() + 3 {
             length = length.to_string().len() + key.len() + value.len() + 3;
         }
+
         let mut record = format!("{length} {key}=").into_bytes();
         record.extend_from_slice(value);
         record.push(b'\n');
@@ -155,7 +159,7 @@ impl Tar {
     }
 }
 
-/// Says whether a program is there; in CI it must be.
+/// Returns `true` if a program is installed. Otherwise the test is skipped, or fails in CI.
 pub(crate) fn has(program: &str) -> bool {
     let found = std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).is_file()));
@@ -172,9 +176,9 @@ pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-/// Layers and a configuration, to be packed in one of the layouts.
+/// An image that can be written in any of the archive layouts.
 pub(crate) struct TestImage {
-    /// Uncompressed tars, the lowest first.
+    /// Uncompressed tars, lowest first.
     pub(crate) layers: Vec<Vec<u8>>,
     pub(crate) architecture: &'static str,
 }
@@ -188,7 +192,7 @@ impl TestImage {
         Self { layers: layers.into_iter().collect(), architecture: host_architecture() }
     }
 
-    /// Two small layers.
+    /// Returns an image with two small layers.
     pub(crate) fn plain() -> Self {
         Self::new([
             Tar::new().directory("etc/", 0o755).file("etc/motd", "hello\n").end(),
@@ -207,11 +211,12 @@ impl TestImage {
         .unwrap()
     }
 
-    /// The archive of `docker save` before version 25. A layer that comes twice is a link, as there.
+    /// Returns an archive as `docker save` wrote it before version 25, with symbolic links for repeated layers.
     pub(crate) fn docker_save(&self, tags: &[&str]) -> Vec<u8> {
         let config = self.config();
         let config_name = format!("{}.json", Digest::of(&config).hex());
         let mut tar = Tar::new().file(&config_name, &config);
+
         let mut paths = Vec::new();
         let mut seen = BTreeMap::new();
         for (number, layer) in self.layers.iter().enumerate() {
@@ -225,6 +230,7 @@ impl TestImage {
             seen.entry(layer.clone()).or_insert_with(|| path.clone());
             paths.push(path);
         }
+
         let manifest = json!([{ "Config": config_name, "RepoTags": tags, "Layers": paths }]);
         tar.file("manifest.json", manifest.to_string()).file("repositories", "{}").end()
     }
@@ -240,13 +246,14 @@ impl TestImage {
             })).collect::<Vec<_>>(),
         });
         let manifest = manifest.to_string().into_bytes();
+
         let mut blobs = layers;
         blobs.push(config);
         blobs.push(manifest.clone());
         (blobs, manifest)
     }
 
-    /// An OCI layout with gzipped layers and the given annotations on its one manifest.
+    /// Returns an OCI layout with gzipped layers and the given annotations on its manifest.
     pub(crate) fn oci(&self, annotations: &serde_json::Value) -> Vec<u8> {
         let (blobs, manifest) = self.blobs(gzip, "application/vnd.oci.image.layer.v1.tar+gzip");
         let index = json!({ "schemaVersion": 2, "manifests": [{
@@ -256,13 +263,13 @@ impl TestImage {
         layout(&blobs, &index)
     }
 
-    /// The manifest and all blobs of this image with plain layers.
+    /// Returns all blobs and the manifest of this image, with uncompressed layers.
     pub(crate) fn plain_blobs(&self) -> (Vec<Vec<u8>>, Vec<u8>) {
         self.blobs(<[u8]>::to_vec, "application/vnd.oci.image.layer.v1.tar")
     }
 }
 
-/// An OCI layout of these blobs.
+/// Returns an OCI layout that contains these blobs.
 pub(crate) fn layout(blobs: &[Vec<u8>], index: &serde_json::Value) -> Vec<u8> {
     let mut tar =
         Tar::new().file("./oci-layout", r#"{"imageLayoutVersion":"1.0.0"}"#).directory("blobs/sha256/", 0o755);

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use shoal_images::registry::{Login, Pulled, Registries, RegistryConfig, RegistryError};
 
-use super::{Asked, FakeRegistry, Published, answer, quiet, registries, whole};
+use super::{FakeRegistry, Published, Request, quiet, registries, response, whole};
 use crate::support::Sandbox;
 
 /// The `Authorization` header for [`login`].
@@ -21,24 +21,29 @@ async fn pull_as(login: &Login, registry: &FakeRegistry) -> Result<Pulled, Regis
     registries().pull(&store, &registry.name("web:1").parse().unwrap(), Some(login), &quiet()).await
 }
 
-fn path(request: &Asked) -> &str {
+fn path(request: &Request) -> &str {
     request.line.split_once(' ').unwrap().1
 }
 
-fn has_authorization(request: &Asked, value: &str) -> bool {
+fn has_authorization(request: &Request, value: &str) -> bool {
     request.authorization.as_deref() == Some(value)
 }
 
 fn redirect(location: &str) -> Vec<u8> {
-    answer("307 Temporary Redirect", &format!("location: {location}\r\n"), 0, b"")
+    response("307 Temporary Redirect", &format!("location: {location}\r\n"), 0, b"")
 }
 
 fn basic_challenge() -> Vec<u8> {
-    answer("401 Unauthorized", "www-authenticate: Basic realm=\"test\"\r\n", 0, b"")
+    response("401 Unauthorized", "www-authenticate: Basic realm=\"test\"\r\n", 0, b"")
 }
 
 fn bearer_challenge(token_service: SocketAddr) -> Vec<u8> {
-    answer("401 Unauthorized", &format!("www-authenticate: Bearer realm=\"http://{token_service}/token\"\r\n"), 0, b"")
+    response(
+        "401 Unauthorized",
+        &format!("www-authenticate: Bearer realm=\"http://{token_service}/token\"\r\n"),
+        0,
+        b"",
+    )
 }
 
 /// Starts a registry that requires [`login`] and then redirects every request to the same path under `base`.
@@ -58,7 +63,7 @@ fn registry_with_moved_token_service(location: String) -> FakeRegistry {
     FakeRegistry::start(move |address, request, _| match path(request) {
         "/moved" => whole(br#"{"token":"abc"}"#),
         path if path.starts_with("/token") => redirect(&location),
-        _ if has_authorization(request, "Bearer abc") => image.answer(request),
+        _ if has_authorization(request, "Bearer abc") => image.response(request),
         _ => bearer_challenge(address),
     })
 }
@@ -77,7 +82,7 @@ async fn second_hop_gets_no_login() {
     let image = Published::new();
     let storage = FakeRegistry::start(move |_, request, _| match path(request).strip_prefix("/hop") {
         Some(rest) => redirect(rest),
-        None => image.answer(request),
+        None => image.response(request),
     });
     let registry = redirecting_registry(format!("http://{}/hop", storage.address));
 
@@ -88,7 +93,7 @@ async fn second_hop_gets_no_login() {
 #[tokio::test]
 async fn foreign_challenge_is_answered_anonymously() {
     let image = Published::new();
-    let cdn = FakeRegistry::start(move |_, request, _| image.answer(request));
+    let cdn = FakeRegistry::start(move |_, request, _| image.response(request));
     let tokens = FakeRegistry::start(|_, _, _| whole(br#"{"token":"public"}"#));
     let storage = FakeRegistry::start(move |_, request, _| {
         if has_authorization(request, "Bearer public") {
@@ -167,7 +172,7 @@ async fn same_origin_redirect_keeps_the_login() {
 #[tokio::test]
 async fn user_info_in_location_is_ignored() {
     let image = Published::new();
-    let storage = FakeRegistry::start(move |_, request, _| image.answer(request));
+    let storage = FakeRegistry::start(move |_, request, _| image.response(request));
     let registry = redirecting_registry(format!("http://user:password@{}", storage.address));
 
     pull_as(&login(), &registry).await.unwrap();
@@ -178,7 +183,7 @@ async fn user_info_in_location_is_ignored() {
 async fn redirect_keeps_range_and_accept() {
     let image = Published::new();
     let storage = FakeRegistry::start(move |_, request, earlier| {
-        let mut response = image.answer(request);
+        let mut response = image.response(request);
         if image.is_layer(request) && earlier == 0 {
             response.truncate(response.len() / 2);
         }
@@ -215,7 +220,7 @@ async fn at_most_ten_redirects_are_followed() {
 #[tokio::test]
 async fn error_does_not_repeat_the_password() {
     let body = br#"{"errors":[{"message":"wrong password geheim"}]}"#;
-    let registry = FakeRegistry::start(|_, _, _| answer("401 Unauthorized", "", body.len(), body));
+    let registry = FakeRegistry::start(|_, _, _| response("401 Unauthorized", "", body.len(), body));
 
     let error = pull_as(&login(), &registry).await.unwrap_err();
     assert!(matches!(error, RegistryError::Denied { .. }) && !error.to_string().contains("geheim"), "{error}");
@@ -226,7 +231,7 @@ async fn mirror_gets_no_login_of_the_registry() {
     let image = Published::new();
     let tokens = FakeRegistry::start(|_, _, _| whole(br#"{"token":"public"}"#));
     let mirror = FakeRegistry::start(move |_, request, _| match request.authorization {
-        Some(_) => image.answer(request),
+        Some(_) => image.response(request),
         None => bearer_challenge(tokens.address),
     });
 
