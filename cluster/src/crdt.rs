@@ -1,7 +1,8 @@
-//! The replicated types that the planes are built of: dots, contexts, version vectors, multi-value registers.
+//! Conflict-free replicated data types: dots, contexts, version vectors and multi-value registers.
 //!
-//! Built on the `Dot` and `VClock` of the `crdts` crate. Its `Map` is not used: an operation applied out of order
-//! loses data there, removals take no dot, and its encoding is not canonical. See `docs/protocol.md#intent`.
+//! These types build on `Dot` and `VClock` from the `crdts` crate. That crate's `Map` is not used, because it loses
+//! data when operations arrive out of order, its removals have no dot, and its encoding is not canonical. See
+//! `docs/internals/protocol.md#intent`.
 
 mod dot;
 mod register;

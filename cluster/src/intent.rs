@@ -1,8 +1,11 @@
-//! Intent: what operators want, one register per key, replicated to every node.
+//! Intent is the desired state of the cluster, replicated to every node.
 //!
-//! Input: local writes, and entries and ranges from other nodes. Output: the services and blocks that count, and a
-//! digest that is alike on all nodes with the same entries. A pushed entry may come in any order; a range vouches for
-//! all writes in it, so that overwritten ones leave no holes. See `docs/protocol.md#intent`.
+//! Each object is stored in a multi-value register under a [`Key`]. [`Intent`] merges local writes with the entries
+//! and ranges that other nodes send, and serves the winning value of each register. Nodes that have the same entries
+//! compute the same digest.
+//!
+//! Single entries may arrive in any order. A range covers all writes of one actor between two counters, so writes
+//! that have since been overwritten leave no gaps in the version vector. See `docs/internals/protocol.md#intent`.
 
 pub mod conflict;
 pub mod format;
@@ -43,46 +46,47 @@ use crate::name::Name;
 use crate::signer::{AuthorProof, Signer};
 use crate::wire::{self, extension};
 
-/// What became of an entry from another node.
+/// The result of merging an entry from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Learned {
-    /// It was not known and is now: make it durable and pass it on.
+    /// The entry is new. The caller must store it and forward it.
     New,
-    /// It was known, or is overwritten already.
+    /// The entry was already known or has been overwritten.
     Known,
-    /// It was not taken, with the reason. Nothing was changed.
+    /// The entry was rejected for the given reason. Nothing was changed.
     Refused(&'static str),
 }
 
-/// The intent plane of one node.
+/// One node's replica of the desired state.
 #[derive(Clone, Debug)]
 pub struct Intent {
     actor: Actor,
     signer: Arc<dyn Signer>,
     registers: BTreeMap<Key, Register>,
     role_log: RoleLog,
-    /// Whether a member is up that could not decode the proof of a seat, so that no such write may be passed on.
+    /// Whether a member is up that cannot decode [`AuthorProof::Manager`]. While that is so, entries with such a proof
+    /// are rejected, so that they are not forwarded to that member.
     pub(crate) has_older_members: bool,
-    /// The writes that do not count, the latest first.
-    aside: BTreeMap<Key, Vec<Version>>,
-    /// The tombstones that are overwritten.
+    /// The revoked writes of each key, newest first.
+    revoked: BTreeMap<Key, Vec<Version>>,
+    /// Tombstones that have been overwritten.
     superseded: BTreeMap<Key, Register>,
-    /// The services that are served for a moment more by a write that does not count.
+    /// Services whose only write was revoked. They are still served until repair has restored the previous version.
     held_over: BTreeSet<Key>,
-    /// Whose writes a revocation has set aside lately.
+    /// The nodes whose writes were revoked since the last call of [`Self::take_overruled`].
     overruled: BTreeSet<NodeId>,
-    /// Where each actor's surviving writes are, by counter.
+    /// The key of each surviving write, by actor and counter.
     dots: BTreeMap<(Actor, u64), Key>,
     vector: Vector,
     served: Served,
     conflicted: Conflicted,
     tombstones: Tombstones,
-    /// What was removed by tombstones that are forgotten, and more: all before by the same actors.
+    /// Covers the garbage-collected tombstones, the writes that they removed, and all earlier writes of those actors.
     collected: Context,
     sum: VersionSum,
     bytes: usize,
     changes: u64,
-    /// The changes of specs and volumes, of blocks, and of verdicts.
+    /// Change counters for parts of the state, so that readers can skip work when their part is unchanged.
     spec_changes: u64,
     block_changes: u64,
     verdict_changes: u64,
@@ -90,7 +94,7 @@ pub struct Intent {
 }
 
 impl Intent {
-    /// Makes an empty plane in which `actor` is this node, for which `signer` signs.
+    /// Creates an empty replica. Local writes are made as `actor` and signed by `signer`.
     pub fn new(actor: Actor, signer: Arc<dyn Signer>) -> Self {
         Self {
             actor,
@@ -98,7 +102,7 @@ impl Intent {
             registers: BTreeMap::new(),
             role_log: RoleLog::default(),
             has_older_members: false,
-            aside: BTreeMap::new(),
+            revoked: BTreeMap::new(),
             superseded: BTreeMap::new(),
             held_over: BTreeSet::new(),
             overruled: BTreeSet::new(),
@@ -118,84 +122,82 @@ impl Intent {
         }
     }
 
-    /// Returns every service that counts, in order of name.
+    /// Returns all services, sorted by name.
     pub fn services(&self) -> impl Iterator<Item = &Service> {
         self.served.services().map(AsRef::as_ref)
     }
 
-    /// Returns the same to keep: none is copied.
+    /// Like [`Self::services`], but returns shared pointers that the caller can keep without copying the services.
     pub(crate) fn shared_services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.served.services()
     }
 
-    /// Returns how many services count.
     pub fn service_count(&self) -> usize {
         self.served.service_count()
     }
 
-    /// Returns the service with this id.
     pub fn service(&self, id: &ServiceId) -> Option<&Service> {
         self.served.service(id)
     }
 
-    /// Returns the service with this name, in whatever case.
+    /// Looks up a service by name, ignoring case.
     pub fn service_named(&self, name: &Name) -> Option<&Service> {
         self.served.service_named(name.folded())
     }
 
-    /// Returns every claimed IPv4 block with the node that holds it, in order of number. Of several nodes that
-    /// claimed one at the same time the one whose key hashes lowest holds it.
+    /// Returns every claimed IPv4 block and its owner, sorted by block number. If several nodes claim a block
+    /// concurrently, a manager wins over a worker, and then the node with the lowest hash wins.
     pub fn blocks(&self) -> impl Iterator<Item = (u16, NodeId)> {
         self.served.blocks()
     }
 
-    /// Returns the number of the IPv4 block that a node uses: of several that it holds, the least.
+    /// Returns the number of the IPv4 block that a node uses. A node that owns several blocks uses the lowest.
     pub fn block_of(&self, node: &NodeId) -> Option<u16> {
         self.served.block_of(node)
     }
 
-    /// Returns [`Self::block_of`] for every node that holds a block, in order of node.
+    /// Returns [`Self::block_of`] for every node that owns a block, sorted by node id.
     pub(crate) fn held_blocks(&self) -> impl Iterator<Item = (NodeId, u16)> {
         self.served.held()
     }
 
-    /// Returns what operators want of nodes; nothing is there of those of which they have not said anything.
+    /// Returns the node specs. A node is listed only after an operator has changed its spec.
     pub fn nodes(&self) -> &BTreeMap<NodeId, NodeIntent> {
         self.served.nodes()
     }
 
-    /// Returns how many bytes all entries take.
+    /// Returns the approximate size of all entries in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Returns a digest of all surviving versions with a value: equal if and only if they are.
+    /// Returns a digest of all surviving versions except tombstones. Equal digests mean equal versions.
     pub fn digest(&self) -> [u8; 32] {
         self.sum.digest()
     }
 
-    /// Returns a number that grows with each change.
+    /// Returns a counter that increases with every change.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// Returns a number that grows with each change of what operators want of services and nodes, and of where volumes
-    /// live.
+    /// Returns a counter that increases when a service, node spec, volume claim, job completion, format or role
+    /// changes.
     pub fn spec_changes(&self) -> u64 {
         self.spec_changes
     }
 
-    /// Returns a number that grows with each change of who holds which block.
+    /// Returns a counter that increases when a block claim changes.
     pub fn block_changes(&self) -> u64 {
         self.block_changes
     }
 
-    /// Returns what is known here, by actor.
+    /// Returns the version vector, which lists the writes that this node knows.
     pub fn vector(&self) -> &Vector {
         &self.vector
     }
 
-    /// Returns this node as an actor.
+    /// Returns the actor that makes local writes.
     pub fn actor(&self) -> Actor {
         self.actor
     }
@@ -207,85 +209,99 @@ impl Intent {
         Dot::new(self.actor, counter.saturating_add(u64::from(!reused)))
     }
 
-    /// Skips the dots of this node up to `theirs`, since a peer claims to know writes that far: this node's disk was
-    /// set back, or the peer is broken. The next writes of this node would count as known there. Returns the counter
-    /// to make durable, if it skipped.
+    /// Advances this node's own counter to `theirs`, because a peer claims to know its writes up to there.
+    ///
+    /// This happens if this node's disk was restored from an older state, or if the peer is faulty. Without the jump,
+    /// the peer would ignore this node's next writes as already known. Returns the counter to store, if it changed.
     pub fn advance_past(&mut self, theirs: u64) -> Option<u64> {
         let own = self.vector.counter(&self.actor);
         if theirs <= own || theirs - own > CLAIM_JUMP_MAX {
             return None;
         }
+
         self.vector.advance(self.actor, own, theirs);
         self.changes += 1;
         Some(theirs)
     }
 
-    /// Writes a value, or a tombstone, over all that is known of the key, and returns the entry to make durable
-    /// and to pass on.
+    /// Writes a value, or a tombstone if `value` is `None`, that overwrites all known versions of the key. Returns the
+    /// entry, which the caller must store and forward.
     pub fn write(&mut self, wall_ms: u64, key: Key, value: Option<Vec<u8>>) -> Entry {
-        let seen = self.versions(&key).first();
+        let newest = self.versions(&key).first();
+        let stamp = newest.map_or(Stamp { wall_ms, logical: 0 }, |newest| newest.stamp.next(wall_ms));
+
+        // Overwrite revoked writes too, except those signed with the shared key. Anyone who has that key can claim any
+        // dot, including a dot that its actor has not used yet.
         let mut context = self.registers.get(&key).map(Register::context).unwrap_or_default();
-        // Under the shared key any dot may be claimed, also one that is still to be used.
-        let aside = self.aside(&key).iter().filter(|version| matches!(version.proof, AuthorProof::Manager(..)));
-        aside.take(CONTEXT_ACTORS_MAX - context.len()).for_each(|version| context.add(version.dot));
+        let revoked =
+            self.revoked_versions(&key).iter().filter(|version| matches!(version.proof, AuthorProof::Manager(..)));
+        for version in revoked.take(CONTEXT_ACTORS_MAX - context.len()) {
+            context.add(version.dot);
+        }
+
+        // A worker may overwrite only its own writes.
         let signatory = self.signatory();
         let version = Version {
             dot: self.next_dot(),
             context: if signatory.is_some() { context } else { context.only(&self.actor.node) },
-            stamp: seen.map_or(Stamp { wall_ms, logical: 0 }, |seen| seen.stamp.next(wall_ms)),
+            stamp,
             value,
             proof: AuthorProof::default(),
         };
         let entry = Entry { key, version }.signed_as(signatory, &*self.signer);
+
         self.join(entry.clone());
         self.vector.insert(entry.version.dot);
         entry
     }
 
-    /// Writes a service under its name.
     pub fn write_service(&mut self, wall_ms: u64, service: &Service) -> Entry {
         self.write(wall_ms, Key::service(&service.spec.name), Some(extension::encode(service)))
     }
 
-    /// Writes a tombstone over the service with this name.
+    /// Removes a service by writing a tombstone.
     pub fn remove_service(&mut self, wall_ms: u64, name: &Name) -> Entry {
         self.write(wall_ms, Key::service(name), None)
     }
 
-    /// Claims the IPv4 block with this number for this node.
+    /// Claims an IPv4 block for this node.
     pub fn claim_block(&mut self, wall_ms: u64, number: u16) -> Entry {
         self.write(wall_ms, Key::block(number), Some(wire::encode(&self.actor.node)))
     }
 
-    /// Takes in an entry that came alone, in any order.
+    /// Merges a single entry from another node. Entries may arrive in any order.
     pub fn learn(&mut self, entry: Entry) -> Learned {
         let dot = entry.version.dot;
         if self.vector.knows(&dot) {
             return Learned::Known;
         }
         if !self.vector.has_room(&dot) {
-            return Learned::Refused("too many entries of one author are ahead of their turn");
+            return Learned::Refused("too many entries of one author arrived out of order");
         }
         if dot.actor == self.actor {
-            return Learned::Refused("an entry claims to be this node's own");
+            return Learned::Refused("an entry names this node as its author");
         }
         if dot.counter.saturating_sub(self.vector.counter(&dot.actor)) > CLAIM_JUMP_MAX {
-            return Learned::Refused("an entry jumps too far");
+            return Learned::Refused("an entry's counter is too far ahead");
         }
         if let Err(reason) = self.admit(&entry) {
             return Learned::Refused(reason);
         }
+
         let is_barred = self.is_barred(&entry);
         if !(mutation::on(Mutation::DroppedDelta) && dot.counter.is_multiple_of(5)) {
             self.join(entry);
         }
         self.vector.insert(dot);
         self.changes += 1;
+
         if is_barred { Learned::Known } else { Learned::New }
     }
 
-    /// Takes in an entry of a node that knows the same writes and yet has other versions: whoever of the two
-    /// dropped or kept one against the rules, afterwards both have what survives of both.
+    /// Merges an entry from a node that knows the same writes as this node but holds different versions.
+    ///
+    /// One of the two nodes has wrongly dropped or kept a version. After the repair, both hold the merge of their
+    /// registers.
     pub fn repair(&mut self, entry: &Entry) -> Learned {
         if self.versions(&entry.key).contains(&entry.version) {
             return Learned::Known;
@@ -293,19 +309,23 @@ impl Intent {
         if let Err(reason) = self.admit(entry) {
             return Learned::Refused(reason);
         }
-        let (digest, dot) = (self.sum, entry.version.dot);
+
+        let digest = self.sum;
+        let dot = entry.version.dot;
         if dot.actor == self.actor {
             self.advance_past(dot.counter);
         }
+
         let is_revoked_write = self.join(entry.clone());
         self.vector.insert(dot);
         self.changes += 1;
-        // A tombstone may change no digest, and must be durable all the same.
+
+        // A new tombstone may leave the digest unchanged, but it must still be stored.
         let is_kept = is_revoked_write || self.versions(&entry.key).contains(&entry.version);
         if self.sum == digest && !is_kept { Learned::Known } else { Learned::New }
     }
 
-    /// Takes in an entry that this node made durable before: it was admitted then.
+    /// Loads an entry from this node's disk. The entry is not checked again, because it was checked before storing.
     pub fn restore(&mut self, entry: Entry) {
         let dot = entry.version.dot;
         self.join(entry);
@@ -313,18 +333,18 @@ impl Intent {
         self.changes += 1;
     }
 
-    /// Takes in what this node made durable of its vector.
+    /// Loads one counter of the version vector from this node's disk.
     pub fn restore_vector(&mut self, actor: Actor, upto: u64) {
         self.vector.advance(actor, 0, upto);
         self.changes += 1;
     }
 
-    /// Returns every surviving entry, in order of key.
+    /// Returns every surviving entry, sorted by key.
     pub fn entries(&self) -> impl Iterator<Item = Entry> {
         self.entries_from(None)
     }
 
-    /// Returns every surviving entry whose key is `from` or comes after it, in order of key.
+    /// Like [`Self::entries`], but starts at the key `from`.
     pub fn entries_from(&self, from: Option<&Key>) -> impl Iterator<Item = Entry> {
         let from = from.map_or(Bound::Unbounded, Bound::Included);
         self.registers.range((from, Bound::Unbounded)).flat_map(|(key, register)| {
@@ -332,7 +352,7 @@ impl Intent {
         })
     }
 
-    /// Returns the surviving versions of one key, latest stamp first.
+    /// Returns the surviving versions of one key, newest first.
     pub fn versions(&self, key: &Key) -> &[Version] {
         self.registers.get(key).map_or(&[], Register::versions)
     }

@@ -1,4 +1,4 @@
-//! Dots name writes; contexts name the writes that an author had seen.
+//! A dot identifies one write, and a context lists the writes that an author had seen.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -8,38 +8,37 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 
-/// An author of writes: a node in one of its epochs. A node that lost its disk starts a new epoch, so no dot is used
-/// twice.
+/// An author of writes, which is a node in one of its epochs. A node that has lost its disk starts a new epoch, so a
+/// dot is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
-    /// The node.
     pub node: NodeId,
-    /// Its epoch: which start of the node this is.
+    /// Identifies one start of the node.
     pub epoch: u64,
 }
 
-/// The id of a write: the `counter`-th of `actor`, from 1.
+/// The id of a write: its actor and a counter that starts at 1.
 pub type Dot = crdts::Dot<Actor>;
 
-/// The writes that an author had seen: all of each actor up to a counter.
+/// The writes that an author had seen, stored as the highest counter of each actor.
 ///
-/// Encoded in one way only: actors ascend, counters are not zero. Anything else does not decode.
+/// The encoding is canonical: actors are in ascending order and no counter is zero. Any other form fails to decode.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Grouped", into = "Grouped")]
 pub struct Context {
     clock: VClock<Actor>,
 }
 
-/// The encoded form: per node, its epochs and counters.
+/// The encoded form of a context, which lists the epochs and counters of each node.
 type Grouped = Vec<(NodeId, Vec<(u64, u64)>)>;
 
 impl Context {
-    /// Returns `true` if the write that `dot` names had been seen.
+    /// Returns `true` if the context includes this write.
     pub fn covers(&self, dot: &Dot) -> bool {
         self.counter(&dot.actor) >= dot.counter
     }
 
-    /// Returns the last counter seen of `actor`, 0 if none.
+    /// Returns the highest counter of `actor`, or 0 if the context has none of its writes.
     pub fn counter(&self, actor: &Actor) -> u64 {
         self.clock.get(actor)
     }
@@ -49,42 +48,43 @@ impl Context {
         self.iter().filter(|(actor, _)| actor.node == *node).collect()
     }
 
-    /// Adds one write and all before it by its actor.
+    /// Adds a write and all earlier writes of its actor.
     pub fn add(&mut self, dot: Dot) {
         self.clock.apply(dot);
     }
 
-    /// Adds all that `other` has seen.
+    /// Adds all writes in `other`.
     pub fn merge(&mut self, other: &Self) {
         self.clock.merge(other.clock.clone());
     }
 
-    /// Returns each actor with its last counter, in order.
+    /// Returns each actor with its highest counter, sorted by actor.
     pub fn iter(&self) -> impl Iterator<Item = (Actor, u64)> {
         self.clock.dots.iter().map(|(&actor, &counter)| (actor, counter))
     }
 
-    /// Returns each actor from `first` to `last` with its last counter, in order.
+    /// Like [`Self::iter`], but only for the actors from `first` to `last`.
     pub(super) fn within(&self, first: Actor, last: Actor) -> impl Iterator<Item = (Actor, u64)> {
         self.clock.dots.range(first..=last).map(|(&actor, &counter)| (actor, counter))
     }
 
-    /// Returns how many actors there are.
+    /// Returns the number of actors.
     pub fn len(&self) -> usize {
         self.clock.dots.len()
     }
 
-    /// Returns `true` if nothing had been seen.
     pub fn is_empty(&self) -> bool {
         self.clock.is_empty()
     }
 
-    /// Keeps at most `count` actors: those of the last writes in `keep`, then those of the youngest epochs. At worst,
-    /// a version that is left out comes back as a concurrent one with an older stamp.
+    /// Truncates the context to `count` actors, preferring the actors in `keep` and then the newest epochs.
+    ///
+    /// At worst, a version that is no longer covered reappears as a concurrent version with an older stamp.
     pub(super) fn cut(&mut self, count: usize, keep: &Self) {
         if self.len() <= count {
             return;
         }
+
         let mut actors: Vec<Actor> = self.clock.dots.keys().copied().collect();
         actors.sort_by_key(|actor| (keep.counter(actor) == 0, core::cmp::Reverse(actor.epoch), *actor));
         for actor in actors.drain(count..) {
@@ -106,9 +106,9 @@ impl From<Context> for Grouped {
     }
 }
 
-/// A context is not encoded in the one valid way. Nothing was changed.
+/// The encoding of a context is not canonical.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a context's actors do not ascend, or a counter is zero")]
+#[error("a context has actors out of order or a zero counter")]
 pub struct ContextError;
 
 impl TryFrom<Grouped> for Context {
@@ -130,6 +130,7 @@ impl TryFrom<Grouped> for Context {
                 dots.insert(actor, counter);
             }
         }
+
         Ok(Self { clock: VClock { dots } })
     }
 }
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_survives_its_encoded_form() {
+    fn context_round_trips() {
         let context: Context = [(actor(1, 1), 4), (actor(1, 2), 9), (actor(3, 1), 1)].into_iter().collect();
         let groups = Grouped::from(context.clone());
         assert_eq!(groups.len(), 2);
@@ -163,8 +164,10 @@ mod tests {
     }
 
     #[test]
-    fn a_context_in_any_other_form_is_refused() {
-        let (one, two) = (NodeId([1; 32]), NodeId([2; 32]));
+    fn non_canonical_context_is_rejected() {
+        let one = NodeId([1; 32]);
+        let two = NodeId([2; 32]);
+
         for bad in [
             vec![(two, vec![(1, 1)]), (one, vec![(1, 1)])],
             vec![(one, vec![(1, 1)]), (one, vec![(2, 1)])],
@@ -177,9 +180,10 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_keeps_the_writes_that_are_overwritten_now() {
+    fn cut_prefers_the_actors_to_keep() {
         let mut context: Context = (1..=9).map(|epoch| (actor(1, epoch), 1)).collect();
         let keep: Context = [(actor(1, 2), 1)].into_iter().collect();
+
         context.cut(3, &keep);
         let epochs: Vec<u64> = context.iter().map(|(actor, _)| actor.epoch).collect();
         assert_eq!(epochs, [2, 8, 9]);

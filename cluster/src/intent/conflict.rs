@@ -1,7 +1,7 @@
-//! Conflicts: objects with concurrent writes, which operators should see until someone writes again.
+//! Lists objects that were written concurrently with different values.
 //!
-//! Input: the registers that hold more than one version. Output: for each, all versions with author and stamp, the one
-//! that counts first. Pure, and alike on all nodes with the same registers.
+//! A conflict stays visible to operators until someone writes the object again. The list depends only on the
+//! registers, so nodes with the same registers report the same conflicts.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -24,46 +24,40 @@ use crate::wire::{self, extension};
 /// One object that was written concurrently.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// The key of the object.
     pub key: Key,
-    /// All versions, the one that counts first.
+    /// All versions, starting with the winner.
     pub versions: Vec<Rival>,
 }
 
 /// One of several concurrent writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rival {
-    /// Which write it is.
     pub dot: Dot,
-    /// The node on which it was written.
     pub author: NodeId,
-    /// When, by that node's hybrid clock.
+    /// The time of the write on the author's hybrid clock.
     pub stamp: Stamp,
-    /// What was written, encoded; absent if the object was removed.
+    /// The encoded value, or `None` if the write removed the object.
     pub value: Option<Vec<u8>>,
 }
 
-/// What a write says, as far as this code understands it.
+/// The decoded value of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Written {
-    /// A service.
     Service(Box<Service>),
-    /// What is wanted of a node.
     Node(NodeIntent),
-    /// Where a volume lives.
+    /// The node that holds a volume.
     Volume(NodeId),
-    /// A network.
     Network(Network),
     /// A secret or config.
     Data(Data),
     /// The object was removed.
     Nothing,
-    /// A kind that this code does not understand, or that is never shown.
+    /// A kind of object that this release does not understand or never displays.
     Unknown,
 }
 
 impl Rival {
-    /// Reads what was written to `key`.
+    /// Decodes the value according to the kind of `key`.
     pub fn written(&self, key: &Key) -> Written {
         let Some(value) = &self.value else { return Written::Nothing };
         let written = match key.kind() {
@@ -87,7 +81,7 @@ fn read<T: Extensible>(value: &[u8]) -> Option<T> {
 pub(super) struct Conflicted(BTreeSet<Key>);
 
 impl Conflicted {
-    /// Follows a change of one register.
+    /// Updates the set after a register has changed.
     pub(super) fn refresh(&mut self, key: &Key, register: &Register) {
         if is_conflict(key, register) {
             self.0.insert(key.clone());
@@ -97,37 +91,43 @@ impl Conflicted {
     }
 }
 
-/// Two versions with one value are no conflict. A block that two nodes claim settles by itself: the loser moves. Of
-/// verdicts and formats the greatest counts. A removed node is out whatever else was wanted of it. What a worker says
-/// of itself overwrites no tombstone of a manager's, but follows it.
+/// Returns `true` if a register holds concurrent versions that an operator should look at.
+///
+/// Versions with equal values never conflict. Some kinds also resolve themselves: the node that loses a block claims
+/// another block, the greatest verdict or format wins, and the removal of a node overrides all other writes to it.
 fn is_conflict(key: &Key, register: &Register) -> bool {
     if key.kind() == Some(Kind::Volume) {
         let mut nodes = volume::claims(register).map(|(_, node)| node);
         return nodes.next().is_some_and(|first| nodes.any(|node| node != first));
     }
-    let follows = key.kind() == Some(Kind::Completions);
-    let mut values =
-        register.versions().iter().map(|version| &version.value).filter(|value| value.is_some() || !follows);
+
+    // A worker cannot overwrite a manager's tombstone, so its later completions only look concurrent with it.
+    let ignores_tombstones = key.kind() == Some(Kind::Completions);
+    let values = register.versions().iter().map(|version| &version.value);
+    let mut values = values.filter(|value| value.is_some() || !ignores_tombstones);
     let differ = values.next().is_some_and(|first| values.any(|value| value != first));
-    let settled = matches!(key.kind(), Some(Kind::Block | Kind::Verdict | Kind::Format));
-    differ && !settled && !key.kind().is_some_and(Kind::is_of_trust) && !removal::settles(key, register)
+
+    let resolves_itself = matches!(key.kind(), Some(Kind::Block | Kind::Verdict | Kind::Format));
+    differ && !resolves_itself && !key.kind().is_some_and(Kind::is_trust_data) && !removal::has_removal(key, register)
 }
 
-/// Returns the versions of a register that whoever reads it is shown, the one that counts first. A removal that is
-/// older than that by `horizon` is none of them: who wrote the value may have forgotten the tombstone, as some nodes
-/// have and others have not.
+/// Returns the versions of a register that clients see, starting with the winner.
+///
+/// Tombstones that are older than the winner by `horizon` or more are left out. Some nodes may have garbage-collected
+/// such a tombstone while others still have it, and the author of the winner may be among the former.
 pub(super) fn shown(versions: &[Version], horizon: Duration) -> Vec<&Version> {
     let horizon_ms = u64::try_from(horizon.as_millis()).unwrap_or(u64::MAX);
     let mut shown: Vec<&Version> = versions.iter().collect();
     shown.sort_by_key(|version| version.value.is_none());
+
     let recent_ms = shown.first().map_or(0, |first| first.stamp.wall_ms.saturating_sub(horizon_ms));
     shown.retain(|version| version.value.is_some() || version.stamp.wall_ms > recent_ms);
     shown
 }
 
 impl Intent {
-    /// Returns every object with concurrent writes that differ, in order of key. Those of kinds that this code does
-    /// not understand are among them, removals that [are not shown](shown) after `horizon` are not.
+    /// Returns every object with differing concurrent writes, sorted by key. This includes kinds that this release
+    /// does not understand. Tombstones that are older than the winner by `horizon` or more are ignored.
     pub fn conflicts(&self, horizon: Duration) -> Vec<Conflict> {
         let conflict = |key: &Key| {
             let versions: Vec<Rival> = shown(self.versions(key), horizon).into_iter().map(Rival::from).collect();

@@ -1,4 +1,4 @@
-//! A digest of all values in a set of versions that is kept up to date in constant time per change.
+//! A digest of a set of versions that is updated in constant time per change.
 
 use crate::crdt::Version;
 use crate::hash;
@@ -27,7 +27,7 @@ impl VersionSum {
     }
 }
 
-/// Tombstones do not count: one node forgets them sooner than another.
+/// Hashes a version. Tombstones are left out, because nodes garbage-collect them at different times.
 fn hashed(key: &Key, version: &Version) -> Option<[u8; 32]> {
     version.value.as_ref()?;
     Some(hash::digest("intent-version", &[&wire::encode(key), &wire::encode(version)]))

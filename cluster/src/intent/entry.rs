@@ -1,4 +1,4 @@
-//! Entries: what nodes send each other of intent.
+//! The unit in which intent is sent and stored.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,22 +7,20 @@ use super::model::service::Service;
 use crate::crdt::Version;
 use crate::wire::extension;
 
-/// One version of one register: what nodes send each other and make durable. Relays need not understand it.
+/// One version of one register. A node can store and forward an entry without understanding its value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The key of the register.
     pub key: Key,
-    /// The version: a write with its context.
     pub version: Version,
 }
 
 impl Entry {
-    /// Returns the bytes that it takes, roughly and never too few in a message.
+    /// Returns the approximate size in bytes, which is never less than the encoded size.
     pub fn weight(&self) -> usize {
         self.version.weight() + self.key.name.len()
     }
 
-    /// Returns the service in it, if it is one that this code understands.
+    /// Decodes the value as a service. Returns `None` for other kinds, tombstones and undecodable values.
     pub fn service(&self) -> Option<Service> {
         let value = self.version.value.as_ref().filter(|_| self.key.kind == Kind::Service.number())?;
         extension::decode(value).ok().map(|(service, _)| service)

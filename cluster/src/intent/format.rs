@@ -1,7 +1,8 @@
-//! The format in force: how new a release must be to read what is written, and how far an upgrade has come.
+//! Tracks the cluster format, which is the newest data format that nodes may write.
 //!
-//! Input: the registers of kind 11, and what could not be read in full. Output: what may be written now, and which
-//! nodes hold up more. It rises and never falls: see `docs/design/0041-formats-that-grow.md`.
+//! The cluster format is stored in a register of [`Kind::Format`]. It is raised once every member can read a newer
+//! format, and it is never lowered. This module also records the values that this release cannot fully decode. See
+//! `docs/internals/design/0041-formats-that-grow.md`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -13,34 +14,34 @@ use crate::id::{NodeId, ServiceId};
 use crate::wire;
 use crate::wire::extension::FORMAT_FIRST;
 
-/// What this node knows of formats.
+/// The decoded format registers.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Formats {
     raised: Option<u16>,
     held: Option<u16>,
-    /// The keys of what counts and is not understood in full here, with the format that it takes.
+    /// The keys whose winning value this release cannot fully decode, with the format that each value needs.
     newer: BTreeMap<Key, u16>,
 }
 
-/// How far an upgrade has come.
+/// The progress of a cluster upgrade.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Upgrade {
-    /// The format in force.
+    /// The current cluster format.
     pub in_force: u16,
-    /// The newest that every member can read: the one in force next, unless it is held.
+    /// The newest format that every member can read. The cluster moves to this format unless it is held.
     pub possible: u16,
-    /// Where operators hold it.
+    /// The format at which an operator holds the cluster.
     pub held: Option<u16>,
-    /// The newest format of each member that was not removed.
+    /// The newest format that each member can read. Removed members are left out.
     pub members: BTreeMap<NodeId, u16>,
-    /// Services of which this node does not understand all, with the format that it takes: it leaves their tasks as
-    /// they are.
+    /// The services that this node cannot fully decode, with the format that each needs. This node leaves their tasks
+    /// unchanged.
     pub frozen: BTreeMap<ServiceId, u16>,
 }
 
 impl Formats {
-    /// Follows a change of the register of the format in force, or of the one that it is held at. Of concurrent writes
-    /// the greatest counts.
+    /// Updates the cluster format or the hold after its register has changed. Among concurrent writes the greatest
+    /// value wins.
     pub(super) fn refresh(&mut self, key: &Key, register: &Register) {
         let formats = register.versions().iter().filter_map(|version| wire::decode(version.value.as_ref()?).ok());
         let greatest = formats.max();
@@ -51,50 +52,50 @@ impl Formats {
         }
     }
 
-    /// Notes which format it takes to understand what counts of a register, if this code does not.
+    /// Records the format that a register's winning value needs. `None` means that this release can decode it fully.
     pub(super) fn note(&mut self, key: &Key, needs: Option<u16>) {
-        match needs {
-            Some(needs) => drop(self.newer.insert(key.clone(), needs)),
-            None => drop(self.newer.remove(key)),
+        if let Some(needs) = needs {
+            self.newer.insert(key.clone(), needs);
+        } else {
+            self.newer.remove(key);
         }
     }
 
-    /// Returns what was [noted](Self::note) of a register.
+    /// Returns the format that [`Self::note`] recorded for a key.
     pub(super) fn needed(&self, key: &Key) -> Option<u16> {
         self.newer.get(key).copied()
     }
 
-    /// Returns the keys of a kind of which something was noted.
+    /// Returns the keys of one kind whose values need a newer format.
     pub(super) fn newer(&self, kind: Kind) -> impl Iterator<Item = &Key> {
         self.newer.keys().filter(move |key| key.kind() == Some(kind))
     }
 }
 
 impl Intent {
-    /// Returns the format in force: nothing newer may be written.
+    /// Returns the cluster format. Nodes must not write values that need a newer format.
     pub fn format(&self) -> u16 {
         self.served.formats.raised.unwrap_or(FORMAT_FIRST).max(FORMAT_FIRST)
     }
 
-    /// Returns the format that it takes to understand what counts under a key, if this code does not understand all of
-    /// it.
+    /// Returns the format that the winning value of a key needs, if this release cannot fully decode that value.
     pub fn needs(&self, key: &Key) -> Option<u16> {
         self.served.formats.needed(key)
     }
 
-    /// Returns `true` if this node must leave the tasks of a service as they are, since it does not understand what is
-    /// wanted of them.
+    /// Returns `true` if this node cannot fully decode a service and must therefore leave its tasks unchanged.
     pub fn is_frozen(&self, service: &ServiceId) -> bool {
         self.served.is_frozen(service)
     }
 
-    /// Returns how far an upgrade has come among these members, of each the newest format that it can read.
+    /// Returns the progress of the upgrade. `members` holds the newest format that each member can read.
     pub fn upgrade(&self, members: BTreeMap<NodeId, u16>) -> Upgrade {
-        // Few are, and there may be thousands of services.
+        // Start from the few undecodable keys, because there may be thousands of services.
         let frozen = self.served.formats.newer(Kind::Service).filter_map(|key| {
             let service = self.served.service_named(&key.name)?;
             Some((service.id, self.needs(key)?))
         });
+
         Upgrade {
             in_force: self.format(),
             possible: members.values().copied().min().unwrap_or(FORMAT_FIRST),
@@ -104,19 +105,19 @@ impl Intent {
         }
     }
 
-    /// Puts a newer format in force.
+    /// Raises the cluster format.
     pub fn raise_format(&mut self, wall_ms: u64, to: u16) -> Entry {
         self.write(wall_ms, Key::format_raised(), Some(wire::encode(&to)))
     }
 
-    /// Holds the format in force at one, or lets go of it.
+    /// Holds the cluster format at `at`, or releases the hold if `at` is `None`.
     pub fn hold_format(&mut self, wall_ms: u64, at: Option<u16>) -> Entry {
         self.write(wall_ms, Key::format_held(), at.map(|at| wire::encode(&at)))
     }
 }
 
 impl Upgrade {
-    /// Returns the format to put in force now, if it is a newer one.
+    /// Returns the format that the cluster can move to now, if it is newer than the current format.
     pub fn next(&self) -> Option<u16> {
         let next = self.held.map_or(self.possible, |held| self.possible.min(held));
         (next > self.in_force).then_some(next)

@@ -1,4 +1,4 @@
-//! Keys: which register a write is about.
+//! The keys of registers, and the kinds of objects that they name.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -12,60 +12,55 @@ use crate::id::{self, NodeId, ObjectId, RolloutId, ServiceId};
 use crate::limits::KEY_BYTES_MAX;
 use crate::name::Name;
 
-/// Names one register. Two creations of one name meet in one register.
+/// Identifies one register. Objects that are created concurrently with the same name share a register.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Key {
-    /// What kind of object, by [`Kind::number`]. Other numbers are kept and relayed, not served.
+    /// The [`Kind::number`] of the object. Entries of unknown kinds are stored and forwarded, but not served.
     pub kind: u16,
-    /// Its name within the kind, in the one form that the kind prescribes.
+    /// The name within the kind, in the canonical form of that kind.
     pub name: String,
 }
 
-/// The kinds of objects that this code understands.
+/// The kinds of objects that this release understands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A service; the name is the service's in lower case, the value a [`super::service::Service`].
+    /// Maps a lower-case service name to a [`Service`](super::model::service::Service).
     Service,
-    /// An IPv4 block of the overlay; the name is its number, the value the node that claims it.
+    /// Maps the number of an IPv4 block of the overlay to the node that claims the block.
     Block,
-    /// Where a volume lives; the name is the volume's, the value the node that has it and wrote this.
+    /// Maps a volume name to the node that holds the volume.
     Volume,
-    /// What operators want of a node; the name is the node's id as it is shown, the value a
-    /// [`super::node::NodeIntent`].
+    /// Maps a node's short id to a [`NodeIntent`](super::model::node::NodeIntent).
     Node,
-    /// How far a rollout has come; the name is the service's id and the rollout's, the value a
-    /// [`super::update::Ruling`].
+    /// Maps a service id and a rollout id to a [`Ruling`](super::model::update::Ruling).
     Verdict,
-    /// A network; the name is its own, the value a [`super::object::Network`].
+    /// Maps a network name to a [`Network`](super::model::object::Network).
     Network,
-    /// A secret; the name is its own, the value a [`super::object::Data`].
+    /// Maps a secret name to its [`Data`](super::model::object::Data).
     Secret,
-    /// A config; the name is its own, the value a [`super::object::Data`].
+    /// Maps a config name to its [`Data`](super::model::object::Data).
     Config,
-    /// A piece of the bytes of a secret or config; the name is that one's id and a number, the value a
-    /// [`super::object::Part`].
+    /// Maps an id and a part number to a [`Part`](super::model::object::Part) of an encrypted secret or config.
     Part,
-    /// The slots of a job that did their work on a node; the name is the service's id and the node's, the value a
-    /// [`super::job::Completions`].
+    /// Maps a job's service id and a node id to the [`Completions`](super::model::job::Completions) on that node.
     Completions,
-    /// The format in force, or the one that it is held at; the name says which, the value is its number. See
-    /// [`super::format`].
+    /// Maps `raised` to the cluster format and `held` to the format at which it is held. See [`super::format`].
     Format,
-    /// What operators wrote on the shoal as a whole; the name is empty, the value [`super::verbatim::Settings`].
+    /// Maps the empty name to the cluster's [`Settings`](super::model::verbatim::Settings).
     Settings,
-    /// How a volume is mounted that is on no node; the name is the volume's, the value its options.
+    /// Maps the name of a shared volume, such as an NFS export, to its mount options.
     Share,
-    /// An act that makes or unmakes a manager; the name is a hash of it, the value a [`super::role_log::RoleChange`].
+    /// Maps the hash of a [`RoleChange`](super::trust::role_log::RoleChange) to that role change.
     RoleLog,
-    /// The root, tokens and what else managers share; the name says which, the value is a [`super::trust::Item`].
+    /// Maps a fixed name to an [`Item`](super::trust::credentials::Item), such as the root CA or a join token.
     Trust,
-    /// A node's certificate; the name is the node's id, the value a [`super::trust::Certificate`].
+    /// Maps a node id to the node's [`Certificate`](super::trust::credentials::Certificate).
     Certificate,
-    /// By which root a node's certificate is, as it says; the name is the node's id, the value the node and the root.
+    /// Maps a node id to the root CA of the certificate that the node reports to be using.
     Shown,
-    /// A key for one node; the name is the key's id and the node's, the value a [`super::keyring::Handed`].
+    /// Maps a key id and a node id to a [`Handed`](super::trust::keyring::Handed), the key sealed for that node.
     Handed,
-    /// Where the bytes of a secret or config are; the name is its id, the value a [`super::keyring::Content`].
+    /// Maps the id of a secret or config to its current [`Content`](super::trust::keyring::Content).
     Content,
 }
 
@@ -92,14 +87,14 @@ impl Kind {
         Self::Content,
     ];
 
-    /// Returns `true` if operators write registers of this kind, by their names.
+    /// Returns `true` if operators write objects of this kind directly.
     pub fn is_written_by_operators(self) -> bool {
         use Kind::{Config, Network, Node, Secret, Service, Settings, Share, Volume};
         matches!(self, Service | Node | Volume | Network | Secret | Config | Settings | Share)
     }
 
-    /// Returns `true` if registers of this kind say who is trusted, and who has which key.
-    pub fn is_of_trust(self) -> bool {
+    /// Returns `true` if this kind holds roles, credentials or encryption keys.
+    pub fn is_trust_data(self) -> bool {
         matches!(self, Self::RoleLog | Self::Trust | Self::Certificate | Self::Shown | Self::Handed | Self::Content)
     }
 
@@ -130,52 +125,46 @@ impl Kind {
 }
 
 impl Key {
-    /// Returns the key of this kind and name.
     pub fn of(kind: Kind, name: impl ToString) -> Self {
         Self { kind: kind.number(), name: name.to_string() }
     }
 
-    /// Returns the key of the service with this name.
     pub fn service(name: &Name) -> Self {
         Self { kind: Kind::Service.number(), name: name.folded().to_string() }
     }
 
-    /// Returns the key of the block with this number.
     pub fn block(number: u16) -> Self {
         Self { kind: Kind::Block.number(), name: format!("{number:05}") }
     }
 
-    /// Returns the key of where a volume lives.
+    /// Returns the key that records which node holds a volume.
     pub fn volume(name: &VolumeName) -> Self {
         Self { kind: Kind::Volume.number(), name: name.to_string() }
     }
 
-    /// Returns the key of what operators want of a node.
     pub fn node(node: &NodeId) -> Self {
         Self { kind: Kind::Node.number(), name: node.to_string() }
     }
 
-    /// Returns the key of the verdict on a rollout.
     pub fn verdict(service: &ServiceId, rollout: RolloutId) -> Self {
         Self { kind: Kind::Verdict.number(), name: format!("{service}.{:016x}", rollout.0) }
     }
 
-    /// Returns the key of what a node says of a job.
+    /// Returns the key that records which slots of a job a node has completed.
     pub fn completions(service: &ServiceId, node: &NodeId) -> Self {
         Self { kind: Kind::Completions.number(), name: format!("{service}.{node}") }
     }
 
-    /// Returns the key of the format in force.
+    /// Returns the key of the cluster format.
     pub fn format_raised() -> Self {
         Self { kind: Kind::Format.number(), name: "raised".to_string() }
     }
 
-    /// Returns the key of the format that the one in force is held at.
+    /// Returns the key of the format at which the cluster is held.
     pub fn format_held() -> Self {
         Self { kind: Kind::Format.number(), name: "held".to_string() }
     }
 
-    /// Returns the key of the shoal's settings.
     pub fn settings() -> Self {
         Self { kind: Kind::Settings.number(), name: String::new() }
     }
@@ -190,38 +179,40 @@ impl Key {
         Self { kind: Kind::Part.number(), name: format!("{id}.{number:03}") }
     }
 
-    /// Returns which part of which secret or config this key names, if it names one in the one valid form.
+    /// Parses a canonical [`Kind::Part`] key into the id and the part number.
     pub fn part_of(&self) -> Option<(ObjectId, u8)> {
         let (id, number) = self.name.split_once('.')?;
-        let (id, number) = (ObjectId(id::parse(id)?), number.parse().ok()?);
+        let id = ObjectId(id::parse(id)?);
+        let number = number.parse().ok()?;
         (Self::part(&id, number) == *self).then_some((id, number))
     }
 
-    /// Returns of which rollout this key names the verdict, if it names one in the one valid form.
+    /// Parses a canonical [`Kind::Verdict`] key into the service and the rollout.
     pub fn verdict_of(&self) -> Option<(ServiceId, RolloutId)> {
         let (service, rollout) = self.name.split_once('.')?;
-        let (service, rollout) = (ServiceId(id::parse(service)?), RolloutId(u64::from_str_radix(rollout, 16).ok()?));
+        let service = ServiceId(id::parse(service)?);
+        let rollout = RolloutId(u64::from_str_radix(rollout, 16).ok()?);
         (Self::verdict(&service, rollout) == *self).then_some((service, rollout))
     }
 
-    /// Returns of which job this key names what a node says, and that node as it is shown.
+    /// Parses a [`Kind::Completions`] key into the job and the node's short id.
     pub fn completions_of(&self) -> Option<(ServiceId, [u8; 16])> {
         let (service, node) = self.name.split_once('.')?;
         Some((ServiceId(id::parse(service)?), id::parse(node)?))
     }
 
-    /// Returns the kind, if this code understands it.
+    /// Returns the kind, or `None` if this release does not know it.
     pub fn kind(&self) -> Option<Kind> {
         Kind::ALL.into_iter().find(|kind| kind.number() == self.kind)
     }
 
-    /// Returns the number of the block that this key names, if it names one in the one valid form.
+    /// Parses a canonical [`Kind::Block`] key into the block number.
     pub fn block_number(&self) -> Option<u16> {
         let number = self.name.parse().ok().filter(|number| *number < BLOCK_COUNT)?;
         (Self::block(number) == *self).then_some(number)
     }
 
-    /// Returns `true` if its name is short enough.
+    /// Returns `true` if the name is within [`KEY_BYTES_MAX`].
     pub fn is_bounded(&self) -> bool {
         self.name.len() <= KEY_BYTES_MAX
     }
@@ -232,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_has_one_key_only() {
+    fn block_keys_are_canonical() {
         assert_eq!(Key::block(7).block_number(), Some(7));
         for bad in ["7", "0007", "+0007", "000007", "16384", "-0001", ""] {
             let key = Key { kind: Kind::Block.number(), name: bad.to_string() };
@@ -241,13 +232,20 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_verdicts_and_jobs_name_what_they_are_about_in_one_form_only() {
-        let (service, rollout, node) = (ServiceId([0xfe; 16]), RolloutId(0xabc), NodeId([7; 32]));
-        let (verdict, said) = (Key::verdict(&service, rollout), Key::completions(&service, &node));
+    fn verdict_and_job_keys_are_canonical() {
+        let service = ServiceId([0xfe; 16]);
+        let rollout = RolloutId(0xabc);
+        let node = NodeId([7; 32]);
+
+        let verdict = Key::verdict(&service, rollout);
+        let completions = Key::completions(&service, &node);
         assert_eq!(verdict.verdict_of(), Some((service, rollout)));
-        assert_eq!(said.completions_of(), Some((service, node.shown())));
+        assert_eq!(completions.completions_of(), Some((service, node.shown())));
+
         let upper = |key: &Key| Key { name: key.name.to_uppercase(), ..key.clone() };
-        assert_eq!((upper(&verdict).verdict_of(), upper(&said).completions_of()), (None, None));
-        assert_eq!((said.verdict_of(), verdict.completions_of()), (None, None));
+        assert_eq!(upper(&verdict).verdict_of(), None);
+        assert_eq!(upper(&completions).completions_of(), None);
+        assert_eq!(completions.verdict_of(), None);
+        assert_eq!(verdict.completions_of(), None);
     }
 }

@@ -1,6 +1,4 @@
-//! Joining: how a version gets into its register, or out of it, with every index in step.
-
-use alloc::vec::Vec;
+//! Adds versions to registers and removes them, keeping all indexes and derived state consistent.
 
 use super::key::{Key, Kind};
 use super::{Entry, Intent};
@@ -10,34 +8,49 @@ use crate::mutation::{self, Mutation};
 use crate::signer::AuthorProof;
 
 impl Intent {
-    /// Checks an entry from outside against every bound, and whether its author may write it. Its stamp may be any: no
-    /// clock keeps a write from the others.
+    /// Checks that an entry from another node is within the limits and that its author may write it.
+    ///
+    /// The stamp is deliberately not checked, so that a wrong clock cannot keep a write from replicating.
     pub(super) fn admit(&self, entry: &Entry) -> Result<(), &'static str> {
-        if entry.version.check().is_err() || !entry.key.is_bounded() || !entry.stands_alone() {
-            return Err("an entry breaks a bound");
+        if entry.version.check().is_err() || !entry.key.is_bounded() || !entry.cannot_replace_role_change() {
+            return Err("an entry is malformed or exceeds a limit");
         }
         if self.bytes.saturating_add(entry.weight()) > INTENT_BYTES_MAX {
-            return Err("the intent plane is full");
+            return Err("the intent size limit is reached");
         }
-        let forged = !mutation::on(Mutation::SignaturesIgnored) && !entry.is_vouched_for(&*self.signer);
-        let is_early = self.has_older_members && matches!(entry.version.proof, AuthorProof::Manager(..));
-        if forged || is_early { Err("an entry is by somebody who may not write it") } else { Ok(()) }
+
+        let is_forged = !mutation::on(Mutation::SignaturesIgnored) && !entry.has_valid_proof(&*self.signer);
+        let is_too_new = self.has_older_members && matches!(entry.version.proof, AuthorProof::Manager(..));
+        if is_forged || is_too_new {
+            return Err("an entry's author may not write it");
+        }
+
+        Ok(())
     }
 
-    /// Joins one version into its register, or sets it aside. Returns `true` if it did that, and it was new there.
+    /// Merges one version into its register, or stores it as a revoked write if the role log does not accept it.
+    ///
+    /// Returns `true` only if the version was newly stored as a revoked write.
     pub(super) fn join(&mut self, entry: Entry) -> bool {
-        if mutation::on(Mutation::UnknownDropped) && entry.key.kind().is_none() || self.is_barred(&entry) {
+        let is_dropped = mutation::on(Mutation::UnknownDropped) && entry.key.kind().is_none();
+        if is_dropped || self.is_barred(&entry) {
             return false;
         }
         let Entry { key, version } = entry;
         if !self.counts(&key, &version) {
             return self.revoke_write(key, version);
         }
-        let version = self.shadow_over(&key, &version).unwrap_or(version);
-        self.take_revoked(&key, |_, aside| aside.dot == version.dot || version.context.covers(&aside.dot));
-        let act = (key.kind() == Some(Kind::RoleLog)).then(|| version.clone());
+
+        // If a superseded tombstone had removed this version, restore the tombstone instead.
+        let version = self.superseded_tombstone_over(&key, &version).unwrap_or(version);
+        // Drop the revoked writes that this version replaces.
+        self.take_revoked(&key, |_, revoked| revoked.dot == version.dot || version.context.covers(&revoked.dot));
+
+        let role_change = (key.kind() == Some(Kind::RoleLog)).then(|| version.clone());
         let tombstone = version.value.is_none().then(|| version.clone());
-        let (dot, weight) = (version.dot, version.weight() + key.name.len());
+        let dot = version.dot;
+        let weight = version.weight() + key.name.len();
+
         let register = self.registers.entry(key.clone()).or_default();
         let joined = register.join(version);
         if joined.added {
@@ -45,26 +58,38 @@ impl Intent {
             self.dots.insert((dot.actor, dot.counter), key.clone());
             self.bytes += weight;
         }
-        for left in &joined.removed {
-            self.sum.remove(&key, left);
-            self.bytes -= left.weight() + key.name.len();
-            if left.dot != dot || !joined.added {
-                self.dots.remove(&(left.dot.actor, left.dot.counter));
+        for removed in &joined.removed {
+            self.sum.remove(&key, removed);
+            self.bytes -= removed.weight() + key.name.len();
+            if removed.dot != dot || !joined.added {
+                self.dots.remove(&(removed.dot.actor, removed.dot.counter));
             }
         }
-        let overwritten = tombstone.iter().filter(|it| !self.versions(&key).contains(it)).chain(&joined.removed);
-        for tombstone in overwritten.filter(|it| it.value.is_none()).cloned().collect::<Vec<_>>() {
+
+        // Keep the tombstones that lost, in case the write that overwrote them is revoked later.
+        if let Some(tombstone) = tombstone
+            && !self.versions(&key).contains(&tombstone)
+        {
             self.keep_superseded(&key, tombstone);
         }
+        for tombstone in joined.removed.iter().filter(|removed| removed.value.is_none()) {
+            self.keep_superseded(&key, tombstone.clone());
+        }
+
         if joined.added || !joined.removed.is_empty() {
             self.held_over.remove(&key);
             self.refresh(&key);
         }
-        act.iter().filter(|_| joined.added).for_each(|act| self.follow_act(&key, act));
+        if joined.added
+            && let Some(role_change) = role_change
+        {
+            self.apply_role_change(&key, &role_change);
+        }
+
         false
     }
 
-    /// Drops versions without joining others, and keeps every index in step.
+    /// Removes versions from a register without writing a tombstone.
     pub(super) fn forget(&mut self, key: &Key, versions: &[Version]) {
         let Some(register) = self.registers.get_mut(key) else { return };
         for version in versions {
@@ -73,25 +98,31 @@ impl Intent {
             self.bytes -= version.weight() + key.name.len();
             self.dots.remove(&(version.dot.actor, version.dot.counter));
         }
+
         self.refresh(key);
         if self.versions(key).is_empty() {
             self.registers.remove(key);
         }
     }
 
-    /// Updates what is derived from a register.
+    /// Updates all state that is derived from a register.
     pub(super) fn refresh(&mut self, key: &Key) {
         let empty = Register::default();
         let register = self.registers.get(key).unwrap_or(&empty);
-        let own = |version: &Version| version.dot.actor.node == self.actor.node;
-        let unheard = mutation::on(Mutation::VerdictNotJoined) && key.kind() == Some(Kind::Verdict);
-        if (!unheard || register.versions().iter().any(own)) && !self.held_over.contains(key) {
+
+        let is_own = |version: &Version| version.dot.actor.node == self.actor.node;
+        let ignores_others = mutation::on(Mutation::VerdictNotJoined) && key.kind() == Some(Kind::Verdict);
+        if (!ignores_others || register.versions().iter().any(is_own)) && !self.held_over.contains(key) {
             self.served.refresh(key, register);
         }
+
         self.conflicted.refresh(key, register);
         self.tombstones.refresh(key, register);
+
         self.changes += 1;
-        self.trust_changes += u64::from(key.kind().is_some_and(|kind| kind.is_of_trust() || kind == Kind::Part));
+        if key.kind().is_some_and(|kind| kind.is_trust_data() || kind == Kind::Part) {
+            self.trust_changes += 1;
+        }
         match key.kind() {
             Some(Kind::Service | Kind::Node | Kind::Volume | Kind::Completions | Kind::Format | Kind::RoleLog) => {
                 self.spec_changes += 1

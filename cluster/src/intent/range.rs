@@ -1,4 +1,4 @@
-//! Ranges: the unit of anti-entropy — all that survives of one actor's writes between two counters.
+//! Ranges are the unit of anti-entropy. A range holds the surviving writes of one actor between two counters.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -9,57 +9,62 @@ use super::{Entry, Intent, Learned};
 use crate::crdt::{Actor, Dot};
 use crate::limits::CLAIM_JUMP_MAX;
 
-/// All surviving writes of one actor in `after+1..=upto`, and some beyond a hole.
+/// All surviving writes of one actor in `after+1..=upto`, plus any later writes that the sender has after a gap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Range {
-    /// The actor that wrote them.
     pub actor: Actor,
-    /// The receiver knows all up to here.
+    /// The receiver already knows all writes up to this counter.
     pub after: u64,
-    /// It will know all up to here.
+    /// After merging the range, the receiver knows all writes up to this counter.
     pub upto: u64,
-    /// The survivors, in order of counter; those beyond `upto` lie behind a hole that the sender has too.
+    /// The surviving writes, sorted by counter. Entries above `upto` come after a gap that the sender has too.
     pub entries: Vec<Entry>,
-    /// Up to here a write may have been removed by a tombstone that is forgotten.
+    /// Writes up to this counter may have been removed by a tombstone that has since been garbage-collected.
     pub collected: u64,
 }
 
 impl Range {
-    /// Returns it without the claim that it is complete: its entries show who wrote them, and nothing shows what was
-    /// left out.
+    /// Drops the claim that the range is complete. Signatures prove who wrote each entry, but they cannot prove that
+    /// an untrusted sender left nothing out.
     pub fn unvouched(self) -> Self {
         Self { upto: self.after, collected: 0, ..self }
     }
 }
 
-/// What taking in a range did.
+/// The result of merging a range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeLearned {
-    /// Entries that were not known: make them durable, before the vector.
+    /// The new entries. The caller must store them before it stores the version vector.
     pub new: Vec<Entry>,
-    /// The counter up to which all writes of the actor are known now, if that grew: make it durable.
+    /// The actor's new counter in the version vector, if it advanced. The caller must store it.
     pub upto: Option<u64>,
-    /// Whether more than before is now known to be removed and forgotten: make it durable.
+    /// Whether [`Intent::collected`] changed. If so, the caller must store it.
     pub collected: bool,
-    /// Why an entry was not taken, if one was not.
+    /// The reason why the range or one of its entries was rejected.
     pub refused: Option<&'static str>,
 }
 
 impl Intent {
-    /// Returns what a node lacks of one actor's writes that knows all up to `theirs` and those in `ahead`, in at
-    /// most `bytes` bytes (at least one entry), and whether that is all.
+    /// Returns the writes of `actor` that a peer lacks, and whether the range holds all of them.
+    ///
+    /// The peer knows all writes up to the counter `theirs`, plus the counters in `ahead`. The range is limited to
+    /// `bytes`, but its first entry is included whatever its size.
     pub fn range(&self, actor: Actor, theirs: u64, ahead: &BTreeSet<u64>, bytes: usize) -> Option<(Range, bool)> {
         let own = self.vector.counter(&actor);
         let mut range = Range { actor, after: theirs, upto: own.max(theirs), entries: Vec::new(), collected: 0 };
-        let (mut used, mut complete) = (0, true);
+        let mut used = 0;
+        let mut complete = true;
+
         for (&(_, counter), key) in self.dots.range((actor, theirs.saturating_add(1))..=(actor, u64::MAX)) {
             if ahead.contains(&counter) {
                 continue;
             }
             let dot = Dot::new(actor, counter);
-            let version = self.versions(key).iter().chain(self.aside(key)).find(|version| version.dot == dot);
+            let version =
+                self.versions(key).iter().chain(self.revoked_versions(key)).find(|version| version.dot == dot);
             let Some(version) = version else { continue };
             let entry = Entry { key: key.clone(), version: version.clone() };
+
             used += entry.weight();
             if used > bytes && !range.entries.is_empty() {
                 range.upto = range.upto.min(counter - 1);
@@ -68,27 +73,30 @@ impl Intent {
             }
             range.entries.push(entry);
         }
+
         range.collected = self.collected().counter(&actor).min(range.upto);
         (range.upto > theirs || !range.entries.is_empty()).then_some((range, complete))
     }
 
-    /// Takes in a range: its entries, and then that there were no others in it. Stops before an entry that is
-    /// refused, so that it is asked for again.
+    /// Merges the entries of a range and then marks the whole range as known. The version vector stops before the
+    /// first rejected entry, so that this node requests that entry again.
     pub fn learn_range(&mut self, range: Range) -> RangeLearned {
         let mut learned = RangeLearned::default();
         if range.actor == self.actor {
             return learned;
         }
+
         let before = self.vector.counter(&range.actor);
         if range.upto.saturating_sub(before) > CLAIM_JUMP_MAX {
-            learned.refused = Some("a range jumps too far");
+            learned.refused = Some("a range ends too far ahead");
             return learned;
         }
+
         let mut upto = range.upto;
         for entry in range.entries {
             let dot = entry.version.dot;
             if dot.actor != range.actor || dot.counter <= range.after {
-                learned.refused = Some("a range holds an entry that is not in it");
+                learned.refused = Some("a range contains an entry outside its bounds");
                 return learned;
             }
             match self.learn_in_range(&entry) {
@@ -100,16 +108,20 @@ impl Intent {
                 }
             }
         }
+
         self.vector.advance(range.actor, range.after, upto.max(range.after));
         let now = self.vector.counter(&range.actor);
         learned.upto = (now > before).then_some(now);
-        self.changes += u64::from(now > before || !learned.new.is_empty());
+        if now > before || !learned.new.is_empty() {
+            self.changes += 1;
+        }
+
         let collected = [(range.actor, range.collected.min(now))].into_iter().collect();
         learned.collected = self.merge_collected(&collected);
         learned
     }
 
-    /// As [`Intent::learn`], but room among the pending dots is not needed: the range accounts for the dot.
+    /// Like [`Intent::learn`], but ignores the limit on out-of-order dots, because the range covers the dot.
     fn learn_in_range(&mut self, entry: &Entry) -> Learned {
         let dot = entry.version.dot;
         if self.vector.knows(&dot) {
@@ -118,6 +130,7 @@ impl Intent {
         if let Err(reason) = self.admit(entry) {
             return Learned::Refused(reason);
         }
+
         let is_barred = self.is_barred(entry);
         self.join(entry.clone());
         self.vector.insert(dot);

@@ -1,4 +1,4 @@
-//! What of the registers counts: the winning value of each, decoded once.
+//! Caches the decoded winning value of each register, so that readers do not decode it again.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -12,7 +12,7 @@ use super::model::node::{NodeIntent, NodeTimes};
 use super::model::object::ServedObjects;
 use super::model::service::Service;
 use super::model::service::container::VolumeName;
-use super::model::update::{Rollout, Ruling, Verdict};
+use super::model::update::{Ruling, Verdict};
 use super::model::verbatim::Settings;
 use super::model::volume;
 use super::trust::credentials::Trust;
@@ -26,35 +26,35 @@ use crate::signer::AuthorProof;
 use crate::wire::extension::FORMAT;
 use crate::wire::{self, extension};
 
-/// Services by name and id, and blocks by number.
+/// The decoded objects and their lookup indexes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Served {
     services: BTreeMap<String, Arc<Service>>,
-    /// The names under which an id is served: one, unless its author is broken or hostile.
+    /// The names under which each id is served. An id has exactly one name unless its author is faulty or malicious.
     ids: BTreeMap<ServiceId, BTreeSet<String>>,
     blocks: BTreeMap<u16, NodeId>,
-    /// The numbers of the blocks that each node holds.
+    /// The numbers of the blocks that each node owns.
     held: BTreeMap<NodeId, BTreeSet<u16>>,
     nodes: BTreeMap<NodeId, NodeIntent>,
     pub(super) node_times: Arc<BTreeMap<NodeId, NodeTimes>>,
     pub(super) removals: Removals,
     volumes: BTreeMap<VolumeName, NodeId>,
-    /// Where workers say that volumes are, or are no longer, until a manager has confirmed it.
+    /// Volume claims and releases by workers that no manager has confirmed yet.
     unconfirmed_volumes: BTreeMap<VolumeName, Option<NodeId>>,
     pub(super) objects: ServedObjects,
-    /// Each verdict with when it was raised first.
+    /// The verdict of each rollout and the time when it was first reached.
     rulings: BTreeMap<(ServiceId, RolloutId), (Ruling, Stamp)>,
-    /// What each node says of each job, by the node as it is shown, as in keys.
+    /// The completions of each job, by the short id of the node.
     completions: BTreeMap<ServiceId, BTreeMap<[u8; 16], Completions>>,
-    /// The services whose rollout has not ended.
+    /// The services whose rollout is still in progress.
     rolling: BTreeSet<ServiceId>,
-    /// Those whose rollout was taken back.
+    /// The services whose rollout was rolled back automatically.
     back: BTreeSet<ServiceId>,
     pub(super) formats: Formats,
     pub(super) trust: Arc<Trust>,
 }
 
-/// Returns `true` if a number is that of a block that can be had.
+/// Returns `true` if a block with this number exists in the address pool.
 fn in_pool(number: &u16) -> bool {
     *number < BLOCK_COUNT
 }
@@ -100,7 +100,7 @@ impl Served {
         self.rolling.iter()
     }
 
-    /// Returns `true` if the rollout of a service was taken back by a verdict.
+    /// Returns `true` if a verdict rolled the service back.
     pub(super) fn is_back(&self, service: &ServiceId) -> bool {
         self.back.contains(service)
     }
@@ -117,13 +117,13 @@ impl Served {
         self.completions.get(service).into_iter().flat_map(BTreeMap::values)
     }
 
-    /// Returns the jobs of which a node says something.
+    /// Returns the jobs for which a node has recorded completions.
     pub(super) fn completed_at(&self, node: &NodeId) -> impl Iterator<Item = ServiceId> {
         let node = node.shown();
         self.completions.iter().filter(move |(_, nodes)| nodes.contains_key(&node)).map(|(service, _)| *service)
     }
 
-    /// Follows a change of one register.
+    /// Updates the cache after a register has changed.
     pub(super) fn refresh(&mut self, key: &Key, register: &Register) {
         let needs = match key.kind() {
             Some(Kind::Service) => self.refresh_service(&key.name, register),
@@ -140,19 +140,19 @@ impl Served {
             Some(Kind::Trust | Kind::Certificate | Kind::Shown) => {
                 return Arc::make_mut(&mut self.trust).refresh(key, register);
             }
-            Some(Kind::Handed) => return self.objects.encrypted.follow_handed(key, register),
-            Some(Kind::Content) => return self.objects.encrypted.follow_content(key, register),
+            Some(Kind::Handed) => return self.objects.encrypted.refresh_handed(key, register),
+            Some(Kind::Content) => return self.objects.encrypted.refresh_content(key, register),
             Some(Kind::Share | Kind::RoleLog) | None => return,
         };
+
         self.formats.note(key, needs);
     }
 
-    /// Returns `true` if this node must leave the tasks of a service as they are, since it does not understand what is
-    /// wanted of them.
+    /// Returns `true` if this node cannot fully decode a service and must therefore leave its tasks unchanged.
     pub(super) fn is_frozen(&self, id: &ServiceId) -> bool {
         match self.service(id) {
             Some(service) => self.formats.needed(&Key::service(&service.spec.name)).is_some(),
-            // It may be one of those of which not even the id can be read.
+            // The id may belong to a service that cannot be decoded at all.
             None => self.formats.newer(Kind::Service).any(|key| !self.services.contains_key(&key.name)),
         }
     }
@@ -161,9 +161,10 @@ impl Served {
         let Some((service, node)) = key.completions_of() else { return };
         let nodes = self.completions.entry(service).or_default();
         match register.winner().and_then(|version| Completions::of(key, version)) {
-            Some(said) => nodes.insert(node, said),
+            Some(completions) => nodes.insert(node, completions),
             None => nodes.remove(&node),
         };
+
         if nodes.is_empty() {
             self.completions.remove(&service);
         }
@@ -173,33 +174,38 @@ impl Served {
         let before = self.services.get(name).map(|service| service.id);
         let needs = self.replace_service(name, register);
         let after = self.services.get(name).map(|service| service.id);
+
         for id in before.into_iter().chain(after) {
             self.refresh_rolling(&id);
         }
         needs
     }
 
-    /// Records whether the slots of a service move, and whether they went back.
+    /// Records whether a service's rollout is in progress and whether it was rolled back.
     fn refresh_rolling(&mut self, id: &ServiceId) {
         let rollout =
             self.service(id).filter(|service| !service.spec.mode.is_job()).and_then(|service| service.rollout);
-        let ruling =
-            |rollout: Rollout| self.ruling(id, rollout.id).map(|(ruling, _)| ruling.verdict).unwrap_or_default();
-        let verdict = rollout.map(ruling);
-        let (rolls, back) = (verdict.is_some_and(Verdict::is_open), verdict.is_some_and(Verdict::is_back));
-        for (services, holds) in [(&mut self.rolling, rolls), (&mut self.back, back)] {
-            if holds {
-                services.insert(*id);
-            } else {
-                services.remove(id);
-            }
+        let verdict =
+            rollout.map(|rollout| self.ruling(id, rollout.id).map(|(ruling, _)| ruling.verdict).unwrap_or_default());
+
+        if verdict.is_some_and(Verdict::is_open) {
+            self.rolling.insert(*id);
+        } else {
+            self.rolling.remove(id);
+        }
+
+        if verdict.is_some_and(Verdict::is_back) {
+            self.back.insert(*id);
+        } else {
+            self.back.remove(id);
         }
     }
 
-    /// Of concurrent verdicts the greatest counts, whoever raised it.
+    /// Among concurrent verdicts the greatest wins, regardless of its author.
     fn refresh_ruling(&mut self, key: &Key, register: &Register) {
         let rulings = register.versions().iter().filter_map(|version| Some((ruling_of(key, version)?, version.stamp)));
         let greatest = rulings.max_by_key(|(ruling, stamp)| (*ruling, core::cmp::Reverse(*stamp)));
+
         let Some(rollout) = key.verdict_of() else { return };
         match greatest {
             Some(greatest) => self.rulings.insert(rollout, greatest),
@@ -217,44 +223,51 @@ impl Served {
                 self.ids.remove(&before.id);
             }
         }
+
         let value = register.winner()?.value.as_ref()?;
         let Some((mut service, needs)) = service_of(value).filter(|(now, _)| now.spec.name.folded() == name) else {
             return Some(FORMAT + 1);
         };
+
         service.index = index(service.version, register);
         self.ids.entry(service.id).or_default().insert(String::from(name));
         self.services.insert(String::from(name), Arc::new(service));
         needs
     }
 
-    /// A node's own word counts only where it says that it has left.
+    /// A worker's write to its own register can only record that it has left. It never changes the node's spec.
     fn refresh_node(&mut self, key: &Key, register: &Register) -> Option<u16> {
         self.removals.refresh(key, register);
         let mut versions = register.versions().iter().filter(|version| version.value.is_some());
-        let winner = versions.find(|version| !is_own_word(version));
+        let winner = versions.find(|version| !is_by_worker(version));
         let Some((mut intent, needs)) = winner.and_then(|version| node_of(key, version)) else {
             self.nodes.retain(|node, _| Key::node(node) != *key);
             return None;
         };
+
         intent.index = index(intent.version, register);
         self.times_of(intent.node).updated_ms = winner?.stamp.wall_ms;
         self.nodes.insert(intent.node, intent);
         needs
     }
 
-    /// Of two claims at the same time a manager's counts, then the later, as of services: there is data behind both.
+    /// Among concurrent claims, a manager's claim wins, and then the later claim. Both nodes may hold data, so this is
+    /// treated like a conflict between two versions of a service.
     fn refresh_volume(&mut self, key: &Key, register: &Register) {
         let Ok(name) = VolumeName::new(&key.name) else { return };
-        let best = volume::claims(register).min_by_key(|(version, _)| is_own_word(version));
-        let agreed = volume::claims(register)
-            .all(|(version, node)| is_own_word(version) && Some(node) == best.map(|best| best.1));
-        if agreed && register.winner().is_some() {
-            self.unconfirmed_volumes.insert(name.clone(), best.map(|(_, node)| node));
+        let best = volume::claims(register).min_by_key(|(version, _)| is_by_worker(version));
+
+        let best_node = best.map(|(_, node)| node);
+        let workers_agree =
+            volume::claims(register).all(|(version, node)| is_by_worker(version) && Some(node) == best_node);
+        if workers_agree && register.winner().is_some() {
+            self.unconfirmed_volumes.insert(name.clone(), best_node);
         } else {
             self.unconfirmed_volumes.remove(&name);
         }
-        match best {
-            Some((_, node)) => self.volumes.insert(name, node),
+
+        match best_node {
+            Some(node) => self.volumes.insert(name, node),
             None => self.volumes.remove(&name),
         };
     }
@@ -262,9 +275,11 @@ impl Served {
     fn refresh_block(&mut self, key: &Key, register: &Register) {
         let Some(number) = key.block_number() else { return };
         let claims =
-            register.versions().iter().filter_map(|version| Some((is_own_word(version), claimant_of(version)?)));
-        let holder = claims.min_by_key(|(own, node)| (*own, hash::digest("block-claim", &[&node.0]), *node));
+            register.versions().iter().filter_map(|version| Some((is_by_worker(version), claimant_of(version)?)));
+        let holder =
+            claims.min_by_key(|(by_worker, node)| (*by_worker, hash::digest("block-claim", &[&node.0]), *node));
         let holder = holder.map(|(_, node)| node);
+
         let before = match holder {
             Some(node) => self.blocks.insert(number, node),
             None => self.blocks.remove(&number),
@@ -277,6 +292,7 @@ impl Served {
                 self.held.remove(&before);
             }
         }
+
         if let Some(node) = holder {
             self.held.entry(node).or_default().insert(number);
             let claim = register.versions().iter().find(|version| version.dot.actor.node == node);
@@ -289,33 +305,34 @@ impl Served {
     }
 }
 
-/// Returns what a version wants of a node; none if it is a tombstone, of another node than the key's, or nothing that
-/// an operator could have declared.
+/// Decodes a node spec, along with the newer format that it needs, if any. Returns `None` for a tombstone, an invalid
+/// spec, or a spec of a node that does not match the key.
 pub(super) fn node_of(key: &Key, version: &Version) -> Option<(NodeIntent, Option<u16>)> {
-    let read = extension::decode::<NodeIntent>(version.value.as_ref()?).ok()?;
-    (Key::node(&read.0.node) == *key && read.0.spec.check().is_ok()).then_some(read)
+    let (intent, needs) = extension::decode::<NodeIntent>(version.value.as_ref()?).ok()?;
+    let is_valid = Key::node(&intent.node) == *key && intent.spec.check().is_ok();
+    is_valid.then_some((intent, needs))
 }
 
-/// Returns a service as far as this code understands it; none if it cannot be read, or is one that no operator of this
-/// release could have declared.
+/// Decodes a service as far as this release understands it, along with the newer format that it needs, if any. Returns
+/// `None` if the value cannot be decoded or this release considers it invalid.
 fn service_of(value: &[u8]) -> Option<(Service, Option<u16>)> {
-    let read = extension::decode::<Service>(value).ok()?;
-    let history = read.0.history.iter().all(|kept| kept.spec.check().is_ok());
-    (read.0.spec.check().is_ok() && history).then_some(read)
+    let (service, needs) = extension::decode::<Service>(value).ok()?;
+    let is_valid = service.spec.check().is_ok() && service.history.iter().all(|kept| kept.spec.check().is_ok());
+    is_valid.then_some((service, needs))
 }
 
-/// Returns the verdict in a version; none if it is a tombstone or on another rollout than the key's.
+/// Decodes a verdict. Returns `None` for a tombstone or a verdict on a rollout that does not match the key.
 fn ruling_of(key: &Key, version: &Version) -> Option<Ruling> {
     let (ruling, _): (Ruling, _) = extension::decode(version.value.as_ref()?).ok()?;
     (Key::verdict(&ruling.service, ruling.rollout) == *key).then_some(ruling)
 }
 
-/// Returns `true` if only its author vouches for a version: a worker takes nothing from a manager.
-fn is_own_word(version: &Version) -> bool {
+/// Returns `true` if a version was signed as a worker. Such a version never wins over a manager's.
+fn is_by_worker(version: &Version) -> bool {
     matches!(version.proof, AuthorProof::Author(_))
 }
 
-/// Returns the node that claims a block for itself; a claim for another node does not count.
+/// Returns the node that claims a block. A claim on behalf of another node is ignored.
 fn claimant_of(version: &Version) -> Option<NodeId> {
     wire::decode(version.value.as_ref()?).ok().filter(|node| *node == version.dot.actor.node)
 }

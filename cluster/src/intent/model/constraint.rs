@@ -1,7 +1,7 @@
-//! Constraints and preferences of placement, in Docker's syntax, as types that cannot be wrong.
+//! Parses placement constraints and preferences in Docker's syntax.
 //!
-//! Input: text such as `node.labels.disk==ssd` or `spread=node.labels.zone`. Output: what of a node is compared with
-//! what. Values are compared without regard to case, as Swarm does.
+//! Examples are `node.labels.disk==ssd` and `spread=node.labels.zone`. As in Swarm, values are compared without regard
+//! to case.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 use crate::id::NodeId;
 use crate::limits::CONSTRAINT_BYTES_MAX;
 
-/// What of a node a constraint or a preference looks at.
+/// The property of a node that a constraint or preference refers to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Attribute {
-    /// `node.id`: as the node's id is shown.
+    /// `node.id`: the node's id as it is displayed.
     Id,
     /// `node.hostname`: the node's name.
     Hostname,
@@ -23,11 +23,11 @@ pub enum Attribute {
     Role,
     /// `node.platform.os`.
     Os,
-    /// `node.platform.arch`; `x86_64` and `amd64` are one, and so are `aarch64` and `arm64`.
+    /// `node.platform.arch`. `x86_64` equals `amd64`, and `aarch64` equals `arm64`.
     Architecture,
-    /// `node.labels.…`: what operators wrote on the node.
+    /// `node.labels.…`: a label that an operator set on the node.
     NodeLabel(String),
-    /// `engine.labels.…`: what the node was started with.
+    /// `engine.labels.…`: a label with which the daemon was started.
     EngineLabel(String),
 }
 
@@ -35,49 +35,44 @@ pub enum Attribute {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Constraint {
-    /// What is looked at.
     pub attribute: Attribute,
-    /// Whether it must equal the value, or must not.
+    /// `true` for `==` and `false` for `!=`.
     pub equal: bool,
     /// The value, as it was written.
     pub value: String,
 }
 
-/// Over the values of which label a service's tasks are spread evenly.
+/// A preference that spreads a service's tasks evenly over the values of a label.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Spread(Attribute);
 
-/// A constraint or preference cannot be understood. Nothing was changed.
+/// A constraint or preference cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConstraintError {
-    /// It holds neither `==` nor `!=`.
     #[error(
-        "constraint \"{0}\" compares nothing: write an attribute, == or !=, and a value, as in node.labels.disk==ssd"
+        "constraint \"{0}\" has no operator: write an attribute, == or !=, and a value, as in node.labels.disk==ssd"
     )]
     Operator(String),
-    /// What it looks at is not known.
     #[error(
-        "\"{0}\" is nothing that placement can look at: use node.id, node.hostname, node.role, node.platform.os, \
+        "unknown node attribute \"{0}\": use node.id, node.hostname, node.role, node.platform.os, \
          node.platform.arch, node.labels.<name> or engine.labels.<name>"
     )]
     Attribute(String),
-    /// The value is empty or has characters that no value has.
-    #[error("the value in constraint \"{0}\" is not valid: use letters, digits and -_.:+/ and inner spaces")]
+    /// The value is empty or contains invalid characters.
+    #[error("the value in constraint \"{0}\" is not valid: use only letters, digits, spaces and -_.:+/")]
     Value(String),
-    /// A role that does not exist.
-    #[error("constraint \"{0}\" names no role: a node is a manager or a worker")]
+    #[error("unknown role in constraint \"{0}\": use manager or worker")]
     Role(String),
-    /// It is too long.
-    #[error("a constraint or preference has {0} bytes, more than the {CONSTRAINT_BYTES_MAX} allowed")]
+    #[error("a constraint or preference is too long: it has {0} bytes, and the limit is {CONSTRAINT_BYTES_MAX}")]
     TooLong(usize),
     /// A preference other than spreading over a label.
-    #[error("preference \"{0}\" is not known: use spread=node.labels.<name> or spread=engine.labels.<name>")]
+    #[error("unknown placement preference \"{0}\": use spread=node.labels.<name> or spread=engine.labels.<name>")]
     Preference(String),
 }
 
 impl Attribute {
-    /// Returns `true` if a constraint can name it. Preferences can name any label, since format 4.
+    /// Returns `true` if a constraint may use this attribute. Since format 4, preferences may use any label name.
     pub fn is_plain(&self) -> bool {
         !matches!(self, Self::NodeLabel(name) | Self::EngineLabel(name) if !is_label(name))
     }
@@ -87,6 +82,7 @@ impl Attribute {
             let name = text.get(..prefix.len()).filter(|start| start.eq_ignore_ascii_case(prefix));
             name.map(|_| &text[prefix.len()..]).filter(|name| !name.is_empty()).map(ToString::to_string)
         };
+
         match text.to_ascii_lowercase().as_str() {
             "node.id" => Some(Self::Id),
             "node.hostname" => Some(Self::Hostname),
@@ -113,48 +109,55 @@ impl fmt::Display for Attribute {
 }
 
 impl Constraint {
-    /// Returns the constraint that only this node meets.
+    /// Returns a constraint that only the given node meets.
     pub fn node(node: &NodeId) -> Self {
         Self { attribute: Attribute::Id, equal: true, value: node.to_string() }
     }
 
-    /// Parses a constraint as `docker service create --constraint` takes it.
+    /// Parses the argument of `docker service create --constraint`.
     pub fn parse(text: &str) -> Result<Self, ConstraintError> {
-        bounded(text)?;
+        check_length(text)?;
+
         let (at, equal) = match (text.find("=="), text.find("!=")) {
             (Some(equal), Some(unequal)) => (equal.min(unequal), equal < unequal),
             (Some(equal), None) => (equal, true),
             (None, Some(unequal)) => (unequal, false),
             (None, None) => return Err(ConstraintError::Operator(text.to_string())),
         };
-        let (name, value) = (text[..at].trim(), text[at + 2..].trim());
+
+        let name = text[..at].trim();
+        let value = text[at + 2..].trim();
         let attribute = Attribute::parse(name)
             .filter(Attribute::is_plain)
             .ok_or_else(|| ConstraintError::Attribute(name.to_string()))?;
+
         if !is_value(value) {
             return Err(ConstraintError::Value(text.to_string()));
         }
         if attribute == Attribute::Role && !["manager", "worker"].iter().any(|role| role.eq_ignore_ascii_case(value)) {
             return Err(ConstraintError::Role(text.to_string()));
         }
+
         Ok(Self { attribute, equal, value: value.to_string() })
     }
 }
 
 impl Spread {
-    /// Parses a preference as `docker service create --placement-pref` takes it, or the bare label.
+    /// Parses the argument of `docker service create --placement-pref`, or just the label.
     pub fn parse(text: &str) -> Result<Self, ConstraintError> {
-        bounded(text)?;
-        let refused = || ConstraintError::Preference(text.to_string());
+        check_length(text)?;
+
+        let invalid = || ConstraintError::Preference(text.to_string());
         let label = match text.split_once('=') {
             Some((strategy, label)) if strategy.trim().eq_ignore_ascii_case("spread") => label.trim(),
-            Some(_) => return Err(refused()),
+            Some(_) => return Err(invalid()),
             None => text.trim(),
         };
+
         match Attribute::parse(label) {
             Some(attribute @ (Attribute::NodeLabel(_) | Attribute::EngineLabel(_))) => Ok(Self(attribute)),
             Some(Attribute::Id | Attribute::Hostname | Attribute::Role | Attribute::Os | Attribute::Architecture)
-            | None => Err(refused()),
+            | None => Err(invalid()),
         }
     }
 
@@ -198,7 +201,7 @@ impl From<Spread> for String {
     }
 }
 
-fn bounded(text: &str) -> Result<(), ConstraintError> {
+fn check_length(text: &str) -> Result<(), ConstraintError> {
     if text.len() > CONSTRAINT_BYTES_MAX { Err(ConstraintError::TooLong(text.len())) } else { Ok(()) }
 }
 
@@ -206,12 +209,12 @@ fn is_label(name: &str) -> bool {
     name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte))
 }
 
-/// Swarm's rule: letters and digits, and `:-_+./` and spaces between them.
+/// Applies Swarm's rule for values: letters, digits and `_`, with `:-+./` and spaces allowed between them.
 fn is_value(value: &str) -> bool {
-    let ends = |byte: Option<&u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric() || b"_".contains(byte));
+    let is_edge = |byte: Option<&u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_');
     let bytes = value.as_bytes();
-    ends(bytes.first())
-        && ends(bytes.last())
+    is_edge(bytes.first())
+        && is_edge(bytes.last())
         && bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || b":-_+./ ".contains(byte))
 }
 
@@ -220,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn constraints_are_read_as_docker_writes_them() {
+    fn parses_docker_constraints() {
         for (text, shown) in [
             ("node.labels.disk==ssd", "node.labels.disk==ssd"),
             (" node.hostname != n-1 ", "node.hostname!=n-1"),
@@ -236,21 +239,22 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_understood_says_what_to_write() {
+    fn errors_explain_the_syntax() {
         let error = |text: &str| Constraint::parse(text).map_err(|error| error.to_string()).unwrap_err();
         assert!(error("node.labels.disk=ssd").contains("write an attribute, == or !="));
         assert!(error("node.colour==red").contains("use node.id"));
         assert!(error("node.labels.==red").contains("use node.id"));
-        assert!(error("node.role==chief").contains("a manager or a worker"));
+        assert!(error("node.role==chief").contains("use manager or worker"));
         assert!(error("node.labels.a==").contains("not valid"));
-        assert!(error(&"x".repeat(CONSTRAINT_BYTES_MAX + 1)).contains("more than"));
+        assert!(error(&"x".repeat(CONSTRAINT_BYTES_MAX + 1)).contains("too long"));
+
         let error = |text: &str| Spread::parse(text).map_err(|error| error.to_string()).unwrap_err();
         assert!(error("binpack=node.labels.zone").contains("spread=node.labels"));
         assert!(error("spread=node.hostname").contains("spread=node.labels"));
     }
 
     #[test]
-    fn a_preference_is_a_label() {
+    fn parses_spread_preferences() {
         let spread = Spread::parse("spread=node.labels.zone");
         assert_eq!(spread.map(String::from).as_deref(), Ok("node.labels.zone"));
         assert_eq!(Spread::parse("engine.labels.rack").map(String::from).as_deref(), Ok("engine.labels.rack"));

@@ -1,7 +1,7 @@
-//! History: what a service was before, and how it travels beside what it is.
+//! Keeps the earlier revisions of a service and encodes them together with the service.
 //!
-//! Output: plain values. On the wire and on disk a spec of the history is what differs between its bytes and those of
-//! the spec that followed it. See `docs/protocol.md#history`.
+//! On the wire and on disk, each earlier spec is stored as the difference between its bytes and the bytes of the spec
+//! that followed it. See `docs/internals/protocol.md#history`.
 
 use alloc::borrow::Cow;
 use alloc::vec::Vec;
@@ -15,50 +15,46 @@ use crate::limits::{ATTACHMENTS_MAX, HISTORY_MAX, VALUE_BYTES_MAX};
 use crate::wire;
 use crate::wire::extension::{self, Extensible, Field, Later, extension_field};
 
-/// A revision that was replaced, whole.
+/// An earlier revision of a service, with its complete spec.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
-    /// [`Service::version`] at its last write.
+    /// The [`Service::version`] of the last write of this revision.
     pub version: u64,
     /// [`Service::revision`].
     pub revision: u64,
     /// The node on which it was written.
     pub author: NodeId,
-    /// When, in milliseconds since the Unix epoch by that node's clock.
+    /// The time of the write, in milliseconds since the Unix epoch on the author's clock.
     pub written_ms: u64,
-    /// How far it had come.
     pub ended: Ended,
-    /// What the operator wrote.
     pub spec: ServiceSpec,
 }
 
-/// How far a revision had come when it was replaced.
+/// The state of a revision's rollout at the time when the revision was replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Ended {
-    /// Its rollout was rolled back.
     RolledBack,
-    /// Its rollout was paused.
     Paused,
-    /// It was replaced before its rollout had ended.
+    /// The rollout was still in progress.
     Replaced,
-    /// Every slot ran it.
+    /// Every slot ran the revision.
     Completed,
 }
 
 impl Service {
-    /// Returns the last revision before this one that every slot ran: what slots run that a rollout has not reached,
-    /// and what it is rolled back to.
+    /// Returns the newest earlier revision that was rolled out completely. Slots run this revision until the rollout
+    /// reaches them, and a rollback returns to it.
     pub fn base(&self) -> Option<&Kept> {
         self.history.iter().find(|kept| kept.ended == Ended::Completed)
     }
 
-    /// Returns `true` if every slot ran another revision of the tasks after this version of the service.
+    /// Returns `true` if a revision other than `revision` was rolled out completely after `version` was written.
     pub fn ran_another_since(&self, revision: u64, version: u64) -> bool {
         let ran = |kept: &Kept| kept.ended == Ended::Completed && kept.revision != revision && kept.version > version;
         self.history.iter().any(ran)
     }
 
-    /// Returns what the tasks are to run by this verdict, with its revision.
+    /// Returns the revision and the task spec that slots should run under this verdict.
     pub fn effective(&self, verdict: Verdict) -> (u64, &TaskSpec) {
         match self.base().filter(|_| verdict.is_back()) {
             Some(base) => (base.revision, &base.spec.task),
@@ -66,8 +62,8 @@ impl Service {
         }
     }
 
-    /// Returns the specs of the revisions that slots may be given a task of by this verdict: the target first, then,
-    /// while slots move to it, the one before. What these use must not be removed.
+    /// Returns the specs from which tasks may still be started under this verdict: first the target, and then the base
+    /// if the rollout is unfinished. The networks, secrets and configs that these specs use must not be removed.
     pub fn in_use(&self, verdict: Verdict) -> impl Iterator<Item = &ServiceSpec> {
         let base = self.base().filter(|base| base.revision != self.revision).map(|base| &base.spec);
         let specs = match verdict {
@@ -80,59 +76,80 @@ impl Service {
         specs.into_iter().flatten()
     }
 
-    /// Returns the spec as it counts; `back` says that a verdict took back what was asked for. Then the tasks, their
-    /// networks and ports, and the nodes that may run them are as before; how many there are, and how much room they
-    /// take, is as it was written last.
+    /// Returns the spec that currently applies. `back` is `true` if a verdict has rolled the service back.
+    ///
+    /// A rollback restores the task spec, networks, ports and placement rules of the base revision. The number of
+    /// replicas, the limit per node and the reservations keep their latest values.
     pub fn in_force(&self, back: bool) -> Cow<'_, ServiceSpec> {
         let Some(base) = self.base().map(|base| &base.spec).filter(|_| back) else { return Cow::Borrowed(&self.spec) };
-        let (task, networks, endpoint) = (base.task.clone(), base.networks.clone(), base.endpoint.clone());
+
         let replicas_per_node_max = self.spec.placement.replicas_per_node_max;
-        let placement = PlacementSpec { replicas_per_node_max, ..base.placement.clone() };
-        Cow::Owned(ServiceSpec { task, networks, endpoint, placement, ..self.spec.clone() })
+        Cow::Owned(ServiceSpec {
+            task: base.task.clone(),
+            networks: base.networks.clone(),
+            endpoint: base.endpoint.clone(),
+            placement: PlacementSpec { replicas_per_node_max, ..base.placement.clone() },
+            ..self.spec.clone()
+        })
     }
 
-    /// Returns the history after this revision is replaced: itself first, then what was before, as much as one entry
-    /// may hold beside the next. Of writes in sequence that leave the tasks alone the last is kept, and the one that
-    /// everything can be rolled back to goes last.
+    /// Returns the history that the service has after `next` replaces its current spec, newest first.
+    ///
+    /// Consecutive writes of the same revision are merged into the last of them. The history is trimmed so that it
+    /// fits into one entry together with `next`. The base revision is the last to be dropped, because rollbacks need
+    /// it.
     pub fn history_with(&self, ended: Ended, next: &ServiceSpec) -> Vec<Kept> {
-        let (version, revision, author, written_ms) = (self.version, self.revision, self.author, self.updated_ms);
-        let mut present = Kept { version, revision, author, written_ms, ended, spec: self.spec.clone() };
+        let mut current = Kept {
+            version: self.version,
+            revision: self.revision,
+            author: self.author,
+            written_ms: self.updated_ms,
+            ended,
+            spec: self.spec.clone(),
+        };
         let mut earlier = self.history.as_slice();
         if let Some((newest, rest)) = earlier.split_first()
-            && newest.revision == revision
+            && newest.revision == self.revision
         {
-            present.ended = present.ended.max(newest.ended);
+            current.ended = current.ended.max(newest.ended);
             earlier = rest;
         }
-        let mut history = alloc::vec![present];
-        history.extend_from_slice(earlier);
-        let mut room = HISTORY_BYTES_MAX.saturating_sub(extension::encode(next).len());
-        let base = history.iter().position(|kept| kept.ended == Ended::Completed);
-        let mut place = 0;
-        let mut count = 0;
-        // What all can be rolled back to has its place first.
+        let mut candidates = alloc::vec![current];
+        candidates.extend_from_slice(earlier);
+
+        // Reserve space for the base revision first.
         let size = |kept: &Kept| wire::encode(kept).len() + Later::of(&kept.spec).bytes();
-        let reserved = base.map(|base| size(&history[base])).filter(|bytes| *bytes <= room);
-        room -= reserved.unwrap_or(0);
-        history.retain(|kept| {
-            let is_base = Some(place) == base;
-            place += 1;
-            let bytes = size(kept);
-            let fits = if is_base { reserved.is_some() } else { bytes <= room && count + 1 < HISTORY_MAX };
-            if fits && !is_base {
-                room -= bytes;
-                count += 1;
+        let mut bytes_left = HISTORY_BYTES_MAX.saturating_sub(extension::encode(next).len());
+        let base = candidates.iter().position(|kept| kept.ended == Ended::Completed);
+        let base_bytes = base.map(|base| size(&candidates[base])).filter(|bytes| *bytes <= bytes_left);
+        bytes_left -= base_bytes.unwrap_or(0);
+
+        let mut history = Vec::new();
+        let mut others = 0;
+        for (index, kept) in candidates.into_iter().enumerate() {
+            if Some(index) == base {
+                if base_bytes.is_some() {
+                    history.push(kept);
+                }
+                continue;
             }
-            fits
-        });
+
+            let bytes = size(&kept);
+            if bytes <= bytes_left && others + 1 < HISTORY_MAX {
+                bytes_left -= bytes;
+                others += 1;
+                history.push(kept);
+            }
+        }
+
         history
     }
 }
 
-/// Bytes of a spec and the history beside it: what one value holds, less the other fields of a service.
+/// The size limit for a spec plus its history: the limit of one value, minus the other fields of a service.
 const HISTORY_BYTES_MAX: usize = VALUE_BYTES_MAX - 512 - 16 * ATTACHMENTS_MAX;
 
-/// A [`Service`] as it is encoded.
+/// The encoded form of a [`Service`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Packed {
     id: ServiceId,
@@ -156,20 +173,20 @@ struct PackedKept {
     spec: Difference,
 }
 
-/// What differs between the bytes of a spec and those of the one that followed it.
+/// The difference between the bytes of a spec and the bytes of the spec that followed it.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Difference {
-    /// So many bytes at the beginning are the same.
+    /// The length of the common prefix.
     before: u32,
-    /// So many at the end are, too.
+    /// The length of the common suffix.
     after: u32,
-    /// What lies between them.
+    /// The bytes of the earlier spec between the prefix and the suffix.
     #[serde(with = "crate::bytes")]
     between: Vec<u8>,
 }
 
-/// What specs say beyond format 1 stands behind all of a service: that of the present one first, then that of the
-/// history.
+/// Spec fields that were added after format 1 are encoded after the whole service: first the fields of the current
+/// spec, and then the fields of each spec in the history.
 impl Extensible for Service {
     const LATER: &'static [Field<Self>] = &[
         Field {
@@ -184,7 +201,12 @@ impl Extensible for Service {
                 let later: Vec<Later> = wire::decode(bytes)?;
                 let specs =
                     core::iter::once(&mut service.spec).chain(service.history.iter_mut().map(|kept| &mut kept.spec));
-                specs.zip(&later).try_fold(None, |most, (spec, later)| Ok(later.fill(spec)?.max(most)))
+
+                let mut needs = None;
+                for (spec, later) in specs.zip(&later) {
+                    needs = later.fill(spec)?.max(needs);
+                }
+                Ok(needs)
             },
         },
         extension_field!(2, since 3, ports_ms),
@@ -192,25 +214,29 @@ impl Extensible for Service {
     ];
 }
 
-/// A difference is none from the spec that it stands beside.
+/// An encoded history is too long or does not match the spec that it was stored with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a service's history does not fit the service")]
+#[error("a service's history does not match its spec")]
 pub(crate) struct HistoryError;
 
 impl Difference {
     fn new(later: &[u8], earlier: &[u8]) -> Self {
-        let alike = |(one, other): &(&u8, &u8)| one == other;
-        let before = later.iter().zip(earlier).take_while(alike).count();
-        let (later, earlier) = (&later[before..], &earlier[before..]);
-        let after = later.iter().rev().zip(earlier.iter().rev()).take_while(alike).count();
+        let is_equal = |(one, other): &(&u8, &u8)| one == other;
+        let before = later.iter().zip(earlier).take_while(is_equal).count();
+
+        let later = &later[before..];
+        let earlier = &earlier[before..];
+        let after = later.iter().rev().zip(earlier.iter().rev()).take_while(is_equal).count();
         let between = earlier[..earlier.len() - after].to_vec();
+
         let count = |bytes: usize| u32::try_from(bytes).expect("a value is shorter than 4 GiB");
         Self { before: count(before), after: count(after), between }
     }
 
-    /// Returns the earlier bytes, or none if it is a difference from others than these.
+    /// Reconstructs the earlier bytes. Returns `None` if `later` is too short for this difference.
     fn apply(self, later: &[u8]) -> Option<Vec<u8>> {
-        let (before, after) = (usize::try_from(self.before).ok()?, usize::try_from(self.after).ok()?);
+        let before = usize::try_from(self.before).ok()?;
+        let after = usize::try_from(self.after).ok()?;
         let end = later.len().checked_sub(after).filter(|end| *end >= before)?;
         Some([&later[..before], &self.between, &later[end..]].concat())
     }
@@ -232,16 +258,17 @@ impl From<Service> for Packed {
             contents: _,
             spec,
         } = service;
+
         let mut later = wire::encode(&spec);
-        let pack = |kept: Kept| {
-            let Kept { version, revision, author, written_ms, ended, spec } = kept;
+        let mut packed_history = Vec::with_capacity(history.len());
+        for Kept { version, revision, author, written_ms, ended, spec } in history {
             let earlier = wire::encode(&spec);
             let spec = Difference::new(&later, &earlier);
+            packed_history.push(PackedKept { version, revision, author, written_ms, ended, spec });
             later = earlier;
-            PackedKept { version, revision, author, written_ms, ended, spec }
-        };
-        let history = history.into_iter().map(pack).collect();
-        Self { id, version, revision, created_ms, updated_ms, author, rollout, spec, history }
+        }
+
+        Self { id, version, revision, created_ms, updated_ms, author, rollout, spec, history: packed_history }
     }
 }
 
@@ -253,15 +280,15 @@ impl TryFrom<Packed> for Service {
         if history.len() > HISTORY_MAX {
             return Err(HistoryError);
         }
+
         let mut later = wire::encode(&spec);
-        let unpack = |kept: PackedKept| {
-            let PackedKept { version, revision, author, written_ms, ended, spec } = kept;
+        let mut unpacked_history = Vec::with_capacity(history.len());
+        for PackedKept { version, revision, author, written_ms, ended, spec } in history {
             later = spec.apply(&later).ok_or(HistoryError)?;
             let spec = wire::decode(&later).map_err(|_| HistoryError)?;
-            Ok(Kept { version, revision, author, written_ms, ended, spec })
-        };
-        let history = history.into_iter().map(unpack).collect::<Result<_, HistoryError>>()?;
-        let (ports_ms, contents) = Default::default();
+            unpacked_history.push(Kept { version, revision, author, written_ms, ended, spec });
+        }
+
         Ok(Self {
             id,
             version,
@@ -271,9 +298,9 @@ impl TryFrom<Packed> for Service {
             updated_ms,
             author,
             rollout,
-            history,
-            ports_ms,
-            contents,
+            history: unpacked_history,
+            ports_ms: Default::default(),
+            contents: Default::default(),
             spec,
         })
     }
@@ -285,13 +312,13 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_differs_takes_few_bytes() {
+    fn difference_holds_only_changed_bytes() {
         let difference = Difference::new(b"web replicas 3 image", b"web replicas 12 image");
         assert_eq!(difference, Difference { before: 13, after: 6, between: b"12".to_vec() });
     }
 
     #[test]
-    fn a_difference_from_other_bytes_is_refused() {
+    fn mismatched_difference_is_rejected() {
         for (before, after) in [(3, 2), (5, 0), (0, 5), (u32::MAX, u32::MAX)] {
             assert_eq!(Difference { before, after, between: Vec::new() }.apply(b"four"), None);
         }
@@ -299,7 +326,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_earlier_bytes_come_again(later in proptest::collection::vec(0_u8..3, 0..9), earlier in proptest::collection::vec(0_u8..3, 0..9)) {
+        fn difference_round_trips(
+            later in proptest::collection::vec(0_u8..3, 0..9),
+            earlier in proptest::collection::vec(0_u8..3, 0..9),
+        ) {
             prop_assert_eq!(Difference::new(&later, &earlier).apply(&later), Some(earlier));
         }
     }

@@ -1,7 +1,7 @@
-//! Jobs: which slots of a job have done their work, as the nodes on which they did it say.
+//! Records which slots of a job have completed.
 //!
-//! Input: the register of each node and job. Output: the slots that are done. Each node writes its own register only,
-//! so that nothing conflicts; what counts is the union. See `docs/scheduling.md#jobs`.
+//! Each node lists the slots that it has completed in its own register, so the writes never conflict. The completed
+//! slots of a job are the union of these registers. See `docs/internals/scheduling.md#jobs`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -16,45 +16,42 @@ use crate::intent::{Entry, Intent};
 use crate::limits::REPLICAS_MAX;
 use crate::wire::extension::{self, Extensible};
 
-/// Numbers of slots, 64 to a word.
+/// A set of slot numbers, stored as a sparse bitmap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotSet(BTreeMap<u32, u64>);
 
-/// The slots of a job that did their work on one node.
+/// The slots of a job that completed on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Completions {
-    /// The job.
     pub service: ServiceId,
-    /// The node, which wrote this.
+    /// The node that ran the slots and wrote this record.
     pub node: NodeId,
-    /// Of which revision the tasks were; those of another do not count.
+    /// The revision of the tasks. Completions apply only while this is the job's revision.
     pub revision: u64,
-    /// The slots.
     pub slots: SlotSet,
 }
 
 impl Extensible for Completions {}
 
 impl SlotSet {
-    /// Adds a slot.
     pub fn insert(&mut self, slot: u32) {
         *self.0.entry(slot / u64::BITS).or_default() |= 1 << (slot % u64::BITS);
     }
 
-    /// Returns `true` if a slot is among them.
     pub fn contains(&self, slot: u32) -> bool {
         self.0.get(&(slot / u64::BITS)).is_some_and(|word| word & (1 << (slot % u64::BITS)) != 0)
     }
 
-    /// Returns how many of them are less than `end`.
+    /// Returns the number of slots in the set that are less than `end`.
     pub fn below(&self, end: u32) -> u32 {
-        let (word, bits) = (end / u64::BITS, end % u64::BITS);
+        let word = end / u64::BITS;
+        let bits = end % u64::BITS;
+
         let whole = self.0.range(..word).map(|(_, word)| word.count_ones()).sum::<u32>();
         let part = self.0.get(&word).map_or(0, |word| (word & ((1 << bits) - 1)).count_ones());
         whole + part
     }
 
-    /// Returns how many there are.
     pub fn count(&self) -> u32 {
         self.0.values().map(|word| word.count_ones()).sum()
     }
@@ -67,30 +64,32 @@ impl SlotSet {
 }
 
 impl Completions {
-    /// Returns what a version says; none if it is a tombstone, was not written by the node that it is of, or is larger
-    /// than any job.
+    /// Decodes a version. Returns `None` if it is a tombstone, describes a node other than its author, or has more
+    /// slots than a job can have.
     pub(crate) fn of(key: &Key, version: &Version) -> Option<Self> {
-        let (found, _): (Self, _) = extension::decode(version.value.as_ref()?).ok()?;
-        let bounded = found.slots.0.len() <= (REPLICAS_MAX / u64::BITS) as usize + 1;
-        let own = version.dot.actor.node == found.node && Key::completions(&found.service, &found.node) == *key;
-        (own && bounded).then_some(found)
+        let (decoded, _): (Self, _) = extension::decode(version.value.as_ref()?).ok()?;
+        let is_bounded = decoded.slots.0.len() <= (REPLICAS_MAX / u64::BITS) as usize + 1;
+        let is_own =
+            version.dot.actor.node == decoded.node && Key::completions(&decoded.service, &decoded.node) == *key;
+        (is_own && is_bounded).then_some(decoded)
     }
 }
 
 impl Intent {
-    /// Returns the slots of a job that have done their work.
+    /// Returns the slots of a job that have completed on any node.
     pub fn completed(&self, service: &Service) -> SlotSet {
         let mut done = SlotSet::default();
-        for one in self.served.completions(&service.id).filter(|one| one.revision == service.revision) {
-            done.add(&one.slots);
+        for record in self.served.completions(&service.id).filter(|record| record.revision == service.revision) {
+            done.add(&record.slots);
         }
         done
     }
 
-    /// Returns `true` if a slot of a job has done its work.
+    /// Returns `true` if a slot of a job has completed.
     pub fn is_completed(&self, service: &Service, slot: u32) -> bool {
-        let mut known = self.served.completions(&service.id).filter(|one| one.revision == service.revision);
-        known.any(|one| one.slots.contains(slot))
+        self.served
+            .completions(&service.id)
+            .any(|record| record.revision == service.revision && record.slots.contains(slot))
     }
 
     /// Returns `true` if a replicated job has no slot left to run.
@@ -104,27 +103,28 @@ impl Intent {
         self.services().filter(|service| service.spec.mode.is_job())
     }
 
-    /// Returns the removed services of which this node has recorded completions.
+    /// Returns the removed jobs for which this node's completions are still stored.
     pub fn outlived(&self) -> Vec<ServiceId> {
-        let said = self.served.completed_at(&self.actor.node);
-        said.filter(|service| self.service(service).is_none()).collect()
+        let jobs = self.served.completed_at(&self.actor.node);
+        jobs.filter(|service| self.service(service).is_none()).collect()
     }
 
-    /// Adds that a slot of a job did its work on this node.
+    /// Records that a slot of a job has completed on this node.
     pub fn complete(&mut self, wall_ms: u64, service: &ServiceId, revision: u64, slot: u32) -> Entry {
         let node = self.actor.node;
-        let mut said =
-            self.served.completions(service).find(|one| one.node == node && one.revision == revision).cloned();
-        let said =
-            said.get_or_insert_with(|| Completions { service: *service, node, revision, slots: SlotSet::default() });
-        said.slots.insert(slot);
-        let value = extension::encode(said);
+        let existing =
+            self.served.completions(service).find(|record| record.node == node && record.revision == revision);
+        let mut slots = existing.map(|record| record.slots.clone()).unwrap_or_default();
+        slots.insert(slot);
+
+        let value = extension::encode(&Completions { service: *service, node, revision, slots });
         self.write(wall_ms, Key::completions(service, &node), Some(value))
     }
 
-    /// Writes tombstones over what nodes said of a job: all, or this one.
+    /// Removes the completions of a job that the node `of` recorded, or that any node recorded if `of` is `None`.
     pub fn forget_completions(&mut self, wall_ms: u64, service: &ServiceId, of: Option<&NodeId>) -> Vec<Entry> {
-        let nodes = self.served.completions(service).map(|one| one.node).filter(|node| of.is_none_or(|of| of == node));
+        let nodes =
+            self.served.completions(service).map(|record| record.node).filter(|node| of.is_none_or(|of| of == node));
         let nodes: BTreeSet<NodeId> = nodes.collect();
         nodes.iter().map(|node| self.write(wall_ms, Key::completions(service, node), None)).collect()
     }
@@ -140,13 +140,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_set_of_slots_is_a_set(slots in prop::collection::vec(any::<u32>(), 0..50), end in any::<u32>()) {
-            let (mut set, mut oracle) = (SlotSet::default(), BTreeSet::new());
+        fn slot_set_matches_btree_set(slots in prop::collection::vec(any::<u32>(), 0..50), end in any::<u32>()) {
+            let mut set = SlotSet::default();
+            let mut oracle = BTreeSet::new();
             for slot in slots {
                 set.insert(slot);
                 oracle.insert(slot);
                 prop_assert!(set.contains(slot));
             }
+
             prop_assert_eq!(set.count() as usize, oracle.len());
             prop_assert_eq!(set.below(end) as usize, oracle.range(..end).count());
         }

@@ -1,4 +1,4 @@
-//! Nodes as operators want them: availability and labels, one register for each node.
+//! The availability and labels that operators set on nodes. Each node has its own register.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -12,57 +12,53 @@ use crate::intent::{Entry, Intent};
 use crate::limits::{LABEL_BYTES_MAX, LABELS_MAX};
 use crate::wire::extension::{self, Extensible};
 
-/// What operators wrote on one node.
+/// The desired state of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIntent {
-    /// The node.
     pub node: NodeId,
-    /// Grows by one with each accepted write.
+    /// Increases by one with each accepted write.
     pub version: u64,
-    /// What an update must name that was made from this (Docker's `Version.Index`): it tells the writes that are known
-    /// here from all others. Not stored; a node gives it to what it reads.
+    /// Docker's `Version.Index`, which an update must name. It is not stored but computed when the register is read.
     #[serde(skip)]
     pub index: u64,
-    /// Whether it was removed: see [`Intent::out`].
+    /// Whether the node was removed. See [`Intent::out`].
     pub removed: bool,
-    /// What they want of it.
     pub spec: NodeSpec,
 }
 
 impl Extensible for NodeIntent {}
 
-/// When a node came and was last changed, in milliseconds since the Unix epoch; 0 if that is not known.
+/// The times when a node joined and was last changed, in milliseconds since the Unix epoch, or 0 if unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeTimes {
-    /// When it claimed its block of addresses, which is the first thing that a node writes.
+    /// The time when the node claimed its address block, which is its first write.
     pub created_ms: u64,
-    /// When an operator last wrote its spec.
+    /// The time when an operator last wrote the node's spec.
     pub updated_ms: u64,
 }
 
-/// What operators want of a node.
+/// The settings of a node that operators can change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeSpec {
-    /// Whether it takes tasks.
     pub availability: Availability,
-    /// Labels, by which constraints and preferences choose.
+    /// The labels that placement constraints and preferences refer to as `node.labels`.
     pub labels: BTreeMap<String, String>,
 }
 
-/// Whether a node takes tasks.
+/// Whether a node accepts tasks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Availability {
-    /// It takes tasks.
+    /// The node accepts new tasks.
     #[default]
     Active,
-    /// It takes no new ones; what runs there runs on.
+    /// The node keeps its running tasks but accepts no new tasks.
     Pause,
-    /// It takes none, and what runs there moves away.
+    /// The node accepts no tasks, and its running tasks move to other nodes.
     Drain,
 }
 
 impl NodeSpec {
-    /// Checks what types cannot: numbers and sizes of labels.
+    /// Checks the number and the size of the labels.
     pub fn check(&self) -> Result<(), NodeSpecError> {
         if self.labels.len() > LABELS_MAX {
             return Err(NodeSpecError::TooManyLabels { labels: self.labels.len() });
@@ -74,30 +70,24 @@ impl NodeSpec {
     }
 }
 
-/// What operators want of a node cannot be accepted. Nothing was changed.
+/// A node spec is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NodeSpecError {
-    /// More labels than a node may have.
-    #[error("{labels} labels are too many: a node may have at most {LABELS_MAX}")]
-    TooManyLabels {
-        /// What was asked for.
-        labels: usize,
-    },
-    /// A label without a name, or too long.
-    #[error("the label \"{key}\" has no name or more than {LABEL_BYTES_MAX} bytes: shorten it")]
+    #[error("too many labels ({labels}): a node may have at most {LABELS_MAX}")]
+    TooManyLabels { labels: usize },
+    #[error("invalid label \"{key}\": a label needs a name and may have at most {LABEL_BYTES_MAX} bytes")]
     Label {
-        /// Its name, or the beginning of it.
+        /// The name of the label, truncated if it is long.
         key: String,
     },
 }
 
 impl Intent {
-    /// Returns when each node came and was last changed.
+    /// Returns the times when each node joined and was last changed.
     pub fn node_times(&self) -> &Arc<BTreeMap<NodeId, NodeTimes>> {
         &self.served.node_times
     }
 
-    /// Writes what operators want of a node.
     pub fn write_node(&mut self, wall_ms: u64, intent: &NodeIntent) -> Entry {
         self.write(wall_ms, Key::node(&intent.node), Some(extension::encode(intent)))
     }

@@ -1,7 +1,7 @@
-//! Objects that services use: networks, secrets and configs.
+//! Networks, secrets and configs, the objects that services refer to.
 //!
-//! Input: writes of operators. Output: the objects that count, by name, and the encrypted bytes of secrets and
-//! configs, by id. See `docs/design/0031-networks-secrets-configs-stacks.md`.
+//! The objects are stored by name. The encrypted data of secrets and configs is stored separately, by id. See
+//! `docs/internals/design/0031-networks-secrets-configs-stacks.md`.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -24,31 +24,28 @@ use crate::limits::{
 use crate::wire::extension::{Extensible, Field, extension_field};
 use crate::wire::{self, extension};
 
-/// The network that services are on which name none. It is always there.
+/// The name of the default network. It always exists, and services that name no network are attached to it.
 pub const BUILT_IN: &str = "shoal";
 
-/// What networks, secrets and configs have in common, and what one of them has beyond that.
+/// A network, secret or config. `T` holds the fields that are specific to its kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Object<T> {
-    /// Names it for its whole life.
+    /// Never changes during the object's lifetime.
     pub id: ObjectId,
     /// Unique among the objects of its kind.
     pub name: ObjectName,
-    /// Grows by one with each accepted write.
+    /// Increases by one with each accepted write.
     pub version: u64,
-    /// What an update must name that was made from this (Docker's `Version.Index`): it tells the writes that are known
-    /// here from all others. Not stored; a node gives it to what it reads.
+    /// Docker's `Version.Index`, which an update must name. It is not stored but computed when the register is read.
     #[serde(skip)]
     pub index: u64,
-    /// When it was created, in milliseconds since the Unix epoch by its author's clock.
+    /// The time of creation, in milliseconds since the Unix epoch on the author's clock.
     pub created_ms: u64,
-    /// When it was last written, by the same kind of clock.
+    /// The time of the last write, in milliseconds since the Unix epoch on the author's clock.
     pub updated_ms: u64,
     /// The node on which it was last written.
     pub author: NodeId,
-    /// The operator's own labels.
     pub labels: BTreeMap<String, String>,
-    /// What only this kind of object has.
     pub spec: T,
 }
 
@@ -58,41 +55,39 @@ impl Extensible for Network {
     const LATER: &'static [Field<Self>] = &[extension_field!(1, since 4, spec.verbatim)];
 }
 
-/// A network.
 pub type Network = Object<NetworkSpec>;
 /// A secret or a config.
 pub type Data = Object<DataSpec>;
 
-/// What a network is to be.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {
-    /// Whether containers of no service may be attached. Kept and shown; there are none.
+    /// Whether standalone containers may attach. This is only stored and displayed, because shoal runs none.
     pub attachable: bool,
-    /// Whether it has no way out.
+    /// Whether outbound access is blocked.
     pub internal: bool,
-    /// Its subnets and options, which have no effect.
+    /// The subnets and options that the client sent. They have no effect.
     #[serde(with = "crate::wire::extension::apart", default)]
     pub verbatim: Verbatim,
 }
 
-/// What a secret or config is. Its bytes are its parts, found by its id.
+/// The metadata of a secret or config. The data itself is stored in [`Part`]s.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataSpec {
-    /// How many bytes it has, unencrypted; 0 to [`CONFIG_BYTES_MAX`].
+    /// The unencrypted size, from 0 to [`CONFIG_BYTES_MAX`].
     pub bytes: u32,
 }
 
-/// Secrets and configs differ in who may read them, and in where they are found in a container.
+/// Secrets and configs differ in who may read them and in their default path in a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DataKind {
-    /// Never shown to anybody but the tasks that get it.
+    /// Only the tasks that mount a secret can read it.
     Secret,
-    /// Shown to whoever asks the API.
+    /// Any API client can read a config.
     Config,
 }
 
 impl DataKind {
-    /// Returns what people call it.
+    /// Returns the word for this kind in messages.
     pub fn word(self) -> &'static str {
         match self {
             Self::Secret => "secret",
@@ -100,7 +95,7 @@ impl DataKind {
         }
     }
 
-    /// Returns how many bytes one may have.
+    /// Returns the size limit in bytes.
     pub fn bytes_max(self) -> usize {
         match self {
             Self::Secret => SECRET_BYTES_MAX,
@@ -108,7 +103,7 @@ impl DataKind {
         }
     }
 
-    /// Returns the kind of its keys.
+    /// Returns the kind of register that stores such objects.
     pub(crate) fn kind(self) -> Kind {
         match self {
             Self::Secret => Kind::Secret,
@@ -117,41 +112,40 @@ impl DataKind {
     }
 }
 
-/// The name of a network, secret or config: letters, digits, `_`, `.` and `-`, beginning with a letter or digit, 1 to
-/// [`OBJECT_NAME_BYTES_MAX`] bytes, told apart by case. Docker's rule.
+/// The case-sensitive name of a network, secret or config. As in Docker, it has 1 to [`OBJECT_NAME_BYTES_MAX`]
+/// letters, digits, `_`, `.` and `-`, and starts with a letter or digit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ObjectName(String);
 
-/// The text is no valid name of a network, secret or config. Nothing was changed.
+/// The text is not a valid name for a network, secret or config.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "\"{text}\" is not a valid name: use letters, digits, \"_\", \".\" and \"-\", begin with a letter or digit, 1 to \
-     {OBJECT_NAME_BYTES_MAX} characters"
+    "\"{text}\" is not a valid name: use 1 to {OBJECT_NAME_BYTES_MAX} letters, digits, \"_\", \".\" and \"-\", and \
+     start with a letter or digit"
 )]
 pub struct ObjectNameError {
     text: String,
 }
 
 impl ObjectName {
-    /// Parses a name.
     pub fn new(text: &str) -> Result<Self, ObjectNameError> {
-        let inner = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-        let valid = text.len() <= OBJECT_NAME_BYTES_MAX
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+        let is_valid = text.len() <= OBJECT_NAME_BYTES_MAX
             && text.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric)
-            && text.bytes().all(inner);
-        match valid {
-            true => Ok(Self(text.to_string())),
-            false => Err(ObjectNameError { text: text.chars().take(2 * OBJECT_NAME_BYTES_MAX).collect() }),
+            && text.bytes().all(is_allowed);
+        if !is_valid {
+            return Err(ObjectNameError { text: text.chars().take(2 * OBJECT_NAME_BYTES_MAX).collect() });
         }
+
+        Ok(Self(text.to_string()))
     }
 
-    /// Returns the name of the network that is always there.
+    /// Returns the name of the default network.
     pub fn built_in() -> Self {
         Self(BUILT_IN.to_string())
     }
 
-    /// Returns the name as it was written.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -177,15 +171,15 @@ impl From<ObjectName> for String {
     }
 }
 
-/// Returns `true` if so many labels may be on one object.
+/// Returns `true` if the labels are within the size limit for one object.
 pub(crate) fn labels_fit(labels: &BTreeMap<String, String>) -> bool {
     labels.iter().map(|(key, value)| key.len() + value.len() + 16).sum::<usize>() <= LABELS_BYTES_MAX
 }
 
-/// The objects that count, by name. Cheap to clone.
+/// The objects of one kind, by name. Cheap to clone.
 pub type Objects<T> = Arc<BTreeMap<ObjectName, Object<T>>>;
 
-/// What of the registers of networks, secrets, configs and parts counts.
+/// The decoded networks, secrets and configs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServedObjects {
     networks: Objects<NetworkSpec>,
@@ -195,15 +189,15 @@ pub(crate) struct ServedObjects {
 }
 
 impl ServedObjects {
-    /// Follows a change of one register of these kinds. Returns the format that it takes to understand it, if that is
-    /// newer than this code's.
+    /// Updates the objects after a register has changed. If this release cannot fully decode the value, returns the
+    /// format that the value needs.
     pub(crate) fn refresh(&mut self, key: &Key, register: &Register) -> Option<u16> {
         match key.kind() {
-            Some(Kind::Network) => follow(&mut self.networks, key, register, |_| true),
-            Some(Kind::Secret) => follow(&mut self.secrets, key, register, DataSpec::is_bounded),
-            Some(Kind::Config) => follow(&mut self.configs, key, register, DataSpec::is_bounded),
+            Some(Kind::Network) => refresh_object(&mut self.networks, key, register, |_| true),
+            Some(Kind::Secret) => refresh_object(&mut self.secrets, key, register, DataSpec::is_bounded),
+            Some(Kind::Config) => refresh_object(&mut self.configs, key, register, DataSpec::is_bounded),
             Some(Kind::Part) => {
-                self.encrypted.follow_part(key, register);
+                self.encrypted.refresh_part(key, register);
                 None
             }
             _ => None,
@@ -217,8 +211,13 @@ impl DataSpec {
     }
 }
 
-/// Lets the object of one name follow its register.
-fn follow<T: Clone>(objects: &mut Objects<T>, key: &Key, register: &Register, fits: impl Fn(&T) -> bool) -> Option<u16>
+/// Replaces one object with the winning value of its register, or removes it if there is no valid value.
+fn refresh_object<T: Clone>(
+    objects: &mut Objects<T>,
+    key: &Key,
+    register: &Register,
+    fits: impl Fn(&T) -> bool,
+) -> Option<u16>
 where
     Object<T>: Extensible,
 {
@@ -226,23 +225,25 @@ where
     let read = |version: &Version| extension::decode::<Object<T>>(version.value.as_ref()?).ok();
     let winner = register.winner().and_then(read);
     let winner = winner.filter(|(object, _)| object.name == name && labels_fit(&object.labels) && fits(&object.spec));
+
     let objects = Arc::make_mut(objects);
     let Some((mut object, needs)) = winner else {
         objects.remove(&name);
         return None;
     };
+
     object.index = index(object.version, register);
     objects.insert(name, object);
     needs
 }
 
 impl Intent {
-    /// Returns the networks that operators made, by name. [`BUILT_IN`] is not among them.
+    /// Returns the networks that operators have created. [`BUILT_IN`] is not included.
     pub fn networks(&self) -> &Objects<NetworkSpec> {
         &self.served.objects.networks
     }
 
-    /// Returns the secrets, or the configs, by name.
+    /// Returns all secrets or all configs.
     pub fn data(&self, kind: DataKind) -> &Objects<DataSpec> {
         match kind {
             DataKind::Secret => &self.served.objects.secrets,
@@ -250,46 +251,49 @@ impl Intent {
         }
     }
 
-    /// Returns the encrypted bytes of secrets and configs.
+    /// Returns the encrypted data of secrets and configs.
     pub fn encrypted(&self) -> &Encrypted {
         &self.served.objects.encrypted
     }
 
-    /// Writes a network under its name.
     pub fn write_network(&mut self, wall_ms: u64, network: &Network) -> Entry {
         self.write(wall_ms, Key::object(Kind::Network, &network.name), Some(extension::encode(network)))
     }
 
-    /// Writes a secret or config under its name.
+    /// Writes the metadata of a secret or config.
     pub fn write_data(&mut self, wall_ms: u64, kind: DataKind, data: &Data) -> Entry {
         self.write(wall_ms, Key::object(kind.kind(), &data.name), Some(extension::encode(data)))
     }
 
-    /// Writes the parts of a secret or config.
+    /// Splits the encrypted data of a secret or config into parts and writes them.
     pub fn write_parts(&mut self, wall_ms: u64, id: ObjectId, encrypted: &[u8]) -> Vec<Entry> {
-        let parts = Part::cut(id, encrypted);
+        let parts = Part::split(id, encrypted);
         parts.iter().map(|part| self.write(wall_ms, Key::part(&id, part.number), Some(wire::encode(part)))).collect()
     }
 
-    /// Writes a tombstone over the network of this name.
+    /// Removes a network by writing a tombstone.
     pub fn remove_network(&mut self, wall_ms: u64, name: &ObjectName) -> Entry {
         self.write(wall_ms, Key::object(Kind::Network, name), None)
     }
 
-    /// Writes tombstones over a secret or config and its parts, those included of others that were created under its
-    /// name at the same time.
+    /// Removes a secret or config and its parts. This includes the parts of objects that were created concurrently
+    /// with the same name.
     pub fn remove_data(&mut self, wall_ms: u64, kind: DataKind, name: &ObjectName) -> Vec<Entry> {
         let key = Key::object(kind.kind(), name);
         let read = |version: &Version| Some(extension::decode::<Data>(version.value.as_ref()?).ok()?.0.id);
         let ids: Vec<ObjectId> = self.versions(&key).iter().filter_map(read).collect();
+
         let contents = ids.iter().map(|id| Key::of(Kind::Content, id)).filter(|key| !self.versions(key).is_empty());
         let parts: Vec<Key> = ids.iter().flat_map(|id| self.keys_of_parts(id)).chain(contents).collect();
+
         [key].into_iter().chain(parts).map(|key| self.write(wall_ms, key, None)).collect()
     }
 }
 
-const _: () =
-    assert!(CONFIG_BYTES_MAX + ENCRYPTION_BYTES_MAX <= PART_BYTES_MAX * u8::MAX as usize, "parts can be counted");
+const _: () = assert!(
+    CONFIG_BYTES_MAX + ENCRYPTION_BYTES_MAX <= PART_BYTES_MAX * u8::MAX as usize,
+    "part numbers must fit in a u8"
+);
 
 #[cfg(test)]
 mod tests;

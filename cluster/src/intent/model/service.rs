@@ -1,4 +1,4 @@
-//! Services: what operators declare.
+//! The service spec that operators write, and the stored service that wraps it.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -25,78 +25,71 @@ mod task;
 
 pub use task::{ImageRef, RESTART_DELAY_MAX, Resources, RestartCondition, RestartPolicy, TaskSpec};
 
-/// The label that says what becomes of a service on the lesser side of a split.
+/// The service label that controls what happens on the minority side of a network partition.
 pub const PARTITION_LABEL: &str = "shoal.partition";
-/// Its value for services of which each side runs all tasks, as without the label.
+/// The default value of [`PARTITION_LABEL`]: each side of a partition runs all tasks.
 const AVAILABLE: &str = "available";
-/// Its value for services that run with the majority of the members only.
+/// The value of [`PARTITION_LABEL`] for services that run only on the side that has the majority of the members.
 const FENCED: &str = "fenced";
-/// The label that says whether slots that run move when nodes come or return, or when others need their room.
+/// The service label that controls whether running slots move when nodes join or return, or to make room for others.
 pub const REBALANCE_LABEL: &str = "shoal.rebalance";
-/// Its value for services whose slots do, as without the label.
+/// The default value of [`REBALANCE_LABEL`]: slots may move.
 const ON: &str = "on";
-/// Its value for services whose slots are pinned where they run, as long as they can be.
+/// The value of [`REBALANCE_LABEL`] that pins slots to their nodes for as long as possible.
 const OFF: &str = "off";
 
-/// One declared service, as the intent plane keeps it.
+/// A service as it is stored in intent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Packed", into = "Packed")]
 pub struct Service {
-    /// Names it for its whole life.
+    /// Never changes during the service's lifetime.
     pub id: ServiceId,
-    /// Grows by one with each accepted write.
+    /// Increases by one with each accepted write.
     pub version: u64,
-    /// What an update must name that was made from this (Docker's `Version.Index`): it tells the writes that are known
-    /// here from all others. Not stored; a node gives it to what it reads.
+    /// Docker's `Version.Index`, which an update must name. It is not stored but computed when the register is read.
     pub index: u64,
-    /// Names [`ServiceSpec::task`] by its content ([`TaskSpec::revision`]): tasks of another revision are replaced.
-    /// Not a count: two halves of a split shoal would count alike and mean different specs.
+    /// The hash of the task spec ([`TaskSpec::revision`]). Tasks with a different revision are replaced. A counter
+    /// would not work, because both sides of a partition could use the same number for different specs.
     pub revision: u64,
-    /// When it was created, in milliseconds since the Unix epoch by its author's clock.
+    /// The time of creation, in milliseconds since the Unix epoch on the author's clock.
     pub created_ms: u64,
-    /// When it was last written, by the same kind of clock.
+    /// The time of the last write, in milliseconds since the Unix epoch on the author's clock.
     pub updated_ms: u64,
     /// The node on which it was last written.
     pub author: NodeId,
-    /// What moves its slots to the present revision; absent if they never ran another.
+    /// The rollout of the current revision, or `None` if the service has never had another revision.
     pub rollout: Option<Rollout>,
-    /// What it was before, the newest first; bounded in number and bytes.
+    /// The earlier revisions, newest first. Their number and total size are limited.
     pub history: Vec<Kept>,
-    /// Since when it has those published ports that it did not have from the first, in milliseconds since the Unix
-    /// epoch by the clock of whoever wrote it.
+    /// The time when each published port was added, in milliseconds since the Unix epoch on the author's clock. Ports
+    /// that the service has had since its creation are not listed.
     pub ports_ms: BTreeMap<Outside, u64>,
-    /// Which revision of its secrets and configs a task that starts now must have at least.
+    /// The minimum revision of each secret and config that a new task must mount.
     pub contents: BTreeMap<ObjectId, u64>,
-    /// What the operator wrote.
     pub spec: ServiceSpec,
 }
 
-/// What an operator writes to declare a service.
+/// The part of a service that operators write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSpec {
-    /// Unique in the shoal; also its DNS name.
+    /// Unique in the cluster. It is also the service's DNS name.
     pub name: Name,
-    /// The operator's own labels on the service.
     pub labels: BTreeMap<String, String>,
-    /// Whether there are so many tasks, or one on every node that may run it.
     pub mode: Mode,
-    /// How many tasks should run, 0 to [`REPLICAS_MAX`]; without effect if the service is global.
+    /// The number of tasks, from 0 to [`REPLICAS_MAX`]. Global services ignore it.
     pub replicas: u32,
-    /// What each task reserves on its node, used or not. Not part of the revision: to reserve more restarts nothing.
+    /// The resources that each task reserves. They are not part of the revision, so a change restarts no task.
     pub reserved: Reserved,
     /// Which nodes may run the tasks, and how they are spread.
     pub placement: PlacementSpec,
-    /// The networks that it is on; the built-in one if there are none. Not part of the revision.
+    /// The attached networks. An empty list means the default network. Not part of the revision.
     pub networks: Vec<Attachment>,
-    /// How it is reached. Not part of the revision.
+    /// The endpoint mode and published ports. Not part of the revision.
     pub endpoint: Endpoint,
-    /// How the slots move to another revision.
     pub update: UpdateConfig,
-    /// How they move back.
     pub rollback: UpdateConfig,
-    /// What each task runs.
     pub task: TaskSpec,
-    /// How the client wrote what stands here in other words.
+    /// Fields exactly as the client wrote them, so that it can read them back unchanged.
     #[serde(with = "crate::wire::extension::apart", default)]
     pub verbatim: Verbatim,
 }
@@ -105,60 +98,59 @@ impl Extensible for ServiceSpec {
     const LATER: &'static [Field<Self>] = &[extension_field!(1, within task), extension_field!(2, since 4, verbatim)];
 }
 
-/// How many tasks a service has.
+/// Determines how many tasks a service has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Mode {
-    /// As many as [`ServiceSpec::replicas`] says.
+    /// Runs [`ServiceSpec::replicas`] tasks.
     #[default]
     Replicated,
-    /// One on every node that may run it.
+    /// Runs one task on every eligible node.
     Global,
-    /// Until so many as [`ServiceSpec::replicas`] says have ended with exit code 0.
+    /// Runs tasks until [`ServiceSpec::replicas`] of them have exited with code 0.
     ReplicatedJob {
-        /// How many run at once, at most; 1 or more.
+        /// The maximum number of tasks that run at the same time. At least 1.
         concurrent: u32,
     },
-    /// One on every node that may run it, until it ends with exit code 0.
+    /// Runs one task on every eligible node until it exits with code 0.
     GlobalJob,
 }
 
 impl Mode {
-    /// Returns `true` if the slots stand for nodes.
+    /// Returns `true` if the service has one slot per node.
     pub fn is_global(self) -> bool {
         matches!(self, Self::Global | Self::GlobalJob)
     }
 
-    /// Returns `true` if tasks are to end.
+    /// Returns `true` if the tasks run to completion.
     pub fn is_job(self) -> bool {
         matches!(self, Self::ReplicatedJob { .. } | Self::GlobalJob)
     }
 }
 
-/// What a task reserves; 0 is nothing.
+/// The resources that a task reserves on its node, whether it uses them or not. 0 means no reservation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reserved {
     /// Billionths of a CPU.
     pub nano_cpus: u64,
-    /// Bytes.
     pub memory_bytes: u64,
 }
 
-/// Where the tasks of a service may run. See `docs/design/0010-placement.md`.
+/// The rules for where a service's tasks may run. See `docs/internals/design/0010-placement.md`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementSpec {
-    /// What a node must be; all of them.
+    /// A node must meet all of these constraints.
     pub constraints: Vec<Constraint>,
-    /// Over which labels the tasks are spread, the most important first.
+    /// The labels over which the tasks are spread, most important first.
     pub spread: Vec<Spread>,
-    /// How many of the tasks one node may run; 0 is no bound.
+    /// The maximum number of tasks per node, or 0 for no limit.
     pub replicas_per_node_max: u32,
-    /// Systems and architectures that the image is for, such as `linux` and `amd64`, either may be empty; any if there
-    /// are none.
+    /// The operating systems and architectures that the image supports, such as `linux` and `amd64`. An empty string
+    /// or an empty list matches every node.
     pub platforms: Vec<(String, String)>,
 }
 
 impl ServiceSpec {
-    /// Returns the spec of a service of so many tasks that asks nothing of its nodes.
+    /// Creates the spec of a replicated service with default settings.
     pub fn new(name: Name, replicas: u32, task: TaskSpec) -> Self {
         Self {
             name,
@@ -176,8 +168,8 @@ impl ServiceSpec {
         }
     }
 
-    /// Returns `true` if the service may have a slot of this number. A global service's slots have the numbers of
-    /// nodes; those of a job are counted from 0, as Docker does.
+    /// Returns `true` if the service can have a slot with this number. Replicated services count from 1, and
+    /// replicated jobs count from 0 as in Docker. The slot numbers of global services are derived from node ids.
     pub fn has_slot(&self, slot: u32) -> bool {
         match self.mode {
             Mode::Replicated => (1..=self.replicas).contains(&slot),
@@ -186,7 +178,8 @@ impl ServiceSpec {
         }
     }
 
-    /// Returns how many slots are to have tasks at once, if the service is not global: all, or the lanes of a job.
+    /// Returns the number of tasks that should run at the same time. A replicated job has one *runner* for each
+    /// concurrent task, and a runner works through several slots. Global services ignore this number.
     pub fn runners(&self) -> u32 {
         match self.mode {
             Mode::ReplicatedJob { concurrent } => concurrent.min(self.replicas),
@@ -194,19 +187,19 @@ impl ServiceSpec {
         }
     }
 
-    /// Returns `true` if the service's tasks run only where the majority of the members is, and no slot on two sides
-    /// of a split. See `docs/scheduling.md#fenced-services`.
+    /// Returns `true` if the service runs only on the majority side of a partition, so that no slot ever runs on both
+    /// sides. See `docs/internals/scheduling.md#fenced-services`.
     pub fn is_fenced(&self) -> bool {
         self.labels.get(PARTITION_LABEL).is_some_and(|value| value == FENCED)
     }
 
-    /// Returns `true` if a slot that runs is pinned to its node as long as that is up, takes tasks and has room for
-    /// it. Global services and jobs are not moved anyway. See `docs/scheduling.md#pinned-slots`.
+    /// Returns `true` if a running slot stays on its node for as long as the node is up, accepts tasks and has room.
+    /// Global services and jobs are never rebalanced anyway. See `docs/internals/scheduling.md#pinned-slots`.
     pub fn is_pinned(&self) -> bool {
         self.mode == Mode::Replicated && self.labels.get(REBALANCE_LABEL).is_some_and(|value| value == OFF)
     }
 
-    /// Checks what types cannot: replicas within bounds, and an encoding that one entry can hold.
+    /// Validates the spec, including that it is small enough to be stored in one entry.
     pub fn check(&self) -> Result<(), SpecError> {
         if self.replicas > REPLICAS_MAX {
             return Err(SpecError::Replicas { replicas: self.replicas });
@@ -216,101 +209,96 @@ impl ServiceSpec {
                 return Err(SpecError::Label { label, values, value: value.clone() });
             }
         }
+
         self.task.check()?;
         if self.mode == (Mode::ReplicatedJob { concurrent: 0 }) {
-            return Err(SpecError::NoneAtOnce);
+            return Err(SpecError::ZeroConcurrency);
         }
         if self.mode.is_job() && self.task.restart.condition == RestartCondition::Any {
-            return Err(SpecError::JobWithoutEnd);
+            return Err(SpecError::JobAlwaysRestarts);
         }
+
         let placement = &self.placement;
         for count in [placement.constraints.len(), placement.spread.len(), placement.platforms.len()] {
             if count > CONSTRAINTS_MAX {
                 return Err(SpecError::TooManyConstraints { count });
             }
         }
+
         if !self.update.is_bounded() || !self.rollback.is_bounded() {
             return Err(SpecError::Update);
         }
         if self.rollback.failure_action == FailureAction::Rollback {
             return Err(SpecError::RollbackOfRollback);
         }
+
         network::check(&self.networks, &self.endpoint)?;
+
         let bytes = self.weight();
         if bytes > VALUE_BYTES_MAX / 2 {
             return Err(SpecError::TooLarge { bytes });
         }
+
         Ok(())
     }
 
-    /// Returns an upper bound of the bytes of text in the spec.
+    /// Returns an upper bound on the size of the spec's text, in bytes.
     fn weight(&self) -> usize {
         let labels = self.labels.iter().chain(&self.verbatim).map(|(key, value)| key.len() + value.len() + 16);
-        let constraints = self.placement.constraints.iter().map(|one| one.to_string().len());
+        let constraints = self.placement.constraints.iter().map(|constraint| constraint.to_string().len());
         let platforms = self.placement.platforms.iter().map(|(os, architecture)| os.len() + architecture.len() + 4);
+
         labels.sum::<usize>()
             + constraints.sum::<usize>()
-            + self.placement.spread.iter().map(|one| one.attribute().to_string().len()).sum::<usize>()
+            + self.placement.spread.iter().map(|spread| spread.attribute().to_string().len()).sum::<usize>()
             + platforms.sum::<usize>()
             + network::weight(&self.networks, &self.endpoint)
             + self.task.weight()
     }
 }
 
-/// A service spec cannot be accepted. Nothing was changed.
+/// A service spec is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
-    /// More replicas than a service may have.
-    #[error("{replicas} replicas are too many: a service may have at most {REPLICAS_MAX}")]
-    Replicas {
-        /// What was asked for.
-        replicas: u32,
-    },
-    /// A label that says what no shoal knows.
-    #[error("label {label} is {value:?}: it may be {:?} (the default) or {:?}", values[0], values[1])]
+    #[error("too many replicas ({replicas}): a service may have at most {REPLICAS_MAX}")]
+    Replicas { replicas: u32 },
+    /// One of shoal's own labels has an unknown value.
+    #[error("invalid value {value:?} for label {label}: it may be {:?} (the default) or {:?}", values[0], values[1])]
     Label {
-        /// The label.
         label: &'static str,
-        /// The values that it may have, the default first.
+        /// The allowed values, starting with the default.
         values: [&'static str; 2],
-        /// The value that it has.
         value: String,
     },
-    /// More constraints, preferences or platforms than a service may have.
     #[error(
-        "{count} constraints, preferences or platforms are too many: a service may have at most {CONSTRAINTS_MAX} of each"
+        "too many constraints, preferences or platforms ({count}): a service may have at most {CONSTRAINTS_MAX} of each"
     )]
-    TooManyConstraints {
-        /// What was asked for.
-        count: usize,
-    },
-    /// A delay, monitor time or failure ratio out of bounds.
-    #[error("a delay or monitor time is longer than 30 days, or a failure ratio is not between 0 and 1")]
+    TooManyConstraints { count: usize },
+    #[error(
+        "invalid update or rollback config: the delay and the monitor time may be at most 30 days, and the failure \
+         ratio must be between 0 and 1"
+    )]
     Update,
-    /// A rollback that would be rolled back.
-    #[error("a rollback that fails can be paused or continued, not rolled back")]
+    #[error("the failure action of a rollback must be pause or continue")]
     RollbackOfRollback,
-    /// A job of which no task may run.
-    #[error("no task of the job may run: let at least one run at once")]
-    NoneAtOnce,
-    /// A job that would be started again after it did its work.
-    #[error("a job's tasks end when they have done their work: restart them on-failure, or never (none)")]
-    JobWithoutEnd,
-    /// No image was named.
-    #[error("the service names no image")]
+    #[error("the maximum number of concurrent tasks of a job must be at least 1")]
+    ZeroConcurrency,
+    /// A job would be restarted even after it has succeeded.
+    #[error("the restart condition of a job must be on-failure or none")]
+    JobAlwaysRestarts,
+    #[error("the service has no image")]
     NoImage,
-    /// One of the container's options is impossible.
+    /// A container, network or health check option is invalid.
     #[error("invalid {what}: {reason}")]
     Option {
-        /// The option.
+        /// The name of the option.
         what: &'static str,
-        /// What is wrong with it.
         reason: String,
     },
     /// The spec does not fit into one entry.
-    #[error("the spec has {bytes} bytes, more than the {} allowed: shorten its arguments, environment or labels", VALUE_BYTES_MAX / 2)]
-    TooLarge {
-        /// The size of the spec.
-        bytes: usize,
-    },
+    #[error(
+        "the service spec has {bytes} bytes, but the limit is {}: shorten its arguments, environment or labels",
+        VALUE_BYTES_MAX / 2
+)]
+    TooLarge { bytes: usize },
 }

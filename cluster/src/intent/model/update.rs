@@ -1,7 +1,7 @@
-//! Updates: how a service's slots move to another revision, and how far a rollout has come.
+//! The update settings of a service and the state of its rollout.
 //!
-//! Input: what operators write. Output: plain values; `crate::plan::rollout` decides what follows from them. See
-//! `docs/scheduling.md#rollouts`.
+//! This module only defines the data. [`crate::plan::rollout`] contains the logic. See
+//! `docs/internals/scheduling.md#rollouts`.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,42 +9,40 @@ use super::history::Ended;
 use crate::id::{RolloutId, ServiceId, TaskId};
 use crate::wire::extension::Extensible;
 
-/// How slots move to another revision. Docker's words and defaults.
+/// Controls how slots are updated to another revision. The names and defaults are Docker's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct UpdateConfig {
-    /// How many slots may be on their way at once; 0 is no bound. Default 1.
+    /// The maximum number of slots that are updated at the same time, or 0 for no limit. The default is 1.
     pub parallelism: u32,
-    /// How long a task must have run, beyond `monitor_ms`, before the next slot moves in its place. Default 0.
+    /// The time that a new task must run, in addition to `monitor_ms`, before the next slot starts. The default is 0.
     pub delay_ms: u64,
-    /// How long a moved task is watched: if it ends by itself within this time, the move has failed. Default 5 s.
+    /// The slot's update has failed if its new task exits within this time. The default is 5 s.
     pub monitor_ms: u64,
-    /// What follows when too many moves have failed.
     pub failure_action: FailureAction,
-    /// How many of the slots may fail before that, in millionths of all. Default 0: none.
+    /// The fraction of slots that may fail before `failure_action` applies, in parts per million. The default is 0.
     pub failure_ratio_max_ppm: u32,
-    /// Whether the old task ends before the new one starts.
     pub order: UpdateOrder,
 }
 
-/// What follows when too many moves of a rollout have failed.
+/// The action to take when too many slots have failed to update.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum FailureAction {
-    /// No more slots move until an operator says so.
+    /// Updates no further slots until an operator intervenes.
     #[default]
     Pause,
-    /// Nothing; the others move too.
+    /// Ignores the failures and updates the remaining slots.
     Continue,
-    /// The slots move back to the last revision that was rolled out to its end.
+    /// Returns to the last revision that was rolled out completely.
     Rollback,
 }
 
-/// Which of the two tasks of a slot that moves goes first.
+/// The order in which a slot's old task stops and its new task starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum UpdateOrder {
-    /// The old one ends, then the new one starts.
+    /// The old task stops before the new task starts.
     #[default]
     StopFirst,
-    /// The new one starts beside the old one, which ends once the new one has run for the monitor time.
+    /// The new task starts first. The old task stops once the new task has run for the monitor time.
     StartFirst,
 }
 
@@ -62,62 +60,65 @@ impl Default for UpdateConfig {
 }
 
 impl UpdateConfig {
-    /// Returns `true` if every number is one that makes sense.
+    /// Returns `true` if the times and the failure ratio are within their limits.
     pub fn is_bounded(&self) -> bool {
         self.delay_ms <= DELAY_MS_MAX && self.monitor_ms <= DELAY_MS_MAX && self.failure_ratio_max_ppm <= 1_000_000
     }
 }
 
-/// Longest delay and monitor time: 30 days.
+/// The longest delay and monitor time: 30 days.
 pub const DELAY_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
 
-/// One rollout: what a write began that changed what the tasks run.
+/// A rollout, which starts with every write that changes the task spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// Names it; no two writes begin the same.
+    /// Unique to the write that started the rollout.
     pub id: RolloutId,
-    /// When it was begun, in milliseconds since the Unix epoch by its author's clock.
+    /// The start time, in milliseconds since the Unix epoch on the author's clock.
     pub started_ms: u64,
-    /// Whether an operator asked for an earlier revision: it moves by
-    /// [`rollback`](super::service::ServiceSpec::rollback) then.
+    /// Whether an operator requested an earlier revision. Such a rollout uses the
+    /// [`rollback`](super::service::ServiceSpec::rollback) settings.
     pub backward: bool,
 }
 
-/// How far a rollout has come. Nodes raise it from what they see; of two the greater counts, so that all agree.
+/// The state of a rollout.
+///
+/// Nodes advance the state from the task reports that they see. Among concurrent writes the greatest verdict wins, so
+/// all nodes agree. The order of the variants therefore matters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Verdict {
-    /// Slots move, one after the other.
+    /// Slots are being updated.
     #[default]
     Progressing,
-    /// All have moved. What fails from now on fails for other reasons.
+    /// All slots were updated. Later failures are not attributed to the rollout.
     Completed,
-    /// Too many moves failed; the others wait for an operator.
+    /// Too many slots failed. The remaining slots wait for an operator.
     Paused,
-    /// Too many moves failed; the slots move back.
+    /// Too many slots failed, and the slots are being rolled back.
     RolledBack,
-    /// All have moved back.
+    /// All slots were rolled back.
     RollbackCompleted,
-    /// Too many moves back failed too; the others wait for an operator.
+    /// Too many slots also failed to roll back. The remaining slots wait for an operator.
     RollbackPaused,
 }
 
 impl Verdict {
-    /// Returns `true` if slots still move, so that a later verdict may follow.
+    /// Returns `true` if slots are still being updated or rolled back, so that another verdict can follow.
     pub fn is_open(self) -> bool {
         matches!(self, Self::Progressing | Self::RolledBack)
     }
 
-    /// Returns `true` if the slots run, or are to run, what they ran before.
+    /// Returns `true` if the slots should run the previous revision.
     pub fn is_back(self) -> bool {
         matches!(self, Self::RolledBack | Self::RollbackCompleted | Self::RollbackPaused)
     }
 
-    /// Returns `true` if slots wait for an operator.
+    /// Returns `true` if the rollout waits for an operator.
     pub fn is_paused(self) -> bool {
         matches!(self, Self::Paused | Self::RollbackPaused)
     }
 
-    /// Returns how a revision ended whose last verdict this was, as history keeps it.
+    /// Converts the last verdict of a revision into the state that the history records.
     pub fn ended(self) -> Ended {
         match self {
             Self::Progressing => Ended::Replaced,
@@ -128,16 +129,13 @@ impl Verdict {
     }
 }
 
-/// A verdict with what led to it: the value of a register of its kind.
+/// A verdict and its cause. This is the value of a [`Kind::Verdict`](crate::intent::key::Kind::Verdict) register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ruling {
-    /// The service.
     pub service: ServiceId,
-    /// The rollout.
     pub rollout: RolloutId,
-    /// The verdict.
     pub verdict: Verdict,
-    /// One of the tasks whose failure led to it.
+    /// One of the failed tasks that caused the verdict.
     pub task: Option<TaskId>,
 }
 

@@ -1,4 +1,4 @@
-//! Verdicts: how far rollouts have come, as the plane knows it.
+//! Reads and writes the verdicts on rollouts.
 
 use alloc::borrow::Cow;
 
@@ -10,14 +10,14 @@ use crate::intent::{Entry, Intent};
 use crate::wire::extension;
 
 impl Intent {
-    /// Returns what is known of the present rollout of a service: the greatest verdict that any node raised, with when
-    /// it was raised first. None while it progresses, and of a service without one.
+    /// Returns the greatest verdict on a service's current rollout, and the time when a node first reached it. Returns
+    /// `None` if the rollout is still progressing or the service has no rollout.
     pub fn ruling(&self, service: &Service) -> Option<(Ruling, Stamp)> {
         self.served.ruling(&service.id, service.rollout?.id)
     }
 
-    /// Returns how far the present rollout of a service has come; one that never had any has completed it, as has a
-    /// job, which begins anew instead.
+    /// Returns the state of a service's current rollout. A service that never had a rollout is treated as completed.
+    /// So is a job, because an updated job starts again instead of rolling out.
     pub fn verdict(&self, service: &Service) -> Verdict {
         match service.rollout {
             None => Verdict::Completed,
@@ -26,22 +26,22 @@ impl Intent {
         }
     }
 
-    /// Returns the spec of a service as it counts by that verdict: see [`Service::in_force`].
+    /// Returns the spec that applies to a service under its current verdict. See [`Service::in_force`].
     pub fn in_force<'a>(&self, service: &'a Service) -> Cow<'a, ServiceSpec> {
         service.in_force(self.served.is_back(&service.id))
     }
 
-    /// Returns the services with slots that move, in order.
+    /// Returns the services that are being updated or rolled back, sorted by id.
     pub fn rolling(&self) -> impl Iterator<Item = &Service> {
         self.served.rolling().filter_map(|id| self.service(id))
     }
 
-    /// Returns a number that grows with each change of a verdict.
+    /// Returns a counter that increases when a verdict changes.
     pub fn verdict_changes(&self) -> u64 {
         self.verdict_changes
     }
 
-    /// Raises the verdict on a rollout.
+    /// Writes a new verdict on a rollout.
     pub fn write_ruling(&mut self, wall_ms: u64, ruling: &Ruling) -> Entry {
         self.write(wall_ms, Key::verdict(&ruling.service, ruling.rollout), Some(extension::encode(ruling)))
     }

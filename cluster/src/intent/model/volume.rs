@@ -1,6 +1,7 @@
-//! Claims of volumes: which node each named volume lives on, as that node says, or a manager.
+//! Volume claims record which node holds each named volume.
 //!
-//! Written by the node before it makes the volume; see `docs/scheduling.md#volumes`.
+//! A node claims a volume before it creates the volume. A manager can also assign a volume to any node. See
+//! `docs/internals/scheduling.md#volumes`.
 
 use alloc::collections::BTreeMap;
 
@@ -12,29 +13,32 @@ use crate::intent::{Entry, Intent};
 use crate::signer::AuthorProof;
 use crate::wire;
 
-/// Returns the versions of a register that say where a volume lives, with the node. A node claims it for itself; a
-/// manager places it on any, and that counts until the node gives it up.
+/// Returns the valid claims in a register, each with the node that it names.
+///
+/// A node's claim for itself is always valid. A manager's claim for another node is valid until that node releases the
+/// volume.
 pub(crate) fn claims(register: &Register) -> impl Iterator<Item = (&Version, NodeId)> {
-    let given_up = |node, placed: &Version| {
+    let is_released = |node, claim: &Version| {
         let mut own = register.versions().iter().filter(move |version| version.dot.actor.node == node);
-        own.any(|version| version.value.is_none() && version.stamp > placed.stamp)
+        own.any(|version| version.value.is_none() && version.stamp > claim.stamp)
     };
+
     register.versions().iter().filter_map(move |version| {
         let node: NodeId = wire::decode(version.value.as_ref()?).ok()?;
         let by_manager = !matches!(version.proof, AuthorProof::Author(_));
-        let counts = node == version.dot.actor.node || by_manager && !given_up(node, version);
-        counts.then_some((version, node))
+        let is_valid = node == version.dot.actor.node || (by_manager && !is_released(node, version));
+        is_valid.then_some((version, node))
     })
 }
 
 impl Intent {
-    /// Returns which node each named volume lives on, as the nodes that made them said.
+    /// Returns the node that holds each named volume.
     pub fn volumes(&self) -> &BTreeMap<VolumeName, NodeId> {
         self.served.volumes()
     }
 
-    /// Returns the volumes of which only workers have said where they are, and have said nothing else; without a node
-    /// those that were given up where a manager had placed them.
+    /// Returns the volumes that only workers have claimed, without any conflict. A value of `None` means that a worker
+    /// has released a volume that a manager had assigned to it.
     pub(crate) fn unconfirmed_volumes(&self) -> &BTreeMap<VolumeName, Option<NodeId>> {
         self.served.unconfirmed_volumes()
     }
@@ -44,12 +48,12 @@ impl Intent {
         self.write(wall_ms, Key::volume(name), Some(wire::encode(&self.actor.node)))
     }
 
-    /// Places a volume on a node, as a manager, whoever claimed it.
+    /// Assigns a volume to a node and overwrites all other claims. Only managers may do this.
     pub fn place_volume(&mut self, wall_ms: u64, name: &VolumeName, node: &NodeId) -> Entry {
         self.write(wall_ms, Key::volume(name), Some(wire::encode(node)))
     }
 
-    /// Writes a tombstone over the claim of a volume.
+    /// Releases a volume by writing a tombstone over its claim.
     pub fn release_volume(&mut self, wall_ms: u64, name: &VolumeName) -> Entry {
         self.write(wall_ms, Key::volume(name), None)
     }

@@ -1,8 +1,9 @@
-//! Authority: who may write what of intent, and the statement that is signed for it.
+//! Signs entries and decides which kinds of entries a node may write.
 //!
-//! Managers write anything. A worker writes of itself only: it claims a block and volumes, records what it did of a
-//! job, and says that it has left; it overwrites nothing but its own writes. So whoever relays an entry, nobody can
-//! change or invent it. See `docs/protocol.md#authority`.
+//! Managers may write anything. A worker may write only about itself: it claims a block and volumes, records job
+//! completions, reports the root CA of its certificate, and announces that it has left. A worker can overwrite only
+//! its own writes. Every entry is signed, so a node that forwards entries can neither change nor forge them. See
+//! `docs/internals/protocol.md#authority`.
 
 use alloc::string::ToString;
 use alloc::vec::Vec;
@@ -19,10 +20,10 @@ use crate::intent::key::{Key, Kind};
 use crate::signer::{AuthorProof, KeyHolder, Signer};
 use crate::wire;
 
-/// What is signed of a write: all but the signature.
+/// The signed content of a write, which is everything except the signature.
 #[derive(Serialize)]
 struct Statement<'a> {
-    /// Keeps signatures for one purpose from serving another.
+    /// Prevents a signature from being reused for another purpose.
     purpose: &'static str,
     key: &'a Key,
     dot: &'a Dot,
@@ -33,17 +34,19 @@ struct Statement<'a> {
 }
 
 impl Entry {
-    /// Returns the entry as the node of this signer signs it before format 5.
+    /// Signs the entry as releases before format 5 do: a manager uses the shared key, and a worker its own key.
     pub fn signed(self, signer: &dyn Signer) -> Self {
         self.signed_as(signer.is_manager().then_some(Signatory::Shared), signer)
     }
 
-    /// Returns the entry signed as a manager, or else as a worker. An act of the charter gets its name.
+    /// Signs the entry as a manager, or as a worker if `signatory` is `None`. A role change also gets its hash as key.
     pub fn signed_as(mut self, signatory: Option<Signatory>, signer: &dyn Signer) -> Self {
         if self.key.kind() == Some(Kind::RoleLog) {
-            self.key = Key::of(Kind::RoleLog, act_mark(signatory, &self.version));
+            self.key = Key::of(Kind::RoleLog, role_change_hash(signatory, &self.version));
         }
-        let (own, statement) = (KeyHolder::Node(self.version.dot.actor.node), statement(&self.key, &self.version));
+
+        let own = KeyHolder::Node(self.version.dot.actor.node);
+        let statement = statement(&self.key, &self.version);
         self.version.proof = match signatory {
             Some(Signatory::Shared) => AuthorProof::Managers(signer.sign(&KeyHolder::Managers, &statement)),
             Some(Signatory::ManagerTerm { term, .. }) => {
@@ -54,30 +57,38 @@ impl Entry {
         self
     }
 
-    /// Returns `true` if it is signed as it says, and a worker's write is one that workers may make. Whether a
-    /// manager's counts is for the charter to say.
-    pub(crate) fn is_vouched_for(&self, signer: &dyn Signer) -> bool {
-        let (own, statement) = (KeyHolder::Node(self.version.dot.actor.node), statement(&self.key, &self.version));
+    /// Returns `true` if the signature is valid and, for a worker's write, if workers may make such a write. The role
+    /// log decides separately whether a manager's write is accepted.
+    pub(crate) fn has_valid_proof(&self, signer: &dyn Signer) -> bool {
+        let own = KeyHolder::Node(self.version.dot.actor.node);
+        let statement = statement(&self.key, &self.version);
+
         match &self.version.proof {
             AuthorProof::Managers(signature) => signer.verify(&KeyHolder::Managers, &statement, signature),
             AuthorProof::Manager(term, signature) => signer.verify(&own, &in_term(statement, *term), signature),
-            AuthorProof::Author(signature) => self.is_of_its_author() && signer.verify(&own, &statement, signature),
+            AuthorProof::Author(signature) => {
+                self.is_allowed_for_worker() && signer.verify(&own, &statement, signature)
+            }
         }
     }
 
-    /// Returns `true` unless this is an act of the charter that could replace another.
-    pub(crate) fn stands_alone(&self) -> bool {
+    /// Returns `false` for a role change that could replace another role change, and `true` for all other entries.
+    ///
+    /// A role change must have a value and an empty context, and its key must be its own hash.
+    pub(crate) fn cannot_replace_role_change(&self) -> bool {
         let Self { key, version } = self;
-        let is_named = || key.name == mark(key, version).to_string();
-        key.kind() != Some(Kind::RoleLog) || version.context.is_empty() && version.value.is_some() && is_named()
+        if key.kind() != Some(Kind::RoleLog) {
+            return true;
+        }
+
+        version.context.is_empty() && version.value.is_some() && key.name == write_hash(key, version).to_string()
     }
 
-    /// Returns `true` if the write is one that a worker may make: it speaks of its author, and overwrites nobody
-    /// else's.
-    pub(crate) fn is_of_its_author(&self) -> bool {
+    /// Returns `true` if a worker may make this write: it concerns its author and overwrites no other node's writes.
+    pub(crate) fn is_allowed_for_worker(&self) -> bool {
         let author = self.version.dot.actor.node;
-        let speaks_for_itself = match self.key.kind() {
-            // What these claim for anybody but their author does not count.
+        let concerns_author = match self.key.kind() {
+            // Readers of these kinds ignore claims on behalf of other nodes.
             Some(Kind::Block | Kind::Volume | Kind::Completions) => true,
             Some(kind @ (Kind::Node | Kind::Shown)) => self.key == Key::of(kind, author),
             Some(
@@ -98,11 +109,12 @@ impl Entry {
             )
             | None => false,
         };
-        speaks_for_itself && self.version.context.iter().all(|(actor, _)| actor.node == author)
+
+        concerns_author && self.version.context.iter().all(|(actor, _)| actor.node == author)
     }
 }
 
-/// Returns as whom the author of a write signed it; none if as a worker.
+/// Returns the manager identity that signed a write, or `None` if it was signed as a worker.
 pub(crate) fn signatory(version: &Version) -> Option<Signatory> {
     match version.proof {
         AuthorProof::Managers(_) => Some(Signatory::Shared),
@@ -111,17 +123,19 @@ pub(crate) fn signatory(version: &Version) -> Option<Signatory> {
     }
 }
 
-/// Returns a hash that names a write, and no other.
-pub(crate) fn mark(key: &Key, version: &Version) -> WriteHash {
+/// Returns the hash that uniquely identifies a write.
+pub(crate) fn write_hash(key: &Key, version: &Version) -> WriteHash {
     match key.kind() {
-        Some(Kind::RoleLog) => act_mark(signatory(version), version),
+        Some(Kind::RoleLog) => role_change_hash(signatory(version), version),
         _ => ObjectId(hash::id128("write", &[&statement(key, version)])),
     }
 }
 
-fn act_mark(by: Option<Signatory>, version: &Version) -> WriteHash {
-    let (head, value) = (wire::encode(&(by, version.dot, version.stamp)), version.value.as_deref());
-    ObjectId(hash::id128("act", &[&head, value.unwrap_or_default()]))
+/// Hashes a role change. The key is left out, because the key is this hash.
+fn role_change_hash(by: Option<Signatory>, version: &Version) -> WriteHash {
+    let head = wire::encode(&(by, version.dot, version.stamp));
+    let value = version.value.as_deref().unwrap_or_default();
+    ObjectId(hash::id128("act", &[&head, value]))
 }
 
 fn statement(key: &Key, version: &Version) -> Vec<u8> {
@@ -129,6 +143,7 @@ fn statement(key: &Key, version: &Version) -> Vec<u8> {
     wire::encode(&Statement { purpose: "intent", key, dot, context, stamp, value })
 }
 
+/// Appends the term number, so that a signature is valid for only one of a manager's terms.
 fn in_term(mut statement: Vec<u8>, term: u32) -> Vec<u8> {
     statement.extend(term.to_be_bytes());
     statement

@@ -1,7 +1,7 @@
-//! Trust: the root, the certificates of nodes, the tokens, and the key that locks managers.
+//! Stores the root CA, node certificates, join tokens and the unlock key.
 //!
-//! Input: the registers of kinds 15 to 17. Output: what of them counts. The core reads no certificate: it knows of
-//! each whose it is, by which root, and until when. See `docs/protocol.md#certificates`.
+//! This crate never parses a certificate. It only knows each certificate's node, issuing root and expiry time. See
+//! `docs/internals/protocol.md#certificates`.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -19,106 +19,103 @@ use crate::intent::Intent;
 use crate::intent::key::{Key, Kind};
 use crate::wire::extension::Extensible;
 
-/// How long a node's certificate is valid unless operators say otherwise: 90 days, as in Docker.
+/// The default lifetime of a node certificate: 90 days, as in Docker.
 pub const LIFETIME_MS: u64 = 90 * 86_400_000;
 
-/// One thing that managers share.
+/// A credential or setting that all managers share.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Item {
-    /// The root.
     Root(Root),
-    /// The key of a request for a root, which waits for a CA outside to sign it.
+    /// The private key of a certificate signing request for a new root, which an external CA has yet to sign.
     Request(Wrapped),
-    /// How long certificates of nodes are valid, in milliseconds.
+    /// The lifetime of node certificates, in milliseconds.
     Lifetime(u64),
-    /// The keys that unlock managers, the present one first.
+    /// The keys that unlock managers, starting with the current key.
     Unlock(Wrapped),
-    /// The key that all nodes shared before format 5, for what was encrypted under it where nobody knew better.
+    /// The key that all nodes shared before format 5. It is kept for data that an uninformed node encrypted with it.
     DataKey(Wrapped),
-    /// A token.
     Token(Token),
 }
 
 impl Extensible for Item {}
 
-/// The CA that issues the certificates of nodes.
+/// The root CA, which issues node certificates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Root {
-    /// How many came before it.
+    /// The number of roots that preceded this root.
     pub generation: u64,
-    /// Its certificate, in DER.
+    /// The certificate in DER.
     #[serde(with = "crate::bytes")]
     pub certificate: Vec<u8>,
-    /// Its key, PKCS#8 in DER.
+    /// The private key, as PKCS#8 in DER.
     pub key: Wrapped,
-    /// The roots before it, while they are still trusted.
+    /// The certificates of earlier roots that are still trusted.
     pub earlier: Vec<Vec<u8>>,
 }
 
-/// What admits machines.
+/// A join token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// Whether as managers.
+    /// Whether the token admits nodes as managers.
     pub manager: bool,
-    /// How often the tokens of this role were rotated before.
+    /// The number of times that the tokens of this role were rotated before this token was created.
     pub generation: u64,
     /// See [`Token::id_of`].
     pub id: ObjectId,
-    /// Its secret, if it is the one of its role that managers show. Those with bounds are shown once.
+    /// The secret, which is stored only for the default token of a role. Limited tokens are displayed only once.
     pub secret: Option<Wrapped>,
-    /// When it ends, in milliseconds since the Unix epoch.
+    /// The expiry time, in milliseconds since the Unix epoch.
     pub until_ms: Option<u64>,
-    /// How many machines it admits.
+    /// The maximum number of nodes that the token admits.
     pub uses: Option<u32>,
 }
 
-/// A node's certificate. While it has one here its key is let in, whatever the date.
+/// A node's certificate. While the node has a certificate here, its key is admitted even after the expiry time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
-    /// The node.
     pub node: NodeId,
-    /// See [`Root::id`].
+    /// The [`Root::id`] of the issuer.
     pub root: ObjectId,
-    /// Whether it says that the node is a manager. That is for people and tools: the charter decides.
+    /// Whether the certificate names the node as a manager. This is informational: the role log decides the role.
     pub manager: bool,
-    /// When it was issued, in milliseconds since the Unix epoch.
+    /// The time of issue, in milliseconds since the Unix epoch.
     pub issued_ms: u64,
-    /// When it ends.
+    /// The expiry time, in milliseconds since the Unix epoch.
     pub until_ms: u64,
-    /// The token that the node was admitted with.
+    /// The token with which the node joined.
     pub token: Option<ObjectId>,
-    /// The certificate, in DER.
+    /// The certificate in DER.
     #[serde(with = "crate::bytes")]
     pub leaf: Vec<u8>,
 }
 
 impl Extensible for Certificate {}
 
-/// By which root the certificate is that a node shows.
+/// The id of the root that issued the certificate which a node currently presents to its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shown(pub ObjectId);
 
 impl Extensible for Shown {}
 
-/// What counts of it all.
+/// The decoded credentials of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trust {
     items: BTreeMap<String, Item>,
-    /// By the nodes as they are shown, as in keys.
+    /// The certificates, by the short id of the node.
     certificates: BTreeMap<[u8; 16], Arc<Certificate>>,
     shown: BTreeMap<[u8; 16], Shown>,
 }
 
 /// The name of the register of [`Item::Request`].
 pub const REQUEST: &str = "request";
-/// That of [`Item::Unlock`].
+/// The name of the register of [`Item::Unlock`].
 pub const UNLOCK: &str = "unlock";
 const ROOT: &str = "root";
 const LIFETIME: &str = "lifetime";
 const DATA_KEY: &str = "data-key";
 
 impl Item {
-    /// Returns the key of its register.
+    /// Returns the key of the register that stores this item.
     pub fn key(&self) -> Key {
         let name = match self {
             Self::Root(_) => ROOT.to_string(),
@@ -145,31 +142,31 @@ fn token_name(manager: bool) -> &'static str {
 }
 
 impl Root {
-    /// Returns what names it.
+    /// Returns the id of the root, which is a hash of its certificate.
     pub fn id(&self) -> ObjectId {
         ObjectId(hash::id128("root", &[&self.certificate]))
     }
 }
 
 impl Token {
-    /// Returns what names the token with this secret, and tells nothing of it.
+    /// Returns the id of the token with this secret. The id is a hash and does not reveal the secret.
     pub fn id_of(secret: &[u8]) -> ObjectId {
         ObjectId(hash::id128("token", &[secret]))
     }
 }
 
 impl Trust {
-    /// Returns the root; none before format 5.
+    /// Returns the root CA, or `None` before format 5.
     pub fn root(&self) -> Option<&Root> {
         if let Item::Root(root) = self.items.get(ROOT)? { Some(root) } else { None }
     }
 
-    /// Returns the key of the request that waits to be signed.
+    /// Returns the private key of the pending certificate signing request.
     pub fn request(&self) -> Option<&Wrapped> {
         if let Item::Request(key) = self.items.get(REQUEST)? { Some(key) } else { None }
     }
 
-    /// Returns the keys that unlock managers; none unless they are locked.
+    /// Returns the keys that unlock managers, or `None` if autolock is off.
     pub fn unlock(&self) -> Option<&Wrapped> {
         if let Item::Unlock(keys) = self.items.get(UNLOCK)? { Some(keys) } else { None }
     }
@@ -179,48 +176,48 @@ impl Trust {
         if let Item::DataKey(key) = self.items.get(DATA_KEY)? { Some(key) } else { None }
     }
 
-    /// Returns how long certificates of nodes are valid, in milliseconds.
+    /// Returns the lifetime of node certificates, in milliseconds.
     pub fn lifetime_ms(&self) -> u64 {
         if let Some(Item::Lifetime(ms)) = self.items.get(LIFETIME) { *ms } else { LIFETIME_MS }
     }
 
-    /// Returns the token of a role that managers show.
+    /// Returns the default join token for managers or for workers.
     pub fn token(&self, manager: bool) -> Option<&Token> {
         if let Item::Token(token) = self.items.get(token_name(manager))? { Some(token) } else { None }
     }
 
-    /// Returns all tokens, also those that admit nobody any more.
+    /// Returns all tokens, including those that are no longer valid.
     pub fn tokens(&self) -> impl Iterator<Item = &Token> {
         self.items.values().filter_map(|item| if let Item::Token(token) = item { Some(token) } else { None })
     }
 
-    /// Returns `true` if a token was neither rotated nor has run out of time.
+    /// Returns `true` if a token has neither been rotated nor expired.
     pub fn is_valid(&self, token: &Token, wall_ms: u64) -> bool {
-        let is_present = self.token(token.manager).is_none_or(|shown| shown.generation <= token.generation);
-        is_present && token.until_ms.is_none_or(|until_ms| wall_ms < until_ms)
+        let is_current = self.token(token.manager).is_none_or(|default| default.generation <= token.generation);
+        is_current && token.until_ms.is_none_or(|until_ms| wall_ms < until_ms)
     }
 
-    /// Returns a node's certificate.
     pub fn certificate(&self, node: &NodeId) -> Option<&Certificate> {
         self.certificates.get(&node.shown()).map(Arc::as_ref)
     }
 
-    /// Returns all certificates.
     pub fn certificates(&self) -> impl Iterator<Item = &Certificate> {
         self.certificates.values().map(Arc::as_ref)
     }
 
-    /// Returns `true` if a node has said that it shows a certificate by the present root. Of the first it need not.
+    /// Returns `true` if a node has reported that it presents a certificate from the current root. No report is needed
+    /// while the cluster still has its first root.
     pub fn shows_root(&self, node: &NodeId) -> bool {
         self.root().is_none_or(|root| root.generation == 0 || self.shown.get(&node.shown()) == Some(&Shown(root.id())))
     }
 
-    /// Follows a change of one register. Of concurrent items the greatest generation counts, then the latest.
+    /// Updates the credentials after a register has changed. Among concurrent items, the highest generation wins, and
+    /// then the latest write.
     pub(crate) fn refresh(&mut self, key: &Key, register: &Register) {
         let versions = register.versions();
         match (key.kind(), id::parse(&key.name)) {
             (Some(Kind::Certificate), Some(node)) => {
-                let certificate = values::<Certificate>(versions).find(|it| it.node.shown() == node);
+                let certificate = values::<Certificate>(versions).find(|certificate| certificate.node.shown() == node);
                 set(&mut self.certificates, node, certificate.map(Arc::new));
             }
             (Some(Kind::Shown), Some(node)) => set(&mut self.shown, node, values(versions).next()),
@@ -239,7 +236,7 @@ impl Intent {
         &self.served.trust
     }
 
-    /// Returns a number that grows with each change of these, of the charter, and of keys and what they open.
+    /// Returns a counter that increases when credentials, the role log, encryption keys or encrypted data change.
     pub fn trust_changes(&self) -> u64 {
         self.trust_changes
     }

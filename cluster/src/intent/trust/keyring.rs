@@ -1,7 +1,8 @@
-//! The keyring: the encrypted bytes of secrets and configs, and which node was handed which key.
+//! Stores encrypted secrets and configs, and records which node has received which key.
 //!
-//! Managers share *rings*; each revocation calls for a new one. The bytes of a secret are encrypted under a key that
-//! is derived from a ring, and only that one goes to workers. See `docs/protocol.md#encryption`.
+//! Managers share master keys called *rings*, and they create a new ring after each revocation. A secret is encrypted
+//! with a key that is derived from a ring. Workers receive only derived keys, never a ring. See
+//! `docs/internals/protocol.md#encryption`.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -20,32 +21,32 @@ use crate::signer::vault::{Plain, SecretKey, Vault};
 use crate::wire::extension::Extensible;
 use crate::wire::{self, extension};
 
-/// One of the pieces that the encrypted bytes of a secret or config are kept in.
+/// One chunk of an encrypted secret or config.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Part {
-    /// What it is a part of: see [`Content::parts`].
+    /// The id that all parts of the data share. See [`Content::parts`].
     pub id: ObjectId,
-    /// The number of this part, from 0.
+    /// The position of this part, starting at 0.
     pub number: u8,
-    /// How many there are.
+    /// The total number of parts.
     pub count: u8,
-    /// At most [`PART_BYTES_MAX`].
+    /// At most [`PART_BYTES_MAX`] bytes.
     #[serde(with = "crate::bytes")]
     pub encrypted: Vec<u8>,
 }
 
 impl Part {
-    /// Cuts encrypted bytes into parts; there is one at least.
+    /// Splits encrypted data into parts. Empty data gives one empty part.
     ///
-    /// The caller has checked that they are no more than those of a config.
-    pub(crate) fn cut(id: ObjectId, encrypted: &[u8]) -> Vec<Self> {
+    /// The caller must have checked that the data is within the size limit of a config.
+    pub(crate) fn split(id: ObjectId, encrypted: &[u8]) -> Vec<Self> {
         let chunks: Vec<&[u8]> =
             if encrypted.is_empty() { Vec::from([encrypted]) } else { encrypted.chunks(PART_BYTES_MAX).collect() };
         let count = u8::try_from(chunks.len()).unwrap_or(u8::MAX);
         (0..count).zip(chunks).map(|(number, chunk)| Self { id, number, count, encrypted: chunk.to_vec() }).collect()
     }
 
-    /// Returns the part in a version; none if it is a tombstone, another than the key names, or out of bounds.
+    /// Decodes a part. Returns `None` for a tombstone, an invalid part, or a part that does not match the key.
     fn of(key: &Key, version: &Version) -> Option<Self> {
         let part: Self = wire::decode(version.value.as_ref()?).ok()?;
         let fits = part.number < part.count && part.encrypted.len() <= PART_BYTES_MAX;
@@ -53,183 +54,188 @@ impl Part {
     }
 }
 
-/// The bytes of a secret or config as they are now. One without is under the data key, in parts with its own id.
+/// Locates the current data of a secret or config.
+///
+/// A secret or config without a `Content` is encrypted with the shared data key, and its parts have its own id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
-    /// How often they were replaced by others.
+    /// The number of times that the data has been replaced.
     pub revision: u64,
-    /// The id of their parts, and of their key.
+    /// The id of the parts, which is also the id of their encryption key.
     pub parts: ObjectId,
-    /// The ring from which that key is derived.
+    /// The ring from which the encryption key is derived.
     pub ring: ObjectId,
-    /// Whether these bytes were under the data key before.
+    /// Whether the same data was previously encrypted with the shared data key.
     pub was_shared: bool,
 }
 
 impl Extensible for Content {}
 
-/// A key that a manager has handed to one node.
+/// An encryption key that a manager has given to one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Handed {
-    /// The node.
     pub node: NodeId,
-    /// What the key is for.
     pub purpose: Purpose,
-    /// The key, sealed for the node; none once it was taken back.
+    /// The key, encrypted for the node. `None` means that the key was withdrawn.
     #[serde(with = "crate::bytes::optional")]
     pub sealed: Option<Vec<u8>>,
 }
 
 impl Extensible for Handed {}
 
-/// What a key is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Purpose {
-    /// It is a ring, made in this [era](super::charter::Charter::era).
+    /// The key is a ring that was created in this [era](super::role_log::RoleLog::era).
     Ring(WriteHash),
-    /// It opens bytes of this secret or config.
+    /// The key decrypts the secret or config with this id.
     Content(ObjectId),
 }
 
-/// Bytes that only managers can read.
+/// Data that only managers can decrypt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wrapped {
-    /// The ring that they are encrypted under.
+    /// The ring from which the encryption key is derived.
     pub ring: ObjectId,
-    /// The bytes.
     #[serde(with = "crate::bytes")]
     pub encrypted: Vec<u8>,
 }
 
-/// The encrypted bytes of secrets and configs, and the keys. Cheap to clone.
+/// The encrypted secrets and configs, and the keys given to nodes. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Encrypted {
     parts: Arc<BTreeMap<(ObjectId, u8), Arc<Part>>>,
     contents: Arc<BTreeMap<ObjectId, Content>>,
-    handed: Arc<BTreeMap<Place, Arc<Handed>>>,
+    handed: Arc<BTreeMap<Recipient, Arc<Handed>>>,
 }
 
-/// A key's id, and a node as it is shown.
-type Place = (ObjectId, [u8; 16]);
+/// The id of a key and the short id of the node that received it.
+type Recipient = (ObjectId, [u8; 16]);
 
 impl Encrypted {
-    /// Returns the encrypted bytes of a secret or config, if all of them are here.
+    /// Returns the encrypted data of a secret or config, if all its parts have arrived.
     pub fn get(&self, id: &ObjectId) -> Option<Vec<u8>> {
-        Some(self.whole(id)?.flat_map(|part| part.encrypted.iter().copied()).collect())
+        Some(self.complete_parts(id)?.flat_map(|part| part.encrypted.iter().copied()).collect())
     }
 
-    /// Returns `true` if all bytes of a secret or config are here.
+    /// Returns `true` if all parts of a secret or config have arrived.
     pub fn has(&self, id: &ObjectId) -> bool {
-        self.whole(id).is_some()
+        self.complete_parts(id).is_some()
     }
 
-    /// Returns where the bytes of each secret and config are that is not under the data key.
+    /// Returns the [`Content`] of every secret and config that is not encrypted with the shared data key.
     pub fn contents(&self) -> &BTreeMap<ObjectId, Content> {
         &self.contents
     }
 
-    /// Returns `true` if a secret or config is here under the key that all nodes share before format 5.
+    /// Returns `true` if a secret or config is complete and encrypted with the data key from before format 5.
     pub fn is_under_data_key(&self, id: &ObjectId) -> bool {
         !self.contents.contains_key(id) && self.has(id)
     }
 
-    /// Returns all keys that were handed to anybody, by their ids.
+    /// Returns all keys that were given to any node, each with its id.
     pub fn all_handed(&self) -> impl Iterator<Item = (ObjectId, &Handed)> {
         self.handed.iter().map(|((id, _), handed)| (*id, handed.as_ref()))
     }
 
-    /// Returns one key as a node has it now.
+    /// Returns a key as it was sealed for a node, unless it has been withdrawn.
     pub fn sealed(&self, key: &ObjectId, node: &NodeId) -> Option<&[u8]> {
         self.handed.get(&(*key, node.shown()))?.sealed.as_deref()
     }
 
-    /// Returns `true` if a node was handed what opens a secret or config.
+    /// Returns `true` if a node currently has a key that decrypts a secret or config.
     pub fn opens(&self, id: &ObjectId, node: &NodeId) -> bool {
         let has_key =
             |content: &Content| [content.ring, content.parts].iter().any(|key| self.sealed(key, node).is_some());
         self.contents.get(id).is_some_and(has_key)
     }
 
-    /// Returns `true` if a node was ever able to open the present bytes of a secret or config.
+    /// Returns `true` if a node was ever able to decrypt the current data of a secret or config.
     pub fn was_open_to(&self, id: &ObjectId, node: &NodeId, had_data_key: bool) -> bool {
         let Some(content) = self.contents.get(id) else { return had_data_key };
         let was_handed = |key| self.handed.contains_key(&(key, node.shown()));
         content.was_shared && had_data_key || was_handed(content.ring) || was_handed(content.parts)
     }
 
-    /// Returns the rings, each with its era.
+    /// Returns the id and the era of each ring.
     pub fn rings(&self) -> impl Iterator<Item = (ObjectId, WriteHash)> {
+        // A key has one entry per node. Visit only the first entry of each key.
         let after = |id: &ObjectId| self.handed.range((*id, [u8::MAX; 16])..).find(|((other, _), _)| other != id);
         let firsts = core::iter::successors(self.handed.iter().next(), move |((id, _), _)| after(id));
-        firsts.filter_map(
-            |((id, _), handed)| if let Purpose::Ring(era) = handed.purpose { Some((*id, era)) } else { None },
-        )
+
+        firsts.filter_map(|((id, _), handed)| match handed.purpose {
+            Purpose::Ring(era) => Some((*id, era)),
+            Purpose::Content(_) => None,
+        })
     }
 
-    /// Returns a ring, if it was handed to the node of this vault.
+    /// Unseals a ring with the vault of the node `own`. Returns `None` if that node has not received the ring.
     pub fn ring(&self, id: &ObjectId, own: &NodeId, vault: &dyn Vault) -> Option<SecretKey> {
         vault.unseal(self.sealed(id, own)?).filter(|ring| ring.id() == *id)
     }
 
-    /// Returns the bytes of a secret or config, if they are here and the node of this vault has their key.
+    /// Decrypts a secret or config. Returns `None` if parts are missing or the node `own` does not have the key.
     pub fn open(&self, id: &ObjectId, own: &NodeId, vault: &dyn Vault) -> Option<Plain> {
         let Some(content) = self.contents.get(id) else { return vault.decrypt(&vault.data_key()?, id, &self.get(id)?) };
+
+        // A manager derives the key from the ring. A worker has received the derived key itself.
         let derived = self.ring(&content.ring, own, vault).map(|ring| ring.derive(&content.parts.0));
         let key = derived.or_else(|| vault.unseal(self.sealed(&content.parts, own)?))?;
         vault.decrypt(&key, id, &self.get(id)?)
     }
 
-    /// Returns what managers share, if the node of this vault is one.
+    /// Decrypts data that managers share. Returns `None` if the node `own` does not have the ring.
     pub fn unwrap(&self, wrapped: &Wrapped, own: &NodeId, vault: &dyn Vault) -> Option<Plain> {
-        vault.decrypt(&self.ring(&wrapped.ring, own, vault)?.derive(WRAPS), &wrapped.ring, &wrapped.encrypted)
+        let key = self.ring(&wrapped.ring, own, vault)?.derive(WRAPS);
+        vault.decrypt(&key, &wrapped.ring, &wrapped.encrypted)
     }
 
-    fn whole(&self, id: &ObjectId) -> Option<impl Iterator<Item = &Part>> {
+    /// Returns the parts of a secret or config in order, if all of them have arrived.
+    fn complete_parts(&self, id: &ObjectId) -> Option<impl Iterator<Item = &Part>> {
         let id = self.contents.get(id).map_or(*id, |content| content.parts);
         let parts = self.parts.range((id, 0)..=(id, u8::MAX)).map(|(_, part)| part.as_ref());
         let count = parts.clone().count();
         (count > 0 && parts.clone().all(|part| usize::from(part.count) == count)).then_some(parts)
     }
 
-    pub(crate) fn follow_part(&mut self, key: &Key, register: &Register) {
-        let Some(place) = key.part_of() else { return };
+    pub(crate) fn refresh_part(&mut self, key: &Key, register: &Register) {
+        let Some(part_id) = key.part_of() else { return };
         let part = register.winner().and_then(|version| Part::of(key, version));
-        set(Arc::make_mut(&mut self.parts), place, part.map(Arc::new));
+        set(Arc::make_mut(&mut self.parts), part_id, part.map(Arc::new));
     }
 
-    /// Of concurrent ones, bytes that an operator gave count before those that were only encrypted anew.
-    pub(crate) fn follow_content(&mut self, key: &Key, register: &Register) {
+    /// Among concurrent writes the highest revision wins, so new data from an operator wins over re-encrypted data.
+    pub(crate) fn refresh_content(&mut self, key: &Key, register: &Register) {
         let Some(id) = ObjectId::parse(&key.name) else { return };
         let latest = values::<Content>(register.versions()).rev().max_by_key(|content| content.revision);
         set(Arc::make_mut(&mut self.contents), id, latest);
     }
 
-    /// Of concurrent ones, a key counts before its withdrawal: a manager sees whether that is still due.
-    pub(crate) fn follow_handed(&mut self, key: &Key, register: &Register) {
-        let place = key.name.split_once('.').and_then(|(id, node)| Some((ObjectId::parse(id)?, id::parse(node)?)));
-        let Some(place) = place else { return };
+    /// A key wins over its concurrent withdrawal. A manager withdraws it again later if the node no longer needs it.
+    pub(crate) fn refresh_handed(&mut self, key: &Key, register: &Register) {
+        let recipient = key.name.split_once('.').and_then(|(id, node)| Some((ObjectId::parse(id)?, id::parse(node)?)));
+        let Some(recipient) = recipient else { return };
         let handed = values::<Handed>(register.versions()).min_by_key(|handed| handed.sealed.is_none());
-        let handed = handed.filter(|handed| handed.node.shown() == place.1);
-        set(Arc::make_mut(&mut self.handed), place, handed.map(Arc::new));
+        let handed = handed.filter(|handed| handed.node.shown() == recipient.1);
+        set(Arc::make_mut(&mut self.handed), recipient, handed.map(Arc::new));
     }
 }
 
-/// For what the key is derived that wraps.
+/// The label for deriving the key of [`Wrapped`] data from a ring.
 const WRAPS: &[u8] = b"wraps";
 
 impl Wrapped {
-    /// Encrypts bytes under a ring.
+    /// Encrypts data with a key derived from `ring`.
     pub fn new(ring: &SecretKey, plain: &Plain, vault: &dyn Vault) -> Self {
         Self { ring: ring.id(), encrypted: vault.encrypt(&ring.derive(WRAPS), &ring.id(), &plain.0) }
     }
 }
 
-/// Returns the values of versions that can be read, in their order.
+/// Decodes the values of `versions` in order, skipping tombstones and undecodable values.
 pub(crate) fn values<T: Extensible>(versions: &[Version]) -> impl DoubleEndedIterator<Item = T> {
     versions.iter().filter_map(|version| Some(extension::decode(version.value.as_ref()?).ok()?.0))
 }
 
-/// Puts a value into a map, or takes the one out that is there.
+/// Inserts a value into a map, or removes the key if `value` is `None`.
 pub(crate) fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>) {
     match value {
         Some(value) => map.insert(key, value),
@@ -238,23 +244,27 @@ pub(crate) fn set<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: Option<V>)
 }
 
 impl Key {
-    /// Returns the key of the register in which a node is handed a key.
+    /// Returns the register key under which the encryption key `id` is given to a node.
     pub fn handed(id: &ObjectId, node: &NodeId) -> Self {
         Self::of(Kind::Handed, format!("{id}.{node}"))
     }
 }
 
 impl Intent {
-    /// Writes other parts for a secret or config, and removes all that it had.
+    /// Replaces the data of a secret or config and removes its old parts.
     pub fn write_content(&mut self, wall_ms: u64, id: &ObjectId, content: Content, encrypted: &[u8]) -> Vec<Entry> {
-        let before = self.keys_of_parts(id);
+        let old_parts = self.keys_of_parts(id);
+
         let mut entries = self.write_parts(wall_ms, content.parts, encrypted);
         entries.push(self.write(wall_ms, Key::of(Kind::Content, id), Some(extension::encode(&content))));
-        entries.extend(before.into_iter().map(|key| self.write(wall_ms, key, None)));
+        for key in old_parts {
+            entries.push(self.write(wall_ms, key, None));
+        }
+
         entries
     }
 
-    /// Returns the keys of all parts of a secret or config, whoever wrote them at the same time.
+    /// Returns the keys of all parts of a secret or config, including the parts of concurrent versions.
     pub(crate) fn keys_of_parts(&self, id: &ObjectId) -> Vec<Key> {
         let contents = values::<Content>(self.versions(&Key::of(Kind::Content, id))).map(|content| content.parts);
         let parts = contents.chain([*id]).flat_map(|id| self.encrypted().parts.range((id, 0)..=(id, u8::MAX)));

@@ -1,9 +1,9 @@
-//! Removal: which nodes are out of the shoal for good.
+//! Decides which nodes have been removed from the cluster permanently.
 //!
-//! Input: the registers of nodes. Output: who is out, and by whom; alike on every node with the same registers. A
-//! removal counts whatever else was written of the node at the same time. Managers that remove each other in a split
-//! would all be out; so nobody is removed by one whom it had removed before, itself or through others, and one of them
-//! always stays. See `docs/protocol.md#removal`.
+//! A removal is stored in the node's register and overrides all concurrent writes to that node. During a partition,
+//! managers can remove each other, which would leave no manager. To prevent this, a removal is ignored if its target
+//! had earlier removed its author, directly or through other nodes. At least one of the managers therefore remains.
+//! Nodes with the same registers reach the same result. See `docs/internals/protocol.md#removal`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -17,21 +17,22 @@ use crate::intent::key::{Key, Kind};
 use crate::intent::model::node::NodeIntent;
 use crate::intent::{Entry, Intent, served};
 
-/// The format from which on removed nodes are kept out. Older releases let them come back.
+/// The first format in which removed nodes are kept out. Older releases let them rejoin.
 pub const REMOVAL_FORMAT: u16 = 3;
 
-/// Nobody is out while an older release may be in the shoal.
-static NOBODY: BTreeMap<NodeId, NodeId> = BTreeMap::new();
+/// The set of removed nodes while the cluster format is older than [`REMOVAL_FORMAT`].
+static NO_NODES: BTreeMap<NodeId, NodeId> = BTreeMap::new();
 
-/// All removals that nobody has written over.
+/// All removals that have not been overwritten.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Removals {
-    /// By the name of the register.
+    /// The removals in each node register, by register name.
     written: BTreeMap<String, Vec<Removal>>,
+    /// Each removed node and the node that removed it.
     out: BTreeMap<NodeId, NodeId>,
 }
 
-/// One removal, in the order in which they count.
+/// One removal. Removals are applied in the order in which this type sorts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Removal {
     stamp: Stamp,
@@ -40,15 +41,17 @@ struct Removal {
 }
 
 impl Removals {
-    /// Follows a change of the register of one node.
+    /// Updates the removed nodes after a node's register has changed.
     pub(crate) fn refresh(&mut self, key: &Key, register: &Register) {
         let removals: Vec<Removal> = Removal::all(key, register).collect();
-        let before = match removals.is_empty() {
-            true => self.written.remove(&key.name),
-            false => self.written.insert(key.name.clone(), removals.clone()),
+        let before = if removals.is_empty() {
+            self.written.remove(&key.name)
+        } else {
+            self.written.insert(key.name.clone(), removals.clone())
         };
+
         if before.unwrap_or_default() != removals {
-            self.out = standing(self.written.values().flatten().copied().collect());
+            self.out = removed_nodes(self.written.values().flatten().copied().collect());
         }
     }
 }
@@ -62,26 +65,30 @@ impl Removal {
     }
 }
 
-/// Returns `true` if this is the register of a node, and somebody removed it: nothing else that was written counts.
-pub(crate) fn settles(key: &Key, register: &Register) -> bool {
+/// Returns `true` if this is a node's register and it holds a removal, which overrides all its other versions.
+pub(crate) fn has_removal(key: &Key, register: &Register) -> bool {
     key.kind() == Some(Kind::Node) && Removal::all(key, register).next().is_some()
 }
 
-/// Returns who is out by these removals, each with the one whose removal came first.
-fn standing(mut removals: Vec<Removal>) -> BTreeMap<NodeId, NodeId> {
+/// Applies removals in order. Returns each removed node and the node that removed it first.
+fn removed_nodes(mut removals: Vec<Removal>) -> BTreeMap<NodeId, NodeId> {
     removals.sort_unstable();
+
     let mut out: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
     for Removal { by, node, .. } in removals {
-        if by == node || !is_out_by(&out, by, node) {
+        if by == node || !was_removed_by(&out, by, node) {
             out.entry(node).or_default().push(by);
         }
     }
+
     out.into_iter().filter_map(|(node, by)| Some((node, *by.first()?))).collect()
 }
 
-/// Returns `true` if a node was removed by this one, or by somebody whom this one had removed, and so on.
-fn is_out_by(out: &BTreeMap<NodeId, Vec<NodeId>>, node: NodeId, by: NodeId) -> bool {
-    let (mut seen, mut next) = (BTreeSet::new(), vec![node]);
+/// Returns `true` if `by` removed `node`, directly or through a chain of removals.
+fn was_removed_by(out: &BTreeMap<NodeId, Vec<NodeId>>, node: NodeId, by: NodeId) -> bool {
+    let mut seen = BTreeSet::new();
+    let mut next = vec![node];
+
     while let Some(node) = next.pop() {
         for remover in out.get(&node).into_iter().flatten() {
             if *remover == by {
@@ -92,27 +99,31 @@ fn is_out_by(out: &BTreeMap<NodeId, Vec<NodeId>>, node: NodeId, by: NodeId) -> b
             }
         }
     }
+
     false
 }
 
 impl Intent {
-    /// Returns the nodes that are out for good, each with who removed it: itself, if it has left.
+    /// Returns each permanently removed node and the node that removed it. A node that left has removed itself.
     pub fn out(&self) -> &BTreeMap<NodeId, NodeId> {
-        if self.format() < REMOVAL_FORMAT { &NOBODY } else { &self.served.removals.out }
+        if self.format() < REMOVAL_FORMAT { &NO_NODES } else { &self.served.removals.out }
     }
 
-    /// Removes a node. What else was wanted of it is forgotten.
+    /// Removes a node permanently and clears its spec.
     pub fn remove_node(&mut self, wall_ms: u64, node: NodeId) -> Entry {
         let version = self.nodes().get(&node).map_or(1, |intent| intent.version.saturating_add(1));
         self.write_node(wall_ms, &NodeIntent { node, version, index: 0, removed: true, spec: Default::default() })
     }
 
-    /// Returns what another node needs to know to decide alike on who is out, in order of importance to `node`.
+    /// Returns the entries that a peer needs to agree on which nodes are removed. The entries that matter most to
+    /// `node` come first.
     pub fn removals(&self, node: &NodeId) -> impl Iterator<Item = Entry> {
         let key = |name: &String| Key { kind: Kind::Node.number(), name: name.clone() };
-        let (own, written) = (Key::node(node), self.served.removals.written.keys().map(key));
+        let own = Key::node(node);
+        let written = self.served.removals.written.keys().map(key);
         let others: Vec<Key> = written.filter(|key| *key != own).collect();
-        let keys = [Key::format_raised(), own].into_iter().chain(others).chain(self.keys_of_acts());
+
+        let keys = [Key::format_raised(), own].into_iter().chain(others).chain(self.role_log_keys());
         keys.flat_map(|key| {
             let versions = self.versions(&key).to_vec();
             versions.into_iter().map(move |version| Entry { key: key.clone(), version })
@@ -128,34 +139,35 @@ mod tests {
         NodeId([number; 32])
     }
 
-    /// Returns who is out after these removals, `(when, by, node)`.
+    /// Returns the nodes that end up removed. Each removal is given as `(time, author, target)`.
     fn out(removals: &[(u64, u8, u8)]) -> Vec<u8> {
         let removal =
             |&(wall_ms, by, node)| Removal { stamp: Stamp { wall_ms, logical: 0 }, by: id(by), node: id(node) };
-        standing(removals.iter().map(removal).collect()).keys().map(|id| id.0[0]).collect()
+        removed_nodes(removals.iter().map(removal).collect()).keys().map(|id| id.0[0]).collect()
     }
 
     #[test]
-    fn of_two_that_remove_each_other_the_first_stays() {
+    fn mutual_removal_leaves_one_manager() {
         assert_eq!(out(&[(2, 2, 1), (1, 1, 2)]), [2]);
-        assert_eq!(out(&[(1, 2, 1), (1, 1, 2)]), [2], "at one moment the lesser id counts as the first");
+        assert_eq!(out(&[(1, 2, 1), (1, 1, 2)]), [2], "the lower id wins a tie");
     }
 
     #[test]
-    fn what_a_removed_node_removed_stays_out() {
-        assert_eq!(out(&[(1, 1, 2), (2, 2, 3)]), [2, 3], "a split may have kept it from hearing of its own removal");
+    fn removals_by_a_removed_node_apply() {
+        assert_eq!(out(&[(1, 1, 2), (2, 2, 3)]), [2, 3], "node 2 may not have known of its own removal");
         assert_eq!(out(&[(1, 2, 3), (2, 1, 2)]), [2, 3]);
-        assert_eq!(out(&[(1, 2, 3), (2, 1, 2), (3, 3, 1)]), [2, 3], "nor can that one avenge it");
+        assert_eq!(out(&[(1, 2, 3), (2, 1, 2), (3, 3, 1)]), [2, 3], "node 1 removed node 3 indirectly");
     }
 
     #[test]
-    fn somebody_always_stays_of_any_number_that_remove_all_others() {
+    fn one_node_survives_all_pairs_removal() {
         let mut random = crate::seed::Stream::new(&[5; 32], "removals");
         for count in 2..6_u8 {
             for _ in 0..300 {
                 let pairs = (0..count).flat_map(|by| (0..count).map(move |node| (by, node)));
                 let removals: Vec<(u64, u8, u8)> =
                     pairs.filter(|(by, node)| by != node).map(|(by, node)| (random.below(40), by, node)).collect();
+
                 let out = out(&removals);
                 assert!(out.len() < usize::from(count), "{removals:?}");
                 assert!(!out.is_empty());
@@ -164,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn who_left_by_itself_is_out_whatever_it_removed() {
+    fn node_that_left_stays_removed() {
         assert_eq!(out(&[(1, 1, 1), (2, 1, 2), (3, 2, 1)]), [1, 2]);
     }
 }

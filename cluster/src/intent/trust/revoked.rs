@@ -1,13 +1,17 @@
-//! Writes that are set aside: signed as by a manager, and not covered by the charter.
+//! Applies the role log to all other writes, and keeps the writes that it revokes.
 //!
-//! They are known and passed on like all others, so that nodes can tell that they lack nothing, and count nowhere.
-//! When the charter changes, writes move here and back. See `docs/protocol.md#the-role_log`.
+//! A *revoked write* is signed as a manager's write but is not accepted by the role log. Either its author's term was
+//! revoked by a manager that had not received the write, or this node knows no valid grant of that term. Revoked
+//! writes have no effect. They are still stored and forwarded, so that version vectors have no gaps.
+//!
+//! When the role log changes, writes move between the registers and the revoked writes in both directions. See
+//! `docs/internals/protocol.md#the-role-log`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use super::authority::{mark, signatory};
-use super::role_log::{Changed, RoleChange, RoleLog, Signatory, WriteHash};
+use super::authority::{signatory, write_hash};
+use super::role_log::{Effect, RoleChange, RoleLog, Signatory, WriteHash};
 use crate::crdt::{Dot, Version};
 use crate::id::NodeId;
 use crate::intent::conflict::{Conflict, Rival};
@@ -18,174 +22,213 @@ use crate::mutation::{self, Mutation};
 use crate::wire::extension;
 
 impl Intent {
-    /// Returns who is a manager, and who was.
     pub fn role_log(&self) -> &RoleLog {
         &self.role_log
     }
 
-    /// Returns as whom this node signs; none if it is a worker.
+    /// Returns the manager identity with which this node signs, or `None` if it is a worker.
     pub fn signatory(&self) -> Option<Signatory> {
         let own = self.actor.node;
-        let shares = self.role_log.manages(own, self.signer.is_manager());
-        self.role_log.terms(own).next().or(shares.then_some(Signatory::Shared))
+        let is_manager = self.role_log.manages(own, self.signer.is_manager());
+        self.role_log.terms(own).next().or(is_manager.then_some(Signatory::Shared))
     }
 
-    /// Returns the writes of one key that are set aside.
-    pub fn aside(&self, key: &Key) -> &[Version] {
-        self.aside.get(key).map_or(&[], Vec::as_slice)
+    /// Returns the revoked writes of one key, newest first.
+    pub fn revoked_versions(&self, key: &Key) -> &[Version] {
+        self.revoked.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the keys of which writes are set aside.
+    /// Returns the keys that have revoked writes.
     pub fn revoked_keys(&self) -> impl Iterator<Item = &Key> {
-        self.aside.keys()
+        self.revoked.keys()
     }
 
-    /// Returns all writes that are set aside, in order of key.
+    /// Returns all revoked writes, sorted by key.
     pub fn revoked_entries(&self) -> impl Iterator<Item = Entry> {
-        let all = self.aside.iter().flat_map(|(key, versions)| versions.iter().map(move |version| (key, version)));
+        let all = self.revoked.iter().flat_map(|(key, versions)| versions.iter().map(move |version| (key, version)));
         all.map(|(key, version)| Entry { key: key.clone(), version: version.clone() })
     }
 
-    /// Returns what operators wrote on managers that were revoked after `since_ms`, and does not count.
+    /// Returns the operators' changes that were lost because their manager was revoked after `since_ms`. Only the
+    /// newest revoked write of each object is listed.
     pub fn set_aside(&self, since_ms: u64) -> Vec<Conflict> {
         let is_recent = |version: &Version| {
             signatory(version).and_then(|by| self.role_log.revoked_at(&by)).is_some_and(|at| at.wall_ms > since_ms)
         };
-        let of_operators = self.aside.iter().filter(|(key, _)| key.kind().is_some_and(Kind::is_written_by_operators));
-        let conflicts = of_operators.filter_map(|(key, versions)| {
-            // To remove what is not there changes nothing.
-            let is_there = self.versions(key).iter().any(|version| version.value.is_some());
-            let last = versions.iter().find(|version| is_recent(version))?;
-            (is_there || last.value.is_some())
-                .then(|| Conflict { key: key.clone(), versions: [Rival::from(last)].into() })
-        });
-        conflicts.collect()
+
+        let mut conflicts = Vec::new();
+        for (key, versions) in &self.revoked {
+            if !key.kind().is_some_and(Kind::is_written_by_operators) {
+                continue;
+            }
+            let Some(newest) = versions.iter().find(|version| is_recent(version)) else { continue };
+
+            // Nothing was lost if the revoked write removed an object that does not exist.
+            let exists = self.versions(key).iter().any(|version| version.value.is_some());
+            if exists || newest.value.is_some() {
+                conflicts.push(Conflict { key: key.clone(), versions: [Rival::from(newest)].into() });
+            }
+        }
+
+        conflicts
     }
 
-    /// Makes an act of the charter.
-    pub fn write_act(&mut self, wall_ms: u64, act: &RoleChange) -> Entry {
-        self.write(wall_ms, Key::of(Kind::RoleLog, ""), Some(extension::encode(act)))
+    /// Appends a change to the role log. Signing replaces the empty key with the hash of the change.
+    pub fn write_act(&mut self, wall_ms: u64, change: &RoleChange) -> Entry {
+        self.write(wall_ms, Key::of(Kind::RoleLog, ""), Some(extension::encode(change)))
     }
 
-    /// Ends a seat, or the use of the shared key: what is here of it goes on counting. Returns none, and writes
-    /// nothing, if it has made more acts than one can list.
+    /// Ends a manager term or the use of the shared key. The signatory's writes that this node has remain accepted.
+    ///
+    /// Returns `None` and writes nothing if the signatory has made more role changes than a revocation can list.
     pub fn revoke(&mut self, wall_ms: u64, of: Signatory, for_good: bool) -> Option<Vec<Entry>> {
-        let acts = Some(self.role_log.acts(Some(of))).filter(|acts| acts.len() <= MARKS_MAX)?;
-        let writes = self.registers.iter().filter(|(key, _)| key.kind() != Some(Kind::RoleLog));
-        let writes = writes.flat_map(|(key, register)| register.versions().iter().map(move |version| (key, version)));
-        let marks: Vec<WriteHash> =
-            writes.filter(|(_, it)| signatory(it) == Some(of)).map(|(key, it)| mark(key, it)).collect();
-        let mut entries: Vec<Entry> =
-            marks.chunks(MARKS_MAX).map(|page| self.write_act(wall_ms, &RoleChange::Page(page.to_vec()))).collect();
-        let pages = entries.iter().map(|page| mark(&page.key, &page.version)).collect();
-        entries.push(self.write_act(wall_ms, &RoleChange::Revoke { of, for_good, acts, pages }));
+        let role_changes = self.role_log.changes_by(Some(of));
+        if role_changes.len() > MARKS_MAX {
+            return None;
+        }
+
+        let mut kept_writes: Vec<WriteHash> = Vec::new();
+        for (key, register) in self.registers.iter().filter(|(key, _)| key.kind() != Some(Kind::RoleLog)) {
+            let signed = register.versions().iter().filter(|version| signatory(version) == Some(of));
+            kept_writes.extend(signed.map(|version| write_hash(key, version)));
+        }
+
+        // The list may not fit into one entry, so it is written as pages that the revocation refers to.
+        let mut entries = Vec::new();
+        for page in kept_writes.chunks(MARKS_MAX) {
+            entries.push(self.write_act(wall_ms, &RoleChange::Page(page.to_vec())));
+        }
+        let pages = entries.iter().map(|page| write_hash(&page.key, &page.version)).collect();
+
+        entries.push(self.write_act(wall_ms, &RoleChange::Revoke { of, for_good, acts: role_changes, pages }));
         Some(entries)
     }
 
-    /// Returns the acts by which another node decides alike who is a manager, the most important first.
-    pub(crate) fn keys_of_acts(&self) -> impl Iterator<Item = Key> {
-        self.role_log.acts(None).into_iter().chain(self.role_log.pages()).map(|mark| Key::of(Kind::RoleLog, mark))
+    /// Returns the keys of the whole role log, most important first. A peer needs them to agree on who is a manager.
+    pub(crate) fn role_log_keys(&self) -> impl Iterator<Item = Key> {
+        self.role_log.changes_by(None).into_iter().chain(self.role_log.pages()).map(|hash| Key::of(Kind::RoleLog, hash))
     }
 
-    /// Returns `true` if services are still served whose last write was set aside: what it had replaced is on its way
-    /// from other nodes.
+    /// Returns `true` if a service is still served although its only write was revoked. This gives repair time to
+    /// fetch the previous version from other nodes.
     pub(crate) fn holds_over(&self) -> bool {
         !self.held_over.is_empty()
     }
 
-    /// Lets go of those.
+    /// Stops serving the services whose only write was revoked.
     pub(crate) fn end_holding_over(&mut self) {
         for key in core::mem::take(&mut self.held_over) {
             self.refresh(&key);
         }
     }
 
-    /// Returns the authors of writes that were set aside since the last call, by a revocation.
+    /// Returns the nodes whose writes a revocation has affected since the last call.
     pub(crate) fn take_overruled(&mut self) -> BTreeSet<NodeId> {
         core::mem::take(&mut self.overruled)
     }
 
-    /// Returns `true` if a write is one that counts, unless it is overwritten.
+    /// Returns `true` if the role log accepts a write. An accepted write can still be overwritten.
     pub fn counts(&self, key: &Key, version: &Version) -> bool {
-        let Some(by) = signatory(version).filter(|_| key.kind() != Some(Kind::RoleLog)) else { return true };
-        // What a job has done on a node is that node's to say, as a worker too.
-        let is_own = || {
-            key.kind() == Some(Kind::Completions) && by != Signatory::Shared && {
-                Entry { key: key.clone(), version: version.clone() }.is_of_its_author()
-            }
+        // Role changes are validated by the role log itself, and workers' writes do not depend on it.
+        if key.kind() == Some(Kind::RoleLog) {
+            return true;
+        }
+        let Some(by) = signatory(version) else { return true };
+
+        // A node may record its own job completions even as a worker, so these survive its demotion.
+        let is_own_completion = || {
+            key.kind() == Some(Kind::Completions)
+                && by != Signatory::Shared
+                && Entry { key: key.clone(), version: version.clone() }.is_allowed_for_worker()
         };
-        self.role_log.counts(&by, || mark(key, version)) || is_own() || mutation::on(Mutation::CutIgnored)
+
+        self.role_log.accepts(&by, || write_hash(key, version))
+            || is_own_completion()
+            || mutation::on(Mutation::CutIgnored)
     }
 
-    /// Returns `true` if a write must not even be kept: it contests what was closed, or would keep this binary from
-    /// starting.
-    pub(crate) fn is_barred(&self, Entry { key, version }: &Entry) -> bool {
-        match act_of(key, version) {
-            Some((by, act)) => self.role_log.bars(&by, &mark(key, version), &act),
+    /// Returns `true` if a write must not be stored, not even as a revoked write.
+    ///
+    /// This applies to a role change that could dispute a closed revocation, and to an unaccepted write of the cluster
+    /// format, which could prevent this binary from starting.
+    pub(crate) fn is_barred(&self, entry: &Entry) -> bool {
+        let Entry { key, version } = entry;
+        match decode_role_change(key, version) {
+            Some((by, change)) => self.role_log.bars(&by, &write_hash(key, version), &change),
             None => key.kind() == Some(Kind::Format) && !self.counts(key, version),
         }
     }
 
-    /// Keeps a write that does not count, unless one that does had seen it. Returns `true` if it is new here.
+    /// Stores a revoked write, unless an accepted write has already overwritten it. Returns `true` if it is new.
     pub(crate) fn revoke_write(&mut self, key: Key, version: Version) -> bool {
         let dot = version.dot;
         let is_seen = self.versions(&key).iter().any(|held| held.dot == dot || held.context.covers(&dot));
-        if is_seen || self.aside(&key).iter().any(|held| held.dot == dot) {
+        if is_seen || self.revoked_versions(&key).iter().any(|held| held.dot == dot) {
             return false;
         }
+
         if signatory(&version).is_some_and(|by| self.role_log.revoked_at(&by).is_some()) && version.value.is_some() {
             self.overruled.insert(dot.actor.node);
         }
+
         self.bytes += version.weight() + key.name.len();
         self.dots.entry((dot.actor, dot.counter)).or_insert_with(|| key.clone());
-        let versions = self.aside.entry(key.clone()).or_default();
+        let versions = self.revoked.entry(key.clone()).or_default();
         versions.insert(versions.partition_point(|held| held.stamp > version.stamp), version);
+
         let surplus: Vec<Dot> = versions.iter().skip(VERSIONS_MAX).map(|held| held.dot).collect();
         self.take_revoked(&key, |_, held| surplus.contains(&held.dot));
+
         self.changes += 1;
         !surplus.contains(&dot)
     }
 
-    /// Takes out those of a key's writes that are set aside for which `goes` is true.
-    pub(crate) fn take_revoked(&mut self, key: &Key, goes: impl Fn(&Self, &Version) -> bool) -> Vec<Version> {
-        let Some(mut versions) = self.aside.remove(key) else { return Vec::new() };
-        let taken: Vec<Version> = versions.extract_if(.., |version| goes(self, version)).collect();
+    /// Removes and returns the revoked writes of a key that match `filter`.
+    pub(crate) fn take_revoked(&mut self, key: &Key, filter: impl Fn(&Self, &Version) -> bool) -> Vec<Version> {
+        let Some(mut versions) = self.revoked.remove(key) else { return Vec::new() };
+        let taken: Vec<Version> = versions.extract_if(.., |version| filter(self, version)).collect();
+
         for version in &taken {
             self.bytes -= version.weight() + key.name.len();
-            let place = (version.dot.actor, version.dot.counter);
-            if self.dots.get(&place) == Some(key) && !self.versions(key).iter().any(|held| held.dot == version.dot) {
-                self.dots.remove(&place);
+            let dot = (version.dot.actor, version.dot.counter);
+            if self.dots.get(&dot) == Some(key) && !self.versions(key).iter().any(|held| held.dot == version.dot) {
+                self.dots.remove(&dot);
             }
         }
+
         if !versions.is_empty() {
-            self.aside.insert(key.clone(), versions);
+            self.revoked.insert(key.clone(), versions);
         }
         taken
     }
 
-    /// Takes an act into the charter, and lets all writes follow.
-    pub(crate) fn follow_act(&mut self, key: &Key, version: &Version) {
-        let Some((by, act)) = act_of(key, version) else { return };
-        if self.role_log.add(mark(key, version), by, version.stamp, act) == Changed::Anyhow {
+    /// Adds a change to the role log, and then revokes or restores the writes that it affects.
+    pub(crate) fn apply_role_change(&mut self, key: &Key, version: &Version) {
+        let Some((by, change)) = decode_role_change(key, version) else { return };
+
+        if self.role_log.add(write_hash(key, version), by, version.stamp, change) == Effect::MayRevoke {
             for barred in self.role_log.barred() {
                 let key = Key::of(Kind::RoleLog, barred);
                 self.role_log.forget(&barred);
                 let versions = self.versions(&key).to_vec();
                 self.forget(&key, &versions);
             }
-            self.cut();
+            self.revoke_unaccepted_writes();
         }
-        for key in self.aside.keys().cloned().collect::<Vec<_>>() {
+
+        // Restore the revoked writes that the role log accepts now.
+        for key in self.revoked.keys().cloned().collect::<Vec<_>>() {
             for version in self.take_revoked(&key, |intent, version| intent.counts(&key, version)) {
                 self.join(Entry { key: key.clone(), version });
             }
         }
     }
 
-    /// Sets aside what counts no longer.
-    fn cut(&mut self) {
-        let cut: Vec<Entry> = self.entries().filter(|entry| !self.counts(&entry.key, &entry.version)).collect();
-        for Entry { key, version } in cut {
+    /// Moves all writes that the role log no longer accepts from the registers to the revoked writes.
+    fn revoke_unaccepted_writes(&mut self) {
+        let unaccepted: Vec<Entry> = self.entries().filter(|entry| !self.counts(&entry.key, &entry.version)).collect();
+
+        for Entry { key, version } in unaccepted {
             if key.kind() == Some(Kind::Service) && version.value.is_some() && self.versions(&key).len() == 1 {
                 self.held_over.insert(key.clone());
             }
@@ -197,7 +240,8 @@ impl Intent {
     }
 }
 
-fn act_of(key: &Key, version: &Version) -> Option<(Signatory, RoleChange)> {
+/// Decodes a role change and its author. Returns `None` for any other write.
+fn decode_role_change(key: &Key, version: &Version) -> Option<(Signatory, RoleChange)> {
     let value = version.value.as_ref().filter(|_| key.kind() == Some(Kind::RoleLog))?;
     Some((signatory(version)?, extension::decode(value).ok()?.0))
 }

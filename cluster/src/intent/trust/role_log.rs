@@ -1,11 +1,31 @@
-//! The charter: who is a manager, and which writes count of those who are none any more.
+//! The role log decides which nodes are managers, and which writes of former managers remain accepted.
 //!
-//! Input: acts, which are never overwritten, in any order. Output: the seats of managers and the cuts of revoked ones,
-//! alike on every node with the same acts. See `docs/protocol.md#the-role_log`.
+//! There is no leader who could order promotions and demotions. The log is therefore a grow-only set of
+//! [`RoleChange`]s, and all roles are computed from that set. Nodes that have the same role changes reach the same
+//! result, in whatever order the changes arrived.
+//!
+//! # Terms
+//!
+//! A [`RoleChange::Grant`] starts a manager *term*, and a [`RoleChange::Revoke`] ends it. A node that is promoted
+//! again gets a new term. A manager signs each write with its own key and its term number. Every valid term goes back,
+//! through a chain of grants, to the shared key with which the cluster was created.
+//!
+//! # Revocation
+//!
+//! A revoked manager still has its key and could backdate its writes, so timestamps cannot show which writes came
+//! before the revocation. Instead, a revocation lists the hashes of all writes of that term that its author had
+//! received. Only the listed writes remain accepted. If there are several revocations of one term, a write must be
+//! listed by all of them.
+//!
+//! Role changes are subject to revocation too, so they can invalidate each other. The [`validity`] module resolves
+//! this. Finally, a [`RoleChange::Close`] makes a revocation permanent: unlisted role changes by the revoked manager
+//! are then discarded on arrival, so that it cannot answer with a backdated revocation of its own.
+//!
+//! See `docs/internals/protocol.md#the-role-log`.
 
-mod standing;
 #[cfg(test)]
 mod tests;
+mod validity;
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -18,240 +38,295 @@ use crate::id::{NodeId, ObjectId};
 use crate::wire;
 use crate::wire::extension::Extensible;
 
-/// The format that brought the charter, and all that builds on it: keys for each node, certificates that are renewed.
+/// The format that introduced the role log and the features that need it: per-node keys and certificate renewal.
 pub const ROLE_LOG_FORMAT: u16 = 5;
 
-/// A hash that names one write.
+/// A hash that identifies one write.
 pub type WriteHash = ObjectId;
 
-/// As whom a manager signs.
+/// The identity with which a manager signs its writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Signatory {
-    /// With the key that the shoal was founded with, which all managers share before format 5.
+    /// The key with which the cluster was created. All managers share it before format 5.
     Shared,
-    /// With its own key.
+    /// A manager's own key, during one of its terms.
     ManagerTerm {
-        /// The manager.
         node: NodeId,
-        /// Tells apart the times that it was made one.
+        /// Distinguishes the periods in which the same node was a manager.
         term: u32,
     },
 }
 
-/// One act.
+/// One entry of the role log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RoleChange {
-    /// Makes a node a manager.
-    Grant {
-        /// The node.
-        node: NodeId,
-        /// Its term.
-        term: u32,
-    },
-    /// Ends a seat, or the use of the shared key. Of what was signed so, only what is listed counts from then on.
+    /// Makes a node a manager by starting a term.
+    Grant { node: NodeId, term: u32 },
+    /// Ends a manager term or the use of the shared key. Only the listed writes of that signatory remain accepted.
     Revoke {
-        /// What ends.
+        /// The signatory that is revoked.
         of: Signatory,
-        /// Whether its node is out of the shoal, and not only demoted.
+        /// Whether the node is removed from the cluster, as opposed to only demoted.
         for_good: bool,
-        /// Its acts.
+        /// The signatory's role changes that remain valid.
         acts: Vec<WriteHash>,
-        /// The pages with its other writes.
+        /// The [`RoleChange::Page`]s that list the signatory's other writes.
         pages: Vec<WriteHash>,
     },
-    /// Some of the writes that a revocation leaves in force.
+    /// One part of the list of writes that a revocation keeps.
     Page(Vec<WriteHash>),
-    /// These were revoked, and no act of theirs that was not known then is heard any more.
+    /// Makes the revocations of these signatories permanent. Their unlisted role changes are discarded from now on.
     Close(Vec<Signatory>),
 }
 
 impl Extensible for RoleChange {}
 
-/// An act, with who made it and when.
+/// A role change with its author and time.
 #[derive(Clone, Debug)]
-struct Made {
+struct Record {
     by: Signatory,
     stamp: Stamp,
-    act: RoleChange,
+    change: RoleChange,
 }
 
-/// All acts, and what follows from them.
+/// All known role changes, and the roles that follow from them.
 #[derive(Clone, Debug, Default)]
 pub struct RoleLog {
-    acts: BTreeMap<WriteHash, Made>,
+    /// All role changes except pages, whether valid or not.
+    records: BTreeMap<WriteHash, Record>,
     pages: BTreeMap<WriteHash, Vec<WriteHash>>,
-    /// Who has made any act, and whom any act would make a manager, whether that stands or not.
+    /// The authors of all records.
     authors: BTreeSet<Signatory>,
+    /// The terms that any grant names, whether the grant is valid or not.
     named: BTreeSet<Signatory>,
+    /// The terms that have a valid grant, including those that were revoked later.
     granted: BTreeSet<Signatory>,
+    /// The signatories that have a valid revocation.
     revoked: BTreeMap<Signatory, Revoked>,
-    /// The pages that revocations which stand still lack.
-    awaited: BTreeSet<WriteHash>,
+    /// The pages that valid revocations refer to but that have not arrived yet.
+    missing_pages: BTreeSet<WriteHash>,
 }
 
-/// What the revocations of one signatory leave of it.
+/// The combined result of all valid revocations of one signatory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Revoked {
-    /// When the first was made.
+    /// The time of the earliest revocation.
     stamp: Stamp,
-    /// Its acts that all of them list, whether these have come yet or not, and those that stand.
-    acts: BTreeSet<WriteHash>,
-    /// The writes that all of them list; none while each lacks pages.
-    cut: Option<BTreeSet<WriteHash>>,
+    /// The signatory's role changes that every revocation lists, whether they have arrived or not, plus its other
+    /// valid role changes.
+    kept_changes: BTreeSet<WriteHash>,
+    /// The writes that every complete revocation lists. A revocation is complete once all its pages have arrived.
+    /// While none is complete, this is `None` and all writes are accepted.
+    kept_writes: Option<BTreeSet<WriteHash>>,
+    /// Whether a valid [`RoleChange::Close`] names the signatory.
     is_closed: bool,
 }
 
-/// How far an act has changed which writes count.
+/// The effect of a new role change on the writes that were accepted before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Changed {
-    /// No write counts less than before.
-    Widened,
-    /// Any may.
-    Anyhow,
+pub(crate) enum Effect {
+    /// All of those writes are still accepted.
+    RevokesNothing,
+    /// Any of those writes may now be revoked, so the caller must check them all again.
+    MayRevoke,
 }
 
 impl RoleLog {
-    /// Takes in an act.
-    pub(crate) fn add(&mut self, mark: WriteHash, by: Signatory, stamp: Stamp, act: RoleChange) -> Changed {
-        let is_due = match &act {
-            RoleChange::Page(marks) => {
-                self.pages.insert(mark, marks.clone());
-                return if self.awaited.contains(&mark) { self.weigh() } else { Changed::Widened };
+    /// Adds a role change. Roles are recomputed only if the change can affect other role changes.
+    pub(crate) fn add(&mut self, hash: WriteHash, by: Signatory, stamp: Stamp, change: RoleChange) -> Effect {
+        let affects_others = match &change {
+            RoleChange::Page(writes) => {
+                self.pages.insert(hash, writes.clone());
+                return if self.missing_pages.contains(&hash) { self.recompute() } else { Effect::RevokesNothing };
             }
-            // The usual one, by which a shoal grows: nothing else depends on it.
             &RoleChange::Grant { node, term } => {
-                let term = Signatory::ManagerTerm { node, term };
-                self.named.insert(term);
-                let is_plain = self.is_live(&by) && !self.authors.contains(&term);
-                if is_plain {
-                    self.granted.insert(term);
+                let new_term = Signatory::ManagerTerm { node, term };
+                self.named.insert(new_term);
+
+                // The common case as a cluster grows: a current manager promotes a node that has made no role change
+                // yet. The grant is valid, and no other role change depends on it.
+                let is_simple = self.is_live(&by) && !self.authors.contains(&new_term);
+                if is_simple {
+                    self.granted.insert(new_term);
                 }
-                !is_plain
+                !is_simple
             }
             RoleChange::Revoke { .. } | RoleChange::Close(_) => true,
         };
+
         self.authors.insert(by);
-        self.acts.insert(mark, Made { by, stamp, act });
-        if is_due && (by == Signatory::Shared || self.named.contains(&by)) { self.weigh() } else { Changed::Widened }
+        self.records.insert(hash, Record { by, stamp, change });
+
+        // A change cannot be valid until a grant names its author. That grant will trigger the recomputation.
+        let may_be_valid = by == Signatory::Shared || self.named.contains(&by);
+        if affects_others && may_be_valid { self.recompute() } else { Effect::RevokesNothing }
     }
 
-    /// Forgets an act that is [barred](Self::bars).
-    pub(crate) fn forget(&mut self, mark: &WriteHash) {
-        self.acts.remove(mark);
+    /// Drops a role change that is [barred](Self::bars).
+    pub(crate) fn forget(&mut self, hash: &WriteHash) {
+        self.records.remove(hash);
     }
 
-    /// Returns `true` if a signatory may write now.
-    pub fn is_live(&self, who: &Signatory) -> bool {
-        self.was_granted(who) && !self.revoked.contains_key(who)
+    /// Returns `true` if a signatory has been granted and has not been revoked.
+    pub fn is_live(&self, signatory: &Signatory) -> bool {
+        self.was_granted(signatory) && !self.revoked.contains_key(signatory)
     }
 
-    /// Returns the seats in which a node may write now.
+    /// Returns the current terms of a node.
     pub fn terms(&self, node: NodeId) -> impl Iterator<Item = Signatory> {
-        self.granted.range(terms(node)).filter(|term| !self.revoked.contains_key(term)).copied()
+        self.granted.range(all_terms(node)).filter(|term| !self.revoked.contains_key(term)).copied()
     }
 
-    /// Returns the nodes that have a seat, in order; one that has several comes as often.
+    /// Returns the nodes that have a current term, sorted by id. A node appears once for each of its current terms.
     pub fn managers(&self) -> impl Iterator<Item = NodeId> {
         self.granted.iter().filter(|term| !self.revoked.contains_key(term)).filter_map(Signatory::node)
     }
 
-    /// Returns `true` if a node is a manager. `has_shared_key` counts until it gets a seat, or that key is revoked.
+    /// Returns `true` if a node is a manager.
+    ///
+    /// A node that has the shared key is a manager without a term, but only until it is granted its first term or the
+    /// shared key is revoked.
     pub fn manages(&self, node: NodeId, has_shared_key: bool) -> bool {
-        let is_untouched = || self.is_live(&Signatory::Shared) && self.granted.range(terms(node)).next().is_none();
-        self.terms(node).next().is_some() || has_shared_key && is_untouched()
+        let shared_key_applies =
+            || self.is_live(&Signatory::Shared) && self.granted.range(all_terms(node)).next().is_none();
+        self.terms(node).next().is_some() || (has_shared_key && shared_key_applies())
     }
 
-    /// Returns who was revoked.
+    /// Returns the revoked signatories.
     pub fn revoked(&self) -> impl Iterator<Item = Signatory> {
         self.revoked.keys().copied()
     }
 
-    /// Returns when a signatory was revoked, if it was.
-    pub(crate) fn revoked_at(&self, who: &Signatory) -> Option<Stamp> {
-        let voided = || self.revoked.values().map(|revoked| revoked.stamp).max().filter(|_| self.is_void(who));
-        self.revoked.get(who).map(|revoked| revoked.stamp).or_else(voided)
+    /// Returns the time at which a signatory was revoked.
+    ///
+    /// A term whose grant is invalid was never revoked itself. For such a term, this returns the time at which the
+    /// most recently revoked signatory was revoked.
+    pub(crate) fn revoked_at(&self, signatory: &Signatory) -> Option<Stamp> {
+        if let Some(revoked) = self.revoked.get(signatory) {
+            return Some(revoked.stamp);
+        }
+        if self.has_only_invalid_grants(signatory) {
+            return self.revoked.values().map(|revoked| revoked.stamp).max();
+        }
+
+        None
     }
 
-    /// Returns a hash of who was a manager and is none: a key that was made at another time may be known to them.
+    /// Returns a hash of the set of revoked signatories. An encryption key from a different era may be known to a
+    /// former manager.
     pub fn era(&self) -> WriteHash {
-        let gone: Vec<&Signatory> = self.revoked.keys().collect();
-        ObjectId(hash::id128("era", &[&wire::encode(&gone)]))
+        let revoked: Vec<&Signatory> = self.revoked.keys().collect();
+        ObjectId(hash::id128("era", &[&wire::encode(&revoked)]))
     }
 
-    /// Returns `true` if a write of this signatory counts.
-    pub(crate) fn counts(&self, by: &Signatory, mark: impl FnOnce() -> WriteHash) -> bool {
-        let cut = self.revoked.get(by).and_then(|revoked| revoked.cut.as_ref());
-        self.was_granted(by) && cut.is_none_or(|cut| cut.contains(&mark()))
+    /// Returns `true` if a write by this signatory is accepted. `hash` is called only if the signatory is revoked.
+    pub(crate) fn accepts(&self, by: &Signatory, hash: impl FnOnce() -> WriteHash) -> bool {
+        let kept_writes = self.revoked.get(by).and_then(|revoked| revoked.kept_writes.as_ref());
+        self.was_granted(by) && kept_writes.is_none_or(|kept| kept.contains(&hash()))
     }
 
-    /// Returns `true` if an act is not even to be heard: it could contest a revocation that was closed.
-    pub(crate) fn bars(&self, by: &Signatory, mark: &WriteHash, act: &RoleChange) -> bool {
-        let is_late = |revoked: &Revoked| revoked.is_closed && !revoked.acts.contains(mark);
-        !matches!(act, RoleChange::Page(_)) && self.revoked.get(by).is_some_and(is_late)
+    /// Returns `true` if a role change must be discarded because it could dispute a closed revocation of its author.
+    pub(crate) fn bars(&self, by: &Signatory, hash: &WriteHash, change: &RoleChange) -> bool {
+        let is_too_late = |revoked: &Revoked| revoked.is_closed && !revoked.kept_changes.contains(hash);
+        !matches!(change, RoleChange::Page(_)) && self.revoked.get(by).is_some_and(is_too_late)
     }
 
-    /// Returns the acts here that are [barred](Self::bars).
+    /// Returns the stored role changes that are now [barred](Self::bars).
     pub(crate) fn barred(&self) -> Vec<WriteHash> {
-        self.acts.iter().filter(|(mark, made)| self.bars(&made.by, mark, &made.act)).map(|(mark, _)| *mark).collect()
+        let barred = self.records.iter().filter(|(hash, record)| self.bars(&record.by, hash, &record.change));
+        barred.map(|(hash, _)| *hash).collect()
     }
 
-    /// Returns the acts of a signatory, pages apart, revocations first.
-    pub(crate) fn acts(&self, by: Option<Signatory>) -> Vec<WriteHash> {
-        let mut acts: Vec<_> = self.acts.iter().filter(|(_, made)| by.is_none_or(|by| made.by == by)).collect();
-        acts.sort_by_key(|(_, made)| matches!(made.act, RoleChange::Grant { .. }));
-        acts.into_iter().map(|(mark, _)| *mark).collect()
+    /// Returns the role changes of one signatory, or of all if `by` is `None`. Pages are left out and grants come
+    /// last.
+    pub(crate) fn changes_by(&self, by: Option<Signatory>) -> Vec<WriteHash> {
+        let mut records: Vec<_> =
+            self.records.iter().filter(|(_, record)| by.is_none_or(|by| record.by == by)).collect();
+        records.sort_by_key(|(_, record)| matches!(record.change, RoleChange::Grant { .. }));
+        records.into_iter().map(|(hash, _)| *hash).collect()
     }
 
-    /// Returns all pages.
+    /// Returns the hashes of all pages.
     pub(crate) fn pages(&self) -> impl Iterator<Item = WriteHash> {
         self.pages.keys().copied()
     }
 
-    fn was_granted(&self, who: &Signatory) -> bool {
-        *who == Signatory::Shared || self.granted.contains(who)
+    fn was_granted(&self, signatory: &Signatory) -> bool {
+        *signatory == Signatory::Shared || self.granted.contains(signatory)
     }
 
-    fn is_void(&self, who: &Signatory) -> bool {
-        self.named.contains(who) && !self.granted.contains(who)
+    fn has_only_invalid_grants(&self, signatory: &Signatory) -> bool {
+        self.named.contains(signatory) && !self.granted.contains(signatory)
     }
 
-    /// Computes anew what follows from the acts.
-    fn weigh(&mut self) -> Changed {
-        let (granted, before) = (core::mem::take(&mut self.granted), core::mem::take(&mut self.revoked));
-        let standing = standing::standing(&self.acts);
+    /// Recomputes the granted terms, the revocations and the missing pages from all role changes.
+    fn recompute(&mut self) -> Effect {
+        let granted_before = core::mem::take(&mut self.granted);
+        let revoked_before = core::mem::take(&mut self.revoked);
+        self.missing_pages.clear();
+
+        let valid = validity::valid_changes(&self.records);
         let mut closed: BTreeSet<Signatory> = BTreeSet::new();
-        self.awaited.clear();
-        for Made { stamp, act, .. } in standing.iter().filter_map(|mark| self.acts.get(mark)) {
-            match act {
-                &RoleChange::Grant { node, term } => drop(self.granted.insert(Signatory::ManagerTerm { node, term })),
-                RoleChange::Revoke { of, acts, pages, .. } => {
-                    let acts: BTreeSet<WriteHash> = acts.iter().copied().collect();
-                    let new = Revoked { stamp: *stamp, acts: acts.clone(), cut: None, is_closed: false };
-                    let revoked = self.revoked.entry(*of).or_insert(new);
-                    revoked.acts.retain(|mark| acts.contains(mark));
-                    revoked.stamp = revoked.stamp.min(*stamp);
-                    self.awaited.extend(pages.iter().filter(|page| !self.pages.contains_key(page)));
-                    if let Some(pages) = pages.iter().map(|page| self.pages.get(page)).collect::<Option<Vec<_>>>() {
-                        let is_left = |mark: &WriteHash| revoked.cut.as_ref().is_none_or(|cut| cut.contains(mark));
-                        revoked.cut = Some(pages.into_iter().flatten().copied().filter(is_left).collect());
+        for record in valid.iter().filter_map(|hash| self.records.get(hash)) {
+            match &record.change {
+                &RoleChange::Grant { node, term } => {
+                    self.granted.insert(Signatory::ManagerTerm { node, term });
+                }
+                RoleChange::Revoke { of, acts: changes, pages, .. } => {
+                    let revoked = self.revoked.entry(*of).or_insert_with(|| Revoked::new(record.stamp, changes));
+                    revoked.stamp = revoked.stamp.min(record.stamp);
+                    revoked.restrict_changes(changes);
+
+                    // A revocation restricts writes only when it is complete. A missing page could list any write.
+                    let arrived: Option<Vec<_>> = pages.iter().map(|page| self.pages.get(page)).collect();
+                    match arrived {
+                        Some(arrived) => revoked.restrict_writes(arrived.into_iter().flatten().copied()),
+                        None => self.missing_pages.extend(pages.iter().filter(|page| !self.pages.contains_key(page))),
                     }
                 }
-                RoleChange::Close(those) => closed.extend(those),
+                RoleChange::Close(signatories) => closed.extend(signatories),
                 RoleChange::Page(_) => {}
             }
         }
-        for mark in standing {
-            if let Some(revoked) = self.acts.get(&mark).and_then(|made| self.revoked.get_mut(&made.by)) {
-                revoked.acts.insert(mark);
+
+        // A role change can be valid without being listed, for example a manager's revocation of its own term. Such a
+        // change must not be barred when the revocation is closed.
+        for hash in valid {
+            if let Some(record) = self.records.get(&hash)
+                && let Some(revoked) = self.revoked.get_mut(&record.by)
+            {
+                revoked.kept_changes.insert(hash);
             }
         }
-        self.revoked.iter_mut().for_each(|(who, revoked)| revoked.is_closed = closed.contains(who));
-        if before == self.revoked && granted.is_subset(&self.granted) { Changed::Widened } else { Changed::Anyhow }
+        for (signatory, revoked) in &mut self.revoked {
+            revoked.is_closed = closed.contains(signatory);
+        }
+
+        let revokes_nothing = revoked_before == self.revoked && granted_before.is_subset(&self.granted);
+        if revokes_nothing { Effect::RevokesNothing } else { Effect::MayRevoke }
+    }
+}
+
+impl Revoked {
+    fn new(stamp: Stamp, changes: &[WriteHash]) -> Self {
+        Self { stamp, kept_changes: changes.iter().copied().collect(), kept_writes: None, is_closed: false }
+    }
+
+    /// Keeps only the role changes that are also in `listed`.
+    fn restrict_changes(&mut self, listed: &[WriteHash]) {
+        let listed: BTreeSet<&WriteHash> = listed.iter().collect();
+        self.kept_changes.retain(|hash| listed.contains(hash));
+    }
+
+    /// Keeps only the writes that are also in `listed`.
+    fn restrict_writes(&mut self, listed: impl Iterator<Item = WriteHash>) {
+        let is_still_kept = |hash: &WriteHash| self.kept_writes.as_ref().is_none_or(|kept| kept.contains(hash));
+        self.kept_writes = Some(listed.filter(is_still_kept).collect());
     }
 }
 
 impl Signatory {
-    /// Returns whose seat it is.
+    /// Returns the node of a manager term, or `None` for the shared key.
     pub fn node(&self) -> Option<NodeId> {
         match self {
             Self::Shared => None,
@@ -260,6 +335,7 @@ impl Signatory {
     }
 }
 
-fn terms(node: NodeId) -> core::ops::RangeInclusive<Signatory> {
+/// Returns the range that contains every possible term of a node.
+fn all_terms(node: NodeId) -> core::ops::RangeInclusive<Signatory> {
     Signatory::ManagerTerm { node, term: 0 }..=Signatory::ManagerTerm { node, term: u32::MAX }
 }

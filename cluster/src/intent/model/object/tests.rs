@@ -1,4 +1,4 @@
-//! Objects: what is served of their registers, and what hostile ones do.
+//! Tests how objects are served from their registers, including malformed values.
 
 use alloc::string::ToString;
 use alloc::vec;
@@ -16,7 +16,7 @@ fn name(text: &str) -> ObjectName {
     ObjectName::new(text).unwrap()
 }
 
-fn on(number: u8) -> Intent {
+fn replica(number: u8) -> Intent {
     Intent::new(Actor { node: NodeId([number; 32]), epoch: 1 }, HashSigner::manager())
 }
 
@@ -37,16 +37,16 @@ fn secret(number: u8, called: &str, bytes: u32) -> Data {
     }
 }
 
-/// A plane in which a secret of these bytes was made, and its entries in order.
-fn made(on: &mut Intent, number: u8, called: &str, encrypted: &[u8]) -> Vec<Entry> {
-    let mut entries = on.write_parts(5, id(number), encrypted);
+/// Creates a secret with this data and returns the entries in the order of writing.
+fn create_secret(intent: &mut Intent, number: u8, called: &str, encrypted: &[u8]) -> Vec<Entry> {
+    let mut entries = intent.write_parts(5, id(number), encrypted);
     let bytes = u32::try_from(encrypted.len().min(CONFIG_BYTES_MAX)).unwrap();
-    entries.push(on.write_data(5, DataKind::Secret, &secret(number, called, bytes)));
+    entries.push(intent.write_data(5, DataKind::Secret, &secret(number, called, bytes)));
     entries
 }
 
 #[test]
-fn names_are_dockers() {
+fn names_follow_dockers_rules() {
     for good in ["a", "A.b_c-1", "my_stack_default", &"x".repeat(OBJECT_NAME_BYTES_MAX)] {
         assert_eq!(ObjectName::new(good).unwrap().as_str(), good);
     }
@@ -56,16 +56,18 @@ fn names_are_dockers() {
 }
 
 #[test]
-fn bytes_come_back_as_they_were_in_whatever_order_their_parts_came() {
+fn parts_reassemble_in_reverse_order() {
     for length in [0, 1, PART_BYTES_MAX, PART_BYTES_MAX + 1, CONFIG_BYTES_MAX + ENCRYPTION_BYTES_MAX] {
         let encrypted: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
-        let entries = made(&mut on(1), 7, "key", &encrypted);
-        assert!(entries.iter().all(|entry| entry.version.check().is_ok()), "an entry can hold a part");
-        let mut other = on(2);
+        let entries = create_secret(&mut replica(1), 7, "key", &encrypted);
+        assert!(entries.iter().all(|entry| entry.version.check().is_ok()), "every part must fit into an entry");
+
+        let mut other = replica(2);
         for (at, entry) in entries.iter().enumerate().rev() {
             assert_eq!(other.learn(entry.clone()), Learned::New);
             assert_eq!(other.encrypted().has(&id(7)), at == 0, "{length}: without part {at}");
         }
+
         assert_eq!(other.encrypted().get(&id(7)), Some(encrypted));
         assert_eq!(other.data(DataKind::Secret)[&name("key")].id, id(7));
         assert!(other.data(DataKind::Config).is_empty());
@@ -73,40 +75,45 @@ fn bytes_come_back_as_they_were_in_whatever_order_their_parts_came() {
 }
 
 #[test]
-fn of_two_made_at_once_one_has_the_name_and_both_have_their_bytes() {
-    let (mut one, mut other) = (on(1), on(2));
-    let mut entries = made(&mut one, 7, "key", b"one");
-    entries.extend(made(&mut other, 8, "key", b"other"));
-    let (mut forward, mut backward) = (on(3), on(4));
-    entries.iter().for_each(|entry| {
+fn concurrent_secrets_keep_their_data() {
+    let mut entries = create_secret(&mut replica(1), 7, "key", b"one");
+    entries.extend(create_secret(&mut replica(2), 8, "key", b"other"));
+
+    let mut forward = replica(3);
+    for entry in &entries {
         forward.learn(entry.clone());
-    });
-    entries.iter().rev().for_each(|entry| {
+    }
+    let mut backward = replica(4);
+    for entry in entries.iter().rev() {
         backward.learn(entry.clone());
-    });
+    }
+
     assert_eq!(forward.digest(), backward.digest());
     assert_eq!(forward.data(DataKind::Secret), backward.data(DataKind::Secret));
     assert_eq!(forward.conflicts(core::time::Duration::MAX).len(), 1);
-    for plane in [&mut forward, &mut backward] {
-        assert_eq!(plane.encrypted().get(&id(7)).as_deref(), Some(&b"one"[..]));
-        assert_eq!(plane.encrypted().get(&id(8)).as_deref(), Some(&b"other"[..]));
-        plane.remove_data(10, DataKind::Secret, &name("key"));
-        assert!(plane.data(DataKind::Secret).is_empty());
-        assert!(!plane.encrypted().has(&id(7)) && !plane.encrypted().has(&id(8)), "no bytes of either stay");
+
+    for intent in [&mut forward, &mut backward] {
+        assert_eq!(intent.encrypted().get(&id(7)).as_deref(), Some(&b"one"[..]));
+        assert_eq!(intent.encrypted().get(&id(8)).as_deref(), Some(&b"other"[..]));
+
+        intent.remove_data(10, DataKind::Secret, &name("key"));
+        assert!(intent.data(DataKind::Secret).is_empty());
+        assert!(!intent.encrypted().has(&id(7)) && !intent.encrypted().has(&id(8)), "removal deletes the data of both");
     }
 }
 
 #[test]
-fn what_no_operator_could_have_written_does_not_count() {
-    let mut plane = on(1);
+fn invalid_objects_and_parts_are_ignored() {
+    let mut intent = replica(1);
     let huge = secret(1, "huge", u32::try_from(CONFIG_BYTES_MAX).unwrap() + 1);
-    plane.write_data(5, DataKind::Secret, &huge);
+    intent.write_data(5, DataKind::Secret, &huge);
     let other_name = Key::object(Kind::Secret, &name("other"));
-    plane.write(5, other_name, Some(wire::encode(&secret(2, "key", 1))));
+    intent.write(5, other_name, Some(wire::encode(&secret(2, "key", 1))));
     let mut labelled = secret(3, "labels", 1);
     labelled.labels.insert("x".to_string(), "y".repeat(LABELS_BYTES_MAX));
-    plane.write_data(5, DataKind::Secret, &labelled);
-    assert!(plane.data(DataKind::Secret).is_empty());
+    intent.write_data(5, DataKind::Secret, &labelled);
+    assert!(intent.data(DataKind::Secret).is_empty());
+
     let part = |number, count, length| Part { id: id(1), number, count, encrypted: vec![0; length] };
     for (key, part) in [
         (Key::part(&id(1), 0), part(0, 0, 1)),
@@ -115,12 +122,13 @@ fn what_no_operator_could_have_written_does_not_count() {
         (Key::part(&id(1), 0), part(0, 1, PART_BYTES_MAX + 1)),
         (Key { kind: Kind::Part.number(), name: "no id".to_string() }, part(0, 1, 1)),
     ] {
-        plane.write(5, key, Some(wire::encode(&part)));
+        intent.write(5, key, Some(wire::encode(&part)));
     }
-    assert_eq!(plane.encrypted(), &Encrypted::default());
-    // Parts that contradict each other are no bytes.
+    assert_eq!(intent.encrypted(), &Encrypted::default());
+
+    // Parts that disagree on the number of parts are never assembled.
     for part in [part(0, 2, 1), part(1, 3, 1)] {
-        plane.write(5, Key::part(&part.id, part.number), Some(wire::encode(&part)));
+        intent.write(5, Key::part(&part.id, part.number), Some(wire::encode(&part)));
     }
-    assert_eq!(plane.encrypted().get(&id(1)), None);
+    assert_eq!(intent.encrypted().get(&id(1)), None);
 }

@@ -1,7 +1,7 @@
-//! Containers: what the container of a task gets beyond its image, in Docker's terms.
+//! The container options of a task, such as mounts, DNS settings and capabilities.
 //!
-//! Types hold what they can; [`ContainerOptions::check`] holds counts, paths and texts, for specs from operators and
-//! from peers alike. Whether a capability, sysctl or ulimit exists is known to the runtime, which is asked at the API.
+//! [`ContainerOptions::check`] validates counts, paths and strings, both in specs from operators and in specs from
+//! peers. Only the runtime knows whether a capability, sysctl or ulimit exists, so the API checks those names.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -16,70 +16,62 @@ use super::SpecError;
 use super::file::{self, FileMount};
 use crate::limits::{CONTAINER_OPTIONS_MAX, VALUE_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 
-/// What the container of a task gets beyond its image. The default is what it gets if nobody asks for anything.
+/// The options of a task's container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerOptions {
-    /// Further groups of its user, each a name of the image or a number.
+    /// Supplementary groups of the container's user. Each is a group name from the image or a numeric id.
     pub groups: Vec<String>,
-    /// Whether a small first process reaps orphans and hands signals on.
+    /// Whether a small init process reaps orphans and forwards signals.
     pub init: bool,
-    /// Whether it gets a terminal.
     pub tty: bool,
-    /// Whether its standard input stays open.
     pub open_stdin: bool,
-    /// What is mounted into its root file system, in this order.
+    /// The mounts, in the order in which they are applied.
     pub mounts: Vec<Mount>,
-    /// Secrets and configs that it gets.
+    /// The secrets and configs that are mounted as files.
     pub files: Vec<FileMount>,
-    /// Further lines of its `/etc/hosts`.
+    /// Additional lines for `/etc/hosts`.
     pub hosts: Vec<ExtraHost>,
-    /// How it looks up names outside the shoal.
     pub dns: Dns,
-    /// Capabilities beyond the default ones, as the runtime writes them.
+    /// Capabilities added to the default set, in the runtime's spelling.
     pub capabilities_added: Vec<String>,
-    /// Capabilities taken away.
     pub capabilities_dropped: Vec<String>,
-    /// Limits of each of its processes.
     pub ulimits: Vec<Ulimit>,
-    /// Kernel parameters of its own namespaces.
+    /// Kernel parameters for the container's own namespaces.
     pub sysctls: BTreeMap<String, String>,
-    /// Whether set-uid programs may raise privileges. Off unless asked for, unlike Docker's.
+    /// Whether setuid programs may gain privileges. Unlike in Docker, this is off by default.
     pub new_privileges: bool,
-    /// Whether it goes without the system call filter.
+    /// Whether the seccomp filter is disabled.
     pub unfiltered: bool,
-    /// How much of its output is kept; the runtime's default unless given.
+    /// The log rotation limits, or `None` for the runtime's defaults.
     pub log: Option<Log>,
-    /// The options of those named volumes that are mounted from elsewhere, such as NFS: Docker's for the driver
-    /// `local`. Whoever runs a task mounts them anew, so they tie no service to a node.
+    /// The options of named volumes that are mounted from elsewhere, such as NFS, as for Docker's `local` driver. Any
+    /// node can mount such a volume, so it does not tie the service to a node.
     #[serde(with = "crate::wire::extension::apart", default)]
     pub volume_options: BTreeMap<VolumeName, VolumeOptions>,
 }
 
-/// How a volume is mounted that lives elsewhere: what `mount -t TYPE -o OPTIONS DEVICE` takes.
+/// The arguments of `mount -t TYPE -o OPTIONS DEVICE` for a volume that is mounted from elsewhere.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeOptions {
-    /// The kind of file system, such as `nfs`; empty or `none` for a bind.
+    /// The file system type, such as `nfs`. Empty or `none` for a bind mount.
     pub kind: String,
-    /// Where it is, such as `:/export`.
+    /// The source, such as `:/export`.
     pub device: String,
-    /// Options, separated by commas, such as `addr=10.0.0.9,rw`.
+    /// Comma-separated mount options, such as `addr=10.0.0.9,rw`.
     pub options: String,
 }
 
-/// One mount.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
-    /// Absolute path inside the container.
+    /// The absolute path inside the container.
     pub target: String,
-    /// Whether the container may not write to it.
     pub read_only: bool,
-    /// What is mounted.
     pub source: MountSource,
 }
 
 impl Mount {
-    /// Mounts a named volume where its name says.
+    /// Creates a mount of a named volume at `/<name>`.
     pub fn volume(name: VolumeName) -> Self {
         let target = alloc::format!("/{name}");
         Self {
@@ -90,43 +82,39 @@ impl Mount {
     }
 }
 
-/// What is mounted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountSource {
-    /// A file or directory of whatever node the task runs on, by absolute path; it must exist there.
+    /// The absolute path of a file or directory on the task's node. The path must exist.
     Bind(String),
-    /// A volume.
     Volume {
-        /// Which; without a name it is the task's own and goes with it.
+        /// `None` means an anonymous volume, which is removed with its task.
         name: Option<VolumeName>,
-        /// Whether it stays empty at first use, instead of being filled with what the image has there.
+        /// Whether a new volume stays empty instead of being filled from the image.
         no_copy: bool,
-        /// Labels that it gets when it is made.
+        /// The labels that the volume gets when it is created.
         labels: BTreeMap<String, String>,
     },
-    /// Memory, gone with the task. At `/dev/shm` it takes the place of the one that every container has.
+    /// A file system in memory. A tmpfs at `/dev/shm` replaces the container's default `/dev/shm`.
     Tmpfs {
-        /// Most bytes that fit in.
         bytes_max: Option<u64>,
-        /// Mode of its top directory.
+        /// The file mode of the root directory.
         mode: Option<u32>,
     },
-    /// As [`Self::Bind`], and what the node mounts or unmounts below it later shows in the container too.
+    /// Like [`Self::Bind`], but later mounts and unmounts on the node propagate into the container.
     BindSlave(String),
 }
 
-/// A volume's name: letters, digits, `_`, `.` and `-`, beginning with a letter or digit, 2 to
-/// [`VOLUME_NAME_BYTES_MAX`] bytes. Docker's rule, and a bound. It is a directory's name, and as such told apart by
-/// case.
+/// The name of a volume. As in Docker, it consists of letters, digits, `_`, `.` and `-`, and starts with a letter or
+/// digit. It has 2 to [`VOLUME_NAME_BYTES_MAX`] bytes. The name is used as a directory name and is case-sensitive.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct VolumeName(String);
 
-/// The text is no valid name of a volume. Nothing was changed.
+/// The text is not a valid volume name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "\"{text}\" is not a valid name of a volume: use letters, digits, \"_\", \".\" and \"-\", begin with a letter or digit, \
-     2 to {VOLUME_NAME_BYTES_MAX} characters; a path is mounted with type=bind"
+    "\"{text}\" is not a valid name for a volume: use 2 to {VOLUME_NAME_BYTES_MAX} letters, digits, \"_\", \".\" and \
+     \"-\", and start with a letter or digit; to mount a host path, use type=bind"
 )]
 pub struct VolumeNameError {
     text: String,
@@ -135,62 +123,58 @@ pub struct VolumeNameError {
 /// One line of `/etc/hosts`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExtraHost {
-    /// The address.
     pub address: IpAddr,
-    /// Its names, at least one.
+    /// At least one host name.
     pub names: Vec<String>,
 }
 
-/// How a container looks up names. Names of the shoal are answered by its node in any case.
+/// The DNS settings of a container. The node always resolves names within the cluster itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dns {
-    /// Who is asked for names outside the shoal; the node's own resolvers unless given.
+    /// The servers for names outside the cluster. If this is empty, the node's own resolvers are used.
     pub nameservers: Vec<IpAddr>,
-    /// Domains in which plain names are looked for, after the shoal's own.
+    /// Search domains, which are tried after the cluster's own domain.
     pub search: Vec<String>,
-    /// Options of `/etc/resolv.conf`, in place of the usual ones.
+    /// Options for `/etc/resolv.conf`, which replace the default options.
     pub options: Vec<String>,
 }
 
-/// A limit of each process; -1 is none.
+/// A per-process resource limit. -1 means unlimited.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ulimit {
     /// As in Docker: `nofile`, `nproc`, `core`, …
     pub name: String,
-    /// What is in force.
     pub soft: i64,
-    /// How far a process may raise it.
     pub hard: i64,
 }
 
-/// How much output is kept.
+/// Log rotation limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Log {
-    /// Size of one file in bytes, 4 KiB to 1 GiB.
+    /// The size limit of one file, from 4 KiB to 1 GiB.
     pub file_bytes_max: Option<u64>,
-    /// Files kept, 1 to 100.
+    /// The number of files to keep, from 1 to 100.
     pub files_max: Option<u32>,
 }
 
-/// What one log file may have, in bytes: the runtime's bounds.
+/// The log file sizes that the runtime supports, in bytes.
 const LOG_FILE_BYTES: core::ops::RangeInclusive<u64> = 4 * 1024..=1 << 30;
-/// How many log files there may be: the runtime's bounds.
+/// The numbers of log files that the runtime supports.
 const LOG_FILES: core::ops::RangeInclusive<u32> = 1..=100;
 
 impl VolumeName {
-    /// Parses a name.
     pub fn new(text: &str) -> Result<Self, VolumeNameError> {
-        let inner = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
-        let valid = (2..=VOLUME_NAME_BYTES_MAX).contains(&text.len())
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
+        let is_valid = (2..=VOLUME_NAME_BYTES_MAX).contains(&text.len())
             && text.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric)
-            && text.bytes().all(inner);
-        match valid {
-            true => Ok(Self(text.to_string())),
-            false => Err(VolumeNameError { text: text.chars().take(2 * VOLUME_NAME_BYTES_MAX).collect() }),
+            && text.bytes().all(is_allowed);
+        if !is_valid {
+            return Err(VolumeNameError { text: text.chars().take(2 * VOLUME_NAME_BYTES_MAX).collect() });
         }
+
+        Ok(Self(text.to_string()))
     }
 
-    /// Returns the name as it was written.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -217,13 +201,13 @@ impl From<VolumeName> for String {
 }
 
 impl ContainerOptions {
-    /// Checks what types cannot: counts, paths, and texts that would break a file of lines.
+    /// Validates counts and paths, and rejects strings that could inject lines into files such as `/etc/hosts`.
     pub(super) fn check(&self) -> Result<(), SpecError> {
         let counts = [
             ("groups", self.groups.len()),
             ("mounts", self.mounts.len()),
             ("hosts", self.hosts.len()),
-            ("names of hosts", self.hosts.iter().map(|host| host.names.len()).max().unwrap_or_default()),
+            ("host names", self.hosts.iter().map(|host| host.names.len()).max().unwrap_or_default()),
             ("nameservers", self.dns.nameservers.len()),
             ("search domains", self.dns.search.len()),
             ("DNS options", self.dns.options.len()),
@@ -233,23 +217,30 @@ impl ContainerOptions {
             ("sysctls", self.sysctls.len()),
         ];
         if let Some(&(what, count)) = counts.iter().find(|(_, count)| *count > CONTAINER_OPTIONS_MAX) {
-            let reason = format!("{count} are too many: a service may have at most {CONTAINER_OPTIONS_MAX}");
+            let reason = format!("too many ({count}); a service may have at most {CONTAINER_OPTIONS_MAX}");
             return Err(SpecError::Option { what, reason });
         }
+
         self.check_mounts()?;
         self.check_volume_options()?;
         file::check(&self.files)?;
         self.check_names()?;
+
         if let Some(ulimit) = self.ulimits.iter().find(|ulimit| !ulimit.is_ordered()) {
-            let reason = format!("{} is not -1 or more with the soft limit at most the hard one", ulimit.name);
+            let reason = format!(
+                "{}: limits must be -1 or more, and the soft limit must not exceed the hard limit",
+                ulimit.name
+            );
             return Err(SpecError::Option { what: "ulimit", reason });
         }
+
         let log = self.log.unwrap_or_default();
         let size_fits = log.file_bytes_max.is_none_or(|bytes| LOG_FILE_BYTES.contains(&bytes));
         if !size_fits || log.files_max.is_some_and(|files| !LOG_FILES.contains(&files)) {
-            let reason = "a file has 4 KiB to 1 GiB (max-size), and there are 1 to 100 files (max-file)".to_string();
+            let reason = "max-size must be between 4 KiB and 1 GiB, and max-file between 1 and 100".to_string();
             return Err(SpecError::Option { what: "log options", reason });
         }
+
         Ok(())
     }
 
@@ -261,44 +252,50 @@ impl ContainerOptions {
                 let reason = format!("{}: {reason}", mount.target.chars().take(256).collect::<String>());
                 Err(SpecError::Option { what: "mount", reason })
             };
+
             if !is_path(&mount.target) || target.is_empty() {
-                return bad("the target is not an absolute path below /");
+                return bad("the target must be an absolute path other than /");
             }
             if !targets.insert(target) {
-                return bad("two mounts have this target");
+                return bad("two mounts have the same target");
             }
             match &mount.source {
                 MountSource::Bind(source) | MountSource::BindSlave(source) if !is_path(source) => {
-                    return bad("the source of a bind mount is not an absolute path");
+                    return bad("the source of a bind mount must be an absolute path");
                 }
-                MountSource::Tmpfs { bytes_max: Some(0), .. } => return bad("a tmpfs of no bytes holds nothing"),
-                MountSource::Tmpfs { mode: Some(mode), .. } if *mode > 0o7777 => return bad("the mode is none"),
+                MountSource::Tmpfs { bytes_max: Some(0), .. } => return bad("the size of a tmpfs must not be 0"),
+                MountSource::Tmpfs { mode: Some(mode), .. } if *mode > 0o7777 => {
+                    return bad("the mode must be at most 7777");
+                }
                 MountSource::Bind(_)
                 | MountSource::BindSlave(_)
                 | MountSource::Volume { .. }
                 | MountSource::Tmpfs { .. } => {}
             }
         }
+
         Ok(())
     }
 
     fn check_names(&self) -> Result<(), SpecError> {
-        let plain = |text: &String| !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control());
+        let is_word = |text: &String| !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control());
         let texts: [(&'static str, &[String]); 3] =
             [("group", &self.groups), ("search domain", &self.dns.search), ("DNS option", &self.dns.options)];
-        let hosts = self.hosts.iter().map(|host| ("name of a host", &host.names[..]));
+        let hosts = self.hosts.iter().map(|host| ("host name", &host.names[..]));
+
         for (what, list) in texts.into_iter().chain(hosts) {
-            if let Some(text) = list.iter().find(|text| !plain(text)) {
-                return Err(SpecError::Option { what, reason: format!("{text:?} is empty or has spaces") });
+            if let Some(text) = list.iter().find(|text| !is_word(text)) {
+                return Err(SpecError::Option { what, reason: format!("{text:?} is empty or contains whitespace") });
             }
         }
+
         if self.hosts.iter().any(|host| host.names.is_empty()) {
-            return Err(SpecError::Option { what: "host", reason: "it has no name".to_string() });
+            return Err(SpecError::Option { what: "host", reason: "the host name is missing".to_string() });
         }
         Ok(())
     }
 
-    /// Returns an upper bound of the bytes of text in the options.
+    /// Returns an upper bound on the size of the options' text, in bytes.
     pub(super) fn weight(&self) -> usize {
         let map = |map: &BTreeMap<String, String>| map.iter().map(|(k, v)| k.len() + v.len() + 16).sum::<usize>();
         let list = |list: &[String]| list.iter().map(|item| item.len() + 8).sum::<usize>();
@@ -314,17 +311,18 @@ impl ContainerOptions {
         };
         let lists =
             [&self.groups, &self.dns.search, &self.dns.options, &self.capabilities_added, &self.capabilities_dropped];
-        lists.into_iter().map(|one| list(one)).sum::<usize>()
+
+        lists.into_iter().map(|items| list(items)).sum::<usize>()
             + self.mounts.iter().map(mount).sum::<usize>()
             + file::weight(&self.files)
             + self.hosts.iter().map(|host| list(&host.names) + 24).sum::<usize>()
             + self.dns.nameservers.len() * 24
             + self.ulimits.iter().map(|ulimit| ulimit.name.len() + 32).sum::<usize>()
             + map(&self.sysctls)
-            + self.volume_options.iter().map(|(name, one)| name.as_str().len() + one.weight()).sum::<usize>()
+            + self.volume_options.iter().map(|(name, options)| name.as_str().len() + options.weight()).sum::<usize>()
     }
 
-    /// Returns the named volumes that it mounts and that live on one node.
+    /// Returns the mounted named volumes whose data is stored on a single node.
     pub fn volumes(&self) -> impl Iterator<Item = &VolumeName> {
         self.named_volumes().filter(|name| !self.volume_options.contains_key(*name))
     }
@@ -336,13 +334,12 @@ impl ContainerOptions {
         })
     }
 
-    /// Checks the options of volumes that live elsewhere.
     fn check_volume_options(&self) -> Result<(), SpecError> {
         for (name, options) in &self.volume_options {
             if !self.named_volumes().any(|mounted| mounted == name) {
                 return Err(SpecError::Option {
                     what: "volume",
-                    reason: format!("{name}: it has options and is not mounted"),
+                    reason: format!("{name}: the volume has options but is not mounted"),
                 });
             }
             options.check(name)?;
@@ -352,14 +349,19 @@ impl ContainerOptions {
 }
 
 impl VolumeOptions {
-    /// Refuses options with which nothing can be mounted.
+    /// Rejects options that cannot be mounted.
     pub fn check(&self, name: &VolumeName) -> Result<(), SpecError> {
-        let reason = match [&self.kind, &self.device, &self.options] {
-            _ if self.device.is_empty() => "its options name no device",
-            _ if self.weight() > VALUE_BYTES_MAX / 2 => "its options are too long",
-            texts if texts.iter().any(|text| text.contains(char::is_control)) => "its options have control characters",
-            _ => return Ok(()),
+        let texts = [&self.kind, &self.device, &self.options];
+        let reason = if self.device.is_empty() {
+            "its options name no device"
+        } else if self.weight() > VALUE_BYTES_MAX / 2 {
+            "its options are too long"
+        } else if texts.iter().any(|text| text.contains(char::is_control)) {
+            "its options contain control characters"
+        } else {
+            return Ok(());
         };
+
         Err(SpecError::Option { what: "volume", reason: format!("{name}: {reason}") })
     }
 
@@ -375,7 +377,7 @@ impl Ulimit {
     }
 }
 
-/// Returns `true` if it is an absolute path that stays where it begins.
+/// Returns `true` if the text is an absolute path without `.` or `..` components and without zero bytes.
 pub(super) fn is_path(text: &str) -> bool {
     text.starts_with('/') && !text.contains('\0') && !text.split('/').any(|part| matches!(part, "." | ".."))
 }
@@ -407,34 +409,37 @@ mod tests {
     }
 
     #[test]
-    fn mounts_stay_where_they_are_asked_for() {
+    fn invalid_mount_paths_are_rejected() {
         for target in ["/", "//", "a", "", "/a/../b", "/./a", "/a\0"] {
             assert!(mount(target, tmpfs()).check().is_err(), "{target:?}");
         }
         assert!(mount("/a/", tmpfs()).check().is_ok());
+
         for source in ["", "a", "/a/../../etc"] {
             assert!(mount("/a", MountSource::Bind(source.to_string())).check().is_err(), "{source:?}");
         }
+
         let mut twice = mount("/a/", tmpfs());
         twice.mounts.push(Mount { target: "/a".to_string(), read_only: true, source: tmpfs() });
         assert!(twice.check().unwrap_err().to_string().contains("two mounts"));
     }
 
     #[test]
-    fn texts_cannot_add_lines_to_files_and_lists_are_bounded() {
+    fn line_injection_and_long_lists_are_rejected() {
         let search = |text: &str| {
             let dns = Dns { search: vec![text.to_string()], ..Dns::default() };
             ContainerOptions { dns, ..ContainerOptions::default() }.check()
         };
         assert!(search("example.org").is_ok());
         assert!(search("a\nnameserver 1.1.1.1").is_err() && search("a b").is_err() && search("").is_err());
+
         let groups = vec!["x".to_string(); CONTAINER_OPTIONS_MAX + 1];
         let error = ContainerOptions { groups, ..ContainerOptions::default() }.check().unwrap_err();
         assert!(error.to_string().contains("too many"), "{error}");
     }
 
     #[test]
-    fn no_limit_is_above_every_limit() {
+    fn unlimited_is_the_highest_ulimit() {
         let ulimit = |soft, hard| Ulimit { name: "nofile".to_string(), soft, hard }.is_ordered();
         assert!(ulimit(1, 2) && ulimit(2, 2) && ulimit(5, -1) && ulimit(-1, -1));
         assert!(!ulimit(2, 1) && !ulimit(-1, 5) && !ulimit(-2, 5));

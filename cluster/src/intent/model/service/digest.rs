@@ -1,6 +1,6 @@
-//! Digests: `sha256:` and 64 hexadecimal digits, encoded as the 32 bytes that they are; any other text as it is.
+//! A compact encoding of image digests, for use with `#[serde(with = "…")]`.
 //!
-//! For `#[serde(with = "…")]` on a field.
+//! `sha256:` followed by 64 lower-case hexadecimal digits is encoded as 32 bytes. Any other text is encoded unchanged.
 
 use alloc::string::String;
 use core::fmt::Write;
@@ -29,7 +29,7 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<
         PackedDigest::Sha256(bytes) => {
             let mut text = String::from(PREFIX);
             for byte in bytes {
-                write!(text, "{byte:02x}").expect("a string takes any text");
+                write!(text, "{byte:02x}").expect("writing to a String cannot fail");
             }
             Some(text)
         }
@@ -45,12 +45,15 @@ fn sha256(text: &str) -> Option<[u8; 32]> {
         b'a'..=b'f' => Some(digit - b'a' + 10),
         _ => None,
     };
+
     let (pairs, []) = digits.as_chunks::<2>() else { return None };
     let pairs: &[[u8; 2]; 32] = pairs.try_into().ok()?;
+
     let mut bytes = [0; 32];
     for (byte, [high, low]) in bytes.iter_mut().zip(pairs) {
         *byte = value(high)? << 4 | value(low)?;
     }
+
     Some(bytes)
 }
 
@@ -63,7 +66,7 @@ mod tests {
     use crate::wire;
 
     #[test]
-    fn a_digest_takes_its_bytes_and_any_text_comes_again() {
+    fn digests_round_trip_and_sha256_is_compact() {
         let digits = "0123456789abcdef".repeat(4);
         let other = [&digits[1..], &digits.to_uppercase(), "é", "", &format!("{digits}00")]
             .map(|digits| format!("sha256:{digits}"));
@@ -71,6 +74,7 @@ mod tests {
             let image = ImageRef { reference: "web".into(), digest };
             assert_eq!(wire::decode(&wire::encode(&image)), Ok(image));
         }
+
         let image = ImageRef { reference: String::new(), digest: Some(format!("sha256:{digits}")) };
         let encoded = wire::encode(&image);
         assert_eq!(encoded.len(), 1 + 1 + 32);

@@ -1,4 +1,4 @@
-//! Files of a task: the secrets and configs that it gets.
+//! The secrets and configs that are mounted into a task's container as files.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -12,70 +12,73 @@ use crate::id::ObjectId;
 use crate::intent::model::object::{DataKind, ObjectName};
 use crate::limits::ATTACHMENTS_MAX;
 
-/// Where secrets are found whose target is no absolute path.
+/// The directory for secrets whose target is a relative path.
 const SECRETS_FOLDER: &str = "/run/secrets/";
 
-/// The label of containers that names the signal which they get, in place of being replaced, when a secret or config
-/// of theirs has other bytes.
+/// The container label that names a reload signal. When the data of a mounted secret or config changes, the container
+/// receives this signal instead of being replaced.
 pub const RELOAD_LABEL: &str = "shoal.reload-signal";
 
-/// A secret or config as a file of a container.
+/// A secret or config that is mounted as a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileMount {
-    /// Whether it is a secret or a config.
     pub kind: DataKind,
-    /// The id of the secret or config, which keeps its meaning if another gets the name.
+    /// Identifies the secret or config even if its name is reused later.
     pub id: ObjectId,
-    /// What it was called.
+    /// The name of the secret or config when the spec was written.
     pub name: ObjectName,
-    /// Absolute path, or one below `/run/secrets` (secrets) or `/` (configs).
+    /// An absolute path, or a path relative to `/run/secrets` for secrets and to `/` for configs.
     pub target: String,
-    /// Its owner.
     pub uid: u32,
-    /// Its group.
     pub gid: u32,
-    /// Its mode, 0 to 0o7777.
+    /// The file mode, from 0 to 0o7777.
     pub mode: u32,
 }
 
 impl FileMount {
-    /// Returns its absolute path in the container.
+    /// Returns the absolute path of the file in the container.
     pub fn path(&self) -> String {
-        match (self.target.starts_with('/'), self.kind) {
-            (true, _) => self.target.clone(),
-            (false, DataKind::Secret) => format!("{SECRETS_FOLDER}{}", self.target),
-            (false, DataKind::Config) => format!("/{}", self.target),
+        if self.target.starts_with('/') {
+            return self.target.clone();
+        }
+
+        match self.kind {
+            DataKind::Secret => format!("{SECRETS_FOLDER}{}", self.target),
+            DataKind::Config => format!("/{}", self.target),
         }
     }
 }
 
-/// Checks what types cannot: paths, modes, and that no two are one file.
+/// Validates paths and modes, and checks that no two files have the same path.
 pub(super) fn check(files: &[FileMount]) -> Result<(), SpecError> {
     if files.len() > ATTACHMENTS_MAX {
-        let reason = format!("{} are too many: a service may have at most {ATTACHMENTS_MAX}", files.len());
+        let reason = format!("too many ({}); a service may have at most {ATTACHMENTS_MAX}", files.len());
         return Err(SpecError::Option { what: "secrets and configs", reason });
     }
+
     let mut paths = BTreeSet::new();
     for file in files {
         let bad = |reason: &str| {
             let reason = format!("{}: {reason}", file.target.chars().take(256).collect::<String>());
             Err(SpecError::Option { what: file.kind.word(), reason })
         };
+
         let path = file.path();
         if file.target.is_empty() || !is_path(&path) || path.ends_with('/') {
-            return bad("the target is no path of a file");
+            return bad("the target is not a valid file path");
         }
         if file.mode > 0o7777 {
-            return bad("the mode is none");
+            return bad("the mode must be at most 7777");
         }
         if !paths.insert(path) {
-            return bad("two secrets or configs have this target");
+            return bad("two secrets or configs have the same target");
         }
     }
+
     Ok(())
 }
 
-/// Returns an upper bound of the bytes of text in them.
+/// Returns an upper bound on the size of the mounts' text, in bytes.
 pub(super) fn weight(files: &[FileMount]) -> usize {
     files.iter().map(|file| file.name.as_str().len() + file.target.len() + 48).sum()
 }
@@ -92,14 +95,17 @@ mod tests {
     }
 
     #[test]
-    fn secrets_are_below_their_folder_unless_told_and_configs_below_the_root() {
+    fn targets_are_resolved_and_validated() {
         assert_eq!(file(DataKind::Secret, "key").path(), "/run/secrets/key");
         assert_eq!(file(DataKind::Secret, "/etc/key").path(), "/etc/key");
         assert_eq!(file(DataKind::Config, "app.conf").path(), "/app.conf");
+
         for bad in ["", "/", "../a", "a/../b", "/a/", "a\0"] {
             assert!(check(&[file(DataKind::Secret, bad)]).is_err(), "{bad:?}");
         }
-        let (one, other) = (file(DataKind::Secret, "a"), file(DataKind::Config, "/run/secrets/a"));
+
+        let one = file(DataKind::Secret, "a");
+        let other = file(DataKind::Config, "/run/secrets/a");
         assert!(check(&[one.clone(), file(DataKind::Config, "a")]).is_ok());
         assert!(check(&[one.clone(), other]).unwrap_err().to_string().contains("two secrets"));
         assert!(check(&[FileMount { mode: 0o10000, ..one }]).is_err());

@@ -1,6 +1,7 @@
-//! Health checks: how a node finds out whether a task that runs also works. Docker's, and two of shoal's own.
+//! Health check settings: Docker's command checks, plus shoal's own HTTP and TCP checks.
 //!
-//! Carried out by the task's node; what the core knows of it is that such a task counts as running only once healthy.
+//! The task's node runs the checks. The rest of the cluster only sees that a task with a health check is not reported
+//! as running until it is healthy.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -10,75 +11,78 @@ use serde::{Deserialize, Serialize};
 
 use super::SpecError;
 
-/// How a task is checked. What is absent is as the image says, or else by default.
+/// The health check of a task. A field that is `None` takes its value from the image, or else the default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthCheck {
-    /// What is tried.
     pub test: HealthTest,
-    /// Time between two tries, in milliseconds. Default 30 s, as Docker's.
+    /// The time between two checks. The default is 30 s, as in Docker.
     pub interval_ms: Option<u64>,
-    /// How long one may take. Default 30 s.
+    /// The time limit for one check. The default is 30 s.
     pub timeout_ms: Option<u64>,
-    /// For how long after the start failures do not count. Default none.
+    /// The time after the start during which failures are ignored. The default is 0.
     pub start_period_ms: Option<u64>,
-    /// Time between two tries in that period. Default 5 s.
+    /// The time between two checks during the start period. The default is 5 s.
     pub start_interval_ms: Option<u64>,
-    /// Failures in a row that make a task unhealthy. Default 3.
+    /// The number of consecutive failures that make a task unhealthy. The default is 3.
     pub retries: Option<u32>,
 }
 
-/// What is tried.
+/// The test that a health check runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HealthTest {
-    /// What the image says.
+    /// Uses the image's test.
     Image,
-    /// Nothing, whatever the image says.
+    /// Disables the health check, even if the image has one.
     None,
-    /// A command in the container; well is exit code 0.
+    /// Runs a command in the container. Exit code 0 means healthy.
     Command(Vec<String>),
-    /// A command line for the container's shell.
+    /// Runs a command line in the container's shell.
     Shell(String),
-    /// A GET to the task's address; well is a status from 200 to 399.
+    /// Sends a GET request to the task's address. A status from 200 to 399 means healthy.
     Http {
-        /// Its TCP port.
         port: u16,
-        /// Beginning with a slash.
+        /// Starts with a slash.
         path: String,
     },
-    /// A TCP connection to the task's address; well is that it comes about.
-    Tcp {
-        /// The port.
-        port: u16,
-    },
+    /// Opens a TCP connection to the task's address. An accepted connection means healthy.
+    Tcp { port: u16 },
 }
 
 impl HealthCheck {
-    /// Returns a check by this test with all else as it is by default.
+    /// Creates a health check with this test and default settings.
     pub fn new(test: HealthTest) -> Self {
-        let (interval_ms, timeout_ms, start_period_ms, start_interval_ms) = (None, None, None, None);
-        Self { test, interval_ms, timeout_ms, start_period_ms, start_interval_ms, retries: None }
+        Self {
+            test,
+            interval_ms: None,
+            timeout_ms: None,
+            start_period_ms: None,
+            start_interval_ms: None,
+            retries: None,
+        }
     }
 
-    /// Checks what types cannot.
     pub(super) fn check(&self) -> Result<(), SpecError> {
-        let wrong = |reason: String| Err(SpecError::Option { what: "health check", reason });
+        let invalid = |reason: String| Err(SpecError::Option { what: "health check", reason });
         let times = [self.interval_ms, self.timeout_ms, self.start_interval_ms];
         if times.contains(&Some(0)) || self.retries == Some(0) {
-            return wrong("no time and no number of retries may be zero".to_string());
+            return invalid("the intervals, the timeout and the number of retries must not be 0".to_string());
         }
+
         match &self.test {
             HealthTest::Command(command) if command.first().is_none_or(String::is_empty) => {
-                wrong("it has no command".to_string())
+                invalid("the command is empty".to_string())
             }
             HealthTest::Command(command) if command.iter().any(|text| text.contains('\0')) => {
-                wrong("its command has a zero byte".to_string())
+                invalid("the command contains a zero byte".to_string())
             }
             HealthTest::Shell(line) if line.is_empty() || line.contains('\0') => {
-                wrong("its command is empty or has a zero byte".to_string())
+                invalid("the command is empty or contains a zero byte".to_string())
             }
-            HealthTest::Http { port: 0, .. } | HealthTest::Tcp { port: 0 } => wrong("0 is no port".to_string()),
+            HealthTest::Http { port: 0, .. } | HealthTest::Tcp { port: 0 } => {
+                invalid("the port must not be 0".to_string())
+            }
             HealthTest::Http { path, .. } if !is_path(path) => {
-                wrong(format!("{path:?} is not a path that begins with a slash and has neither spaces nor \"#\""))
+                invalid(format!("the path {path:?} must start with a slash and contain no spaces or \"#\""))
             }
             HealthTest::Image
             | HealthTest::None
@@ -89,7 +93,7 @@ impl HealthCheck {
         }
     }
 
-    /// Returns an upper bound of the bytes of text in it.
+    /// Returns an upper bound on the size of the health check's text, in bytes.
     pub(super) fn weight(&self) -> usize {
         let text = match &self.test {
             HealthTest::Command(command) => command.iter().map(|text| text.len() + 8).sum(),
@@ -100,7 +104,7 @@ impl HealthCheck {
     }
 }
 
-/// Returns `true` if it may stand in the first line of a request.
+/// Returns `true` if the text can be used as the path in an HTTP request line.
 fn is_path(text: &str) -> bool {
     text.starts_with('/') && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'#')
 }
@@ -112,13 +116,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tests_that_cannot_be_carried_out_are_refused() {
+    fn invalid_health_checks_are_rejected() {
         let check = |test| HealthCheck::new(test).check();
         let http = |path: &str| check(HealthTest::Http { port: 80, path: path.to_string() });
         assert!(http("/").is_ok() && http("/healthz?full=1").is_ok());
         for path in ["", "healthz", "/a b", "/a\r\nHost: x", "/ä", "/a#b"] {
             assert!(http(path).is_err(), "{path:?}");
         }
+
         assert!(check(HealthTest::Tcp { port: 0 }).is_err());
         assert!(check(HealthTest::Command(vec![])).is_err());
         assert!(check(HealthTest::Shell(String::new())).is_err());
