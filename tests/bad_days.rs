@@ -1,4 +1,4 @@
-//! Bad days of a node: tasks that fail, strangers, a daemon or a disk that breaks off.
+//! Tests failures in a cluster: failing tasks, rejected joins, partitions, killed daemons and damaged logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -11,8 +11,8 @@ use serde_json::Value;
 
 use crate::support::{Lab, Node, has_docker, signal, skip, text, traces, until};
 
-pub(crate) fn a_missing_command_is_shown_and_backed_off(lab: &mut Lab) -> Result<()> {
-    shown_and_backed_off(
+pub(crate) fn missing_command_backs_off(lab: &mut Lab) -> Result<()> {
+    check_error_and_backoff(
         lab,
         "missing",
         "service create --detach --name missing --entrypoint /no/such/command whoami:latest",
@@ -20,8 +20,8 @@ pub(crate) fn a_missing_command_is_shown_and_backed_off(lab: &mut Lab) -> Result
     )
 }
 
-pub(crate) fn a_task_that_exits_at_once_is_backed_off(lab: &mut Lab) -> Result<()> {
-    shown_and_backed_off(
+pub(crate) fn exiting_task_backs_off(lab: &mut Lab) -> Result<()> {
+    check_error_and_backoff(
         lab,
         "exits",
         "service create --detach --name exits whoami:latest --nonsense",
@@ -29,34 +29,38 @@ pub(crate) fn a_task_that_exits_at_once_is_backed_off(lab: &mut Lab) -> Result<(
     )
 }
 
-/// Creates a service that cannot run, and looks for its error and for the pauses between attempts, which double.
-fn shown_and_backed_off(lab: &Lab, name: &str, create: &str, error: &str) -> Result<()> {
-    let begun = Instant::now();
+/// Creates a service that cannot run, and checks that the error is shown and that the restart delay doubles.
+fn check_error_and_backoff(lab: &Lab, name: &str, create: &str, error: &str) -> Result<()> {
+    let started = Instant::now();
     lab.ok(create)?;
     until("the error is shown", || {
-        let said = lab.ok(&format!("service ps --no-trunc {name}"))?;
-        ensure!(said.contains(error), "{said}");
+        let printed = lab.ok(&format!("service ps --no-trunc {name}"))?;
+        ensure!(printed.contains(error), "{printed}");
         Ok(())
     })?;
+
     for node in &lab.nodes {
-        let failed = until("every node says how often it failed, and when it is tried again", || {
-            let said = text(&node.command(&format!("service ps --no-trunc {name}"))?);
-            let (_, failed) = said.split_once("\"failed ").with_context(|| said.clone())?;
-            let (times, next) = failed.split_once(" times, next try in ").with_context(|| said.clone())?;
-            ensure!(next.split_once(" s\"").is_some_and(|(seconds, _)| seconds.parse::<u64>().is_ok()), "{said}");
+        let failed = until("every node shows the failure count and the next retry", || {
+            let printed = text(&node.command(&format!("service ps --no-trunc {name}"))?);
+            let (_, failed) = printed.split_once("\"failed ").with_context(|| printed.clone())?;
+            let (times, next) = failed.split_once(" times, next try in ").with_context(|| printed.clone())?;
+            ensure!(next.split_once(" s\"").is_some_and(|(seconds, _)| seconds.parse::<u64>().is_ok()), "{printed}");
             let times: u32 = times.parse()?;
-            ensure!(times >= 4, "{said}");
+            ensure!(times >= 4, "{printed}");
             Ok(times)
         })?;
-        let (least, passed) = ((1 << (failed - 1)) - 1, begun.elapsed().as_secs());
+        let least = (1 << (failed - 1)) - 1;
+        let passed = started.elapsed().as_secs();
         ensure!(passed >= least, "failed {failed} times in {passed} s, which takes {least} s at least");
     }
+
     let why = lab.ok(&format!("why {name}.1"))?;
     ensure!(why.contains("failed "), "{why}");
-    lab.ok(&format!("service rm {name}")).map(drop)
+    lab.ok(&format!("service rm {name}"))?;
+    Ok(())
 }
 
-pub(crate) fn what_was_given_up_is_not_started_again_elsewhere_nor_by_the_next_daemon(lab: &mut Lab) -> Result<()> {
+pub(crate) fn abandoned_task_is_never_restarted(lab: &mut Lab) -> Result<()> {
     let create = "service create --detach --name once --restart-condition none whoami:latest --nonsense";
     lab.ok(create)?;
     let ended = |node: &Node| -> Result<Vec<Value>> {
@@ -66,119 +70,143 @@ pub(crate) fn what_was_given_up_is_not_started_again_elsewhere_nor_by_the_next_d
         ensure!(tasks.len() == 1 && given_up(&tasks[0]), "{tasks:?}");
         Ok(tasks)
     };
-    let at = until("it is given up", || ended(&lab.nodes[0]))?[0]["NodeID"].clone();
-    let of = |node: &Node| Ok::<_, anyhow::Error>(node.api("GET", "/shoal/status", b"")?.1["node"]["id"] == at);
+
+    let node_id = until("the task is no longer restarted", || ended(&lab.nodes[0]))?[0]["NodeID"].clone();
+    let ran_on =
+        |node: &Node| Ok::<_, anyhow::Error>(node.api("GET", "/shoal/status", b"")?.1["node"]["id"] == node_id);
     let mut ran = None;
+
     for node in &lab.nodes {
-        ran = if of(node)? { Some(node.clone()) } else { ran };
+        if ran_on(node)? {
+            ran = Some(node.clone());
+        }
     }
-    let ran = ran.context("it ran on none of the nodes")?;
+
+    let ran = ran.context("the task ran on none of the nodes")?;
     ran.kill()?;
     ran.start()?;
     lab.settle("web", 3)?;
     lab.ok(&format!("node update --availability drain {}", ran.name))?;
-    until("its slot is another node's", || {
+    until("the slot moves to another node", || {
         let why = lab.ok("why once.1")?;
         ensure!(!why.contains(&format!("on {}:", ran.name)) && why.contains("given up after 1 attempt"), "{why}");
         Ok(())
     })?;
-    // What moves with it runs by now.
+
+    // Wait until the other tasks of the drained node have moved.
     lab.settle("web", 3)?;
-    lab.nodes.iter().try_for_each(|node| ended(node).map(drop))?;
+    for node in &lab.nodes {
+        ended(node)?;
+    }
+
     lab.ok(&format!("node update --availability active {}", ran.name))?;
     lab.ok("service rm once")?;
     lab.settle("web", 3)
 }
 
-pub(crate) fn a_token_of_another_shoal_is_refused(lab: &mut Lab) -> Result<()> {
+pub(crate) fn foreign_token_is_rejected(lab: &mut Lab) -> Result<()> {
     let founder = lab.up(2, "other", &["--listen", "198.51.100.3:8946"])?;
     let socket = founder.socket.clone();
-    let token = until("the other shoal has a token", || {
-        let output = crate::support::shoal(&["--socket", socket.to_str().context("plain")?, "join-token", "--quiet"])?;
-        ensure!(output.status.success(), "{}", founder.said());
+    let token = until("the other cluster has a token", || {
+        let output = crate::support::shoal(&[
+            "--socket",
+            socket.to_str().context("the path is not UTF-8")?,
+            "join-token",
+            "--quiet",
+        ])?;
+        ensure!(output.status.success(), "{}", founder.log());
         Ok(String::from_utf8(output.stdout)?.trim().to_owned())
     })?;
+
     let arguments = ["--listen", "198.51.100.2:8946", "--seed", "198.51.100.1:7946", "--token", &token];
-    let foreigner = lab.up(1, "foreigner", &arguments)?;
-    until("the foreigner is refused", || {
-        let said = foreigner.said();
-        let refused = ["another shoal", "fingerprint", "CA"].iter().any(|word| said.contains(word));
-        ensure!(refused, "{said}");
+    let joiner = lab.up(1, "foreigner", &arguments)?;
+    until("the join is rejected", || {
+        let printed = joiner.log();
+        let refused = ["another cluster", "fingerprint", "CA"].iter().any(|word| printed.contains(word));
+        ensure!(refused, "{printed}");
         Ok(())
     })?;
-    ensure!(!foreigner.socket.exists() || !foreigner.said().contains("member"), "{}", foreigner.said());
-    let said = lab.ok("node ls")?;
-    ensure!(!said.contains("foreigner") && !said.contains("other"), "a stranger is a member:\n{said}");
-    until("the second node of a host says why it routes nothing", || {
-        ensure!(founder.said().contains("carries the packets of another node"), "{}", founder.said());
+    ensure!(!joiner.socket.exists() || !joiner.log().contains("member"), "{}", joiner.log());
+
+    let printed = lab.ok("node ls")?;
+    ensure!(!printed.contains("foreigner") && !printed.contains("other"), "a foreign node became a member:\n{printed}");
+    until("the second daemon on the host logs why it adds no routes", || {
+        ensure!(founder.log().contains("carries the packets of another node"), "{}", founder.log());
         Ok(())
     })?;
-    for stranger in [&founder, &foreigner] {
-        lab.stop(stranger)?;
+
+    for outsider in [&founder, &joiner] {
+        lab.stop(outsider)?;
     }
+
     let route = ["-n", &lab.nodes[2].namespace, "-4", "route", "show", "root", "10.64.0.0/10"];
     let route = text(&std::process::Command::new("ip").args(route).output()?);
-    ensure!(route.matches("/24 dev shoal0").count() >= 3, "the stranger took routes of node3: {route:?}");
+    ensure!(route.matches("/24 dev shoal0").count() >= 3, "the extra daemon took over the routes of node3: {route:?}");
     Ok(())
 }
 
-pub(crate) fn a_joiner_whose_clock_is_far_off_is_refused(lab: &mut Lab) -> Result<()> {
-    // Shifts the wall clock of a process that it is loaded into.
+pub(crate) fn join_with_clock_skew_is_rejected(lab: &mut Lab) -> Result<()> {
+    // libfaketime shifts the wall clock of the process that loads it.
     let faketime = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
     if !Path::new(&faketime).exists() {
         return skip("libfaketime is not installed, so no process can have another clock");
     }
+
     let token = lab.ok("join-token --quiet")?.trim().to_owned();
     for (name, shift) in [("ahead", "+2h"), ("behind", "-2h")] {
         let arguments = ["--listen", "198.51.100.3:8948", "--seed", "198.51.100.1:7946", "--token", &token];
         let clock = [("LD_PRELOAD", faketime.as_str()), ("FAKETIME", shift), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
-        let stranger = lab.up_with(2, name, &arguments, &clock)?;
-        until("both sides name the clock", || {
-            let (here, there) = (stranger.said(), fs::read_to_string(lab.nodes[0].directory.join("log"))?);
+        let outsider = lab.up_with(2, name, &arguments, &clock)?;
+        until("both nodes log the clock skew", || {
+            let here = outsider.log();
+            let there = fs::read_to_string(lab.nodes[0].directory.join("log"))?;
             ensure!(here.contains("clock") && there.contains("clock"), "joiner:\n{here}\nseed:\n{there}");
             Ok(())
         })?;
         let nodes = lab.ok("node ls")?;
         ensure!(!nodes.contains(name), "{nodes}");
-        lab.stop(&stranger)?;
+        lab.stop(&outsider)?;
     }
     Ok(())
 }
 
-pub(crate) fn what_two_halves_wrote_is_shown_until_someone_writes_again(lab: &mut Lab) -> Result<()> {
+pub(crate) fn conflict_lasts_until_next_write(lab: &mut Lab) -> Result<()> {
     let written = lab.ok("service scale --detach web=3")?;
     ensure!(!written.contains("stored on"), "{written}");
-    cable("down")?;
+    set_link("down")?;
+
     for (node, line) in [(0, "service scale --detach web=5"), (2, "service scale --detach web=4")] {
-        until("the halves know that they are split", || {
+        until("both sides detect the partition", || {
             let status = text(&lab.nodes[node].command("node ls")?);
             ensure!(status.matches("Down").count() == if node == 0 { 1 } else { 2 }, "{status}");
             Ok(())
         })?;
-        let said = text(&lab.nodes[node].command(line)?);
-        let alone = said.contains("stored on this node's disk only: no other node is up");
-        ensure!(alone == (node == 2) && said.contains("web scaled to"), "{}: {said}", lab.nodes[node].name);
+        let printed = text(&lab.nodes[node].command(line)?);
+        let alone = printed.contains("stored on this node's disk only: no other node is up");
+        ensure!(alone == (node == 2) && printed.contains("web scaled to"), "{}: {printed}", lab.nodes[node].name);
     }
-    cable("up")?;
+
+    set_link("up")?;
     until("the conflict is shown everywhere", || {
         for node in &lab.nodes {
-            let said = text(&node.command("conflicts")?);
-            ensure!(said.contains("node3") && said.matches("web").count() >= 2, "{}: {said}", node.name);
+            let printed = text(&node.command("conflicts")?);
+            ensure!(printed.contains("node3") && printed.matches("web").count() >= 2, "{}: {printed}", node.name);
         }
         let inspected = lab.ok("service inspect web")?;
         ensure!(inspected.contains("\"Conflict\"") && inspected.matches("\"author_name\"").count() == 2, "{inspected}");
         Ok(())
     })?;
+
     lab.settle("web", 4)?;
     lab.ok("service scale --detach web=3")?;
-    until("a write settles it", || {
-        let said = lab.nodes[1].command("conflicts")?;
-        ensure!(!text(&said).contains("web"), "{}", text(&said));
+    until("a write resolves the conflict", || {
+        let printed = lab.nodes[1].command("conflicts")?;
+        ensure!(!text(&printed).contains("web"), "{}", text(&printed));
         Ok(())
     })
 }
 
-pub(crate) fn a_fenced_service_runs_on_one_side_of_a_split_only(lab: &mut Lab) -> Result<()> {
+pub(crate) fn fenced_service_runs_on_majority_only(lab: &mut Lab) -> Result<()> {
     let create = "service create --detach --name safe --replicas 3 --partition fenced --stop-grace-period 1s";
     lab.ok(&format!("{create} --replicas-max-per-node 2 whoami:latest"))?;
     lab.settle("safe", 3)?;
@@ -189,46 +217,51 @@ pub(crate) fn a_fenced_service_runs_on_one_side_of_a_split_only(lab: &mut Lab) -
         .filter(|task| task["NodeID"] == status["node"]["id"])
         .filter_map(|task| task["ID"].as_str())
         .collect();
-    ensure!(!cut.is_empty(), "node3 runs none of it");
-    cable("down")?;
-    let begun = std::time::Instant::now();
+    ensure!(!cut.is_empty(), "node3 runs no task of the service");
+
+    set_link("down")?;
+    let started = std::time::Instant::now();
     let runs = || cut.iter().any(|id| processes_of_tasks().contains_key(*id));
-    until("what node3 ran has ended", || {
+    until("the tasks on node3 have stopped", || {
         ensure!(!runs());
         Ok(())
     })?;
-    println!("     stopped on the lesser side after {:.1} s", begun.elapsed().as_secs_f32());
-    // Nobody runs it instead before that; what waits says why.
+    println!("     stopped on the minority side after {:.1} s", started.elapsed().as_secs_f32());
+
+    // No replacement may start before the isolated tasks have stopped.
     let there = |task: &Value| task["NodeID"] == status["node"]["id"];
     let others = || Ok::<_, anyhow::Error>(lab.nodes[0].running("safe")?.iter().filter(|task| !there(task)).count());
-    // One of them may have to move on the greater side, and then waits, too.
+
+    // A task may also have to move within the majority side, in which case it waits too.
     ensure!(others()? <= 3 - cut.len(), "{} others run already", others()?);
-    until("those that wait say why", || {
-        let said = lab.ok("service ps --no-trunc safe")?;
-        ensure!(said.contains("fenced"), "{said}");
+    until("the pending tasks show the reason", || {
+        let printed = lab.ok("service ps --no-trunc safe")?;
+        ensure!(printed.contains("fenced"), "{printed}");
         Ok(())
     })?;
-    until("the majority runs all of it", || {
+
+    until("the majority runs all tasks", || {
         ensure!(others()? == 3, "{} run", others()?);
         Ok(())
     })?;
-    println!("     all run on the greater side after {:.1} s", begun.elapsed().as_secs_f32());
-    ensure!(!runs(), "it runs on both sides");
-    cable("up")?;
+    println!("     all tasks run on the majority side after {:.1} s", started.elapsed().as_secs_f32());
+    ensure!(!runs(), "the service runs on both sides");
+
+    set_link("up")?;
     lab.settle("safe", 3)?;
     lab.ok("service rm safe")?;
     lab.settle("web", 3)
 }
 
-/// Sets the cable of the third node up or down.
-fn cable(state: &str) -> Result<()> {
+/// Sets the network link of the third node up or down.
+fn set_link(state: &str) -> Result<()> {
     let set = ["netns", "exec", "shoal-demo-hub", "ip", "link", "set", "port3", state];
     let output = std::process::Command::new("ip").args(set).output()?;
     ensure!(output.status.success(), "{}", text(&output));
     Ok(())
 }
 
-pub(crate) fn a_node_that_leaves_for_good_is_another_when_it_joins_again(lab: &mut Lab) -> Result<()> {
+pub(crate) fn rejoined_node_gets_new_id(lab: &mut Lab) -> Result<()> {
     let mut ids = BTreeSet::new();
     for role in ["worker", "manager"] {
         let token = lab.ok(&format!("join-token {role} --quiet"))?.trim().to_owned();
@@ -239,37 +272,42 @@ pub(crate) fn a_node_that_leaves_for_good_is_another_when_it_joins_again(lab: &m
             let is_guest = |node: &&Value| node["Description"]["Hostname"] == "guest";
             let guest = nodes.as_array().and_then(|nodes| nodes.iter().find(is_guest)).context("no guest")?;
             ensure!(guest["Status"]["State"] == "ready" && guest["Spec"]["Role"] == role, "{guest}");
-            guest["ID"].as_str().map(str::to_owned).context("it has no id")
+            guest["ID"].as_str().map(str::to_owned).context("the node has no ID")
         })?;
+
         ids.insert(id);
-        let socket = guest.socket.to_str().context("plain")?;
+        let socket = guest.socket.to_str().context("the path is not UTF-8")?;
         if role == "worker" {
-            a_worker_knows_all_and_changes_nothing(socket)?;
+            check_worker_is_read_only(socket)?;
         }
+
         if has_docker() {
             let host = format!("unix://{socket}");
-            let said = std::process::Command::new("docker").args(["--host", &host, "swarm", "leave"]).output()?;
-            ensure!(said.status.success() && text(&said).contains("Node left the swarm."), "{}", text(&said));
+            let printed = std::process::Command::new("docker").args(["--host", &host, "swarm", "leave"]).output()?;
+            ensure!(printed.status.success() && text(&printed).contains("Node left the swarm."), "{}", text(&printed));
         } else {
-            let said = crate::support::shoal(&["--socket", socket, "leave"])?;
-            ensure!(said.status.success(), "{}", text(&said));
+            let printed = crate::support::shoal(&["--socket", socket, "leave"])?;
+            ensure!(printed.status.success(), "{}", text(&printed));
         }
-        until("its process has ended", || {
-            ensure!(lab.ended(&guest)? == Some(true), "{}", guest.said());
+
+        until("the daemon exits", || {
+            ensure!(lab.ended(&guest)? == Some(true), "{}", guest.log());
             Ok(())
         })?;
-        until("the others know", || lab.ok("node rm guest").map(drop))?;
+
+        until("the node can be removed", || lab.ok("node rm guest").map(drop))?;
     }
-    ensure!(ids.len() == 2, "it came back as the same node: {ids:?}");
+    ensure!(ids.len() == 2, "the node rejoined with the same ID: {ids:?}");
     Ok(())
 }
 
-fn a_worker_knows_all_and_changes_nothing(socket: &str) -> Result<()> {
-    until("it knows the service", || {
-        let said = text(&crate::support::shoal(&["--socket", socket, "service", "ls"])?);
-        ensure!(said.contains("web"), "{said}");
+fn check_worker_is_read_only(socket: &str) -> Result<()> {
+    until("the worker lists the service", || {
+        let printed = text(&crate::support::shoal(&["--socket", socket, "service", "ls"])?);
+        ensure!(printed.contains("web"), "{printed}");
         Ok(())
     })?;
+
     for line in [&["service", "scale", "web=9"][..], &["service", "rm", "web"], &["join-token"]] {
         let output = crate::support::shoal(&[&["--socket", socket], line].concat())?;
         ensure!(!output.status.success() && text(&output).contains("manager"), "{line:?}: {}", text(&output));
@@ -277,20 +315,21 @@ fn a_worker_knows_all_and_changes_nothing(socket: &str) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn an_unreachable_seed_is_tried_until_told_to_stop(lab: &mut Lab) -> Result<()> {
+pub(crate) fn unreachable_seed_is_retried(lab: &mut Lab) -> Result<()> {
     let token = lab.ok("join-token --quiet")?.trim().to_owned();
     let seed = "198.51.100.77:7946";
     let lonely = lab.up(2, "lonely", &["--listen", "198.51.100.3:8947", "--seed", seed, "--token", &token])?;
-    until("it says so more than once", || {
-        let said = lonely.said();
-        ensure!(said.matches(seed).count() >= 2, "{said}");
+    until("the daemon logs more than one attempt", || {
+        let printed = lonely.log();
+        ensure!(printed.matches(seed).count() >= 2, "{printed}");
         Ok(())
     })?;
-    ensure!(lab.ended(&lonely)?.is_none(), "it gave up: {}", lonely.said());
+    ensure!(lab.ended(&lonely)?.is_none(), "the daemon gave up: {}", lonely.log());
+
     lab.stop(&lonely)
 }
 
-/// Returns the tasks that have processes, each with its oldest process.
+/// Returns the oldest process of each task that has processes.
 fn processes_of_tasks() -> BTreeMap<String, i32> {
     let mut found = BTreeMap::new();
     for pid in traces::pids() {
@@ -301,27 +340,30 @@ fn processes_of_tasks() -> BTreeMap<String, i32> {
             *oldest = pid.min(*oldest);
         }
     }
+
     found
 }
 
-/// Returns the process of the task of `web` that runs on a node.
+/// Returns the ID and the process of the `web` task that runs on a node.
 fn own_task(node: &Node) -> Result<(String, i32)> {
     let (_, status) = node.api("GET", "/shoal/status", b"")?;
     let tasks = node.running("web")?;
     let own = tasks.iter().find(|task| task["NodeID"] == status["node"]["id"]).context("the node runs no task")?;
-    let id = own["ID"].as_str().context("an id")?.to_owned();
+    let id = own["ID"].as_str().context("expected an ID")?.to_owned();
     let pid = *processes_of_tasks().get(&id).with_context(|| format!("task {id} has no process"))?;
     Ok((id, pid))
 }
 
-pub(crate) fn a_daemon_killed_alone_leaves_its_tasks_running(lab: &mut Lab) -> Result<()> {
+pub(crate) fn killed_daemon_leaves_tasks_running(lab: &mut Lab) -> Result<()> {
     let node = lab.nodes[1].clone();
     let (id, pid) = own_task(&node)?;
     node.kill()?;
     ensure!(processes_of_tasks().get(&id) == Some(&pid), "the task died with the daemon");
+
     node.start()?;
     lab.settle("web", 3)?;
-    // If the others had replaced the task before the node was back, it is another one; what runs must be adopted.
+
+    // The other nodes may have replaced the task in the meantime. If not, the daemon must adopt the process.
     let (after, adopted) = own_task(&node)?;
     ensure!(after != id || adopted == pid, "task {id} was started again as process {adopted}, it was {pid}");
     until("replaced tasks have ended", || {
@@ -331,8 +373,8 @@ pub(crate) fn a_daemon_killed_alone_leaves_its_tasks_running(lab: &mut Lab) -> R
     })
 }
 
-/// The kernel takes a moment to take down what a killed process held: lock, ports and interface, one after the other.
-pub(crate) fn a_node_started_right_after_its_death_comes_up(lab: &mut Lab) -> Result<()> {
+/// The kernel needs a moment to release the lock, the ports and the interface of a killed process.
+pub(crate) fn node_restarts_right_after_kill(lab: &mut Lab) -> Result<()> {
     let node = lab.nodes[1].clone();
     for _ in 0..5 {
         signal(node.pid()?, Signal::SIGKILL)?;
@@ -341,22 +383,23 @@ pub(crate) fn a_node_started_right_after_its_death_comes_up(lab: &mut Lab) -> Re
     lab.settle("web", 3)
 }
 
-pub(crate) fn a_torn_last_record_is_cut_off_and_nothing_lost(lab: &mut Lab) -> Result<()> {
+pub(crate) fn torn_log_record_is_truncated(lab: &mut Lab) -> Result<()> {
     let node = lab.nodes[2].clone();
     let (_, before) = node.api("GET", "/shoal/status", b"")?;
     node.kill()?;
     let log = node.directory.join("data/state/log");
     let mut bytes = fs::read(&log).with_context(|| log.display().to_string())?;
-    // The beginning of a record whose end never came.
+
+    // Append an incomplete record.
     bytes.extend_from_slice(&[0x40, 0, 0, 0, 0xde, 0xad]);
     fs::write(&log, bytes)?;
     node.start()?;
     lab.settle("web", 3)?;
     let (_, after) = node.api("GET", "/shoal/status", b"")?;
     ensure!(before["node"]["id"] == after["node"]["id"] && before["shoal"] == after["shoal"], "{before}\n{after}");
-    until("all agree", || {
-        let said = lab.ok("node ls")?;
-        ensure!(said.matches("Ready").count() == 3, "{said}");
+    until("all nodes are ready", || {
+        let printed = lab.ok("node ls")?;
+        ensure!(printed.matches("Ready").count() == 3, "{printed}");
         Ok(())
     })
 }

@@ -1,14 +1,14 @@
-//! Disasters on five real nodes, one of them a worker: faults and writes drawn from a seed, then healing and judging.
+//! Injects random faults and writes into five real nodes, including one worker, and checks that the cluster recovers.
 //!
-//! `SHOAL_CHAOS="SEED SECONDS" cargo test --workspace --test chaos`, as root; the nightly checks run it. A seed
-//! repeats the faults, not the timing of the nodes.
+//! Run it as root with `SHOAL_CHAOS="SEED SECONDS" cargo test --workspace --test chaos`, as the nightly checks do. A
+//! seed reproduces the faults, but not the timing of the nodes.
 
-#![expect(clippy::print_stdout, reason = "these tests are their own harness")]
+#![expect(clippy::print_stdout, reason = "these tests print their measurements")]
 
-#[allow(dead_code, reason = "other tests use the rest of it")]
+#[allow(dead_code, reason = "other suites use the remaining helpers")]
 #[path = "support/hosts.rs"]
 mod hosts;
-#[allow(dead_code, reason = "other tests use the rest of it")]
+#[allow(dead_code, reason = "other suites use the remaining helpers")]
 mod support;
 
 use std::collections::BTreeSet;
@@ -26,26 +26,26 @@ use support::{PROGRAM, dns, tools, until};
 
 const HOSTS: usize = 5;
 const WORKER: usize = 2;
-/// The services and their options; operators change the first.
+/// The services and their options. The test updates only the first service.
 const SERVICES: [(&str, &str); 3] = [
     ("web", "--replicas 5 --update-monitor 200ms --update-failure-action continue"),
     ("still", "--replicas 3 --rebalance off"),
     ("db", "--mount source=rows,target=/rows"),
 ];
 
-/// What befalls one host.
+/// A fault on one host.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Killed,
     Dead,
     Paused,
     Unplugged,
-    /// It loses so many of a hundred packets that come to it.
+    /// The host drops this percentage of incoming packets.
     Loses(u8),
 }
 
 struct World {
-    shoal: Hosts,
+    cluster: Hosts,
     seed: u64,
     drawn: u64,
     end: Instant,
@@ -58,52 +58,59 @@ fn main() -> ExitCode {
     if std::env::var_os("SHOAL_CHAOS").is_none() {
         return harness::run_trials(Vec::new());
     }
-    harness::run(named_by_function![after_every_storm_all_is_as_wanted], || World::make(&std::env::var("SHOAL_CHAOS")?))
+    harness::run(named_by_function![cluster_recovers_from_random_faults], || {
+        World::create(&std::env::var("SHOAL_CHAOS")?)
+    })
 }
 
-fn after_every_storm_all_is_as_wanted(world: &mut World) -> Result<()> {
+fn cluster_recovers_from_random_faults(world: &mut World) -> Result<()> {
     while Instant::now() < world.end {
         world.storm()?;
         let healed = Instant::now();
-        until("all is as wanted", || world.judge())?;
+        until("the cluster has recovered", || world.check_recovered())?;
         println!(
-            "     right {:.1} s after healing; {} writes kept",
+            "     recovered {:.1} s after healing; {} writes kept",
             healed.elapsed().as_secs_f64(),
             world.written.len()
         );
     }
-    world.shoal.hosts[0].ok("service rm web still db")?;
-    until("nothing is left", || world.has_links(0))
+
+    world.cluster.hosts[0].ok("service rm web still db")?;
+    until("no container is left", || world.has_links(0))
 }
 
 impl World {
-    fn make(run: &str) -> Result<Self> {
+    fn create(run: &str) -> Result<Self> {
         let (seed, seconds) = run.split_once(' ').context("SHOAL_CHAOS is \"SEED SECONDS\"")?;
-        let mut shoal = Hosts::make(Path::new(PROGRAM))?;
-        shoal.found_with(["manager", "worker"])?;
-        let (first, token) = (format!("{}:7946", shoal.hosts[0].node.address), shoal.hosts[0].ok("join-token -q")?);
+        let mut cluster = Hosts::create(Path::new(PROGRAM))?;
+        cluster.create_cluster_with(["manager", "worker"])?;
+        let first = format!("{}:7946", cluster.hosts[0].node.address);
+        let token = cluster.hosts[0].ok("join-token -q")?;
+
         for number in 3..HOSTS {
-            shoal.add(Path::new(PROGRAM))?;
-            shoal.hosts[number].up(&["--seed", &first, "--token", token.trim()])?;
+            cluster.add(Path::new(PROGRAM))?;
+            cluster.hosts[number].up(&["--seed", &first, "--token", token.trim()])?;
         }
-        let archive = tools::archive_with(&shoal.path("image"), "web:1", &json!({}), &["busybox"], |_| Ok(()))?;
-        shoal.hosts[0].ok(&format!("image load {}", archive.display()))?;
+
+        let archive = tools::archive_with(&cluster.path("image"), "web:1", &json!({}), &["busybox"], |_| Ok(()))?;
+        cluster.hosts[0].ok(&format!("image load {}", archive.display()))?;
         for (name, options) in SERVICES {
             let container = "--stop-signal KILL web:1 busybox httpd -f -h /data";
-            shoal.hosts[0].ok(&format!("service create --name {name} {options} {container}"))?;
+            cluster.hosts[0].ok(&format!("service create --name {name} {options} {container}"))?;
         }
-        shoal.hosts[0].ok("exec db.1 busybox touch /rows/kept")?;
+
+        cluster.hosts[0].ok("exec db.1 busybox touch /rows/kept")?;
         let end = Instant::now() + Duration::from_secs(seconds.parse()?);
-        Ok(Self { shoal, seed: seed.parse()?, drawn: 0, end, written: BTreeSet::new() })
+        Ok(Self { cluster, seed: seed.parse()?, drawn: 0, end, written: BTreeSet::new() })
     }
 
-    /// Draws a number below `bound`.
+    /// Returns a pseudorandom number below `bound`.
     fn draw(&mut self, bound: usize) -> usize {
         self.drawn += 1;
         shoal_cluster::hash::rank64("chaos", &[&self.seed.to_be_bytes(), &self.drawn.to_be_bytes()]) as usize % bound
     }
 
-    /// Faults come and go, on any number of hosts at once, while managers on all sides take writes.
+    /// Injects and heals faults on any number of hosts at once, while managers on all sides accept writes.
     fn storm(&mut self) -> Result<()> {
         let kinds = [Fault::Killed, Fault::Dead, Fault::Paused, Fault::Unplugged, Fault::Loses(30), Fault::Loses(100)];
         let mut faults = [None; HOSTS];
@@ -114,25 +121,31 @@ impl World {
                 None => {
                     let fault = *faults[host].insert(kinds[self.draw(kinds.len())]);
                     println!("     seed {}: node{} {fault:?}", self.seed, host + 1);
-                    self.strike(host, fault)?;
+                    self.inject(host, fault)?;
                 }
             }
+
             let writer = self.draw(HOSTS);
             if writer != WORKER && matches!(faults[writer], None | Some(Fault::Unplugged | Fault::Loses(_))) {
                 self.write(writer)?;
             }
+
             std::thread::sleep(Duration::from_millis(self.draw(4_000) as u64));
         }
+
         (0..HOSTS).try_for_each(|host| faults[host].map_or(Ok(()), |fault| self.heal(host, fault)))
     }
 
-    fn strike(&mut self, number: usize, fault: Fault) -> Result<()> {
-        let host = &mut self.shoal.hosts[number];
+    fn inject(&mut self, number: usize, fault: Fault) -> Result<()> {
+        let host = &mut self.cluster.hosts[number];
         match fault {
-            Fault::Killed => drop(host.signal(Signal::SIGKILL).and_then(|()| host.ended())?),
+            Fault::Killed => {
+                host.signal(Signal::SIGKILL)?;
+                host.ended()?;
+            }
             Fault::Dead => host.die(),
             Fault::Paused => host.signal(Signal::SIGSTOP)?,
-            Fault::Unplugged => self.shoal.cable(number, "down")?,
+            Fault::Unplugged => self.cluster.set_link(number, "down")?,
             Fault::Loses(share) => {
                 let rule = format!(
                     "type filter hook input priority -300; iifname eth0 numgen random mod 100 <= {} drop;",
@@ -145,33 +158,35 @@ impl World {
     }
 
     fn heal(&mut self, number: usize, fault: Fault) -> Result<()> {
-        let host = &mut self.shoal.hosts[number];
+        let host = &mut self.cluster.hosts[number];
         match fault {
             Fault::Killed | Fault::Dead => host.up(&[]),
             Fault::Paused => host.signal(Signal::SIGCONT),
-            Fault::Unplugged => self.shoal.cable(number, "up"),
+            Fault::Unplugged => self.cluster.set_link(number, "up"),
             Fault::Loses(_) => host.shell("nft delete table inet loss").map(drop),
         }
     }
 
-    /// Any manager that runs takes every command.
+    /// Writes through one manager. Every running manager must accept every command.
     fn write(&mut self, host: usize) -> Result<()> {
-        let (replicas, colour, name) = (1 + self.draw(8), self.draw(2), format!("note{}", self.drawn));
-        let host = &self.shoal.hosts[host];
+        let replicas = 1 + self.draw(8);
+        let colour = self.draw(2);
+        let name = format!("note{}", self.drawn);
+        let host = &self.cluster.hosts[host];
         host.ok(&format!("service update --detach --replicas {replicas} --env-add COLOUR={colour} web"))?;
-        host.by(Path::new(PROGRAM), &format!("config create {name} -"), "written")?;
+        host.run_with(Path::new(PROGRAM), &format!("config create {name} -"), "written")?;
         self.written.insert(name);
         Ok(())
     }
 
-    fn judge(&self) -> Result<()> {
-        self.shoal.agree()?;
+    fn check_recovered(&self) -> Result<()> {
+        self.cluster.agree()?;
         let mut all = 0;
         for (name, _) in SERVICES {
-            let service = self.shoal.hosts[0].get(&format!("/services/{name}"))?;
+            let service = self.cluster.hosts[0].get(&format!("/services/{name}"))?;
             let replicas = service["Spec"]["Mode"]["Replicated"]["Replicas"].as_u64().context("replicas")? as usize;
-            all += self.shoal.settle(name, replicas)?.len();
-            for host in &self.shoal.hosts {
+            all += self.cluster.settle(name, replicas)?.len();
+            for host in &self.cluster.hosts {
                 let named = dns::ask(&host.node, &format!("{name}.shoal.internal"))?.addresses;
                 ensure!(named.len() == replicas, "{name} is {named:?} on {}", host.node.name);
                 for address in named {
@@ -179,19 +194,22 @@ impl World {
                 }
             }
         }
-        for host in &self.shoal.hosts {
+
+        for host in &self.cluster.hosts {
             let configs = host.get("/configs")?;
             let known = configs.as_array().into_iter().flatten().filter_map(|config| config["Spec"]["Name"].as_str());
             ensure!(known.eq(&self.written), "{} has other configs than {:?}", host.node.name, self.written);
-            ensure!(!host.said().contains("panicked"), "{}", host.said());
+            ensure!(!host.log().contains("panicked"), "{}", host.log());
         }
-        self.shoal.hosts[0].ok("exec db.1 busybox cat /rows/kept")?;
+
+        self.cluster.hosts[0].ok("exec db.1 busybox cat /rows/kept")?;
         self.has_links(all)
     }
 
-    /// Counts containers by the kernel's word, not by that of the nodes.
+    /// Counts containers by their network interfaces, independently of what the nodes report.
     fn has_links(&self, expected: usize) -> Result<()> {
-        let links = self.shoal.hosts.iter().map(|host| Ok(host.shell("ip link")?.matches("alias shoal task").count()));
+        let links =
+            self.cluster.hosts.iter().map(|host| Ok(host.shell("ip link")?.matches("alias shoal task").count()));
         let links = links.sum::<Result<usize>>()?;
         ensure!(links == expected, "{links} containers have links, expected {expected}");
         Ok(())

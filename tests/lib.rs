@@ -1,2 +1,2 @@
-//! Nothing: this package is its tests. `architecture.rs` holds the rules of the house; `cluster.rs` runs the real
-//! binary, so the package of the binary names it.
+//! This package contains only tests. `architecture/` checks the repository's structure. The other suites run the
+//! real binary, so `cli/Cargo.toml` declares them.

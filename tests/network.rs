@@ -1,14 +1,13 @@
-//! Network: what tasks reach, and who reaches them, on three hosts and a machine that is no node.
+//! Tests outbound access, isolation and load balancing on three nodes and one machine outside the cluster.
 //!
-//! Needs root, and says so when it is skipped; with `CI` set a skip is a failure. The tests share one shoal. A name
-//! given as argument runs only the tests that contain it.
+//! These tests need root and share one cluster.
 
-#![expect(clippy::print_stdout, reason = "these tests are their own harness")]
+#![expect(clippy::print_stdout, reason = "these tests print their measurements")]
 
-#[allow(dead_code, reason = "other tests use the rest of it")]
+#[allow(dead_code, reason = "other suites use the remaining helpers")]
 #[path = "support/hosts.rs"]
 mod hosts;
-#[allow(dead_code, reason = "other tests use the rest of it")]
+#[allow(dead_code, reason = "other suites use the remaining helpers")]
 mod support;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,75 +24,78 @@ use hosts::{Host, Hosts, ip};
 use support::harness::{self, named_by_function};
 use support::{PROGRAM, inside, shoal, text, tools, until};
 
-/// A test, which finds three nodes that agree and a service on the first, and leaves them so.
+/// A test starts and ends with three nodes that agree, and with the service `client` on the first node.
 type Test = harness::Test<Network>;
 
 const TESTS: &[(&str, Test)] = named_by_function![
-    tasks_reach_what_their_host_reaches_under_its_address,
-    strangers_reach_no_task_and_no_names_though_they_have_a_route,
-    tasks_reach_only_those_that_share_a_network_with_them,
-    a_task_sends_from_no_address_but_its_own,
-    internal_networks_have_no_way_out,
-    only_services_that_ask_for_it_have_metadata,
-    rules_that_somebody_flushed_come_back,
-    a_firewall_that_drops_packets_of_tasks_is_named_with_what_to_type,
-    a_firewall_that_closes_a_published_port_is_named_with_what_to_type,
-    a_task_sees_the_address_of_a_client_outside_whichever_node_that_reaches,
-    one_address_stands_for_all_tasks_of_a_service,
-    a_client_of_ipv6_is_seen_by_tasks_that_listen_there_and_served_by_others,
-    with_sessions_a_client_keeps_its_task,
-    tasks_find_slots_ports_and_owners_at_dockers_address,
-    programs_of_both_c_libraries_share_their_load,
-    the_doctor_names_each_pair_that_packets_do_not_get_through,
-    forwarding_that_somebody_switched_off_comes_back,
-    rules_outlive_the_daemon_and_go_with_a_node_that_leaves,
+    outbound_traffic_uses_host_address,
+    outsiders_cannot_route_to_tasks,
+    networks_isolate_tasks,
+    spoofed_source_address_is_dropped,
+    internal_networks_block_egress,
+    metadata_access_is_opt_in,
+    flushed_rules_are_restored,
+    firewall_blocking_tasks_is_reported,
+    firewall_blocking_port_is_reported,
+    ingress_preserves_client_address,
+    virtual_ip_balances_over_tasks,
+    ipv6_clients_reach_all_tasks,
+    sticky_client_keeps_its_task,
+    embedded_dns_serves_slot_srv_and_ptr,
+    glibc_and_musl_clients_are_balanced,
+    doctor_reports_blocked_node_pairs,
+    ip_forwarding_is_restored,
+    rules_stay_until_node_leaves,
 ];
 
 /// Fetches a page.
 const FETCH: &str = "curl --silent --show-error --fail --max-time 2";
 
-/// Three nodes, and a machine beside them that serves a page.
+/// Three nodes, and an external machine that serves a page.
 struct Network {
     nodes: Hosts,
-    stranger: Host,
+    outsider: Host,
     server: Child,
 }
 
 fn main() -> ExitCode {
-    harness::run(TESTS, Network::make)
+    harness::run(TESTS, Network::create)
 }
 
 impl Network {
-    fn make() -> Result<Self> {
-        let mut nodes = Hosts::make(Path::new(PROGRAM))?;
-        nodes.found()?;
+    fn create() -> Result<Self> {
+        let mut nodes = Hosts::create(Path::new(PROGRAM))?;
+        nodes.create_cluster()?;
         let programs = [&tools::TOOLS[..], &["busybox", "curl", "dig"]].concat();
         let add = |root: &Path| write_page(&root.join("www")).and_then(|()| build_with_musl(root));
         let archive = tools::archive_with(&nodes.path("image"), "web:1", &json!({}), &programs, add)?;
         nodes.hosts[0].ok(&format!("image load {}", archive.display()))?;
         nodes.add(Path::new(PROGRAM))?;
-        let stranger = nodes.hosts.pop().context("it was added")?;
-        for (number, host) in (1..).zip(nodes.hosts.iter().chain([&stranger])) {
+
+        let outsider = nodes.hosts.pop().context("the added host is missing")?;
+        for (number, host) in (1..).zip(nodes.hosts.iter().chain([&outsider])) {
             ip(&format!("-n {} addr add 2001:db8::{number}/64 dev eth0 nodad", host.node.namespace))?;
         }
+
         let www = nodes.path("www");
         write_page(&www)?;
         let mut server = Command::new("busybox");
         server.args(["httpd", "-f", "-p", "80", "-h"]).arg(www).stdin(Stdio::null());
-        let server = inside(&stranger.node.namespace, move || server.spawn())??;
-        let network = Self { nodes, stranger, server };
+        let server = inside(&outsider.node.namespace, move || server.spawn())??;
+        let network = Self { nodes, outsider, server };
         network.serve("client", "node1", "")?;
         Ok(network)
     }
 
-    /// Makes a service with one task on a node, which serves the page, with these further options.
+    /// Creates a service with these options and one task, which serves the page on the given node.
     fn serve(&self, name: &str, node: &str, options: &str) -> Result<()> {
         let service = format!("service create --detach --name {name} --constraint node.hostname=={node} {options}");
         self.nodes.hosts[0].ok(&format!("{service} web:1 busybox httpd -f -p 80 -h /www"))?;
-        self.nodes.settle(name, 1).map(drop)
+        self.nodes.settle(name, 1)?;
+        Ok(())
     }
 
-    /// Makes the service `many`, with a task on each node that tells its slot at `/hostname`.
+    /// Creates the service `many` with one task on each node. Each task serves its slot number at `/hostname`.
     fn serve_many(&self, options: &str) -> Result<Vec<String>> {
         let each = "--replicas 3 --replicas-max-per-node 1 --hostname slot-{{.Task.Slot}}";
         self.nodes.hosts[0].ok(&format!(
@@ -110,15 +112,16 @@ impl Network {
         addresses.try_into().map_err(|other| anyhow::anyhow!("not two addresses: {other:?}"))
     }
 
-    /// Runs a line of shell in a task.
+    /// Runs a shell command in a task.
     fn shell(&self, task: &str, line: &str) -> Result<String> {
         let socket = self.nodes.hosts[0].node.socket();
-        let output = shoal(&["--socket", socket.to_str().context("a path")?, "exec", task, "sh", "-c", line])?;
+        let output =
+            shoal(&["--socket", socket.to_str().context("the path is not UTF-8")?, "exec", task, "sh", "-c", line])?;
         ensure!(output.status.success(), "{line}: {}", text(&output));
         Ok(text(&output))
     }
 
-    /// Fetches the page from this address, in a task. Returns who asked, as the server sees it.
+    /// Fetches the page at `address` from inside a task. Returns the client address that the server saw.
     fn who(&self, task: &str, address: &str) -> Result<String> {
         let line = format!("exec {task} {FETCH} http://{address}/cgi-bin/who");
         Ok(self.nodes.hosts[0].ok(&line)?.trim().to_owned())
@@ -129,11 +132,11 @@ impl Drop for Network {
     fn drop(&mut self) {
         let _ = self.server.kill();
         let _ = self.server.wait();
-        self.stranger.remove();
+        self.outsider.remove();
     }
 }
 
-/// Writes a page for `busybox httpd` into a directory: `/cgi-bin/who` names whoever asks.
+/// Writes a CGI script for `busybox httpd`. `/cgi-bin/who` responds with the client's address.
 fn write_page(www: &Path) -> Result<()> {
     let page = www.join("cgi-bin/who");
     fs::create_dir_all(www.join("cgi-bin"))?;
@@ -141,17 +144,17 @@ fn write_page(www: &Path) -> Result<()> {
     Ok(fs::set_permissions(page, Permissions::from_mode(0o755))?)
 }
 
-/// Builds `/musl-fetch`, where there is a compiler for it.
+/// Builds `/musl-fetch` if `musl-gcc` is installed.
 fn build_with_musl(root: &Path) -> Result<()> {
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/support/fetch.c");
     let built = Command::new("musl-gcc").args(["-static", source, "-o"]).arg(root.join("musl-fetch")).output();
     built.map_or(Ok(()), |built| built.status.success().then_some(()).with_context(|| text(&built)))
 }
 
-fn tasks_reach_what_their_host_reaches_under_its_address(network: &mut Network) -> Result<()> {
+fn outbound_traffic_uses_host_address(network: &mut Network) -> Result<()> {
     let first = &network.nodes.hosts[0].node.address;
-    until("it has a way out", || {
-        ensure!(network.who("client.1", &network.stranger.node.address)? == *first);
+    until("the task has outbound access", || {
+        ensure!(network.who("client.1", &network.outsider.node.address)? == *first);
         Ok(())
     })?;
     let seen = network.who("client.1", "[2001:db8::4]")?;
@@ -159,46 +162,54 @@ fn tasks_reach_what_their_host_reaches_under_its_address(network: &mut Network) 
     Ok(())
 }
 
-fn strangers_reach_no_task_and_no_names_though_they_have_a_route(network: &mut Network) -> Result<()> {
-    let (stranger, [first, second, _]) = (&network.stranger, &network.nodes.hosts[..]) else { unreachable!("three") };
+fn outsiders_cannot_route_to_tasks(network: &mut Network) -> Result<()> {
+    let outsider = &network.outsider;
+    let [first, second, _] = &network.nodes.hosts[..] else { unreachable!("the cluster has three hosts") };
     let [v4, v6] = network.addresses("client.1")?;
-    let gateway = v4.rsplit_once('.').context("an address")?.0.to_owned() + ".1";
+    let gateway = v4.rsplit_once('.').context("expected an address")?.0.to_owned() + ".1";
     let ask = format!("dig +tries=1 +time=1 @{gateway} client.shoal.internal");
     let fetches = [format!("{FETCH} http://{v4}/cgi-bin/who"), format!("{FETCH} http://[{v6}]/cgi-bin/who")];
+
     for (way, number) in [(first, 1), (second, 2)] {
-        stranger.shell(&format!("ip route replace 10.64.0.0/10 via {}", way.node.address))?;
-        stranger.shell(&format!("ip -6 route replace fd00::/8 via 2001:db8::{number}"))?;
+        outsider.shell(&format!("ip route replace 10.64.0.0/10 via {}", way.node.address))?;
+        outsider.shell(&format!("ip -6 route replace fd00::/8 via 2001:db8::{number}"))?;
         for line in fetches.iter().chain([&ask]) {
-            let said = stranger.shell(line);
-            ensure!(said.is_err(), "through {}: {line}: {said:?}", way.node.name);
+            let printed = outsider.shell(line);
+            ensure!(printed.is_err(), "through {}: {line}: {printed:?}", way.node.name);
         }
         for line in &fetches {
-            way.shell(line).context("a node's host reaches tasks")?;
+            way.shell(line).context("the node's host cannot reach the task")?;
         }
     }
-    ensure!(first.shell(&ask)?.contains("ANSWER: 1"), "the host asks there, too");
-    stranger.shell(&format!("ip route replace 10.64.0.0/10 via {}", first.node.address))?;
-    stranger.shell("ip -6 route replace fd00::/8 via 2001:db8::1")?;
-    until("without the rules its routes lead there", || {
+    ensure!(first.shell(&ask)?.contains("ANSWER: 1"), "the host cannot query the gateway's DNS server");
+
+    outsider.shell(&format!("ip route replace 10.64.0.0/10 via {}", first.node.address))?;
+    outsider.shell("ip -6 route replace fd00::/8 via 2001:db8::1")?;
+    until("the routes reach the task without the rules", || {
         first.shell("nft flush ruleset")?;
-        fetches.iter().chain([&ask]).try_for_each(|line| stranger.shell(line).map(drop))
+        fetches.iter().chain([&ask]).try_for_each(|line| outsider.shell(line).map(drop))
     })?;
+
     until("the rules are back", || {
-        ensure!(stranger.shell(&fetches[0]).is_err());
+        ensure!(outsider.shell(&fetches[0]).is_err());
         Ok(())
     })?;
-    stranger.shell("ip route del 10.64.0.0/10 && ip -6 route del fd00::/8").map(drop)
+
+    outsider.shell("ip route del 10.64.0.0/10 && ip -6 route del fd00::/8")?;
+    Ok(())
 }
 
-fn tasks_reach_only_those_that_share_a_network_with_them(network: &mut Network) -> Result<()> {
+fn networks_isolate_tasks(network: &mut Network) -> Result<()> {
     let first = &network.nodes.hosts[0];
     first.ok("network create front")?;
     first.ok("network create back")?;
+
     for (name, node, on) in
         [("web", "node1", "front"), ("far-web", "node2", "front"), ("db", "node1", "back"), ("far-db", "node2", "back")]
     {
         network.serve(name, node, &format!("--network {on}"))?;
     }
+
     let network = &*network;
     let all = ["web", "far-web", "db", "far-db", "client"];
     let reaches = &|from: &str, to: &str| -> Result<bool> {
@@ -207,6 +218,7 @@ fn tasks_reach_only_those_that_share_a_network_with_them(network: &mut Network) 
         ensure!(by_v4 == by_v6, "from {from} to {to}: {by_v4} by IPv4, {by_v6} by IPv6");
         Ok(by_v4)
     };
+
     for from in all {
         let reached = std::thread::scope(|scope| {
             let tries = all.map(|to| (to, scope.spawn(move || reaches(from, to))));
@@ -217,22 +229,27 @@ fn tasks_reach_only_those_that_share_a_network_with_them(network: &mut Network) 
             ensure!(reached? == share, "from {from} to {to}");
         }
     }
+
     first.ok("service update --detach --network-add back far-web")?;
-    until("it is on both networks", || {
+    until("the task is on both networks", || {
         ensure!(reaches("far-web", "db")? && reaches("db", "far-web")? && reaches("web", "far-web")?);
         Ok(())
     })?;
-    ensure!(!reaches("web", "db")?, "what a neighbour reaches is not one's own");
-    first.ok("service rm web far-web db far-db").map(drop)
+    ensure!(!reaches("web", "db")?, "a task reached a network that only its neighbour is on");
+
+    first.ok("service rm web far-web db far-db")?;
+    Ok(())
 }
 
-fn a_task_sends_from_no_address_but_its_own(network: &mut Network) -> Result<()> {
+fn spoofed_source_address_is_dropped(network: &mut Network) -> Result<()> {
     let first = &network.nodes.hosts[0];
     network.serve("forger", "node1", "--cap-add NET_ADMIN")?;
-    let (own, to) = (network.addresses("forger.1")?, network.addresses("client.1")?);
+    let own = network.addresses("forger.1")?;
+    let to = network.addresses("client.1")?;
     first.shell("nft 'add table inet mine; add chain inet mine seen { type filter hook forward priority 50; }'")?;
+
     for (own, to, version) in [(&own[0], &to[0], "ip"), (&own[1], &format!("[{}]", to[1]), "ip6")] {
-        let end = own.rfind(['.', ':']).context("an address")? + 1;
+        let end = own.rfind(['.', ':']).context("expected an address")? + 1;
         let forged = format!("{}250", &own[..end]);
         network.shell("forger.1", &format!("busybox ip addr add {forged} dev eth0"))?;
         for (from, passes) in [(own, true), (&forged, false)] {
@@ -244,112 +261,131 @@ fn a_task_sends_from_no_address_but_its_own(network: &mut Network) -> Result<()>
             ensure!(seen.contains("packets 0 ") != passes, "{seen}");
         }
     }
+
     first.shell("nft delete table inet mine")?;
-    first.ok("service rm forger").map(drop)
+    first.ok("service rm forger")?;
+    Ok(())
 }
 
-fn internal_networks_have_no_way_out(network: &mut Network) -> Result<()> {
-    let (first, world) = (&network.nodes.hosts[0], &network.stranger.node.address);
+fn internal_networks_block_egress(network: &mut Network) -> Result<()> {
+    let first = &network.nodes.hosts[0];
+    let world = &network.outsider.node.address;
     first.ok("network create --internal vault")?;
     network.serve("inner", "node1", "--network vault")?;
     network.serve("safe", "node2", "--network vault")?;
     let [safe, _] = network.addresses("safe.1")?;
     network.who("inner.1", &safe)?;
+
     for address in [world, "[2001:db8::4]"] {
-        let said = network.who("inner.1", address);
-        ensure!(said.is_err(), "{said:?}");
+        let printed = network.who("inner.1", address);
+        ensure!(printed.is_err(), "{printed:?}");
     }
+
     first.ok("service update --detach --network-add shoal inner")?;
-    until("its other network has a way out", || network.who("inner.1", world))?;
-    first.ok("service rm inner safe").map(drop)
+    until("the second network provides outbound access", || network.who("inner.1", world))?;
+    first.ok("service rm inner safe")?;
+    Ok(())
 }
 
-/// Nothing is sent to a metadata address: the rules show whom they let through.
-fn only_services_that_ask_for_it_have_metadata(network: &mut Network) -> Result<()> {
+/// The test only inspects the packet rules, and sends nothing to a metadata address.
+fn metadata_access_is_opt_in(network: &mut Network) -> Result<()> {
     let first = &network.nodes.hosts[0];
     let [v4, v6] = network.addresses("client.1")?;
     let listed = |version: u8| first.shell(&format!("nft list set inet shoal metadata{version}"));
     ensure!(!listed(4)?.contains(&v4) && !listed(6)?.contains(&v6));
+
     let output = first.node.command("service update --detach --label-add shoal.metadata=yes client")?;
     ensure!(text(&output).contains("it may be \"closed\" (the default) or \"open\""), "{}", text(&output));
     first.ok("service update --detach --label-add shoal.metadata=open client")?;
-    until("its task may ask", || {
+    until("the rules allow the task", || {
         ensure!(listed(4)?.contains(&v4) && listed(6)?.contains(&v6));
         Ok(())
     })?;
-    first.ok("service update --detach --label-rm shoal.metadata client").map(drop)
-}
 
-fn rules_that_somebody_flushed_come_back(network: &mut Network) -> Result<()> {
-    let first = &network.nodes.hosts[0];
-    first.shell("nft flush ruleset")?;
-    let begun = Instant::now();
-    until("the rules are back", || first.shell("nft list table inet shoal"))?;
-    println!("     after {:.1} s", begun.elapsed().as_secs_f64());
-    ensure!(network.who("client.1", &network.stranger.node.address)? == first.node.address);
-    ensure!(first.said().contains("somebody has removed the packet rules"), "{}", first.said());
+    first.ok("service update --detach --label-rm shoal.metadata client")?;
     Ok(())
 }
 
-fn a_firewall_that_drops_packets_of_tasks_is_named_with_what_to_type(network: &mut Network) -> Result<()> {
-    let (first, address) = (&network.nodes.hosts[0], &network.stranger.node.address);
+fn flushed_rules_are_restored(network: &mut Network) -> Result<()> {
+    let first = &network.nodes.hosts[0];
+    first.shell("nft flush ruleset")?;
+    let started = Instant::now();
+    until("the rules are back", || first.shell("nft list table inet shoal"))?;
+    println!("     after {:.1} s", started.elapsed().as_secs_f64());
+    ensure!(network.who("client.1", &network.outsider.node.address)? == first.node.address);
+    ensure!(first.log().contains("somebody has removed the packet rules"), "{}", first.log());
+    Ok(())
+}
+
+fn firewall_blocking_tasks_is_reported(network: &mut Network) -> Result<()> {
+    let first = &network.nodes.hosts[0];
+    let address = &network.outsider.node.address;
     first.shell(
         "nft 'add table inet mine; add chain inet mine strict { type filter hook forward priority 0; policy drop; }'",
     )?;
-    let warning = until("its status names the chain", || {
-        ensure!(network.who("client.1", address).is_err(), "it is dropped");
+    let warning = until("the status warns about the chain", || {
+        ensure!(network.who("client.1", address).is_err(), "the firewall did not drop the request");
         let status = first.get("/shoal/status")?;
-        let warning = status["warnings"][0].as_str().context("a warning")?;
+        let warning = status["warnings"][0].as_str().context("expected a warning")?;
         ensure!(warning.contains("chain strict of table inet mine"), "{warning}");
         Ok(warning.to_owned())
     })?;
-    first.shell(warning.split('`').nth(1).context("a command")?)?;
-    until("all is well", || {
+
+    first.shell(warning.split('`').nth(1).context("expected a command")?)?;
+    until("no problem is reported", || {
         ensure!(network.who("client.1", address)? == first.node.address);
         let status = first.get("/shoal/status")?;
         ensure!(status["warnings"] == json!([]), "{status}");
         Ok(())
     })?;
-    first.shell("nft delete table inet mine").map(drop)
+
+    first.shell("nft delete table inet mine")?;
+    Ok(())
 }
 
-fn a_firewall_that_closes_a_published_port_is_named_with_what_to_type(network: &mut Network) -> Result<()> {
+fn firewall_blocking_port_is_reported(network: &mut Network) -> Result<()> {
     network.serve("gated", "node2", "--publish 8070:80")?;
     let first = &network.nodes.hosts[0];
     let chain =
         "type filter hook input priority 0; policy drop; th dport != 8070 accept; meta l4proto { icmp, icmpv6 } accept";
     first.shell(&format!("nft 'add table inet mine; add chain inet mine strict {{ {chain}; }}'"))?;
-    let fetch = || network.stranger.shell(&format!("curl -sS --max-time 1 {}:8070/cgi-bin/who", first.node.address));
-    let warning = until("its status names the port", || {
-        ensure!(fetch().is_err(), "it is dropped");
+    let fetch = || network.outsider.shell(&format!("curl -sS --max-time 1 {}:8070/cgi-bin/who", first.node.address));
+    let warning = until("the status warns about the port", || {
+        ensure!(fetch().is_err(), "the firewall did not drop the request");
         let status = first.get("/shoal/status")?["warnings"].to_string();
         status.contains("8070/tcp (chain strict of table inet mine)").then_some(status.clone()).context(status)
     })?;
-    first.shell(warning.split('`').nth(1).context("a command")?)?;
-    until("clients get in", fetch)?;
-    until("all is well", || first.ok("doctor"))?;
+
+    first.shell(warning.split('`').nth(1).context("expected a command")?)?;
+    until("clients can connect", fetch)?;
+    until("no problem is reported", || first.ok("doctor"))?;
+
     first.shell("nft delete table inet mine")?;
-    first.ok("service rm gated").map(drop)
+    first.ok("service rm gated")?;
+    Ok(())
 }
 
-fn a_task_sees_the_address_of_a_client_outside_whichever_node_that_reaches(network: &mut Network) -> Result<()> {
+fn ingress_preserves_client_address(network: &mut Network) -> Result<()> {
     network.serve("front", "node2", "--publish 8080:80")?;
-    let Network { nodes, stranger, .. } = network;
+    let Network { nodes, outsider, .. } = network;
     for host in &nodes.hosts {
-        let (address, client) = (&host.node.address, &stranger.node.address);
+        let address = &host.node.address;
+        let client = &outsider.node.address;
         until(&format!("{address} leads to the task, which sees the client"), || {
             for _ in 0..5 {
                 let seen =
-                    stranger.shell(&format!("curl --silent --show-error --max-time 2 {address}:8080/cgi-bin/who"))?;
+                    outsider.shell(&format!("curl --silent --show-error --max-time 2 {address}:8080/cgi-bin/who"))?;
                 ensure!(seen.trim() == client, "{seen}");
             }
             Ok(())
         })?;
     }
-    nodes.hosts[0].ok("service rm front").map(drop)
+
+    nodes.hosts[0].ok("service rm front")?;
+    Ok(())
 }
 
-fn one_address_stands_for_all_tasks_of_a_service(network: &mut Network) -> Result<()> {
+fn virtual_ip_balances_over_tasks(network: &mut Network) -> Result<()> {
     let first = &network.nodes.hosts[0];
     network.serve_many("")?;
     let mut slots = BTreeMap::new();
@@ -365,49 +401,58 @@ fn one_address_stands_for_all_tasks_of_a_service(network: &mut Network) -> Resul
         Ok(())
     })?;
     ensure!(slots.values().all(|count| *count == 4), "{slots:?}");
+
     let found = first.ok("exec client.1 busybox nslookup tasks.many")?;
     ensure!(found.matches("Name:").count() >= 3, "{found}");
-    first.ok("service rm many").map(drop)
+    first.ok("service rm many")?;
+    Ok(())
 }
 
-fn a_client_of_ipv6_is_seen_by_tasks_that_listen_there_and_served_by_others(network: &mut Network) -> Result<()> {
+fn ipv6_clients_reach_all_tasks(network: &mut Network) -> Result<()> {
     let first = &network.nodes.hosts[0];
     first.ok("service create --detach --name old -p 8081:80 web:1 busybox httpd -f -p 0.0.0.0:80 -h /www")?;
     network.nodes.settle("old", 1)?;
     network.serve("front", "node2", "--publish 8080:80")?;
+
     for (port, is_seen) in [(8080, true), (8081, false)] {
         until("the port leads to the task from each node", || {
             for node in 1..=3 {
-                let seen = network.stranger.shell(&format!("{FETCH} http://[2001:db8::{node}]:{port}/cgi-bin/who"))?;
+                let seen = network.outsider.shell(&format!("{FETCH} http://[2001:db8::{node}]:{port}/cgi-bin/who"))?;
                 ensure!((seen.trim() == "2001:db8::4") == is_seen, "{port} of node {node}: {seen}");
             }
             Ok(())
         })?;
     }
-    first.ok("service rm front old").map(drop)
+
+    first.ok("service rm front old")?;
+    Ok(())
 }
 
-fn with_sessions_a_client_keeps_its_task(network: &mut Network) -> Result<()> {
+fn sticky_client_keeps_its_task(network: &mut Network) -> Result<()> {
     network.serve_many("--label shoal.sticky=on -p 8080:80")?;
-    let (first, stranger) = (&network.nodes.hosts[0], &network.stranger);
+    let first = &network.nodes.hosts[0];
+    let outsider = &network.outsider;
     let thrice = |asked: &str| format!("for n in 1 2 3; do {FETCH} {asked}/hostname || exit; done");
-    let only = |said: String| {
-        ensure!(said.lines().collect::<BTreeSet<_>>().len() == 1, "{said}");
-        Ok(said)
+    let only = |printed: String| {
+        ensure!(printed.lines().collect::<BTreeSet<_>>().len() == 1, "{printed}");
+        Ok(printed)
     };
-    stranger.shell("for n in $(seq 100 139); do ip addr add 198.18.106.$n/24 dev eth0; done")?;
+
+    outsider.shell("for n in $(seq 100 139); do ip addr add 198.18.106.$n/24 dev eth0; done")?;
     until("each has one task, and all tasks have clients", || {
         let ask =
-            |client| only(stranger.shell(&thrice(&format!("--interface 198.18.106.{client} 198.18.106.$n:8080")))?);
+            |client| only(outsider.shell(&thrice(&format!("--interface 198.18.106.{client} 198.18.106.$n:8080")))?);
         ensure!((100..140).map(ask).collect::<Result<BTreeSet<_>>>()?.len() == 3);
         Ok(())
     })?;
+
     only(network.shell("client.1", &thrice("many"))?)?;
     only(first.shell(&thrice("127.0.0.1:8080"))?)?;
-    first.ok("service rm many").map(drop)
+    first.ok("service rm many")?;
+    Ok(())
 }
 
-fn tasks_find_slots_ports_and_owners_at_dockers_address(network: &mut Network) -> Result<()> {
+fn embedded_dns_serves_slot_srv_and_ptr(network: &mut Network) -> Result<()> {
     let ids = network.serve_many("-p 8080:80")?;
     let [v4, v6] = network.addresses("many.2")?;
     for (question, answer) in [
@@ -418,17 +463,20 @@ fn tasks_find_slots_ports_and_owners_at_dockers_address(network: &mut Network) -
         ("tasks.nothing", "NXDOMAIN"),
     ] {
         until(question, || {
-            let said = network.shell("client.1", &format!("dig +tries=1 @127.0.0.11 {question}"))?;
-            said.contains(answer).then_some(()).context(said)
+            let printed = network.shell("client.1", &format!("dig +tries=1 @127.0.0.11 {question}"))?;
+            printed.contains(answer).then_some(()).context(printed)
         })?;
     }
-    network.nodes.hosts[0].ok("service rm many").map(drop)
+
+    network.nodes.hosts[0].ok("service rm many")?;
+    Ok(())
 }
 
-fn programs_of_both_c_libraries_share_their_load(network: &mut Network) -> Result<()> {
+fn glibc_and_musl_clients_are_balanced(network: &mut Network) -> Result<()> {
     if network.shell("client.1", "test -x /musl-fetch").is_err() {
         return support::skip("musl-gcc is not installed");
     }
+
     network.serve_many("")?;
     for fetch in [
         "/musl-fetch many",
@@ -436,47 +484,53 @@ fn programs_of_both_c_libraries_share_their_load(network: &mut Network) -> Resul
         r"printf 'GET /hostname HTTP/1.0\r\n\r\n' | busybox nc many 80",
     ] {
         until(fetch, || {
-            let said = network.shell("client.1", &format!("for n in 1 2 3 4 5 6; do {fetch}; done"))?;
-            (1..=3).all(|slot| said.matches(&format!("slot-{slot}")).count() == 2).then_some(()).context(said)
+            let printed = network.shell("client.1", &format!("for n in 1 2 3 4 5 6; do {fetch}; done"))?;
+            (1..=3).all(|slot| printed.matches(&format!("slot-{slot}")).count() == 2).then_some(()).context(printed)
         })?;
     }
-    network.nodes.hosts[0].ok("service rm many").map(drop)
-}
 
-fn the_doctor_names_each_pair_that_packets_do_not_get_through(network: &mut Network) -> Result<()> {
-    let [first, second, _] = &network.nodes.hosts[..] else { unreachable!("three") };
-    ensure!(first.ok("doctor")?.matches(": ok").count() == 3);
-    second.shell("nft 'add table ip mine; add chain ip mine in { type filter hook input priority 0; }'")?;
-    for (dropped, found) in [("udp length > 500", "only short packets get"), ("udp dport 7946", "no tunnel")] {
-        second.shell(&format!("nft 'add rule ip mine in ip saddr 198.18.106.3 {dropped} drop'"))?;
-        until(found, || {
-            let said = format!("{:#}", first.ok("doctor").err().context("it fails")?);
-            let lines =
-                ["node1: ok".to_owned(), format!("node2: {found} to node3"), format!("node3: {found} to node2")];
-            lines.iter().all(|line| said.contains(line)).then_some(()).context(said)
-        })?;
-    }
-    until("its status says so", || {
-        let status = second.get("/shoal/status")?.to_string();
-        status.contains("ufw allow 7946/udp").then_some(()).context(status)
-    })?;
-    second.shell("nft delete table ip mine")?;
-    until("all is well", || first.ok("doctor")).map(drop)
-}
-
-fn forwarding_that_somebody_switched_off_comes_back(network: &mut Network) -> Result<()> {
-    let first = &network.nodes.hosts[0];
-    first.shell("echo 0 > /proc/sys/net/ipv4/ip_forward")?;
-    until("tasks have their way out", || network.who("client.1", &network.stranger.node.address))?;
-    ensure!(first.said().contains("switched net.ipv4.ip_forward off"), "{}", first.said());
+    network.nodes.hosts[0].ok("service rm many")?;
     Ok(())
 }
 
-fn rules_outlive_the_daemon_and_go_with_a_node_that_leaves(network: &mut Network) -> Result<()> {
-    // Rules that nft refuses are made anew, so only the log shows it.
-    for said in network.nodes.hosts.iter().map(|host| host.said()) {
-        ensure!(!said.contains("nft refuses"), "{}", &said[said.find("nft refuses").unwrap_or_default()..]);
+fn doctor_reports_blocked_node_pairs(network: &mut Network) -> Result<()> {
+    let [first, second, _] = &network.nodes.hosts[..] else { unreachable!("the cluster has three hosts") };
+    ensure!(first.ok("doctor")?.matches(": ok").count() == 3);
+    second.shell("nft 'add table ip mine; add chain ip mine in { type filter hook input priority 0; }'")?;
+
+    for (dropped, found) in [("udp length > 500", "only short packets get"), ("udp dport 7946", "no tunnel")] {
+        second.shell(&format!("nft 'add rule ip mine in ip saddr 198.18.106.3 {dropped} drop'"))?;
+        until(found, || {
+            let printed = format!("{:#}", first.ok("doctor").err().context("the doctor found no problem")?);
+            let lines =
+                ["node1: ok".to_owned(), format!("node2: {found} to node3"), format!("node3: {found} to node2")];
+            lines.iter().all(|line| printed.contains(line)).then_some(()).context(printed)
+        })?;
     }
+
+    until("the status shows the firewall command", || {
+        let status = second.get("/shoal/status")?.to_string();
+        status.contains("ufw allow 7946/udp").then_some(()).context(status)
+    })?;
+
+    second.shell("nft delete table ip mine")?;
+    until("no problem is reported", || first.ok("doctor")).map(drop)
+}
+
+fn ip_forwarding_is_restored(network: &mut Network) -> Result<()> {
+    let first = &network.nodes.hosts[0];
+    first.shell("echo 0 > /proc/sys/net/ipv4/ip_forward")?;
+    until("tasks have outbound access", || network.who("client.1", &network.outsider.node.address))?;
+    ensure!(first.log().contains("switched net.ipv4.ip_forward off"), "{}", first.log());
+    Ok(())
+}
+
+fn rules_stay_until_node_leaves(network: &mut Network) -> Result<()> {
+    // The daemon rebuilds the rules when nft rejects a change, so only the log shows such an error.
+    for printed in network.nodes.hosts.iter().map(|host| host.log()) {
+        ensure!(!printed.contains("nft refuses"), "{}", &printed[printed.find("nft refuses").unwrap_or_default()..]);
+    }
+
     let last = &mut network.nodes.hosts[2];
     last.end()?;
     last.shell("nft list table inet shoal")?;
@@ -484,8 +538,9 @@ fn rules_outlive_the_daemon_and_go_with_a_node_that_leaves(network: &mut Network
     network.nodes.agree()?;
     let last = &mut network.nodes.hosts[2];
     last.shell("nft list table inet shoal")?;
+
     last.ok("leave")?;
-    ensure!(last.ended()?, "{}", last.said());
+    ensure!(last.ended()?, "{}", last.log());
     ensure!(last.shell("nft list ruleset")?.is_empty());
     Ok(())
 }

@@ -1,14 +1,13 @@
-//! What an operator meets in a year, on three hosts: nodes that cannot do their part, data that moves, people's files.
+//! Tests everyday operations on three hosts: degraded nodes, volume backups and moves, and Compose files.
 //!
-//! Needs root, and says so when it is skipped; with `CI` set a skip is a failure. The tests share one shoal. A name
-//! given as argument runs only the tests that contain it.
+//! These tests need root and share one cluster.
 
-#![expect(clippy::print_stdout, reason = "these tests are their own harness")]
+#![expect(clippy::print_stdout, reason = "these tests print their measurements")]
 
-#[allow(dead_code, reason = "other tests use the rest of it")]
+#[allow(dead_code, reason = "other suites use the remaining helpers")]
 #[path = "support/hosts.rs"]
 mod hosts;
-#[allow(dead_code, reason = "other tests use the rest of it")]
+#[allow(dead_code, reason = "other suites use the remaining helpers")]
 mod support;
 
 use std::collections::BTreeSet;
@@ -25,31 +24,31 @@ use support::harness::{self, named_by_function};
 use support::{PROGRAM, docker, has_docker, inside, skip, tools, until};
 
 const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
-    slots_leave_a_node_that_lacks_a_path_and_come_back,
-    slots_leave_a_node_whose_port_is_taken_and_come_back,
-    slots_leave_a_node_whose_disk_is_full_and_come_back,
-    a_clock_that_is_off_is_named_on_every_node,
-    tasks_have_names_though_a_process_has_port_53,
-    a_volume_is_backed_up_restored_and_moved_with_its_service,
-    a_share_that_was_created_on_one_node_is_mounted_on_all,
-    waiting_says_for_what_and_ends_in_time,
-    names_as_shown_can_be_typed_and_lists_are_formatted,
-    tasks_get_their_nodes_socket_in_place_of_dockers,
-    a_file_deployed_by_docker_and_shoal_in_turn_replaces_no_task,
-    a_stack_follows_its_tag,
-    all_that_is_wrong_with_a_stack_is_said_at_once,
-    a_terminal_is_asked_and_its_tables_fit,
-    a_machine_that_joins_again_uses_its_volumes,
+    slots_avoid_node_with_missing_path,
+    slots_avoid_node_with_busy_port,
+    slots_avoid_node_with_full_disk,
+    clock_skew_is_reported,
+    dns_works_when_port_53_is_busy,
+    volume_export_import_and_move,
+    shared_volume_mounts_on_all_nodes,
+    wait_times_out_with_reason,
+    listed_names_and_formats_work,
+    docker_socket_maps_to_node_socket,
+    docker_and_shoal_deploy_same_spec,
+    stack_deploy_follows_moved_tag,
+    stack_errors_are_reported_together,
+    terminal_gets_prompts_and_narrow_tables,
+    rejoined_machine_reuses_volumes,
 ];
 
-/// An image and a command that waits, and ends at once when it is told to.
+/// The options, image and command of a task that sleeps and stops immediately on a signal.
 const IDLE: &str = "--init --update-monitor 100ms box:1 sleep 10000";
 
 fn main() -> ExitCode {
     harness::run(TESTS, || {
-        let mut hosts = Hosts::make(Path::new(PROGRAM))?;
+        let mut hosts = Hosts::create(Path::new(PROGRAM))?;
         hosts.hosts[2].disk(256)?;
-        hosts.found()?;
+        hosts.create_cluster()?;
         load_image(&hosts, "first")?;
         Ok(hosts)
     })
@@ -59,12 +58,14 @@ fn load_image(hosts: &Hosts, text: &str) -> Result<()> {
     let programs = [&tools::TOOLS[..], &["busybox", "curl"]].concat();
     let add = |root: &Path| Ok(fs::write(root.join("edition"), text)?);
     let archive = tools::archive_with(&hosts.path(text), "box:1", &json!({}), &programs, add)?;
-    hosts.hosts[0].ok(&format!("image load {}", archive.display())).map(drop)
+    hosts.hosts[0].ok(&format!("image load {}", archive.display()))?;
+    Ok(())
 }
 
-/// Runs a line of shell on a host, in which `shoal` asks its node, and returns what it printed on both streams.
+/// Runs a shell command on a host, with `shoal` connected to that host's node. Returns stdout and stderr.
 fn shell(host: &Host, line: &str) -> Result<String> {
-    let (folder, socket) = (Path::new(PROGRAM).parent().context("a folder")?, host.node.socket());
+    let folder = Path::new(PROGRAM).parent().context("expected a folder")?;
+    let socket = host.node.socket();
     let directory = host.node.directory.display();
     host.shell(&format!(
         "exec 2>&1; export PATH={}:$PATH SHOAL_SOCKET={}; cd {directory}; {line}",
@@ -73,55 +74,67 @@ fn shell(host: &Host, line: &str) -> Result<String> {
     ))
 }
 
-/// Waits until what a line prints has all these parts.
-fn says(host: &Host, line: &str, parts: &[&str]) -> Result<String> {
-    until(&format!("`{line}` says {parts:?}"), || {
-        let said = shell(host, &format!("{line}; echo status $?"))?;
-        ensure!(parts.iter().all(|part| said.contains(part)), "{said}");
-        Ok(said)
+/// Waits until the output of a shell command contains all these parts.
+fn wait_for_output(host: &Host, line: &str, parts: &[&str]) -> Result<String> {
+    until(&format!("`{line}` prints {parts:?}"), || {
+        let printed = shell(host, &format!("{line}; echo status $?"))?;
+        ensure!(parts.iter().all(|part| printed.contains(part)), "{printed}");
+        Ok(printed)
     })
 }
 
 /// Waits until the three tasks of a service run on these nodes.
 fn runs_on(hosts: &Hosts, service: &str, nodes: &[&str]) -> Result<()> {
     until(&format!("{service} runs on {nodes:?}"), || {
-        let said = hosts.hosts[0].ok(&format!("service ps --format {{{{.Node}}}},{{{{.CurrentState}}}} {service}"))?;
-        let running: Vec<&str> = said.lines().filter_map(|line| Some(line.split_once(",Running")?.0)).collect();
-        ensure!(running.len() == 3 && BTreeSet::from_iter(running) == nodes.iter().copied().collect(), "{said}");
+        let printed =
+            hosts.hosts[0].ok(&format!("service ps --format {{{{.Node}}}},{{{{.CurrentState}}}} {service}"))?;
+        let running: Vec<&str> = printed.lines().filter_map(|line| Some(line.split_once(",Running")?.0)).collect();
+        ensure!(running.len() == 3 && BTreeSet::from_iter(running) == nodes.iter().copied().collect(), "{printed}");
         Ok(())
     })
 }
 
-fn leaves_node3_until(hosts: &Hosts, options: &str, why: &str, mend: impl FnOnce() -> Result<()>) -> Result<()> {
+fn check_node3_avoided_until(hosts: &Hosts, options: &str, why: &str, fix: impl FnOnce() -> Result<()>) -> Result<()> {
     let first = &hosts.hosts[0];
     first.ok(&format!("service create --detach --name web --replicas 3 --restart-delay 100ms {options} {IDLE}"))?;
     for line in ["shoal status", "shoal node ls", "shoal why web.1", "shoal doctor"] {
-        says(first, line, &["node3", why])?;
+        wait_for_output(first, line, &["node3", why])?;
     }
+
     if !options.contains("mode=host") {
         runs_on(hosts, "web", &["node1", "node2"])?;
     }
-    mend()?;
+
+    fix()?;
     runs_on(hosts, "web", &["node1", "node2", "node3"])?;
-    until("nothing is wrong", || first.ok("doctor"))?;
-    first.ok("service rm web").map(drop)
+    until("the doctor finds no problem", || first.ok("doctor"))?;
+
+    first.ok("service rm web")?;
+    Ok(())
 }
 
-/// All hosts have one file system, but for the third daemon's own.
-fn slots_leave_a_node_that_lacks_a_path_and_come_back(hosts: &mut Hosts) -> Result<()> {
+/// The hosts share one file system, so the third daemon gets a mount namespace that hides the path.
+fn slots_avoid_node_with_missing_path(hosts: &mut Hosts) -> Result<()> {
     let path = hosts.path("srv/www");
     fs::create_dir_all(&path)?;
     let hide = format!("mount -t tmpfs none {}", hosts.path("srv").display());
     restart_with(hosts, &format!("exec unshare -m sh -c '{hide}; exec \"$@\"' sh {PROGRAM} \"$@\""))?;
-    let mend = || {
+    let fix = || {
         let daemon = hosts.hosts[2].node.pid()?;
         hosts.hosts[2].shell(&format!("nsenter -m -t {daemon} mkdir {}", path.display())).map(drop)
     };
-    leaves_node3_until(hosts, &format!("--mount type=bind,src={},dst=/www", path.display()), "www is missing", mend)?;
+
+    check_node3_avoided_until(
+        hosts,
+        &format!("--mount type=bind,src={},dst=/www", path.display()),
+        "www is missing",
+        fix,
+    )?;
+
     hosts.hosts[2].restart(Path::new(PROGRAM))
 }
 
-/// Starts the third daemon anew by a script, which gets its arguments.
+/// Restarts the third daemon through a wrapper script, which receives the daemon's arguments.
 fn restart_with(hosts: &mut Hosts, script: &str) -> Result<()> {
     let path = hosts.path("daemon.sh");
     fs::write(&path, format!("#!/bin/sh\n{script}\n"))?;
@@ -131,36 +144,39 @@ fn restart_with(hosts: &mut Hosts, script: &str) -> Result<()> {
     hosts.agree()
 }
 
-fn slots_leave_a_node_whose_port_is_taken_and_come_back(hosts: &mut Hosts) -> Result<()> {
+fn slots_avoid_node_with_busy_port(hosts: &mut Hosts) -> Result<()> {
     let holder = inside(&hosts.hosts[2].node.namespace, || TcpListener::bind("0.0.0.0:8080"))??;
-    leaves_node3_until(hosts, "-p published=8080,target=80,mode=host", "port 8080/tcp is taken", || {
+    check_node3_avoided_until(hosts, "-p published=8080,target=80,mode=host", "port 8080/tcp is taken", || {
         drop(holder);
         Ok(())
     })
 }
 
-fn slots_leave_a_node_whose_disk_is_full_and_come_back(hosts: &mut Hosts) -> Result<()> {
+fn slots_avoid_node_with_full_disk(hosts: &mut Hosts) -> Result<()> {
     let third = &hosts.hosts[2];
-    says(third, "cat /dev/zero > data/filler", &["No space left"])?;
-    says(&hosts.hosts[1], "shoal status", &["node3", "nearly full"])?;
-    leaves_node3_until(hosts, "", "its disk is full", || shell(third, "rm data/filler").map(drop))
+    wait_for_output(third, "cat /dev/zero > data/filler", &["No space left"])?;
+    wait_for_output(&hosts.hosts[1], "shoal status", &["node3", "nearly full"])?;
+    check_node3_avoided_until(hosts, "", "its disk is full", || shell(third, "rm data/filler").map(drop))
 }
 
-fn a_clock_that_is_off_is_named_on_every_node(hosts: &mut Hosts) -> Result<()> {
+fn clock_skew_is_reported(hosts: &mut Hosts) -> Result<()> {
     let faketime = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
     if !Path::new(&faketime).exists() {
         return skip("libfaketime is not installed, so no process can have another clock");
     }
+
     restart_with(
         hosts,
         &format!("LD_PRELOAD={faketime} FAKETIME=+10m FAKETIME_DONT_FAKE_MONOTONIC=1 exec {PROGRAM} \"$@\""),
     )?;
-    let said = says(&hosts.hosts[0], "shoal node ls", &["node node3: its clock is more than a minute ahead"])?;
-    ensure!(said.matches("clock").count() == 1, "{said}");
+    let printed =
+        wait_for_output(&hosts.hosts[0], "shoal node ls", &["node node3: its clock is more than a minute ahead"])?;
+    ensure!(printed.matches("clock").count() == 1, "{printed}");
+
     hosts.hosts[2].restart(Path::new(PROGRAM))
 }
 
-fn tasks_have_names_though_a_process_has_port_53(hosts: &mut Hosts) -> Result<()> {
+fn dns_works_when_port_53_is_busy(hosts: &mut Hosts) -> Result<()> {
     let second = &mut hosts.hosts[1];
     second.signal(nix::sys::signal::Signal::SIGTERM)?;
     second.ended()?;
@@ -169,18 +185,21 @@ fn tasks_have_names_though_a_process_has_port_53(hosts: &mut Hosts) -> Result<()
     hosts.agree()?;
     let second = &hosts.hosts[1];
     second.ok(&format!("service create --name asks --constraint node.hostname==node2 {IDLE}"))?;
+
     for server in ["", "127.0.0.11"] {
-        says(
+        wait_for_output(
             second,
             &format!("shoal exec asks.1 busybox nslookup -type=a asks.shoal.internal {server}"),
             &["Name:", "status 0"],
         )?;
     }
-    second.ok("service rm asks").map(drop)
+
+    second.ok("service rm asks")?;
+    Ok(())
 }
 
-fn a_volume_is_backed_up_restored_and_moved_with_its_service(hosts: &mut Hosts) -> Result<()> {
-    let [first, second, third] = &hosts.hosts[..] else { unreachable!("three") };
+fn volume_export_import_and_move(hosts: &mut Hosts) -> Result<()> {
+    let [first, second, third] = &hosts.hosts[..] else { unreachable!("the cluster has three hosts") };
     second.ok("volume create rows")?;
     first.ok(&format!("service create --name db --mount source=rows,target=/rows {IDLE}"))?;
     let fill = "head -c 3000000 /dev/urandom > a; ln a hard; ln -s /etc/passwd soft; chown 70:71 a; chmod 4750 a";
@@ -188,56 +207,70 @@ fn a_volume_is_backed_up_restored_and_moved_with_its_service(hosts: &mut Hosts) 
     shell(second, &format!("cd data/volumes/rows/_data; {fill}"))?;
     let before = shell(first, listed)?;
     shell(first, "shoal volume export -o rows.tar rows; shoal volume export rows | cmp - rows.tar; gzip -k rows.tar")?;
-    says(first, "shoal volume import --force rows rows.tar", &["shoal service scale db=0", "status 1"])?;
+    wait_for_output(first, "shoal volume import --force rows rows.tar", &["shoal service scale db=0", "status 1"])?;
+
     shell(second, "echo later > data/volumes/rows/_data/a")?;
     first.ok("service scale db=0")?;
-    says(first, "shoal volume import rows rows.tar", &["--force replaces", "status 1"])?;
+    wait_for_output(first, "shoal volume import rows rows.tar", &["--force replaces", "status 1"])?;
+
     for (bytes, why) in [(1536, "cut short"), (2_000_000, "tar")] {
-        says(first, &format!("head -c {bytes} rows.tar | shoal volume import -f rows -"), &[why, "status 1"])?;
+        wait_for_output(
+            first,
+            &format!("head -c {bytes} rows.tar | shoal volume import -f rows -"),
+            &[why, "status 1"],
+        )?;
     }
-    ensure!(shell(second, "cat data/volumes/rows/_data/a")? == "later\n", "half an archive has changed it");
+    ensure!(shell(second, "cat data/volumes/rows/_data/a")? == "later\n", "a truncated archive changed the volume");
+
     shell(first, "shoal volume import --force rows rows.tar.gz && shoal service scale db=1")?;
     ensure!(shell(first, listed)? == before, "{before}");
-    says(first, "shoal volume move rows node3", &["rows lives on node3", "converged", "status 0"])?;
+    wait_for_output(first, "shoal volume move rows node3", &["rows lives on node3", "converged", "status 0"])?;
     ensure!(shell(first, listed)? == before, "{before}");
-    says(third, "shoal service ps db", &["node3"])?;
-    ensure!(!second.node.directory.join("data/volumes/rows").exists(), "the old directory stays");
+    wait_for_output(third, "shoal service ps db", &["node3"])?;
+    ensure!(!second.node.directory.join("data/volumes/rows").exists(), "the old directory was not removed");
+
     first.ok("service rm db")?;
-    until("it is not in use", || third.ok("volume rm rows")).map(drop)
+    until("the volume is no longer in use", || third.ok("volume rm rows")).map(drop)
 }
 
-fn a_share_that_was_created_on_one_node_is_mounted_on_all(hosts: &mut Hosts) -> Result<()> {
-    let (first, second, films) = (&hosts.hosts[0], &hosts.hosts[1], hosts.path("films"));
+fn shared_volume_mounts_on_all_nodes(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    let second = &hosts.hosts[1];
+    let films = hosts.path("films");
     fs::create_dir(&films)?;
     fs::write(films.join("title"), "Jaws")?;
     first.ok(&format!("volume create -o type=none -o o=bind -o device={} films", films.display()))?;
-    says(second, "shoal volume inspect -f '{{.Options.o}} {{.Status.Node}}' films", &["bind any"])?;
+    wait_for_output(second, "shoal volume inspect -f '{{.Options.o}} {{.Status.Node}}' films", &["bind any"])?;
+
     second.ok(&format!("service create --name cinema --replicas 3 --mount source=films,target=/films {IDLE}"))?;
     runs_on(hosts, "cinema", &["node1", "node2", "node3"])?;
-    says(first, "for n in 1 2 3; do shoal exec cinema.$n cat /films/title; done", &["JawsJawsJaws"])?;
+    wait_for_output(first, "for n in 1 2 3; do shoal exec cinema.$n cat /films/title; done", &["JawsJawsJaws"])?;
+
     first.ok("service rm cinema")?;
-    until("it is not in use", || first.ok("volume rm films"))?;
+    until("the volume is no longer in use", || first.ok("volume rm films"))?;
     ensure!(films.join("title").exists() && !first.ok("volume ls")?.contains("films"));
     Ok(())
 }
 
-fn waiting_says_for_what_and_ends_in_time(hosts: &mut Hosts) -> Result<()> {
+fn wait_times_out_with_reason(hosts: &mut Hosts) -> Result<()> {
     let create = format!("shoal service create --timeout 3s --name lost --constraint node.labels.a==b {IDLE}");
-    let said = shell(&hosts.hosts[0], &format!("{create}; echo status $?"))?;
-    ensure!(said.contains("node.labels.a==b not satisfied on 3 nodes") && said.contains("status 1"), "{said}");
-    hosts.hosts[0].ok("service rm lost").map(drop)
+    let printed = shell(&hosts.hosts[0], &format!("{create}; echo status $?"))?;
+    ensure!(printed.contains("node.labels.a==b not satisfied on 3 nodes") && printed.contains("status 1"), "{printed}");
+    hosts.hosts[0].ok("service rm lost")?;
+    Ok(())
 }
 
-fn names_as_shown_can_be_typed_and_lists_are_formatted(hosts: &mut Hosts) -> Result<()> {
+fn listed_names_and_formats_work(hosts: &mut Hosts) -> Result<()> {
     let first = &hosts.hosts[0];
     first.ok(&format!("service create --name agent --mode global {IDLE}"))?;
     let each = "shoal exec $name sh -c 'echo in $SHOAL_NODE'; shoal logs $name; shoal why $name";
-    let said =
+    let printed =
         shell(first, &format!("for name in $(shoal service ps --format '{{{{.Name}}}}' agent); do {each}; done"))?;
     ensure!(
-        (1..=3).all(|n| said.contains(&format!("in node{n}")) && said.contains(&format!("on node{n}: global"))),
-        "{said}"
+        (1..=3).all(|n| printed.contains(&format!("in node{n}")) && printed.contains(&format!("on node{n}: global"))),
+        "{printed}"
     );
+
     for (line, shown) in [
         ("service ls --format '{{.Name}} {{.Replicas}}'", "agent 3/3"),
         ("node ls -f name=node2 --format '{{.Hostname}} {{.Self}}'", "node2 false"),
@@ -245,23 +278,32 @@ fn names_as_shown_can_be_typed_and_lists_are_formatted(hosts: &mut Hosts) -> Res
         ("node inspect --pretty node2", "Availability:"),
         ("image ls -f reference=box --format '{{.Repository}}:{{.Tag}}'", "box:1"),
     ] {
-        says(first, &format!("shoal {line}"), &[shown, "status 0"])?;
+        wait_for_output(first, &format!("shoal {line}"), &[shown, "status 0"])?;
     }
-    first.ok("service rm agent").map(drop)
+
+    first.ok("service rm agent")?;
+    Ok(())
 }
 
-fn tasks_get_their_nodes_socket_in_place_of_dockers(hosts: &mut Hosts) -> Result<()> {
-    // An engine of this machine is none of ours to ask.
+fn docker_socket_maps_to_node_socket(hosts: &mut Hosts) -> Result<()> {
+    // The test must not talk to a real Docker daemon on this machine.
     if Path::new("/var/run/docker.sock").exists() {
         println!("     (not tried: this machine has Docker's socket)");
         return Ok(());
     }
-    let (first, bind) = (&hosts.hosts[0], "type=bind,src=/var/run/docker.sock,dst=/var/run/docker.sock");
-    ensure!(
-        shell(first, &format!("shoal service create --name tool --mount {bind} {IDLE}"))?.contains("node's socket")
-    );
-    says(first, "shoal exec tool.1 curl -s --unix-socket /var/run/docker.sock http://x/services", &["\"tool\""])?;
-    first.ok("service rm tool").map(drop)
+
+    let first = &hosts.hosts[0];
+    let bind = "type=bind,src=/var/run/docker.sock,dst=/var/run/docker.sock";
+    let created = shell(first, &format!("shoal service create --name tool --mount {bind} {IDLE}"))?;
+    ensure!(created.contains("node's shoal socket"), "{created}");
+    wait_for_output(
+        first,
+        "shoal exec tool.1 curl -s --unix-socket /var/run/docker.sock http://x/services",
+        &["\"tool\""],
+    )?;
+
+    first.ok("service rm tool")?;
+    Ok(())
 }
 
 const SHOP: &str = r#"version: "3.9"
@@ -293,10 +335,11 @@ configs: { small: { file: small }, large: { file: large }, unused: { file: small
 secrets: { one: { file: small }, two: { file: small } }
 "#;
 
-fn a_file_deployed_by_docker_and_shoal_in_turn_replaces_no_task(hosts: &mut Hosts) -> Result<()> {
+fn docker_and_shoal_deploy_same_spec(hosts: &mut Hosts) -> Result<()> {
     if !has_docker() {
         return skip("Docker's client is not installed");
     }
+
     let first = &hosts.hosts[0];
     let file = first.node.directory.join("shop.yml");
     fs::write(&file, SHOP)?;
@@ -305,29 +348,34 @@ fn a_file_deployed_by_docker_and_shoal_in_turn_replaces_no_task(hosts: &mut Host
         first,
         r"sed 's/$/\r/; $a ---' shop.yml | iconv -t UTF-16 > windows.yml; shoal stack deploy -c windows.yml shop",
     )?;
+
     let tasks = hosts.settle("shop_web", 1)?;
-    says(first, "shoal config ls; shoal exec shop_web.1 busybox wc -c /large", &["shop_unused", "1000000"])?;
+    wait_for_output(first, "shoal config ls; shoal exec shop_web.1 busybox wc -c /large", &["shop_unused", "1000000"])?;
     let template = "shoal service inspect -f '{{json .Spec.TaskTemplate.ContainerSpec}}' shop_web";
     let before = shell(first, template)?;
-    docker(&first.node, &["stack", "deploy", "-c", file.to_str().context("a path")?, "shop"])?;
-    let said = shell(first, "shoal stack deploy -c shop.yml shop")?;
-    ensure!(said.contains("0 to create, 0 to update"), "{said}");
+    docker(&first.node, &["stack", "deploy", "-c", file.to_str().context("the path is not UTF-8")?, "shop"])?;
+    let printed = shell(first, "shoal stack deploy -c shop.yml shop")?;
+    ensure!(printed.contains("0 to create, 0 to update"), "{printed}");
     ensure!(hosts.settle("shop_web", 1)? == tasks, "{before}{}", shell(first, template)?);
-    first.ok("stack rm shop").map(drop)
+
+    first.ok("stack rm shop")?;
+    Ok(())
 }
 
-fn a_stack_follows_its_tag(hosts: &mut Hosts) -> Result<()> {
+fn stack_deploy_follows_moved_tag(hosts: &mut Hosts) -> Result<()> {
     let first = &hosts.hosts[0];
     let service = "image: box:1, init: true, command: sleep 10000, deploy: { update_config: { monitor: 100ms } }";
     fs::write(first.node.directory.join("tag.yml"), format!("services: {{ a: {{ {service} }} }}"))?;
     let deploy = "shoal stack deploy -c tag.yml tag && shoal exec tag_a.1 cat /edition";
     ensure!(shell(first, deploy)?.ends_with("first"));
+
     load_image(hosts, "second")?;
-    says(first, deploy, &["second"])?;
-    first.ok("stack rm tag").map(drop)
+    wait_for_output(first, deploy, &["second"])?;
+    first.ok("stack rm tag")?;
+    Ok(())
 }
 
-fn all_that_is_wrong_with_a_stack_is_said_at_once(hosts: &mut Hosts) -> Result<()> {
+fn stack_errors_are_reported_together(hosts: &mut Hosts) -> Result<()> {
     let first = &hosts.hosts[0];
     let file = "services:
       a: { image: box:1, priviledged: true, mem_limit: 1g, configs: [page] }
@@ -335,58 +383,68 @@ fn all_that_is_wrong_with_a_stack_is_said_at_once(hosts: &mut Hosts) -> Result<(
       c: { image: box:1, networks: [outside] }\nnetworks: { outside: { external: true, name: host } }\n\
       configs: { page: { content: x, template_driver: golang } }";
     fs::write(first.node.directory.join("wrong.yml"), file)?;
+
     let all = ["priviledged", "mem_limit", "services.b", "mode=host", "template_driver: golang", "status 1"];
     for command in ["config", "deploy --dry-run", "deploy"] {
-        says(first, &format!("shoal stack {command} -c wrong.yml wrong"), &all)?;
+        wait_for_output(first, &format!("shoal stack {command} -c wrong.yml wrong"), &all)?;
     }
+
     let file = "services: { a: { image: box:1, ports: ['81:80'] }, b: { image: 127.0.0.1:9/none, ports: ['81:80'] } }";
     fs::write(first.node.directory.join("wrong.yml"), file)?;
-    says(
+    wait_for_output(
         first,
         "shoal stack deploy --dry-run -c wrong.yml wrong",
-        &["wants port 81/tcp", "is on no node", "status 1"],
+        &["cannot publish port 81/tcp", "is on no node", "status 1"],
     )?;
     ensure!(!first.ok("network ls")?.contains("wrong"), "something was deployed");
     Ok(())
 }
 
-fn a_terminal_is_asked_and_its_tables_fit(hosts: &mut Hosts) -> Result<()> {
+fn terminal_gets_prompts_and_narrow_tables(hosts: &mut Hosts) -> Result<()> {
     let first = &hosts.hosts[0];
     let typed = |answer: &str, line: &str| {
         shell(first, &format!("echo {answer} | script -qc 'stty cols 80; {line}' /dev/null"))
     };
+
     first.ok("volume create spare")?;
     for (answer, stays) in [("n", true), ("y", false)] {
         ensure!(typed(answer, "shoal volume prune --all")?.contains("Are you sure"));
         ensure!(first.ok("volume ls")?.contains("spare") == stays);
     }
+
     first.ok(&format!("service create --name storefront --replicas 2 {IDLE}"))?;
     for line in
         ["node ls", "service ls", "service ps storefront", "status", "stats --all", "service history storefront"]
     {
-        let said = typed("", &format!("shoal {line} 2>/dev/null"))?;
-        ensure!(said.lines().all(|line| line.trim_end().chars().count() <= 80), "{said}");
+        let printed = typed("", &format!("shoal {line} 2>/dev/null"))?;
+        ensure!(printed.lines().all(|line| line.trim_end().chars().count() <= 80), "{printed}");
     }
-    first.ok("service rm storefront").map(drop)
+
+    first.ok("service rm storefront")?;
+    Ok(())
 }
 
-fn a_machine_that_joins_again_uses_its_volumes(hosts: &mut Hosts) -> Result<()> {
-    let (first, second) = (&hosts.hosts[0], &hosts.hosts[1]);
+fn rejoined_machine_reuses_volumes(hosts: &mut Hosts) -> Result<()> {
+    let first = &hosts.hosts[0];
+    let second = &hosts.hosts[1];
     shell(second, "shoal volume create diary; echo kept > data/volumes/diary/_data/page")?;
     first.ok(&format!("service create --name db --mount source=diary,target=/diary {IDLE}"))?;
     second.id()?;
-    let said = shell(second, "shoal leave")?;
-    ensure!(said.contains("diary") && said.contains("wait for them: db"), "{said}");
-    let (seed, token) = (format!("{}:7946", first.node.address), first.ok("join-token --quiet")?);
+    let printed = shell(second, "shoal leave")?;
+    ensure!(printed.contains("diary") && printed.contains("wait for them: db"), "{printed}");
+
+    let seed = format!("{}:7946", first.node.address);
+    let token = first.ok("join-token --quiet")?;
     let second = &mut hosts.hosts[1];
     second.ended()?;
-    let logged = second.said().len();
+    let logged = second.log().len();
     second.up(&["--seed", &seed, "--token", token.trim()])?;
     let first = &hosts.hosts[0];
-    says(first, "shoal status", &["`shoal volume place diary node2`"])?;
+    wait_for_output(first, "shoal status", &["`shoal volume place diary node2`"])?;
+
     first.ok("volume place diary node2")?;
-    says(first, "shoal exec db.1 cat /diary/page", &["kept"])?;
-    let said = hosts.hosts[1].said().split_off(logged);
-    ensure!(!said.contains("WARN"), "a healthy join warns: {said}");
+    wait_for_output(first, "shoal exec db.1 cat /diary/page", &["kept"])?;
+    let printed = hosts.hosts[1].log().split_off(logged);
+    ensure!(!printed.contains("WARN"), "a normal join logged a warning: {printed}");
     Ok(())
 }

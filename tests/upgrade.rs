@@ -2,16 +2,16 @@
 //!
 //! These tests need root and the released binaries, which `.ci/released` builds.
 
-#![expect(clippy::print_stdout, reason = "these tests are their own harness")]
+#![expect(clippy::print_stdout, reason = "these tests print their measurements")]
 
-#[allow(dead_code, reason = "other tests use the rest of it")]
+#[allow(dead_code, reason = "other suites use the remaining helpers")]
 #[path = "support/hosts.rs"]
 mod hosts;
 #[path = "support/load.rs"]
 mod load;
 #[path = "upgrade/stored.rs"]
 mod stored;
-#[allow(dead_code, reason = "other tests use the rest of it")]
+#[allow(dead_code, reason = "other suites use the remaining helpers")]
 mod support;
 
 use std::collections::BTreeSet;
@@ -43,17 +43,17 @@ type Test = fn(&Release) -> Result<()>;
 
 const TESTS: &[(&str, Test)] = named_by_function![
     stored::stored_state_opens_completely,
-    nodes_are_upgraded_and_go_back_in_every_order,
-    a_machine_dies_in_the_middle_of_an_upgrade,
-    nodes_are_upgraded_during_a_rollout_and_a_drain,
-    nodes_are_upgraded_on_both_sides_of_a_split,
-    after_a_binary_that_does_not_start_the_old_one_goes_on,
-    a_node_whose_disk_is_full_is_upgraded_and_goes_back,
-    a_release_that_is_too_old_for_the_data_changes_nothing,
-    a_worker_of_the_release_is_told_why_it_gets_nothing,
+    upgrade_and_downgrade_in_every_order,
+    node_failure_during_upgrade,
+    upgrade_during_rollout_and_drain,
+    upgrade_during_partition,
+    old_binary_resumes_after_failed_upgrade,
+    upgrade_and_downgrade_with_full_disk,
+    old_release_rejects_newer_data,
+    released_worker_gets_clear_error,
 ];
 
-/// The options of a service whose updates no request notices.
+/// Options that let a service update without failing requests.
 const SMOOTH: &str = "--update-order start-first --update-monitor 300ms --health-tcp 80 --health-start-interval 100ms \
                       --health-start-period 20s";
 /// The image and the command of a page's container.
@@ -76,10 +76,10 @@ fn released_binary(commit: &str) -> Result<PathBuf> {
     Ok(PathBuf::from(String::from_utf8(output.stdout)?.trim()))
 }
 
-/// Starts three nodes with this binary, and on them the services `still`, which nobody changes, and `page`.
+/// Starts three nodes with this binary and two services. Tests update `page` and never change `still`.
 fn pages(program: &Path) -> Result<(Hosts, Vec<String>)> {
-    let mut hosts = Hosts::make(program)?;
-    hosts.found()?;
+    let mut hosts = Hosts::create(program)?;
+    hosts.create_cluster()?;
     let still = create_pages(&hosts)?;
     Ok((hosts, still))
 }
@@ -88,7 +88,7 @@ fn pages(program: &Path) -> Result<(Hosts, Vec<String>)> {
 fn create_pages(hosts: &Hosts) -> Result<Vec<String>> {
     let archive = tools::perl_archive(&hosts.path("image"), "page:1", include_str!("support/page.pl"))?;
     hosts.hosts[0].ok(&format!("image load {}", archive.display()))?;
-    // Or the loss of a node would move tasks of others, too.
+    // Without `--rebalance off`, a node failure would also move tasks of `still` on the other nodes.
     for options in ["--name still --rebalance off", "--name page"] {
         hosts.hosts[0].ok(&format!("service create --detach {options} --replicas 3 {SMOOTH} {PAGE}"))?;
     }
@@ -96,54 +96,59 @@ fn create_pages(hosts: &Hosts) -> Result<Vec<String>> {
     hosts.settle("still", 3)
 }
 
-/// Ends the clients, and prints and judges what they met.
-fn judge(load: Load, what: &str) -> Result<()> {
-    let tally = load.end()?;
+/// Stops the clients, prints their results, and checks that no request failed.
+fn check_load(load: Load, what: &str) -> Result<()> {
+    let results = load.end()?;
     println!(
-        "     {what}: {} requests, {} failed, {} asked again, the longest gap {:.2} s",
-        tally.requests,
-        tally.failed.len(),
-        tally.again.len(),
-        tally.gap.as_secs_f64()
+        "     {what}: {} requests, {} failed, {} retried, longest gap {:.2} s",
+        results.requests,
+        results.failed.len(),
+        results.again.len(),
+        results.gap.as_secs_f64()
     );
-    let kinds: BTreeSet<&String> = tally.again.iter().collect();
-    kinds.iter().take(12).for_each(|kind| println!("       {kind}"));
-    ensure!(tally.requests > 100 && tally.failed.is_empty(), "{:#?}", tally.failed);
+
+    let kinds: BTreeSet<&String> = results.again.iter().collect();
+    for kind in kinds.iter().take(12) {
+        println!("       {kind}");
+    }
+    ensure!(results.requests > 100 && results.failed.is_empty(), "{:#?}", results.failed);
     Ok(())
 }
 
-/// Every way from one mixture of releases to the next, once there and once back: so every order in which three nodes
-/// can be upgraded, and go back. With each step an operator changes something, on an old node or a new one, with
-/// either binary.
-fn nodes_are_upgraded_and_go_back_in_every_order(release: &Release) -> Result<()> {
+/// Covers every order in which three nodes can be upgraded and downgraded. After each step, the test makes a change
+/// on an old or a new node, with either binary as the client.
+fn upgrade_and_downgrade_in_every_order(release: &Release) -> Result<()> {
     let released = release.binary.as_path();
     let (mut hosts, still) = pages(released)?;
     let load = Load::start(hosts.hosts.iter().map(|host| &host.node), &["still", "page"]);
     let steps = steps();
+
     for (number, host) in steps.iter().enumerate() {
         let is_old = hosts.hosts[*host].program == released;
         hosts.hosts[*host].restart(if is_old { Path::new(PROGRAM) } else { released })?;
         if number == 0 {
-            keep_the_way_back(&hosts.hosts[*host])?;
+            hold_format(&hosts.hosts[*host])?;
         }
         change(&hosts, number, released).with_context(|| format!("step {number}"))?;
         hosts.ready().with_context(|| format!("step {number}"))?;
         ensure!(hosts.settle("still", 3)? == still, "a container was restarted in step {number}");
     }
+
     hosts.agree()?;
-    let restarted = hosts.ever("still")? - still.len();
-    judge(load, &format!("{} restarts, {restarted} containers restarted", steps.len()))?;
+    let restarted = hosts.task_count("still")? - still.len();
+    check_load(load, &format!("{} restarts, {restarted} containers restarted", steps.len()))?;
     ensure!(restarted == 0, "{}", hosts.hosts[0].ok("service ps still")?);
     Ok(())
 }
 
-/// Tells the shoal, by its first node of today, that nodes may go back. Or the last upgrade would end that.
-fn keep_the_way_back(host: &Host) -> Result<()> {
-    host.ok("upgrade --hold").map(drop)
+/// Holds the current format, so that nodes can still be downgraded after the last node is upgraded.
+fn hold_format(host: &Host) -> Result<()> {
+    host.ok("upgrade --hold")?;
+    Ok(())
 }
 
-/// Which host changes its release in each step. The mixtures are the corners of a cube: each of its edges is gone once
-/// there and once back.
+/// Returns the host that switches versions in each step. The combinations of versions are the corners of a cube, and
+/// the steps traverse each edge once in each direction.
 fn steps() -> Vec<usize> {
     fn walk(at: usize, gone: &mut BTreeSet<[usize; 2]>, steps: &mut Vec<usize>) {
         for host in 0..3 {
@@ -155,12 +160,13 @@ fn steps() -> Vec<usize> {
             }
         }
     }
+
     let mut steps = Vec::new();
     walk(0, &mut BTreeSet::new(), &mut steps);
     steps
 }
 
-/// Changes something on one host, and waits until all know.
+/// Makes a change on one host, and waits until all nodes show it.
 fn change(hosts: &Hosts, step: usize, released: &Path) -> Result<()> {
     let host = &hosts.hosts[step % 3];
     let program = if step.is_multiple_of(2) { released } else { Path::new(PROGRAM) };
@@ -179,18 +185,19 @@ fn change(hosts: &Hosts, step: usize, released: &Path) -> Result<()> {
         }
         _ => (format!("node update --label-add step=s{step} node2"), "", "/nodes", format!("\"step\":\"s{step}\"")),
     };
-    host.by(program, &line, input)?;
-    until(&format!("all see what `{line}` did"), || {
+
+    host.run_with(program, &line, input)?;
+    until(&format!("all nodes show the result of `{line}`"), || {
         for host in &hosts.hosts {
-            let said = host.get(path)?.to_string();
-            ensure!(said.contains(&shown), "{}: {said}", host.node.name);
+            let printed = host.get(path)?.to_string();
+            ensure!(printed.contains(&shown), "{}: {printed}", host.node.name);
         }
         Ok(())
     })
 }
 
-/// A host is lost with all that runs on it while releases are mixed, and comes back with today's binary.
-fn a_machine_dies_in_the_middle_of_an_upgrade(release: &Release) -> Result<()> {
+/// A host fails while versions are mixed, and comes back with the current binary.
+fn node_failure_during_upgrade(release: &Release) -> Result<()> {
     let released = release.binary.as_path();
     let (mut hosts, _) = pages(released)?;
     hosts.hosts[0].restart(Path::new(PROGRAM))?;
@@ -201,38 +208,43 @@ fn a_machine_dies_in_the_middle_of_an_upgrade(release: &Release) -> Result<()> {
         let others = tasks.iter().filter(|task| task["NodeID"] != *dead).filter_map(|task| task["ID"].as_str());
         Ok(others.map(str::to_owned).collect())
     };
+
     let before = survivors(&hosts.hosts[0])?;
     let load = Load::start(hosts.hosts[..2].iter().map(|host| &host.node), &["still", "page"]);
     hosts.hosts[2].die();
-    until("its tasks run elsewhere", || {
+    until("the dead node's tasks run elsewhere", || {
         for host in &hosts.hosts[..2] {
             ensure!(survivors(host)?.len() == 3, "{} sees others", host.node.name);
         }
         Ok(())
     })?;
+
     hosts.hosts[1].restart(Path::new(PROGRAM))?;
-    until("it still sees what outlived the other", || {
+    until("the upgraded node sees the surviving tasks", || {
         let lost: Vec<_> = before.difference(&survivors(&hosts.hosts[1])?).cloned().collect();
         ensure!(lost.is_empty(), "{lost:?} ended: {}", hosts.hosts[1].ok("service ps --no-trunc still")?);
         Ok(())
     })?;
+
     hosts.hosts[2].program = PathBuf::from(PROGRAM);
     hosts.hosts[2].up(&[])?;
     hosts.agree()?;
     hosts.settle("still", 3)?;
-    judge(load, "a host of three lost and back")
+    check_load(load, "one of three hosts failed and returned")
 }
 
-/// The daemons change while tasks move, one by one; what was asked for comes all the same.
-fn nodes_are_upgraded_during_a_rollout_and_a_drain(release: &Release) -> Result<()> {
+/// A rollout and a drain complete although the daemons switch versions while tasks move.
+fn upgrade_during_rollout_and_drain(release: &Release) -> Result<()> {
     let released = release.binary.as_path();
     let (mut hosts, still) = pages(released)?;
     let load = Load::start(hosts.hosts.iter().map(|host| &host.node), &["still", "page"]);
     hosts.hosts[0].ok("service update --detach --env-add COLOUR=blue page")?;
+
     for host in 0..3 {
         hosts.hosts[host].restart(Path::new(PROGRAM))?;
-        keep_the_way_back(&hosts.hosts[host])?;
+        hold_format(&hosts.hosts[host])?;
     }
+
     until("the rollout is completed", || {
         for host in &hosts.hosts {
             let service = host.get("/services/page")?;
@@ -242,10 +254,12 @@ fn nodes_are_upgraded_during_a_rollout_and_a_drain(release: &Release) -> Result<
         Ok(())
     })?;
     ensure!(hosts.settle("still", 3)? == still, "a container was restarted");
+
     hosts.hosts[0].ok("node update --availability drain node2")?;
     for host in [1, 0, 2] {
         hosts.hosts[host].restart(released)?;
     }
+
     let drained = hosts.hosts[1].id()?;
     until("node2 runs nothing", || {
         for service in ["still", "page"] {
@@ -254,33 +268,37 @@ fn nodes_are_upgraded_during_a_rollout_and_a_drain(release: &Release) -> Result<
         }
         Ok(())
     })?;
+
     hosts.hosts[2].ok("node update --availability active node2")?;
     hosts.agree()?;
     hosts.settle("still", 3)?;
-    judge(load, "a rollout, a drain")
+    check_load(load, "a rollout, a drain")
 }
 
-/// Each side upgrades and takes commands; joined again, they have one truth.
-fn nodes_are_upgraded_on_both_sides_of_a_split(release: &Release) -> Result<()> {
+/// Each side of a partition upgrades and accepts commands. The sides converge after the partition heals.
+fn upgrade_during_partition(release: &Release) -> Result<()> {
     let released = release.binary.as_path();
     let (mut hosts, _) = pages(released)?;
-    hosts.cable(2, "down")?;
-    until("both sides know", || {
+    hosts.set_link(2, "down")?;
+    until("both sides detect the partition", || {
         for (host, down) in [(0, 1), (2, 2)] {
-            let said = hosts.hosts[host].get("/nodes")?.to_string();
-            ensure!(said.matches("\"down\"").count() == down, "{said}");
+            let printed = hosts.hosts[host].get("/nodes")?.to_string();
+            ensure!(printed.matches("\"down\"").count() == down, "{printed}");
         }
         Ok(())
     })?;
+
     for host in [0, 2] {
         hosts.hosts[host].restart(Path::new(PROGRAM))?;
-        hosts.hosts[host].by(Path::new(PROGRAM), &format!("secret create side{host} -"), "s3cret")?;
+        hosts.hosts[host].run_with(Path::new(PROGRAM), &format!("secret create side{host} -"), "s3cret")?;
     }
+
     hosts.hosts[1].ok("service scale --detach page=4")?;
-    hosts.cable(2, "up")?;
+    hosts.set_link(2, "up")?;
     hosts.agree()?;
     hosts.settle("still", 3)?;
     hosts.settle("page", 4)?;
+
     for host in &hosts.hosts {
         let secrets = host.ok("secret ls")?;
         ensure!(secrets.contains("side0") && secrets.contains("side2"), "{}: {secrets}", host.node.name);
@@ -288,85 +306,95 @@ fn nodes_are_upgraded_on_both_sides_of_a_split(release: &Release) -> Result<()> 
     Ok(())
 }
 
-/// The file that was installed is no program: the old one goes on, as if nothing had been.
-fn after_a_binary_that_does_not_start_the_old_one_goes_on(release: &Release) -> Result<()> {
+/// The new binary is not a valid executable. The old binary starts again without restarting any container.
+fn old_binary_resumes_after_failed_upgrade(release: &Release) -> Result<()> {
     let released = release.binary.as_path();
     let (mut hosts, still) = pages(released)?;
     let broken = hosts.path("broken");
     fs::write(&broken, "no program")?;
     fs::set_permissions(&broken, fs::Permissions::from_mode(0o755))?;
-    let refused = format!("{:#}", hosts.hosts[1].restart(&broken).expect_err("it is no program"));
+    let refused = format!("{:#}", hosts.hosts[1].restart(&broken).expect_err("the file is not an executable"));
     ensure!(refused.contains("Exec format error"), "{refused}");
+
     hosts.hosts[1].program = released.to_owned();
     hosts.hosts[1].up(&[])?;
     ensure!(hosts.settle("still", 3)? == still, "a container was restarted");
     Ok(())
 }
 
-/// Nobody kept the way back: once all nodes are upgraded, the release before refuses what they wrote, and today's goes
-/// on with it.
-fn a_release_that_is_too_old_for_the_data_changes_nothing(release: &Release) -> Result<()> {
+/// Without `upgrade --hold`, the format is raised once all nodes are upgraded. The old release then rejects the data
+/// without changing it, and the current binary can still use it.
+fn old_release_rejects_newer_data(release: &Release) -> Result<()> {
     let released = release.binary.as_path();
     let (mut hosts, still) = pages(released)?;
-    hosts.hosts.iter_mut().try_for_each(|host| host.restart(Path::new(PROGRAM)))?;
-    until("the format has risen", || {
+    for host in &mut hosts.hosts {
+        host.restart(Path::new(PROGRAM))?;
+    }
+
+    until("the format is raised", || {
         for host in &hosts.hosts {
             let upgrade = host.get("/shoal/status")?["upgrade"].clone();
             ensure!(upgrade["in_force"] == upgrade["newest"] && upgrade["in_force"] != release.format, "{upgrade}");
         }
         Ok(())
     })?;
+
     let log = hosts.hosts[2].node.directory.join("data/state/log");
     let host = &mut hosts.hosts[2];
     host.end()?;
     let before = fs::read(&log)?;
     released.clone_into(&mut host.program);
     host.launch(&[])?;
-    ensure!(!host.ended()?, "{}", host.said());
+    ensure!(!host.ended()?, "{}", host.log());
+
     let expected = if release.format == 1 { "only a newer shoal knows" } else { "needs a shoal that reads format" };
-    ensure!(host.said().contains(expected), "release {}: {}", release.commit, host.said());
+    ensure!(host.log().contains(expected), "release {}: {}", release.commit, host.log());
     ensure!(fs::read(&log)? == before, "the log has changed");
+
     host.program = PathBuf::from(PROGRAM);
     host.up(&[])?;
     ensure!(hosts.settle("still", 3)? == still, "a container was restarted");
     Ok(())
 }
 
-/// Something fills the disk of a node between its releases: it serves on with either.
-fn a_node_whose_disk_is_full_is_upgraded_and_goes_back(release: &Release) -> Result<()> {
+/// A node with a full disk keeps serving with either version.
+fn upgrade_and_downgrade_with_full_disk(release: &Release) -> Result<()> {
     let released = release.binary.as_path();
-    let mut hosts = Hosts::make(released)?;
+    let mut hosts = Hosts::create(released)?;
     hosts.hosts[1].disk(256)?;
-    hosts.found()?;
+    hosts.create_cluster()?;
     let still = create_pages(&hosts)?;
     let filler = hosts.hosts[1].node.directory.join("data/filler");
     let mut file = fs::File::create(&filler)?;
     while file.write_all(&[0; 4096]).is_ok() {}
+
     for program in [Path::new(PROGRAM), released] {
         hosts.hosts[1].restart(program)?;
-        hosts.hosts[1].by(program, "service scale --detach page=4", "")?;
+        hosts.hosts[1].run_with(program, "service scale --detach page=4", "")?;
         hosts.hosts[0].ok("service scale --detach page=3")?;
         hosts.ready()?;
         ensure!(hosts.settle("still", 3)? == still, "a container was restarted");
     }
+
     fs::remove_file(filler)?;
     hosts.hosts[1].restart(Path::new(PROGRAM))?;
     ensure!(hosts.settle("still", 3)? == still, "a container was restarted");
     Ok(())
 }
 
-/// Earlier releases let workers run commands everywhere, and ask for that.
-fn a_worker_of_the_release_is_told_why_it_gets_nothing(release: &Release) -> Result<()> {
+/// Workers of early releases try to run commands in the tasks of other nodes, and must get a clear error.
+fn released_worker_gets_clear_error(release: &Release) -> Result<()> {
     let released = release.binary.as_path();
-    let mut hosts = Hosts::make(released)?;
-    hosts.found_with(["manager", "worker"])?;
+    let mut hosts = Hosts::create(released)?;
+    hosts.create_cluster_with(["manager", "worker"])?;
     hosts.hosts[0].restart(Path::new(PROGRAM))?;
     let archive = tools::archive(&hosts.path("image"), "tools:1", &serde_json::json!({}))?;
     hosts.hosts[0].ok(&format!("image load {}", archive.display()))?;
     hosts.hosts[0].ok("service create --name web --constraint node.hostname==node1 tools:1 sleep 1000")?;
+
     hosts.settle("web", 1)?;
-    let said = text(&hosts.hosts[2].node.command("exec web.1 id -u")?);
-    ensure!(said.contains("only managers reach the tasks of other nodes: run this on node1"), "{said}");
+    let printed = text(&hosts.hosts[2].node.command("exec web.1 id -u")?);
+    ensure!(printed.contains("only managers reach the tasks of other nodes: run this on node1"), "{printed}");
     ensure!(hosts.hosts[1].ok("exec web.1 id -u")? == "0\n");
     Ok(())
 }

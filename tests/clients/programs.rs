@@ -1,4 +1,4 @@
-//! Tools that can be had by package, run as they are. `install` beside this file gets them.
+//! Runs unmodified third-party tools that are available as packages. `scripts/install-test-tools` installs them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 use crate::hosts::{Host, Hosts};
 use crate::support::{PROGRAM, inside, skip, text, until};
 
-/// Where the programs of these tests are, from where cargo runs them.
+/// The directory of the test scripts, relative to the directory in which cargo runs the tests.
 const HERE: &str = "../tests/clients";
 const FETCH: &str = "curl --fail --silent --show-error --noproxy '*' --max-time 5";
 
-/// Returns a file of the tools, which lie beside the builds.
+/// Returns the path of an installed tool. The tools are in the build directory.
 fn tool(path: &str) -> PathBuf {
     Path::new(PROGRAM).with_file_name("../tools").join(path)
 }
@@ -23,13 +23,13 @@ fn url(host: &Host) -> String {
     format!("unix://{}", host.node.socket().display())
 }
 
-/// Runs a test if the tools are there.
+/// Runs a test if the tools are installed.
 fn with_tools(test: impl FnOnce() -> Result<()>) -> Result<()> {
     if tool("installed").exists() { test() } else { skip("scripts/install-test-tools gets the tools") }
 }
 
-fn run(shoal: &Hosts, command: &mut Command) -> Result<String> {
-    let output = command.env("DOCKER_HOST", url(&shoal.hosts[0])).stdin(Stdio::null()).output()?;
+fn run(cluster: &Hosts, command: &mut Command) -> Result<String> {
+    let output = command.env("DOCKER_HOST", url(&cluster.hosts[0])).stdin(Stdio::null()).output()?;
     ensure!(output.status.success(), "{}", text(&output));
     Ok(text(&output))
 }
@@ -52,24 +52,27 @@ impl Drop for Running {
     }
 }
 
-pub(crate) fn python_libraries(shoal: &mut Hosts) -> Result<()> {
-    with_tools(|| run(shoal, Command::new(tool("python/bin/python")).arg(format!("{HERE}/libraries.py"))).map(drop))
+pub(crate) fn python_libraries(cluster: &mut Hosts) -> Result<()> {
+    with_tools(|| run(cluster, Command::new(tool("python/bin/python")).arg(format!("{HERE}/libraries.py"))).map(drop))
 }
 
-pub(crate) fn dockerode(shoal: &mut Hosts) -> Result<()> {
+pub(crate) fn dockerode(cluster: &mut Hosts) -> Result<()> {
     let mut node = Command::new("node");
-    with_tools(|| run(shoal, node.arg(format!("{HERE}/dockerode.js")).env("NODE_PATH", tool("node_modules"))).map(drop))
+    with_tools(|| {
+        run(cluster, node.arg(format!("{HERE}/dockerode.js")).env("NODE_PATH", tool("node_modules"))).map(drop)
+    })
 }
 
-/// Two more machines are made a swarm, filled, emptied and parted; each play a second time changes nothing.
-pub(crate) fn ansible(shoal: &mut Hosts) -> Result<()> {
+/// Creates, fills, empties and dissolves a swarm on two more hosts. Repeating a play must change nothing.
+pub(crate) fn ansible(cluster: &mut Hosts) -> Result<()> {
     with_tools(|| {
         for number in [3, 4] {
-            shoal.add(Path::new(PROGRAM))?;
-            shoal.hosts[number].up(&["--engine"])?;
+            cluster.add(Path::new(PROGRAM))?;
+            cluster.hosts[number].up(&["--engine"])?;
         }
-        let (manager, worker) = (&shoal.hosts[3], &shoal.hosts[4]);
-        manager.ok(&format!("image load {}", shoal.path("image/web-1/image.tar").display()))?;
+        let manager = &cluster.hosts[3];
+        let worker = &cluster.hosts[4];
+        manager.ok(&format!("image load {}", cluster.path("image/web-1/image.tar").display()))?;
         let variables = json!({ "manager": url(manager), "worker": url(worker), "address": manager.node.address });
         for (play, changes) in [("make", 9), ("empty", 6), ("part", 2)] {
             for changed in [changes, 0] {
@@ -81,34 +84,39 @@ pub(crate) fn ansible(shoal: &mut Hosts) -> Result<()> {
                     "-e",
                     &variables.to_string(),
                 ]);
-                let said = run(shoal, playbook.env("ANSIBLE_HOME", shoal.path("ansible")).env("LC_ALL", "C.UTF-8"))?;
-                ensure!(said.contains(&format!(" changed={changed} ")), "{said}");
+                let printed =
+                    run(cluster, playbook.env("ANSIBLE_HOME", cluster.path("ansible")).env("LC_ALL", "C.UTF-8"))?;
+                ensure!(printed.contains(&format!(" changed={changed} ")), "{printed}");
             }
         }
-        shoal.hosts.drain(3..).for_each(|mut host| host.remove());
+        for mut host in cluster.hosts.drain(3..) {
+            host.remove();
+        }
         Ok(())
     })
 }
 
-pub(crate) fn prometheus(shoal: &mut Hosts) -> Result<()> {
-    let host = &shoal.hosts[0];
+pub(crate) fn prometheus(cluster: &mut Hosts) -> Result<()> {
+    let host = &cluster.hosts[0];
     let job = |name: &str, kind: &str, mut config: Value| {
-        (config["host"], config["refresh_interval"]) = (url(host).into(), "1s".into());
+        config["host"] = url(host).into();
+        config["refresh_interval"] = "1s".into();
         json!({ "job_name": name, "scrape_interval": "1s", kind: [config] })
     };
+
     let mut jobs = ["tasks", "services", "nodes"]
         .map(|role| job(role, "dockerswarm_sd_configs", json!({ "role": role })))
         .to_vec();
     jobs.push(job("containers", "docker_sd_configs", json!({})));
-    let config = shoal.path("prometheus.yml").display().to_string();
+    let config = cluster.path("prometheus.yml").display().to_string();
     fs::write(&config, json!({ "scrape_configs": jobs }).to_string())?;
     with_tools(|| {
         let _prometheus =
             Running::on(host, "usr/bin/prometheus", &format!("--config.file={config} --storage.tsdb.path={config}.d"))?;
         until("all targets are found and scraped", || {
             let found: Value = serde_json::from_str(&host.shell(&format!("{FETCH} 127.0.0.1:9090/api/v1/targets"))?)?;
-            let targets = found["data"]["activeTargets"].as_array().context("a list")?;
-            // Nothing listens at port 80 of a node.
+            let targets = found["data"]["activeTargets"].as_array().context("expected a list")?;
+            // Nothing listens on port 80 of a node.
             for (job, health, count) in
                 [("tasks", "up", 3), ("services", "up", 1), ("containers", "up", 1), ("nodes", "down", 3)]
             {
@@ -120,16 +128,19 @@ pub(crate) fn prometheus(shoal: &mut Hosts) -> Result<()> {
     })
 }
 
-pub(crate) fn traefik(shoal: &mut Hosts) -> Result<()> {
+pub(crate) fn traefik(cluster: &mut Hosts) -> Result<()> {
     if !tool("traefik/bin/traefik").exists() {
-        println!("     (its calls were replayed; scripts/install-test-tools gets Traefik itself where there is micromamba)");
+        println!(
+            "     (its calls were replayed; scripts/install-test-tools gets Traefik itself where there is micromamba)"
+        );
         return Ok(());
     }
-    let host = &shoal.hosts[0];
+
+    let host = &cluster.hosts[0];
     let options = "--entrypoints.web.address=127.0.0.1:8000 --api.insecure --global.checknewversion=false";
     let _traefik =
         Running::on(host, "traefik/bin/traefik", &format!("{options} --providers.swarm.endpoint={}", url(host)))?;
-    until("it routes to all three tasks", || {
+    until("Traefik routes to all three tasks", || {
         let service = host.shell(&format!("{FETCH} 127.0.0.1:8080/api/http/services/web@swarm"))?;
         ensure!(service.matches("\"UP\"").count() == 3, "{service}");
         ensure!(host.shell(&format!("{FETCH} '127.0.0.1:8000/seed?[1-3]'"))?.matches("from the image").count() == 3);

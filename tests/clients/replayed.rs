@@ -1,4 +1,4 @@
-//! Tools that come as images only: the calls that their sources make, and the fields that they read.
+//! Replays the API calls of tools that are only available as images, and checks the fields that those tools read.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -7,7 +7,7 @@ use crate::hosts::{Host, Hosts};
 use crate::support::until;
 use crate::{create, docker, post, prints};
 
-/// Asks for a path, and checks that the answer has these fields, given as JSON pointers.
+/// Requests a path, and checks that the response has these fields, given as JSON pointers.
 fn reads(host: &Host, path: &str, fields: &str) -> Result<Value> {
     let answer = host.get(&path.replace('"', "%22"))?;
     for field in fields.split_whitespace() {
@@ -20,14 +20,15 @@ fn reads(host: &Host, path: &str, fields: &str) -> Result<Value> {
 }
 
 fn text(value: &Value) -> Result<&str> {
-    value.as_str().with_context(|| format!("{value} is no text"))
+    value.as_str().with_context(|| format!("{value} is not a string"))
 }
 
-/// The server's snapshot, and how its agent finds its own address and service by its host name.
-pub(crate) fn portainer(shoal: &mut Hosts) -> Result<()> {
-    let host = &shoal.hosts[0];
+/// Portainer's server takes a snapshot, and its agent finds its own address and service by its hostname.
+pub(crate) fn portainer(cluster: &mut Hosts) -> Result<()> {
+    let host = &cluster.hosts[0];
     let info = reads(host, "/info", "/Name /ServerVersion /NCPU /MemTotal /Swarm/ControlAvailable")?;
     reads(host, &format!("/nodes/{}", text(&info["Swarm"]["NodeID"])?), "/ManagerStatus/Leader")?;
+
     for (path, fields) in [
         ("/nodes", "/2/Description/Resources/NanoCPUs /2/Description/Resources/MemoryBytes"),
         ("/services", "/0/Spec/Labels"),
@@ -39,25 +40,28 @@ pub(crate) fn portainer(shoal: &mut Hosts) -> Result<()> {
     ] {
         reads(host, path, fields)?;
     }
+
     let name = docker(host, &format!("exec {} busybox hostname", docker(host, "ps -q -f name=web")?))?;
     let own = reads(host, &format!("/containers/{name}/json"), "/Config/Labels/com.docker.swarm.service.name")?;
     let endpoint = &own["NetworkSettings"]["Networks"]["front"];
     let listed = format!("/Containers/{}/IPv4Address", text(&own["Id"])?);
     let network = reads(host, &format!("/networks/{}", text(&endpoint["NetworkID"])?), &listed)?;
     ensure!(network["Ingress"] == false && network["Scope"] == "swarm", "{network}");
+
     let peers = docker(host, &format!("exec {name} busybox nslookup -type=a tasks.web"))?;
     ensure!(peers.contains(text(&endpoint["IPAddress"])?), "{peers}");
     Ok(())
 }
 
-/// Finds its services by a label, and runs one again by writing its version into `ForceUpdate`.
-pub(crate) fn swarm_cronjob(shoal: &mut Hosts) -> Result<()> {
-    let host = &shoal.hosts[0];
+/// swarm-cronjob finds services by a label, and reruns a service by writing its version into `ForceUpdate`.
+pub(crate) fn swarm_cronjob(cluster: &mut Hosts) -> Result<()> {
+    let host = &cluster.hosts[0];
     create(
         host,
         "--name cron --replicas 0 --restart-condition none -l swarm.cronjob.enable=true web:1 sh -c 'echo ran'",
     )?;
     reads(host, "/nodes", "/0/Status/State")?;
+
     for runs in 1..=3 {
         let path = r#"/services?filters={"label":{"swarm.cronjob.enable":true}}"#;
         let mut service = reads(host, path, if runs > 1 { "/0/PreviousSpec" } else { "/0/UpdatedAt" })?[0].take();
@@ -65,44 +69,51 @@ pub(crate) fn swarm_cronjob(shoal: &mut Hosts) -> Result<()> {
         service["Spec"]["Mode"]["Replicated"]["Replicas"] = 1.into();
         service["Spec"]["TaskTemplate"]["ForceUpdate"] = version.clone();
         post(host, &format!("/services/cron/update?registryAuthFrom=spec&version={version}"), &service["Spec"])?;
-        until("it has run once more", || {
+        until("the service has run again", || {
             let tasks = reads(host, r#"/tasks?filters={"service":{"cron":true}}"#, "/0/DesiredState /0/NodeID")?;
             let ended = tasks.as_array().into_iter().flatten().filter(|task| task["Status"]["State"] == "complete");
             ensure!(ended.count() == runs, "{}", host.ok("service ps cron")?);
             Ok(())
         })?;
     }
-    docker(host, "service rm cron").map(drop)
+
+    docker(host, "service rm cron")?;
+    Ok(())
 }
 
-/// Looks up the image of each service, by the name with its digest.
-pub(crate) fn diun(shoal: &mut Hosts) -> Result<()> {
-    let services = reads(&shoal.hosts[0], "/services", "/0/Spec/Labels")?;
+/// Diun looks up the image of each service by name and digest.
+pub(crate) fn diun(cluster: &mut Hosts) -> Result<()> {
+    let services = reads(&cluster.hosts[0], "/services", "/0/Spec/Labels")?;
     let image = text(&services[0]["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"])?;
-    reads(&shoal.hosts[0], &format!("/images/{image}/json"), "/RepoDigests/0").map(drop)
+    reads(&cluster.hosts[0], &format!("/images/{image}/json"), "/RepoDigests/0")?;
+    Ok(())
 }
 
-/// Updates each service to its own tag, and tells by `PreviousSpec` whether that changed anything.
-pub(crate) fn shepherd(shoal: &mut Hosts) -> Result<()> {
-    let host = &shoal.hosts[0];
+/// Shepherd updates each service to its current tag, and reads `PreviousSpec` to see whether the image changed.
+pub(crate) fn shepherd(cluster: &mut Hosts) -> Result<()> {
+    let host = &cluster.hosts[0];
     docker(host, "tag web:1 web:2")?;
     create(host, "--name herd --replicas 0 web:1")?;
     let same = "{{eq .PreviousSpec.TaskTemplate.ContainerSpec.Image .Spec.TaskTemplate.ContainerSpec.Image}}";
+
     for (tag, unchanged) in [(1, "true"), (2, "false"), (2, "true")] {
         docker(host, &format!("service update herd -d --with-registry-auth --image=web:{tag}"))?;
         prints(host, &format!("service inspect herd -f '{same}'"), unchanged)?;
     }
     ensure!(!docker(host, "images -aq --filter=reference=web")?.is_empty());
+
     docker(host, "service rm herd")?;
-    docker(host, "rmi web:2").map(drop)
+    docker(host, "rmi web:2")?;
+    Ok(())
 }
 
-/// Finds the tasks of a service on the network of its virtual address.
-pub(crate) fn traefik(shoal: &mut Hosts) -> Result<()> {
-    let host = &shoal.hosts[0];
+/// Traefik finds the tasks of a service on the network of the service's virtual IP.
+pub(crate) fn traefik(cluster: &mut Hosts) -> Result<()> {
+    let host = &cluster.hosts[0];
     let service = reads(host, "/services/web", "/Spec/EndpointSpec/Mode /Endpoint/VirtualIPs/0/Addr")?;
     let network = &service["Endpoint"]["VirtualIPs"][0]["NetworkID"];
     ensure!(reads(host, r#"/networks?filters={"scope":{"swarm":true}}"#, "")?.to_string().contains(text(network)?));
+
     for task in host.node.running("web")? {
         let attached = &task["NetworksAttachments"][0];
         ensure!(attached["Network"]["ID"] == *network, "{task}");

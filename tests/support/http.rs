@@ -1,4 +1,4 @@
-//! HTTP over a Unix socket, by hand, so that bodies can be as wrong as needed.
+//! A minimal HTTP client for Unix sockets, written by hand so that tests can send invalid bodies.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-/// Sends one request, and returns the status and the body as JSON, or null if it is none.
+/// Sends one request, and returns the status and the JSON body. A body that is not JSON is returned as null.
 pub(crate) fn call(socket: &Path, method: &str, path: &str, body: &[u8]) -> Result<(u16, Value)> {
     let mut stream = UnixStream::connect(socket)?;
     stream.set_read_timeout(Some(Duration::from_secs(60)))?;
@@ -17,13 +17,14 @@ pub(crate) fn call(socket: &Path, method: &str, path: &str, body: &[u8]) -> Resu
         body.len()
     );
     stream.write_all(head.as_bytes())?;
-    // A refused body need not be read to its end.
+
+    // The server may reject the request before it has read the whole body.
     let _ = stream.write_all(body);
     let mut answer = Vec::new();
     let read = stream.read_to_end(&mut answer);
     let answer = String::from_utf8_lossy(&answer);
     let status = answer.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let status = status.with_context(|| format!("no answer to {method} {path}: {read:?}"))?;
+    let status = status.with_context(|| format!("no response to {method} {path}: {read:?}"))?;
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((&answer, ""));
     let body =
         if head.to_ascii_lowercase().contains("transfer-encoding: chunked") { dechunk(body) } else { body.to_owned() };

@@ -1,4 +1,4 @@
-//! Clients on every host that ask for a page all the while: the name first, then one of the tasks behind it.
+//! Generates load from every host. Each request resolves a service name and fetches a page from one of its tasks.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -11,30 +11,30 @@ use anyhow::{Context, Result, ensure};
 
 use crate::support::{Node, dns, inside};
 
-/// For how long a client asks again before it gives up.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long a client retries a request before it gives up.
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two requests of a client.
 const PAUSE: Duration = Duration::from_millis(10);
-/// How many requests each client makes, however soon its test ends.
+/// The minimum number of requests per client, even in a short test.
 const REQUESTS_MIN: usize = 50;
-/// How long it waits for one answer before it asks another task.
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+/// The timeout for one attempt, after which the client tries another task.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What became of the requests.
+/// The results of the requests.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct LoadResults {
     pub(crate) requests: usize,
-    /// Those that somebody else answered, or the same a little later.
+    /// The errors of the attempts that were retried.
     pub(crate) again: Vec<String>,
     pub(crate) failed: Vec<String>,
-    /// The longest time that a client waited for its answer.
+    /// The longest time that a client waited for a response.
     pub(crate) gap: Duration,
 }
 
-/// The clients.
+/// A group of running clients.
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
-    clients: Vec<JoinHandle<Tally>>,
+    clients: Vec<JoinHandle<LoadResults>>,
 }
 
 impl Load {
@@ -42,65 +42,71 @@ impl Load {
     pub(crate) fn start<'a>(nodes: impl Iterator<Item = &'a Node>, names: &[&str]) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let client = |node: &Node, name: &str| {
-            let (node, name, stop) = (node.clone(), format!("{name}.shoal.internal"), Arc::clone(&stop));
+            let node = node.clone();
+            let name = format!("{name}.shoal.internal");
+            let stop = Arc::clone(&stop);
             thread::spawn(move || {
-                let mut tally = Tally::default();
-                while tally.requests < REQUESTS_MIN || !stop.load(Ordering::Relaxed) {
-                    tally.ask(&node, &name);
+                let mut results = LoadResults::default();
+                while results.requests < REQUESTS_MIN || !stop.load(Ordering::Relaxed) {
+                    results.ask(&node, &name);
                     thread::sleep(PAUSE);
                 }
-                tally
+                results
             })
         };
+
         let clients = nodes.flat_map(|node| names.iter().map(|name| client(node, name)).collect::<Vec<_>>()).collect();
         Self { stop, clients }
     }
 
-    /// Ends them, and returns what became of all requests together.
-    pub(crate) fn end(self) -> Result<Tally> {
+    /// Stops the clients and returns their combined results.
+    pub(crate) fn end(self) -> Result<LoadResults> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut all = Tally::default();
+        let mut all = LoadResults::default();
         for client in self.clients {
-            let tally = client.join().map_err(|_| anyhow::anyhow!("a client panicked"))?;
-            all.requests += tally.requests;
-            all.again.extend(tally.again);
-            all.failed.extend(tally.failed);
-            all.gap = all.gap.max(tally.gap);
+            let results = client.join().map_err(|_| anyhow::anyhow!("a client panicked"))?;
+            all.requests += results.requests;
+            all.again.extend(results.again);
+            all.failed.extend(results.failed);
+            all.gap = all.gap.max(results.gap);
         }
+
         Ok(all)
     }
 }
 
-impl Tally {
+impl LoadResults {
     fn ask(&mut self, node: &Node, name: &str) {
-        let begun = Instant::now();
+        let started = Instant::now();
         while let Err(error) = page(node, name, self.requests + self.again.len()) {
-            let told = format!("{name} from {}: {error:#}", node.name);
-            if begun.elapsed() > PATIENCE {
-                self.failed.push(told);
+            let reported = format!("{name} from {}: {error:#}", node.name);
+            if started.elapsed() > TIMEOUT {
+                self.failed.push(reported);
                 break;
             }
-            self.again.push(told);
+            self.again.push(reported);
             thread::sleep(Duration::from_millis(20));
         }
+
         self.requests += 1;
-        self.gap = self.gap.max(begun.elapsed());
+        self.gap = self.gap.max(started.elapsed());
     }
 }
 
-/// Asks one of the tasks behind a name for its page, once.
+/// Resolves a name and requests the page from one of its tasks, without retrying.
 fn page(node: &Node, name: &str, number: usize) -> Result<()> {
-    let answer = dns::ask(node, name).context("no answer to its name")?;
+    let answer = dns::ask(node, name).context("the DNS query failed")?;
     ensure!(!answer.addresses.is_empty(), "no address: code {}", answer.code);
     let address = answer.addresses[number % answer.addresses.len()];
     let page = inside(&node.namespace, move || -> std::io::Result<String> {
-        let mut stream = TcpStream::connect_timeout(&SocketAddr::from((address, 80)), ANSWER_MAX)?;
-        stream.set_read_timeout(Some(ANSWER_MAX))?;
+        let mut stream = TcpStream::connect_timeout(&SocketAddr::from((address, 80)), RESPONSE_TIMEOUT)?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
         let mut page = String::new();
         stream.read_to_string(&mut page)?;
         Ok(page)
     })?;
+
     let page = page.with_context(|| address.to_string())?;
     ensure!(page.split(' ').nth(1) == Some("200"), "{address}: {page:?}");
     Ok(())

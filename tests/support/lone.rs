@@ -1,4 +1,4 @@
-//! One node that is a whole shoal, in a network of its own, with a tiny image; all that it runs can be counted.
+//! Runs a single-node cluster in its own network namespace, and counts the resources of its containers.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,19 +12,19 @@ use serde_json::Value;
 
 use super::{PROGRAM, http, inside, signal, text, traces, until};
 
-/// The node. Dropped, it is killed with all that it runs.
+/// A single node. Dropping it kills the daemon and all its tasks.
 pub(crate) struct Lone {
     directory: tempfile::TempDir,
     pub(crate) namespace: String,
     id: String,
     daemon: Option<Child>,
-    /// The words that run the program, for the next start.
+    /// The command that runs the program at the next start.
     pub(crate) program: Vec<String>,
-    /// What `up` is told besides, at the next start.
+    /// Extra arguments for `up` at the next start.
     pub(crate) arguments: Vec<String>,
 }
 
-/// What is there of a node's containers, by whom one can ask.
+/// The numbers of container resources that exist for a node.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(crate) bundles: usize,
@@ -43,41 +43,44 @@ impl Lone {
         let mut lone = Self { directory, namespace, id: String::new(), daemon: None, program, arguments: Vec::new() };
         run("ip", &["-n", &lone.namespace, "link", "set", "lo", "up"])?;
         lone.up()?;
-        lone.id = lone.api("GET", "/shoal/status")?["node"]["id"].as_str().context("an id")?.to_owned();
+
+        lone.id = lone.api("GET", "/shoal/status")?["node"]["id"].as_str().context("expected an ID")?.to_owned();
         let archive = lone.path("tiny.tar");
-        run("../tests/bench/tiny-image", &[archive.to_str().context("a plain path")?, "tiny:1"])?;
+        run("../tests/bench/tiny-image", &[archive.to_str().context("the path is not UTF-8")?, "tiny:1"])?;
         lone.ok(&format!("image load {}", archive.display()))?;
         Ok(lone)
     }
 
-    /// A path in its directory.
+    /// Returns a path in the node's temporary directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
-    /// Starts the daemon, and waits until it answers.
+    /// Starts the daemon, and waits until its API responds.
     pub(crate) fn up(&mut self) -> Result<()> {
         self.launch()?;
-        until("the node answers", || self.api("GET", "/shoal/status").map(drop)).with_context(|| self.said())
+        until("the node answers", || self.api("GET", "/shoal/status").map(drop)).with_context(|| self.log())
     }
 
     /// Starts the daemon.
     pub(crate) fn launch(&mut self) -> Result<()> {
         let log = fs::File::options().create(true).append(true).open(self.path("log"))?;
-        let (program, words) = self.program.split_first().context("a program")?;
+        let (program, words) = self.program.split_first().context("expected a program")?;
         let mut command = Command::new(program);
         command.args(words).env("DOCKER_CONFIG", self.path("docker"));
         command.arg("--socket").arg(self.path("sock")).args(["up", "--name", "lone", "--upstream", "127.0.0.1:9"]);
         command.args(["--listen", "127.0.0.1:7946", "--dns-listen", "127.0.0.1:0"]);
         command.arg("--data-dir").arg(self.path("data")).args(&self.arguments);
+
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.daemon = Some(self.spawn(command)?);
         Ok(())
     }
 
-    /// Moves its data to a disk of so many megabytes, while it is down.
+    /// Moves the data directory to a tmpfs of this size. The daemon must be stopped.
     pub(crate) fn move_to_disk(&self, megabytes: usize) -> Result<()> {
-        let (data, old) = (self.path("data"), self.path("old"));
+        let data = self.path("data");
+        let old = self.path("old");
         fs::rename(&data, &old)?;
         fs::create_dir(&data)?;
         let size = format!("size={megabytes}m");
@@ -85,102 +88,105 @@ impl Lone {
         run("cp", &["-a", &format!("{}/.", old.display()), &data.display().to_string()])
     }
 
-    /// Kills the daemon, and it alone.
+    /// Kills the daemon and leaves its tasks running.
     pub(crate) fn kill(&mut self) -> Result<()> {
-        let mut daemon = self.daemon.take().context("it runs")?;
+        let mut daemon = self.daemon.take().context("the daemon is not running")?;
         daemon.kill()?;
         daemon.wait()?;
         Ok(())
     }
 
-    /// Ends the daemon as `systemctl restart` does.
-    pub(crate) fn make_way(&mut self) -> Result<()> {
-        signal(i32::try_from(self.daemon.as_ref().context("it runs")?.id())?, Signal::SIGUSR2)?;
+    /// Stops the daemon as `systemctl restart` does, leaving its tasks running.
+    pub(crate) fn stop_for_restart(&mut self) -> Result<()> {
+        signal(i32::try_from(self.daemon.as_ref().context("the daemon is not running")?.id())?, Signal::SIGUSR2)?;
         self.ended()
     }
 
-    /// Tells the daemon to stop, and waits until it has.
+    /// Sends SIGTERM to the daemon, and waits until it exits.
     pub(crate) fn stop(&mut self) -> Result<()> {
-        let mut daemon = self.daemon.take().context("it runs")?;
+        let mut daemon = self.daemon.take().context("the daemon is not running")?;
         signal(i32::try_from(daemon.id())?, Signal::SIGTERM)?;
         let status = daemon.wait()?;
-        ensure!(status.success(), "{status}: {}", self.said());
+        ensure!(status.success(), "{status}: {}", self.log());
         Ok(())
     }
 
-    /// Waits until the daemon has ended by itself, as it should.
+    /// Waits until the daemon exits, and checks that it exited successfully.
     pub(crate) fn ended(&mut self) -> Result<()> {
-        let status = self.daemon.take().context("it runs")?.wait()?;
-        ensure!(status.success(), "{status}: {}", self.said());
+        let status = self.daemon.take().context("the daemon is not running")?.wait()?;
+        ensure!(status.success(), "{status}: {}", self.log());
         Ok(())
     }
 
-    /// Runs a command against it, and returns what it printed.
+    /// Runs a command that must succeed, and returns its output.
     pub(crate) fn ok(&self, line: &str) -> Result<String> {
-        let (succeeded, said) = self.run(line, "")?;
-        ensure!(succeeded, "shoal {line}: {said}");
-        Ok(said)
+        let (succeeded, printed) = self.run(line, "")?;
+        ensure!(succeeded, "shoal {line}: {printed}");
+        Ok(printed)
     }
 
-    /// Runs a command against it that must fail, and returns what it said.
+    /// Runs a command that must fail, and returns its output.
     pub(crate) fn fails(&self, line: &str) -> Result<String> {
-        let (succeeded, said) = self.run(line, "")?;
-        ensure!(!succeeded, "shoal {line} succeeded: {said}");
-        Ok(said)
+        let (succeeded, printed) = self.run(line, "")?;
+        ensure!(!succeeded, "shoal {line} succeeded: {printed}");
+        Ok(printed)
     }
 
-    /// Runs a command against it with this input; returns whether it succeeded and what it said.
+    /// Runs a command with this input. Returns whether it succeeded, and its output.
     pub(crate) fn run(&self, line: &str, input: &str) -> Result<(bool, String)> {
-        let fed = self.path("input");
-        fs::write(&fed, input)?;
+        let input_path = self.path("input");
+        fs::write(&input_path, input)?;
         let mut command = Command::new(PROGRAM);
-        command.env("DOCKER_CONFIG", self.path("docker")).stdin(fs::File::open(fed)?);
+        command.env("DOCKER_CONFIG", self.path("docker")).stdin(fs::File::open(input_path)?);
         let output = command.arg("--socket").arg(self.path("sock")).args(line.split_whitespace()).output()?;
         Ok((output.status.success(), text(&output)))
     }
 
-    /// Runs Docker's client against it, with the logins that the node has too.
+    /// Runs the Docker CLI against the node, with the same credentials file as the node.
     pub(crate) fn docker(&self, line: &str) -> Result<String> {
         let mut command = Command::new("docker");
         command
             .env("DOCKER_CONFIG", self.path("docker"))
             .arg("-H")
             .arg(format!("unix://{}", self.path("sock").display()));
-        // It asks for a name and a password where it can.
+
+        // Close standard input, or the CLI may prompt for a user name and password.
         let output = command.args(line.split_whitespace()).stdin(Stdio::null()).output()?;
         ensure!(output.status.success(), "docker {line}: {}", text(&output));
+
         Ok(text(&output))
     }
 
-    /// Does something in its network.
+    /// Runs `work` in the node's network namespace.
     pub(crate) fn inside<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
         inside(&self.namespace, work)
     }
 
-    /// Starts something in its network.
+    /// Starts a process in the node's network namespace.
     pub(crate) fn spawn(&self, mut command: Command) -> Result<Child> {
         Ok(self.inside(move || command.spawn())??)
     }
 
-    /// Asks its API.
+    /// Sends a request to the node's API.
     pub(crate) fn api(&self, method: &str, path: &str) -> Result<Value> {
         let (status, answer) = http::call(&self.path("sock"), method, path, b"")?;
         ensure!(status < 300, "{method} {path}: {status} {answer}");
         Ok(answer)
     }
 
-    /// Returns the ids of the tasks that it says run.
+    /// Returns the IDs of the tasks that the node reports as running.
     pub(crate) fn running(&self) -> Result<BTreeSet<String>> {
         let tasks = self.api("GET", "/tasks")?;
         let runs = |task: &&Value| task["Status"]["State"] == "running";
-        let tasks = tasks.as_array().context("a list of tasks")?.iter().filter(runs);
+        let tasks = tasks.as_array().context("expected a list of tasks")?.iter().filter(runs);
         Ok(tasks.filter_map(|task| task["ID"].as_str().map(str::to_owned)).collect())
     }
 
-    /// Waits until exactly so many tasks run, and nothing is there of any other but what their slots' history keeps.
+    /// Waits until exactly this many tasks run, and only bundles for the task history remain of other tasks.
     pub(crate) fn settle(&self, replicas: usize) -> Result<BTreeSet<String>> {
         until(&format!("{replicas} tasks, each once"), || {
-            let (running, counts) = (self.running()?, self.counts()?);
+            let running = self.running()?;
+            let counts = self.counts()?;
             let wanted = Counts { bundles: counts.bundles, shims: replicas, groups: replicas, links: replicas };
             ensure!(running.len() == replicas && counts == wanted, "{} run, {counts:?}", running.len());
             let bundles: BTreeSet<String> = names(&self.bundles()).collect();
@@ -188,7 +194,7 @@ impl Lone {
             ensure!(replicas > 0 || bundles.is_empty(), "bundles {bundles:?}");
             Ok(running)
         })
-        .with_context(|| self.said())
+        .with_context(|| self.log())
     }
 
     /// The directory that holds one bundle for each container.
@@ -196,7 +202,7 @@ impl Lone {
         self.path("data/containers/containers")
     }
 
-    /// Counts what is there of its containers.
+    /// Counts the resources of the node's containers.
     pub(crate) fn counts(&self) -> Result<Counts> {
         let links = {
             let output =
@@ -208,14 +214,14 @@ impl Lone {
         Ok(Counts { bundles, shims: self.shims().len(), groups: groups.len(), links })
     }
 
-    /// Returns its own group in each hierarchy, in which those of its tasks are.
+    /// Returns the node's cgroup in each hierarchy. These contain the cgroups of its tasks.
     pub(crate) fn groups(&self) -> Vec<PathBuf> {
         let mut groups = traces::cgroups();
         groups.retain(|group| group.file_name().is_some_and(|name| *name == *self.id));
         groups
     }
 
-    /// Removes its groups and those of its tasks, whose processes are about to be gone.
+    /// Removes the cgroups of the node and its tasks, retrying until their processes have exited.
     pub(crate) fn remove_groups(&self) -> Result<()> {
         until("the groups can be removed", || {
             for group in self.groups() {
@@ -228,7 +234,7 @@ impl Lone {
         })
     }
 
-    /// Returns the processes of its shims.
+    /// Returns the PIDs of the node's shims.
     pub(crate) fn shims(&self) -> Vec<i32> {
         let bundles = self.bundles().display().to_string();
         let is_shim = |pid: &i32| {
@@ -239,8 +245,8 @@ impl Lone {
         traces::pids().into_iter().filter(is_shim).collect()
     }
 
-    /// Returns what it said so far.
-    pub(crate) fn said(&self) -> String {
+    /// Returns the daemon's log.
+    pub(crate) fn log(&self) -> String {
         fs::read_to_string(self.path("log")).unwrap_or_default()
     }
 }
@@ -251,11 +257,14 @@ impl Drop for Lone {
             let _ = daemon.kill();
             let _ = daemon.wait();
         }
+
         for shim in self.shims() {
             let _ = signal(shim, Signal::SIGKILL);
         }
+
         let _ = self.remove_groups();
-        // Of most it is no disk of its own.
+
+        // In most tests, the data directory is not a mount point.
         let _ = umount2(&self.path("data"), MntFlags::MNT_DETACH);
         let _ = run("ip", &["netns", "del", &self.namespace]);
     }

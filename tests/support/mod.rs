@@ -1,4 +1,4 @@
-//! The lab of the namespace tests: a kept demo, its nodes, and the ways to talk to them.
+//! Shared helpers for the tests that use real nodes, including the lab that `shoal demo --keep` creates.
 
 pub(crate) mod dns;
 pub(crate) mod harness;
@@ -19,20 +19,20 @@ use anyhow::{Context, Result, ensure};
 use nix::sched::{CloneFlags, setns};
 use serde_json::Value;
 
-/// How long anything may take: generous, because a busy machine is no failure.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
-/// Where the demo notes its directory.
+/// The timeout for every wait. It is long so that tests do not fail on a busy machine.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
+/// The directory in which the demo records the path of its files.
 pub(crate) const RECORD: &str = "/run/shoal-demo";
 
 /// The program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_shoal");
 
-/// Runs the program to its end.
+/// Runs the program and waits until it exits.
 pub(crate) fn shoal(arguments: &[&str]) -> Result<Output> {
     Ok(Command::new(PROGRAM).args(arguments).stdin(Stdio::null()).output()?)
 }
 
-/// Returns what a process printed, on both streams.
+/// Returns the standard output and standard error of a process.
 pub(crate) fn text(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
@@ -50,13 +50,15 @@ pub(crate) fn has_docker() -> bool {
     Command::new("docker").arg("--version").output().is_ok()
 }
 
-/// Waits until `look` succeeds, and returns what it found.
+/// Retries `look` until it succeeds, and returns its result.
 pub(crate) fn until<T>(what: &str, mut look: impl FnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match look() {
             Ok(found) => return Ok(found),
-            Err(error) if Instant::now() > deadline => return Err(error.context(format!("waited in vain: {what}"))),
+            Err(error) if Instant::now() > deadline => {
+                return Err(error.context(format!("timed out waiting until {what}")));
+            }
             Err(_) => thread::sleep(Duration::from_millis(50)),
         }
     }
@@ -72,9 +74,9 @@ pub(crate) fn inside<T: Send + 'static>(namespace: &str, work: impl FnOnce() -> 
     thread.join().map_err(|_| anyhow::anyhow!("the work inside {namespace} panicked"))?
 }
 
-/// Says why a test cannot run here; with `CI` set that is a failure.
+/// Prints why a test cannot run on this machine. Returns an error if `CI` is set.
 pub(crate) fn skip(why: &str) -> Result<()> {
-    ensure!(std::env::var_os("CI").is_none(), "skipped, which CI must not: {why}");
+    ensure!(std::env::var_os("CI").is_none(), "tests must not be skipped in CI: {why}");
     println!("     (skipped: {why})");
     Ok(())
 }
@@ -93,7 +95,7 @@ pub(crate) struct Node {
     pub(crate) directory: PathBuf,
 }
 
-/// A kept demo; removed when dropped.
+/// A running demo cluster, which is removed when it is dropped.
 pub(crate) struct Lab {
     pub(crate) nodes: Vec<Node>,
     extra: Vec<Child>,
@@ -111,26 +113,27 @@ impl Lab {
             address: format!("198.51.100.{number}"),
             directory: directory.join(format!("node{number}")),
         };
+
         Ok(Self { nodes: (1..=3).map(node).collect(), extra: Vec::new() })
     }
 
-    /// Runs a command against the first node, and returns what it printed if it succeeded.
+    /// Runs a command that must succeed against the first node, and returns its output.
     pub(crate) fn ok(&self, line: &str) -> Result<String> {
         let output = self.nodes[0].command(line)?;
         ensure!(output.status.success(), "shoal {line}: {}", text(&output));
         Ok(text(&output))
     }
 
-    /// Runs a command against the first node that must fail, and returns what it said.
+    /// Runs a command that must fail against the first node, and returns its output.
     pub(crate) fn fails(&self, line: &str) -> Result<String> {
         let output = self.nodes[0].command(line)?;
         ensure!(!output.status.success(), "shoal {line} succeeded: {}", text(&output));
-        let said = text(&output);
-        ensure!(!said.contains("panicked"), "shoal {line} panicked: {said}");
-        Ok(said)
+        let printed = text(&output);
+        ensure!(!printed.contains("panicked"), "shoal {line} panicked: {printed}");
+        Ok(printed)
     }
 
-    /// Waits until every node sees the service with exactly these slots running, once each.
+    /// Waits until every node sees exactly one running task in each slot of the service.
     pub(crate) fn settle(&self, service: &str, replicas: usize) -> Result<()> {
         until(&format!("{replicas} of {service} on every node"), || {
             for node in &self.nodes {
@@ -143,22 +146,23 @@ impl Lab {
         })
     }
 
-    /// Starts `shoal up` in a node's network with these arguments, and a directory of its own.
-    pub(crate) fn up(&mut self, node: usize, name: &str, arguments: &[&str]) -> Result<Stranger> {
+    /// Starts an extra daemon in a node's network namespace, with these arguments and its own data directory.
+    pub(crate) fn up(&mut self, node: usize, name: &str, arguments: &[&str]) -> Result<ExtraNode> {
         self.up_with(node, name, arguments, &[])
     }
 
-    /// The same, with these variables in its environment.
+    /// Starts an extra daemon like [`Lab::up`], with these environment variables.
     pub(crate) fn up_with(
         &mut self,
         node: usize,
         name: &str,
         arguments: &[&str],
         environment: &[(&str, &str)],
-    ) -> Result<Stranger> {
+    ) -> Result<ExtraNode> {
         let directory = self.nodes[0].directory.with_file_name(name);
         fs::create_dir_all(&directory)?;
-        let (log, socket) = (directory.join("log"), directory.join("shoal.sock"));
+        let log = directory.join("log");
+        let socket = directory.join("shoal.sock");
         let mut command = Command::new(PROGRAM);
         command.arg("--socket").arg(&socket).args(["up", "--name", name, "--interface", "stranger0"]);
         command.args(["--dns-listen", "127.0.0.1:0"]).arg("--data-dir").arg(directory.join("data")).args(arguments);
@@ -168,20 +172,20 @@ impl Lab {
         let child = inside(&self.nodes[node].namespace, move || command.spawn())??;
         let pid = i32::try_from(child.id())?;
         self.extra.push(child);
-        Ok(Stranger { pid, log, socket, index: self.extra.len() - 1 })
+        Ok(ExtraNode { pid, log, socket, index: self.extra.len() - 1 })
     }
 
-    /// Returns how such a node has ended, if it has.
-    pub(crate) fn ended(&mut self, stranger: &Stranger) -> Result<Option<bool>> {
-        Ok(self.extra[stranger.index].try_wait()?.map(|status| status.success()))
+    /// Returns whether an extra daemon exited successfully, or `None` if it is still running.
+    pub(crate) fn ended(&mut self, outsider: &ExtraNode) -> Result<Option<bool>> {
+        Ok(self.extra[outsider.index].try_wait()?.map(|status| status.success()))
     }
 
-    /// Tells such a node to stop, unless it has, and waits until it has.
-    pub(crate) fn stop(&mut self, stranger: &Stranger) -> Result<()> {
-        if self.ended(stranger)?.is_none() {
-            signal(stranger.pid, nix::sys::signal::Signal::SIGTERM)?;
+    /// Stops an extra daemon and waits until it has exited.
+    pub(crate) fn stop(&mut self, outsider: &ExtraNode) -> Result<()> {
+        if self.ended(outsider)?.is_none() {
+            signal(outsider.pid, nix::sys::signal::Signal::SIGTERM)?;
         }
-        until("it stops", || self.ended(stranger)?.context("it still runs").map(drop))
+        until("the daemon exits", || self.ended(outsider)?.context("the daemon is still running").map(drop))
     }
 }
 
@@ -191,61 +195,64 @@ impl Drop for Lab {
             let _ = child.kill();
             let _ = child.wait();
         }
-        // A failure of this is seen by the last test, which looks for traces.
+        // If this fails, the last test finds the leftovers.
         let _ = shoal(&["demo", "--clean"]);
     }
 }
 
-/// A node beside the lab's own.
-pub(crate) struct Stranger {
+/// An extra daemon that runs next to the lab's nodes.
+pub(crate) struct ExtraNode {
     pub(crate) pid: i32,
     pub(crate) log: PathBuf,
     pub(crate) socket: PathBuf,
     index: usize,
 }
 
-impl Stranger {
-    /// Returns what it said so far.
-    pub(crate) fn said(&self) -> String {
+impl ExtraNode {
+    /// Returns the daemon's log.
+    pub(crate) fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 }
 
 impl Node {
-    /// The socket of its API.
+    /// Returns the path of the API socket.
     pub(crate) fn socket(&self) -> PathBuf {
         self.directory.join("shoal.sock")
     }
 
-    /// Runs a command against it.
+    /// Runs a command against the node.
     pub(crate) fn command(&self, line: &str) -> Result<Output> {
         let socket = self.socket();
-        let arguments: Vec<&str> =
-            ["--socket", socket.to_str().context("a plain path")?].into_iter().chain(line.split_whitespace()).collect();
+        let arguments: Vec<&str> = ["--socket", socket.to_str().context("the path is not UTF-8")?]
+            .into_iter()
+            .chain(line.split_whitespace())
+            .collect();
         shoal(&arguments)
     }
 
-    /// Asks its API.
+    /// Sends a request to the node's API.
     pub(crate) fn api(&self, method: &str, path: &str, body: &[u8]) -> Result<(u16, Value)> {
         http::call(&self.socket(), method, path, body)
     }
 
-    /// Returns the tasks of a service that are wanted and run, as it sees them.
+    /// Returns the tasks of a service whose desired and current states are both `running` on this node's API.
     pub(crate) fn running(&self, service: &str) -> Result<Vec<Value>> {
         let (_, services) = self.api("GET", "/services", b"")?;
-        let services = services.as_array().context("a list of services")?;
+        let services = services.as_array().context("expected a list of services")?;
         let id = services.iter().find(|found| found["Spec"]["Name"] == service).map(|found| found["ID"].clone());
         let (_, tasks) = self.api("GET", "/tasks", b"")?;
-        let tasks = tasks.as_array().context("a list of tasks")?.clone();
+        let tasks = tasks.as_array().context("expected a list of tasks")?.clone();
         let runs = |task: &Value| {
             Some(&task["ServiceID"]) == id.as_ref()
                 && task["DesiredState"] == "running"
                 && task["Status"]["State"] == "running"
         };
+
         Ok(tasks.into_iter().filter(runs).collect())
     }
 
-    /// Returns the node's process: the one in its network that runs `up` with its directory.
+    /// Returns the daemon's PID, by finding the process that runs `up` with this node's data directory.
     pub(crate) fn pid(&self) -> Result<i32> {
         let data = self.directory.join("data").display().to_string();
         let is_node = |pid: &i32| {
@@ -253,23 +260,23 @@ impl Node {
             let words: Vec<_> = line.split(|byte| *byte == 0).map(String::from_utf8_lossy).collect();
             words.iter().any(|word| word == "up") && words.iter().any(|word| **word == *data)
         };
-        // The newest: one that was just killed may still be there.
+        // Use the newest process, because a daemon that was just killed may still be listed.
         traces::pids().into_iter().filter(is_node).max().with_context(|| format!("{} has no process", self.name))
     }
 
-    /// Kills its process alone.
+    /// Kills the daemon and leaves its tasks running.
     pub(crate) fn kill(&self) -> Result<()> {
         let pid = self.pid()?;
         signal(pid, nix::sys::signal::Signal::SIGKILL)?;
         until("the process is gone", || {
-            // Its sockets and locks are free once it is a zombie, not when its command line is gone.
+            // The command line disappears early. Sockets and locks are only free once the process is a zombie.
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
             ensure!(stat.is_empty() || stat.contains(") Z "), "{stat}");
             Ok(())
         })
     }
 
-    /// Starts it again, as it was, and waits until it answers. Its process ends with the lab.
+    /// Starts the daemon again and waits until its API responds. Removing the lab stops the process.
     pub(crate) fn start(&self) -> Result<()> {
         let log = fs::File::options().append(true).open(self.directory.join("log"))?;
         let mut command = Command::new(PROGRAM);
@@ -278,9 +285,10 @@ impl Node {
             .args(["--listen", &format!("{}:7946", self.address)])
             .arg("--data-dir")
             .arg(self.directory.join("data"));
+
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let mut child = inside(&self.namespace, move || command.spawn())??;
         thread::spawn(move || child.wait());
-        until("it answers", || self.api("GET", "/shoal/status", b"").map(drop))
+        until("the node responds", || self.api("GET", "/shoal/status", b"").map(drop))
     }
 }

@@ -1,4 +1,4 @@
-//! An image of the host's own tools, made on the spot: what containers of the tests look at themselves with.
+//! Builds test images from the host's own programs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,15 +7,15 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-/// What containers need to say what they see.
+/// The programs that test containers use to inspect their environment.
 pub(crate) const TOOLS: [&str; 7] = ["sh", "cat", "sleep", "id", "touch", "dd", "getent"];
 
-/// Writes an archive as `docker save` does, of the image `name` with `config` as its configuration.
+/// Writes an archive in `docker save` format for the image `name`, with `config` as its configuration.
 pub(crate) fn archive(directory: &Path, name: &str, config: &Value) -> Result<PathBuf> {
     archive_with(directory, name, config, &TOOLS, |_| Ok(()))
 }
 
-/// The same with Perl and a program for it, `/app.pl`.
+/// Writes an image archive that also contains Perl, and `program` as `/app.pl`.
 pub(crate) fn perl_archive(directory: &Path, name: &str, program: &str) -> Result<PathBuf> {
     let tools = [&TOOLS[..], &["perl"]].concat();
     let modules = run(Command::new("perl").args(["-MIO::Socket::INET", "-e", "print $INC{'IO/Socket.pm'}"]))?;
@@ -26,7 +26,7 @@ pub(crate) fn perl_archive(directory: &Path, name: &str, program: &str) -> Resul
     })
 }
 
-/// The same with these tools, and what `add` puts beside them.
+/// Writes an image archive with these tools, and with the files that `add` writes to the root directory.
 pub(crate) fn archive_with(
     directory: &Path,
     name: &str,
@@ -35,7 +35,8 @@ pub(crate) fn archive_with(
     add: impl FnOnce(&Path) -> Result<()>,
 ) -> Result<PathBuf> {
     let top = directory.join(name.replace([':', '/'], "-"));
-    let (root, image) = (top.join("root"), top.join("image"));
+    let root = top.join("root");
+    let image = top.join("image");
     for inside in ["bin", "etc", "tmp", "data"] {
         fs::create_dir_all(root.join(inside))?;
     }
@@ -47,7 +48,7 @@ pub(crate) fn archive_with(
         fs::copy(&found, root.join("bin").join(tool))?;
         for library in libraries(&found)? {
             let target = root.join(library.strip_prefix("/")?);
-            fs::create_dir_all(target.parent().context("a directory")?)?;
+            fs::create_dir_all(target.parent().context("expected a directory")?)?;
             fs::copy(&library, target)?;
         }
     }
@@ -58,7 +59,7 @@ pub(crate) fn archive_with(
     let layer = image.join("layer.tar");
     run(Command::new("tar").arg("-C").arg(&root).arg("--numeric-owner").arg("-cf").arg(&layer).arg("."))?;
     let diff = run(Command::new("sha256sum").arg(&layer))?;
-    let diff = diff.split_whitespace().next().context("a digest")?;
+    let diff = diff.split_whitespace().next().context("expected a digest")?;
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     let document = json!({
         "architecture": architecture, "os": "linux", "config": config,
@@ -76,7 +77,7 @@ pub(crate) fn archive_with(
     Ok(archive)
 }
 
-/// The dynamic loader lists what it would load.
+/// Returns the shared libraries of a program, as the dynamic loader lists them.
 fn libraries(program: &Path) -> Result<Vec<PathBuf>> {
     let listing = run(Command::new(program).env("LD_TRACE_LOADED_OBJECTS", "1"))?;
     let paths = listing.lines().filter_map(|line| line.split_whitespace().find(|word| word.starts_with('/')));

@@ -1,4 +1,4 @@
-//! What a demo may have left on this machine: looked for everywhere, so that "nothing" means nothing.
+//! Finds the namespaces, files, mounts, processes and cgroups that a demo has left on this machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ pub(crate) fn pids() -> Vec<i32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
-/// Returns whatever is left of demos, in words.
+/// Returns a description of each leftover of a demo.
 pub(crate) fn left() -> Vec<String> {
     let temporary = std::env::temp_dir();
     let mut found = Vec::new();
@@ -18,6 +18,7 @@ pub(crate) fn left() -> Vec<String> {
     {
         found.extend(named(folder, prefix).into_iter().map(|path| path.display().to_string()));
     }
+
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     found.extend(mounts.lines().filter(|line| line.contains("shoal-demo")).map(|line| format!("mount {line}")));
     for pid in pids() {
@@ -28,6 +29,7 @@ pub(crate) fn left() -> Vec<String> {
             found.push(format!("process {pid}: {line}"));
         }
     }
+
     found.extend(cgroups().into_iter().map(|path| format!("cgroup {}", path.display())));
     found
 }
@@ -39,7 +41,7 @@ fn named(folder: &Path, prefix: &str) -> Vec<PathBuf> {
     entries.map(|entry| entry.path()).filter(matches).collect()
 }
 
-/// Returns the groups that nodes make for their tasks, in all hierarchies.
+/// Returns the cgroups that nodes create for their tasks, in all hierarchies.
 pub(crate) fn cgroups() -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders = vec![PathBuf::from("/sys/fs/cgroup")];

@@ -14,8 +14,8 @@ const IDLE: &str = "--stop-signal KILL --update-monitor 100ms page:1 sleep 10000
 
 /// Fills a cluster of the release, kills its hosts, and starts the current binary on the data directories.
 pub(crate) fn stored_state_opens_completely(release: &Release) -> Result<()> {
-    let mut hosts = Hosts::make(&release.binary)?;
-    hosts.found()?;
+    let mut hosts = Hosts::create(&release.binary)?;
+    hosts.create_cluster()?;
     create_format_1_objects(&hosts)?;
     if release.format >= 5 {
         create_format_5_objects(&hosts)?;
@@ -42,8 +42,8 @@ fn create_format_1_objects(hosts: &Hosts) -> Result<()> {
     let manager = &hosts.hosts[0];
     let archive = tools::perl_archive(&hosts.path("image"), "page:1", include_str!("../support/page.pl"))?;
     manager.ok(&format!("image load {}", archive.display()))?;
-    manager.by(&manager.program, "secret create db-password -", "s3cret")?;
-    manager.by(&manager.program, "config create web-conf -", "listen 80;")?;
+    manager.run_with(&manager.program, "secret create db-password -", "s3cret")?;
+    manager.run_with(&manager.program, "config create web-conf -", "listen 80;")?;
     manager.ok("network create back")?;
     manager.ok("node update --label-add zone=a node1")?;
 
@@ -69,8 +69,8 @@ fn create_format_1_objects(hosts: &Hosts) -> Result<()> {
 fn create_format_5_objects(hosts: &Hosts) -> Result<()> {
     let manager = &hosts.hosts[0];
     manager.ok("network create --internal vault")?;
-    manager.by(&manager.program, "secret create api-key -", "first")?;
-    manager.by(&manager.program, "secret update api-key -", "second")?;
+    manager.run_with(&manager.program, "secret create api-key -", "first")?;
+    manager.run_with(&manager.program, "secret update api-key -", "second")?;
     manager.ok(&format!("service create --name safe --network vault --secret api-key {IDLE}"))?;
     manager.ok("node demote node3")?;
     manager.ok("ca rotate")?;
@@ -144,7 +144,7 @@ fn check_history(hosts: &Hosts) -> Result<()> {
 
 /// Checks that the output of a command contains all expected texts.
 fn prints(host: &Host, command: &str, expected: &[&str]) -> Result<()> {
-    let output = host.by(Path::new(PROGRAM), command, "")?;
+    let output = host.run_with(Path::new(PROGRAM), command, "")?;
     let missing: Vec<_> = expected.iter().filter(|text| !output.contains(**text)).collect();
     ensure!(missing.is_empty(), "the output of `{command}` lacks {missing:?}: {output}");
     Ok(())
