@@ -267,7 +267,8 @@ fn listed_names_and_formats_work(hosts: &mut Hosts) -> Result<()> {
     let printed =
         shell(first, &format!("for name in $(shoal service ps --format '{{{{.Name}}}}' agent); do {each}; done"))?;
     ensure!(
-        (1..=3).all(|n| printed.contains(&format!("in node{n}")) && printed.contains(&format!("on node{n}: global"))),
+        (1..=3).all(|n| printed.contains(&format!("in node{n}"))
+            && printed.contains(&format!("on node{n}: the service is global"))),
         "{printed}"
     );
 
