@@ -1,7 +1,11 @@
-//! The plan: pure functions of the three planes, the same on every node to the bit.
+//! The plan is everything that nodes derive from intent, membership and reports.
 //!
-//! Input: what operators want, who is up, what nodes report. Output: who runs what, who owns which block of the
-//! overlay, what names answer, where packets go. No clock, no randomness, no floats; each order ends in an id.
+//! It determines which node runs each slot, which node owns each address block, what DNS answers, and how packets are
+//! routed. Every node computes the plan for itself, and the same inputs must give exactly the same plan. The code
+//! therefore uses no clock, randomness or floating point, and it breaks every tie by id.
+//!
+//! [`plan`] computes a plan from scratch. The `follow` functions give the same result faster by updating an earlier
+//! plan.
 
 pub mod attempts;
 pub mod forecast;
@@ -21,7 +25,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 pub(crate) use self::inputs::{capacity, manages, reserved};
-use self::names::{Homes, Names};
+use self::names::{Names, Owners};
 use self::placement::{Assignments, Inputs, Placed, ServiceInput};
 use self::routes::{PeerRoute, Routes};
 use crate::address::{Block, Overlay, Pool};
@@ -35,87 +39,85 @@ use crate::reports::Reports;
 use crate::wire;
 use crate::wire::extension::FORMAT;
 
-/// The three planes and the plan that follows from them, to read.
+/// A read-only view of the replicated state and the plan that was derived from it.
 #[derive(Clone, Copy, Debug)]
 pub struct Planes<'a> {
-    /// What operators want.
     pub intent: &'a Intent,
-    /// Who is in, and who is up.
     pub membership: &'a Membership,
-    /// What nodes say of themselves.
     pub reports: &'a Reports,
-    /// What follows from these.
     pub plan: &'a Plan,
 }
 
-/// All that follows from the planes.
+/// The state that is derived from intent, membership and reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Which node runs each slot of each service; empty while no node is up.
+    /// The node that runs each slot. Empty while no node is up.
     pub assignments: Assignments,
     /// The names that DNS answers.
     pub names: Names,
-    /// Each member's block of the overlay, whether it is up or not.
+    /// The overlay address block of each member, including members that are down.
     pub blocks: BTreeMap<NodeId, Block>,
-    /// Where their IPv4 addresses come from. It stays that of the earlier plan.
+    /// The pool of the IPv4 blocks. It is carried over from the earlier plan.
     pub pool: Pool,
-    /// By the rules of which format all this was computed: the one in force, or the newest that this code knows.
+    /// The format whose rules were used: the cluster format, or the newest format of this release if that is older.
     pub version: u16,
-    /// Of all the above: equal on two nodes if and only if they planned alike.
+    /// A digest of the whole plan. Two nodes have the same digest exactly if they have computed the same plan.
     pub digest: [u8; 32],
-    /// Of assignments and blocks alone, and of blocks alone.
-    placed: [u8; 32],
-    owned: Sum,
-    /// What `placed` was when `digest` was computed.
+    /// A digest of the version, the assignments and the blocks.
+    placed_digest: [u8; 32],
+    /// The sum of the hashes of all blocks.
+    block_sum: Sum,
+    /// The value of `placed_digest` when `digest` was last computed.
     digested: [u8; 32],
-    /// What the assignments were made of, and how.
-    wanted: Placed,
+    /// The placement behind the assignments, with its inputs.
+    placed: Placed,
 }
 
 impl Plan {
-    /// Returns what the assignments were computed from: all that a forecast needs.
+    /// Returns the inputs of placement, from which a forecast can be computed.
     pub fn inputs(&self) -> &Arc<Inputs> {
-        self.wanted.inputs()
+        self.placed.inputs()
     }
 
-    /// Returns which node would run each slot if one node were lost.
+    /// Returns the assignments that would result if a node failed.
     pub(crate) fn without(&self, node: &NodeId) -> Assignments {
-        let (mut placement, mut inputs) = (self.wanted.placement().clone(), Inputs::clone(self.inputs()));
+        let mut inputs = Inputs::clone(self.inputs());
         forecast::Change::Fail(*node).apply(&mut inputs);
+
+        let mut placement = self.placed.placement().clone();
         placement.follow(inputs);
         placement.assignments()
     }
 
-    /// Returns `true` if a node meets a service's constraints; of those that are not known here it is assumed.
+    /// Returns `true` if a node meets a service's constraints, or if the plan does not know the node or the service.
     pub fn may_run(&self, node: &NodeId, service: &ServiceId) -> bool {
         let Inputs { services, nodes, .. } = self.inputs().as_ref();
-        let service = services.binary_search_by_key(service, |service| service.id).ok().map(|place| &services[place]);
-        let node = nodes.binary_search_by_key(node, |node| node.id).ok().map(|place| &nodes[place]);
+        let service = services.binary_search_by_key(service, |service| service.id).ok().map(|index| &services[index]);
+        let node = nodes.binary_search_by_key(node, |node| node.id).ok().map(|index| &nodes[index]);
         service.zip(node).is_none_or(|(service, node)| service.may_run_on(node))
     }
 }
 
-/// The newest rules that this code can compute.
+/// The newest version of the planning rules that this release implements.
 pub const VERSION: u16 = FORMAT;
 
-/// Returns the format whose rules count. It does not depend on who is up, so that all agree while nodes are replaced
-/// one by one.
+/// Returns the format whose planning rules apply. It does not depend on which nodes are up, so old and new releases
+/// agree during a rolling upgrade.
 fn version(intent: &Intent) -> u16 {
     intent.format().min(FORMAT)
 }
 
-/// Computes the plan of the shoal whose CA has this fingerprint.
+/// Computes the plan from scratch. `shoal` is the fingerprint of the cluster's CA.
 pub fn plan(shoal: &[u8; 32], intent: &Intent, membership: &Membership, reports: &Reports) -> Plan {
     follow(Plan::default(), shoal, intent, membership, reports)
 }
 
-/// Computes the plan from an earlier one, of whatever planes: the same as [`plan`], but what reads parts of the planes
-/// that are still the same is taken over.
+/// Updates an earlier plan after any change. The result is the same as from [`plan`], but unchanged parts are reused.
 pub fn follow(earlier: Plan, shoal: &[u8; 32], intent: &Intent, membership: &Membership, reports: &Reports) -> Plan {
     follow_services(earlier, inputs::services(intent), shoal, intent, membership, reports)
 }
 
-/// Computes the plan from an earlier one after a change of the members, of the claims of blocks, and of reports.
+/// Updates an earlier plan when only members, block claims and reports have changed.
 pub fn follow_members(
     earlier: Plan,
     shoal: &[u8; 32],
@@ -135,22 +137,24 @@ fn follow_services(
     membership: &Membership,
     reports: &Reports,
 ) -> Plan {
-    let mut wanted = earlier.wanted;
-    let mut nodes = inputs::nodes(&wanted.inputs().nodes, intent, membership);
+    let mut placed = earlier.placed;
+    let mut nodes = inputs::nodes(&placed.inputs().nodes, intent, membership);
     let pinned = inputs::pinned(intent, membership, reports, &volumes::affinities(intent), &nodes);
-    nodes.drain(..own_order(intent).min(nodes.len()));
+    nodes.drain(..nodes_dropped_by_mutation(intent).min(nodes.len()));
     let tasks_per_node_max = inputs::tasks_per_node_max(version(intent));
-    let services = inputs::avoiding(services, &nodes, version(intent), reports);
-    let inputs = Inputs { services, nodes, pinned, tasks_per_node_max };
-    let same = !wanted.follow(inputs);
-    let mut plan = with_blocks(Plan { wanted, ..earlier }, same, shoal, intent, membership);
-    let names = names::names(intent, membership, reports, homes(plan.version, &plan.blocks, &plan.assignments));
-    let renamed = names != plan.names;
+    let services = inputs::with_avoided_nodes(services, &nodes, version(intent), reports);
+
+    let placement_changed = placed.follow(Inputs { services, nodes, pinned, tasks_per_node_max });
+    let mut plan = with_blocks(Plan { placed, ..earlier }, placement_changed, shoal, intent, membership);
+
+    let names = names::names(intent, membership, reports, owners(plan.version, &plan.blocks, &plan.assignments));
+    let names_changed = names != plan.names;
     plan.names = names;
-    digested(plan, renamed)
+
+    with_digest(plan, names_changed)
 }
 
-/// Computes the plan from an earlier one after a change of the claims of blocks, and of reports.
+/// Updates an earlier plan when only block claims and reports have changed.
 pub fn follow_claims(
     earlier: Plan,
     shoal: &[u8; 32],
@@ -158,39 +162,48 @@ pub fn follow_claims(
     membership: &Membership,
     reports: &Reports,
 ) -> Plan {
-    let mut plan = with_blocks(earlier, true, shoal, intent, membership);
-    let homes = homes(plan.version, &plan.blocks, &plan.assignments);
-    let renamed = names::follow(&mut plan.names, intent, membership, reports, homes, None);
-    digested(plan, renamed)
+    let mut plan = with_blocks(earlier, false, shoal, intent, membership);
+    let owners = owners(plan.version, &plan.blocks, &plan.assignments);
+    let names_changed = names::follow(&mut plan.names, intent, membership, reports, owners, None);
+    with_digest(plan, names_changed)
 }
 
-/// Returns by what a plan of this version tells who may answer to names.
-fn homes<'a>(version: u16, blocks: &'a BTreeMap<NodeId, Block>, assignments: &'a Assignments) -> Homes<'a> {
-    Homes { blocks, assignments: (version >= 3).then_some(assignments) }
+/// Returns the data against which a plan of this version checks reported tasks before it adds them to DNS.
+fn owners<'a>(version: u16, blocks: &'a BTreeMap<NodeId, Block>, assignments: &'a Assignments) -> Owners<'a> {
+    Owners { blocks, assignments: (version >= 3).then_some(assignments) }
 }
 
-/// Brings the blocks up to date of a plan whose placement is; `same` says that it is that of the earlier plan.
-fn with_blocks(mut plan: Plan, same: bool, shoal: &[u8; 32], intent: &Intent, membership: &Membership) -> Plan {
-    let (owned, version) = (plan.owned, version(intent));
+/// Updates the blocks, assignments and version of a plan whose placement is already up to date.
+fn with_blocks(
+    mut plan: Plan,
+    placement_changed: bool,
+    shoal: &[u8; 32],
+    intent: &Intent,
+    membership: &Membership,
+) -> Plan {
+    let version = version(intent);
+    let block_sum_before = plan.block_sum;
     follow_blocks(&mut plan, shoal, intent, membership);
-    let first = plan.placed == [0; 32];
-    if !same || owned != plan.owned || version != plan.version || first {
-        plan.placed = digest_placed(version, &plan.wanted.digest(), &plan.owned);
+
+    let is_first_plan = plan.placed_digest == [0; 32];
+    if placement_changed || block_sum_before != plan.block_sum || version != plan.version || is_first_plan {
+        plan.placed_digest = digest_placed(version, &plan.placed.digest(), &plan.block_sum);
     }
-    if (!same && !mutation::on(Mutation::AssignmentsKept)) || first {
-        plan.assignments = plan.wanted.assignments().clone();
+    if (placement_changed && !mutation::on(Mutation::AssignmentsKept)) || is_first_plan {
+        plan.assignments = plan.placed.assignments().clone();
     }
+
     plan.version = version;
     plan
 }
 
-/// Returns by how many members a plan differs that depends on who computes it: none, but for the mutation.
-fn own_order(intent: &Intent) -> usize {
+/// Returns 0, unless the mutation is on that makes the plan depend on the node that computes it.
+fn nodes_dropped_by_mutation(intent: &Intent) -> usize {
     usize::from(mutation::on(Mutation::PlanByOwner) && intent.actor().node.0[0] % 2 == 1)
 }
 
-/// Computes the plan from an earlier one after a change of the reports alone that [pins no other slots](pins_others):
-/// names follow from them. Only of these services have tasks come to run or run no longer.
+/// Updates an earlier plan when only reports have changed and [`pins_others`] is `false`, so that only DNS names are
+/// affected. `touched` lists the services whose tasks have started or stopped running.
 pub fn follow_reports(
     mut earlier: Plan,
     intent: &Intent,
@@ -198,13 +211,13 @@ pub fn follow_reports(
     reports: &Reports,
     touched: &BTreeSet<ServiceId>,
 ) -> Plan {
-    let homes = homes(earlier.version, &earlier.blocks, &earlier.assignments);
-    let renamed = names::follow(&mut earlier.names, intent, membership, reports, homes, Some(touched));
-    digested(earlier, renamed)
+    let owners = owners(earlier.version, &earlier.blocks, &earlier.assignments);
+    let names_changed = names::follow(&mut earlier.names, intent, membership, reports, owners, Some(touched));
+    with_digest(earlier, names_changed)
 }
 
-/// Returns `true` if other slots are pinned than in this plan, while only reports have changed, and only of these
-/// services. That takes a node that is paused, or a service that is pinned where it runs.
+/// Returns `true` if new reports about the `touched` services change which slots are pinned. This can happen only if a
+/// node is paused or one of the services has rebalancing turned off.
 pub fn pins_others(
     plan: &Plan,
     intent: &Intent,
@@ -214,42 +227,48 @@ pub fn pins_others(
 ) -> bool {
     let is_pinned = |service| intent.service(service).is_some_and(|service| service.spec.is_pinned());
     let Inputs { nodes, pinned, .. } = plan.inputs().as_ref();
-    let pins_any = touched.iter().any(is_pinned) || !touched.is_empty() && nodes.iter().any(|node| !node.active);
-    pins_any && inputs::pinned(intent, membership, reports, &volumes::affinities(intent), nodes) != *pinned
+    let may_pin = touched.iter().any(is_pinned) || (!touched.is_empty() && nodes.iter().any(|node| !node.active));
+
+    may_pin && inputs::pinned(intent, membership, reports, &volumes::affinities(intent), nodes) != *pinned
 }
 
-/// Completes a plan of which all but the digest is up to date.
-fn digested(mut plan: Plan, renamed: bool) -> Plan {
-    if plan.digested != plan.placed || renamed {
-        plan.digest = digest(&plan.placed, &plan.names);
-        plan.digested = plan.placed;
+/// Updates the digest of a plan that is otherwise up to date.
+fn with_digest(mut plan: Plan, names_changed: bool) -> Plan {
+    if plan.digested != plan.placed_digest || names_changed {
+        plan.digest = digest(&plan.placed_digest, &plan.names);
+        plan.digested = plan.placed_digest;
     }
     plan
 }
 
-/// Returns the overlay as this node should see it: its own block, and those of the others that are up.
+/// Returns this node's overlay routes: its own block, and the blocks of the other members that are up.
 pub fn routes(own: &NodeId, plan: &Plan, membership: &Membership) -> Routes {
     let others = membership.members().values().filter(|member| member.id != *own && member.state.is_up());
     let peers = others.filter_map(|member| {
         let block = *plan.blocks.get(&member.id)?;
         Some((member.id, PeerRoute { endpoint: member.meta.tunnel, block }))
     });
-    let own = *plan.blocks.get(own).expect("this node is a member and so has a block");
+
+    let own = *plan.blocks.get(own).expect("every member has a block, including this node");
     Routes { own, peers: peers.collect() }
 }
 
-/// Gives each member its block, those that were removed apart. A node that holds several IPv4 blocks uses the one with
-/// the least number. Members, blocks and claims are in order of id and are walked side by side; what is the same as
-/// before costs no hash.
+/// Updates the block of every member that has not been removed. A node that owns several IPv4 blocks uses the lowest.
+///
+/// The members, the old blocks and the claims are all sorted by node id, so they are merged in one pass. Only changed
+/// blocks are hashed.
 fn follow_blocks(plan: &mut Plan, shoal: &[u8; 32], intent: &Intent, membership: &Membership) {
     let mut before = plan.blocks.iter().map(|(id, block)| (*id, *block)).peekable();
     let mut numbers = intent.held_blocks().peekable();
+    // Each change holds a node, its old block and its new block.
     let mut changes: Vec<(NodeId, Option<Block>, Option<Block>)> = Vec::new();
+
     for Member { id, .. } in membership.insiders() {
         while let Some((gone, block)) = before.next_if(|(other, _)| other < id) {
             changes.push((gone, Some(block), None));
         }
         while numbers.next_if(|(other, _)| other < id).is_some() {}
+
         let v4 = numbers.next_if(|(other, _)| other == id).and_then(|(_, number)| plan.pool.block(number));
         let held = before.next_if(|(other, _)| other == id).map(|(_, block)| block);
         let block = match held {
@@ -261,13 +280,14 @@ fn follow_blocks(plan: &mut Plan, shoal: &[u8; 32], intent: &Intent, membership:
         }
     }
     changes.extend(before.map(|(gone, block)| (gone, Some(block), None)));
+
     for (id, before, now) in changes {
         if let Some(before) = before {
-            plan.owned.remove(&digest_block(&id, &before));
+            plan.block_sum.remove(&digest_block(&id, &before));
         }
         match now {
             Some(now) => {
-                plan.owned.add(&digest_block(&id, &now));
+                plan.block_sum.add(&digest_block(&id, &now));
                 plan.blocks.insert(id, now);
             }
             None => {
@@ -277,18 +297,18 @@ fn follow_blocks(plan: &mut Plan, shoal: &[u8; 32], intent: &Intent, membership:
     }
 }
 
-/// Returns the digest of who owns what, for one node.
+/// Hashes one node's ownership of its block.
 fn digest_block(node: &NodeId, block: &Block) -> [u8; 32] {
     let v4 = block.v4.map_or([0; 4], |v4| v4.octets());
     hash::digest("owned", &[&node.0, &v4, &block.v6.octets()])
 }
 
-/// Returns the digest of assignments and blocks.
-fn digest_placed(version: u16, assigned: &[u8; 32], owned: &Sum) -> [u8; 32] {
-    hash::digest("placed", &[&version.to_be_bytes(), assigned, &owned.digest("owned-all")])
+/// Returns the digest of the version, the assignments and the blocks.
+fn digest_placed(version: u16, assigned: &[u8; 32], block_sum: &Sum) -> [u8; 32] {
+    hash::digest("placed", &[&version.to_be_bytes(), assigned, &block_sum.digest("owned-all")])
 }
 
-/// Returns the digest of the whole plan, from that of its other parts and the names.
+/// Returns the digest of the whole plan. `placed` is the result of [`digest_placed`].
 fn digest(placed: &[u8; 32], names: &Names) -> [u8; 32] {
     let mut named = Vec::new();
     for (name, answers) in &names.services {
@@ -300,6 +320,7 @@ fn digest(placed: &[u8; 32], names: &Names) -> [u8; 32] {
             named.extend(address.v6.octets());
         }
     }
+
     named.extend(wire::encode(&names.networks));
     hash::digest("plan", &[placed, &named])
 }

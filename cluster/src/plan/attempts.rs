@@ -1,7 +1,7 @@
-//! Attempts: what all nodes together know of the tasks that a slot has had, so that none begins anew what another gave
-//! up or finished.
+//! Combines the restart attempts that all nodes have reported for a slot.
 //!
-//! Input: a service, the reports of nodes. Output: the report that counts, or none. See `docs/scheduling.md#restarts`.
+//! This keeps a node from restarting a slot that another node has given up or finished. See
+//! `docs/internals/scheduling.md#restarts`.
 
 use super::rollout::Goal;
 use crate::intent::Intent;
@@ -9,18 +9,23 @@ use crate::intent::model::service::Service;
 use crate::reports::Reports;
 use crate::reports::attempts::{Attempts, Next};
 
-/// Returns what came of a slot's tasks of this revision, by the node that knows of most of them, up or not.
+/// Returns the most advanced attempts that any node, up or down, has reported for a slot and revision.
 pub fn known<'a>(reports: &'a Reports, service: &Service, slot: u32, revision: u64) -> Option<&'a Attempts> {
-    let told = reports.iter().filter_map(|(_, report)| report.attempts.get(&(service.id, slot, revision)));
-    told.filter(|attempts| !service.ran_another_since(revision, attempts.version)).max()
+    let reported = reports.iter().filter_map(|(_, report)| report.attempts.get(&(service.id, slot, revision)));
+    reported.filter(|attempts| !service.ran_another_since(revision, attempts.version)).max()
 }
 
-/// Returns `true` if it still matters what came of a slot's tasks of this revision: the slot is to run it, or may be
-/// again.
+/// Returns `true` if a slot's attempts are still needed, because the slot should run this revision or may return to
+/// it.
 pub fn matter(intent: &Intent, service: &Service, slot: u32, revision: u64, attempts: &Attempts) -> bool {
     let goal = Goal::of(service, intent.verdict(service));
-    let runs = goal.target.revision == revision || goal.base.is_some_and(|base| base.revision == revision);
-    // What jobs have done is kept as intent.
-    let kept = service.spec.mode.is_job() && (attempts.next == Next::Done || intent.is_completed(service, slot));
-    service.spec.has_slot(slot) && runs && !kept && !service.ran_another_since(revision, attempts.version)
+    let may_run = goal.target.revision == revision || goal.base.is_some_and(|base| base.revision == revision);
+    // Job completions are recorded in intent instead.
+    let is_completed_job =
+        service.spec.mode.is_job() && (attempts.next == Next::Done || intent.is_completed(service, slot));
+
+    service.spec.has_slot(slot)
+        && may_run
+        && !is_completed_job
+        && !service.ran_another_since(revision, attempts.version)
 }

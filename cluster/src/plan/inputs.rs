@@ -1,4 +1,4 @@
-//! Inputs of placement: what the planes say of services and nodes.
+//! Converts intent, membership and reports into the inputs of placement.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -17,55 +17,64 @@ use crate::mutation::{self, Mutation};
 use crate::reports::task::{PinnedTask, TaskState};
 use crate::reports::{NodeReport, Reports};
 
-/// Returns every service.
 pub(super) fn services(intent: &Intent) -> Arc<Vec<ServiceInput>> {
     let affinities = volumes::affinities(intent);
-    Arc::new(intent.services().map(|one| service(one, intent, affinities.get(&one.id))).collect())
+    Arc::new(intent.services().map(|service| service_input(service, intent, affinities.get(&service.id))).collect())
 }
 
-/// Returns every node that is up. Those that are as they were `before`, in order of id, are shared with it.
+/// Returns the nodes that are up, sorted by id. Unchanged nodes share their allocation with `before`.
 pub(super) fn nodes(before: &[Arc<NodeInput>], intent: &Intent, membership: &Membership) -> Vec<Arc<NodeInput>> {
     let mut before = before.iter().peekable();
     let up = membership.members().values().filter(|member| member.state.is_up());
     let nodes = up.map(|member| {
         while before.next_if(|known| known.id < member.id).is_some() {}
-        let node = node(member, intent);
+        let node = node_input(member, intent);
         before.next_if(|known| ***known == node).cloned().unwrap_or_else(|| Arc::new(node))
     });
     nodes.collect()
 }
 
-/// Returns the services, each without the nodes that cannot start it, if another node could: else its tasks go on
-/// being tried, which shows operators why they fail.
-pub(super) fn avoiding(
+/// Makes each service avoid the nodes that report that they cannot start its tasks.
+///
+/// Nodes are avoided only if another node could run the service. Otherwise the tasks keep being retried, which shows
+/// operators why they fail.
+pub(super) fn with_avoided_nodes(
     mut services: Arc<Vec<ServiceInput>>,
     nodes: &[Arc<NodeInput>],
     version: u16,
     reports: &Reports,
 ) -> Arc<Vec<ServiceInput>> {
     let mut blocked: BTreeMap<ServiceId, BTreeSet<NodeId>> = BTreeMap::new();
-    let counts = |node: &NodeId| version >= 4 && nodes.binary_search_by_key(node, |up| up.id).is_ok();
-    for (service, node) in reports.blocked().filter(|(_, node)| counts(node)) {
+    let applies_to = |node: &NodeId| version >= 4 && nodes.binary_search_by_key(node, |up| up.id).is_ok();
+    for (service, node) in reports.blocked().filter(|(_, node)| applies_to(node)) {
         blocked.entry(service).or_default().insert(node);
     }
+
     for index in 0..services.len() {
         let service = &services[index];
-        let could = |node: &NodeInput| node.active && service.may_run_on(node) && service.reserved.fits(&node.capacity);
-        let has_other = |at: &BTreeSet<NodeId>| nodes.iter().any(|node| !at.contains(&node.id) && could(node));
-        let avoided = blocked.remove(&service.id).filter(|at| !service.global && has_other(at)).unwrap_or_default();
+        let could_run =
+            |node: &NodeInput| node.active && service.may_run_on(node) && service.reserved.fits(&node.capacity);
+        let has_alternative =
+            |blocked: &BTreeSet<NodeId>| nodes.iter().any(|node| !blocked.contains(&node.id) && could_run(node));
+        let avoided = blocked
+            .remove(&service.id)
+            .filter(|blocked| !service.global && has_alternative(blocked))
+            .unwrap_or_default();
+
         if service.avoided != avoided {
             Arc::make_mut(&mut services)[index].avoided = avoided;
         }
     }
+
     services
 }
 
-/// Returns how many tasks one node may get.
+/// Returns the value of [`Inputs::tasks_per_node_max`](super::Inputs::tasks_per_node_max) for a plan version.
 pub(super) fn tasks_per_node_max(version: u16) -> u32 {
     if version >= 3 { PLACED_PER_NODE_MAX as u32 } else { 0 }
 }
 
-/// Returns the pinned slots.
+/// Returns the pinned slots and their nodes.
 pub(super) fn pinned(
     intent: &Intent,
     membership: &Membership,
@@ -74,17 +83,18 @@ pub(super) fn pinned(
     nodes: &[Arc<NodeInput>],
 ) -> BTreeMap<(ServiceId, u32), NodeId> {
     let mut pinned = pinned_by_tasks(intent, membership, reports);
-    // Where the volumes are not, the next task could never start.
+    // Do not pin a slot to a node that lacks its volumes, because its next task could never start there.
     pinned.retain(|(service, _), node| !affinities.get(service).is_some_and(|affinity| affinity.is_elsewhere(node)));
     pinned.extend(volumes::pinned_by_volumes(intent, affinities, nodes));
     pinned
 }
 
-fn service(service: &Service, intent: &Intent, affinity: Option<&VolumeAffinity>) -> ServiceInput {
+fn service_input(service: &Service, intent: &Intent, affinity: Option<&VolumeAffinity>) -> ServiceInput {
     let spec = intent.in_force(service);
     let placement = &spec.placement;
-    // Two tasks cannot have one port of their node.
-    let alone = super::version(intent) >= 3 && spec.endpoint.is_on_hosts();
+    // Two tasks on one node cannot both bind the same host port.
+    let is_one_per_node = super::version(intent) >= 3 && spec.endpoint.is_on_hosts();
+
     let mut input = ServiceInput {
         id: service.id,
         replicas: if intent.is_done(service) { 0 } else { spec.runners() },
@@ -94,10 +104,11 @@ fn service(service: &Service, intent: &Intent, affinity: Option<&VolumeAffinity>
         constraints: placement.constraints.clone(),
         platforms: placement.platforms.clone(),
         spread: placement.spread.clone(),
-        replicas_per_node_max: if alone { 1 } else { placement.replicas_per_node_max },
+        replicas_per_node_max: if is_one_per_node { 1 } else { placement.replicas_per_node_max },
         pinned: is_pinned(service),
         avoided: BTreeSet::new(),
     };
+
     if let Some(affinity) = affinity {
         affinity.bind(&mut input);
     }
@@ -108,15 +119,17 @@ fn is_pinned(service: &Service) -> bool {
     service.spec.is_pinned() && !mutation::on(Mutation::RebalanceForced)
 }
 
-fn node(member: &Member, intent: &Intent) -> NodeInput {
-    let (meta, wanted) = (&member.meta, intent.nodes().get(&member.id).map(|node| &node.spec));
+fn node_input(member: &Member, intent: &Intent) -> NodeInput {
+    let meta = &member.meta;
+    let spec = intent.nodes().get(&member.id).map(|node| &node.spec);
+
     NodeInput {
         id: member.id,
         hostname: meta.name.as_str().into(),
         manager: manages(intent, member),
         os: meta.os.clone(),
         architecture: meta.architecture.clone(),
-        labels: wanted.map(|spec| spec.labels.clone()).unwrap_or_default(),
+        labels: spec.map(|spec| spec.labels.clone()).unwrap_or_default(),
         engine_labels: meta.labels.clone(),
         capacity: capacity(meta),
         active: takes_tasks(availability(intent, member)) && !meta.leaving,
@@ -136,30 +149,31 @@ fn takes_tasks(availability: Availability) -> bool {
     }
 }
 
-/// Returns what each task of a service reserves.
+/// Returns the resources that each task of a service reserves.
 pub(crate) fn reserved(spec: &ServiceSpec) -> Amounts {
     Amounts { nano_cpus: spec.reserved.nano_cpus, memory_bytes: spec.reserved.memory_bytes }
 }
 
-/// Returns what a node has.
+/// Returns the total resources of a node.
 pub(crate) fn capacity(meta: &NodeMeta) -> Amounts {
     Amounts { nano_cpus: meta.nano_cpus, memory_bytes: meta.memory_bytes }
 }
 
-/// Returns whether a node takes tasks, as operators want it. One that cannot read all that is written keeps what it
-/// runs and gets nothing new.
+/// Returns the effective availability of a node. A node that cannot read the cluster format is at least paused: it
+/// keeps its tasks but gets no new tasks.
 fn availability(intent: &Intent, member: &Member) -> Availability {
     let wanted = intent.nodes().get(&member.id).map(|node| node.spec.availability).unwrap_or_default();
     let least = if member.meta.wire_version < intent.format() { Availability::Pause } else { Availability::Active };
     wanted.max(least)
 }
 
-/// Returns the slots that are pinned by what runs in them: those that run on paused nodes, and on others those of
-/// pinned services. Of several tasks in one slot the one that has run longest counts.
+/// Returns the slots that are pinned because of a reported task: all slots on paused nodes, and the slots of pinned
+/// services on active nodes. If a slot has several tasks, the task that has been running longest wins.
 fn pinned_by_tasks(intent: &Intent, membership: &Membership, reports: &Reports) -> BTreeMap<(ServiceId, u32), NodeId> {
     let pinned_services: BTreeSet<ServiceId> =
-        intent.services().filter(|one| is_pinned(one)).map(|one| one.id).collect();
-    let mut first: BTreeMap<(ServiceId, u32), (bool, u64, NodeId)> = BTreeMap::new();
+        intent.services().filter(|service| is_pinned(service)).map(|service| service.id).collect();
+    let mut oldest: BTreeMap<(ServiceId, u32), (bool, u64, NodeId)> = BTreeMap::new();
+
     for member in membership.members().values().filter(|member| member.state.is_up()) {
         let availability = availability(intent, member);
         let takes_tasks = availability == Availability::Active && !member.meta.leaving;
@@ -167,19 +181,20 @@ fn pinned_by_tasks(intent: &Intent, membership: &Membership, reports: &Reports) 
         if !may_pin {
             continue;
         }
+
         let tasks = reports.of(&member.id).into_iter().flat_map(NodeReport::pinned);
-        let pins = |task: &&PinnedTask| match takes_tasks {
-            true => pinned_services.contains(&task.service),
-            false => task.state < TaskState::Stopping,
+        let pins = |task: &&PinnedTask| {
+            if takes_tasks { pinned_services.contains(&task.service) } else { task.state < TaskState::Stopping }
         };
         for task in tasks.filter(pins) {
-            // A job's task is not moved anyway, and its lane goes on elsewhere.
-            let holds = |service: &Service| service.spec.has_slot(task.slot) && !service.spec.mode.is_job();
-            if intent.service(&task.service).is_some_and(holds) {
+            // A job's task is never moved anyway, and its runner must be free to continue on another node.
+            let can_be_pinned = |service: &Service| service.spec.has_slot(task.slot) && !service.spec.mode.is_job();
+            if intent.service(&task.service).is_some_and(can_be_pinned) {
                 let rank = (task.state != TaskState::Running, task.since_ms, member.id);
-                first.entry((task.service, task.slot)).and_modify(|best| *best = rank.min(*best)).or_insert(rank);
+                oldest.entry((task.service, task.slot)).and_modify(|best| *best = rank.min(*best)).or_insert(rank);
             }
         }
     }
-    first.into_iter().map(|(slot, (.., node))| (slot, node)).collect()
+
+    oldest.into_iter().map(|(slot, (.., node))| (slot, node)).collect()
 }

@@ -1,4 +1,4 @@
-//! Names: which addresses each service name answers with.
+//! Computes the DNS records of services from the tasks that nodes report as running.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
@@ -14,59 +14,62 @@ use crate::membership::Membership;
 use crate::mutation::{self, Mutation};
 use crate::reports::{Reports, Running};
 
-/// The zone in which service names live, without the final dot.
+/// The DNS zone of service names, without the final dot.
 pub const ZONE: &str = "shoal.internal";
 
-/// What the embedded DNS answers, complete: a service that is not here does not exist.
+/// The complete data for the embedded DNS server. A service that is not listed does not exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Names {
-    /// Service name (lower case) to the addresses of its running tasks, in order of slot; empty while none runs.
+    /// Maps each lower-case service name to the addresses of its running tasks, sorted by slot.
     pub services: BTreeMap<String, Vec<Addresses>>,
-    /// Of the services that name networks, which, and the aliases (lower case) that each has there. The others are on
-    /// [`crate::intent::object::BUILT_IN`].
+    /// Maps a service name to its networks, and each network to the service's lower-case aliases there. Services that
+    /// are not listed are on the [default network](crate::intent::model::object::BUILT_IN).
     pub networks: BTreeMap<String, BTreeMap<String, BTreeSet<String>>>,
 }
 
-/// Who may answer: what a node says of its tasks counts as far as these agree.
+/// The owners of addresses and slots. Reports are checked against these, so a node cannot attract others' traffic.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Homes<'a> {
-    /// The addresses of each node. A task with another is left out: packets would go elsewhere.
+pub(super) struct Owners<'a> {
+    /// The address block of each node. A task with an address outside its node's block is left out.
     pub(super) blocks: &'a BTreeMap<NodeId, Block>,
-    /// Which node runs each slot; nothing before format 3. Once that node has a task that runs, no other answers for
-    /// the slot.
+    /// The node of each slot, or `None` before format 3. Once that node runs a task in the slot, the tasks that other
+    /// nodes report for the slot are left out.
     pub(super) assignments: Option<&'a Assignments>,
 }
 
-/// So many tasks of one slot run on its node at most: an older one beside its successor.
-const SIDE_BY_SIDE: usize = 2;
+/// The most tasks that a slot can have on its assigned node: an old task and its replacement.
+const TASKS_PER_SLOT_MAX: usize = 2;
 
-/// Returns the names of all services with the tasks that run, on nodes that are up, in slots that are wanted. While a
-/// slot moves, its old task answers until the new one runs.
-pub(super) fn names(intent: &Intent, membership: &Membership, reports: &Reports, homes: Homes<'_>) -> Names {
+/// Computes the records of all services. A record lists the running tasks that are on nodes that are up and in slots
+/// that still exist. While a slot moves, its old task is listed until the new task is running.
+pub(super) fn names(intent: &Intent, membership: &Membership, reports: &Reports, owners: Owners<'_>) -> Names {
     if mutation::on(Mutation::LoneNodeSilent) && membership.others_up().is_empty() {
         return Names::default();
     }
-    let running = Answering::of(membership, reports, homes, None);
-    let services =
-        intent.services().map(|one| (one.spec.name.folded().to_string(), running.answers(one).collect::<Vec<_>>()));
+
+    let running = Answering::of(membership, reports, owners, None);
+    let services = intent
+        .services()
+        .map(|service| (service.spec.name.folded().to_string(), running.answers(service).collect::<Vec<_>>()));
     Names { services: services.collect(), networks: networks(intent) }
 }
 
-/// Brings names up to date after a change that no service has a part in. Returns `true` if any answers otherwise. Only
-/// those of the services in `only` can, if given.
+/// Updates the records after a change that left all service specs unchanged. Returns `true` if any record changed. If
+/// `only` is given, only those services are checked.
 pub(super) fn follow(
     names: &mut Names,
     intent: &Intent,
     membership: &Membership,
     reports: &Reports,
-    homes: Homes<'_>,
+    owners: Owners<'_>,
     only: Option<&BTreeSet<ServiceId>>,
 ) -> bool {
     if mutation::on(Mutation::LoneNodeSilent) {
-        let before = core::mem::replace(names, self::names(intent, membership, reports, homes));
+        let before = core::mem::replace(names, self::names(intent, membership, reports, owners));
         return before != *names;
     }
-    let running = Answering::of(membership, reports, homes, only);
+
+    let running = Answering::of(membership, reports, owners, only);
     let mut changed = false;
     for service in intent.services().filter(|service| only.is_none_or(|only| only.contains(&service.id))) {
         let Some(known) = names.services.get_mut(service.spec.name.folded()) else { continue };
@@ -75,37 +78,51 @@ pub(super) fn follow(
             changed = true;
         }
     }
+
     changed
 }
 
-/// The tasks that may answer, in order of service, slot and id.
+/// The tasks that may appear in DNS, sorted by service, slot and id.
 struct Answering(Vec<Running>);
 
+/// A running task that a node has reported.
+#[derive(Clone, Copy)]
+struct Candidate {
+    task: Running,
+    /// Whether the task's slot is assigned to the reporting node.
+    is_assigned: bool,
+}
+
 impl Answering {
-    /// Returns those of all services, or of some.
-    fn of(
-        membership: &Membership,
-        reports: &Reports,
-        Homes { blocks, assignments }: Homes<'_>,
-        only: Option<&BTreeSet<ServiceId>>,
-    ) -> Self {
-        let mut tasks = Vec::new();
-        let is_asked = |task: &&Running| only.is_none_or(|only| only.contains(&task.service));
+    /// Collects the tasks of the services in `only`, or of all services.
+    fn of(membership: &Membership, reports: &Reports, owners: Owners<'_>, only: Option<&BTreeSet<ServiceId>>) -> Self {
+        let is_wanted = |task: &&Running| only.is_none_or(|only| only.contains(&task.service));
         let is_up = |node| membership.is_up(node) || mutation::on(Mutation::NamesOfTheDead);
+
+        let mut candidates = Vec::new();
         for (node, running) in reports.running() {
-            let mut asked = running.iter().filter(is_asked).peekable();
-            let Some(block) = asked.peek().filter(|_| is_up(node)).and_then(|_| blocks.get(node)) else { continue };
-            let at_home = asked.filter(|task| task.addresses.iter().all(|address| block.contains(address)));
-            // What it reported before it started anew may have ended.
-            let assignments = assignments.filter(|_| is_of_present_epoch(membership, reports, node));
+            let mut wanted = running.iter().filter(is_wanted).peekable();
+            if wanted.peek().is_none() || !is_up(node) {
+                continue;
+            }
+            let Some(block) = owners.blocks.get(node) else { continue };
+
+            // Tasks that a node reported before it restarted may have exited, so they do not displace other tasks.
+            let assignments = owners.assignments.filter(|_| is_report_current(membership, reports, node));
             let is_assigned = |slot| assignments.and_then(|assignments| assignments.get(&slot)) == Some(node);
-            tasks.extend(at_home.map(|task| (is_assigned((task.service, task.slot)), *task)));
+            let in_block = wanted.filter(|task| task.addresses.iter().all(|address| block.contains(address)));
+            candidates.extend(
+                in_block.map(|task| Candidate { task: *task, is_assigned: is_assigned((task.service, task.slot)) }),
+            );
         }
-        let key = |(_, task): &(bool, Running)| (task.service, task.slot, task.id);
-        tasks.sort_by_key(key);
-        let slots = tasks.chunk_by(|(_, one), (_, other)| (one.service, one.slot) == (other.service, other.slot));
-        let mut tasks: Vec<_> = slots.flat_map(of_slot).copied().collect();
-        // No two nodes have a task of one id, unless one lies: then the last counts.
+
+        let key = |task: &Running| (task.service, task.slot, task.id);
+        candidates.sort_by_key(|candidate| key(&candidate.task));
+        let slots = candidates
+            .chunk_by(|one, other| (one.task.service, one.task.slot) == (other.task.service, other.task.slot));
+        let mut tasks: Vec<Running> = slots.flat_map(answering_in_slot).collect();
+
+        // Two nodes report the same task id only if one of them lies. The last report wins.
         tasks.dedup_by(|next, kept| {
             let same = key(next) == key(kept);
             if same {
@@ -113,10 +130,11 @@ impl Answering {
             }
             same
         });
-        Self(tasks.into_iter().map(|(_, task)| task).collect())
+
+        Self(tasks)
     }
 
-    /// Returns what a service answers.
+    /// Returns the addresses of a service's tasks.
     fn answers(&self, service: &Service) -> impl Iterator<Item = Addresses> {
         let first = self.0.partition_point(|task| task.service < service.id);
         let own = self.0[first..].iter().take_while(|task| task.service == service.id);
@@ -124,23 +142,29 @@ impl Answering {
     }
 }
 
-/// Returns those of the tasks in one slot that answer; of each it is said whether it runs where the slot is assigned.
-fn of_slot(tasks: &[(bool, Running)]) -> impl Iterator<Item = &(bool, Running)> {
-    let arrived = tasks.iter().any(|(assigned, _)| *assigned);
-    let most = if arrived { SIDE_BY_SIDE } else { tasks.len() };
-    tasks.iter().filter(move |(assigned, _)| *assigned == arrived).take(most)
+/// Selects the tasks of one slot that appear in DNS: the tasks on the assigned node if it has any, or else all tasks.
+fn answering_in_slot(candidates: &[Candidate]) -> impl Iterator<Item = Running> {
+    let has_arrived = candidates.iter().any(|candidate| candidate.is_assigned);
+    let limit = if has_arrived { TASKS_PER_SLOT_MAX } else { candidates.len() };
+    candidates
+        .iter()
+        .filter(move |candidate| candidate.is_assigned == has_arrived)
+        .take(limit)
+        .map(|candidate| candidate.task)
 }
 
-fn is_of_present_epoch(membership: &Membership, reports: &Reports, node: &NodeId) -> bool {
+/// Returns `true` if a node's report was made after the node's latest start.
+fn is_report_current(membership: &Membership, reports: &Reports, node: &NodeId) -> bool {
     let epoch = membership.members().get(node).map(|member| member.meta.epoch);
     reports.of(node).map(|report| report.head().epoch) >= epoch
 }
 
 fn networks(intent: &Intent) -> BTreeMap<String, BTreeMap<String, BTreeSet<String>>> {
     let aliases = |attachment: &Attachment| attachment.aliases.iter().map(|alias| alias.folded().to_string()).collect();
-    let on = |spec: &ServiceSpec| {
+    let networks_of = |spec: &ServiceSpec| {
         spec.networks.iter().map(|attachment| (attachment.network.to_string(), aliases(attachment))).collect()
     };
-    let named = intent.services().map(|service| intent.in_force(service)).filter(|spec| !spec.networks.is_empty());
-    named.map(|spec| (spec.name.folded().to_string(), on(&spec))).collect()
+
+    let attached = intent.services().map(|service| intent.in_force(service)).filter(|spec| !spec.networks.is_empty());
+    attached.map(|spec| (spec.name.folded().to_string(), networks_of(&spec))).collect()
 }

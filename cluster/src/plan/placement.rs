@@ -1,14 +1,27 @@
-//! Placement: which node runs each slot, as a pure function of the services and the nodes that are up.
+//! Placement decides which node runs each slot, as a pure function of the services and the nodes that are up.
 //!
-//! Input: [`Inputs`], in whatever order. Output: slot → node, or why a slot has none. Three steps, each the same on
-//! every node: [`homes`] finds where each slot would be if there were room, service by service; [`tier`] lets the
-//! slots of one size offer themselves along their walks until every node has what fits and no more than its part of
-//! them; [`leftover`] finds room for the few that no node kept. [`Placement::without`] follows the loss of a node in
-//! much less time and with the same result. The rules and the proof that they have one outcome:
-//! `docs/design/0010-placement.md`.
+//! Every node runs this function on its own, so the result must not depend on the order of the [`Inputs`] or on any
+//! earlier placement. It should also move few slots when a node joins or fails. Both goals are met by hashing: each
+//! slot has its own pseudo-random order of nodes, called its *walk*, and it ends up on the first node that accepts it.
+//!
+//! # Steps
+//!
+//! 1. [`topology`] finds each service's *pool*, the nodes that meet its constraints. Spread preferences divide a pool
+//!    into a tree of *branches*, one for each label value.
+//! 2. Pinned slots and global services get their resources first.
+//! 3. [`homes`] chooses each slot's *home*, the node on which it would run if capacity were unlimited. This step
+//!    spreads the replicas of each service evenly, and it handles every service independently.
+//! 4. [`limits`] computes how much each node may accept, so that no node gets much more than the average.
+//! 5. [`tier`] handles capacity. Slots of similar size form a *tier*, and the tier with the largest slots goes first.
+//!    Each slot makes an *offer* to its home, and then to the next nodes of its walk until one of them keeps it.
+//! 6. [`leftover`] puts the few slots that no node kept on any node that has room. The remaining slots are pending.
+//!
+//! When a node fails, [`loss`] updates an existing placement. That is much faster and gives the same result.
+//!
+//! For speed, nodes, services and slots are referred to by their index in sorted vectors. The exact rules, and the
+//! proof that they have a unique result, are in `docs/internals/design/0010-placement.md`.
 
 mod assignments;
-mod field;
 mod follow;
 mod homes;
 mod input;
@@ -21,6 +34,7 @@ mod ring;
 #[cfg(test)]
 mod tests;
 mod tier;
+mod topology;
 mod why;
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -29,31 +43,31 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 pub use self::assignments::Assignments;
-use self::field::Field;
 pub use self::follow::Placed;
-use self::homes::{Passed, Taken};
+use self::homes::{Skipped, SlotCounts};
 pub use self::input::{Amounts, Inputs, Job, NodeInput, ServiceInput};
 use self::limits::Limits;
 pub use self::load::Load;
 use self::number::mix;
 use self::tier::Tier;
+use self::topology::Topology;
 pub use self::why::{Obstacles, Why};
 use crate::hash;
 use crate::id::{NodeId, ServiceId};
 use crate::limits::{NODES_MAX, SERVICES_MAX, SLOTS_MAX, TASKS_PER_NODE_MAX};
 use crate::mutation::{self, Mutation};
 
-/// Up to so many slots a service is spread exactly: the numbers on any two nodes that may run it differ by at most
-/// one, if both have room.
+/// Services with up to this many slots are spread exactly: the slot counts of any two eligible nodes differ by at most
+/// one, as long as both nodes have room.
 pub const STRICT_SLOTS: u32 = 32;
 
-/// No node.
+/// The node index that stands for no node.
 const NOWHERE: u16 = u16::MAX;
 
-const _: () = assert!(NODES_MAX < NOWHERE as usize && SERVICES_MAX < u16::MAX as usize, "indices fit");
-const _: () = assert!(SLOTS_MAX < u32::MAX as usize, "indices of slots fit");
+const _: () = assert!(NODES_MAX < NOWHERE as usize && SERVICES_MAX < u16::MAX as usize, "indices must fit in a u16");
+const _: () = assert!(SLOTS_MAX < u32::MAX as usize, "slot indices must fit in a u32");
 
-/// What a node has left, or what was taken of it.
+/// Resources and a number of tasks. Used both for the free capacity of a node and for its usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Room {
     amounts: Amounts,
@@ -61,6 +75,7 @@ pub(crate) struct Room {
 }
 
 impl Room {
+    /// Adds one task that reserves these resources.
     pub(crate) fn with(self, reserved: Amounts) -> Self {
         Self { amounts: self.amounts.plus(reserved), tasks: self.tasks + 1 }
     }
@@ -74,21 +89,24 @@ impl Room {
     }
 }
 
-/// One service and where its slots begin among all.
+/// A service, with the values that placement derives from its [`ServiceInput`].
 #[derive(Clone, Debug)]
 struct Service {
     id: ServiceId,
     seed: u64,
+    /// The index of the service's first slot in [`Slots`].
     first: u32,
-    /// The slots that are placed: no more than all nodes together may run.
+    /// The number of slots to place. It is capped at the number of tasks that all nodes together can run.
     replicas: u32,
     global: bool,
     reserved: Amounts,
-    /// How many binary digits its slots' size has: of those offered to one node the smaller come first.
-    class: u8,
-    most_per_node: u32,
-    /// How many of its slots may be on a node for one that is not at home there to join them.
-    most_displaced: u32,
+    /// The bit length of a slot's size. A node prefers the offers of smaller slots.
+    size_bits: u8,
+    /// The maximum number of slots per node, or 0 for no limit.
+    per_node_max: u32,
+    /// A node rejects a slot whose home is elsewhere if it already has this many slots of the service.
+    displaced_max: u32,
+    /// The index of the root of the service's branches.
     branch: usize,
     tier: usize,
 }
@@ -98,10 +116,12 @@ impl Service {
         mix(self.seed.wrapping_add(u64::from(number)))
     }
 
-    fn bounded(&self, share: u32) -> u32 {
-        if self.most_per_node == 0 { share } else { share.min(self.most_per_node) }
+    /// Caps a number of slots per node at the service's own limit.
+    fn cap_per_node(&self, share: u32) -> u32 {
+        if self.per_node_max == 0 { share } else { share.min(self.per_node_max) }
     }
 
+    /// Returns the indices of the service's slots.
     fn range(&self) -> Range<usize> {
         self.first as usize..self.first as usize + self.replicas as usize
     }
@@ -111,20 +131,21 @@ impl Service {
     }
 }
 
-/// What is known of each slot, by index.
+/// The state of all slots of all services. Each vector is indexed by slot index.
 #[derive(Clone, Debug, Default)]
 struct Slots {
     service: Vec<u16>,
     home: Vec<u16>,
-    /// The pool it is at home in.
+    /// The pool of the branch in which the slot has its home.
     leaf: Vec<u32>,
-    /// How many of the slots up to this one its home may have.
+    /// The share that applied when the slot chose its home. See [`number::share`].
     share: Vec<u32>,
-    /// Where in its walk it is.
+    /// The position that the slot has reached in its walk: 0 at home, [`tier::POSITIONS`] if rejected, or [`PINNED`].
     position: Vec<u8>,
+    /// The node that runs the slot, or [`NOWHERE`].
     node: Vec<u16>,
-    passed: Passed,
-    /// Those that are pinned to a node that takes tasks.
+    skipped: Skipped,
+    /// The slots that are pinned to an active node. All other pinned slots are on paused nodes.
     pinned_active: BTreeSet<u32>,
 }
 
@@ -140,7 +161,7 @@ impl Slots {
             share: alloc::vec![0; count],
             position: alloc::vec![0; count],
             node: alloc::vec![NOWHERE; count],
-            passed: Passed::new(nodes),
+            skipped: Skipped::new(nodes),
             pinned_active: BTreeSet::new(),
         }
     }
@@ -154,187 +175,213 @@ impl Slots {
     }
 }
 
-/// Which node runs each slot, and what is needed to follow a loss and to say why.
+/// The node of each slot, plus the intermediate state that is needed to explain it and to update it after a loss.
 #[derive(Clone, Debug, Default)]
 pub struct Placement {
     inputs: Arc<Inputs>,
-    field: Field,
+    topology: Topology,
     services: Vec<Service>,
     slots: Slots,
-    /// Of slots of different sizes, the largest first.
+    /// The tiers, starting with the largest slots.
     tiers: Vec<Tier>,
     limits: Limits,
-    /// What nodes have beside what global services and pinned slots take.
+    /// The free capacity of each node after global services and pinned slots.
     rooms: Vec<Room>,
-    /// What nodes have left after all, if some slots found no node in their walk.
-    left: Vec<Room>,
-    /// The slots that no node kept, in order.
+    /// The free capacity of each node after all slots. It is computed only if there are leftovers.
+    remaining: Vec<Room>,
+    /// The slots that no node on their walk kept, largest first.
     leftovers: Vec<u32>,
-    /// Of each global service, the nodes that run it, by its index.
+    /// The nodes that run each global service, by service index.
     globals: BTreeMap<u16, Vec<u16>>,
-    /// The greatest number of replicas, or none if of some service there were too many to be placed.
-    replicas_most: Option<u32>,
-    /// The services of which a node runs so many at most.
-    bounded: Vec<u16>,
+    /// The highest number of replicas of any service, or `None` if the replicas of some service had to be capped.
+    replicas_max: Option<u32>,
+    /// The services that limit their replicas per node.
+    limited_services: Vec<u16>,
 }
 
 impl Placement {
-    /// Places every slot. Nodes and services beyond [`NODES_MAX`] and [`SERVICES_MAX`], in order of id, do not count.
+    /// Places every slot. Only the first [`NODES_MAX`] nodes and [`SERVICES_MAX`] services in order of id are used.
     pub fn of(inputs: Inputs) -> Self {
-        Self::default().again(inputs)
+        Self::default().recompute(inputs)
     }
 
-    /// Places every slot of other inputs. The result is that of [`Placement::of`], a little sooner.
-    fn again(&self, mut inputs: Inputs) -> Self {
+    /// Like [`Placement::of`], but reuses the node hashes of this placement.
+    fn recompute(&self, mut inputs: Inputs) -> Self {
         inputs.sort();
         inputs.nodes.truncate(NODES_MAX);
         if inputs.services.len() > SERVICES_MAX {
             Arc::make_mut(&mut inputs.services).truncate(SERVICES_MAX);
         }
-        let (field, branches) = Field::new(&inputs.nodes, &inputs.services, &self.field.nodes);
-        let mut placement = Self { inputs: Arc::new(inputs), field, ..Self::default() };
-        placement.number(&branches);
+
+        let (topology, branches) = Topology::new(&inputs.nodes, &inputs.services, &self.topology.nodes);
+        let mut placement = Self { inputs: Arc::new(inputs), topology, ..Self::default() };
+        placement.index_services(&branches);
         placement.hold_pinned();
         placement.place_globals();
-        let mut taken = Taken::new(&placement.field);
+
+        let mut taken = SlotCounts::new(&placement.topology);
         for service in placement.services.iter().filter(|service| !service.global) {
-            homes::settle(&placement.field, service, &mut placement.slots, &mut taken);
+            homes::settle(&placement.topology, service, &mut placement.slots, &mut taken);
         }
+
         placement.set_limits();
         placement.settle_tiers();
         placement.place_leftovers();
+
         placement
     }
 
-    /// Returns what it was computed from, in order of id.
+    /// Returns the inputs, with services and nodes sorted by id.
     pub fn inputs(&self) -> &Arc<Inputs> {
         &self.inputs
     }
 
-    /// Numbers the slots of all services and sorts the services into tiers.
-    fn number(&mut self, branches: &[usize]) {
-        self.limits.small = limits::small(&self.field);
-        let class = |service: &ServiceInput| limits::class(service.reserved.size(), self.limits.small);
-        let mut classes: Vec<u8> = self.inputs.services.iter().map(class).collect();
-        let all = classes.clone();
-        classes.sort_unstable_by(|one, other| other.cmp(one));
-        classes.dedup();
-        let mut first = 0;
-        for ((input, branch), own) in self.inputs.services.iter().zip(branches).zip(all) {
-            let pool = &self.field.pools[self.field.branches[*branch].pool];
-            let most = (self.inputs.nodes.len() * TASKS_PER_NODE_MAX).min(SLOTS_MAX - first);
-            let replicas = if input.global { 0 } else { (input.replicas as usize).min(most) as u32 };
+    /// Gives each service its range of slot indices and its tier. `branches` holds the root branch of each service.
+    fn index_services(&mut self, branches: &[usize]) {
+        self.limits.small = limits::small(&self.topology);
+        let class_of = |service: &ServiceInput| limits::class(service.reserved.size(), self.limits.small);
+        let service_classes: Vec<u8> = self.inputs.services.iter().map(class_of).collect();
+
+        // Each size class that occurs gets a tier, in descending order.
+        let mut tier_classes = service_classes.clone();
+        tier_classes.sort_unstable_by(|one, other| other.cmp(one));
+        tier_classes.dedup();
+
+        let mut slot_count = 0;
+        for ((input, branch), class) in self.inputs.services.iter().zip(branches).zip(service_classes) {
+            let pool = &self.topology.pools[self.topology.branches[*branch].pool];
+            let slots_max = (self.inputs.nodes.len() * TASKS_PER_NODE_MAX).min(SLOTS_MAX - slot_count);
+            let replicas = if input.global { 0 } else { (input.replicas as usize).min(slots_max) as u32 };
+
             let mut service = Service {
                 id: input.id,
                 seed: hash::rank64("placement-service", &[&input.id.0]),
-                first: first as u32,
+                first: slot_count as u32,
                 replicas,
                 global: input.global,
                 reserved: input.reserved,
-                class: limits::digits(input.reserved.size()),
-                most_per_node: input.replicas_per_node_max,
-                most_displaced: 0,
+                size_bits: limits::bit_length(input.reserved.size()),
+                per_node_max: input.replicas_per_node_max,
+                displaced_max: 0,
                 branch: *branch,
-                tier: classes.iter().position(|class| *class == own).expect("every class is listed"),
+                tier: tier_classes.iter().position(|other| *other == class).expect("every class has a tier"),
             };
-            service.most_displaced = service.bounded(number::share(replicas, pool.count()));
-            first += replicas as usize;
+            service.displaced_max = service.cap_per_node(number::share(replicas, pool.count()));
+            slot_count += replicas as usize;
             self.services.push(service);
         }
-        let mut placed = self.services.iter().zip(self.inputs.services.iter()).filter(|(service, _)| !service.global);
-        self.replicas_most = placed.try_fold(0, |most, (service, input)| {
-            (service.replicas == input.replicas).then_some(most.max(service.replicas))
+
+        let mut replicated =
+            self.services.iter().zip(self.inputs.services.iter()).filter(|(service, _)| !service.global);
+        self.replicas_max = replicated.try_fold(0, |highest, (service, input)| {
+            (service.replicas == input.replicas).then_some(highest.max(service.replicas))
         });
-        let bounded = (0..).zip(&self.services).filter(|(_, service)| service.most_per_node > 0);
-        self.bounded = bounded.map(|(index, _)| index).collect();
-        self.slots = Slots::new(first, self.field.nodes.len());
+        let limited = (0..).zip(&self.services).filter(|(_, service)| service.per_node_max > 0);
+        self.limited_services = limited.map(|(index, _)| index).collect();
+
+        self.slots = Slots::new(slot_count, self.topology.nodes.len());
         for (index, service) in self.services.iter().enumerate() {
             self.slots.service.extend(core::iter::repeat_n(index as u16, service.replicas as usize));
         }
-        let nodes = alloc::vec![tier::NodeOffers::default(); self.field.nodes.len()];
-        let tier = |class| Tier { nodes: nodes.clone(), is_weighed: class == limits::SMALL };
-        self.tiers = classes.into_iter().map(tier).collect();
+
+        let nodes = alloc::vec![tier::NodeOffers::default(); self.topology.nodes.len()];
+        let tier = |class| Tier { nodes: nodes.clone(), is_small: class == limits::SMALL };
+        self.tiers = tier_classes.into_iter().map(tier).collect();
     }
 
-    /// Leaves pinned slots where they are: on a node that takes no tasks whatever they reserve, on others as long as
-    /// the node may run them and they fit.
+    /// Puts pinned slots on their nodes. A paused node keeps its slots unconditionally. An active node keeps a slot
+    /// only if the node is still eligible and has room for it.
     fn hold_pinned(&mut self) {
-        self.rooms = self.field.nodes.iter().map(|node| self.inputs.room(node.capacity)).collect();
+        self.rooms = self.topology.nodes.iter().map(|node| self.inputs.room(node.capacity)).collect();
+
         for ((id, number), node) in &self.inputs.pinned {
-            let (Some(place), Some(node)) = (self.service_index(id), self.node_index(node)) else { continue };
-            let (service, own) = (&self.services[place], node as u16);
+            let Some(service_index) = self.service_index(id) else { continue };
+            let Some(node) = self.node_index(node) else { continue };
+            let service = &self.services[service_index];
             if service.global || !(1..=service.replicas).contains(number) {
                 continue;
             }
+
             let index = service.first as usize + *number as usize - 1;
-            let one = Room::default().with(service.reserved);
-            if self.field.nodes[node].open {
+            let one_task = Room::default().with(service.reserved);
+            if self.topology.nodes[node].open {
                 let node_offers = &mut self.tiers[service.tier].nodes[node];
-                let may = self.field.pools[self.field.branches[service.branch].pool].holds(own);
-                let crowded = service.most_per_node > 0
-                    && node_offers.pinned_count(place as u16) >= service.most_per_node as usize;
-                // However many run there: they have their addresses.
-                if !may || crowded || !(Room { tasks: 0, ..one }).fits(&self.rooms[node]) {
+                let is_eligible = self.topology.pools[self.topology.branches[service.branch].pool].holds(node as u16);
+                let is_at_limit = service.per_node_max > 0
+                    && node_offers.pinned_count(service_index as u16) >= service.per_node_max as usize;
+                // The limit on the number of tasks is ignored, because a running task already has its address.
+                let fits = Room { tasks: 0, ..one_task }.fits(&self.rooms[node]);
+                if !is_eligible || is_at_limit || !fits {
                     continue;
                 }
-                node_offers.pinned.push(place as u16);
+
+                node_offers.pinned.push(service_index as u16);
                 self.slots.pinned_active.insert(index as u32);
             }
+
             self.slots.position[index] = PINNED;
-            self.slots.node[index] = own;
-            self.rooms[node] = self.rooms[node].minus(one);
+            self.slots.node[index] = node as u16;
+            self.rooms[node] = self.rooms[node].minus(one_task);
         }
     }
 
-    /// Gives every node that may run a global service one task of it, as long as it fits; of a job those that have
-    /// done it take no more room.
+    /// Puts one task of each global service on every eligible node that has room. A global job reserves nothing on the
+    /// nodes where it has completed.
     fn place_globals(&mut self) {
-        let works = |input: &ServiceInput| input.global && input.job.as_ref().is_some_and(|job| job.done.count() > 0);
-        let numbers = if self.inputs.services.iter().any(works) {
-            assignments::node_numbers(self.field.nodes.iter().map(|node| node.id))
+        let has_completions =
+            |input: &ServiceInput| input.global && input.job.as_ref().is_some_and(|job| job.done.count() > 0);
+        let numbers = if self.inputs.services.iter().any(has_completions) {
+            assignments::node_numbers(self.topology.nodes.iter().map(|node| node.id))
         } else {
             BTreeMap::new()
         };
+
         for (index, service) in self.services.iter().enumerate().filter(|(_, service)| service.global) {
             let pinned = self.inputs.pinned.iter().filter(|((id, _), _)| *id == service.id);
             let pinned: Vec<usize> = pinned.filter_map(|(_, node)| self.node_index(node)).collect();
-            let pool = &self.field.pools[self.field.branches[service.branch].pool];
+
+            let pool = &self.topology.pools[self.topology.branches[service.branch].pool];
             let mut nodes: Vec<u16> =
                 pool.nodes.iter().copied().chain(pinned.iter().map(|node| *node as u16)).collect();
             nodes.sort_unstable();
             nodes.dedup();
             if let Some(job) = self.inputs.services[index].job.as_ref().filter(|job| job.done.count() > 0) {
-                nodes.retain(|node| !job.done.contains(numbers[&self.field.nodes[usize::from(*node)].id]));
+                nodes.retain(|node| !job.done.contains(numbers[&self.topology.nodes[usize::from(*node)].id]));
             }
-            let one = Room::default().with(service.reserved);
-            nodes.retain(|node| pinned.contains(&usize::from(*node)) || one.fits(&self.rooms[usize::from(*node)]));
+
+            let one_task = Room::default().with(service.reserved);
+            nodes.retain(|node| pinned.contains(&usize::from(*node)) || one_task.fits(&self.rooms[usize::from(*node)]));
             for node in &nodes {
-                self.rooms[usize::from(*node)] = self.rooms[usize::from(*node)].minus(one);
+                self.rooms[usize::from(*node)] = self.rooms[usize::from(*node)].minus(one_task);
             }
             self.globals.insert(index as u16, nodes);
         }
     }
 
+    /// Runs the offers of each tier, starting with the largest slots.
     fn settle_tiers(&mut self) {
-        let mut own: Vec<Vec<u32>> = alloc::vec![Vec::new(); self.tiers.len()];
+        let mut tier_slots: Vec<Vec<u32>> = alloc::vec![Vec::new(); self.tiers.len()];
         for service in &self.services {
             let slots =
                 service.range().filter(|index| self.slots.home[*index] != NOWHERE && !self.slots.is_pinned(*index));
-            own[service.tier].extend(slots.map(|index| index as u32));
+            tier_slots[service.tier].extend(slots.map(|index| index as u32));
         }
-        for (tier, own) in own.iter().enumerate() {
-            let rooms: Vec<Room> = (0..self.field.nodes.len()).map(|node| self.room(tier, node)).collect();
-            self.tiers[tier].settle(&self.field, &self.services, &mut self.slots, own, &rooms);
+
+        for (tier, own) in tier_slots.iter().enumerate() {
+            let rooms: Vec<Room> = (0..self.topology.nodes.len()).map(|node| self.room(tier, node)).collect();
+            self.tiers[tier].settle(&self.topology, &self.services, &mut self.slots, own, &rooms);
         }
     }
 
-    /// Returns what a node has left for a tier, and of slots that are weighed may take.
+    /// Returns a node's capacity that the earlier tiers have left. For the small tier it is also capped by the level.
     fn room(&self, tier: usize, node: usize) -> Room {
-        let above = |left: Room| self.tiers[..tier].iter().fold(left, |left, above| left.minus(above.nodes[node].used));
-        let mut room = above(self.rooms[node]);
-        if self.tiers[tier].is_weighed {
+        let minus_earlier_tiers =
+            |room: Room| self.tiers[..tier].iter().fold(room, |room, earlier| room.minus(earlier.nodes[node].used));
+
+        let mut room = minus_earlier_tiers(self.rooms[node]);
+        if self.tiers[tier].is_small {
             let level = Room { amounts: self.limits.levels[node], tasks: 0 };
-            room.amounts = room.amounts.least(above(level).amounts);
+            room.amounts = room.amounts.least(minus_earlier_tiers(level).amounts);
         }
         room
     }
@@ -344,6 +391,6 @@ impl Placement {
     }
 
     fn node_index(&self, id: &NodeId) -> Option<usize> {
-        self.field.nodes.binary_search_by_key(id, |node| node.id).ok()
+        self.topology.nodes.binary_search_by_key(id, |node| node.id).ok()
     }
 }

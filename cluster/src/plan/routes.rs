@@ -1,4 +1,4 @@
-//! Routes: which node owns which block of the overlay, and at which UDP endpoint its tunnel listens.
+//! The overlay routes: the address block of each node and the UDP endpoint of its tunnel.
 
 use alloc::collections::BTreeMap;
 use core::net::SocketAddr;
@@ -6,20 +6,20 @@ use core::net::SocketAddr;
 use crate::address::Block;
 use crate::id::NodeId;
 
-/// The overlay as this node should see it, complete: what is not here has no route.
+/// The complete routing table of this node's overlay. Addresses that are not listed have no route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Routes {
     /// This node's own block.
     pub own: Block,
-    /// The other nodes that are thought to be up.
+    /// The other nodes that are believed to be up.
     pub peers: BTreeMap<NodeId, PeerRoute>,
 }
 
-/// How to reach one other node's block.
+/// The route to another node's block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerRoute {
-    /// Where its tunnel listens.
+    /// The UDP endpoint of the peer's tunnel.
     pub endpoint: SocketAddr,
-    /// The addresses behind it; a packet from this peer with an inner source outside the block is dropped.
+    /// The peer's addresses. A packet from this peer is dropped if its inner source address is outside the block.
     pub block: Block,
 }

@@ -1,4 +1,4 @@
-//! What the tests of the plan and of the agent share, and the situations of the plan. Input: planes made by hand.
+//! Tests of the plan, and the fixtures that they share with the tests of the agent.
 
 extern crate std;
 
@@ -45,13 +45,13 @@ pub(crate) fn member(number: u8, state: MemberState) -> Member {
     Member { id: id(number), incarnation: 1, state, meta: meta.into() }
 }
 
-/// The membership of node 0, which says this of itself, alone.
+/// Creates the membership of node 0, which has this metadata and knows no other member.
 pub(crate) fn own_membership(meta: NodeMeta) -> Membership {
     let random = Stream::new(&[0; 32], "membership");
     Membership::new(id(0), meta, 1, Vec::new(), MembershipConfig::default(), random, Instant::default())
 }
 
-/// The membership of node 0 with these others.
+/// Creates the membership of node 0 with these other members.
 pub(crate) fn membership(others: &[(u8, MemberState)]) -> Membership {
     let mut membership = own_membership(Arc::unwrap_or_clone(member(0, MemberState::Alive).meta));
     for (number, state) in others {
@@ -79,12 +79,13 @@ pub(crate) fn service(number: u8, name: &str, replicas: u32, revision: u64) -> S
     }
 }
 
-/// Intent with these services, in which these nodes claimed these blocks.
+/// Creates intent with these services. Each entry of `blocks` is a node number and the block that the node claims.
 pub(crate) fn intent(services: &[Service], blocks: &[(u8, u16)]) -> Intent {
     let mut intent = Intent::new(Actor { node: id(99), epoch: 1 }, HashSigner::manager());
     for service in services {
         intent.write_service(1, service);
     }
+
     let mut authors: BTreeMap<u8, Intent> = BTreeMap::new();
     for (number, block) in blocks {
         let author = authors
@@ -95,12 +96,12 @@ pub(crate) fn intent(services: &[Service], blocks: &[(u8, u16)]) -> Intent {
     intent
 }
 
-/// Takes the tasks of node `number` into the reports.
+/// Adds a report with these tasks from node `number`.
 pub(crate) fn report(reports: &mut Reports, number: u8, epoch: u64, tasks: impl IntoIterator<Item = TaskReport>) {
     report_past(reports, number, epoch, tasks, None);
 }
 
-/// The same, with what came of the tasks of the first revision in the first slot of service 1.
+/// Like [`report`], but also reports the attempts of slot 1, revision 1 of service 1.
 pub(crate) fn report_past(
     reports: &mut Reports,
     number: u8,
@@ -110,11 +111,14 @@ pub(crate) fn report_past(
 ) {
     let mut theirs = Reports::new(id(number), epoch);
     theirs.begin();
-    tasks.into_iter().for_each(|task| theirs.report_task(task));
+    for task in tasks {
+        theirs.report_task(task);
+    }
     if past.is_some() {
         theirs.report_attempts((ServiceId([1; 16]), 1, 1), past.as_ref());
     }
-    let range = theirs.range(&id(number), Head::default(), usize::MAX).expect("there is something");
+
+    let range = theirs.range(&id(number), Head::default(), usize::MAX).expect("the report has changes");
     reports.follow(&range);
 }
 
@@ -140,9 +144,10 @@ fn host(node: u8, number: u16, host: u8) -> Addresses {
 }
 
 #[test]
-fn names_answer_with_running_tasks_of_nodes_that_are_up_in_order_of_slot() {
+fn names_list_running_tasks_by_slot() {
     let membership = membership(&[(1, MemberState::Alive), (2, MemberState::Down), (3, MemberState::Left)]);
     let intent = intent(&[service(1, "Web", 3, 1), service(2, "db", 1, 1)], &[(0, 10), (1, 11), (2, 12)]);
+
     let mut reports = Reports::new(id(9), 1);
     let own = [
         task(1, 1, 2, TaskState::Running, host(0, 10, 2)),
@@ -153,6 +158,7 @@ fn names_answer_with_running_tasks_of_nodes_that_are_up_in_order_of_slot() {
         task(6, 2, 1, TaskState::Failed, host(0, 10, 7)),
     ];
     report(&mut reports, 0, 1, own);
+
     let theirs = [
         task(11, 1, 1, TaskState::Running, host(1, 11, 2)),
         task(12, 1, 2, TaskState::Running, host(1, 11, 3)),
@@ -160,6 +166,7 @@ fn names_answer_with_running_tasks_of_nodes_that_are_up_in_order_of_slot() {
     ];
     report(&mut reports, 1, 1, theirs);
     report(&mut reports, 2, 1, [task(21, 1, 3, TaskState::Running, host(2, 12, 2))]);
+
     let plan = plan(&SHOAL, &intent, &membership, &reports);
     let web = [host(1, 11, 2), host(0, 10, 2), host(1, 11, 3)].to_vec();
     assert_eq!(plan.names.services, BTreeMap::from([("web".to_string(), web), ("db".to_string(), Vec::new())]));
@@ -168,50 +175,59 @@ fn names_answer_with_running_tasks_of_nodes_that_are_up_in_order_of_slot() {
 }
 
 #[test]
-fn once_the_node_of_a_slot_runs_a_task_no_other_answers_for_it() {
+fn assigned_node_displaces_others_in_dns() {
     let mut members = membership(&[(1, MemberState::Alive), (2, MemberState::Alive)]);
     let mut intent = intent(&[service(1, "web", 6, 1)], &[(0, 10), (1, 11), (2, 12)]);
     let assignments = plan(&SHOAL, &intent, &members, &Reports::new(id(9), 1)).assignments;
     let slots = |node: u8| assignments.of(&id(node)).map(|(_, slot)| slot as u8).collect::<Vec<u8>>();
     let honest =
         |node: u8, slot: u8| task(slot, 1, slot.into(), TaskState::Running, host(node, 10 + u16::from(node), slot + 1));
+
     let mut reports = Reports::new(id(9), 1);
     report(&mut reports, 0, 1, slots(0).into_iter().map(|slot| honest(0, slot)));
-    // It says that it runs many tasks in all slots, some with the ids of others' tasks.
+
+    // Node 2 falsely reports many tasks in every slot, some with the ids of other nodes' tasks.
     let lies = (1..=6).flat_map(|slot| (0..9).map(move |more| (slot, slot + 10 * more)));
     let lies = lies.map(|(slot, number)| task(number, 1, slot.into(), TaskState::Running, host(2, 12, number + 1)));
     report(&mut reports, 2, 1, lies);
+
     let answers = |intent: &Intent, members: &Membership, reports: &Reports| {
         let names = plan(&SHOAL, intent, members, reports).names;
         let of = |node: u8| Block::derive(&SHOAL, &id(node), Some(10 + u16::from(node)));
         [0, 1, 2].map(|node| names.services["web"].iter().filter(|at| of(node).contains(at.v6.into())).count())
     };
-    assert!(answers(&intent, &members, &reports)[2] > 40, "by the rules of earlier formats");
+
+    assert!(answers(&intent, &members, &reports)[2] > 40, "earlier formats accept the false reports");
+
     intent.raise_format(1, FORMAT);
     let [own, late, liar] = [0, 1, 2].map(|node| slots(node).len());
-    // The slots of node 1 may be on their way there.
+    // Node 1 has reported nothing yet, so its slots may still be moving away from node 2.
     assert_eq!(answers(&intent, &members, &reports), [own, 0, 2 * liar + 9 * late]);
+
     report(&mut reports, 1, 1, slots(1).into_iter().map(|slot| honest(1, slot)));
     assert_eq!(answers(&intent, &members, &reports), [own, late, 2 * liar]);
-    // Node 1 has started anew, and not said yet what it runs.
-    let mut anew = member(1, MemberState::Alive);
-    (anew.incarnation, Arc::make_mut(&mut anew.meta).epoch) = (2, 2);
-    members.restore(anew);
+
+    // Node 1 restarts and has not reported its tasks yet.
+    let mut restarted = member(1, MemberState::Alive);
+    restarted.incarnation = 2;
+    Arc::make_mut(&mut restarted.meta).epoch = 2;
+    members.restore(restarted);
     assert_eq!(answers(&intent, &members, &reports)[0], own);
     assert!(answers(&intent, &members, &reports)[2] > 2 * liar);
 }
 
 #[test]
-fn routes_lead_to_the_others_that_are_up() {
+fn routes_list_peers_that_are_up() {
     let membership = membership(&[(1, MemberState::Alive), (2, MemberState::Down)]);
     let intent = intent(&[], &[(0, 10), (1, 20), (1, 12)]);
     let plan = plan(&SHOAL, &intent, &membership, &Reports::new(id(0), 1));
     let routes = routes(&id(0), &plan, &membership);
+
     assert_eq!(routes.own, Block::derive(&SHOAL, &id(0), Some(10)));
     assert_eq!(routes.peers.keys().copied().collect::<Vec<_>>(), [id(1)]);
     let peer = routes.peers[&id(1)];
     assert_eq!(peer.endpoint, ([10, 0, 1, 1], 7946).into());
-    assert_eq!(peer.block, Block::derive(&SHOAL, &id(1), Some(12)), "of two blocks the least counts");
+    assert_eq!(peer.block, Block::derive(&SHOAL, &id(1), Some(12)), "a node uses the lower of its two blocks");
 }
 
 #[test]
@@ -223,13 +239,15 @@ fn suspects_keep_their_slots_and_names() {
     suspect.peer_lost(Instant::default(), id(1));
     suspect.timeout(Instant::default() + Duration::from_millis(400));
     assert_eq!(suspect.members()[&id(1)].state, MemberState::Suspect);
+
     let mut reports = Reports::new(id(0), 1);
     report(&mut reports, 1, 1, [task(11, 1, 1, TaskState::Running, host(1, 11, 2))]);
+
     let plans = [&alive, &suspect].map(|membership| plan(&SHOAL, &intent, membership, &reports));
     assert_eq!(plans[0], plans[1]);
 }
 
-/// Returns where each slot is pinned, of a service of four slots with these labels.
+/// Returns the pinned slots of a service with four slots and these labels. `idle` sets the availability of one node.
 fn pinned(labels: &[(&str, &str)], tasks: &[(u8, TaskReport)], idle: Option<(u8, Availability)>) -> Vec<(u32, NodeId)> {
     let mut service = service(1, "web", 4, 1);
     service.spec.labels.extend(labels.iter().map(|(key, value)| (key.to_string(), value.to_string())));
@@ -238,50 +256,53 @@ fn pinned(labels: &[(&str, &str)], tasks: &[(u8, TaskReport)], idle: Option<(u8,
         let spec = NodeSpec { availability, ..NodeSpec::default() };
         intent.write_node(1, &NodeIntent { node: id(node), version: 1, index: 0, spec, removed: false });
     }
+
     let members = membership(&[(1, MemberState::Alive), (2, MemberState::Alive), (3, MemberState::Down)]);
     let mut reports = Reports::new(id(0), 1);
     for node in 1..4 {
         report(&mut reports, node, 1, tasks.iter().filter(|(of, _)| *of == node).map(|(_, task)| task.clone()));
     }
+
     let nodes = inputs::nodes(&[], &intent, &members);
     let pinned = inputs::pinned(&intent, &members, &reports, &volumes::affinities(&intent), &nodes);
     pinned.into_iter().map(|((_, slot), node)| (slot, node)).collect()
 }
 
 #[test]
-fn slots_stay_where_they_run_if_their_service_says_so() {
+fn rebalance_off_pins_running_slots() {
     let run = |node: u8, number: u8, slot: u32, state: TaskState, since_ms: u64, held: bool| {
         (node, TaskReport { since_ms, held, ..task(number, 1, slot, state, host(node, 11, number)) })
     };
     let tasks = [
         run(1, 10, 1, TaskState::Running, 50, false),
-        // Of two that run the first to do so counts, and none that does not run yet.
+        // The task that has been running longest wins, and a running task wins over a starting task.
         run(2, 20, 1, TaskState::Running, 40, false),
         run(1, 11, 2, TaskState::Starting, 10, false),
         run(2, 21, 2, TaskState::Running, 60, false),
-        // It has ended and is followed there; the other has moved.
+        // The failed task will be restarted on its node. The task that was shut down has moved away.
         run(2, 22, 3, TaskState::Failed, 70, true),
         run(1, 12, 3, TaskState::Shutdown, 20, false),
-        // Its node is down.
+        // Node 3 is down.
         run(3, 30, 4, TaskState::Running, 10, false),
-        // No such slot.
+        // Slot 5 does not exist.
         run(1, 13, 5, TaskState::Running, 10, false),
     ];
+
     let off = [("shoal.rebalance", "off")];
     assert_eq!(pinned(&off, &tasks, None), [(1, id(2)), (2, id(2)), (3, id(2))]);
     assert_eq!(pinned(&[("shoal.rebalance", "on")], &tasks, None), []);
     assert_eq!(pinned(&[], &tasks, None), []);
     assert_eq!(pinned(&off, &tasks, Some((2, Availability::Drain))), [(1, id(1)), (2, id(1))]);
-    // A paused node keeps what runs, whatever the service says, but starts nothing again.
+    // A paused node keeps its running tasks regardless of the label, but it does not restart failed tasks.
     assert_eq!(pinned(&[], &tasks, Some((2, Availability::Pause))), [(1, id(2)), (2, id(2))]);
     assert_eq!(pinned(&off, &tasks, Some((2, Availability::Pause))), [(1, id(2)), (2, id(2))]);
 }
 
 proptest! {
-    /// The digest tells plans apart exactly as they are; the order in which things were learnt, and whether the plan
-    /// was computed at once or followed earlier ones, leave no trace.
+    /// A plan does not depend on the order in which state arrived, or on whether it was computed from scratch or from
+    /// an earlier plan. Different assignments give different digests.
     #[test]
-    fn equal_planes_give_equal_plans_and_digests(
+    fn equal_state_gives_equal_plans(
         replicas in prop::collection::vec(0..5_u32, 0..4),
         states in prop::collection::vec(0..8_u8, 0..6),
         swap in any::<bool>(),
@@ -295,18 +316,22 @@ proptest! {
                 TaskState::Stopping, TaskState::Complete, TaskState::Failed, TaskState::Shutdown];
             task(number as u8, (number % 3) as u8, 1 + (number as u32 % 2), states[usize::from(*state)], host(1, 11, 2 + number as u8))
         }).collect();
+
         let compute = |backwards: bool| {
-            let (mut services, mut tasks) = (services.clone(), tasks.clone());
+            let mut services = services.clone();
+            let mut tasks = tasks.clone();
             if backwards {
                 services.reverse();
                 tasks.reverse();
             }
+
             let mut reports = Reports::new(id(0), 1);
             report(&mut reports, 1, 1, tasks);
             let mut intent = self::intent(&services, &[(1, 11)]);
             intent.raise_format(1, format);
+
             if backwards {
-                // By way of other planes: half the services, fewer nodes, no reports.
+                // Start from the plan of a different state: half the services, fewer nodes and no reports.
                 let fewer = self::intent(&services[..services.len() / 2], &[(1, 12)]);
                 let before = plan(&SHOAL, &fewer, &membership(&[(1, MemberState::Down)]), &Reports::new(id(0), 1));
                 let unheard = follow(before, &SHOAL, &intent, &members, &Reports::new(id(0), 1));
@@ -315,51 +340,59 @@ proptest! {
             }
             plan(&SHOAL, &intent, &members, &reports)
         };
-        let (one, other) = (compute(false), compute(swap));
+
+        let one = compute(false);
+        let other = compute(swap);
         prop_assert_eq!(&one, &other);
         if !one.assignments.is_empty() {
             let elsewhere: Assignments = one.assignments.iter().map(|(slot, _)| (slot, id(77))).collect();
-            prop_assert_ne!(digest(&digest_placed(format, &elsewhere.digest(), &one.owned), &one.names), one.digest);
+            prop_assert_ne!(digest(&digest_placed(format, &elsewhere.digest(), &one.block_sum), &one.names), one.digest);
         }
     }
 }
 
 #[test]
-fn a_node_gets_no_more_tasks_than_it_has_addresses_and_what_fits_nowhere_says_so() {
+fn addresses_limit_the_tasks_per_node() {
     let members = membership(&[(1, MemberState::Alive), (2, MemberState::Alive)]);
     let loads = |replicas: u32, format: u16| {
         let mut intent = intent(&[service(1, "web", replicas, 1)], &[]);
         intent.raise_format(1, format);
         let plan = plan(&SHOAL, &intent, &members, &Reports::new(id(9), 1));
-        let why =
-            Obstacles::of(plan.inputs(), &plan.assignments, &ServiceId([1; 16])).expect("there is such a service");
+        let why = Obstacles::of(plan.inputs(), &plan.assignments, &ServiceId([1; 16])).expect("the service exists");
         ([0, 1, 2].map(|node| plan.assignments.of(&id(node)).count()), why.to_string())
     };
+
     let hosts = crate::address::TASK_HOSTS_COUNT;
-    assert!(loads(745, FORMAT_FIRST).0.iter().any(|load| *load > hosts), "by the rules of earlier formats");
+    assert!(loads(745, FORMAT_FIRST).0.iter().any(|load| *load > hosts), "earlier formats have no such limit");
+
     let (even, _) = loads(745, FORMAT);
     assert_eq!(even.iter().sum::<usize>(), 745);
-    assert!(even.iter().all(|load| *load < hosts), "{even:?}: each has an address for a successor");
+    assert!(even.iter().all(|load| *load < hosts), "{even:?}: each node needs a spare address for a replacement task");
+
     let (full, why) = loads(800, FORMAT);
     assert_eq!(full, [crate::limits::PLACED_PER_NODE_MAX; 3]);
     assert_eq!(why, "no suitable node (no address for another task on 3 nodes)");
 }
 
 #[test]
-fn a_node_that_cannot_read_what_is_in_force_keeps_what_it_runs_and_gets_nothing_new() {
+fn node_with_older_format_acts_as_paused() {
     let mut members = membership(&[(1, MemberState::Alive)]);
     let mut behind = member(2, MemberState::Alive);
     Arc::make_mut(&mut behind.meta).wire_version = FORMAT - 1;
     members.restore(behind);
     let mut intent = intent(&[service(1, "web", 6, 1)], &[]);
+
     let mut reports = Reports::new(id(9), 1);
     let addresses = Addresses { v4: None, v6: core::net::Ipv6Addr::LOCALHOST };
     report(&mut reports, 2, 1, [task(1, 1, 1, TaskState::Running, addresses)]);
+
     let of = |intent: &Intent| plan(&SHOAL, intent, &members, &reports);
     assert_eq!((of(&intent).version, of(&intent).assignments.of(&id(2)).count()), (FORMAT_FIRST, 2));
+
     intent.raise_format(1, FORMAT);
     let behind: Vec<_> = of(&intent).assignments.of(&id(2)).collect();
     assert_eq!((of(&intent).version, behind), (FORMAT, Vec::from([(ServiceId([1; 16]), 1)])));
+
     intent.raise_format(2, FORMAT + 1);
-    assert_eq!(of(&intent).version, FORMAT, "what only others know has no rules here");
+    assert_eq!(of(&intent).version, FORMAT, "the version is capped at the newest format of this release");
 }

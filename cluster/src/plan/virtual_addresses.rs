@@ -1,7 +1,7 @@
-//! Virtual addresses: one for each service, which stands for all its tasks.
+//! Assigns each service a virtual address that balances over its tasks.
 //!
-//! They follow from the ids of services, so nobody has to agree on them, and all nodes with the same services say the
-//! same. Of two services whose ids give one IPv4 address the older has it; the other has an IPv6 address only.
+//! The addresses are derived from the service id, so nodes need no coordination to agree on them. If two ids give the
+//! same IPv4 address, the older service gets it and the other service has only an IPv6 address.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use core::net::{Ipv4Addr, Ipv6Addr};
@@ -11,8 +11,8 @@ use crate::id::{NodeId, ServiceId};
 use crate::intent::model::service::Service;
 use crate::intent::model::service::network::EndpointMode;
 
-/// Returns the virtual addresses of all services but those that are to answer with their tasks; `own` is the block of
-/// any node.
+/// Returns the virtual addresses of all services with endpoint mode `vip`. `own` may be the block of any node, because
+/// only the cluster's IPv6 prefix is taken from it.
 pub fn virtual_addresses<'a>(
     services: impl Iterator<Item = &'a Service> + Clone,
     blocks: &BTreeMap<NodeId, Block>,
@@ -20,23 +20,26 @@ pub fn virtual_addresses<'a>(
     pool: Pool,
 ) -> BTreeMap<ServiceId, Addresses> {
     let network = |address: Ipv4Addr| u32::from(address) >> (32 - BLOCK_PREFIX_V4);
-    let of_nodes: BTreeSet<u32> = blocks.values().filter_map(|block| block.v4).map(network).collect();
-    let with_one = services.filter(|service| service.spec.endpoint.mode == EndpointMode::Vip);
+    let node_networks: BTreeSet<u32> = blocks.values().filter_map(|block| block.v4).map(network).collect();
+    let vip_services = services.filter(|service| service.spec.endpoint.mode == EndpointMode::Vip);
+
     let mut owners: BTreeMap<Ipv4Addr, (u64, ServiceId)> = BTreeMap::new();
-    for service in with_one.clone() {
+    for service in vip_services.clone() {
         let age = (service.created_ms, service.id);
         let owner = owners.entry(v4(&service.id, pool)).or_insert(age);
         *owner = age.min(*owner);
     }
+
     let addresses = |service: &Service| {
         let v4 = v4(&service.id, pool);
-        let has = owners.get(&v4).is_some_and(|(_, owner)| *owner == service.id) && !of_nodes.contains(&network(v4));
-        (service.id, Addresses { v4: has.then_some(v4), v6: v6(&service.id, own) })
+        let is_owner = owners.get(&v4).is_some_and(|(_, owner)| *owner == service.id);
+        let has_v4 = is_owner && !node_networks.contains(&network(v4));
+        (service.id, Addresses { v4: has_v4.then_some(v4), v6: v6(&service.id, own) })
     };
-    with_one.map(addresses).collect()
+    vip_services.map(addresses).collect()
 }
 
-/// Returns the network of all virtual IPv6 addresses: in the shoal's own, where the bits of a node are all ones.
+/// Returns the network of all virtual IPv6 addresses: the cluster's prefix with all node bits set to one.
 pub fn network_v6(own: &Block) -> (Ipv6Addr, u8) {
     let mut octets = own.v6.octets();
     octets[4..10].fill(0xff);
@@ -44,7 +47,7 @@ pub fn network_v6(own: &Block) -> (Ipv6Addr, u8) {
     (Ipv6Addr::from(octets), BLOCK_PREFIX_V6)
 }
 
-/// Returns the IPv4 address that a service wants.
+/// Returns the IPv4 address that a service gets unless it is taken.
 fn v4(service: &ServiceId, pool: Pool) -> Ipv4Addr {
     let [a, b, c, d, ..] = service.0;
     pool.virtual_address(u32::from_be_bytes([a, b, c, d]))
@@ -67,23 +70,27 @@ mod tests {
     }
 
     #[test]
-    fn each_service_has_one_and_the_older_keeps_what_two_want() {
-        let (one, other) = ([7; 16], [[7; 8], [8; 8]].concat().try_into().unwrap());
+    fn older_service_wins_an_ipv4_collision() {
+        let one = [7; 16];
+        let other = [[7; 8], [8; 8]].concat().try_into().unwrap();
         let blocks = BTreeMap::new();
         let own = Block::derive(&[1; 32], &NodeId([1; 32]), Some(3));
         let services = [service(one, 20), service(other, 10), service([9; 16], 30)];
         let found = virtual_addresses(services.iter(), &blocks, &own, Pool::default());
+
         let has_v4: Vec<bool> = services.iter().map(|service| found[&service.id].v4.is_some()).collect();
         assert_eq!(has_v4, [false, true, true]);
+
         let addresses: BTreeSet<Ipv6Addr> = found.values().map(|addresses| addresses.v6).collect();
         assert_eq!(addresses.len(), 3);
         assert!(addresses.iter().all(|address| !own.contains((*address).into())));
+
         let v4 = found[&ServiceId([9; 16])].v4.unwrap();
         assert_eq!(v4.octets(), [10, 112, 0x90, 0x90]);
 
         let taken = Block { v4: Some(Ipv4Addr::from(u32::from(v4) & !0xff)), ..own };
         let found =
             virtual_addresses(services.iter(), &BTreeMap::from([(NodeId([1; 32]), taken)]), &own, Pool::default());
-        assert_eq!(found[&ServiceId([9; 16])].v4, None, "tasks of a node may have it");
+        assert_eq!(found[&ServiceId([9; 16])].v4, None, "an address in a node's block is not used");
     }
 }

@@ -1,9 +1,8 @@
-//! Volumes: where the tasks of services that mount named volumes may run.
+//! Restricts the placement of services that mount named volumes.
 //!
-//! Input: services, and which node claims which volume. Output: how each service is bound by its volumes, as an input
-//! of placement. A volume's data is on one node, so its tasks run there or wait; a volume that does not exist yet is
-//! made by one task, before the others start. While a service moves from one revision to another both count. See
-//! `docs/scheduling.md#volumes`.
+//! A volume's data is on one node, so its tasks either run on that node or wait. If a volume does not exist yet, one
+//! task creates it before the other tasks start. During a rollout, the volumes of both revisions are considered. See
+//! `docs/internals/scheduling.md#volumes`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
@@ -16,56 +15,53 @@ use crate::intent::model::service::container::{ContainerOptions, VolumeName};
 use crate::intent::model::service::{Mode, Service};
 use crate::mutation::{self, Mutation};
 
-/// How a service is bound by the volumes that it mounts.
+/// The restriction that a service's volumes put on its placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeAffinity {
-    /// None of them exists yet: one of its slots may run anywhere and makes them, the others wait.
+    /// None of the volumes exists yet. One slot may run on any node and creates them, while the other slots wait.
     Makes(VolumeName),
-    /// This one does not exist yet, and another service is to make it.
+    /// A volume does not exist yet, and another service will create it.
     Waits {
-        /// The volume.
         volume: VolumeName,
-        /// The service that makes it.
+        /// The service that creates the volume.
         maker: ServiceId,
     },
-    /// They are on this node, or will be.
+    /// The volumes are on one node, or will be created there.
     At {
-        /// One of the volumes that exist there.
+        /// One of the volumes that already exist on the node.
         volume: VolumeName,
-        /// The node.
         node: NodeId,
     },
-    /// Two are on different nodes: it cannot run.
-    Conflict {
-        /// One volume and where it is.
-        one: (VolumeName, NodeId),
-        /// Another volume and where it is.
-        other: (VolumeName, NodeId),
-    },
+    /// Two volumes are on different nodes, so the service cannot run.
+    Conflict { one: (VolumeName, NodeId), other: (VolumeName, NodeId) },
 }
 
-/// Returns the affinities of all services that have one. A global service has none: its tasks never leave their nodes,
-/// and each uses the volumes there.
+/// Returns the affinity of every service that has one. Global services have none, because each of their tasks stays on
+/// its node and uses that node's volumes.
 pub fn affinities(intent: &Intent) -> BTreeMap<ServiceId, VolumeAffinity> {
     let mut affinities = BTreeMap::new();
     if mutation::on(Mutation::VolumesUnplanned) {
         return affinities;
     }
+
     let mut makers: BTreeMap<&VolumeName, ServiceId> = BTreeMap::new();
-    // One without slots waits for nothing, and makes nothing that others could wait for.
-    let bound = |service: &&Service| !service.spec.mode.is_global() && service.spec.replicas > 0 && mounts(service);
-    let mut unbound = BTreeSet::new();
-    // Those that know where they run make their other volumes there, whatever those say whose place is still open.
-    for service in intent.services().filter(bound) {
+    let mut without_node = BTreeSet::new();
+    // A service without replicas neither waits for a volume nor creates one.
+    let is_affected =
+        |service: &&Service| !service.spec.mode.is_global() && service.spec.replicas > 0 && mounts_volumes(service);
+
+    // First handle the services that an existing volume ties to a node. They have priority in creating new volumes.
+    for service in intent.services().filter(is_affected) {
         let (_, task) = service.effective(intent.verdict(service));
         let volumes = || task.container.volumes();
         let mut claimed = volumes().filter_map(|name| Some((name, *intent.volumes().get(name)?)));
         let Some((volume, node)) = claimed.next() else {
             if volumes().next().is_some() {
-                unbound.insert(service.id);
+                without_node.insert(service.id);
             }
             continue;
         };
+
         let affinity = match apart(intent, &task.container) {
             Some([one, other]) => VolumeAffinity::Conflict { one, other },
             None => {
@@ -77,7 +73,9 @@ pub fn affinities(intent: &Intent) -> BTreeMap<ServiceId, VolumeAffinity> {
         };
         affinities.insert(service.id, affinity);
     }
-    for service in intent.services().filter(|service| unbound.contains(&service.id)) {
+
+    // Then handle the services whose volumes are all new. In order of name, each either creates them or waits.
+    for service in intent.services().filter(|service| without_node.contains(&service.id)) {
         let (_, task) = service.effective(intent.verdict(service));
         let volumes = || task.container.volumes();
         let taken = volumes().find_map(|name| Some((name, *makers.get(name)?)));
@@ -91,10 +89,11 @@ pub fn affinities(intent: &Intent) -> BTreeMap<ServiceId, VolumeAffinity> {
         };
         affinities.insert(service.id, affinity);
     }
+
     affinities
 }
 
-/// Returns two volumes that a container is to mount, and where they are, if no node has both.
+/// Returns two of a container's volumes that are on different nodes, if there are any.
 pub fn apart(intent: &Intent, container: &ContainerOptions) -> Option<[(VolumeName, NodeId); 2]> {
     let mut claimed = container.volumes().filter_map(|name| Some((name.clone(), *intent.volumes().get(name)?)));
     let one = claimed.next()?;
@@ -102,15 +101,17 @@ pub fn apart(intent: &Intent, container: &ContainerOptions) -> Option<[(VolumeNa
     Some([one, other])
 }
 
-/// Returns `true` if the tasks of a service mount volumes, or did before they moved.
-fn mounts(service: &Service) -> bool {
+/// Returns `true` if the current revision or the base revision of a service mounts a named volume.
+fn mounts_volumes(service: &Service) -> bool {
     let mut specs = service.base().map(|base| &base.spec).into_iter().chain([&service.spec]);
     specs.any(|spec| spec.task.container.volumes().next().is_some())
 }
 
-/// Returns the slots that may still be given a task whose volumes are on a node, while their service moves to a
-/// revision that is not bound to one: they are pinned there. If that node takes no tasks, others run the slots, so
-/// that the service does not wait for ever; there only the new revision starts.
+/// Pins the slots of a service whose base revision needs volumes on a node, while its new revision needs no node yet.
+///
+/// Until the rollout ends, a slot may still need a task of the base revision, so it stays with the volumes. If their
+/// node accepts no tasks, the slots are not pinned, so that the service does not wait forever. Only the new revision
+/// can then start on the other nodes.
 pub(super) fn pinned_by_volumes(
     intent: &Intent,
     affinities: &BTreeMap<ServiceId, VolumeAffinity>,
@@ -120,18 +121,25 @@ pub(super) fn pinned_by_volumes(
         service.spec.mode == Mode::Replicated
             && matches!(affinities.get(&service.id), None | Some(VolumeAffinity::Makes(_)))
     };
-    let pinned = intent.services().filter(is_free).filter_map(|service| {
-        let mut volumes = service.base()?.spec.task.container.volumes();
-        let at = *volumes.find_map(|name| intent.volumes().get(name))?;
-        let stay = service.in_use(intent.verdict(service)).count() > 1
-            && nodes.iter().any(|node| node.id == at && node.active);
-        stay.then(|| (1..=service.spec.replicas).map(move |slot| ((service.id, slot), at)))
-    });
-    pinned.flatten().collect()
+
+    let mut pinned = BTreeMap::new();
+    for service in intent.services().filter(is_free) {
+        let Some(base) = service.base() else { continue };
+        let Some(&holder) = base.spec.task.container.volumes().find_map(|name| intent.volumes().get(name)) else {
+            continue;
+        };
+
+        let uses_base = service.in_use(intent.verdict(service)).count() > 1;
+        if uses_base && nodes.iter().any(|node| node.id == holder && node.active) {
+            pinned.extend((1..=service.spec.replicas).map(|slot| ((service.id, slot), holder)));
+        }
+    }
+
+    pinned
 }
 
 impl VolumeAffinity {
-    /// Returns `true` if one of the volumes is on another node than this one.
+    /// Returns `true` if one of the volumes is on a node other than `node`.
     pub(super) fn is_elsewhere(&self, node: &NodeId) -> bool {
         match self {
             Self::At { node: at, .. } => at != node,
@@ -140,13 +148,13 @@ impl VolumeAffinity {
         }
     }
 
-    /// Adds it to the input of placement.
+    /// Applies the restriction to a service's placement input.
     pub(super) fn bind(&self, service: &mut ServiceInput) {
         match self {
             Self::Makes(_) => service.replicas = service.replicas.min(1),
             Self::Waits { .. } => service.replicas = 0,
             Self::At { node, .. } => service.constraints.push(Constraint::node(node)),
-            // No node is both.
+            // No node can meet both constraints, so the slots stay pending.
             Self::Conflict { one, other } => {
                 service.constraints.extend([Constraint::node(&one.1), Constraint::node(&other.1)]);
             }
@@ -177,7 +185,7 @@ mod tests {
         VolumeName::new(text).expect("a valid name")
     }
 
-    /// Service `number`, whose name is a letter, with these volumes.
+    /// Creates a service that mounts these volumes. Its name is a letter, so services sort by `number`.
     fn mounting(number: u8, replicas: u32, volumes: &[&str]) -> Service {
         let letter = char::from(b'a' + number);
         let mut service = service(number, &letter.to_string(), replicas, 1);
@@ -185,7 +193,7 @@ mod tests {
         service
     }
 
-    /// Intent with these services, in which these nodes claimed these volumes.
+    /// Creates intent with these services. Each claim is a node number and a volume name.
     fn intent(services: &[Service], claims: &[(u8, &str)]) -> Intent {
         let mut intent = Intent::new(Actor { node: id(99), epoch: 1 }, HashSigner::manager());
         for service in services {
@@ -212,7 +220,7 @@ mod tests {
     const THREE: [(u8, MemberState); 2] = [(1, MemberState::Alive), (2, MemberState::Alive)];
 
     #[test]
-    fn one_slot_makes_a_volume_and_all_are_then_where_it_is() {
+    fn slots_follow_the_created_volume() {
         let services = [mounting(1, 3, &["data"]), service(2, "free", 3, 1)];
         let before = planned(&intent(&services, &[]), &THREE);
         assert_eq!(nodes_of(&before, 1).len(), 1);
@@ -224,33 +232,33 @@ mod tests {
     }
 
     #[test]
-    fn no_slot_runs_while_the_node_of_its_volume_is_down() {
+    fn slots_wait_while_volume_node_is_down() {
         let intent = intent(&[mounting(1, 2, &["data"])], &[(1, "data")]);
         let down = planned(&intent, &[(1, MemberState::Down), (2, MemberState::Alive)]);
         assert_eq!(nodes_of(&down, 1), []);
-        assert_eq!(nodes_of(&planned(&intent, &THREE), 1).len(), 2, "it runs again once the node is back");
+        assert_eq!(nodes_of(&planned(&intent, &THREE), 1).len(), 2, "the slots run again once the node is back");
     }
 
     #[test]
-    fn of_two_services_that_would_make_a_volume_the_first_by_name_does() {
+    fn first_service_by_name_creates_a_volume() {
         let services = [mounting(1, 1, &["data"]), mounting(2, 1, &["log", "data"]), mounting(3, 1, &["log"])];
         let affinities = affinities(&intent(&services, &[]));
         let of = |number: u8| &affinities[&ServiceId([number; 16])];
         assert_eq!(*of(1), VolumeAffinity::Makes(name("data")));
         assert_eq!(*of(2), VolumeAffinity::Waits { volume: name("data"), maker: ServiceId([1; 16]) });
-        // It does not wait for one that waits.
+        // Service 3 does not wait for service 2, which is waiting itself.
         assert_eq!(*of(3), VolumeAffinity::Makes(name("log")));
     }
 
     #[test]
-    fn nobody_waits_for_a_service_without_slots() {
+    fn service_without_replicas_creates_nothing() {
         let affinities = affinities(&intent(&[mounting(1, 0, &["data"]), mounting(2, 1, &["data"])], &[]));
         assert_eq!(affinities.get(&ServiceId([1; 16])), None);
         assert_eq!(affinities[&ServiceId([2; 16])], VolumeAffinity::Makes(name("data")));
     }
 
     #[test]
-    fn a_service_that_knows_its_node_makes_its_other_volumes_there() {
+    fn bound_service_creates_its_other_volumes() {
         let services = [mounting(1, 1, &["new"]), mounting(2, 2, &["data", "new"])];
         let intent = intent(&services, &[(2, "data")]);
         let affinities = affinities(&intent);
@@ -260,29 +268,31 @@ mod tests {
     }
 
     #[test]
-    fn volumes_on_two_nodes_let_nothing_run() {
+    fn volumes_on_two_nodes_block_the_service() {
         let intent = intent(&[mounting(1, 1, &["one", "two"])], &[(1, "one"), (2, "two")]);
-        let torn = VolumeAffinity::Conflict { one: (name("one"), id(1)), other: (name("two"), id(2)) };
-        assert_eq!(affinities(&intent)[&ServiceId([1; 16])], torn);
+        let conflict = VolumeAffinity::Conflict { one: (name("one"), id(1)), other: (name("two"), id(2)) };
+        assert_eq!(affinities(&intent)[&ServiceId([1; 16])], conflict);
         assert_eq!(nodes_of(&planned(&intent, &THREE), 1), []);
     }
 
-    /// Intent in which service 1, with two slots that mount `data` from node 1, moves to these volumes, and this is
-    /// the verdict.
+    /// Creates intent in which service 1 is being updated to mount `volumes`. Its base revision has two slots that
+    /// mount `data` on node 1.
     fn moving(volumes: &[&str], verdict: Verdict) -> Intent {
         let before = mounting(1, 2, &["data"]);
         let kept =
             Kept { version: 1, revision: 1, author: id(0), written_ms: 1, ended: Ended::Completed, spec: before.spec };
-        let (rollout, history) = (Rollout { id: RolloutId(7), started_ms: 1, backward: false }, alloc::vec![kept]);
+        let rollout = Rollout { id: RolloutId(7), started_ms: 1, backward: false };
+        let history = alloc::vec![kept];
         let service = Service { version: 2, revision: 2, rollout: Some(rollout), history, ..mounting(1, 2, volumes) };
+
         let mut intent = intent(&[service], &[(1, "data"), (2, "other")]);
         intent.write_ruling(1, &Ruling { service: ServiceId([1; 16]), rollout: RolloutId(7), verdict, task: None });
         intent
     }
 
-    /// A slot that had not moved found an empty volume on another node, and the task with the data ended.
+    /// Otherwise a slot that still runs the base revision would move and find an empty volume on its new node.
     #[test]
-    fn slots_stay_where_their_volume_is_until_all_have_left_it() {
+    fn slots_stay_with_volume_during_rollout() {
         use Verdict::{Completed, Paused, Progressing, RollbackCompleted, RolledBack};
         let there = [(1_u32, id(1)), (2, id(1))];
         for (volumes, verdict, expected) in [
@@ -297,17 +307,19 @@ mod tests {
             let plan = planned(&moving(volumes, verdict), &THREE);
             assert_eq!(nodes_of(&plan, 1), expected, "{volumes:?} {verdict:?}");
         }
+
         let free = planned(&intent(&[mounting(1, 2, &[])], &[]), &THREE);
         assert_eq!(nodes_of(&planned(&moving(&[], Completed), &THREE), 1), nodes_of(&free, 1));
     }
 
-    /// Its slot stayed on the paused node, which can never start a task that mounts them, and the rollout never ended.
+    /// Otherwise the slot would stay on a node that cannot start its next task, and the rollout would never end.
     #[test]
-    fn a_slot_leaves_a_paused_node_for_the_volumes_of_its_next_task() {
+    fn slot_leaves_paused_node_for_its_volume() {
         let mut reports = Reports::new(id(0), 1);
         let addresses = crate::address::Block::derive(&SHOAL, &id(1), Some(1)).host(2);
         let runs = plan::tests::task(1, 1, 1, TaskState::Running, addresses);
         plan::tests::report(&mut reports, 1, 1, [runs]);
+
         let none = (&["data", "other"][..], None);
         for (volumes, expected) in [(&[][..], Some(1)), (&["data"], Some(1)), (&["other"], Some(2)), none] {
             let mut intent = intent(&[mounting(1, 1, volumes)], &[(1, "data"), (2, "other")]);
@@ -319,12 +331,13 @@ mod tests {
         }
     }
 
-    /// As when its node is gone for good.
+    /// This also covers a node that is permanently lost.
     #[test]
-    fn a_service_leaves_a_volume_whose_node_takes_no_tasks() {
+    fn rollout_leaves_an_unavailable_volume_node() {
         let mut drained = moving(&[], Verdict::Progressing);
         let spec = NodeSpec { availability: Availability::Drain, ..NodeSpec::default() };
         drained.write_node(1, &NodeIntent { node: id(1), version: 1, index: 0, removed: false, spec });
+
         let down = [(1, MemberState::Down), (2, MemberState::Alive)];
         for plan in [planned(&drained, &THREE), planned(&moving(&[], Verdict::Progressing), &down)] {
             let nodes = nodes_of(&plan, 1);
@@ -333,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn global_services_use_the_volumes_of_each_node() {
+    fn global_services_use_local_volumes() {
         let mut global = mounting(1, 1, &["data"]);
         global.spec.mode = crate::intent::model::service::Mode::Global;
         let intent = intent(&[global], &[(1, "data")]);
@@ -342,20 +355,23 @@ mod tests {
     }
 
     #[test]
-    fn of_two_claims_the_later_counts_whatever_came_first_and_one_for_another_never() {
+    fn later_claim_wins_and_forged_claim_loses() {
         let claim = |number: u8, at_ms| {
             Intent::new(Actor { node: id(number), epoch: 1 }, HashSigner::manager()).claim_volume(at_ms, &name("data"))
         };
-        let (earlier, later) = (claim(1, 5), claim(2, 6));
+        let earlier = claim(1, 5);
+        let later = claim(2, 6);
+
         for order in [[&earlier, &later], [&later, &earlier]] {
             let mut intent = intent(&[], &[]);
-            order.into_iter().for_each(|entry| {
+            for entry in order {
                 intent.learn(entry.clone());
-            });
+            }
             assert_eq!(intent.volumes().get(&name("data")), Some(&id(2)));
             intent.release_volume(9, &name("data"));
             assert!(intent.volumes().is_empty());
         }
+
         let mut forged = later;
         forged.version.value = Some(crate::wire::encode(&id(7)));
         let mut intent = intent(&[], &[]);

@@ -1,10 +1,10 @@
-//! Following: the present placement, kept from change to change of the planes.
+//! Keeps the current placement and updates it when its inputs change.
 
 use alloc::sync::Arc;
 
 use super::{Amounts, Assignments, Inputs, Placement, ServiceInput};
 
-/// The placement of the present inputs, with what others read of it.
+/// The current placement, with its assignments and their digest cached.
 #[derive(Clone, Debug, Default)]
 pub struct Placed {
     placement: Placement,
@@ -13,40 +13,39 @@ pub struct Placed {
 }
 
 impl Placed {
-    /// Brings the placement up to date. Returns `true` if anything changed. Most changes of the planes change no
-    /// input: those cost a comparison.
+    /// Updates the placement and returns `true` if the inputs have changed. Most changes to the replicated state leave
+    /// the inputs unchanged and cost only this comparison.
     pub fn follow(&mut self, mut inputs: Inputs) -> bool {
         inputs.sort();
         let before = self.placement.inputs();
         if **before == inputs {
             return false;
         }
-        if differ_in_jobs_alone(before, &inputs) {
+
+        if only_job_progress_differs(before, &inputs) {
             self.placement.inputs = Arc::new(inputs);
         } else {
             self.placement.follow(inputs);
         }
+
         self.assignments = self.placement.assignments();
         self.digest = self.assignments.digest();
         true
     }
 
-    /// Returns the placement itself.
     pub fn placement(&self) -> &Placement {
         &self.placement
     }
 
-    /// Returns what it was computed from.
     pub fn inputs(&self) -> &Arc<Inputs> {
         self.placement.inputs()
     }
 
-    /// Returns which node runs each slot.
     pub fn assignments(&self) -> &Assignments {
         &self.assignments
     }
 
-    /// Returns [`Assignments::digest`].
+    /// Returns the cached [`Assignments::digest`].
     pub fn digest(&self) -> [u8; 32] {
         self.digest
     }
@@ -60,16 +59,17 @@ impl PartialEq for Placed {
 
 impl Eq for Placed {}
 
-/// Returns `true` if nothing changed but what is left to do in jobs: their lanes then stay where they are. A global
-/// job that is done on a node gives back what it reserved there.
-fn differ_in_jobs_alone(before: &Inputs, now: &Inputs) -> bool {
-    let same = |(before, now): (&ServiceInput, &ServiceInput)| {
-        let gives_back = now.global && now.reserved != Amounts::default();
-        before == now || !gives_back && ServiceInput { job: before.job.clone(), ..now.clone() } == *before
+/// Returns `true` if only the progress of jobs has changed, which leaves their runners on the same nodes. A global job
+/// with a reservation is an exception, because completing it on a node frees resources there.
+fn only_job_progress_differs(before: &Inputs, now: &Inputs) -> bool {
+    let same = |before: &ServiceInput, now: &ServiceInput| {
+        let frees_resources = now.global && now.reserved != Amounts::default();
+        before == now || (!frees_resources && ServiceInput { job: before.job.clone(), ..now.clone() } == *before)
     };
+
     before.nodes == now.nodes
         && before.tasks_per_node_max == now.tasks_per_node_max
         && before.pinned == now.pinned
         && before.services.len() == now.services.len()
-        && before.services.iter().zip(now.services.iter()).all(same)
+        && before.services.iter().zip(now.services.iter()).all(|(before, now)| same(before, now))
 }

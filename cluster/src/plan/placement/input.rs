@@ -1,4 +1,4 @@
-//! What placement is computed from: services and nodes as plain values, in whatever order.
+//! The services and nodes from which placement is computed.
 
 use alloc::borrow::Cow;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -13,12 +13,11 @@ use crate::intent::model::job::SlotSet;
 use crate::limits::TASKS_PER_NODE_MAX;
 use crate::mutation::{self, Mutation};
 
-/// Amounts of what is reserved and what a node has.
+/// An amount of CPU and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Amounts {
     /// Billionths of a CPU.
     pub nano_cpus: u64,
-    /// Bytes.
     pub memory_bytes: u64,
 }
 
@@ -28,7 +27,6 @@ impl Amounts {
         self.nano_cpus <= room.nano_cpus && self.memory_bytes <= room.memory_bytes
     }
 
-    /// Returns the sum.
     pub(crate) fn plus(self, other: Self) -> Self {
         Self {
             nano_cpus: self.nano_cpus.saturating_add(other.nano_cpus),
@@ -36,7 +34,7 @@ impl Amounts {
         }
     }
 
-    /// Returns what is left, and nothing where there is less.
+    /// Subtracts `other`, saturating at zero.
     pub(crate) fn minus(self, other: Self) -> Self {
         Self {
             nano_cpus: self.nano_cpus.saturating_sub(other.nano_cpus),
@@ -44,46 +42,44 @@ impl Amounts {
         }
     }
 
-    /// Returns the lesser of each.
+    /// Returns the minimum of each resource.
     pub(super) fn least(self, other: Self) -> Self {
         Self { nano_cpus: self.nano_cpus.min(other.nano_cpus), memory_bytes: self.memory_bytes.min(other.memory_bytes) }
     }
 
-    /// Returns one number for both, in thousandths of a CPU; a CPU counts as much as 4 GiB.
+    /// Combines both resources into one number, in thousandths of a CPU. 4 GiB of memory equal one CPU.
     pub(super) fn size(&self) -> u64 {
         (self.nano_cpus / 1_000_000).saturating_add(self.memory_bytes.div_ceil(4 << 20))
     }
 }
 
-/// One service, as far as placement is concerned.
+/// The properties of a service that affect its placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceInput {
-    /// The service.
     pub id: ServiceId,
-    /// How many slots it has; without effect if it is global.
+    /// The number of slots, or of runners for a job. Global services ignore it.
     pub replicas: u32,
-    /// Whether every node that may run it does, once.
+    /// Whether the service runs one task on every eligible node.
     pub global: bool,
-    /// What there is to do, if it is a job: its slots are then shared out among so many lanes as it has `replicas`.
+    /// The progress of the job, if the service is a job.
     pub job: Option<Job>,
-    /// What each task reserves.
+    /// The resources that each task reserves.
     pub reserved: Amounts,
-    /// What a node must be.
     pub constraints: Vec<Constraint>,
-    /// Systems and architectures of which a node must have one; any if empty.
+    /// The supported operating systems and architectures. An empty list matches every node.
     pub platforms: Vec<(String, String)>,
-    /// Over which labels its tasks are spread, the first first.
+    /// The labels over which the tasks are spread, most important first.
     pub spread: Vec<Spread>,
-    /// How many of its tasks one node may run; 0 is no bound.
+    /// The maximum number of tasks per node, or 0 for no limit.
     pub replicas_per_node_max: u32,
-    /// Whether its slots are pinned where they run: then [`Inputs::pinned`] names them.
+    /// Whether running slots stay on their nodes. The pinned slots themselves are listed in [`Inputs::pinned`].
     pub pinned: bool,
-    /// The nodes that get none of its slots, since they cannot start its tasks. What runs there may run on.
+    /// The nodes that cannot start the service's tasks and therefore get no slots. Running tasks may continue there.
     pub avoided: BTreeSet<NodeId>,
 }
 
 impl ServiceInput {
-    /// Returns a service of `replicas` slots that asks for nothing.
+    /// Creates a service with `replicas` slots and no requirements.
     pub fn plain(id: ServiceId, replicas: u32) -> Self {
         Self {
             id,
@@ -99,68 +95,65 @@ impl ServiceInput {
             avoided: BTreeSet::new(),
         }
     }
-}
 
-impl ServiceInput {
-    /// Returns `true` if a node may run its tasks, their size apart.
+    /// Returns `true` if a node meets the constraints and has a supported platform. Capacity is not checked.
     pub fn may_run_on(&self, node: &NodeInput) -> bool {
         let meets = |constraint| node.meets(constraint) || mutation::on(Mutation::ConstraintsIgnored);
         self.constraints.iter().all(meets) && node.runs(&self.platforms)
     }
 
-    /// Returns `true` if a node may get its slots, were it empty.
+    /// Returns `true` if a node belongs to the service's pool, which means that it could get a slot if it were empty.
     pub(super) fn may_be_placed_on(&self, node: &NodeInput) -> bool {
         node.active && self.may_run_on(node) && self.reserved.fits(&node.capacity) && !self.avoided.contains(&node.id)
     }
 }
 
-/// What there is to do in a job. Where the lanes run is placed; which slots they run follows from what is done, so
-/// that it moves nothing: of n lanes each does every n-th slot, in order of number, whatever the others do.
+/// The progress of a job.
+///
+/// Placement assigns nodes to a job's *runners*, one for each concurrent task, and not to its slots. With `n` runners,
+/// each runner works through every `n`-th slot in order, independently of the others. Completing a slot therefore
+/// moves nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Job {
-    /// How many slots it has, from 0 on, if it is not global.
+    /// The number of slots of a replicated job, which are numbered from 0.
     pub slots: u32,
-    /// The slots that have done their work.
+    /// The completed slots.
     pub done: SlotSet,
 }
 
 impl Job {
-    /// Returns the lane of a slot.
+    /// Returns the runner of a slot. Runners are numbered from 1.
     pub fn runner(&self, runners: u32, slot: u32) -> u32 {
         slot % runners.max(1) + 1
     }
 
-    /// Returns the slot whose turn it is in a lane; none if the lane has nothing left to do.
+    /// Returns the next slot of a runner, or `None` if the runner has completed all its slots.
     pub fn turn(&self, runners: u32, runner: u32) -> Option<u32> {
         (runner.saturating_sub(1)..self.slots).step_by(runners.max(1) as usize).find(|slot| !self.done.contains(*slot))
     }
 }
 
-/// One node that is up, as far as placement is concerned.
+/// The properties of a node that affect placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeInput {
-    /// The node.
     pub id: NodeId,
-    /// Its name.
     pub hostname: String,
-    /// Whether it is a manager.
     pub manager: bool,
-    /// Its system, such as `linux`.
+    /// The operating system, such as `linux`.
     pub os: String,
-    /// Its architecture, such as `amd64`.
+    /// The architecture, such as `amd64`.
     pub architecture: String,
-    /// What operators wrote on it.
+    /// The labels that operators have set on the node.
     pub labels: BTreeMap<String, String>,
-    /// What it was started with.
+    /// The labels with which the daemon was started.
     pub engine_labels: BTreeMap<String, String>,
-    /// What it has.
     pub capacity: Amounts,
-    /// Whether it takes tasks; otherwise it keeps those that [`Inputs::pinned`] names.
+    /// Whether the node accepts new tasks. An inactive node keeps only its slots in [`Inputs::pinned`].
     pub active: bool,
 }
 
 impl NodeInput {
-    /// Returns what a constraint or preference looks at; empty if the node has no such label.
+    /// Returns the value of an attribute. A missing label gives an empty string.
     pub fn attribute(&self, attribute: &Attribute) -> Cow<'_, str> {
         Cow::Borrowed(match attribute {
             Attribute::Id => return Cow::Owned(self.id.to_string()),
@@ -176,20 +169,22 @@ impl NodeInput {
 
     /// Returns `true` if the node meets a constraint.
     pub fn meets(&self, constraint: &Constraint) -> bool {
-        let (present, wanted) = (self.attribute(&constraint.attribute), constraint.value.as_str());
+        let actual = self.attribute(&constraint.attribute);
+        let wanted = constraint.value.as_str();
+
         let same = match constraint.attribute {
-            Attribute::Architecture => same_architecture(&present, wanted),
+            Attribute::Architecture => same_architecture(&actual, wanted),
             Attribute::Id
             | Attribute::Hostname
             | Attribute::Role
             | Attribute::Os
             | Attribute::NodeLabel(_)
-            | Attribute::EngineLabel(_) => present.eq_ignore_ascii_case(wanted),
+            | Attribute::EngineLabel(_) => actual.eq_ignore_ascii_case(wanted),
         };
         same == constraint.equal
     }
 
-    /// Returns `true` if an image for these platforms runs here.
+    /// Returns `true` if the node can run an image for these platforms.
     pub fn runs(&self, platforms: &[(String, String)]) -> bool {
         let matches = |(os, architecture): &(String, String)| {
             (os.is_empty() || os.eq_ignore_ascii_case(&self.os))
@@ -208,35 +203,35 @@ fn same_architecture(one: &str, other: &str) -> bool {
     canonical(one) == canonical(other)
 }
 
-/// All that placement is computed from. The order of services and nodes does not matter; ids are unique.
+/// All inputs of placement. Services and nodes may be in any order, but their ids must be unique.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inputs {
-    /// Every service. Shared, since most changes are of nodes.
+    /// All services. The list is shared between inputs, because most changes affect only nodes.
     pub services: Arc<Vec<ServiceInput>>,
-    /// Every node that is up. Each is shared, since most changes are of few.
+    /// The nodes that are up. Each node is shared between inputs, because most changes affect only a few nodes.
     pub nodes: Vec<Arc<NodeInput>>,
-    /// Slots that are pinned to their node: what runs on a paused node, and on others what runs of pinned services, or
-    /// mounted a volume there before it moved, as long as the node may run it and it fits.
+    /// The slots that should stay on their nodes: slots on paused nodes, running slots of pinned services, and slots
+    /// whose previous revision mounts a volume there. An active node must still be eligible and have room.
     pub pinned: BTreeMap<(ServiceId, u32), NodeId>,
-    /// How many tasks one node may get, those included that are pinned there; 0 is as many as it can report.
+    /// The maximum number of tasks per node, including pinned slots. 0 means [`TASKS_PER_NODE_MAX`].
     pub tasks_per_node_max: u32,
 }
 
 impl Inputs {
-    /// Returns these services and nodes, with nothing pinned.
+    /// Creates inputs without pinned slots.
     pub fn new(services: Vec<ServiceInput>, nodes: Vec<NodeInput>) -> Self {
         let nodes = nodes.into_iter().map(Arc::new).collect();
         Self { services: Arc::new(services), nodes, ..Self::default() }
     }
 
-    /// Returns what a node with this capacity has room for.
+    /// Returns the free capacity of an empty node.
     pub(crate) fn room(&self, capacity: Amounts) -> Room {
-        let most = TASKS_PER_NODE_MAX as u32;
-        let tasks = if self.tasks_per_node_max == 0 { most } else { self.tasks_per_node_max.min(most) };
+        let limit = TASKS_PER_NODE_MAX as u32;
+        let tasks = if self.tasks_per_node_max == 0 { limit } else { self.tasks_per_node_max.min(limit) };
         Room { amounts: capacity, tasks }
     }
 
-    /// Brings both in order of id.
+    /// Sorts the nodes and the services by id.
     pub(super) fn sort(&mut self) {
         self.nodes.sort_by_key(|node| node.id);
         if !self.services.is_sorted_by_key(|service| service.id) {

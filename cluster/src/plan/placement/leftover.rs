@@ -1,7 +1,8 @@
-//! Leftovers: slots that no node of their walk kept find room wherever there is some.
+//! Places the slots that no node on their walk kept.
 //!
-//! One after the other, the largest first: each takes, of the nodes that may run it and have room, one with the fewest
-//! tasks of its service, and of those the one it ranks highest. Part limits do not count here, capacities do.
+//! These leftovers are placed one at a time, largest first. Each goes to the eligible node with room that has the
+//! fewest tasks of its service, and ties are broken by hash. Only real capacity applies here, not the fairness limits
+//! of [`super::limits`].
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;
@@ -11,35 +12,37 @@ use super::tier::POSITIONS;
 use super::{NOWHERE, PINNED, Placement, Room};
 
 impl Placement {
-    /// Places all slots again that no node kept.
+    /// Collects the slots that no node kept, and places them.
     pub(super) fn place_leftovers(&mut self) {
-        let kept = |index: &usize| self.slots.position[*index] < POSITIONS || self.slots.position[*index] == PINNED;
-        let homeless = |index: &usize| self.slots.home[*index] == NOWHERE;
-        let all = 0..self.slots.node.len();
-        let left = all.filter(|index| !kept(index) && !homeless(index)).map(|index| index as u32);
-        let mut left: Vec<u32> = left.collect();
-        left.sort_by_key(|slot| (Reverse(self.service_of(*slot).reserved.size()), *slot));
-        self.leftovers = left;
+        let is_kept = |index: &usize| self.slots.position[*index] < POSITIONS || self.slots.position[*index] == PINNED;
+        let has_home = |index: &usize| self.slots.home[*index] != NOWHERE;
+        let rejected = (0..self.slots.node.len()).filter(|index| !is_kept(index) && has_home(index));
+
+        let mut leftovers: Vec<u32> = rejected.map(|index| index as u32).collect();
+        leftovers.sort_by_key(|slot| (Reverse(self.service_of(*slot).reserved.size()), *slot));
+        self.leftovers = leftovers;
         self.replace_leftovers();
     }
 
-    /// Places the slots in `leftovers`, which must be complete and in order.
+    /// Places all slots in `leftovers` again. The list must be complete and sorted.
     pub(super) fn replace_leftovers(&mut self) {
-        self.left.clear();
+        self.remaining.clear();
         if self.leftovers.is_empty() {
             return;
         }
         for slot in &self.leftovers {
             self.slots.node[*slot as usize] = NOWHERE;
         }
+
         let mut rooms = self.rooms.clone();
         for tier in &self.tiers {
             for (room, node_offers) in rooms.iter_mut().zip(&tier.nodes) {
                 *room = room.minus(node_offers.used);
             }
         }
-        let left = core::mem::take(&mut self.leftovers);
-        let mut rest = left.as_slice();
+
+        let leftovers = core::mem::take(&mut self.leftovers);
+        let mut rest = leftovers.as_slice();
         while let Some(first) = rest.first() {
             let service = self.service_of(*first);
             let own = rest.iter().take_while(|slot| service.owns(**slot)).count();
@@ -47,37 +50,42 @@ impl Placement {
             self.place_group(group, &mut rooms);
             rest = others;
         }
-        (self.leftovers, self.left) = (left, rooms);
+
+        self.leftovers = leftovers;
+        self.remaining = rooms;
     }
 
-    /// Places leftovers of one service.
+    /// Places the leftovers of one service.
     fn place_group(&mut self, group: &[u32], rooms: &mut [Room]) {
         let service = self.service_of(group[0]).clone();
-        let mut mates = alloc::vec![0_u32; rooms.len()];
+        let mut siblings = alloc::vec![0_u32; rooms.len()];
         for node in self.slots.node[service.range()].iter().filter(|node| **node != NOWHERE) {
-            mates[usize::from(*node)] += 1;
+            siblings[usize::from(*node)] += 1;
         }
-        let one = Room::default().with(service.reserved);
-        let pool = self.field.branches[service.branch].pool;
+
+        let one_task = Room::default().with(service.reserved);
+        let pool = self.topology.branches[service.branch].pool;
+
         for slot in group {
             let seed = service.slot_seed(slot - service.first + 1);
-            let open = self.field.pools[pool].nodes.iter().copied().filter(|node| {
+            let candidates = self.topology.pools[pool].nodes.iter().copied().filter(|node| {
                 let node = usize::from(*node);
-                one.fits(&rooms[node]) && (service.most_per_node == 0 || mates[node] < service.most_per_node)
+                one_task.fits(&rooms[node]) && (service.per_node_max == 0 || siblings[node] < service.per_node_max)
             });
             let rank = |node: &u16| {
-                let hash = mix(seed ^ self.field.nodes[usize::from(*node)].hash);
-                (mates[usize::from(*node)], Reverse(hash), *node)
+                let hash = mix(seed ^ self.topology.nodes[usize::from(*node)].hash);
+                (siblings[usize::from(*node)], Reverse(hash), *node)
             };
-            // What found no room leaves none for the next of the same service, either.
-            let Some(node) = open.min_by_key(rank) else { break };
-            mates[usize::from(node)] += 1;
-            rooms[usize::from(node)] = rooms[usize::from(node)].minus(one);
+
+            // If this slot fits nowhere, neither do the remaining slots of the same service.
+            let Some(node) = candidates.min_by_key(rank) else { break };
+            siblings[usize::from(node)] += 1;
+            rooms[usize::from(node)] = rooms[usize::from(node)].minus(one_task);
             self.slots.node[*slot as usize] = node;
         }
     }
 
-    fn service_of(&self, slot: u32) -> &super::Service {
+    pub(super) fn service_of(&self, slot: u32) -> &super::Service {
         &self.services[usize::from(self.slots.service[slot as usize])]
     }
 }

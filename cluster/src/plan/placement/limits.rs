@@ -1,86 +1,92 @@
-//! Limits: how much a node may keep, so that none carries much more than the others and few have to send slots away.
+//! Computes how much each node may keep, so that no node gets much more than its fair part.
 //!
-//! Slots that are large for a node of this shoal, and those that reserve nothing, are counted tier by tier. All the
-//! others are weighed together, on top of the large ones: a node takes them up to its *level*, a seventh above the
-//! mean of all nodes, or above what falls to the node where that is clearly more. Everything that this depends on is
-//! rounded, so that the loss of a node rarely changes it. Rules: `docs/design/0010-placement.md`.
+//! There are two kinds of limits:
+//!
+//! - Large slots, and slots that reserve nothing, are limited by *count*, separately for each tier.
+//! - All small slots form one tier and are limited by *size*. A node accepts them until its reservations, including
+//!   those of its large slots, reach its *level*. The level is about a seventh above the mean load of all nodes, or
+//!   above the node's own expected load if constraints make that clearly higher.
+//!
+//! The limits leave some slack, so that few slots have to leave their homes. The totals that they depend on are
+//! rounded, so that losing a node rarely changes them. See `docs/internals/design/0010-placement.md`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-use super::field::{Closed, Field, Node};
 use super::input::Amounts;
 use super::number::{ceil_to, near_to};
+use super::topology::{Closed, Node, Topology};
 use super::{NOWHERE, Placement};
 
-/// The class of the slots that are weighed; larger ones have their own, and those that reserve nothing 0.
+/// The size class of small slots. Class 0 reserves nothing, and classes above this one hold large slots.
 pub(super) const SMALL: u8 = 1;
 
-/// Parts of a whole are counted in 2^20.
+/// Fractions are fixed-point numbers with this many fractional bits.
 const FRACTION: u32 = 20;
 
-/// What the slots that are at home in a pool, or fall to a node, reserve.
+/// The total reservations of the slots that have their home in a pool, or the expected part of that on one node.
 #[derive(Clone, Copy, Debug, Default)]
 struct PoolLoad {
     nano_cpus: u128,
     memory_bytes: u128,
     sizes: u128,
-    /// Sum of the squares of their sizes.
+    /// The sum of the squared sizes, from which the standard deviation of the load is estimated.
     squares: u128,
-    /// The size of the largest of the small.
+    /// The size of the largest small slot.
     largest: u64,
 }
 
-/// How much nodes may keep, and what that was computed from.
+/// The levels of all nodes, and the totals from which levels and count limits are computed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Limits {
-    /// Slots of up to so many binary digits of size are small.
+    /// A slot is small if its size has at most this many bits.
     pub(super) small: u8,
-    /// How many slots of a tier are at home in a pool.
+    /// The number of slots that have their home in a pool, by tier and pool.
     counts: BTreeMap<(usize, usize), u64>,
-    /// By pool, what the slots at home in it reserve.
+    /// The load of each pool.
     loads: Vec<PoolLoad>,
-    /// The part of all nodes that all slots take.
+    /// The fraction of the cluster's capacity that all slots reserve.
     mean: u64,
-    /// By node, what it takes at most of slots that reserve something, unless they are large.
+    /// The level of each node, which is the total reservation up to which it accepts small slots.
     pub(super) levels: Vec<Amounts>,
 }
 
-/// Where a loss changed limits.
+/// The nodes whose limits may have changed because of a loss.
 #[derive(Debug, Default)]
 pub(super) struct Changed {
-    /// Nodes that may keep another number of slots.
+    /// The nodes whose count limits must be recomputed.
     concerned: Vec<u16>,
-    /// Nodes with another level.
+    /// The nodes whose level has changed.
     levels: Vec<u16>,
 }
 
-/// Returns how many binary digits a size has.
-pub(super) fn digits(size: u64) -> u8 {
+/// Returns the bit length of a size.
+pub(super) fn bit_length(size: u64) -> u8 {
     (u64::BITS - size.leading_zeros()) as u8
 }
 
-/// Returns up to how many digits slots are small: less than a sixteenth of a mean node, rounded down to a power of
-/// two.
-pub(super) fn small(field: &Field) -> u8 {
-    digits(field.total.size / field.total.nodes.max(1)).saturating_sub(5)
+/// Returns the largest bit length of a small slot. A small slot is less than a sixteenth of the mean node size, where
+/// the mean is rounded down to a power of two.
+pub(super) fn small(topology: &Topology) -> u8 {
+    bit_length(topology.total.size / topology.total.nodes.max(1)).saturating_sub(5)
 }
 
-/// Returns what slots have in common that are decided together.
+/// Returns the size class of a slot. Slots of the same class form a tier.
 pub(super) fn class(size: u64, small: u8) -> u8 {
-    match digits(size) {
+    match bit_length(size) {
         0 => 0,
         digits if digits <= small => SMALL,
         digits => digits.max(SMALL + 1),
     }
 }
 
-/// Returns an amount in parts of another.
-fn part(of: u128, whole: u128) -> u64 {
-    u64::try_from((of << FRACTION) / whole.max(1)).unwrap_or(u64::MAX)
+/// Returns `amount / whole` as a fixed-point number.
+fn fraction(amount: u128, whole: u128) -> u64 {
+    u64::try_from((amount << FRACTION) / whole.max(1)).unwrap_or(u64::MAX)
 }
 
 impl PoolLoad {
+    /// Adds `other`, multiplied by `times`.
     fn plus(self, other: Self, times: u64) -> Self {
         let times = u128::from(times);
         Self {
@@ -103,40 +109,47 @@ impl PoolLoad {
         }
     }
 
-    /// Returns the part of a node that this load takes of cpu or memory, whichever is more.
-    fn part(&self, nano_cpus: u128, memory_bytes: u128) -> u64 {
-        part(self.nano_cpus, nano_cpus).max(part(self.memory_bytes, memory_bytes))
+    /// Returns the fraction of this CPU capacity or of this memory capacity that the load uses, whichever is higher.
+    fn fraction_of(&self, nano_cpus: u128, memory_bytes: u128) -> u64 {
+        fraction(self.nano_cpus, nano_cpus).max(fraction(self.memory_bytes, memory_bytes))
     }
 
-    /// Returns what a node takes to which this falls, where nodes take the part `mean` on average.
+    /// Returns the level of a node that expects this load, in a cluster whose mean load is the fraction `mean`.
     fn level(&self, node: &Node, mean: u64) -> Amounts {
         let capacity = node.capacity;
-        let own = self.part(capacity.nano_cpus.into(), capacity.memory_bytes.into());
-        let falls = if own > mean + mean / 16 { own } else { mean };
-        // By how much the sum of slots that fall by chance strays, and room for one more.
-        let strays = u128::from(own) * (self.squares.isqrt() + u128::from(self.largest)) / self.sizes.max(1);
-        let strays = u64::try_from(strays).unwrap_or(u64::MAX);
-        let level = u128::from(falls.saturating_add(strays.max(falls / 64 * 9)).min(1 << FRACTION));
-        let of = |amount: u64| ((u128::from(amount) * level) >> FRACTION) as u64;
-        Amounts { nano_cpus: of(capacity.nano_cpus), memory_bytes: of(capacity.memory_bytes) }
+        let own = self.fraction_of(capacity.nano_cpus.into(), capacity.memory_bytes.into());
+        let base = if own > mean + mean / 16 { own } else { mean };
+
+        // The slack is 9/64 of the base. On a node with few slots, the load varies more by chance, so the slack is at
+        // least one standard deviation plus one more slot.
+        let variation = u128::from(own) * (self.squares.isqrt() + u128::from(self.largest)) / self.sizes.max(1);
+        let variation = u64::try_from(variation).unwrap_or(u64::MAX);
+        let slack = variation.max(base / 64 * 9);
+
+        let level = u128::from(base.saturating_add(slack).min(1 << FRACTION));
+        let scale = |amount: u64| ((u128::from(amount) * level) >> FRACTION) as u64;
+        Amounts { nano_cpus: scale(capacity.nano_cpus), memory_bytes: scale(capacity.memory_bytes) }
     }
 }
 
 impl Placement {
-    /// Sets the limits of all nodes from the homes of all slots.
+    /// Computes the limits of all nodes from the homes of all slots.
     pub(super) fn set_limits(&mut self) {
-        self.weigh();
+        self.sum_pool_loads();
         self.limits.mean = self.mean();
-        self.limits.levels = alloc::vec![Amounts::default(); self.field.nodes.len()];
-        let nodes = self.field.nodes.len() as u16;
-        let levels = self.levels(0..nodes);
-        levels.into_iter().for_each(|(node, level)| self.limits.levels[usize::from(node)] = level);
+
+        let nodes = self.topology.nodes.len() as u16;
+        self.limits.levels = self.levels(0..nodes).into_iter().map(|(_, level)| level).collect();
+
+        // Pinned slots make no offers, so they are subtracted from the limits up front.
         for tier in 0..self.tiers.len() {
-            for (node, limit) in self.counts(tier, 0..nodes) {
-                let (tier, node) = (&mut self.tiers[tier], usize::from(node));
+            for (node, limit) in self.count_limits(tier, 0..nodes) {
+                let node = usize::from(node);
+                let tier = &mut self.tiers[tier];
                 let node_offers = &mut tier.nodes[node];
                 node_offers.limit =
-                    if tier.is_weighed { u32::MAX } else { limit.saturating_sub(node_offers.pinned.len() as u32) };
+                    if tier.is_small { u32::MAX } else { limit.saturating_sub(node_offers.pinned.len() as u32) };
+
                 for service in &node_offers.pinned {
                     let level = &mut self.limits.levels[node];
                     *level = level.minus(self.services[usize::from(*service)].reserved);
@@ -145,19 +158,22 @@ impl Placement {
         }
     }
 
-    /// Counts and weighs the slots that are at home in each pool.
-    fn weigh(&mut self) {
-        let mut here = alloc::vec![0_u64; self.field.pools.len()];
+    /// Sums up the number and the reservations of the slots that have their home in each pool.
+    fn sum_pool_loads(&mut self) {
+        // The slots of the current service in each pool. It is reset to zeros after each service.
+        let mut here = alloc::vec![0_u64; self.topology.pools.len()];
         self.limits.loads = alloc::vec![PoolLoad::default(); here.len()];
+
         for service in &self.services {
             let size = service.reserved.size();
-            let one = PoolLoad {
+            let one_slot = PoolLoad {
                 nano_cpus: u128::from(service.reserved.nano_cpus),
                 memory_bytes: u128::from(service.reserved.memory_bytes),
                 sizes: u128::from(size),
                 squares: u128::from(size) * u128::from(size),
-                largest: if self.tiers[service.tier].is_weighed { size } else { 0 },
+                largest: if self.tiers[service.tier].is_small { size } else { 0 },
             };
+
             let mut pools: Vec<usize> = Vec::new();
             for slot in service.range().filter(|slot| self.slots.home[*slot] != NOWHERE) {
                 let pool = self.slots.leaf[slot] as usize;
@@ -166,80 +182,97 @@ impl Placement {
                 }
                 here[pool] += 1;
             }
+
             for pool in pools {
                 let count = core::mem::take(&mut here[pool]);
                 *self.limits.counts.entry((service.tier, pool)).or_default() += count;
-                self.limits.loads[pool] = self.limits.loads[pool].plus(one, count);
+                self.limits.loads[pool] = self.limits.loads[pool].plus(one_slot, count);
             }
         }
     }
 
-    /// Returns the part of what all nodes have that all slots take, of cpu or memory, whichever is more; rounded to
-    /// eight binary digits, the nearest, so that halves and quarters are far from where that changes.
+    /// Returns the reserved fraction of the cluster's CPU or memory, whichever is higher, rounded to eight significant
+    /// bits. Rounding to the nearest value keeps common loads such as a half far from a rounding boundary.
     fn mean(&self) -> u64 {
         let all = self.limits.loads.iter().fold(PoolLoad::default(), |sum, load| sum.plus(*load, 1));
-        near_to(8, all.part(self.field.total.nano_cpus, self.field.total.memory_bytes))
+        near_to(8, all.fraction_of(self.topology.total.nano_cpus, self.topology.total.memory_bytes))
     }
 
-    /// Returns the levels of some nodes.
+    /// Computes the levels of these nodes. A node expects a part of each pool's load in proportion to its points.
     fn levels(&self, nodes: impl Iterator<Item = u16>) -> Vec<(u16, Amounts)> {
-        let mut of_point: Vec<Option<PoolLoad>> = alloc::vec![None; self.field.pools.len()];
+        let mut load_per_point: Vec<Option<PoolLoad>> = alloc::vec![None; self.topology.pools.len()];
         let level = |index: u16| {
-            let node = &self.field.nodes[usize::from(index)];
-            let mut falls = PoolLoad::default();
+            let node = &self.topology.nodes[usize::from(index)];
+            let mut expected = PoolLoad::default();
             for pool in node.pools.iter().map(|pool| *pool as usize) {
-                let load = || self.limits.loads[pool].divided(self.field.pools[pool].weight());
-                falls = falls.plus(*of_point[pool].get_or_insert_with(load), u64::from(node.points));
+                let load = || self.limits.loads[pool].divided(self.topology.pools[pool].weight());
+                expected = expected.plus(*load_per_point[pool].get_or_insert_with(load), u64::from(node.points));
             }
-            (index, falls.level(node, self.limits.mean))
+            (index, expected.level(node, self.limits.mean))
         };
+
         nodes.map(level).collect()
     }
 
-    /// Returns how many slots of a tier each of some nodes may keep: what falls to it on average by what it can carry,
-    /// and an eighth more, or the root and one.
-    fn counts(&self, tier: usize, nodes: impl Iterator<Item = u16>) -> Vec<(u16, u32)> {
+    /// Computes how many slots of a tier each of these nodes may keep.
+    ///
+    /// The limit is the node's expected number of slots, plus a slack of an eighth or of the square root plus one,
+    /// whichever is more.
+    fn count_limits(&self, tier: usize, nodes: impl Iterator<Item = u16>) -> Vec<(u16, u32)> {
         let limit = |index: u16| {
-            let node = &self.field.nodes[usize::from(index)];
-            let mut falls = 0_u64;
+            let node = &self.topology.nodes[usize::from(index)];
+            let mut expected = 0_u64;
             for pool in node.pools.iter().map(|pool| *pool as usize) {
                 let count = self.limits.counts.get(&(tier, pool)).copied().unwrap_or(0);
-                falls += (ceil_to(5, count) << FRACTION) / self.field.pools[pool].weight() * u64::from(node.points);
+                expected +=
+                    (ceil_to(5, count) << FRACTION) / self.topology.pools[pool].weight() * u64::from(node.points);
             }
-            let mean = falls.div_ceil(1 << FRACTION);
-            (index, u32::try_from(mean + (mean.isqrt() + 1).max(mean / 8)).unwrap_or(u32::MAX))
+
+            let expected = expected.div_ceil(1 << FRACTION);
+            let slack = (expected.isqrt() + 1).max(expected / 8);
+            (index, u32::try_from(expected + slack).unwrap_or(u32::MAX))
         };
+
         nodes.map(limit).collect()
     }
 
-    /// Sets new levels after a loss, and returns where something may have changed.
+    /// Updates the levels after a loss, and returns the nodes whose limits may have changed.
     pub(super) fn limits_after(&mut self, closed: &Closed) -> Changed {
         let mean = self.mean();
         let mut concerned: Vec<u16> = Vec::new();
         if mean == self.limits.mean {
-            concerned.extend(closed.reweighted.iter().flat_map(|pool| &self.field.pools[*pool].nodes));
+            concerned.extend(closed.reweighted.iter().flat_map(|pool| &self.topology.pools[*pool].nodes));
             concerned.sort_unstable();
             concerned.dedup();
         } else {
             self.limits.mean = mean;
-            concerned.extend((0..).zip(&self.field.nodes).filter(|(_, node)| node.open).map(|(node, _)| node));
+            concerned.extend((0..).zip(&self.topology.nodes).filter(|(_, node)| node.open).map(|(node, _)| node));
         }
-        let mut levels = self.levels(concerned.iter().copied());
-        levels
-            .retain(|(node, level)| core::mem::replace(&mut self.limits.levels[usize::from(*node)], *level) != *level);
-        Changed { concerned, levels: levels.into_iter().map(|(node, _)| node).collect() }
+
+        let mut changed_levels = Vec::new();
+        for (node, level) in self.levels(concerned.iter().copied()) {
+            let stored = &mut self.limits.levels[usize::from(node)];
+            if *stored != level {
+                *stored = level;
+                changed_levels.push(node);
+            }
+        }
+
+        Changed { concerned, levels: changed_levels }
     }
 
-    /// Sets new limits of what nodes keep of a tier; where they changed, offers have to be read again.
-    pub(super) fn relimit(&mut self, tier: usize, changed: &Changed, dirty: &mut BTreeSet<(u8, u16)>) {
-        if self.tiers[tier].is_weighed {
-            let touched = changed.levels.iter().filter(|node| self.is_touched(tier, **node));
+    /// Updates the limits of one tier after a loss. Nodes that must evaluate their offers again are added to `dirty`.
+    pub(super) fn update_limits(&mut self, tier: usize, changed: &Changed, dirty: &mut BTreeSet<(u8, u16)>) {
+        if self.tiers[tier].is_small {
+            let touched = changed.levels.iter().filter(|node| self.is_affected_by_room(tier, **node));
             dirty.extend(touched.map(|node| (0, *node)));
             return;
         }
-        for (node, limit) in self.counts(tier, changed.concerned.iter().copied()) {
+
+        for (node, limit) in self.count_limits(tier, changed.concerned.iter().copied()) {
             let node_offers = &mut self.tiers[tier].nodes[usize::from(node)];
-            if core::mem::replace(&mut node_offers.limit, limit) != limit {
+            if node_offers.limit != limit {
+                node_offers.limit = limit;
                 dirty.insert((0, node));
             }
         }

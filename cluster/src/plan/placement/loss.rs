@@ -1,139 +1,165 @@
-//! Loss: the placement without one of its nodes, from the one with it.
+//! Updates a placement after the loss of a node, without recomputing everything.
 //!
-//! Only what the loss touches is decided again: homes on the node and those that give way to them, then every node
-//! where an offer comes or goes, in order of position. A decision depends on lower positions only, so each is final
-//! when it is made, and since there is one outcome, it is that of a full computation. Where the rounded number of
-//! nodes of a pool changes, the homes of the services in it are found anew; if those are many, everything is computed.
+//! Only the decisions that the loss affects are made again. First, the slots that had their home on the node choose
+//! new homes, which can displace other slots. Then every node that gained or lost an offer evaluates its offers again,
+//! in order of walk position. A decision depends only on decisions at lower positions, so each decision is final when
+//! it is made. The rules have a unique result, so it equals the result of a full computation.
+//!
+//! If the rounded size of a pool changes, all services in that pool choose their homes again. If that affects many
+//! slots, or if a rule depends on the exact number of nodes, the whole placement is recomputed instead.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::field::Closed;
-use super::homes::Taken;
+use super::homes::{Moved, SlotCounts};
 use super::number::share;
 use super::tier::{Offer, POSITIONS, walk};
+use super::topology::Closed;
 use super::{Inputs, NOWHERE, Placement, Room, homes, limits};
 use crate::id::NodeId;
 use crate::limits::TASKS_PER_NODE_MAX;
 
-/// How many lost nodes are followed one by one; of more everything is computed.
+/// The most lost nodes that are handled incrementally. With more, the whole placement is recomputed.
 const LOSSES_MAX: usize = 8;
 
-/// What is left to do.
+/// The work that is left in an incremental update.
 #[derive(Debug, Default)]
 struct Dirty {
-    /// Nodes whose offers of the present tier have to be read again, by the lowest position at which something
-    /// changed.
+    /// The nodes that must evaluate their offers of the current tier again. Each entry is the walk position at which
+    /// something changed and the node, so the lowest positions come first.
     nodes: BTreeSet<(u8, u16)>,
-    /// Nodes where what is kept may have changed, in this tier or an earlier one.
+    /// The nodes whose kept slots may have changed in this tier or in an earlier tier.
     touched: BTreeSet<u16>,
 }
 
 impl Placement {
-    /// Follows the loss of a node. The result is that of [`Placement::of`] without it.
+    /// Removes a node. The result equals [`Placement::of`] the inputs without that node.
     pub fn without(&mut self, id: &NodeId) {
         let mut inputs = Inputs::clone(&self.inputs);
         inputs.nodes.retain(|node| node.id != *id);
         self.follow(inputs);
     }
 
-    /// Follows to other inputs. The result is that of [`Placement::of`], much sooner if all they lack is a few nodes.
+    /// Switches to new inputs. This equals [`Placement::of`], but is much faster if only a few nodes are gone.
     pub fn follow(&mut self, mut inputs: Inputs) {
-        // Mostly they are in order: to look at all nodes for that takes longer than to compare them.
+        // The inputs are usually sorted already, and checking that would take longer than comparing them.
         let lost = losses(&self.inputs, &inputs).or_else(|| {
             inputs.sort();
             losses(&self.inputs, &inputs)
         });
         self.inputs = Arc::new(inputs);
-        if !lost.is_some_and(|lost| lost.iter().all(|node| self.lose(node))) {
+
+        let is_updated = lost.is_some_and(|lost| lost.iter().all(|node| self.lose(node)));
+        if !is_updated {
             let inputs = Arc::unwrap_or_clone(core::mem::take(&mut self.inputs));
-            *self = self.again(inputs);
+            *self = self.recompute(inputs);
         }
     }
 
-    /// Returns `true` if nothing depends on the exact number of nodes.
-    fn may_follow(&self, node: usize) -> bool {
-        let most = self.inputs.nodes.len() * TASKS_PER_NODE_MAX;
-        let depends = |index: &u16| {
+    /// Returns `true` if the loss of a node can be handled incrementally. That requires that no slot is pinned and
+    /// that no decision depends on the exact number of nodes.
+    fn can_update_incrementally(&self, node: usize) -> bool {
+        let slots_max = self.inputs.nodes.len() * TASKS_PER_NODE_MAX;
+        let depends_on_node_count = |index: &u16| {
             let service = &self.services[usize::from(*index)];
-            self.field.pools[self.field.branches[service.branch].pool].holds(node as u16)
-                && self.may_fill(service.branch, service.replicas, service.most_per_node)
+            self.topology.pools[self.topology.branches[service.branch].pool].holds(node as u16)
+                && self.may_fill(service.branch, service.replicas, service.per_node_max)
         };
-        let all_placed = self.replicas_most.is_some_and(|replicas| replicas as usize <= most);
-        self.inputs.pinned.is_empty() && all_placed && !self.bounded.iter().any(depends)
+
+        let is_uncapped = self.replicas_max.is_some_and(|replicas| replicas as usize <= slots_max);
+        self.inputs.pinned.is_empty() && is_uncapped && !self.limited_services.iter().any(depends_on_node_count)
     }
 
-    /// Returns `true` if some part of a branch may be full, so that slots go to others, if it loses a node: an
-    /// even share of `slots` exceeds what its nodes may run.
-    fn may_fill(&self, branch: usize, slots: u32, most_per_node: u32) -> bool {
-        let parts = &self.field.branches[branch].parts;
+    /// Returns `true` if losing a node could make a sub-branch full, so that slots spill into other sub-branches. A
+    /// sub-branch is full when an even share of `slots` exceeds what its nodes may run.
+    fn may_fill(&self, branch: usize, slots: u32, per_node_max: u32) -> bool {
+        let parts = &self.topology.branches[branch].parts;
         let even = slots.div_ceil((parts.len() as u32).max(1));
         let fills = |part: usize| {
-            let nodes = self.field.pools[self.field.branches[part].pool].nodes.len().saturating_sub(1) as u64;
-            u64::from(even) > nodes * u64::from(most_per_node)
+            let nodes = self.topology.pools[self.topology.branches[part].pool].nodes.len().saturating_sub(1) as u64;
+            u64::from(even) > nodes * u64::from(per_node_max)
         };
-        parts.iter().any(|(_, part)| fills(*part) || self.may_fill(*part, even, most_per_node))
+        parts.iter().any(|(_, part)| fills(*part) || self.may_fill(*part, even, per_node_max))
     }
 
-    /// Follows the loss of a node that the inputs lack already. Returns `false` if everything must be computed
-    /// instead.
+    /// Removes a node that is already missing from `self.inputs`. Returns `false` if the incremental update is not
+    /// possible. The placement may then be inconsistent and must be recomputed.
     pub(super) fn lose(&mut self, id: &NodeId) -> bool {
-        let open = self.node_index(id).filter(|node| self.field.nodes[*node].open);
-        let Some(node) = open.filter(|node| self.may_follow(*node)) else { return false };
-        let closed = self.field.close(node as u16);
-        if limits::small(&self.field) != self.limits.small {
+        let open = self.node_index(id).filter(|node| self.topology.nodes[*node].open);
+        let Some(node) = open.filter(|node| self.can_update_incrementally(*node)) else { return false };
+
+        let closed = self.topology.close(node as u16);
+        if limits::small(&self.topology) != self.limits.small {
             return false;
         }
+
         let Some(mut moved) = self.rehome(&closed) else { return false };
-        let in_recounted = |branch: usize| closed.recounted.contains(&self.field.branches[branch].pool);
-        let recounted = self.field.services(in_recounted);
+        let in_recounted = |branch: usize| closed.recounted.contains(&self.topology.branches[branch].pool);
+        let recounted = self.topology.services(in_recounted);
         let limits = self.limits_after(&closed);
-        self.globals.values_mut().for_each(|nodes| nodes.retain(|other| usize::from(*other) != node));
+        for nodes in self.globals.values_mut() {
+            nodes.retain(|other| usize::from(*other) != node);
+        }
+
         let mut dirty = Dirty::default();
-        let mut left: Vec<u32> = core::mem::take(&mut self.leftovers);
+        let mut leftovers: Vec<u32> = core::mem::take(&mut self.leftovers);
         for tier in 0..self.tiers.len() {
-            let above = dirty.touched.iter().filter(|node| self.is_touched(tier, **node));
-            dirty.nodes = above.map(|node| (0, *node)).collect();
-            self.relimit(tier, &limits, &mut dirty.nodes);
-            self.recount(tier, &recounted, &mut dirty);
+            // Find the nodes that are affected by changes in earlier tiers, in their limits or in shares.
+            let affected = dirty.touched.iter().filter(|node| self.is_affected_by_room(tier, **node));
+            dirty.nodes = affected.map(|node| (0, *node)).collect();
+            self.update_limits(tier, &limits, &mut dirty.nodes);
+            self.update_displaced_max(tier, &recounted, &mut dirty);
+
+            // Move the offers of the lost node, and of the slots that have a new home.
             if !self.vacate(tier, node, &closed, &mut dirty) {
                 return false;
             }
             for (slot, from) in moved.remove(&tier).unwrap_or_default() {
                 self.go_home(tier, slot, (usize::from(from) != node).then_some(from), &mut dirty);
             }
-            while let Some((position, at)) = dirty.nodes.pop_first() {
-                dirty.touched.insert(at);
-                self.reread(tier, position, at, &mut dirty, &mut left);
+
+            // Propagate the changes. Each evaluation can cause changes only at higher positions.
+            while let Some((position, dirty_node)) = dirty.nodes.pop_first() {
+                dirty.touched.insert(dirty_node);
+                self.reevaluate(tier, position, dirty_node, &mut dirty, &mut leftovers);
             }
         }
-        left.retain(|slot| self.slots.position[*slot as usize] == POSITIONS);
-        let size = |slot: &u32| self.services[usize::from(self.slots.service[*slot as usize])].reserved.size();
-        left.sort_by_key(|slot| (core::cmp::Reverse(size(slot)), *slot));
-        left.dedup();
-        self.leftovers = left;
+
+        leftovers.retain(|slot| self.slots.position[*slot as usize] == POSITIONS);
+        leftovers.sort_by_key(|slot| (core::cmp::Reverse(self.service_of(*slot).reserved.size()), *slot));
+        leftovers.dedup();
+        self.leftovers = leftovers;
         self.replace_leftovers();
+
         true
     }
 
-    /// Finds the homes of all services anew that are at home in a pool whose rounded number changed. Returns what
-    /// moved, by tier: slot and old home; none if that would be about as much as computing everything.
+    /// Chooses new homes for all services that use a pool whose rounded size has changed.
+    ///
+    /// Returns the moved slots of each tier, each with its old home. Returns `None` if a full computation is needed or
+    /// would be about as fast.
     fn rehome(&mut self, closed: &Closed) -> Option<BTreeMap<usize, Vec<(u32, u16)>>> {
-        let mut moved: BTreeMap<usize, Vec<(u32, u16)>> = BTreeMap::new();
-        if closed.is_emptied || closed.recounted.is_empty() {
-            return (!closed.is_emptied).then_some(moved);
-        }
-        let at_home = self.field.services(|branch| self.field.has_leaf(branch, &closed.recounted));
-        let at_home = || at_home.iter().map(|index| &self.services[*index]);
-        if at_home().map(|service| service.replicas as usize).sum::<usize>() > self.slots.node.len() / 4 {
+        if closed.is_emptied {
             return None;
         }
-        let mut taken = Taken::new(&self.field);
-        for service in at_home().filter(|service| !service.global) {
+        let mut moved: BTreeMap<usize, Vec<(u32, u16)>> = BTreeMap::new();
+        if closed.recounted.is_empty() {
+            return Some(moved);
+        }
+
+        let affected = self.topology.services(|branch| self.topology.has_leaf(branch, &closed.recounted));
+        let affected = || affected.iter().map(|index| &self.services[*index]);
+        if affected().map(|service| service.replicas as usize).sum::<usize>() > self.slots.node.len() / 4 {
+            return None;
+        }
+
+        let mut taken = SlotCounts::new(&self.topology);
+        for service in affected().filter(|service| !service.global) {
             let before: Vec<u16> = self.slots.home[service.range()].to_vec();
             self.slots.home[service.range()].fill(NOWHERE);
-            homes::settle(&self.field, service, &mut self.slots, &mut taken);
+            homes::settle(&self.topology, service, &mut self.slots, &mut taken);
+
             for (index, from) in service.range().zip(before) {
                 let to = self.slots.home[index];
                 if to != from {
@@ -144,88 +170,100 @@ impl Placement {
                 }
             }
         }
+
         Some(moved)
     }
 
-    /// Follows the number of nodes of the pools from which displaced slots' shares derive.
-    fn recount(&mut self, tier: usize, concerned: &[usize], dirty: &mut Dirty) {
+    /// Updates [`Service::displaced_max`](super::Service::displaced_max) of the `concerned` services, whose pool has
+    /// a new rounded size. Every node that got an offer from a displaced slot of theirs becomes dirty.
+    fn update_displaced_max(&mut self, tier: usize, concerned: &[usize], dirty: &mut Dirty) {
         for index in concerned.iter().copied() {
             let service = &self.services[index];
             if service.tier != tier || service.global {
                 continue;
             }
-            let pool = self.field.branches[service.branch].pool;
-            let most = service.bounded(share(service.replicas, self.field.pools[pool].count()));
-            if service.most_displaced == most {
+
+            let pool = self.topology.branches[service.branch].pool;
+            let limit = service.cap_per_node(share(service.replicas, self.topology.pools[pool].count()));
+            if service.displaced_max == limit {
                 continue;
             }
+
             for slot in service.range().filter(|slot| !self.slots.is_pinned(*slot)) {
                 for position in 1..=self.slots.position[slot].min(POSITIONS - 1) {
-                    dirty.nodes.insert((position, walk(&self.field, service, &self.slots, slot as u32, position)));
+                    dirty.nodes.insert((position, walk(&self.topology, service, &self.slots, slot as u32, position)));
                 }
             }
-            self.services[index].most_displaced = most;
+
+            self.services[index].displaced_max = limit;
         }
     }
 
-    /// Moves a slot's first offer to its present home, from the one it had if that is still open.
+    /// Moves a slot's first offer to its new home. `from` is the old home, unless that is the lost node.
     fn go_home(&mut self, tier: usize, slot: u32, from: Option<u16>, dirty: &mut Dirty) {
         if let Some(from) = from {
             self.withdraw(tier, slot, 0, from, dirty);
         }
-        let believed = self.slots.position[slot as usize] == 0;
-        self.offer(tier, slot, 0, believed, dirty);
+
+        let was_at_home = self.slots.position[slot as usize] == 0;
+        self.offer(tier, slot, 0, was_at_home, dirty);
     }
 
-    /// Returns `true` if a change above, or of the level, may change what a node keeps.
-    pub(super) fn is_touched(&self, tier: usize, node: u16) -> bool {
+    /// Returns `true` if a node's room has changed so that its kept slots no longer fit, or a rejected slot now fits.
+    pub(super) fn is_affected_by_room(&self, tier: usize, node: u16) -> bool {
         let node_offers = &self.tiers[tier].nodes[usize::from(node)];
         let room = self.room(tier, usize::from(node));
         !node_offers.used.fits(&room)
-            || node_offers.lacks.is_some_and(|reserved| node_offers.used.with(reserved).fits(&room))
+            || node_offers.unfit.is_some_and(|reserved| node_offers.used.with(reserved).fits(&room))
     }
 
-    /// Moves the offers of a closed node to where they go without it. Returns `true` if every slot still has a home.
+    /// Redirects the offers of a closed node to other nodes. Returns `false` if a full computation is needed.
     fn vacate(&mut self, tier: usize, node: usize, closed: &Closed, dirty: &mut Dirty) -> bool {
         let offers = core::mem::take(&mut self.tiers[tier].nodes[node].offers);
         self.tiers[tier].nodes[node].used = Room::default();
+
         let mut homeless: BTreeMap<u16, Vec<u32>> = BTreeMap::new();
         for offer in &offers {
             if offer.position() == 0 {
                 homeless.entry(offer.service).or_default().push(offer.slot);
             } else {
-                let believed = offer.is_kept;
-                self.offer(tier, offer.slot, offer.position(), believed, dirty);
+                self.offer(tier, offer.slot, offer.position(), offer.is_kept, dirty);
             }
         }
-        for slot in self.slots.passed.by(node as u16) {
+
+        for slot in self.slots.skipped.by(node as u16) {
             if let Some(lost) = homeless.get_mut(&self.slots.service[slot as usize]) {
                 lost.push(slot);
             }
         }
+
         for (service, lost) in homeless {
             let service = &self.services[usize::from(service)];
-            if !closed.recounted.is_empty() && self.field.has_leaf(service.branch, &closed.recounted) {
-                // All its homes were found anew.
+            if !closed.recounted.is_empty() && self.topology.has_leaf(service.branch, &closed.recounted) {
+                // `rehome` has already chosen all homes of this service again.
                 continue;
             }
-            let moved = homes::resettle(&self.field, service, &mut self.slots, lost);
-            for (slot, from, to) in moved {
+
+            let moved = homes::resettle(&self.topology, service, &mut self.slots, lost);
+            for Moved { slot, from, to } in moved {
                 if to == NOWHERE || from == NOWHERE {
                     return false;
                 }
                 self.go_home(tier, slot, (usize::from(from) != node).then_some(from), dirty);
             }
         }
+
         true
     }
 
-    /// Reads the offers to one node again and acts on what changed at `position`; what changed beyond it waits.
-    fn reread(&mut self, tier: usize, position: u8, node: u16, dirty: &mut Dirty, left: &mut Vec<u32>) {
+    /// Evaluates the offers to one node again and applies the changed decisions at `position`. Changes at higher
+    /// positions are only added to `dirty`, because further offers may arrive before then.
+    fn reevaluate(&mut self, tier: usize, position: u8, node: u16, dirty: &mut Dirty, leftovers: &mut Vec<u32>) {
         let room = self.room(tier, usize::from(node));
-        let (kept, reading) = self.tiers[tier].read(usize::from(node), &room, &self.services);
+        let (kept, evaluation) = self.tiers[tier].evaluate(usize::from(node), &room, &self.services);
         let node_offers = &mut self.tiers[tier].nodes[usize::from(node)];
-        node_offers.conclude(&reading);
+        node_offers.store_result(&evaluation);
+
         let mut changed: Vec<(u32, bool)> = Vec::new();
         for (offer, keeps) in node_offers.offers.iter_mut().zip(kept).filter(|(offer, _)| offer.position() >= position)
         {
@@ -239,77 +277,87 @@ impl Placement {
                 dirty.nodes.insert((offer.position(), node));
             }
         }
+
         for (slot, keeps) in changed {
             if keeps {
-                self.call_back(tier, slot, position, node, dirty);
+                self.take_back(tier, slot, position, node, dirty);
             } else if position + 1 < POSITIONS {
                 self.offer(tier, slot, position + 1, true, dirty);
             } else {
                 self.slots.position[slot as usize] = POSITIONS;
                 self.slots.node[slot as usize] = NOWHERE;
-                left.push(slot);
+                leftovers.push(slot);
             }
         }
     }
 
-    /// Takes back all offers of a slot beyond `position`, where `node` keeps it after all.
-    fn call_back(&mut self, tier: usize, slot: u32, position: u8, node: u16, dirty: &mut Dirty) {
+    /// Puts a slot back on `node`, which now keeps its offer at `position`, and withdraws the slot's later offers.
+    fn take_back(&mut self, tier: usize, slot: u32, position: u8, node: u16, dirty: &mut Dirty) {
         let service = &self.services[usize::from(self.slots.service[slot as usize])];
         let last = self.slots.position[slot as usize].min(POSITIONS - 1);
         let further: Vec<(u8, u16)> = (position + 1..=last)
-            .map(|further| (further, walk(&self.field, service, &self.slots, slot, further)))
+            .map(|further| (further, walk(&self.topology, service, &self.slots, slot, further)))
             .collect();
+
         for (further, at) in further {
             self.withdraw(tier, slot, further, at, dirty);
         }
+
         self.slots.position[slot as usize] = position;
         self.slots.node[slot as usize] = node;
     }
 
-    /// Offers a slot at a position of its walk; if it is `believed` to be kept there, that is where it is until read.
-    fn offer(&mut self, tier: usize, slot: u32, position: u8, believed: bool, dirty: &mut Dirty) {
+    /// Makes a slot's offer at one position of its walk. If `assume_kept` is set, the slot is recorded on that node
+    /// until an evaluation rejects the offer.
+    fn offer(&mut self, tier: usize, slot: u32, position: u8, assume_kept: bool, dirty: &mut Dirty) {
         let service = &self.services[usize::from(self.slots.service[slot as usize])];
-        let node = walk(&self.field, service, &self.slots, slot, position);
+        let node = walk(&self.topology, service, &self.slots, slot, position);
         let mut offer = Offer::of(&self.slots, service, slot, position);
-        offer.is_kept = believed;
+        offer.is_kept = assume_kept;
+
         let room = self.room(tier, usize::from(node));
         let node_offers = &mut self.tiers[tier].nodes[usize::from(node)];
-        if believed {
+        if assume_kept {
             self.slots.position[slot as usize] = position;
             self.slots.node[slot as usize] = node;
         }
-        if believed && node_offers.simply_keeps(&offer, service, &room) {
+
+        if assume_kept && node_offers.certainly_keeps(&offer, service, &room) {
             node_offers.used = node_offers.used.with(service.reserved);
             dirty.touched.insert(node);
         } else {
             node_offers.is_stale = true;
             dirty.nodes.insert((position, node));
         }
+
         node_offers.put(offer);
     }
 
+    /// Removes a slot's offer at one position from a node.
     fn withdraw(&mut self, tier: usize, slot: u32, position: u8, node: u16, dirty: &mut Dirty) {
         let service = &self.services[usize::from(self.slots.service[slot as usize])];
         let node_offers = &mut self.tiers[tier].nodes[usize::from(node)];
         node_offers.offers.retain(|offer| (offer.slot, offer.position()) != (slot, position));
+
         if node_offers.has_refused || node_offers.is_stale {
             node_offers.is_stale = true;
             dirty.nodes.insert((position, node));
         } else {
-            // All that is left is kept as before.
+            // The node had rejected nothing, so it still keeps all remaining offers.
             node_offers.used = node_offers.used.minus(Room::default().with(service.reserved));
             dirty.touched.insert(node);
         }
     }
 }
 
-/// Returns the nodes that were lost, if that is all that changed and there are few of them.
+/// Returns the lost nodes, if nothing else has changed and there are at most [`LOSSES_MAX`] of them.
 fn losses(before: &Inputs, now: &Inputs) -> Option<Vec<NodeId>> {
     let fewer = before.nodes.len().checked_sub(now.nodes.len()).filter(|lost| (1..=LOSSES_MAX).contains(lost))?;
     let same = before.tasks_per_node_max == now.tasks_per_node_max && before.pinned == now.pinned;
     if !same || before.services != now.services {
         return None;
     }
+
     let mut lost = Vec::with_capacity(fewer);
     let mut stayed = now.nodes.iter().peekable();
     for node in &before.nodes {
@@ -317,5 +365,6 @@ fn losses(before: &Inputs, now: &Inputs) -> Option<Vec<NodeId>> {
             lost.push(node.id);
         }
     }
+
     (stayed.peek().is_none() && lost.len() == fewer).then_some(lost)
 }

@@ -1,8 +1,8 @@
-//! Numbers that every node computes alike: scrambling, rounding to a few digits, roots, and a slot's share.
+//! Integer arithmetic for placement: hashing, rounding and shares. The results are identical on every platform.
 
 use crate::plan::placement::STRICT_SLOTS;
 
-/// Scrambles 64 bits (the finalizer of SplitMix64), so that slots need no SHA-256 of their own.
+/// Hashes 64 bits with SplitMix64. This is much cheaper than computing SHA-256 for every slot.
 pub(super) const fn mix(value: u64) -> u64 {
     let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -10,7 +10,7 @@ pub(super) const fn mix(value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-/// Rounds down to the `bits` most significant binary digits.
+/// Rounds down to `bits` significant bits.
 pub(super) const fn floor_to(bits: u32, value: u64) -> u64 {
     let length = u64::BITS - value.leading_zeros();
     if length <= bits {
@@ -20,7 +20,7 @@ pub(super) const fn floor_to(bits: u32, value: u64) -> u64 {
     (value >> low) << low
 }
 
-/// Rounds up to the `bits` most significant binary digits.
+/// Rounds up to `bits` significant bits.
 pub(super) const fn ceil_to(bits: u32, value: u64) -> u64 {
     let floor = floor_to(bits, value);
     if floor == value {
@@ -30,20 +30,23 @@ pub(super) const fn ceil_to(bits: u32, value: u64) -> u64 {
     floor.saturating_add(1 << (length - bits))
 }
 
-/// Rounds to the nearest number of `bits` binary digits.
+/// Rounds to the nearest number with `bits` significant bits.
 pub(super) const fn near_to(bits: u32, value: u64) -> u64 {
-    let (floor, ceil) = (floor_to(bits, value), ceil_to(bits, value));
+    let floor = floor_to(bits, value);
+    let ceil = ceil_to(bits, value);
     if value - floor < ceil - value { floor } else { ceil }
 }
 
-/// Rounds a number of nodes down so that it rarely changes when a node comes or goes: exact up to [`STRICT_SLOTS`],
-/// where every node shows, three binary digits beyond.
+/// Rounds a number of nodes down, so that it rarely changes when a node joins or leaves. The number is exact up to
+/// [`STRICT_SLOTS`], where every node matters for an even spread, and has three significant bits above that.
 pub(super) const fn node_count(exact: usize) -> u32 {
     if exact <= STRICT_SLOTS as usize { exact as u32 } else { floor_to(3, exact as u64) as u32 }
 }
 
-/// Returns how many of the slots up to `slot` one of `count` nodes may hold: the even share, rounded up; beyond
-/// [`STRICT_SLOTS`] its root and one more, so that few slots have to give way when a node goes.
+/// Returns how many of the first `slot` slots one of `count` nodes may hold.
+///
+/// The share is `slot / count`, rounded up. Beyond [`STRICT_SLOTS`] it has a slack of its square root plus one, so
+/// that few slots have to move when a node is lost.
 pub(super) const fn share(slot: u32, count: u32) -> u32 {
     let even = slot.div_ceil(if count == 0 { 1 } else { count });
     if slot <= STRICT_SLOTS { even } else { even + even.isqrt() + 1 }
@@ -54,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounding_keeps_the_leading_digits() {
+    fn rounding_keeps_the_leading_bits() {
         assert_eq!([0, 1, 7, 8, 9, 10, 5_000].map(|value| floor_to(3, value)), [0, 1, 7, 8, 8, 10, 4_096]);
         assert_eq!([0, 1, 7, 8, 9, 10, 5_000].map(|value| ceil_to(3, value)), [0, 1, 7, 8, 10, 10, 5_120]);
         assert_eq!([3, 31, 32, 33, 40, 5_000].map(node_count), [3, 31, 32, 32, 40, 4_096]);
@@ -65,7 +68,7 @@ mod tests {
         assert_eq!(ceil_to(3, u64::MAX), u64::MAX);
     }
 
-    /// The share never falls short of what all slots up to this one need, or some slot would find no node.
+    /// The shares of all nodes must add up to at least the number of slots, or some slot would find no home.
     #[test]
     fn shares_suffice_and_never_shrink() {
         for count in 1..200_usize {

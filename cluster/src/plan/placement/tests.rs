@@ -1,4 +1,4 @@
-//! Tests of placement: against a slow oracle, against itself in other orders, and the situations that users know.
+//! Property tests of placement. They compare it with a slow reference implementation and check its invariants.
 
 extern crate std;
 
@@ -39,7 +39,7 @@ pub(super) fn service(number: u16, replicas: u32) -> ServiceInput {
     ServiceInput::plain(ServiceId(id), replicas)
 }
 
-/// A node of some size in some zone.
+/// Generates a node with a random size, zone and disk label.
 fn any_node() -> impl Strategy<Value = NodeInput> {
     (0..500_u16, 1..5_u64, 0..4_u8, any::<bool>(), 0..12_u8).prop_map(|(number, cpus, zone, ssd, paused)| {
         let zone = zone.to_string();
@@ -65,17 +65,17 @@ fn any_service() -> impl Strategy<Value = ServiceInput> {
         vec!["node.labels.zone"],
         vec!["node.labels.zone", "node.labels.disk"],
     ]);
-    // Large, small, and both.
+    // The units give large slots, small slots, and mixtures of both.
     let unit = prop::sample::select(vec![(200, GIB / 2), (10, GIB / 64), (10, GIB / 2), (40, 0)]);
     let size = (0..6_u64, 0..4_u64, unit);
     (0..500_u16, 0..40_u32, constraint, spread, size, 0..4_u32, 0..8_u8).prop_map(
-        |(number, replicas, constraints, spread, (cpu, memory, unit), most, kind)| ServiceInput {
+        |(number, replicas, constraints, spread, (cpu, memory, unit), limit, kind)| ServiceInput {
             global: kind == 0,
             reserved: Amounts { nano_cpus: cpu * unit.0 * 1_000_000, memory_bytes: memory * unit.1 },
             constraints: constraints.into_iter().map(|text| Constraint::parse(text).unwrap()).collect(),
             platforms: if kind == 1 { vec![("linux".into(), "amd64".into())] } else { vec![] },
             spread: spread.into_iter().map(|text| Spread::parse(text).unwrap()).collect(),
-            replicas_per_node_max: if most == 3 { 2 } else { 0 },
+            replicas_per_node_max: if limit == 3 { 2 } else { 0 },
             pinned: kind > 5,
             ..service(number, replicas)
         },
@@ -85,13 +85,15 @@ fn any_service() -> impl Strategy<Value = ServiceInput> {
 fn any_inputs(nodes: usize) -> impl Strategy<Value = Inputs> {
     let nodes = prop::collection::vec(any_node(), 0..nodes);
     let services = prop::collection::vec(any_service(), 0..7);
-    let most = prop::sample::select(vec![0, 0, 5, 20]);
-    (nodes, services, most).prop_map(|(nodes, services, tasks_per_node_max)| {
+    let tasks_per_node_max = prop::sample::select(vec![0, 0, 5, 20]);
+
+    (nodes, services, tasks_per_node_max).prop_map(|(nodes, services, tasks_per_node_max)| {
         let nodes: BTreeMap<NodeId, NodeInput> = nodes.into_iter().map(|node| (node.id, node)).collect();
         let services: BTreeMap<ServiceId, ServiceInput> = services.into_iter().map(|one| (one.id, one)).collect();
-        let (nodes, services): (Vec<NodeInput>, Vec<ServiceInput>) =
-            (nodes.into_values().collect(), services.into_values().collect());
-        // A paused node keeps the first slot of the first service that has one.
+        let nodes: Vec<NodeInput> = nodes.into_values().collect();
+        let services: Vec<ServiceInput> = services.into_values().collect();
+
+        // Pin slot 1 of the first suitable service to a paused node.
         let paused = nodes.iter().find(|node| !node.active);
         let has_one = |service: &&ServiceInput| !service.global && service.replicas > 0;
         let held = services.iter().filter(has_one).find(|service| service.reserved == Amounts::default());
@@ -100,14 +102,18 @@ fn any_inputs(nodes: usize) -> impl Strategy<Value = Inputs> {
     })
 }
 
-/// Inputs in which slots are pinned to nodes that take tasks, wherever: these may have too many, or some that they may
-/// not run.
-fn any_staying(nodes: usize) -> impl Strategy<Value = Inputs> {
-    let stay = prop::collection::vec((any::<u16>(), 1..40_u32, any::<u16>()), 0..30);
-    (any_inputs(nodes), stay).prop_map(|(mut inputs, stay)| {
-        let (services, nodes) = (inputs.services.len(), inputs.nodes.len());
-        for (service, slot, node) in stay.into_iter().filter(|_| services > 0 && nodes > 0) {
-            // A few services only, so that some of them have several.
+/// Generates inputs that also pin slots to random active nodes, which may be overloaded or ineligible.
+fn any_with_pins(nodes: usize) -> impl Strategy<Value = Inputs> {
+    let pins = prop::collection::vec((any::<u16>(), 1..40_u32, any::<u16>()), 0..30);
+    (any_inputs(nodes), pins).prop_map(|(mut inputs, pins)| {
+        let services = inputs.services.len();
+        let nodes = inputs.nodes.len();
+        if services == 0 || nodes == 0 {
+            return inputs;
+        }
+
+        for (service, slot, node) in pins {
+            // Use at most three services, so that some services get several pinned slots.
             let service = &inputs.services[usize::from(service) % services.min(3)];
             let node = &inputs.nodes[usize::from(node) % nodes];
             if node.active && !service.global {
@@ -118,7 +124,7 @@ fn any_staying(nodes: usize) -> impl Strategy<Value = Inputs> {
     })
 }
 
-/// What is reserved on each node, by what was assigned.
+/// Returns the total reservations of the slots on each node.
 fn used(inputs: &Inputs, assignments: &Assignments) -> BTreeMap<NodeId, Amounts> {
     let services: BTreeMap<ServiceId, &ServiceInput> =
         inputs.services.iter().map(|service| (service.id, service)).collect();
@@ -134,20 +140,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn the_slow_rule_agrees(inputs in any_staying(14)) {
+    fn matches_the_reference_implementation(inputs in any_with_pins(14)) {
         let placed: BTreeMap<_, _> = Placement::of(inputs.clone()).assignments().iter().collect();
         let slow = oracle::place(&inputs);
         prop_assert_eq!(placed, slow);
     }
 
     #[test]
-    fn offers_in_any_order_come_to_the_same(inputs in any_staying(10), seed in any::<u64>()) {
+    fn order_of_offers_does_not_matter(inputs in any_with_pins(10), seed in any::<u64>()) {
         let placement = Placement::of(inputs);
         prop_assert_eq!(oracle::offered_in_any_order(&placement, seed), placement.slots.node);
     }
 
     #[test]
-    fn the_order_of_the_input_does_not_matter(inputs in any_staying(14)) {
+    fn order_of_inputs_does_not_matter(inputs in any_with_pins(14)) {
         let mut backwards = inputs.clone();
         backwards.nodes.reverse();
         Arc::make_mut(&mut backwards.services).reverse();
@@ -155,17 +161,19 @@ proptest! {
     }
 
     #[test]
-    fn no_rule_is_broken(inputs in any_staying(14)) {
+    fn capacity_and_constraints_hold(inputs in any_with_pins(14)) {
         let placement = Placement::of(inputs.clone());
         let assignments = placement.assignments();
+
         for node in &inputs.nodes {
             let used = used(&inputs, &assignments).remove(&node.id).unwrap_or_default();
             prop_assert!(used.fits(&node.capacity), "{used:?} of {:?}", node.capacity);
-            // What runs there has its addresses, however many there are.
+            // Pinned tasks already have their addresses, so they may exceed the task limit.
             let pinned = inputs.pinned.values().filter(|at| **at == node.id).count();
             let most = inputs.room(node.capacity).tasks as usize;
             prop_assert!(assignments.of(&node.id).count() <= most.max(pinned));
         }
+
         let nodes: BTreeMap<NodeId, &NodeInput> = inputs.nodes.iter().map(|node| (node.id, node.as_ref())).collect();
         for service in inputs.services.iter() {
             let mut loads: BTreeMap<NodeId, u32> = BTreeMap::new();
@@ -176,37 +184,39 @@ proptest! {
                 prop_assert!(pinned || right && node.runs(&service.platforms));
                 *loads.entry(id).or_default() += u32::from(!pinned);
             }
+
             let most = loads.values().max().copied().unwrap_or(0);
             prop_assert!(service.replicas_per_node_max == 0 || most <= service.replicas_per_node_max);
             prop_assert!(!service.global || most <= 1);
         }
     }
 
-    /// A slot is pending only if no node has room for it.
     #[test]
-    fn what_is_pending_fits_nowhere(inputs in any_staying(14)) {
+    fn pending_slots_fit_on_no_node(inputs in any_with_pins(14)) {
         let placement = Placement::of(inputs.clone());
-        let (assignments, used) = (placement.assignments(), used(&inputs, &placement.assignments()));
+        let assignments = placement.assignments();
+        let used = used(&inputs, &assignments);
+
         for service in inputs.services.iter().filter(|service| !service.global) {
             for slot in (1..=service.replicas).filter(|slot| assignments.get(&(service.id, *slot)).is_none()) {
                 prop_assert!(matches!(placement.why(&service.id, slot), Some(Why::Pending(_))));
                 for node in inputs.nodes.iter().filter(|node| node.active) {
-                    let mates = assignments.of(&node.id).filter(|(of, _)| *of == service.id).count() as u32;
+                    let siblings = assignments.of(&node.id).filter(|(of, _)| *of == service.id).count() as u32;
                     let free = node.capacity.minus(used.get(&node.id).copied().unwrap_or_default());
                     let most = inputs.room(node.capacity).tasks as usize;
                     let fits = service.reserved.fits(&free)
                         && assignments.of(&node.id).count() < most
                         && service.may_run_on(node)
-                        && (service.replicas_per_node_max == 0 || mates < service.replicas_per_node_max);
+                        && (service.replicas_per_node_max == 0 || siblings < service.replicas_per_node_max);
                     prop_assert!(!fits, "slot {slot} fits on {}", node.hostname);
                 }
             }
         }
     }
 
-    /// What has begun to run where it is to run changes nothing for others, unless room is short.
+    /// Pinning slots to their assigned nodes moves no other slot, unless some slot is displaced from its home.
     #[test]
-    fn slots_that_stay_at_home_change_nothing(inputs in any_inputs(14), pick in any::<u64>()) {
+    fn pinning_in_place_changes_nothing(inputs in any_inputs(14), pick in any::<u64>()) {
         let before = Placement::of(inputs.clone());
         let assignments = before.assignments();
         let stays = |slot: &(ServiceId, u32)| !mix(pick ^ (u64::from(slot.0.0[0]) << 40) ^ u64::from(slot.1)).is_multiple_of(3);
@@ -214,37 +224,41 @@ proptest! {
         let held = assignments.iter().filter(|(slot, _)| single(&slot.0) && stays(slot));
         let mut pinned = inputs.pinned.clone();
         pinned.extend(held);
+
         let after = Placement::of(Inputs { pinned: pinned.clone(), ..inputs.clone() }).assignments();
         for (slot, node) in &pinned {
             prop_assert_eq!(after.get(slot), Some(node));
         }
-        let tight = before.slots.position.iter().any(|position| (1..PINNED).contains(position));
-        if !tight {
+
+        let is_any_displaced = before.slots.position.iter().any(|position| (1..PINNED).contains(position));
+        if !is_any_displaced {
             prop_assert_eq!(after, assignments);
         }
     }
 
-    /// Enough nodes that rounded numbers stay as they are, so that losses are followed and not computed anew.
+    /// Uses enough nodes that the rounded pool sizes rarely change, so that the incremental path is taken.
     #[test]
-    fn following_losses_is_computing_anew(inputs in any_inputs(120), lost in prop::collection::vec(any::<u16>(), 1..5)) {
+    fn incremental_loss_matches_full_run(inputs in any_inputs(120), lost in prop::collection::vec(any::<u16>(), 1..5)) {
         let mut followed = Placement::of(inputs.clone());
         let mut rest = inputs;
+
         for pick in lost {
             if rest.nodes.is_empty() {
                 break;
             }
             let gone = rest.nodes.remove(usize::from(pick) % rest.nodes.len()).id;
             followed.without(&gone);
-            let anew = Placement::of(rest.clone());
-            prop_assert_eq!(followed.assignments(), anew.assignments());
-            prop_assert_eq!(followed.inputs(), anew.inputs());
+
+            let recomputed = Placement::of(rest.clone());
+            prop_assert_eq!(followed.assignments(), recomputed.assignments());
+            prop_assert_eq!(followed.inputs(), recomputed.inputs());
         }
     }
 }
 
-/// The property above says nothing unless losses are really followed, under pressure too.
+/// The property above is meaningful only if the incremental path is really taken, even when slots are displaced.
 #[test]
-fn losses_are_followed_under_pressure() {
+fn losses_are_incremental_under_high_load() {
     let mut follows = 0;
     for round in 0..12_u16 {
         let zones = ["a", "b", "c"];
@@ -261,15 +275,19 @@ fn losses_are_followed_under_pressure() {
                 }
             })
             .collect();
+
         let inputs = Inputs::new(services, nodes);
         let mut followed = Placement::of(inputs.clone());
+
         let gone = inputs.nodes[usize::from(round) * 7].id;
         follows += u32::from(followed.clone().lose(&gone));
         followed.without(&gone);
         let mut rest = inputs.clone();
         rest.nodes.retain(|node| node.id != gone);
+
         assert_eq!(followed.assignments(), Placement::of(rest).assignments(), "round {round}");
-        assert!(followed.slots.position.iter().any(|position| *position > 0), "nothing was ever displaced");
+        assert!(followed.slots.position.iter().any(|position| *position > 0), "no slot was displaced");
     }
-    assert!(follows >= 8, "only {follows} of 12 losses were followed");
+
+    assert!(follows >= 8, "only {follows} of 12 losses were handled incrementally");
 }

@@ -1,40 +1,44 @@
-//! A tier: the slots of one size, and what each node was offered of them.
+//! Matches the slots of one size class to nodes, subject to capacity and limits.
 //!
-//! A slot offers itself to one node after the other: its home, then along its walk. A node ranks offers by (position
-//! in the walk, hash, slot) and keeps the longest run of them that fits; it refuses everything after the first that
-//! does not. Since an offer's rank is the same to the slot and to the node, there is one outcome that satisfies all of
-//! them, whoever begins: see `docs/design/0010-placement.md`.
+//! A slot makes offers to one node after another until a node keeps it. This sequence of nodes is the slot's walk, and
+//! it starts at the slot's home. A node evaluates its offers in order of rank: by position in the walk, then by size,
+//! then by a hash of the slot. It keeps offers for as long as they fit. After the first offer that does not fit, it
+//! rejects all further offers.
+//!
+//! Slots and nodes both prefer offers of lower rank, so there is exactly one stable result, in whatever order the
+//! offers are made. [`super::loss`] relies on this. The proof is in `docs/internals/design/0010-placement.md`.
 
 use alloc::vec::Vec;
 
-use super::field::Field;
 use super::number::mix;
+use super::topology::Topology;
 use super::{Amounts, NOWHERE, Room, Service, Slots};
 
-/// Positions of a walk: home, then in the slot's own part of the field, then anywhere in the service's pool.
+/// The length of a walk: the home, then nodes in the slot's own leaf branch, then nodes in the service's whole pool.
 pub(super) const POSITIONS: u8 = 1 + PART_STEPS + POOL_STEPS;
 const PART_STEPS: u8 = 12;
 const POOL_STEPS: u8 = 12;
+// These constants separate the different hashes that are derived from a slot's seed.
 const WALK: u64 = 0x0ff3_0000;
 const RANK: u64 = 0x4a4e_0000;
 
 /// One slot's offer to one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Offer {
-    /// The position in the walk, then the class of size, then a hash of the slot.
+    /// From the high bits to the low bits: the position in the walk, the bit length of the size, and a hash.
     rank: u64,
     pub(super) slot: u32,
     pub(super) service: u16,
-    /// Whether the node keeps the slot: then that is where it is.
+    /// Whether the node keeps the slot.
     pub(super) is_kept: bool,
 }
 
 impl Offer {
     pub(super) fn of(slots: &Slots, service: &Service, slot: u32, position: u8) -> Self {
         let seed = service.slot_seed(slot - service.first + 1);
-        let class = u64::from(service.class);
+        let size_bits = u64::from(service.size_bits);
         Self {
-            rank: u64::from(position) << 56 | class << 48 | mix(seed ^ RANK) >> 16,
+            rank: u64::from(position) << 56 | size_bits << 48 | mix(seed ^ RANK) >> 16,
             slot,
             service: slots.service[slot as usize],
             is_kept: false,
@@ -46,159 +50,183 @@ impl Offer {
     }
 }
 
-/// What one node was offered of one tier, and what it keeps.
+/// The offers of one tier to one node, and the result of evaluating them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NodeOffers {
-    /// All offers, refused ones too, in order of rank.
+    /// All offers, including rejected offers, sorted by rank.
     pub(super) offers: Vec<Offer>,
-    /// The service of each slot that is pinned here.
+    /// The service index of each slot that is pinned to the node.
     pub(super) pinned: Vec<u16>,
-    /// How many it may keep beside the pinned ones; no bound where slots are weighed.
+    /// The number of offers that the node may keep. Unlimited in the small tier, where the level applies instead.
     pub(super) limit: u32,
+    /// The total of the kept offers.
     pub(super) used: Room,
-    /// Whether something was refused.
+    /// Whether the node has rejected any offer.
     pub(super) has_refused: bool,
-    /// Whether offers came or went that were not read yet.
+    /// Whether offers were added or removed since the last evaluation.
     pub(super) is_stale: bool,
-    /// What the first reserves that was refused for want of cpu or memory, or for the level, rather than for the
-    /// limit.
-    pub(super) lacks: Option<Amounts>,
+    /// The reservation of the offer at which the node stopped, if that offer did not fit into the node's room. `None`
+    /// if the node did not stop, or stopped only because of `limit`.
+    pub(super) unfit: Option<Amounts>,
 }
 
 impl NodeOffers {
-    /// Returns how many slots of a service are pinned here.
+    /// Returns the number of a service's slots that are pinned to the node.
     pub(super) fn pinned_count(&self, service: u16) -> usize {
-        self.pinned.iter().filter(|of| **of == service).count()
+        self.pinned.iter().filter(|pinned| **pinned == service).count()
     }
 
     pub(super) fn put(&mut self, offer: Offer) {
         self.offers.insert(self.offers.partition_point(|other| *other < offer), offer);
     }
 
-    /// Takes over what a reading of all offers came to.
-    pub(super) fn conclude(&mut self, reading: &Reading) {
-        (self.used, self.lacks) = (reading.used, reading.lacks);
-        (self.has_refused, self.is_stale) = (reading.has_refused, false);
+    /// Stores the result of evaluating all offers.
+    pub(super) fn store_result(&mut self, evaluation: &Evaluation) {
+        self.used = evaluation.used;
+        self.unfit = evaluation.unfit;
+        self.has_refused = evaluation.has_refused;
+        self.is_stale = false;
     }
 
-    /// Returns `true` if an offer is kept and nothing else changes. Returns `false` where it takes a reading to know.
-    pub(super) fn simply_keeps(&self, offer: &Offer, service: &Service, room: &Room) -> bool {
+    /// Returns `true` if the node certainly keeps a new offer without changing any other decision. If this returns
+    /// `false`, a full evaluation is needed.
+    pub(super) fn certainly_keeps(&self, offer: &Offer, service: &Service, room: &Room) -> bool {
         let used = self.used.with(service.reserved);
-        let open = !self.has_refused && !self.is_stale && used.tasks <= self.limit && used.fits(room);
-        let own = |other: &&Offer| other.service == offer.service;
-        open && if offer.position() == 0 {
-            // Of its service, some that are not at home here might be too many now.
-            !self.offers.iter().rev().take_while(|other| other.position() > 0).any(|other| own(&other))
+        let has_room = !self.has_refused && !self.is_stale && used.tasks <= self.limit && used.fits(room);
+        if !has_room {
+            return false;
+        }
+
+        let is_same_service = |other: &&Offer| other.service == offer.service;
+        if offer.position() == 0 {
+            // The new offer outranks the displaced slots of its service, which could now exceed their share.
+            let mut displaced = self.offers.iter().rev().take_while(|other| other.position() > 0);
+            !displaced.any(|other| is_same_service(&other))
         } else {
             self.offers.last().is_none_or(|last| last < offer)
-                && self.offers.iter().filter(own).count() < service.most_displaced as usize
+                && self.offers.iter().filter(is_same_service).count() < service.displaced_max as usize
         }
     }
 }
 
-/// The slots of one size.
+/// The offers of the slots of one size class.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tier {
-    /// The offers to each node.
+    /// The offers to each node, by node index.
     pub(super) nodes: Vec<NodeOffers>,
-    /// Whether its slots are weighed rather than counted.
-    pub(super) is_weighed: bool,
+    /// Whether this is the tier of small slots, which is limited by the nodes' levels instead of by count.
+    pub(super) is_small: bool,
 }
 
-/// The state of reading the offers to one node in order.
+/// The state of a node while it evaluates its offers in order of rank.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Reading {
+pub(super) struct Evaluation {
     pub(super) used: Room,
+    /// Whether an offer did not fit, so that all further offers are rejected.
     closed: bool,
     has_refused: bool,
-    pub(super) lacks: Option<Amounts>,
+    pub(super) unfit: Option<Amounts>,
 }
 
-impl Reading {
-    /// Returns `true` if the next offer is kept. `mates` tells how many of its service were before it.
+impl Evaluation {
+    /// Evaluates the next offer and returns `true` if the node keeps it. `siblings` counts the slots of its service
+    /// that the node already has.
     pub(super) fn keeps(
         &mut self,
         offer: &Offer,
         service: &Service,
         limit: u32,
         room: &Room,
-        mates: impl Fn() -> usize,
+        siblings: impl Fn() -> usize,
     ) -> bool {
-        if self.closed || (offer.position() > 0 && mates() >= service.most_displaced as usize) {
+        if self.closed || (offer.position() > 0 && siblings() >= service.displaced_max as usize) {
             self.has_refused = true;
             return false;
         }
+
         let used = self.used.with(service.reserved);
-        self.lacks = (!used.fits(room)).then_some(service.reserved);
-        if used.tasks > limit || self.lacks.is_some() {
-            (self.closed, self.has_refused) = (true, true);
+        self.unfit = (!used.fits(room)).then_some(service.reserved);
+        if used.tasks > limit || self.unfit.is_some() {
+            self.closed = true;
+            self.has_refused = true;
             return false;
         }
+
         self.used = used;
         true
     }
 }
 
-/// Returns the node that a slot offers itself to at a position.
-pub(super) fn walk(field: &Field, service: &Service, slots: &Slots, slot: u32, position: u8) -> u16 {
+/// Returns the node at one position of a slot's walk.
+pub(super) fn walk(topology: &Topology, service: &Service, slots: &Slots, slot: u32, position: u8) -> u16 {
     let index = slot as usize;
     if position == 0 {
         return slots.home[index];
     }
+
     let in_part = position <= PART_STEPS;
-    let pool = if in_part { slots.leaf[index] as usize } else { field.branches[service.branch].pool };
+    let pool = if in_part { slots.leaf[index] as usize } else { topology.branches[service.branch].pool };
     let seed = service.slot_seed(slot - service.first + 1);
-    field.owner(pool, mix(seed.wrapping_add(WALK + u64::from(position)))).unwrap_or(NOWHERE)
+    topology.owner(pool, mix(seed.wrapping_add(WALK + u64::from(position)))).unwrap_or(NOWHERE)
 }
 
 impl Tier {
-    /// Reads all offers to one node in order, and returns for each whether it is kept.
-    pub(super) fn read(&self, node: usize, room: &Room, services: &[Service]) -> (Vec<bool>, Reading) {
+    /// Evaluates all offers to one node. Returns whether each offer is kept, and the final state.
+    pub(super) fn evaluate(&self, node: usize, room: &Room, services: &[Service]) -> (Vec<bool>, Evaluation) {
         let node_offers = &self.nodes[node];
-        let (mut kept, mut reading) = (Vec::with_capacity(node_offers.offers.len()), Reading::default());
+        let mut kept = Vec::with_capacity(node_offers.offers.len());
+        let mut evaluation = Evaluation::default();
+
         for offer in &node_offers.offers {
             let service = &services[usize::from(offer.service)];
-            let mates = || {
+            let siblings = || {
                 let before = node_offers.offers.iter().zip(&kept);
                 node_offers.pinned_count(offer.service)
                     + before.filter(|(other, kept)| **kept && other.service == offer.service).count()
             };
-            let keeps = reading.keeps(offer, service, node_offers.limit, room, mates);
+            let keeps = evaluation.keeps(offer, service, node_offers.limit, room, siblings);
             kept.push(keeps);
         }
-        (kept, reading)
+
+        (kept, evaluation)
     }
 
-    /// Makes the offers of all slots of the tier, position by position, and decides them. `rooms` is what the nodes
-    /// have left for this tier. A slot that no node kept has the position [`POSITIONS`].
+    /// Makes and evaluates the offers of the slots in `own`, one walk position at a time.
+    ///
+    /// `rooms` holds the capacity that each node has left for this tier. A slot that no node keeps ends with the
+    /// position [`POSITIONS`].
     pub(super) fn settle(
         &mut self,
-        field: &Field,
+        topology: &Topology,
         services: &[Service],
         slots: &mut Slots,
         own: &[u32],
         rooms: &[Room],
     ) {
-        let mut readings = alloc::vec![Reading::default(); self.nodes.len()];
+        let mut evaluations = alloc::vec![Evaluation::default(); self.nodes.len()];
         let mut waiting: Vec<u32> = own.to_vec();
+
         for position in 0..POSITIONS {
             let mut offers: Vec<(u16, Offer)> = Vec::with_capacity(waiting.len());
             for slot in waiting.drain(..) {
                 let service = &services[slots.service[slot as usize] as usize];
-                let node = walk(field, service, slots, slot, position);
+                let node = walk(topology, service, slots, slot, position);
                 offers.push((node, Offer::of(slots, service, slot, position)));
             }
             offers.sort_unstable();
+
             for (node, offer) in offers {
-                let (node, index) = (usize::from(node), offer.slot as usize);
+                let node = usize::from(node);
+                let index = offer.slot as usize;
                 let service = &services[usize::from(offer.service)];
                 let node_offers = &mut self.nodes[node];
-                let mates = || {
+                let siblings = || {
                     let kept =
                         node_offers.offers.iter().filter(|other| other.is_kept && other.service == offer.service);
                     node_offers.pinned_count(offer.service) + kept.count()
                 };
-                let keeps = readings[node].keeps(&offer, service, node_offers.limit, &rooms[node], mates);
+
+                let keeps = evaluations[node].keeps(&offer, service, node_offers.limit, &rooms[node], siblings);
                 node_offers.offers.push(Offer { is_kept: keeps, ..offer });
                 slots.position[index] = if keeps { position } else { position + 1 };
                 slots.node[index] = if keeps { node as u16 } else { NOWHERE };
@@ -208,8 +236,9 @@ impl Tier {
             }
             waiting.sort_unstable();
         }
-        for (node_offers, reading) in self.nodes.iter_mut().zip(readings) {
-            node_offers.conclude(&reading);
+
+        for (node_offers, evaluation) in self.nodes.iter_mut().zip(evaluations) {
+            node_offers.store_result(&evaluation);
         }
     }
 }

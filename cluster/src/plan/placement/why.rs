@@ -1,4 +1,4 @@
-//! Why a slot is where it is, or nowhere: texts for operators, from what placement knows.
+//! Explains to operators why a slot is on its node, or why it is pending.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
@@ -11,69 +11,72 @@ use super::tier::{POSITIONS, walk};
 use super::{Assignments, Inputs, NOWHERE, PINNED, Placement};
 use crate::id::{NodeId, ServiceId};
 
-/// Why a slot is where it is.
+/// The reason for a slot's placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Why {
-    /// The node is the first choice of the slot, spread over nodes and labels considered.
+    /// The node is the slot's first choice, given the spread over nodes and labels.
     Home,
-    /// The nodes that it ranks higher have no room for it, or have as much as falls to them.
+    /// The nodes that the slot prefers are full or already have their share.
     Displaced {
-        /// Those nodes, its first choice first.
+        /// The nodes that rejected the slot, starting with its first choice.
         refused: Vec<NodeId>,
     },
-    /// No node that it ranks high has room for it; of all others this one was left.
+    /// All nodes that the slot prefers rejected it, so it went to another node that had room.
     LastRoom,
-    /// Its node is paused and keeps what runs there.
+    /// The slot's node is paused and keeps its running tasks.
     Paused,
-    /// It runs there, and its service is not rebalanced or leaves a volume there.
+    /// The slot stays on its node because its service is not rebalanced or has a volume there.
     Pinned,
-    /// The service is global: it runs once on every node that may run it.
+    /// The service is global and runs one task on every eligible node.
     Global,
-    /// It is a slot of a job and has done its work.
+    /// The slot belongs to a job and has completed.
     Done,
-    /// It is a slot of a job, and another one is done first.
+    /// The slot belongs to a job and waits for another slot to complete.
     NotYet {
-        /// The slot that is done first.
+        /// The slot that runs first.
         before: u32,
     },
-    /// No node can run it.
+    /// No node can run the slot.
     Pending(Obstacles),
 }
 
-/// What keeps a slot from the nodes that are up. Each node counts once, under the first that applies.
+/// The number of nodes that cannot run a slot, by reason. Each node is counted once, under its first reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Obstacles {
-    /// Nodes that are up.
+    /// The total number of nodes that are up.
     pub nodes: usize,
     /// Nodes that are paused or drained.
     pub unavailable: usize,
-    /// Nodes that do not meet a constraint, by constraint, as it was written.
+    /// Nodes that do not meet a constraint, for each constraint as it was written.
     pub constraints: Vec<(String, usize)>,
-    /// Nodes of another system or architecture than the image's.
+    /// Nodes whose operating system or architecture the image does not support.
     pub platform: usize,
-    /// Nodes that have less than the task reserves, even if they ran nothing else.
+    /// Nodes whose total capacity is less than the task reserves.
     pub too_small: usize,
-    /// Nodes that cannot start its tasks.
+    /// Nodes that have reported that they cannot start the service's tasks.
     pub avoided: usize,
-    /// Nodes that run as many replicas as one node may.
+    /// Nodes that have reached the service's limit of replicas per node.
     pub replicas_max: usize,
-    /// Nodes that have as many tasks as one may.
+    /// Nodes that have reached the limit of tasks per node.
     pub crowded: usize,
-    /// Nodes whose cpu or memory is reserved by others.
+    /// Nodes whose CPU or memory is reserved by other tasks.
     pub full: usize,
 }
 
 impl Placement {
-    /// Returns why a slot is where it is; none if there is no such slot.
+    /// Explains the placement of a slot. Returns `None` if the slot does not exist.
     pub fn why(&self, service: &ServiceId, slot: u32) -> Option<Why> {
-        let number = self.service_index(service)?;
-        let (of, input) = (&self.services[number], &self.inputs.services[number]);
+        let service_index = self.service_index(service)?;
+        let placed = &self.services[service_index];
+        let input = &self.inputs.services[service_index];
         if input.job.as_ref().is_some_and(|job| job.done.contains(slot)) {
             return Some(Why::Done);
         }
-        if of.global {
+        if placed.global {
             return Some(Why::Global);
         }
+
+        // Placement knows a job's runners, not its slots.
         let slot = match &input.job {
             None => slot,
             Some(job) if slot >= job.slots => return None,
@@ -86,11 +89,15 @@ impl Placement {
                 }
             }
         };
-        let before = slot.checked_sub(1).filter(|_| slot <= input.replicas)?;
-        if slot > of.replicas {
+
+        if !(1..=input.replicas).contains(&slot) {
+            return None;
+        }
+        if slot > placed.replicas {
             return Some(Why::Pending(self.obstacles(service)?));
         }
-        let index = of.first as usize + before as usize;
+
+        let index = placed.first as usize + slot as usize - 1;
         let position = self.slots.position[index];
         Some(match position {
             PINNED if self.slots.is_pinned_active(index) => Why::Pinned,
@@ -99,9 +106,10 @@ impl Placement {
             0 => Why::Home,
             POSITIONS => Why::LastRoom,
             _ => {
-                let before = (0..position).map(|before| walk(&self.field, of, &self.slots, index as u32, before));
+                let tried =
+                    (0..position).map(|earlier| walk(&self.topology, placed, &self.slots, index as u32, earlier));
                 let mut refused: Vec<NodeId> = Vec::new();
-                for node in before.map(|node| self.field.nodes[usize::from(node)].id) {
+                for node in tried.map(|node| self.topology.nodes[usize::from(node)].id) {
                     if !refused.contains(&node) {
                         refused.push(node);
                     }
@@ -114,36 +122,39 @@ impl Placement {
     fn obstacles(&self, service: &ServiceId) -> Option<Obstacles> {
         let index = self.service_index(service)?;
         let placed = self.slots.node[self.services[index].range()].iter();
-        let at = placed.filter_map(|node| self.field.nodes.get(usize::from(*node)).map(|node| node.id));
-        Some(Obstacles::new(&self.inputs.nodes, &self.inputs.services[index], at, &self.crowded()))
+        let assigned = placed.filter_map(|node| self.topology.nodes.get(usize::from(*node)).map(|node| node.id));
+        Some(Obstacles::new(&self.inputs.nodes, &self.inputs.services[index], assigned, &self.crowded()))
     }
 }
 
 impl Obstacles {
-    /// Returns what keeps another slot of a service from each node, by what placement was computed from and what came
-    /// of it; none if there is no such service. Looks once at each node and at each slot of the service.
+    /// Counts the reasons why nodes cannot run another slot of a service. Returns `None` if the service does not
+    /// exist. The cost is linear in the number of nodes and of the service's slots.
     pub fn of(inputs: &Inputs, assignments: &Assignments, service: &ServiceId) -> Option<Self> {
         let input = inputs.services.iter().find(|input| input.id == *service)?;
-        let at = assignments.slots(service).map(|(_, node)| node);
-        Some(Self::new(&inputs.nodes, input, at, assignments.crowded()))
+        let assigned = assignments.slots(service).map(|(_, node)| node);
+        Some(Self::new(&inputs.nodes, input, assigned, assignments.crowded()))
     }
 
-    /// Counts all nodes; `at` says where the slots are that have one, `crowded` which nodes take no more tasks.
+    /// `assigned` yields the node of each assigned slot, and `crowded` holds the nodes that are at their task limit.
     fn new(
         nodes: &[Arc<NodeInput>],
         service: &ServiceInput,
-        at: impl Iterator<Item = NodeId>,
+        assigned: impl Iterator<Item = NodeId>,
         crowded: &BTreeSet<NodeId>,
     ) -> Self {
-        let mut mates: BTreeMap<NodeId, u32> = BTreeMap::new();
-        at.for_each(|node| *mates.entry(node).or_default() += 1);
+        let mut siblings: BTreeMap<NodeId, u32> = BTreeMap::new();
+        for node in assigned {
+            *siblings.entry(node).or_default() += 1;
+        }
+
         let mut obstacles = Self { nodes: nodes.len(), ..Self::default() };
         for node in nodes {
-            let mates = mates.get(&node.id).copied().unwrap_or_default();
-            if obstacles.count(service, node) {
+            let siblings = siblings.get(&node.id).copied().unwrap_or_default();
+            if obstacles.count_ineligible(service, node) {
                 continue;
             }
-            if service.replicas_per_node_max > 0 && mates >= service.replicas_per_node_max {
+            if service.replicas_per_node_max > 0 && siblings >= service.replicas_per_node_max {
                 obstacles.replicas_max += 1;
             } else if crowded.contains(&node.id) {
                 obstacles.crowded += 1;
@@ -151,11 +162,12 @@ impl Obstacles {
                 obstacles.full += 1;
             }
         }
+
         obstacles
     }
 
-    /// Counts a node under what is wrong with it, whatever runs there. Returns `true` if something is.
-    fn count(&mut self, service: &ServiceInput, node: &NodeInput) -> bool {
+    /// Counts a node that could not run the service even if it were empty. Returns `false` if the node is eligible.
+    fn count_ineligible(&mut self, service: &ServiceInput, node: &NodeInput) -> bool {
         if !node.active {
             self.unavailable += 1;
         } else if let Some(constraint) = service.constraints.iter().find(|constraint| !node.meets(constraint)) {
@@ -178,14 +190,15 @@ impl Obstacles {
 }
 
 impl fmt::Display for Obstacles {
-    /// In Swarm's manner: `no suitable node (…; …)`.
+    /// Formats the reasons as Swarm does: `no suitable node (…; …)`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.nodes == 0 {
             return f.write_str("no suitable node (no node is up)");
         }
+
         f.write_str("no suitable node (")?;
         let mut separator = "";
-        let mut say = |f: &mut fmt::Formatter<'_>, what: fmt::Arguments<'_>, nodes: usize| {
+        let mut write_reason = |f: &mut fmt::Formatter<'_>, what: fmt::Arguments<'_>, nodes: usize| {
             if nodes == 0 {
                 return Ok(());
             }
@@ -193,16 +206,17 @@ impl fmt::Display for Obstacles {
             separator = "; ";
             result
         };
-        say(f, format_args!("not available"), self.unavailable)?;
+
+        write_reason(f, format_args!("not available"), self.unavailable)?;
         for (constraint, nodes) in &self.constraints {
-            say(f, format_args!("scheduling constraint {constraint} not satisfied"), *nodes)?;
+            write_reason(f, format_args!("scheduling constraint {constraint} not satisfied"), *nodes)?;
         }
-        say(f, format_args!("unsupported platform"), self.platform)?;
-        say(f, format_args!("more reserved than the node has"), self.too_small)?;
-        say(f, format_args!("its tasks cannot start"), self.avoided)?;
-        say(f, format_args!("max replicas per node limit exceeded"), self.replicas_max)?;
-        say(f, format_args!("no address for another task"), self.crowded)?;
-        say(f, format_args!("insufficient resources"), self.full)?;
+        write_reason(f, format_args!("unsupported platform"), self.platform)?;
+        write_reason(f, format_args!("more reserved than the node has"), self.too_small)?;
+        write_reason(f, format_args!("its tasks cannot start"), self.avoided)?;
+        write_reason(f, format_args!("max replicas per node limit exceeded"), self.replicas_max)?;
+        write_reason(f, format_args!("no address for another task"), self.crowded)?;
+        write_reason(f, format_args!("insufficient resources"), self.full)?;
         f.write_str(")")
     }
 }
@@ -210,16 +224,20 @@ impl fmt::Display for Obstacles {
 impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Home => f.write_str("its first choice"),
+            Self::Home => f.write_str("this node is its first choice"),
             Self::Displaced { refused } => {
-                write!(f, "no room, or a full share already, on {} node(s) that it ranks higher", refused.len())
+                write!(f, "{} preferred node(s) are full or already have their share", refused.len())
             }
-            Self::LastRoom => f.write_str("no room, or a full share already, on every node that it ranks high"),
-            Self::Paused => f.write_str("its node is paused and keeps what runs there"),
-            Self::Pinned => f.write_str("it runs there, and its service is not rebalanced or leaves a volume there"),
-            Self::Global => f.write_str("global: one on every node that may run it"),
-            Self::Done => f.write_str("it has done its work"),
-            Self::NotYet { before } => write!(f, "its turn comes after slot {before}, as many run as may at once"),
+            Self::LastRoom => f.write_str("all its preferred nodes are full or already have their share"),
+            Self::Paused => f.write_str("its node is paused and keeps its running tasks"),
+            Self::Pinned => {
+                f.write_str("it stays on this node because its service is not rebalanced or has a volume here")
+            }
+            Self::Global => f.write_str("the service is global and runs one task on every eligible node"),
+            Self::Done => f.write_str("it has completed"),
+            Self::NotYet { before } => {
+                write!(f, "it waits for slot {before} because the job is at its concurrency limit")
+            }
             Self::Pending(obstacles) => obstacles.fmt(f),
         }
     }

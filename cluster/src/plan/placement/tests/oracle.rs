@@ -1,10 +1,12 @@
-//! The rules of placement said again, slowly, from `docs/design/0010-placement.md`: no rings, no indices, no tiers
-//! kept.
+//! A slow reference implementation of the rules in `docs/internals/design/0010-placement.md`.
+//!
+//! It uses no rings, indices or cached state, so it shares few mistakes with the real implementation.
 
 use super::*;
 
-const PARTS: u64 = 12;
-const ALL: u64 = 24;
+/// The last walk position within a slot's own branch.
+const LAST_IN_PART: u64 = 12;
+const LAST_POSITION: u64 = 24;
 
 fn scramble(value: u64) -> u64 {
     let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -21,11 +23,12 @@ fn points(node: &NodeInput) -> u64 {
     (node.capacity.nano_cpus / 500_000_000 + node.capacity.memory_bytes / (2 * GIB)).clamp(8, 256)
 }
 
-/// The node whose point follows one of eight places most closely; of equals the lower id.
+/// Returns the node whose point follows one of eight positions most closely. Ties go to the lower id.
 fn owner<'a>(nodes: &[&'a NodeInput], seed: u64) -> Option<&'a NodeInput> {
     let scrambled = [0, 1, 2, 3].map(|probe| scramble(seed.wrapping_add(probe)));
     let places = scrambled.iter().flat_map(|places| [(places >> 32) as u32, *places as u32]);
     let places: Vec<u32> = places.collect();
+
     let closest = |node: &NodeInput| {
         let keys = (0..points(node)).map(|point| (scramble(node_hash(node).wrapping_add(point)) >> 32) as u32);
         keys.flat_map(|key| places.iter().map(move |place| key.wrapping_sub(*place))).min()
@@ -37,14 +40,15 @@ fn seed(service: &ServiceInput, slot: u32) -> u64 {
     scramble(hash::rank64("placement-service", &[&service.id.0]).wrapping_add(u64::from(slot)))
 }
 
-fn may<'a>(inputs: &'a Inputs, service: &ServiceInput) -> Vec<&'a NodeInput> {
-    let right = |node: &&NodeInput| {
+fn eligible_nodes<'a>(inputs: &'a Inputs, service: &ServiceInput) -> Vec<&'a NodeInput> {
+    let is_eligible = |node: &&NodeInput| {
         node.active
             && node.runs(&service.platforms)
             && service.reserved.fits(&node.capacity)
             && service.constraints.iter().all(|constraint| node.meets(constraint))
     };
-    let mut nodes: Vec<&NodeInput> = inputs.nodes.iter().map(AsRef::as_ref).filter(right).collect();
+
+    let mut nodes: Vec<&NodeInput> = inputs.nodes.iter().map(AsRef::as_ref).filter(is_eligible).collect();
     nodes.sort_by_key(|node| node.id);
     nodes
 }
@@ -66,34 +70,37 @@ fn share(number: u32, nodes: usize) -> u32 {
     even + if number > 32 { even.isqrt() + 1 } else { 0 }
 }
 
-/// One slot as the oracle sees it.
+/// A slot that has a home.
 struct Slot<'a> {
     service: &'a ServiceInput,
     number: u32,
-    /// Nodes of its part of the field, and of all that may run it.
+    /// The nodes of the slot's leaf branch.
     part: Vec<&'a NodeInput>,
+    /// All eligible nodes of the service.
     pool: Vec<&'a NodeInput>,
     home: &'a NodeInput,
-    /// What it reserves, if that is more than some node has.
+    /// The slot's reservation, if it is too large for some node.
     large: Option<Amounts>,
-    /// Whether it is pinned.
+    /// Whether the slot is pinned to an active node.
     stays: bool,
 }
 
-/// Slots that are pinned to nodes that take tasks.
-type Stays = BTreeMap<(ServiceId, u32), NodeId>;
+/// The slots that are pinned to active nodes.
+type ActivePins = BTreeMap<(ServiceId, u32), NodeId>;
 
-/// A part of the field: the value of each label that leads to it.
+/// Identifies a branch by the label values that lead to it.
 type Path = Vec<String>;
 
 fn path_of(service: &ServiceInput, node: &NodeInput) -> Path {
     service.spread.iter().map(|label| node.attribute(label.attribute()).into_owned()).collect()
 }
 
+/// Counts the slots in a branch.
 fn within(paths: &[(Path, NodeId)], path: &[String]) -> u32 {
     paths.iter().filter(|(other, _)| other.starts_with(path)).count() as u32
 }
 
+/// Counts the slots on a node.
 fn at(paths: &[(Path, NodeId)], node: &NodeInput) -> u32 {
     paths.iter().filter(|(_, other)| *other == node.id).count() as u32
 }
@@ -102,18 +109,21 @@ fn nodes_of<'a>(service: &ServiceInput, pool: &[&'a NodeInput], path: &[String])
     pool.iter().copied().filter(|node| path_of(service, node).starts_with(path)).collect()
 }
 
-fn most_of(service: &ServiceInput) -> u32 {
+fn replicas_limit(service: &ServiceInput) -> u32 {
     if service.replicas_per_node_max == 0 { u32::MAX } else { service.replicas_per_node_max }
 }
 
-/// The home of one more slot, and its path, beside those at home elsewhere; the path alone if there is no home in it.
+/// Chooses the branch and the home of one more slot, given the slots in `taken`. The home is `None` if no node of the
+/// branch has room.
 fn pick<'a>(
     service: &ServiceInput,
     pool: &[&'a NodeInput],
     number: u32,
     taken: &[(Path, NodeId)],
 ) -> Option<(Path, Option<&'a NodeInput>)> {
-    let (most, mut path) = (most_of(service), Vec::new());
+    let per_node_max = replicas_limit(service);
+
+    let mut path = Vec::new();
     for label in &service.spread {
         let part = nodes_of(service, pool, &path);
         let values: BTreeSet<String> = part.iter().map(|node| node.attribute(label.attribute()).into_owned()).collect();
@@ -123,38 +133,46 @@ fn pick<'a>(
             (within(taken, &deeper), order, deeper)
         });
         let open = candidates.filter(|(before, _, deeper)| {
-            u64::from(*before) < nodes_of(service, pool, deeper).len() as u64 * u64::from(most)
+            u64::from(*before) < nodes_of(service, pool, deeper).len() as u64 * u64::from(per_node_max)
         });
         path = open.min()?.2;
     }
+
     let part = nodes_of(service, pool, &path);
-    let share = share(within(taken, &path) + 1, part.len()).min(most);
-    let load = |node: &NodeInput| at(taken, node) < share;
+    let share = share(within(taken, &path) + 1, part.len()).min(per_node_max);
+    let has_room = |node: &NodeInput| at(taken, node) < share;
     let walk =
         (0..16).filter_map(|step| owner(&part, scramble(seed(service, number).wrapping_add(0x5e1f_0000 + step))));
-    let first = walk.into_iter().find(|node| load(node));
+    let first = walk.into_iter().find(|node| has_room(node));
     let last = || {
-        let open = part.iter().copied().filter(|node| load(node));
+        let open = part.iter().copied().filter(|node| has_room(node));
         open.max_by_key(|node| (scramble(seed(service, number) ^ node_hash(node)), node.id))
     };
+
     Some((path, first.or_else(last)))
 }
 
-/// Where each slot would be if there were room.
-fn homes<'a>(inputs: &'a Inputs, service: &'a ServiceInput, stays: &Stays) -> Vec<Slot<'a>> {
+/// Returns the homes of a service's slots.
+fn homes<'a>(inputs: &'a Inputs, service: &'a ServiceInput, stays: &ActivePins) -> Vec<Slot<'a>> {
     let nowhere = NodeId([0; 32]);
-    let pool = may(inputs, service);
+    let pool = eligible_nodes(inputs, service);
     let stay = |number: u32| stays.get(&(service.id, number)).copied();
     let held = |number: &u32| stay(*number).is_none() && inputs.pinned.contains_key(&(service.id, *number));
     let closed = |node: &NodeId| inputs.nodes.iter().any(|other| other.id == *node && !other.active);
     let pinned = |number: &u32| held(number) && closed(&inputs.pinned[&(service.id, *number)]);
+
+    // Choose the homes as if no slot were pinned to an active node.
     let mut natural: Vec<(Path, NodeId)> = Vec::new();
     let mut homes: BTreeMap<u32, (Path, &NodeInput)> = BTreeMap::new();
     for number in (1..=service.replicas).filter(|number| !pinned(number)) {
         let Some((path, home)) = pick(service, &pool, number, &natural) else { break };
         natural.push((path.clone(), home.map_or(nowhere, |home| home.id)));
-        homes.extend(home.map(|home| (number, (path, home))));
+        if let Some(home) = home {
+            homes.insert(number, (path, home));
+        }
     }
+
+    // Move the pinned slots to their nodes, and let the slots that no longer fit choose again.
     let staying: Vec<u32> = (1..=service.replicas).filter(|number| stay(*number).is_some()).collect();
     if !staying.is_empty() {
         let mut taken: Vec<(Path, NodeId)> = Vec::new();
@@ -164,24 +182,31 @@ fn homes<'a>(inputs: &'a Inputs, service: &'a ServiceInput, stays: &Stays) -> Ve
             taken.push((path_of(service, node), node.id));
             homes.insert(number, (path_of(service, node), node));
         }
+
         let mut rest = Vec::new();
         for number in others {
             let (path, node) = homes[&number].clone();
             let parts = (1..=path.len()).all(|deep| within(&taken, &path[..deep]) < within(&natural, &path[..deep]));
             let nodes = nodes_of(service, &pool, &path).len();
-            if parts && at(&taken, node) < share(within(&natural, &path), nodes).min(most_of(service)) {
+            if parts && at(&taken, node) < share(within(&natural, &path), nodes).min(replicas_limit(service)) {
                 taken.push((path, node.id));
             } else {
                 rest.push(number);
             }
         }
-        rest.iter().for_each(|number| drop(homes.remove(number)));
+
+        for number in &rest {
+            homes.remove(number);
+        }
         for number in rest {
             let Some((path, home)) = pick(service, &pool, number, &taken) else { break };
             taken.push((path.clone(), home.map_or(nowhere, |home| home.id)));
-            homes.extend(home.map(|home| (number, (path, home))));
+            if let Some(home) = home {
+                homes.insert(number, (path, home));
+            }
         }
     }
+
     let fits = inputs.nodes.iter().filter(|node| node.active).all(|node| service.reserved.fits(&node.capacity));
     let large = (!fits).then_some(service.reserved);
     let slot = |(number, (path, home)): (u32, (Path, &'a NodeInput))| {
@@ -195,12 +220,12 @@ fn size(service: &ServiceInput) -> u64 {
     service.reserved.nano_cpus / 1_000_000 + service.reserved.memory_bytes.div_ceil(4 << 20)
 }
 
-fn digits(value: u64) -> u32 {
+fn bit_length(value: u64) -> u32 {
     (0..64).find(|bits| value >> bits == 0).unwrap()
 }
 
-/// 0 for what reserves nothing, 1 for what is smaller than a sixteenth of the mean node, rounded down to a power of
-/// two.
+/// Returns the size class: 0 for no reservation, 1 for a small slot, and otherwise the bit length of the size. A slot
+/// is small if it is less than a sixteenth of the mean node size, where the mean is rounded down to a power of two.
 fn class(inputs: &Inputs, service: &ServiceInput) -> u32 {
     let sizes: Vec<u64> = inputs.nodes.iter().filter(|node| node.active).map(|node| node.capacity.size()).collect();
     let mean = sizes.iter().sum::<u64>() / (sizes.len() as u64).max(1);
@@ -208,7 +233,7 @@ fn class(inputs: &Inputs, service: &ServiceInput) -> u32 {
     match size(service) {
         0 => 0,
         size if size < sixteenth => 1,
-        size => digits(size).max(2),
+        size => bit_length(size).max(2),
     }
 }
 
@@ -220,50 +245,61 @@ fn keep_bits(count: u32, value: u64, up: bool) -> u64 {
     if up { value.div_ceil(unit) * unit } else { value / unit * unit }
 }
 
-/// What slots of one part reserve: cpu, memory, sizes, squares of sizes.
+/// The totals of the slots in one branch: CPU, memory, sizes and squared sizes.
 type Sums = [u128; 4];
 
-/// How far a node is filled with small slots. `homes` are all slots that have a home.
+/// Returns the level up to which a node accepts small slots. `homes` holds all slots that have a home.
 fn level(inputs: &Inputs, node: &NodeInput, homes: &[Slot<'_>]) -> Amounts {
     let mut parts: BTreeMap<PartKey, (Sums, u64)> = BTreeMap::new();
-    let (mut all, mut largest) = ([0; 4], 0);
+    let mut all = [0; 4];
+    let mut largest = 0;
     for slot in homes {
-        let (reserved, size) = (slot.service.reserved, u128::from(size(slot.service)));
+        let reserved = slot.service.reserved;
+        let size = u128::from(size(slot.service));
         let sums = [u128::from(reserved.nano_cpus), u128::from(reserved.memory_bytes), size, size * size];
         let weight = slot.part.iter().map(|node| points(node)).sum();
         let here = &mut parts.entry(part_key(slot)).or_insert(([0; 4], weight)).0;
-        (0..4).for_each(|index| here[index] += sums[index]);
-        (0..4).for_each(|index| all[index] += sums[index]);
+        for (index, sum) in sums.into_iter().enumerate() {
+            here[index] += sum;
+            all[index] += sum;
+        }
         if class(inputs, slot.service) == 1 && slot.part.iter().any(|other| other.id == node.id) {
             largest = largest.max(size);
         }
     }
+
     let mut own = [0; 4];
     for ((_, _, _, members), (sums, weight)) in &parts {
         if members.contains(&node.id) {
             let weight = u128::from(keep_bits(7, *weight, false).max(1));
-            (0..4).for_each(|index| own[index] += sums[index] / weight * u128::from(points(node)));
+            for (own, sum) in own.iter_mut().zip(sums) {
+                *own += sum / weight * u128::from(points(node));
+            }
         }
     }
+
     let one = 1_u128 << 20;
-    let of = |sums: &Sums, cpus: u64, memory: u64| {
+    let fraction = |sums: &Sums, cpus: u64, memory: u64| {
         (sums[0] * one / u128::from(cpus.max(1))).max(sums[1] * one / u128::from(memory.max(1)))
     };
     let active = || inputs.nodes.iter().filter(|node| node.active).map(|node| node.capacity);
-    let (cpus, memory) =
-        (active().map(|capacity| capacity.nano_cpus).sum(), active().map(|capacity| capacity.memory_bytes).sum());
-    let mean = of(&all, cpus, memory) as u64;
-    let (below, above) = (keep_bits(8, mean, false), keep_bits(8, mean, true));
+    let cpus = active().map(|capacity| capacity.nano_cpus).sum();
+    let memory = active().map(|capacity| capacity.memory_bytes).sum();
+    let mean = fraction(&all, cpus, memory) as u64;
+    let below = keep_bits(8, mean, false);
+    let above = keep_bits(8, mean, true);
     let mean = u128::from(if mean - below < above - mean { below } else { above });
-    let own_part = of(&own, node.capacity.nano_cpus, node.capacity.memory_bytes);
-    let falls = if own_part > mean + mean / 16 { own_part } else { mean };
-    let strays = own_part * (own[3].isqrt() + largest) / own[2].max(1);
-    let level = (falls + strays.max(falls / 64 * 9)).min(one);
-    let of = |amount: u64| (u128::from(amount) * level / one) as u64;
-    Amounts { nano_cpus: of(node.capacity.nano_cpus), memory_bytes: of(node.capacity.memory_bytes) }
+
+    let own_part = fraction(&own, node.capacity.nano_cpus, node.capacity.memory_bytes);
+    let base = if own_part > mean + mean / 16 { own_part } else { mean };
+    let variation = own_part * (own[3].isqrt() + largest) / own[2].max(1);
+    let level = (base + variation.max(base / 64 * 9)).min(one);
+
+    let scale = |amount: u64| (u128::from(amount) * level / one) as u64;
+    Amounts { nano_cpus: scale(node.capacity.nano_cpus), memory_bytes: scale(node.capacity.memory_bytes) }
 }
 
-/// How many slots of these a node may keep.
+/// Returns how many of these slots a node may keep.
 fn limit(node: &NodeInput, slots: &[&Slot<'_>]) -> u64 {
     let mut parts: BTreeMap<PartKey, u64> = BTreeMap::new();
     for slot in slots.iter().filter(|slot| slot.part.iter().any(|other| other.id == node.id)) {
@@ -277,11 +313,12 @@ fn limit(node: &NodeInput, slots: &[&Slot<'_>]) -> u64 {
             (keep_bits(5, *count, true) << 20) / keep_bits(7, weight, false).max(1) * points(node)
         })
         .sum();
+
     let mean = expected.div_ceil(1 << 20);
     mean + (mean.isqrt() + 1).max(mean / 8)
 }
 
-/// Slots with this in common are counted together.
+/// Slots with equal keys are in the same branch and are counted together.
 type PartKey = (Vec<Constraint>, Vec<(String, String)>, Option<Amounts>, Vec<NodeId>);
 
 fn part_key(slot: &Slot<'_>) -> PartKey {
@@ -292,26 +329,27 @@ fn part_key(slot: &Slot<'_>) -> PartKey {
     (constraints, platforms, slot.large, slot.part.iter().map(|node| node.id).collect())
 }
 
-/// How many more tasks a node may get.
-fn places(inputs: &Inputs, node: &NodeId, placed: &BTreeMap<(ServiceId, u32), NodeId>) -> u64 {
+/// Returns how many more tasks a node may get.
+fn free_tasks(inputs: &Inputs, node: &NodeId, placed: &BTreeMap<(ServiceId, u32), NodeId>) -> u64 {
     let most = if inputs.tasks_per_node_max == 0 { 2_000 } else { u64::from(inputs.tasks_per_node_max) };
     most.saturating_sub(placed.values().filter(|at| *at == node).count() as u64)
 }
 
-/// Places everything: slots of one size class after the other, the largest first, then what is left.
+/// Places all slots: pinned slots, global services, each size class from the largest down, and then the leftovers.
 pub(super) fn place(inputs: &Inputs) -> BTreeMap<(ServiceId, u32), NodeId> {
     let mut placed: BTreeMap<(ServiceId, u32), NodeId> = BTreeMap::new();
     let mut free: BTreeMap<NodeId, Amounts> = inputs.nodes.iter().map(|node| (node.id, node.capacity)).collect();
     let mut services: Vec<&ServiceInput> = inputs.services.iter().collect();
     services.sort_by_key(|service| service.id);
-    let mut stays = Stays::new();
+
+    let mut stays = ActivePins::new();
     for ((id, number), node) in &inputs.pinned {
         let service = services.iter().find(|service| service.id == *id).filter(|service| *number <= service.replicas);
         if let Some(service) = service {
             if inputs.nodes.iter().any(|other| other.id == *node && other.active) {
-                let mates = stays.iter().filter(|((of, _), at)| *of == *id && *at == node).count() as u32;
-                let may = may(inputs, service).iter().any(|other| other.id == *node);
-                if !may || !service.reserved.fits(&free[node]) || mates >= most_of(service) {
+                let siblings = stays.iter().filter(|((of, _), at)| *of == *id && *at == node).count() as u32;
+                let is_eligible = eligible_nodes(inputs, service).iter().any(|other| other.id == *node);
+                if !is_eligible || !service.reserved.fits(&free[node]) || siblings >= replicas_limit(service) {
                     continue;
                 }
                 stays.insert((*id, *number), *node);
@@ -320,58 +358,65 @@ pub(super) fn place(inputs: &Inputs) -> BTreeMap<(ServiceId, u32), NodeId> {
             free.insert(*node, free[node].minus(service.reserved));
         }
     }
+
     for service in services.iter().filter(|service| service.global) {
         place_global(inputs, service, &mut placed, &mut free);
     }
+
     let homes: Vec<Slot<'_>> =
         services.iter().filter(|service| !service.global).flat_map(|service| homes(inputs, service, &stays)).collect();
-    let mut left: Vec<&Slot<'_>> = Vec::new();
+    let mut leftovers: Vec<&Slot<'_>> = Vec::new();
     let mut levels: BTreeMap<NodeId, Amounts> =
         inputs.nodes.iter().map(|node| (node.id, level(inputs, node, &homes))).collect();
     for slot in homes.iter().filter(|slot| slot.stays) {
         levels.insert(slot.home.id, levels[&slot.home.id].minus(slot.service.reserved));
     }
-    for of in (0..=64).rev() {
-        let slots: Vec<&Slot<'_>> = homes.iter().filter(|slot| class(inputs, slot.service) == of).collect();
+
+    for size_class in (0..=64).rev() {
+        let is_small = size_class == 1;
+        let slots: Vec<&Slot<'_>> = homes.iter().filter(|slot| class(inputs, slot.service) == size_class).collect();
         let limits: Limits = inputs
             .nodes
             .iter()
             .map(|node| {
-                let free = if of == 1 { free[&node.id].least(levels[&node.id]) } else { free[&node.id] };
+                let free = if is_small { free[&node.id].least(levels[&node.id]) } else { free[&node.id] };
                 let stay = slots.iter().filter(|slot| slot.stays && slot.home.id == node.id).count() as u64;
-                let most = if of == 1 { u64::MAX } else { limit(node, &slots).saturating_sub(stay) };
-                (node.id, (most.min(places(inputs, &node.id, &placed)), free))
+                let most = if is_small { u64::MAX } else { limit(node, &slots).saturating_sub(stay) };
+                (node.id, (most.min(free_tasks(inputs, &node.id, &placed)), free))
             })
             .collect();
+
         let (kept, waiting) = decide(&slots, &limits);
-        left.extend(waiting);
+        leftovers.extend(waiting);
         for (slot, node) in kept {
             placed.insert((slot.service.id, slot.number), node);
-            for left in [&mut free, &mut levels] {
-                left.insert(node, left[&node].minus(slot.service.reserved));
+            for amounts in [&mut free, &mut levels] {
+                amounts.insert(node, amounts[&node].minus(slot.service.reserved));
             }
         }
     }
-    left.sort_by_key(|slot| (core::cmp::Reverse(size(slot.service)), slot.service.id, slot.number));
-    for slot in left {
-        let mates = |node: &NodeInput, placed: &BTreeMap<(ServiceId, u32), NodeId>| {
+
+    leftovers.sort_by_key(|slot| (core::cmp::Reverse(size(slot.service)), slot.service.id, slot.number));
+    for slot in leftovers {
+        let siblings = |node: &NodeInput, placed: &BTreeMap<(ServiceId, u32), NodeId>| {
             placed.iter().filter(|((of, _), at)| *of == slot.service.id && **at == node.id).count()
         };
         let most = slot.service.replicas_per_node_max as usize;
         let open = slot.pool.iter().filter(|node| {
-            let fits = slot.service.reserved.fits(&free[&node.id]) && places(inputs, &node.id, &placed) > 0;
-            fits && (most == 0 || mates(node, &placed) < most)
+            let fits = slot.service.reserved.fits(&free[&node.id]) && free_tasks(inputs, &node.id, &placed) > 0;
+            fits && (most == 0 || siblings(node, &placed) < most)
         });
         let order = |node: &NodeInput| core::cmp::Reverse(scramble(seed(slot.service, slot.number) ^ node_hash(node)));
-        if let Some(node) = open.min_by_key(|node| (mates(node, &placed), order(node), node.id)) {
+        if let Some(node) = open.min_by_key(|node| (siblings(node, &placed), order(node), node.id)) {
             placed.insert((slot.service.id, slot.number), node.id);
             free.insert(node.id, free[&node.id].minus(slot.service.reserved));
         }
     }
+
     placed
 }
 
-/// Places a global service on each node that may run it and has room.
+/// Places a global service on each eligible node that has room.
 fn place_global(
     inputs: &Inputs,
     service: &ServiceInput,
@@ -379,19 +424,19 @@ fn place_global(
     free: &mut BTreeMap<NodeId, Amounts>,
 ) {
     let numbers = assignments::node_numbers(inputs.nodes.iter().map(|node| node.id));
-    for node in may(inputs, service) {
-        if service.reserved.fits(&free[&node.id]) && places(inputs, &node.id, placed) > 0 {
+    for node in eligible_nodes(inputs, service) {
+        if service.reserved.fits(&free[&node.id]) && free_tasks(inputs, &node.id, placed) > 0 {
             placed.insert((service.id, numbers[&node.id]), node.id);
             free.insert(node.id, free[&node.id].minus(service.reserved));
         }
     }
 }
 
-/// How many slots each node may keep, and what they may reserve.
+/// The number of slots that each node may keep, and their maximum total reservation.
 type Limits = BTreeMap<NodeId, (u64, Amounts)>;
 
-/// Decides the offers of one class in order of rank, each for good. Returns who is kept where, and the slots that
-/// nobody kept.
+/// Decides the offers of one size class in order of rank. Returns the kept slots with their nodes, and the slots that
+/// no node kept.
 fn decide<'a>(slots: &[&'a Slot<'a>], limits: &Limits) -> (Vec<(&'a Slot<'a>, NodeId)>, Vec<&'a Slot<'a>>) {
     let mut decided: Vec<(&Slot<'_>, NodeId)> = Vec::new();
     let mut kept: BTreeMap<NodeId, (Vec<ServiceId>, Amounts)> = BTreeMap::new();
@@ -399,41 +444,48 @@ fn decide<'a>(slots: &[&'a Slot<'a>], limits: &Limits) -> (Vec<(&'a Slot<'a>, No
     let mut waiting: Vec<&Slot<'_>> = slots.iter().copied().filter(|slot| !slot.stays).collect();
     waiting.sort_by_key(|slot| {
         let hash = scramble(seed(slot.service, slot.number) ^ 0x4a4e_0000) >> 16;
-        (digits(size(slot.service)), hash, slot.service.id, slot.number)
+        (bit_length(size(slot.service)), hash, slot.service.id, slot.number)
     });
-    for position in 0..=ALL {
+
+    for position in 0..=LAST_POSITION {
         waiting.retain(|slot| {
             let key = scramble(seed(slot.service, slot.number).wrapping_add(0x0ff3_0000 + position));
             let node = match position {
                 0 => slot.home,
-                1..=PARTS => owner(&slot.part, key).unwrap(),
+                1..=LAST_IN_PART => owner(&slot.part, key).unwrap(),
                 _ => owner(&slot.pool, key).unwrap(),
             };
+
             let (here, used) = kept.entry(node.id).or_default();
             let (most_kept, room) = limits[&node.id];
             let stay = |other: &&&Slot<'_>| other.stays && other.home.id == node.id;
             let stay = slots.iter().filter(stay).filter(|other| other.service.id == slot.service.id).count();
-            let mates = (stay + here.iter().filter(|of| **of == slot.service.id).count()) as u32;
+            let siblings = (stay + here.iter().filter(|of| **of == slot.service.id).count()) as u32;
             let most = slot.service.replicas_per_node_max;
             let bound = share(slot.service.replicas, slot.pool.len()).min(if most == 0 { u32::MAX } else { most });
-            if closed.contains(&node.id) || position > 0 && mates >= bound {
+
+            if closed.contains(&node.id) || position > 0 && siblings >= bound {
                 return true;
             }
             if here.len() as u64 >= most_kept || !used.plus(slot.service.reserved).fits(&room) {
                 closed.insert(node.id);
                 return true;
             }
+
             here.push(slot.service.id);
             *used = used.plus(slot.service.reserved);
             decided.push((slot, node.id));
             false
         });
     }
+
     (decided, waiting)
 }
 
-/// Lets slots offer themselves in an order drawn from `seed`, one at a time, each node keeping the best of what it
-/// was offered so far, until nobody has anything to say; then places leftovers. Returns where the slots are.
+/// Repeats a placement with the offers made one at a time, in a random order drawn from `seed`.
+///
+/// Each node keeps the best offers that it has received so far, and rejected slots continue their walk. When no slot
+/// is waiting, the leftovers are placed. Returns the node of each slot.
 pub(super) fn offered_in_any_order(placement: &Placement, seed: u64) -> Vec<u16> {
     let mut other = placement.clone();
     let mut random = seed;
@@ -441,13 +493,17 @@ pub(super) fn offered_in_any_order(placement: &Placement, seed: u64) -> Vec<u16>
         random = scramble(random);
         (random % count as u64) as usize
     };
+
     for tier in 0..other.tiers.len() {
-        other.tiers[tier].nodes.iter_mut().for_each(|node_offers| node_offers.offers.clear());
+        for node_offers in &mut other.tiers[tier].nodes {
+            node_offers.offers.clear();
+        }
         let mut waiting: Vec<(u32, u8)> = (0..other.slots.node.len() as u32)
             .filter(|slot| other.services[usize::from(other.slots.service[*slot as usize])].tier == tier)
             .filter(|slot| other.slots.home[*slot as usize] != NOWHERE && !other.slots.is_pinned(*slot as usize))
             .map(|slot| (slot, 0))
             .collect();
+
         while !waiting.is_empty() {
             let (slot, position) = waiting.swap_remove(draw(waiting.len()));
             other.slots.position[slot as usize] = position;
@@ -455,16 +511,18 @@ pub(super) fn offered_in_any_order(placement: &Placement, seed: u64) -> Vec<u16>
             if position == tier::POSITIONS {
                 continue;
             }
+
             let service = &other.services[usize::from(other.slots.service[slot as usize])];
-            let node = tier::walk(&other.field, service, &other.slots, slot, position);
+            let node = tier::walk(&other.topology, service, &other.slots, slot, position);
             let offer = tier::Offer::of(&other.slots, service, slot, position);
             let node_offers = &mut other.tiers[tier].nodes[usize::from(node)];
             node_offers.offers.push(offer);
             node_offers.offers.sort_unstable();
             other.slots.node[slot as usize] = node;
+
             let room = other.room(tier, usize::from(node));
-            let (kept, reading) = other.tiers[tier].read(usize::from(node), &room, &other.services);
-            other.tiers[tier].nodes[usize::from(node)].used = reading.used;
+            let (kept, evaluation) = other.tiers[tier].evaluate(usize::from(node), &room, &other.services);
+            other.tiers[tier].nodes[usize::from(node)].used = evaluation.used;
             let offers = other.tiers[tier].nodes[usize::from(node)].offers.clone();
             for (offer, _) in offers.iter().zip(kept).filter(|(_, kept)| !kept) {
                 if other.slots.position[offer.slot as usize] == offer.position()
@@ -475,6 +533,7 @@ pub(super) fn offered_in_any_order(placement: &Placement, seed: u64) -> Vec<u16>
             }
         }
     }
+
     other.place_leftovers();
     other.slots.node
 }
