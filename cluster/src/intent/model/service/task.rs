@@ -58,7 +58,7 @@ impl Extensible for TaskSpec {
 pub struct ImageRef {
     /// The name as the operator wrote it, such as `web:latest`.
     pub reference: String,
-    /// The `sha256:…` digest of the manifest, once known. It makes all nodes run the same image even if the tag moves.
+    /// The `sha256:…` digest of the manifest, once known. All nodes then run the same image even if the tag moves.
     #[serde(with = "super::digest")]
     pub digest: Option<String>,
 }
