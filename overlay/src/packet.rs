@@ -1,7 +1,7 @@
-//! Inner packets: the little of an IP header that forwarding needs.
+//! Parses the parts of an inner packet's IP header that forwarding needs.
 //!
-//! Input: bytes from the TUN or from a peer, hostile in both cases. Output: source and destination, or
-//! [`Malformed`]. Only the bounds of the fixed header are looked at; what is inside is the business of its reader.
+//! Packets from the TUN and from peers are both untrusted. Only the lengths in the fixed header are validated, and
+//! the recipient is responsible for the rest.
 
 pub mod forward;
 pub mod icmp;
@@ -15,31 +15,30 @@ pub(crate) const HEADER_V4: usize = 20;
 /// Length in bytes of the fixed IPv6 header (RFC 8200 §3).
 pub(crate) const HEADER_V6: usize = 40;
 
-/// The number of TCP in IP headers.
+/// The IP protocol number of TCP.
 pub const TCP: u8 = 6;
-/// The number of UDP there.
+/// The IP protocol number of UDP.
 pub const UDP: u8 = 17;
 
 /// Source and destination of an inner packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AddressPair {
-    /// Who the packet says it is from; believed only after [`crate::forward`] has checked it.
+    /// The claimed source, which is untrusted until [`forward`] has checked it.
     pub source: IpAddr,
-    /// Where it wants to go.
     pub destination: IpAddr,
 }
 
-/// The connection that a packet of TCP or UDP belongs to. `goes_on` is no part of what it is.
+/// The TCP or UDP connection that a packet belongs to. Equality and hashing ignore `is_continuation`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Flow {
     pub(crate) source: IpAddr,
     pub(crate) destination: IpAddr,
-    /// Its number in IP headers.
+    /// The IP protocol number.
     pub(crate) protocol: u8,
     pub(crate) source_port: u16,
     pub(crate) destination_port: u16,
-    /// Whether the packet may be one of a connection that is open: it is no SYN.
-    pub(crate) goes_on: bool,
+    /// Whether the packet can belong to an existing connection, which is true for everything except an initial SYN.
+    pub(crate) is_continuation: bool,
 }
 
 /// The bytes are not exactly one IPv4 or IPv6 packet. They should be dropped.
@@ -47,7 +46,7 @@ pub(crate) struct Flow {
 #[error("not exactly one ip packet")]
 pub struct Malformed;
 
-/// Reads the addresses of `packet`, whose stated length must be its real one.
+/// Returns the addresses of `packet`. The length in its header must match its actual length.
 pub fn parse(packet: &[u8]) -> Result<AddressPair, Malformed> {
     match packet.first().map(|byte| byte >> 4) {
         Some(4) => parse_v4(packet),
@@ -63,6 +62,7 @@ fn parse_v4(packet: &[u8]) -> Result<AddressPair, Malformed> {
     if header_length < HEADER_V4 || header_length > total_length || total_length != packet.len() {
         return Err(Malformed);
     }
+
     let source = Ipv4Addr::new(header[12], header[13], header[14], header[15]);
     let destination = Ipv4Addr::new(header[16], header[17], header[18], header[19]);
     Ok(AddressPair { source: source.into(), destination: destination.into() })
@@ -74,6 +74,7 @@ fn parse_v6(packet: &[u8]) -> Result<AddressPair, Malformed> {
     if HEADER_V6 + payload_length != packet.len() {
         return Err(Malformed);
     }
+
     let mut source = [0; 16];
     let mut destination = [0; 16];
     source.copy_from_slice(&header[8..24]);
@@ -82,12 +83,13 @@ fn parse_v6(packet: &[u8]) -> Result<AddressPair, Malformed> {
 }
 
 impl Flow {
-    /// SYN without ACK, in the flags of TCP.
-    const BEGINS: u8 = 0x02;
+    /// The TCP flags of an initial SYN: SYN without ACK.
+    const INITIAL_SYN: u8 = 0x02;
 
-    /// Reads the ports of `packet`, which has these addresses. In a later fragment of IPv4 both are 0. There are none
-    /// behind IPv6 extension headers.
-    pub(crate) fn read(packet: &[u8], AddressPair { source, destination }: &AddressPair) -> Option<Self> {
+    /// Reads the flow of `packet`. Both ports are 0 for a non-initial IPv4 fragment. Returns `None` for other
+    /// protocols and for packets with IPv6 extension headers.
+    pub(crate) fn read(packet: &[u8], addresses: &AddressPair) -> Option<Self> {
+        let AddressPair { source, destination } = addresses;
         let (protocol, segment) = match source {
             IpAddr::V4(_) => {
                 let header: &[u8; HEADER_V4] = packet.first_chunk()?;
@@ -96,24 +98,33 @@ impl Flow {
             }
             IpAddr::V6(_) => (*packet.get(6)?, Some(packet.get(HEADER_V6..))),
         };
-        let (source_port, destination_port, goes_on) = match (protocol, segment) {
+
+        let (source_port, destination_port, is_continuation) = match (protocol, segment) {
             (TCP | UDP, None) => (0, 0, true),
             (TCP | UDP, Some(segment)) => {
                 let [a, b, c, d] = *segment?.first_chunk()?;
-                let goes_on = protocol == UDP || segment?.get(13)? & 0x12 != Self::BEGINS;
-                (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]), goes_on)
+                let is_continuation = protocol == UDP || segment?.get(13)? & 0x12 != Self::INITIAL_SYN;
+                (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]), is_continuation)
             }
             _ => return None,
         };
-        Some(Self { source: *source, destination: *destination, protocol, source_port, destination_port, goes_on })
+
+        Some(Self {
+            source: *source,
+            destination: *destination,
+            protocol,
+            source_port,
+            destination_port,
+            is_continuation,
+        })
     }
 
-    /// Returns `true` if the packet is a later fragment, which does not say to which port it goes.
+    /// Returns `true` for a non-initial fragment, which has no ports.
     pub(crate) fn is_fragment(&self) -> bool {
         (self.source_port, self.destination_port) == (0, 0)
     }
 
-    /// Returns the port that it goes to.
+    /// Returns the protocol and the destination port.
     pub(crate) fn port(&self) -> (u8, u16) {
         (self.protocol, self.destination_port)
     }
@@ -122,7 +133,7 @@ impl Flow {
         self.protocol == TCP
     }
 
-    /// Returns the other direction.
+    /// Returns the flow in the opposite direction.
     pub(crate) fn reversed(&self) -> Self {
         Self {
             source: self.destination,
@@ -152,7 +163,7 @@ impl Hash for Flow {
     }
 }
 
-/// Returns the length in bytes that an IPv4 header states for itself, which may be absurd.
+/// Returns the header length in bytes that an IPv4 header claims. The value is not validated.
 pub(crate) fn header_length_v4(header: &[u8; HEADER_V4]) -> usize {
     usize::from(header[0] & 0x0f) * 4
 }
@@ -200,14 +211,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn empty_short_and_other_protocols_are_malformed() {
+    fn rejects_short_and_non_ip_packets() {
         for bytes in [&[][..], &[0x45; 19], &[0x60; 39], &[0x00; 60], &[0xf0; 60]] {
             assert_eq!(parse(bytes), Err(Malformed));
         }
     }
 
     #[test]
-    fn a_packet_longer_or_shorter_than_it_says_is_malformed() {
+    fn rejects_a_wrong_length_field() {
         let v4: [IpAddr; 2] = [[10, 64, 1, 2].into(), [10, 64, 2, 2].into()];
         let v6: [IpAddr; 2] = ["fd00::1".parse().unwrap(), "fd00::2".parse().unwrap()];
         for [source, destination] in [v4, v6] {

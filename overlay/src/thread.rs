@@ -1,6 +1,6 @@
-//! Threads with a small runtime of their own, which report whether they could begin.
+//! Threads that run their own small async runtime and report whether they started.
 //!
-//! The runtime is made and dropped on its thread, since dropping one inside another is a panic.
+//! Each runtime is created and dropped on its own thread, because dropping a runtime inside another runtime panics.
 
 use std::future::Future;
 use std::io;
@@ -17,13 +17,13 @@ use crate::OverlayError;
 /// Reports once that a new thread has started, or why it could not.
 pub(crate) struct Ready(mpsc::Sender<Result<(), OverlayError>>);
 
-/// A thread that is waited for when this is dropped.
+/// Joins a thread when dropped.
 #[derive(Debug)]
 pub(crate) struct JoinOnDrop(Option<JoinHandle<()>>);
 
 impl Ready {
     pub(crate) fn report(self, result: Result<(), OverlayError>) {
-        // Whoever started the thread waits for this, so the receiver is there.
+        // The caller of `start` is waiting for this result, so the receiver exists.
         let _ = self.0.send(result);
     }
 }
@@ -31,13 +31,13 @@ impl Ready {
 impl Drop for JoinOnDrop {
     fn drop(&mut self) {
         if let Some(thread) = self.0.take() {
-            // A panic there has been printed already, and there is nothing left to stop.
+            // If the thread panicked, the panic has already been printed.
             let _ = thread.join();
         }
     }
 }
 
-/// Starts a thread in the network namespace of this one and returns when it says that it is ready.
+/// Starts a thread in the current network namespace and waits until it reports that it is ready.
 pub(crate) fn start<W, F>(name: &str, work: W) -> Result<JoinOnDrop, OverlayError>
 where
     W: FnOnce(Ready) -> F + Send + 'static,
@@ -52,12 +52,13 @@ where
         })
         .map_err(OverlayError::Thread)?;
     let handle = JoinOnDrop(Some(thread));
+
     let ended = || OverlayError::Thread(io::Error::other("the thread ended before it was ready"));
     started.recv().unwrap_or_else(|_| Err(ended()))?;
     Ok(handle)
 }
 
-/// Returns what tells the runtime of this thread that there is something to read.
+/// Registers a duplicate of `file` for read readiness with this thread's runtime.
 pub(crate) fn watch(file: impl AsFd) -> io::Result<AsyncFd<OwnedFd>> {
     let file = file.as_fd().try_clone_to_owned()?;
     #[expect(unsafe_code, reason = "tokio leaves it to the caller that the descriptor does not change")]

@@ -1,4 +1,4 @@
-//! The overlay between real network namespaces: tasks talk, strangers and liars do not, restarts heal.
+//! Tests the overlay between real network namespaces: connectivity, authentication, spoofing and restarts.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test that cannot go on should stop")]
 
@@ -62,7 +62,7 @@ fn config(number: u8, tls: &Tls) -> OverlayConfig {
     }
 }
 
-/// Two hosts with a cable between them, and a node on each.
+/// Two hosts connected by a veth pair, with a node on each host.
 struct Pair {
     hosts: [Host; 2],
     tls: [Tls; 2],
@@ -92,7 +92,7 @@ impl Pair {
         self.nodes[usize::from(number)] = Some(node);
     }
 
-    /// Stops a node; its port and its interface are free afterwards.
+    /// Stops a node and releases its port and its interface.
     fn stop(&mut self, number: u8) {
         undisturbed(|| self.nodes[usize::from(number)] = None);
     }
@@ -111,7 +111,8 @@ impl Pair {
 
     /// Starts a task on a node, with host number `host` of its block.
     fn task(&self, number: u8, host: u8) -> (Task, Addresses) {
-        let (task, addresses) = (Task::new(), block(number).host(host));
+        let task = Task::new();
+        let addresses = block(number).host(host);
         block_on(self.node(number).attach(&key(number, host), task.pid(), addresses)).unwrap();
         (task, addresses)
     }
@@ -130,13 +131,16 @@ fn pairs(a: Addresses, b: Addresses) -> [(IpAddr, IpAddr); 2] {
 }
 
 #[test]
-fn tasks_on_two_nodes_talk_by_tcp_and_udp_in_both_families() {
+fn tcp_and_udp_work_between_nodes() {
     if !privileged() {
         return;
     }
+
     let pair = Pair::new();
-    let ((near, near_addresses), (far, far_addresses)) = (pair.task(0, 2), pair.task(1, 2));
+    let (near, near_addresses) = pair.task(0, 2);
+    let (far, far_addresses) = pair.task(1, 2);
     pair.wait_connected();
+
     for (from, to) in pairs(near_addresses, far_addresses) {
         let port = far.echo_udp(to);
         for length in [100, 1250] {
@@ -147,23 +151,29 @@ fn tasks_on_two_nodes_talk_by_tcp_and_udp_in_both_families() {
         let port = far.echo_tcp(to);
         assert!(near.exchange_tcp((to, port).into(), bytes(1 << 20)), "1 MiB by tcp to {to}");
     }
-    let (sent, received) = (pair.node(0).stats(), pair.node(1).stats());
+
+    let sent = pair.node(0).stats();
+    let received = pair.node(1).stats();
     assert!(sent.bytes_out > 2 << 20 && received.bytes_in > 2 << 20, "{sent:?} {received:?}");
 }
 
 #[test]
-fn a_node_and_tasks_of_one_node_talk_and_the_node_reaches_far_tasks() {
+fn nodes_and_local_tasks_are_reachable() {
     if !privileged() {
         return;
     }
+
     let pair = Pair::new();
-    let ((near, near_addresses), (neighbour, neighbour_addresses)) = (pair.task(0, 2), pair.task(0, 3));
+    let (near, near_addresses) = pair.task(0, 2);
+    let (neighbour, neighbour_addresses) = pair.task(0, 3);
     let (far, far_addresses) = pair.task(1, 2);
     pair.wait_connected();
+
     for (from, to) in pairs(near_addresses, neighbour_addresses) {
         let port = neighbour.echo_tcp(to);
         assert!(near.exchange_tcp((to, port).into(), bytes(1000)), "{from} to its neighbour {to}");
     }
+
     for (from, own) in pairs(near_addresses, block(0).node()) {
         let server = pair.hosts[0].run(move || UdpSocket::bind((own, 0)).unwrap());
         let port = server.local_addr().unwrap().port();
@@ -174,6 +184,7 @@ fn a_node_and_tasks_of_one_node_talk_and_the_node_reaches_far_tasks() {
         server.send_to(&buffer[..length], asker).unwrap();
         assert!(asked.join().unwrap(), "{from} to its node {own}");
     }
+
     for (_, to) in pairs(near_addresses, far_addresses) {
         let port = far.echo_tcp(to);
         assert!(pair.hosts[0].run(move || exchange_tcp((to, port).into(), bytes(1000))), "node to {to}");
@@ -181,13 +192,15 @@ fn a_node_and_tasks_of_one_node_talk_and_the_node_reaches_far_tasks() {
 }
 
 #[test]
-fn an_address_that_nobody_has_is_refused_at_once() {
+fn unused_addresses_fail_quickly() {
     if !privileged() {
         return;
     }
+
     let pair = Pair::new();
     let (near, near_addresses) = pair.task(0, 2);
     pair.wait_connected();
+
     block_on(pair.node(0).set_routes(routes(0, &[1]), &["10.64.14.0/24".parse().unwrap()])).unwrap();
     let nobody = [block(0).host(99), block(1).host(99), block(9).host(2)];
     for (_, to) in nobody.into_iter().flat_map(|addresses| pairs(near_addresses, addresses)) {
@@ -195,25 +208,31 @@ fn an_address_that_nobody_has_is_refused_at_once() {
         assert!(!near.exchange_tcp((to, 80).into(), bytes(1)), "{to}");
         assert!(begin.elapsed() < Duration::from_secs(15), "{to} took {:?}", begin.elapsed());
     }
+
     assert!(pair.node(0).stats().dropped(DropReason::NoTask) > 0);
     assert!(pair.node(0).stats().dropped(DropReason::NoRoute) > 0);
 }
 
 #[test]
-fn a_node_with_a_certificate_of_another_ca_gets_no_connection() {
+fn rejects_a_certificate_from_another_ca() {
     if !privileged() {
         return;
     }
-    let (ours, foreign) = (Ca::new(), Ca::new());
-    // The second stranger trusts our CA, so it is we alone who can refuse it.
+
+    let ours = Ca::new();
+    let foreign = Ca::new();
+    // The second peer trusts our CA, so only our side can reject the connection.
     for stranger in [foreign.issue(node(1)), foreign.issue_trusting(node(1), &ours)] {
         let pair = Pair::with([ours.issue(node(0)), stranger], 1500);
-        let ((near, near_addresses), (far, far_addresses)) = (pair.task(0, 2), pair.task(1, 2));
+        let (near, near_addresses) = pair.task(0, 2);
+        let (far, far_addresses) = pair.task(1, 2);
+
         let begin = Instant::now();
         while begin.elapsed() < Duration::from_secs(4) {
             assert!(!pair.connected(0) && !pair.connected(1));
             std::thread::sleep(Duration::from_millis(5));
         }
+
         for (from, to) in pairs(near_addresses, far_addresses) {
             let port = far.echo_udp(to);
             assert!(!near.ping_udp(from, (to, port).into(), bytes(10)));
@@ -223,47 +242,53 @@ fn a_node_with_a_certificate_of_another_ca_gets_no_connection() {
 }
 
 #[test]
-fn a_node_that_is_not_in_the_routes_is_refused_until_it_is() {
+fn rejects_nodes_missing_from_the_routes() {
     if !privileged() {
         return;
     }
+
     let pair = Pair::new();
     pair.wait_connected();
+
     block_on(pair.node(0).set_routes(routes(0, &[]), &[])).unwrap();
     wait_until("the connection is closed", || !pair.connected(0) && !pair.connected(1));
     std::thread::sleep(Duration::from_secs(1));
     assert!(!pair.connected(0) && !pair.connected(1));
+
     block_on(pair.node(0).set_routes(routes(0, &[1]), &[])).unwrap();
     pair.wait_connected();
 }
 
 #[test]
-fn garbage_on_the_tunnel_port_does_no_harm() {
+fn ignores_garbage_on_the_tunnel_port() {
     if !privileged() {
         return;
     }
+
     let pair = Pair::new();
     let target = SocketAddr::new(UNDERLAY[1].into(), PORT);
     pair.hosts[0].run(move || {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         for n in 0..2000usize {
             let mut junk = bytes(n % 1400);
-            // Every other one looks like the beginning of a QUIC handshake.
+            // Every second datagram looks like the start of a QUIC handshake.
             if let (0, [first, _, _, _, version, ..]) = (n % 2, &mut junk[..]) {
-                (*first, *version) = (0xc0 | *first, 1);
+                *first |= 0xc0;
+                *version = 1;
             }
             let _ = socket.send_to(&junk, target);
         }
     });
+
     pair.wait_connected();
-    let ((near, near_addresses), (far, far_addresses)) = (pair.task(0, 2), pair.task(1, 2));
+    let (near, near_addresses) = pair.task(0, 2);
+    let (far, far_addresses) = pair.task(1, 2);
     let (from, to) = pairs(near_addresses, far_addresses)[0];
     let port = far.echo_udp(to);
     wait_until("a ping is answered", || near.ping_udp(from, (to, port).into(), bytes(10)));
 }
 
-/// Begins handshakes with the first node from the second's host, and goes on with none of them: what the node answers
-/// does not come back.
+/// Starts handshakes with the first node from the second host. They stall because the responses are never read.
 fn begin_handshakes(pair: &Pair, count: usize) {
     let client = Arc::clone(&pair.tls[1].client);
     pair.hosts[1].run(move || {
@@ -287,37 +312,43 @@ fn begin_handshakes(pair: &Pair, count: usize) {
 }
 
 #[test]
-fn handshakes_that_go_no_further_keep_no_peer_out() {
+fn stalled_handshakes_do_not_block_peers() {
     if !privileged() {
         return;
     }
+
     let mut pair = Pair::new();
     pair.wait_connected();
     pair.stop(1);
-    // The first node cannot reach it from now on, and has to let it in.
+
+    // Give the first node a wrong endpoint, so that it has to accept a connection instead of dialling.
     let elsewhere = PeerRoute { endpoint: (UNDERLAY[1], 9).into(), ..peer(1) };
     block_on(pair.node(0).set_routes(Routes { own: block(0), peers: [(node(1), elsewhere)].into() }, &[])).unwrap();
-    wait_until("it is noticed", || !pair.connected(0));
+    wait_until("the connection is lost", || !pair.connected(0));
     begin_handshakes(&pair, 300);
+
     pair.start(1);
     let took = pair.wait_connected();
-    assert!(took < Duration::from_secs(3), "only once they had run out of time: {took:?}");
+    assert!(took < Duration::from_secs(3), "connected only after the handshakes timed out: {took:?}");
 }
 
 #[test]
-fn a_peer_that_lies_about_inner_sources_is_not_believed() {
+fn drops_spoofed_packets_from_a_peer() {
     if !privileged() {
         return;
     }
+
     let ca = Ca::new();
     let liar = ca.issue(node(1));
     let mut pair = Pair::with([ca.issue(node(0)), ca.issue(node(1))], 1500);
     pair.stop(1);
+
     let victim = block(0).node();
     let port = 5353;
     let server = pair.hosts[0].run(move || UdpSocket::bind((victim.v4.unwrap(), port)).unwrap());
     server.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
-    // The liar is node 1 with a valid certificate, dialling from node 0's own host.
+
+    // The spoofing peer is node 1 with a valid certificate. It dials from node 0's own host.
     pair.hosts[0].run(move || {
         block_on(async move {
             let config = quinn::crypto::rustls::QuicClientConfig::try_from(liar.client).unwrap();
@@ -329,6 +360,7 @@ fn a_peer_that_lies_about_inner_sources_is_not_believed() {
             hello.write_all(&[1, 9, 9, 9, 9, 9, 9, 9, 9]).await.unwrap();
             hello.finish().unwrap();
             connection.accept_uni().await.unwrap().read_to_end(100).await.unwrap();
+
             let spoofed = [block(2).host(2), block(0).host(2), Addresses { v4: Some([8, 8, 8, 8].into()), ..victim }];
             for source in spoofed {
                 connection.send_datagram(udp(source.v4.unwrap(), victim.v4.unwrap(), port, b"lie").into()).unwrap();
@@ -341,6 +373,7 @@ fn a_peer_that_lies_about_inner_sources_is_not_believed() {
             tokio::time::sleep(Duration::from_millis(500)).await;
         });
     });
+
     let mut buffer = [0; 100];
     let (length, from) = server.recv_from(&mut buffer).unwrap();
     assert_eq!((&buffer[..length], from.ip()), (&b"truth"[..], IpAddr::from(block(1).host(2).v4.unwrap())));
@@ -368,27 +401,32 @@ fn udp(source: Ipv4Addr, destination: Ipv4Addr, port: u16, payload: &[u8]) -> Ve
     packet
 }
 
-/// The cable is pulled while a node stops, so that its peer hears nothing, as after SIGKILL or a power cut.
+/// The link is down while the node stops, so its peer gets no notice, as after SIGKILL or a power failure.
 #[test]
-fn a_node_that_was_killed_and_started_again_is_back_before_its_old_connection_times_out() {
+fn killed_node_reconnects_before_the_timeout() {
     if !privileged() {
         return;
     }
+
     for killed in [0u8, 1] {
         let mut pair = Pair::new();
-        let ((near, near_addresses), (far, far_addresses)) = (pair.task(0, 2), pair.task(1, 2));
+        let (near, near_addresses) = pair.task(0, 2);
+        let (far, far_addresses) = pair.task(1, 2);
         pair.wait_connected();
+
         let host = usize::from(killed);
         pair.hosts[host].plug(false);
         pair.stop(killed);
         pair.hosts[host].plug(true);
         pair.start(killed);
-        // A daemon that starts again ensures the links of the tasks that it finds.
+
+        // A restarted daemon reattaches the tasks that it finds.
         let (task, addresses) = if killed == 0 { (&near, near_addresses) } else { (&far, far_addresses) };
         block_on(pair.node(killed).attach(&key(killed, 2), task.pid(), addresses)).unwrap();
         let took = wait_until("the restarted node is connected", || pair.connected(killed));
         println!("node {killed} was connected again after {took:?}");
         assert!(took < Duration::from_secs(8), "only after the idle timeout: {took:?}");
+
         for (from, to) in pairs(near_addresses, far_addresses) {
             let port = far.echo_udp(to);
             wait_until("a ping is answered", || near.ping_udp(from, (to, port).into(), bytes(10)));
@@ -397,12 +435,14 @@ fn a_node_that_was_killed_and_started_again_is_back_before_its_old_connection_ti
 }
 
 #[test]
-fn a_cut_cable_is_noticed_and_healed() {
+fn reconnects_after_a_link_failure() {
     if !privileged() {
         return;
     }
+
     let pair = Pair::new();
     pair.wait_connected();
+
     pair.hosts[0].plug(false);
     wait_until("both notice", || !pair.connected(0) && !pair.connected(1));
     pair.hosts[0].plug(true);
@@ -411,13 +451,15 @@ fn a_cut_cable_is_noticed_and_healed() {
 }
 
 #[test]
-fn a_path_narrower_than_the_tunnel_wants_still_carries() {
+fn works_over_a_path_with_a_small_mtu() {
     if !privileged() {
         return;
     }
+
     let ca = Ca::new();
     let pair = Pair::with([ca.issue(node(0)), ca.issue(node(1))], 1400);
-    let ((near, near_addresses), (far, far_addresses)) = (pair.task(0, 2), pair.task(1, 2));
+    let (near, near_addresses) = pair.task(0, 2);
+    let (far, far_addresses) = pair.task(1, 2);
     pair.wait_connected();
     for (_, to) in pairs(near_addresses, far_addresses) {
         let port = far.echo_tcp(to);
@@ -426,23 +468,27 @@ fn a_path_narrower_than_the_tunnel_wants_still_carries() {
 }
 
 #[test]
-fn attaching_again_changes_nothing_and_links_end_with_their_tasks() {
+fn attach_is_idempotent_and_links_are_removed() {
     if !privileged() {
         return;
     }
+
     let mut pair = Pair::new();
-    let ((near, near_addresses), (far, far_addresses)) = (pair.task(0, 2), pair.task(1, 2));
+    let (near, near_addresses) = pair.task(0, 2);
+    let (far, far_addresses) = pair.task(1, 2);
     pair.wait_connected();
+
     let to = far_addresses.v4.unwrap();
     let port = far.echo_udp(to.into());
     // A datagram may be lost, or late on a busy machine.
     let ping = || near.ping_udp(near_addresses.v4.unwrap().into(), (to, port).into(), bytes(10));
     wait_until("a ping is answered", ping);
+
     block_on(pair.node(0).attach(&key(0, 2), near.pid(), near_addresses)).unwrap();
     assert_eq!(pair.hosts[0].task_links(), 1);
     wait_until("a ping is answered again", ping);
 
-    // The daemon goes away and comes back; the task stays.
+    // The daemon restarts while the task keeps running.
     pair.stop(0);
     assert!(!pair.hosts[0].has_interface(INTERFACE));
     assert_eq!(pair.hosts[0].task_links(), 1);
@@ -466,30 +512,34 @@ fn attaching_again_changes_nothing_and_links_end_with_their_tasks() {
 }
 
 #[test]
-fn a_link_to_a_process_that_is_gone_or_in_our_own_namespace_is_refused() {
+fn attach_rejects_dead_and_host_processes() {
     if !privileged() {
         return;
     }
+
     let pair = Pair::new();
     let task = Task::new();
     let pid = task.pid();
     drop(task);
     let gone = block_on(pair.node(0).attach("gone", pid, block(0).host(9)));
     assert!(matches!(gone, Err(LinkError::Namespace { .. })), "{gone:?}");
+
     let own = pair.hosts[0].run(|| nix::unistd::gettid().as_raw());
     let same = block_on(pair.node(0).attach("same", own, block(0).host(9)));
     assert!(matches!(same, Err(LinkError::OwnNamespace { .. })), "{same:?}");
 }
 
 #[test]
-fn a_new_block_re_addresses_the_node() {
+fn new_block_changes_the_node_address() {
     if !privileged() {
         return;
     }
+
     let pair = Pair::new();
     let old = block(0).node().v4.unwrap();
     let can_bind = |address: Ipv4Addr| pair.hosts[0].run(move || UdpSocket::bind((address, 0)).is_ok());
     assert!(can_bind(old));
+
     let moved = Block::derive(&SHOAL, &node(0), Some(77));
     let wanted = Routes { own: moved, ..routes(0, &[1]) };
     block_on(pair.node(0).set_routes(wanted, &[])).unwrap();
@@ -502,7 +552,7 @@ fn a_new_block_re_addresses_the_node() {
     assert!(pair.hosts[0].run(move || UdpSocket::bind((v6, 0)).is_ok()));
 }
 
-/// Runs `ip -4 route` on a host, for the IPv4 addresses of the second node; returns what it printed.
+/// Runs `ip -4 route` on a host for the second node's IPv4 block, and returns the output.
 fn ip_route(host: &Host, verb: &'static str) -> String {
     let run = move || Command::new("ip").args(["-4", "route", verb, "10.64.6.0/24"]).output();
     let output = host.run(move || undisturbed(run)).unwrap();
@@ -516,12 +566,14 @@ fn has_route(host: &Host, interface: &str) -> bool {
 }
 
 #[test]
-fn a_route_that_others_removed_comes_again() {
+fn restores_a_deleted_route() {
     if !privileged() {
         return;
     }
+
     let pair = Pair::new();
     assert!(has_route(&pair.hosts[0], INTERFACE));
+
     ip_route(&pair.hosts[0], "del");
     assert!(!has_route(&pair.hosts[0], INTERFACE));
     wait_until("the route is there again", || {
@@ -531,15 +583,18 @@ fn a_route_that_others_removed_comes_again() {
 }
 
 #[test]
-fn a_second_node_in_one_namespace_says_what_is_taken_and_leaves_nothing() {
+fn second_node_in_a_namespace_fails_cleanly() {
     if !privileged() {
         return;
     }
+
     let pair = Pair::new();
     let tls = pair.tls[0].clone();
-    let (same_port, mut same_name) = (config(0, &tls), config(0, &tls));
+    let same_port = config(0, &tls);
+    let mut same_name = config(0, &tls);
     let same_port = pair.hosts[0].run(move || Overlay::start(same_port)).unwrap_err();
     assert!(matches!(same_port, OverlayError::Tunnel(TunnelError::PortInUse { .. })), "{same_port:?}");
+
     same_name.listen.set_port(0);
     let same_name = pair.hosts[0].run(move || Overlay::start(same_name)).unwrap_err();
     assert!(matches!(same_name, OverlayError::Tun(TunError::Taken { .. })), "{same_name:?}");
@@ -551,6 +606,7 @@ fn a_second_node_in_one_namespace_says_what_is_taken_and_leaves_nothing() {
     assert_ne!(other.listen_address().port(), 0);
     let refused = block_on(other.set_routes(routes(1, &[]), &[]));
     assert!(matches!(refused, Err(LinkError::PoolTaken { .. })), "{refused:?}");
+
     undisturbed(|| drop(other));
     assert!(has_route(&pair.hosts[0], INTERFACE), "the second node took the route of the first");
     assert!(!pair.hosts[0].has_interface("shoal1"));

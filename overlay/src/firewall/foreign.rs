@@ -1,42 +1,42 @@
-//! Other firewalls of the host: whether they drop what tasks send, which they are, and what to type.
+//! Detects other firewalls on the host that drop task traffic, and suggests commands to allow it.
 //!
-//! Input: what `nft --terse list ruleset` prints. Our table accepts nothing for good: a packet still passes the chains
-//! of all other tables. So it counts the first packets of connections before and after them. If many are missing,
-//! the chains that drop what they do not know are named. So they are if no client gets to a published port.
+//! An accept in our table is not final, because a packet still passes through the chains of all other tables. Our
+//! table therefore counts new connections before and after those chains. If many are lost, or no client reaches a
+//! published port, a warning names the chains that drop by default. The input is `nft --terse list ruleset`.
 
 use std::collections::BTreeSet;
 
-/// Our own table.
 const OURS: &str = "inet shoal";
-/// Where packets of tasks may be dropped: on their way through the host, or into it, if they ask for names.
-const HOOKS: [(&str, &str); 2] = [("forward", "packets of tasks"), ("input", "tasks' questions for names")];
-/// The first of them.
+/// The hooks where task traffic can be dropped, each with a description of the affected traffic.
+const HOOKS: [(&str, &str); 2] = [("forward", "packets of tasks"), ("input", "DNS queries from tasks")];
+// Indexes into `HOOKS`.
 const FORWARD: usize = 0;
-/// The second.
 const INPUT: usize = 1;
-/// Published ports that are named at most.
+/// The maximum number of published ports to warn about.
 const NAMED_MAX: usize = 8;
-/// Our counters: for each hook, of packets that came, and of those that passed all chains.
+/// For each hook, the counter of packets that arrived and the counter of packets that passed all chains.
 const COUNTERS: [[&str; 2]; 2] = [["forward_before", "forward_after"], ["names_before", "names_after"]];
 
-/// What was seen of the host's packet rules.
+/// A summary of the host's nftables ruleset.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Listing {
-    /// Whether our own table is there.
+    /// Whether our own table exists.
     pub(crate) has_table: bool,
-    /// What our counters say.
+    /// The values of [`COUNTERS`].
     counts: [[u64; 2]; 2],
-    /// The chains at each hook that drop what they do not know, and what to type for each.
+    /// For each hook, the chains that drop by default, each with a command that allows task traffic.
     strict: [Vec<(String, String)>; 2],
-    /// The first such chain for what comes in, and what to type for a PORT of a PROTOCOL.
-    gate: Option<(String, String)>,
+    /// The first such input chain, with a command that opens a port. `PORT` and `PROTOCOL` are placeholders.
+    input_filter: Option<(String, String)>,
 }
 
 impl Listing {
-    /// Reads a listing. Tasks have addresses of these pools, the first of IPv4, the other of IPv6.
+    /// Parses a ruleset listing. `pools` are the IPv4 and IPv6 networks of tasks, in that order.
     pub(crate) fn read(text: &str, pools: &[String; 2]) -> Self {
         let mut listing = Self::default();
-        let (mut table, mut block) = ("", "");
+        let mut table = "";
+        let mut block = "";
+
         for line in text.lines() {
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 ["table", ..] => {
@@ -52,12 +52,14 @@ impl Listing {
                 }
                 ["type", "filter", "hook", name, ..] if table != OURS => {
                     let Some(hook) = HOOKS.iter().position(|(hook, _)| *hook == name) else { continue };
-                    // The chains of firewalld end with a rule that rejects.
+                    // firewalld's chains end with a reject rule instead of having a drop policy.
                     if line.ends_with("policy drop;") || table == "inet firewalld" {
-                        let command = what_to_type(table, block, hook, pools, text);
+                        let command = allow_tasks_command(table, block, hook, pools, text);
                         let chain = format!("chain {block} of table {table}");
                         if hook == INPUT {
-                            listing.gate.get_or_insert_with(|| (chain.clone(), what_opens(table, block, text)));
+                            listing
+                                .input_filter
+                                .get_or_insert_with(|| (chain.clone(), open_port_command(table, block, text)));
                         }
                         listing.strict[hook].push((chain, command));
                     }
@@ -65,54 +67,61 @@ impl Listing {
                 _ => {}
             }
         }
+
         listing
     }
 
-    /// Returns `true` if a firewall may keep published ports closed, which no counter shows.
-    pub(crate) fn has_gate(&self) -> bool {
-        self.gate.is_some()
+    /// Returns `true` if a firewall may be blocking published ports, which the counters do not show.
+    pub(crate) fn has_input_filter(&self) -> bool {
+        self.input_filter.is_some()
     }
 
-    /// Names the published ports that a firewall keeps closed. `knocked` lists our sets of that name.
+    /// Returns a warning for each blocked published port. `knocked` returns the listing of our `knocked` sets.
     pub(crate) fn closed_ports(&self, knocked: impl FnOnce() -> String) -> Vec<String> {
-        let Some((chain, command)) = &self.gate else { return Vec::new() };
+        let Some((chain, command)) = &self.input_filter else { return Vec::new() };
         let knocked = knocked();
         let words: Vec<&str> = knocked.split_whitespace().collect();
         let ports = words.windows(3).filter_map(|words| match *words {
             [protocol @ ("tcp" | "udp"), ".", port] => Some((port.parse::<u16>().ok()?, protocol)),
             _ => None,
         });
+
         let warning = |(port, protocol): (u16, &str)| {
             let command = command.replace("PORT", &port.to_string()).replace("PROTOCOL", protocol);
             format!(
                 "another firewall of this host closes the published port {port}/{protocol} ({chain}): type `{command}`"
             )
         };
+
         ports.collect::<BTreeSet<_>>().into_iter().take(NAMED_MAX).map(warning).collect()
     }
 }
 
-/// Whether packets of tasks get through.
+/// Tracks whether task traffic passes the other firewalls.
 #[derive(Debug, Default)]
-pub(crate) struct Passage {
+pub(crate) struct DropDetector {
     counts: [[u64; 2]; 2],
     is_blocked: [bool; 2],
 }
 
-impl Passage {
-    /// Compares with what was seen before. Returns what is wrong, and what to type.
-    pub(crate) fn look(&mut self, listing: &Listing) -> Vec<String> {
+impl DropDetector {
+    /// Compares the counters with the previous listing. Returns warnings that include a command to fix the problem.
+    pub(crate) fn check(&mut self, listing: &Listing) -> Vec<String> {
         let mut warnings = Vec::new();
         for (hook, (_, what)) in HOOKS.iter().enumerate() {
-            let ([last_before, last_after], [before, after]) = (self.counts[hook], listing.counts[hook]);
-            let (came, passed) = (before.saturating_sub(last_before), after.saturating_sub(last_after));
+            let [last_before, last_after] = self.counts[hook];
+            let [before, after] = listing.counts[hook];
+            let came = before.saturating_sub(last_before);
+            let passed = after.saturating_sub(last_after);
             if came + passed > 0 {
-                // Some are between both counters while these are read.
+                // Allow for packets that are between the two counters when the counters are read.
                 self.is_blocked[hook] = passed == 0 || came > passed + passed / 8 + 2;
             }
+
             if !self.is_blocked[hook] {
                 continue;
             }
+
             let drops = format!("another firewall of this host drops {what}");
             let strict = listing.strict[hook].iter();
             warnings.extend(strict.clone().map(|(chain, command)| format!("{drops} ({chain}): type `{command}`")));
@@ -120,21 +129,25 @@ impl Passage {
                 warnings.push(format!("{drops}: `nft list ruleset` and `iptables-save` show which"));
             }
         }
+
         self.counts = listing.counts;
         warnings
     }
 }
 
-/// Returns the command that lets packets of tasks through a chain of another table.
-fn what_to_type(table: &str, chain: &str, hook: usize, pools: &[String; 2], listing: &str) -> String {
+/// Returns the command that allows task traffic through a chain of another table.
+fn allow_tasks_command(table: &str, chain: &str, hook: usize, pools: &[String; 2], listing: &str) -> String {
     let has = |chain: &str| listing.contains(&format!("\tchain {chain} {{"));
-    let (family, [v4, v6]) = (table.split(' ').next().unwrap_or_default(), pools);
+    let family = table.split(' ').next().unwrap_or_default();
+    let [v4, v6] = pools;
     let (program, word, pool) = if family == "ip6" { ("ip6tables", "ip6", v6) } else { ("iptables", "ip", v4) };
     let is_forward = hook == FORWARD;
+
     if table == "inet firewalld" {
         let trust = format!("firewall-cmd --permanent --zone=trusted --add-source={v4} --add-source={v6}");
         return format!("{trust} && firewall-cmd --reload");
     }
+
     let chain = if is_forward && has("DOCKER-USER") { "DOCKER-USER" } else { chain };
     let rule = |option: &str, field: &str| match table.ends_with(" filter") && family != "inet" {
         true if is_forward => format!("{program} -I {chain} {option} {pool} -j ACCEPT"),
@@ -142,6 +155,7 @@ fn what_to_type(table: &str, chain: &str, hook: usize, pools: &[String; 2], list
         false if is_forward => format!("nft insert rule {table} {chain} {word} {field} {pool} accept"),
         false => format!("nft insert rule {table} {chain} {word} {field} {pool} udp dport 53 accept"),
     };
+
     match is_forward {
         true if has("ufw-before-forward") => format!("ufw route allow from {pool} && ufw route allow to {pool}"),
         true => format!("{} && {}", rule("-s", "saddr"), rule("-d", "daddr")),
@@ -150,8 +164,8 @@ fn what_to_type(table: &str, chain: &str, hook: usize, pools: &[String; 2], list
     }
 }
 
-/// Returns the command that lets clients through a chain of another table to a PORT of a PROTOCOL.
-fn what_opens(table: &str, chain: &str, listing: &str) -> String {
+/// Returns the command that opens a port in a chain of another table, with `PORT` and `PROTOCOL` as placeholders.
+fn open_port_command(table: &str, chain: &str, listing: &str) -> String {
     match table {
         "inet firewalld" => "firewall-cmd --permanent --add-port=PORT/PROTOCOL && firewall-cmd --reload".to_owned(),
         _ if listing.contains("\tchain ufw-before-input {") => "ufw allow PORT/PROTOCOL".to_owned(),
@@ -195,19 +209,19 @@ mod tests {
     }
 
     #[test]
-    fn a_firewall_is_named_while_much_does_not_get_through() {
-        let mut passage = Passage::default();
-        assert_eq!(passage.look(&listing(0, 0, DOCKER)), [""; 0], "nobody has tried");
-        let warnings = passage.look(&listing(2, 0, DOCKER));
+    fn warns_while_many_packets_are_dropped() {
+        let mut drop_detector = DropDetector::default();
+        assert_eq!(drop_detector.check(&listing(0, 0, DOCKER)), [""; 0], "no traffic yet");
+        let warnings = drop_detector.check(&listing(2, 0, DOCKER));
         assert_eq!(
             warnings,
             ["another firewall of this host drops packets of tasks (chain FORWARD of table ip filter): type \
               `iptables -I DOCKER-USER -s 10.64.0.0/10 -j ACCEPT && iptables -I DOCKER-USER -d 10.64.0.0/10 -j ACCEPT`"]
         );
-        assert_eq!(passage.look(&listing(2, 0, DOCKER)), warnings, "nobody has tried again");
-        assert_eq!(passage.look(&listing(4, 1, DOCKER)), [""; 0]);
-        assert_eq!(passage.look(&listing(1, 1, DOCKER)), [""; 0], "the table was made anew");
-        assert_eq!(passage.look(&listing(11, 6, DOCKER)), warnings, "one version of IP gets through");
+        assert_eq!(drop_detector.check(&listing(2, 0, DOCKER)), warnings, "no new traffic");
+        assert_eq!(drop_detector.check(&listing(4, 1, DOCKER)), [""; 0]);
+        assert_eq!(drop_detector.check(&listing(1, 1, DOCKER)), [""; 0], "the table was recreated");
+        assert_eq!(drop_detector.check(&listing(11, 6, DOCKER)), warnings, "only one IP version passes");
     }
 
     #[test]
@@ -231,13 +245,13 @@ mod tests {
             ),
             (String::new(), "`nft list ruleset` and `iptables-save` show which"),
         ] {
-            let warnings = Passage::default().look(&listing(1, 0, &others));
+            let warnings = DropDetector::default().check(&listing(1, 0, &others));
             assert!(warnings.len() == 1 && warnings[0].contains(command), "{warnings:?}");
         }
     }
 
     #[test]
-    fn questions_for_names_are_counted_apart() {
+    fn dns_queries_are_counted_separately() {
         let input =
             "table ip filter {\n\tchain INPUT {\n\t\ttype filter hook input priority filter; policy drop;\n\t}\n}\n";
         let asked = TABLE.replace("forward_", "names_").replace("BEFORE", "3").replace("AFTER", "0");
@@ -249,15 +263,14 @@ mod tests {
             ),
         ] {
             let listing = Listing::read(&(asked.clone() + &others), &["10.64.0.0/10".to_owned(), String::new()]);
-            let warnings = Passage::default().look(&listing);
-            let begins =
-                "another firewall of this host drops tasks' questions for names (chain INPUT of table ip filter)";
+            let warnings = DropDetector::default().check(&listing);
+            let begins = "another firewall of this host drops DNS queries from tasks (chain INPUT of table ip filter)";
             assert!(warnings.len() == 1 && warnings[0].starts_with(begins) && warnings[0].ends_with(command));
         }
     }
 
     #[test]
-    fn a_table_that_is_gone_is_missed() {
+    fn detects_a_missing_table() {
         assert!(listing(0, 0, DOCKER).has_table);
         assert!(!Listing::read(DOCKER, &Default::default()).has_table);
     }

@@ -1,8 +1,7 @@
-//! Clients outside: what of the host their packets need.
+//! Raw sockets for replies to external clients.
 //!
-//! Input: packets in the name of this host. Output: the same, sent as if a program here had. They pass no rule for
-//! what is forwarded, which hosts beside other firewalls refuse, and leave no trace in the kernel's table of
-//! connections: those are kept where the tasks are.
+//! Replies are sent as locally generated packets. They bypass the forward chains, where other firewalls often drop
+//! traffic, and create no conntrack entries, because the task's node tracks the connection.
 
 use std::collections::HashSet;
 use std::io;
@@ -16,12 +15,12 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::firewall::load_balancer::REPLY_MARK;
 use crate::packet::forward::DropReason;
 
-/// How long the addresses of this host are taken to be the same.
+/// How long the list of this host's addresses is cached.
 const ADDRESSES_GOOD_FOR: Duration = Duration::from_secs(5);
-/// How soon they are read again if one is not among them.
+/// The shorter cache lifetime that applies when an address is not in the list.
 const READ_AGAIN_AFTER: Duration = Duration::from_millis(10);
 
-/// Sends to clients, and knows the addresses of this host.
+/// Sends packets to clients and caches this host's addresses.
 #[derive(Debug)]
 pub(crate) struct Clients {
     v4: Option<Socket>,
@@ -30,17 +29,18 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    /// Opens the sockets in the namespace of the calling thread. Without the right to them, nothing is sent.
+    /// Opens the sockets in the caller's network namespace. Without permission to open them, every send fails.
     pub(crate) fn open() -> Self {
         let open = |domain| {
             let socket = raw(domain);
-            let failed = |error| tracing::debug!(%error, "clients of published ports are served by the daemon alone");
+            let failed =
+                |error| tracing::debug!(%error, "cannot open a raw socket: only the daemon serves published ports");
             socket.map_err(failed).ok()
         };
         Self { v4: open(Domain::IPV4), v6: open(Domain::IPV6), own: Mutex::default() }
     }
 
-    /// Sends a whole packet, which says itself from whom it is. Never waits.
+    /// Sends a complete IP packet, including its source address, without blocking.
     pub(crate) fn send(&self, packet: &[u8], client: IpAddr) -> Result<(), DropReason> {
         let socket = if client.is_ipv4() { &self.v4 } else { &self.v6 };
         let sent = socket.as_ref().map(|socket| socket.send_to(packet, &SocketAddr::new(client, 0).into()));
@@ -62,7 +62,7 @@ impl Clients {
 }
 
 fn raw(domain: Domain) -> io::Result<Socket> {
-    // With this protocol the sender writes the header of IP, too.
+    // With `IPPROTO_RAW`, the sender supplies the IP header.
     let socket = Socket::new(domain, Type::RAW, Some(Protocol::from(libc::IPPROTO_RAW)))?;
     socket.set_nonblocking(true)?;
     socket.set_mark(REPLY_MARK)?;

@@ -1,6 +1,6 @@
-//! The way back to clients outside: replies of tasks to what came through the tunnel go into it again.
+//! Routes replies to external clients back into the tunnel that their requests came through.
 //!
-//! Packet rules mark them; a rule of routing sends what is marked to the TUN, whatever routes the host has.
+//! The firewall marks these replies, and a policy routing rule sends marked packets to the TUN.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -12,16 +12,17 @@ use crate::firewall::load_balancer::CLIENT_MARK;
 use crate::link::netlink::{LinkError, Netlink, errno, netlink_error};
 use crate::link::sysctl;
 
-/// The routing table with the one route; the number is drawn at random, since tables have no owners.
+/// The routing table for the route to the TUN. The number is random, because tables have no registry.
 const TABLE: u32 = 0x5ea1_9d3e;
-/// Before the host's own rules for its main table, which has 32766.
+/// Takes precedence over the rule for the main table, which has priority 32766.
 const PRIORITY: u32 = 7946;
 
-/// Makes sure that marked packets leave by the interface with the index `tun`.
+/// Routes marked packets through the interface with index `tun`.
 pub(crate) async fn set(netlink: &Netlink, tun: u32) -> Result<(), LinkError> {
     let v4 = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(tun).table_id(TABLE).scope(RouteScope::Link);
     netlink.set_route("clients outside", v4.build()).await?;
     set_rule(netlink, Ipv4Addr::UNSPECIFIED.into()).await?;
+
     if sysctl::has_ipv6() {
         let v6 = RouteMessageBuilder::<Ipv6Addr>::new().output_interface(tun).table_id(TABLE);
         netlink.set_route("clients outside", v6.build()).await?;
@@ -37,6 +38,7 @@ async fn set_rule(netlink: &Netlink, family: IpAddr) -> Result<(), LinkError> {
         RuleAttribute::FwMark(CLIENT_MARK),
         RuleAttribute::FwMask(CLIENT_MARK),
     ]);
+
     let added = match family {
         IpAddr::V4(_) => request.v4().execute().await,
         IpAddr::V6(_) => request.v6().execute().await,

@@ -1,7 +1,6 @@
-//! Netlink: this node's TUN, its addresses and its routes; the connection that [`crate::veth`] uses too.
+//! Configures the node's TUN, addresses and routes over netlink. [`crate::link::veth`] uses the same connection.
 //!
-//! Everything is ensured rather than done: each function compares with what is there, so calling it again is harmless.
-//! All of it happens in the network namespace of the thread that made the [`Netlink`].
+//! All operations are idempotent. They apply to the network namespace of the thread that opened the [`Netlink`].
 
 use std::collections::BTreeSet;
 use std::io;
@@ -19,37 +18,26 @@ use tokio::task::JoinHandle;
 use crate::firewall::rules::TUN_GROUP;
 use crate::link::sysctl;
 
-/// Prefix length of the shoal's own IPv6 pool, of which every node owns a block.
+/// The prefix length of the cluster's IPv6 pool, in which every node owns a block.
 pub(crate) const POOL_PREFIX_V6: u8 = 32;
 
-/// Why an interface, an address or a route could not be set. What was set before stays; calling again goes on from
-/// there.
+/// An interface, address or route could not be configured. Earlier steps remain in effect, and a retry continues.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    /// This process may not change network interfaces.
     #[error("not allowed to {doing}: run as root, or grant CAP_NET_ADMIN")]
-    NotAllowed {
-        /// What was tried.
-        doing: String,
-    },
-    /// The kernel refused a change.
+    NotAllowed { doing: String },
+    /// The kernel rejected a change.
     #[error("cannot {doing}")]
     Netlink {
-        /// What was tried.
         doing: String,
-        /// What the kernel said.
         #[source]
         source: io::Error,
     },
-    /// No netlink socket could be had.
     #[error("cannot open a netlink socket: the kernel or a sandbox forbids it")]
     Socket(#[source] io::Error),
-    /// The network namespace of a task's process cannot be entered.
     #[error("cannot enter the network namespace of process {pid}: the task has ended, or has another owner")]
     Namespace {
-        /// The task's process.
         pid: i32,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
@@ -57,31 +45,23 @@ pub enum LinkError {
     #[error(
         "process {pid} is in this node's own network namespace: start the task with a network namespace of its own"
     )]
-    OwnNamespace {
-        /// The task's process.
-        pid: i32,
-    },
+    OwnNamespace { pid: i32 },
     /// The task already has an interface `eth0` that is not ours.
     #[error(
-        "the network namespace of process {pid} has an eth0 that shoal did not make: start the task with a fresh network namespace"
+        "the network namespace of process {pid} has an eth0 that shoal did not create: start the task with a fresh network namespace"
     )]
-    InterfaceTaken {
-        /// The task's process.
-        pid: i32,
-    },
+    InterfaceTaken { pid: i32 },
     /// A kernel setting cannot be read or written.
     #[error("cannot set {}: it must be writable, so run as root and with /proc/sys mounted read-write", path.display())]
     Sysctl {
-        /// The file of the setting.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
-    /// The tunnel of another node was here first.
+    /// Another node's TUN already exists in this network namespace.
     #[error("interface {interface} carries the packets of another node: run one node per network namespace")]
     PoolTaken {
-        /// Number of the interface, as `ip link` shows it.
+        /// The interface index, as shown by `ip link`.
         interface: u32,
     },
     /// The overlay is shutting down.
@@ -89,7 +69,7 @@ pub enum LinkError {
     Stopped,
 }
 
-/// An open netlink connection; closed when dropped.
+/// A netlink connection, which is closed on drop.
 #[derive(Debug)]
 pub(crate) struct Netlink {
     pub(crate) handle: Handle,
@@ -103,7 +83,7 @@ impl Drop for Netlink {
 }
 
 impl Netlink {
-    /// Opens a connection to the network namespace of the calling thread, which must run a runtime.
+    /// Opens a connection in the caller's network namespace. Must be called inside a Tokio runtime.
     pub(crate) fn open() -> Result<Self, LinkError> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Socket)?;
         Ok(Self { handle, driver: tokio::spawn(connection) })
@@ -115,7 +95,7 @@ impl Netlink {
         match found.try_next().await {
             Ok(link) => Ok(link),
             Err(error) if errno(&error) == Some(libc::ENODEV) => Ok(None),
-            Err(error) => Err(netlink_error(format!("look up the network interface {name}"), error)),
+            Err(error) => Err(netlink_error(format!("check up the network interface {name}"), error)),
         }
     }
 
@@ -125,10 +105,10 @@ impl Netlink {
         request.await.map_err(|error| netlink_error(format!("set up the network interface {name}"), error))
     }
 
-    /// Makes the addresses of the interface `index` exactly `wanted`, each alone in its prefix.
+    /// Sets the addresses of interface `index` to exactly `wanted`, each as a /32 or /128.
     pub(crate) async fn set_addresses(&self, index: u32, wanted: &Addresses) -> Result<(), LinkError> {
         let mut missing: BTreeSet<IpAddr> = wanted.iter().filter(|a| a.is_ipv4() || sysctl::has_ipv6()).collect();
-        let present: Vec<AddressMessage> = self
+        let current: Vec<AddressMessage> = self
             .handle
             .address()
             .get()
@@ -137,7 +117,8 @@ impl Netlink {
             .try_collect()
             .await
             .map_err(|error| netlink_error("list the addresses of a network interface".to_owned(), error))?;
-        for message in present {
+
+        for message in current {
             let Some(address) = address_of(&message) else { continue };
             let full = message.header.prefix_len == full_prefix(address);
             if (full && missing.remove(&address)) || is_link_local(address) {
@@ -146,6 +127,7 @@ impl Netlink {
             let request = self.handle.address().del(message).execute();
             request.await.map_err(|error| netlink_error(format!("remove the address {address}"), error))?;
         }
+
         for address in missing {
             self.add_address(index, address).await?;
         }
@@ -155,7 +137,7 @@ impl Netlink {
     async fn add_address(&self, index: u32, address: IpAddr) -> Result<(), LinkError> {
         let mut request = self.handle.address().add(index, address, full_prefix(address)).replace();
         let message = request.message_mut();
-        // A broadcast address makes no sense in a prefix of one address, and would become a second local route.
+        // A /32 needs no broadcast address, and the kernel would add a second local route for it.
         message.attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
         if address.is_ipv6() {
             message.header.flags |= AddressHeaderFlags::Nodad;
@@ -163,18 +145,20 @@ impl Netlink {
         request.execute().await.map_err(|error| netlink_error(format!("add the address {address}"), error))
     }
 
-    /// Makes sure that this route is there.
+    /// Adds or replaces a route. `what` describes the destination in error messages.
     pub(crate) async fn set_route(&self, what: &str, route: RouteMessage) -> Result<(), LinkError> {
         let request = self.handle.route().add(route).replace().execute();
         request.await.map_err(|error| netlink_error(format!("set the route to {what}"), error))
     }
 
-    /// Sets up the node's TUN, which exists, and leaves it up and without addresses.
+    /// Configures the node's existing TUN and brings it up without addresses. Returns its index.
     pub(crate) async fn prepare_tun(&self, interface: &str, mtu: u16) -> Result<u32, LinkError> {
         sysctl::enable_forwarding()?;
         sysctl::prepare_tun(interface)?;
+
         let link = self.find(interface).await?.ok_or_else(|| interface_missing(interface))?;
         let index = link.header.index;
+
         let message = LinkUnspec::new_with_index(index)
             .mtu(u32::from(mtu))
             .append_extra_attribute(LinkAttribute::TxQueueLen(TUN_QUEUE_PACKETS))
@@ -185,10 +169,11 @@ impl Netlink {
         Ok(index)
     }
 
-    /// Refuses if the TUN of another node that runs is older than this one.
+    /// Returns an error if another running node has an older TUN in this network namespace.
     pub(crate) async fn check_first(&self, tun: u32) -> Result<(), LinkError> {
         let links = self.handle.link().get().execute().try_collect::<Vec<_>>().await;
         let links = links.map_err(|error| netlink_error("list the network interfaces".to_owned(), error))?;
+
         let marks = [LinkAttribute::Group(TUN_GROUP), LinkAttribute::Carrier(1)];
         let older = links
             .iter()
@@ -196,7 +181,7 @@ impl Netlink {
         older.map_or(Ok(()), |link| Err(LinkError::PoolTaken { interface: link.header.index }))
     }
 
-    /// Gives the TUN the node's own addresses in `own`, and routes the shoal's IPv6 pool into it.
+    /// Assigns the node's addresses in `own` to the TUN and routes the cluster's IPv6 pool to it.
     pub(crate) async fn set_own(&self, tun: u32, own: &Block) -> Result<(), LinkError> {
         let addresses = own.node();
         self.set_addresses(tun, &addresses).await?;
@@ -213,16 +198,16 @@ impl Netlink {
     }
 }
 
-/// How many packets wait in the TUN before the kernel drops: a burst of one TCP window of 1 MiB.
+/// The TUN's queue length, enough for a burst of one 1 MiB TCP window.
 const TUN_QUEUE_PACKETS: u32 = 1000;
 
-/// Returns the first address of the shoal's IPv6 pool.
+/// Returns the first address of the cluster's IPv6 pool.
 pub(crate) fn pool_v6(own: &Block) -> Ipv6Addr {
     Ipv6Addr::from(u128::from(own.v6) & !(u128::MAX >> POOL_PREFIX_V6))
 }
 
 fn address_of(message: &AddressMessage) -> Option<IpAddr> {
-    // IFA_LOCAL is the interface's own address, IFA_ADDRESS the far one on a point-to-point link.
+    // On a point-to-point link, IFA_LOCAL is the interface's own address and IFA_ADDRESS is the remote address.
     let local = message.attributes.iter().find_map(|attribute| match attribute {
         AddressAttribute::Local(address) => Some(*address),
         _ => None,

@@ -1,7 +1,6 @@
-//! Work inside another network namespace.
+//! Runs code inside another network namespace.
 //!
-//! A thread's network namespace is the thread's own, so the work gets a thread of its own, which enters the namespace,
-//! runs it on a small runtime and ends. A worker thread of a runtime never changes its namespace.
+//! Each job gets a short-lived thread that enters the namespace, so the runtime's worker threads never change theirs.
 
 use std::fs::File;
 use std::future::Future;
@@ -16,7 +15,7 @@ use tokio::sync::oneshot;
 
 use crate::link::netlink::LinkError;
 
-/// The network namespace of a process, held open.
+/// An open handle to the network namespace of a process.
 #[derive(Debug)]
 pub(crate) struct Namespace {
     file: File,
@@ -24,7 +23,7 @@ pub(crate) struct Namespace {
 }
 
 impl Namespace {
-    /// Opens the network namespace of the process `pid`; refuses our own, where a task's link has no business.
+    /// Opens the network namespace of process `pid`. Returns an error if it is the node's own namespace.
     pub(crate) fn of_process(pid: i32) -> Result<Self, LinkError> {
         let failed = |source| LinkError::Namespace { pid, source };
         let file = File::open(format!("/proc/{pid}/ns/net")).map_err(failed)?;
@@ -50,12 +49,13 @@ impl Namespace {
         let pid = self.pid;
         let failed = move |source| LinkError::Namespace { pid, source };
         let file = self.file.try_clone().map_err(failed)?;
+
         let (send, receive) = oneshot::channel();
         thread::Builder::new()
             .name("shoal-netns".to_owned())
             .spawn(move || {
                 let result = enter(&file).map_err(failed).and_then(|runtime| runtime.block_on(work()));
-                // The receiver is gone only if the caller was cancelled; nobody wants the result then.
+                // The receiver is gone only if the caller was cancelled.
                 let _ = send.send(result);
             })
             .map_err(failed)?;

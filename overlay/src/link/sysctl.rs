@@ -1,4 +1,4 @@
-//! Kernel settings under `/proc/sys/net`, as the network namespace of the calling thread sees them.
+//! Kernel settings under `/proc/sys/net`, in the network namespace of the calling thread.
 
 use std::fs;
 use std::io;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::link::netlink::LinkError;
 
-/// Returns `true` if this kernel speaks IPv6 at all.
+/// Returns `true` if the kernel supports IPv6.
 pub fn has_ipv6() -> bool {
     Path::new("/proc/sys/net/ipv6/conf").is_dir()
 }
@@ -16,14 +16,14 @@ pub(crate) fn forwards() -> bool {
     read("ipv4/ip_forward").is_ok_and(|value| value == "1")
 }
 
-/// Lets this host forward between interfaces, without losing the routes that it learns from router advertisements.
+/// Enables IP forwarding without losing the routes that the host learns from router advertisements.
 pub(crate) fn enable_forwarding() -> Result<(), LinkError> {
     set("ipv4/ip_forward", "1")?;
     if !has_ipv6() {
         return Ok(());
     }
-    // A forwarding host ignores router advertisements unless told 2 (kernel's ip-sysctl, accept_ra), so a host whose
-    // default route comes from them would lose it.
+
+    // A forwarding host ignores router advertisements unless `accept_ra` is 2, and could lose its default route.
     if read("ipv6/conf/all/forwarding")? != "1" {
         for interface in interfaces()? {
             let accept = format!("ipv6/conf/{interface}/accept_ra");
@@ -35,26 +35,26 @@ pub(crate) fn enable_forwarding() -> Result<(), LinkError> {
     set("ipv6/conf/all/forwarding", "1")
 }
 
-/// Sets the host's end of a task's link: no addresses of its own, and no IPv4 source that is not the task's.
+/// Configures the host side of a task link: no automatic addresses, and no spoofed IPv4 sources.
 pub(crate) fn prepare_task_link(interface: &str) -> Result<(), LinkError> {
     set(&format!("ipv4/conf/{interface}/rp_filter"), "1")?;
     set(&format!("ipv4/conf/{interface}/send_redirects"), "0")?;
     prepare_ipv6(interface)
 }
 
-/// Sets the node's TUN: no addresses but those we give it.
+/// Configures the node's TUN, which gets no automatic addresses.
 pub(crate) fn prepare_tun(interface: &str) -> Result<(), LinkError> {
     set(&format!("ipv4/conf/{interface}/send_redirects"), "0")?;
-    // Clients of other nodes come from anywhere, also from this host. What is set for all interfaces counts where it
-    // is higher, and 2 is the highest.
+    // Clients of other nodes can have any source address, including this host's. The kernel uses the higher of this
+    // value and the `all` value, so 2 (loose mode) always applies.
     set(&format!("ipv4/conf/{interface}/rp_filter"), "2")?;
     set(&format!("ipv4/conf/{interface}/accept_local"), "1")?;
     prepare_ipv6(interface)
 }
 
-/// Sets an interface inside a task's network namespace.
+/// Configures an interface inside a task's network namespace.
 pub(crate) fn prepare_inside(interface: &str) -> Result<(), LinkError> {
-    // For the resolver at 127.0.0.11. The host passes nothing to an address of loopback on.
+    // The resolver at 127.0.0.11 needs this. The host does not forward packets to loopback addresses.
     set(&format!("ipv4/conf/{interface}/route_localnet"), "1")?;
     prepare_ipv6(interface)
 }
@@ -66,7 +66,7 @@ fn prepare_ipv6(interface: &str) -> Result<(), LinkError> {
     set(&format!("ipv6/conf/{interface}/disable_ipv6"), "0")?;
     set(&format!("ipv6/conf/{interface}/accept_ra"), "0")?;
     set(&format!("ipv6/conf/{interface}/accept_dad"), "0")?;
-    // 1: no link-local address is made, so the kernel has nobody to say hello to on this link.
+    // Mode 1 generates no link-local address, so the kernel does not announce itself on this link.
     set(&format!("ipv6/conf/{interface}/addr_gen_mode"), "1")
 }
 
@@ -89,9 +89,9 @@ fn read(name: &str) -> Result<String, LinkError> {
     }
 }
 
-/// Writes `value` unless it is there already: a read-only `/proc/sys` that is right is good enough.
+/// Writes `value` only if it differs, so that a read-only `/proc/sys` with the right settings works.
 fn set(name: &str, value: &str) -> Result<(), LinkError> {
-    if read(name).is_ok_and(|present| present == value) {
+    if read(name).is_ok_and(|current| current == value) {
         return Ok(());
     }
     let path = path(name);

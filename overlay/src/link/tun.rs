@@ -1,6 +1,6 @@
-//! The TUN: the interface through which this host's packets for other nodes come to us as bytes, and back.
+//! The TUN interface, through which the overlay exchanges packets with the host's network stack.
 //!
-//! Opened in the network namespace of the calling thread. The interface disappears with the last handle.
+//! It is created in the caller's network namespace and disappears when its last handle is closed.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, Read, Write};
@@ -12,55 +12,41 @@ use crate::packet::offload::Offload;
 
 const DEVICE: &str = "/dev/net/tun";
 
-/// Why the TUN could not be made. Nothing is left behind.
+/// The TUN could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum TunError {
-    /// `/dev/net/tun` is not there, or the kernel has no driver behind it.
+    /// `/dev/net/tun` does not exist, or the kernel has no driver for it.
     #[error(
         "{DEVICE} is missing: load the tun module (modprobe tun) or create the device (mkdir -p /dev/net && mknod {DEVICE} c 10 200)"
     )]
     NoDevice,
-    /// This process may not make network interfaces.
-    #[error("not allowed to make the network interface {name}: run as root, or grant CAP_NET_ADMIN")]
-    NotAllowed {
-        /// The interface asked for.
-        name: String,
-    },
-    /// Somebody has an interface of this name.
+    #[error("not allowed to create the network interface {name}: run as root, or grant CAP_NET_ADMIN")]
+    NotAllowed { name: String },
     #[error(
         "the network interface {name} is in use: another shoal node runs in this network namespace; stop it, or choose another interface name"
     )]
-    Taken {
-        /// The interface asked for.
-        name: String,
-    },
-    /// The name is not one the kernel accepts.
+    Taken { name: String },
     #[error("{name:?} is not a name for a network interface: use 1 to 15 letters, digits and dashes")]
-    Name {
-        /// The interface asked for.
-        name: String,
-    },
-    /// Anything else, in the system's words.
-    #[error("cannot make the network interface {name}")]
+    Name { name: String },
+    #[error("cannot create the network interface {name}")]
     Io {
-        /// The interface asked for.
         name: String,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
 }
 
-/// An open TUN. It has one queue, so that a daemon of any release can take it over from another.
+/// An open TUN. It has a single queue, so that daemons of different releases can take it over from each other.
 #[derive(Debug)]
 pub(crate) struct Tun(pub(crate) File);
 
 impl Tun {
-    /// Makes the interface `name`: layer 3, with segmentation offload.
+    /// Creates the layer 3 interface `name` with segmentation offload.
     pub(crate) fn open(name: &str) -> Result<Self, TunError> {
         if !name_is_valid(name) {
             return Err(TunError::Name { name: name.to_owned() });
         }
+
         let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(DEVICE);
         let file = file.map_err(|error| open_error(name, error))?;
         set_interface(&file, name).map_err(|error| attach_error(name, error))?;
@@ -74,7 +60,7 @@ impl Tun {
         Ok((Offload::read(header), packet))
     }
 
-    /// Gives one packet to the host. Never waits: what the kernel does not take at once is lost.
+    /// Delivers a packet to the host without blocking. The packet is dropped if the kernel cannot accept it.
     pub(crate) fn write(&self, offload: Offload, packet: &[u8]) -> Result<(), DropReason> {
         let written = (&self.0).write_vectored(&[IoSlice::new(&offload.header(packet)), IoSlice::new(packet)]);
         written.map(drop).map_err(|_| DropReason::InterfaceFull)
@@ -97,32 +83,33 @@ fn open_error(name: &str, error: io::Error) -> TunError {
 fn attach_error(name: &str, error: io::Error) -> TunError {
     match error.raw_os_error() {
         Some(libc::EPERM | libc::EACCES) => TunError::NotAllowed { name: name.to_owned() },
-        // EINVAL: an interface of that name exists and is no TUN.
+        // EINVAL means that an interface with this name exists and is not a TUN.
         Some(libc::EBUSY | libc::EEXIST | libc::EINVAL) => TunError::Taken { name: name.to_owned() },
         Some(_) | None => TunError::Io { name: name.to_owned(), source: error },
     }
 }
 
-/// Attaches the open device to the interface `name`, which is made by this.
+/// Creates the interface `name` and attaches the open device to it.
 fn set_interface(file: &File, name: &str) -> io::Result<()> {
     let mut request = libc::ifreq {
         ifr_name: [0; libc::IFNAMSIZ],
         ifr_ifru: libc::__c_anonymous_ifr_ifru {
-            // The constants lie below 2^15, so they fit the kernel's short.
+            // The flags are below 2^15, so they fit into a short.
             ifru_flags: (libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short,
         },
     };
     for (slot, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *slot = byte as libc::c_char;
     }
+
     #[expect(unsafe_code, reason = "TUNSETIFF has no safe wrapper")]
-    // SAFETY: the descriptor is open, and TUNSETIFF reads and writes one `ifreq`, which `request` is and outlives the
-    // call.
+    // SAFETY: the descriptor is open. TUNSETIFF reads and writes one `ifreq`, and `request` outlives the call.
     let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF as _, &raw mut request) };
     nix::errno::Errno::result(result)?;
+
     let offloads = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
     #[expect(unsafe_code, reason = "TUNSETOFFLOAD has no safe wrapper")]
-    // SAFETY: the descriptor is open, and the argument is a number. A kernel that refuses cuts packets by itself.
+    // SAFETY: the descriptor is open, and the argument is an integer. On failure, the kernel does the segmentation.
     unsafe {
         libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD as _, libc::c_ulong::from(offloads))
     };
@@ -134,14 +121,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_the_kernel_would_refuse_are_refused_before() {
+    fn rejects_invalid_interface_names() {
         for name in ["", "a-name-of-16-char", "a/b", "a b", "%d", "."] {
             assert!(matches!(Tun::open(name), Err(TunError::Name { .. })), "{name:?}");
         }
     }
 
     #[test]
-    fn a_missing_device_says_how_to_get_it() {
+    fn missing_device_error_suggests_modprobe() {
         let error = open_error("shoal0", io::Error::from_raw_os_error(libc::ENOENT));
         assert!(error.to_string().contains("modprobe tun"));
     }

@@ -1,8 +1,8 @@
-//! The link of one task: a veth pair between this host and the task's network namespace, routed, not bridged.
+//! Connects a task's network namespace to the host with a routed veth pair.
 //!
-//! Input: the task's key, its process and its addresses. Output: `eth0` inside, with both addresses and default
-//! routes; outside, an interface whose name follows from the key, with routes to exactly those addresses. Neighbours
-//! are permanent on both sides, so nothing is ever asked or awaited. See `docs/architecture.md#overlay`.
+//! The task gets an `eth0` with its addresses and default routes. The host side is named after a hash of the task's
+//! key and has routes to exactly those addresses. Both sides have permanent neighbour entries, so ARP and neighbour
+//! discovery are not needed. See `docs/internals/architecture.md#overlay`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -21,22 +21,22 @@ use crate::link::sysctl;
 
 /// The name of the task's interface inside its network namespace.
 const INSIDE: &str = "eth0";
-/// What every host-side name begins with; 13 characters of hash follow, which fills the kernel's 15.
+/// The prefix of host-side names. A 13-character hash follows, for the kernel's maximum of 15 characters.
 const PREFIX: &str = "sh";
-/// What every host-side interface is labelled with, before the task's key: only these are ours to remove.
+/// The alias prefix of host-side interfaces, followed by the task's key. Cleanup removes only interfaces with it.
 const ALIAS: &str = "shoal task ";
-/// The group of links that are being removed; the number is drawn at random, since groups have no owners.
+/// The interface group for links that are being removed. The number is random, because groups have no registry.
 const REMOVAL_GROUP: u32 = 0x5ea1_9d3c;
-/// The gateway that a task sees; it exists on its link only (RFC 3927).
+/// The link-local IPv4 gateway of every task (RFC 3927).
 const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
-/// The same for IPv6 (RFC 4291 §2.5.6).
+/// The link-local IPv6 gateway of every task (RFC 4291 §2.5.6).
 const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
-/// Where Docker's containers ask for names. A task's packets to it go to its node, and no port of the task is taken.
+/// Docker's DNS address. Packets to it are routed to the node, so no port inside the task is occupied.
 pub(crate) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 type Mac = [u8; 6];
 
-/// Ensures the link of the task `key`, whose process is `pid`.
+/// Creates or repairs the link of task `key`, whose process is `pid`.
 pub(crate) async fn attach(
     netlink: &Netlink,
     key: &str,
@@ -54,12 +54,13 @@ pub(crate) async fn attach(
         }
         None => create(netlink, &name, key, &namespace, pid, mtu).await?,
     };
+
     let (outer, inner) = macs(key);
     namespace.run(move || async move { set_inside(addresses, outer).await }).await?;
     set_outside(netlink, &name, host, key, addresses, inner).await
 }
 
-/// Removes the links of the tasks `keys`, where there are any. Returns a result for each.
+/// Removes the links of the tasks `keys`, if they exist. Returns one result per key.
 pub(crate) async fn detach(netlink: &Netlink, keys: &[String]) -> Vec<Result<(), LinkError>> {
     let mut results = Vec::new();
     let mut removed = Vec::new();
@@ -74,7 +75,8 @@ pub(crate) async fn detach(netlink: &Netlink, keys: &[String]) -> Vec<Result<(),
             Err(error) => Err(error),
         });
     }
-    // A single link needs no group; if removing the group fails, each link is removed alone.
+
+    // Remove links individually if there is only one or if the group removal fails.
     if removed.len() < 2 || remove_group(netlink, &removed).await.is_err() {
         for (number, name, index) in removed {
             results[number] = remove(netlink, &name, index).await;
@@ -83,18 +85,19 @@ pub(crate) async fn detach(netlink: &Netlink, keys: &[String]) -> Vec<Result<(),
     results
 }
 
-/// Puts links into one group and removes that. Nothing else is ever in it, unless another node of ours in this network
-/// namespace is about to remove it too.
+/// Moves links into one group and deletes the group. Any other link in that group belongs to another shoal node in
+/// this namespace that is also about to delete it.
 async fn remove_group(netlink: &Netlink, links: &[(usize, String, u32)]) -> Result<(), LinkError> {
     for (_, name, index) in links {
         let message =
             LinkUnspec::new_with_index(*index).append_extra_attribute(LinkAttribute::Group(REMOVAL_GROUP)).build();
         match netlink.change(name, message).await {
-            // It went with its task's namespace.
+            // The link was deleted together with the task's namespace.
             Err(LinkError::Netlink { source, .. }) if source.raw_os_error() == Some(libc::ENODEV) => {}
             result => result?,
         }
     }
+
     let mut request = netlink.handle.link().del(0);
     request.message_mut().attributes.push(LinkAttribute::Group(REMOVAL_GROUP));
     match request.execute().await {
@@ -104,7 +107,7 @@ async fn remove_group(netlink: &Netlink, links: &[(usize, String, u32)]) -> Resu
     }
 }
 
-/// Removes the links of all tasks but those in `keep`. Interfaces that carry no label of ours are left alone.
+/// Removes the links of all tasks except `keep`. Interfaces without our alias are ignored.
 pub(crate) async fn retain(netlink: &Netlink, keep: &BTreeSet<String>) -> Result<(), LinkError> {
     let keep: BTreeSet<String> = keep.iter().map(|key| host_name(key)).collect();
     let links: Vec<LinkMessage> = netlink
@@ -115,6 +118,7 @@ pub(crate) async fn retain(netlink: &Netlink, keep: &BTreeSet<String>) -> Result
         .try_collect()
         .await
         .map_err(|error| netlink_error("list the network interfaces".to_owned(), error))?;
+
     for link in links {
         let Some(name) = link.attributes.iter().find_map(|attribute| match attribute {
             LinkAttribute::IfName(name) => Some(name.clone()),
@@ -126,6 +130,7 @@ pub(crate) async fn retain(netlink: &Netlink, keep: &BTreeSet<String>) -> Result
             LinkAttribute::IfAlias(alias) => alias.starts_with(ALIAS),
             _ => false,
         });
+
         if ours && name.starts_with(PREFIX) && !keep.contains(&name) {
             remove(netlink, &name, link.header.index).await?;
         }
@@ -173,14 +178,17 @@ async fn create(
         .mtu(u32::from(mtu))
         .set_info_data(InfoData::Veth(InfoVeth::Peer(inside)))
         .build();
+
     match netlink.handle.link().add(pair).execute().await {
         Ok(()) => {}
         Err(error) if errno(&error) == Some(libc::EEXIST) => return Err(LinkError::InterfaceTaken { pid }),
-        Err(error) => return Err(netlink_error(format!("make the link of task {key}"), error)),
+        Err(error) => return Err(netlink_error(format!("create the link of task {key}"), error)),
     }
-    let made = netlink.find(name).await?;
-    // The pair dies with the task's namespace, so it can be gone already.
-    made.map(|link| link.header.index)
+
+    // The pair is deleted together with the task's namespace, so it may already be gone.
+    let created = netlink.find(name).await?;
+    created
+        .map(|link| link.header.index)
         .ok_or_else(|| LinkError::Namespace { pid, source: std::io::Error::from_raw_os_error(libc::ESRCH) })
 }
 
@@ -199,10 +207,12 @@ async fn set_inside(addresses: Addresses, gateway_mac: Mac) -> Result<(), LinkEr
         let message = LinkUnspec::new_with_index(loopback.header.index).up().build();
         netlink.change("lo", message).await?;
     }
+
     sysctl::prepare_inside(INSIDE)?;
     let index = netlink.find(INSIDE).await?.map(|link| link.header.index).unwrap_or_default();
     netlink.change(INSIDE, LinkUnspec::new_with_index(index).up().build()).await?;
     netlink.set_addresses(index, &addresses).await?;
+
     if let Some(source) = addresses.v4 {
         set_neighbour(&netlink, index, GATEWAY_V4.into(), gateway_mac).await?;
         let route = || {
@@ -216,6 +226,7 @@ async fn set_inside(addresses: Addresses, gateway_mac: Mac) -> Result<(), LinkEr
         let resolver = route().destination_prefix(RESOLVER, 32).table_id(libc::RT_TABLE_LOCAL.into());
         netlink.set_route("the resolver inside a task", resolver.build()).await?;
     }
+
     if sysctl::has_ipv6() {
         set_neighbour(&netlink, index, GATEWAY_V6.into(), gateway_mac).await?;
         let route = RouteMessageBuilder::<Ipv6Addr>::new()
@@ -245,6 +256,7 @@ async fn set_outside(
         .up()
         .build();
     netlink.change(name, message).await?;
+
     for address in addresses.iter() {
         let route = match address {
             IpAddr::V4(address) => RouteMessageBuilder::<Ipv4Addr>::new()
@@ -280,12 +292,12 @@ pub(crate) fn host_name(key: &str) -> String {
     name
 }
 
-/// Returns `true` if [`host_name`] may have made this name.
+/// Returns `true` if `name` has the format that [`host_name`] produces.
 pub(crate) fn is_host_name(name: &str) -> bool {
     name.strip_prefix(PREFIX).is_some_and(|hash| hash.len() == 13)
 }
 
-/// Returns the hardware addresses of the link of `key`, host's end first: locally administered, unicast.
+/// Returns the locally administered unicast MAC addresses of a link, host side first.
 fn macs(key: &str) -> (Mac, Mac) {
     let bytes = fnv1a(key.as_bytes(), 1).to_be_bytes();
     let tail = [bytes[1], bytes[2], bytes[3], bytes[4]];
@@ -293,8 +305,7 @@ fn macs(key: &str) -> (Mac, Mac) {
     (mac(bytes[0] | 1), mac(bytes[0] & !1))
 }
 
-/// Hashes a task's key by FNV-1a, which needs to be spread out and short, not hard to find a collision of: keys are
-/// made by this node.
+/// Hashes a task's key with FNV-1a. Collision resistance is not needed, because this node generates the keys.
 fn fnv1a(bytes: &[u8], variant: u8) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     bytes.iter().chain([&variant]).fold(0xcbf2_9ce4_8422_2325, step)
@@ -312,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn the_two_ends_of_a_link_have_different_unicast_hardware_addresses() {
+    fn link_ends_have_distinct_unicast_macs() {
         for n in 0..1000 {
             let (outer, inner) = macs(&format!("task{n}"));
             assert_ne!(outer, inner);

@@ -1,7 +1,7 @@
-//! The links thread: carries out changes of interfaces, one after the other, in the node's network namespace.
+//! The links thread, which applies interface changes one at a time in the node's network namespace.
 //!
-//! Input: requests from any thread or runtime. Output: their results. Netlink sockets and `/proc/sys` belong to the
-//! namespace of a thread, so all of it happens on the one that was started with the overlay.
+//! Netlink sockets and `/proc/sys` depend on the calling thread's namespace, so other threads send their requests
+//! here.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -18,18 +18,18 @@ use crate::link::routing::HostNetworks;
 use crate::link::{sysctl, veth};
 use crate::thread::{self, JoinOnDrop, Ready};
 
-/// Requests that may wait; later callers wait for room in the queue.
+/// The length of the request queue. Callers wait when it is full.
 const QUEUE: usize = 256;
 
-/// Links that are removed together: the kernel waits for all processors at each removal, once for all of a group.
+/// The batch size for removing links. Each removal waits for all CPUs, but a group removal waits only once.
 const DETACHED_AT_ONCE: usize = 64;
 
-/// How long addresses and routes are taken to be as they were set, before they are looked at again.
+/// The minimum interval between checks of unchanged addresses and routes.
 const OWN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 type Reply = oneshot::Sender<Result<(), LinkError>>;
 
-/// The node's block, and all IPv4 networks of the shoal that are in use.
+/// The node's block and all IPv4 networks that the cluster uses.
 type Own = (Block, BTreeSet<Ipv4Net>);
 
 enum Request {
@@ -39,7 +39,7 @@ enum Request {
     Retain { keys: BTreeSet<String> },
 }
 
-/// The handle of the links thread. Dropped, it lets the thread finish what it has.
+/// A handle to the links thread. Dropping it waits for the queued requests to finish.
 #[derive(Debug)]
 pub(crate) struct Links {
     requests: Option<mpsc::Sender<(Request, Reply)>>,
@@ -48,12 +48,11 @@ pub(crate) struct Links {
     _thread: JoinOnDrop,
 }
 
-/// The state of the thread.
 struct Worker {
     netlink: Netlink,
     interface: u32,
     mtu: u16,
-    /// The addresses and routes that the TUN has, and since when that is known.
+    /// The addresses and routes that were last applied to the TUN, and when.
     own: Option<(Own, Instant)>,
     name: String,
     pool: Pool,
@@ -65,19 +64,19 @@ impl Links {
     pub(crate) fn start(interface: String, mtu: u16, pool: Pool) -> Result<Self, OverlayError> {
         let (requests, receive) = mpsc::channel(QUEUE);
         let warnings = Warnings::default();
-        let told = warnings.clone();
+        let thread_warnings = warnings.clone();
         let thread = thread::start("shoal-links", async move |ready| {
-            work(Worker::start(interface, mtu, pool, told).await, receive, ready).await
+            work(Worker::start(interface, mtu, pool, thread_warnings).await, receive, ready).await
         })?;
         Ok(Self { requests: Some(requests), warnings, _thread: thread })
     }
 
-    /// Gives the TUN its addresses and routes, unless they were set within the last seconds.
+    /// Sets the TUN's addresses and routes, unless the same values were set in the last few seconds.
     pub(crate) async fn set_own(&self, own: Own) -> Result<(), LinkError> {
         self.send(Request::SetOwn(own)).await
     }
 
-    /// Ensures the link of a task.
+    /// Creates or repairs a task's link.
     pub(crate) async fn attach(&self, key: &str, pid: i32, addresses: Addresses) -> Result<(), LinkError> {
         self.send(Request::Attach { key: key.to_owned(), pid, addresses }).await
     }
@@ -87,7 +86,7 @@ impl Links {
         self.send(Request::Detach { key: key.to_owned() }).await
     }
 
-    /// Removes the links of all tasks but these.
+    /// Removes the links of all tasks except `keys`.
     pub(crate) async fn retain(&self, keys: BTreeSet<String>) -> Result<(), LinkError> {
         self.send(Request::Retain { keys }).await
     }
@@ -112,6 +111,7 @@ async fn work(started: Result<Worker, LinkError>, mut requests: mpsc::Receiver<(
         Err(error) => return ready.report(Err(error.into())),
     };
     ready.report(Ok(()));
+
     let mut next = None;
     loop {
         let Some((request, reply)) = (match next.take() {
@@ -120,12 +120,15 @@ async fn work(started: Result<Worker, LinkError>, mut requests: mpsc::Receiver<(
         }) else {
             return;
         };
-        // Whoever asked may have given up waiting; the request is carried out all the same.
+
+        // A request is carried out even if its caller has stopped waiting.
         let Request::Detach { key } = request else {
             let _ = reply.send(worker.handle(request).await);
             continue;
         };
-        let (mut keys, mut replies) = (vec![key], vec![reply]);
+
+        let mut keys = vec![key];
+        let mut replies = vec![reply];
         while keys.len() < DETACHED_AT_ONCE {
             match requests.try_recv() {
                 Ok((Request::Detach { key }, reply)) => {
@@ -139,6 +142,7 @@ async fn work(started: Result<Worker, LinkError>, mut requests: mpsc::Receiver<(
                 Err(_) => break,
             }
         }
+
         let results = veth::detach(&worker.netlink, &keys).await;
         for (reply, result) in replies.into_iter().zip(results) {
             let _ = reply.send(result);
@@ -157,16 +161,19 @@ impl Worker {
         if self.own.as_ref().is_some_and(|(is, since)| *is == own && since.elapsed() < OWN_CHECK_INTERVAL) {
             return Ok(());
         }
-        // Until all of it is done, nothing is known: the next call then does it again.
+
+        // Clear the cached state first, so that the next call starts over if a step fails.
         if self.own.take().is_none() {
             self.netlink.check_first(self.interface).await?;
         } else if !sysctl::forwards() {
-            tracing::warn!("somebody has switched net.ipv4.ip_forward off, which tasks need: switching it on again");
+            tracing::warn!("somebody has switched net.ipv4.ip_forward off, but tasks need it: enabling it again");
         }
+
         sysctl::enable_forwarding()?;
         self.netlink.set_own(self.interface, &own.0).await?;
-        self.warnings
-            .set(HostNetworks::read(self.pool, &self.name).route(&self.netlink, self.interface, &own.1).await?);
+        let host_networks = HostNetworks::read(self.pool, &self.name);
+        let warnings = host_networks.route(&self.netlink, self.interface, &own.1).await?;
+        self.warnings.set(warnings);
         return_path::set(&self.netlink, self.interface).await?;
         self.own = Some((own, Instant::now()));
         Ok(())

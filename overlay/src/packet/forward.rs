@@ -1,8 +1,7 @@
-//! Forwarding: where a packet goes, decided from the route table alone.
+//! Decides from the [`Routes`] where a packet goes, and rejects spoofed addresses.
 //!
-//! Input: [`Routes`] and a packet's [`AddressPair`]. Output: the peer it goes to, leave to hand it to this host, or a
-//! [`DropReason`]. The source check lives here: a packet from a peer must have its source in that peer's block and its
-//! destination in ours; a packet from this host must have its source in our block. Knows nothing of sockets.
+//! A packet from a peer must have its source in that peer's block and its destination in our block. A packet from
+//! this host must have its source in our block. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,30 +12,30 @@ use shoal_cluster::plan::routes::Routes;
 
 use crate::packet::{AddressPair, Malformed};
 
-/// Why a packet was not carried.
+/// The reason why a packet was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DropReason {
-    /// It is not exactly one IP packet.
+    /// The data is not exactly one IP packet.
     Malformed,
-    /// No live node owns its destination.
+    /// No live node owns the destination.
     NoRoute,
-    /// Its destination is in our own block, where no task has it.
+    /// The destination is in our block, but no task has that address.
     NoTask,
-    /// Its source is not in the block of the node it came from.
+    /// The source is not in the sending node's block.
     ForeignSource,
-    /// A peer sent it, and its destination is not in our block: nobody's packets are relayed.
+    /// A peer sent a packet whose destination is not in our block. Nodes do not relay packets.
     ForeignDestination,
-    /// The owner of its destination is known, but there is no connection to it just now.
+    /// There is currently no connection to the node that owns the destination.
     NotConnected,
-    /// It does not fit into a datagram that the path takes.
+    /// The packet exceeds the path MTU.
     TooBig,
-    /// The connection has as much waiting as it may.
+    /// A send or receive queue is full.
     QueueFull,
-    /// The TUN did not take it.
+    /// The TUN did not accept the packet.
     InterfaceFull,
-    /// No peer's key opens its datagram.
+    /// The datagram cannot be decrypted with any peer's key.
     Stranger,
-    /// Its datagram has come before, or is too old to tell.
+    /// The datagram is a duplicate or is older than the replay window.
     Replayed,
 }
 
@@ -63,7 +62,7 @@ impl From<Malformed> for DropReason {
     }
 }
 
-/// The blocks of all nodes, arranged for looking up one address.
+/// The address blocks of all nodes, indexed for lookup by address.
 #[derive(Clone, Debug)]
 pub struct Table {
     own: Block,
@@ -73,7 +72,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// Arranges `routes`. Where two peers claim one block, the lower id has it until the claim is settled.
+    /// Builds the table. If two peers claim the same block, the lower ID owns it until the conflict is resolved.
     pub fn new(routes: &Routes) -> Self {
         let mut table =
             Self { own: routes.own, blocks: BTreeMap::new(), owners_v4: BTreeMap::new(), owners_v6: BTreeMap::new() };
@@ -87,9 +86,9 @@ impl Table {
         table
     }
 
-    /// Decides about a packet that this host wants carried: returns the peer it goes to.
+    /// Returns the peer that a packet from this host must be sent to.
     pub fn outbound(&self, addresses: &AddressPair) -> Result<NodeId, DropReason> {
-        // The kernel says hello to multicast groups on every interface, from whatever address it has there.
+        // The kernel sends multicast announcements on every interface, with arbitrary source addresses.
         if addresses.destination.is_multicast() {
             return Err(DropReason::NoRoute);
         }
@@ -102,7 +101,7 @@ impl Table {
         self.owner(addresses.destination).ok_or(DropReason::NoRoute)
     }
 
-    /// Decides about a packet that `peer` sent: passes it on to this host, or says why not.
+    /// Checks that a packet from `peer` may be delivered to this host.
     pub fn inbound(&self, peer: &NodeId, addresses: &AddressPair) -> Result<(), DropReason> {
         let block = self.blocks.get(peer).ok_or(DropReason::NoRoute)?;
         if !block.contains(addresses.source) || self.own.contains(addresses.source) {
@@ -155,9 +154,10 @@ mod tests {
     }
 
     #[test]
-    fn packets_between_blocks_go_to_the_owner_and_are_taken_from_it_only() {
+    fn only_the_owner_may_use_a_block() {
         let table = Table::new(&routes([1, 2]));
-        let (ours, theirs) = (block(0).host(7), block(1).host(9));
+        let ours = block(0).host(7);
+        let theirs = block(1).host(9);
         let v4 = |a: Option<Ipv4Addr>| a.unwrap();
         for (own, far) in [(IpAddr::from(v4(ours.v4)), IpAddr::from(v4(theirs.v4))), (ours.v6.into(), theirs.v6.into())]
         {
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_destination_that_no_node_owns_has_no_route() {
+    fn unowned_destination_has_no_route() {
         let table = Table::new(&routes([1]));
         let own = block(0).host(7);
         assert_eq!(table.outbound(&addresses(own.v4.unwrap(), [10, 64, 9, 9])), Err(DropReason::NoRoute));
@@ -183,14 +183,15 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_claims_our_block_gets_nothing_through_with_our_addresses() {
+    fn peer_cannot_claim_our_block() {
         let mut routes = routes([1]);
         let stolen = Block { v4: block(0).v4, ..block(1) };
         if let Some(route) = routes.peers.get_mut(&node(1)) {
             route.block = stolen;
         }
         let table = Table::new(&routes);
-        let (ours, other) = (block(0).host(7).v4.unwrap(), block(0).host(8).v4.unwrap());
+        let ours = block(0).host(7).v4.unwrap();
+        let other = block(0).host(8).v4.unwrap();
         assert_eq!(table.inbound(&node(1), &addresses(other, ours)), Err(DropReason::ForeignSource));
         assert_eq!(table.outbound(&addresses(ours, other)), Err(DropReason::NoTask));
     }
@@ -208,9 +209,9 @@ mod tests {
     }
 
     proptest! {
-        /// The rule of docs/protocol: stated a second time over the blocks, without the table's maps.
+        /// Checks the table against an independent statement of the rule in `docs/internals/protocol.md`.
         #[test]
-        fn only_a_source_in_the_peers_block_and_a_destination_in_ours_pass(
+        fn inbound_matches_the_model(
             peer in 0u8..8, source in any_address(), destination in any_address(),
         ) {
             let table = Table::new(&routes(1..6));
@@ -221,7 +222,7 @@ mod tests {
         }
 
         #[test]
-        fn what_goes_out_is_from_us_and_to_the_owner(source in any_address(), destination in any_address()) {
+        fn outbound_matches_the_model(source in any_address(), destination in any_address()) {
             let table = Table::new(&routes(1..6));
             let owner = (1..6).find(|&n| block(n).contains(destination)).map(node);
             let expected = if block(0).contains(source) { owner } else { None };
@@ -229,7 +230,7 @@ mod tests {
         }
 
         #[test]
-        fn garbage_from_a_peer_never_panics_and_never_passes_unchecked(
+        fn garbage_cannot_bypass_the_source_check(
             bytes in proptest::collection::vec(any::<u8>(), 0..120),
         ) {
             let table = Table::new(&routes(1..6));

@@ -1,29 +1,24 @@
-//! Error messages about packets that cannot be carried: ICMP (RFC 792, RFC 1191) and ICMPv6 (RFC 4443).
+//! Builds ICMP (RFC 792, RFC 1191) and ICMPv6 (RFC 4443) errors for packets that cannot be delivered.
 //!
-//! Input: the packet and why it was not carried. Output: the packet to hand back to the sender, or nothing where the
-//! RFCs forbid an answer (to an ICMP error, to a later fragment, to and from multicast). The answer's source is the
-//! destination that was asked for, which lies on the same interface, so it passes reverse-path checks.
+//! As the RFCs require, ICMP errors, non-initial fragments and multicast packets get no response. The error's source
+//! is the original destination, which is routed to the same interface and therefore passes reverse-path filtering.
 
 use std::net::IpAddr;
 
 use crate::packet::{AddressPair, HEADER_V4, HEADER_V6};
 
-/// Longest part of the refused packet that is quoted in an answer, in bytes: an answer stays below 576.
+/// The maximum bytes of the original packet that an error quotes. This keeps the error below 576 bytes.
 const QUOTE_MAX: usize = 500;
 const PROTOCOL_ICMP: u8 = 1;
 const PROTOCOL_ICMPV6: u8 = 58;
 const HOP_LIMIT: u8 = 64;
 
-/// What an error message says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IcmpError {
-    /// No such host, or none that is up.
+    /// The destination does not exist or is down.
     Unreachable,
-    /// The packet is longer than `mtu` bytes, which is what fits.
-    PacketTooBig {
-        /// The longest inner packet that can be carried, in bytes.
-        mtu: u16,
-    },
+    /// The packet is longer than `mtu` bytes.
+    PacketTooBig { mtu: u16 },
 }
 
 /// Returns the ICMP packet that reports `error` to the sender of `packet`, whose source and destination are
@@ -48,6 +43,7 @@ fn error_message_v4(packet: &[u8], error: IcmpError) -> Option<Vec<u8>> {
     if later_fragment || icmp_error {
         return None;
     }
+
     let quote = &packet[..packet.len().min(QUOTE_MAX)];
     let (code, rest) = match error {
         IcmpError::Unreachable => (1, [0, 0, 0, 0]),
@@ -78,6 +74,7 @@ fn error_message_v6(packet: &[u8], error: IcmpError) -> Option<Vec<u8>> {
     if header[6] == PROTOCOL_ICMPV6 && packet.get(HEADER_V6).is_none_or(|&kind| kind < 128) {
         return None;
     }
+
     let quote = &packet[..packet.len().min(QUOTE_MAX)];
     let (kind, code, rest) = match error {
         IcmpError::Unreachable => (1, 3, 0u32),
@@ -95,6 +92,7 @@ fn error_message_v6(packet: &[u8], error: IcmpError) -> Option<Vec<u8>> {
     reply[7] = HOP_LIMIT;
     reply[8..24].copy_from_slice(&header[24..40]);
     reply[24..40].copy_from_slice(&header[8..24]);
+
     // The pseudo-header of RFC 8200 §8.1: both addresses, the length and the next header.
     let pseudo = sum_words(&reply[8..40]) + u64::from(length) + u64::from(PROTOCOL_ICMPV6);
     let sum = checksum(&message, pseudo);
@@ -103,7 +101,7 @@ fn error_message_v6(packet: &[u8], error: IcmpError) -> Option<Vec<u8>> {
     Some(reply)
 }
 
-/// Returns the Internet checksum (RFC 1071) of `bytes`, begun with `initial`.
+/// Returns the Internet checksum (RFC 1071) of `bytes`, starting from the partial sum `initial`.
 pub(crate) fn checksum(bytes: &[u8], initial: u64) -> u16 {
     let mut sum = initial + sum_words(bytes);
     while sum > 0xffff {
@@ -112,7 +110,7 @@ pub(crate) fn checksum(bytes: &[u8], initial: u64) -> u16 {
     !(sum as u16)
 }
 
-/// Returns a sum that folds to that of all 16-bit words.
+/// Returns a partial sum that folds to the ones' complement sum of all 16-bit words.
 pub(crate) fn sum_words(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks();
     let rest = rest.iter().zip([24, 16, 8]).map(|(byte, shift)| u64::from(*byte) << shift);
@@ -131,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_goes_back_to_the_sender_with_right_checksums() {
+    fn errors_return_with_valid_checksums() {
         for (source, destination) in both_families() {
             for error in [IcmpError::Unreachable, IcmpError::PacketTooBig { mtu: 1280 }] {
                 let packet = build::packet(source, destination, &[7; 1301]);
@@ -165,7 +163,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_packet_is_answered_by_a_packet_or_not_at_all(
+        fn generated_errors_are_valid_packets(
             bytes in proptest::collection::vec(any::<u8>(), 0..300), v6 in any::<bool>(),
         ) {
             let (source, destination) = both_families()[usize::from(v6)];

@@ -1,17 +1,17 @@
-//! Segmentation offload: the host hands over up to 64 KiB of a TCP connection at once, and takes as much.
+//! TCP segmentation offload, which lets up to 64 KiB of a connection cross the TUN as one packet.
 //!
-//! Input: packets with the header that the TUN puts before them, or single segments. Output: segments that each are a
-//! whole IP packet, or one long packet again. No payload is summed up for that: checksums stay [`Checksum::Open`].
+//! This module splits such packets into complete IP packets and coalesces received segments. Neither step computes a
+//! checksum over the payload, because checksums stay [`Checksum::Open`].
 
 use crate::packet::icmp::{checksum, sum_words};
 use crate::packet::{HEADER_V4, HEADER_V6, Malformed, TCP, UDP};
 
-/// Bytes of the header before each packet of the TUN (virtio 1.2 §5.1.6, without `num_buffers`).
+/// The size of the header that precedes each packet on the TUN (virtio 1.2 §5.1.6, without `num_buffers`).
 pub(crate) const HEADER_BYTES: usize = 10;
 const NEEDS_CHECKSUM: u8 = 1;
 const SEGMENTS_V4: u8 = 1;
 const SEGMENTS_V6: u8 = 4;
-/// Bytes of a TCP header without options, and where it has its flags and its checksum; where UDP has its checksum.
+/// The size of a TCP header without options, followed by field offsets in the TCP and UDP headers.
 const TCP_BYTES: usize = 20;
 const TCP_FLAGS: usize = 13;
 const TCP_CHECKSUM: usize = 16;
@@ -23,43 +23,43 @@ const ACK: u8 = 0x10;
 const URG: u8 = 0x20;
 const CWR: u8 = 0x80;
 
-/// What the checksum of TCP or UDP covers.
+/// The state of a TCP or UDP checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Checksum {
-    /// All that it should.
     Complete,
-    /// The pseudo-header alone. The kernel adds the rest if the packet ever leaves its host.
+    /// The checksum covers only the pseudo-header. The kernel completes it if the packet leaves the host.
     Open,
 }
 
-/// What is left to do to a packet.
+/// The checksum and segmentation work that is still pending for a packet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Offload {
-    /// From where the checksum is to be summed up, and how far behind that it stands.
+    /// The offset where checksumming starts, and the position of the checksum field relative to that offset.
     open: Option<(usize, usize)>,
-    /// Bytes of payload in each segment; 0 if it is one.
+    /// The payload bytes per segment, or 0 if the packet needs no segmentation.
     segment: usize,
 }
 
 impl Offload {
-    /// Reads the header of the TUN.
+    /// Parses the TUN's virtio header.
     pub(crate) fn read(header: &[u8; HEADER_BYTES]) -> Self {
         let field = |at: usize| usize::from(u16::from_ne_bytes([header[at], header[at + 1]]));
         let open = (header[0] & NEEDS_CHECKSUM != 0).then(|| (field(6), field(8)));
         Self { open, segment: if header[1] == 0 { 0 } else { field(4) } }
     }
 
-    /// Returns what is left to do to a packet of a peer. Only TCP and UDP right behind a plain header can be open.
+    /// Returns the pending work for a peer's packet. An open checksum needs TCP or UDP after a plain IP header.
     pub(crate) fn of(packet: &[u8], checksum: Checksum) -> Result<Self, Malformed> {
         let open = (checksum == Checksum::Open).then(|| checksum_place(packet).ok_or(Malformed)).transpose()?;
         Ok(Self { open, segment: 0 })
     }
 
-    /// Returns the header with which the TUN takes `packet`.
+    /// Returns the virtio header for writing `packet` to the TUN.
     pub(crate) fn header(self, packet: &[u8]) -> [u8; HEADER_BYTES] {
         let mut header = [0; HEADER_BYTES];
         let Some((start, offset)) = self.open else { return header };
         header[0] = NEEDS_CHECKSUM;
+
         let mut headers = 0;
         if self.segment > 0 {
             header[1] = if is_v4(packet) { SEGMENTS_V4 } else { SEGMENTS_V6 };
@@ -71,7 +71,7 @@ impl Offload {
         header
     }
 
-    /// Returns the state in which a peer can be given the checksum of `packet`: it has to find an open one by itself.
+    /// Returns the checksum state to send. It stays open only if the peer can locate the checksum field itself.
     pub(crate) fn checksum(self, packet: &[u8]) -> Checksum {
         if self.open.is_some() && self.open == checksum_place(packet) { Checksum::Open } else { Checksum::Complete }
     }
@@ -80,20 +80,21 @@ impl Offload {
     pub(crate) fn complete(self, segment: &mut [u8]) {
         if let Some((start, offset)) = self.open.filter(|(start, offset)| start + offset + 2 <= segment.len()) {
             let sum = checksum(&segment[start..], 0);
-            // To UDP, zero says that there is none.
+            // In UDP, zero means that there is no checksum.
             set_word(segment, start + offset, if sum == 0 { u16::MAX } else { sum });
         }
     }
 
-    /// Cuts a packet into its segments. Those of TCP have `fits` bytes at most, whatever their sender chose.
+    /// Splits a packet into segments. TCP segments are limited to `fits` bytes, even if the sender chose more.
     pub(crate) fn cut(self, packet: &[u8], fits: usize) -> impl Iterator<Item = Segment<'_>> {
         let is_tcp = |(start, offset): &(usize, usize)| {
             let is_plain = || self.open == checksum_place(packet) && packet[start + TCP_FLAGS] & (SYN | URG) == 0;
             *offset == TCP_CHECKSUM && *start >= HEADER_V4 && (self.segment > 0 || is_plain())
         };
-        let places = self.open.filter(is_tcp).and_then(|(tcp, _)| Some((tcp, payload_start(packet, tcp)?)));
-        let (tcp, headers) = places.unwrap_or((0, packet.len()));
+        let buckets = self.open.filter(is_tcp).and_then(|(tcp, _)| Some((tcp, payload_start(packet, tcp)?)));
+        let (tcp, headers) = buckets.unwrap_or((0, packet.len()));
         let (headers, payload) = packet.split_at(headers);
+
         let room = fits.checked_sub(headers.len()).filter(|room| *room > 0).unwrap_or(usize::MAX);
         let size = if self.segment > 0 { self.segment } else { payload.len().max(1) }.min(room);
         (0..payload.len().div_ceil(size).max(1)).map(move |index| Segment { headers, payload, tcp, size, index })
@@ -104,9 +105,9 @@ impl Offload {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Segment<'a> {
     headers: &'a [u8],
-    /// That of all segments.
+    /// The payload of the whole packet.
     payload: &'a [u8],
-    /// Where the header of TCP begins.
+    /// The offset of the TCP header.
     tcp: usize,
     size: usize,
     index: usize,
@@ -117,9 +118,10 @@ impl Segment<'_> {
         self.headers.len() + self.size.min(self.payload.len() - self.index * self.size)
     }
 
-    /// Writes it as a packet of its own into exactly [`Self::len`] bytes.
+    /// Writes the segment as a complete packet into exactly [`Self::len`] bytes.
     pub(crate) fn write(&self, packet: &mut [u8]) {
-        let (tcp, before) = (self.tcp, self.index * self.size);
+        let tcp = self.tcp;
+        let before = self.index * self.size;
         let (headers, payload) = packet.split_at_mut(self.headers.len());
         let length = payload.len();
         headers.copy_from_slice(self.headers);
@@ -127,6 +129,7 @@ impl Segment<'_> {
         if length == self.payload.len() {
             return;
         }
+
         headers[tcp + 4..tcp + 8]
             .copy_from_slice(&sequence(self.headers, tcp).wrapping_add(before as u32).to_be_bytes());
         if before > 0 {
@@ -135,7 +138,8 @@ impl Segment<'_> {
         if before + length < self.payload.len() {
             headers[tcp + TCP_FLAGS] &= !(FIN | PSH);
         }
-        // The pseudo-header has the length in it (RFC 1624).
+
+        // The pseudo-header includes the length, so update the checksum incrementally (RFC 1624).
         let shorter = u64::from(!((self.payload.len() - length) as u16));
         set_word(headers, tcp + TCP_CHECKSUM, !checksum(&self.headers[tcp + TCP_CHECKSUM..][..2], shorter));
         if is_v4(headers) {
@@ -144,7 +148,7 @@ impl Segment<'_> {
         set_length(packet);
     }
 
-    /// Returns it as any host takes it.
+    /// Returns the segment as a packet with a complete checksum.
     pub(crate) fn completed(&self, offload: Offload) -> Vec<u8> {
         let mut packet = vec![0; self.len()];
         self.write(&mut packet);
@@ -153,11 +157,11 @@ impl Segment<'_> {
     }
 }
 
-/// Joins segments of one TCP connection that follow each other. Their checksums are not looked at.
+/// Coalesces consecutive segments of one TCP connection. It does not verify their checksums.
 #[derive(Debug, Default)]
 pub(crate) struct Joiner {
     packet: Vec<u8>,
-    /// Where the header of TCP begins, and where the payload.
+    /// The offsets of the TCP header and of the payload.
     tcp: usize,
     headers: usize,
     /// Bytes of payload in the first segment.
@@ -166,24 +170,32 @@ pub(crate) struct Joiner {
 }
 
 impl Joiner {
-    /// Begins anew with this packet, if others can follow it.
+    /// Starts over with `packet`. Returns `false` if no segments can be appended to it.
     pub(crate) fn begin(&mut self, packet: &[u8]) -> bool {
         let Some((tcp, TCP_CHECKSUM)) = checksum_place(packet) else { return false };
         let has_payload = |headers: &usize| *headers < packet.len() && packet[tcp + TCP_FLAGS] == ACK;
         let Some(headers) = payload_start(packet, tcp).filter(has_payload) else { return false };
+
         packet.clone_into(&mut self.packet);
-        (self.tcp, self.headers, self.size, self.count) = (tcp, headers, packet.len() - headers, 1);
+        self.tcp = tcp;
+        self.headers = headers;
+        self.size = packet.len() - headers;
+        self.count = 1;
         true
     }
 
-    /// Takes this packet in if it is the next segment: its headers say the same, addresses included.
+    /// Appends `next` and returns `true` if it is the next segment and its headers match, including the addresses.
     pub(crate) fn append(&mut self, next: &[u8]) -> bool {
-        let (first, tcp, headers) = (&self.packet, self.tcp, self.headers);
-        let (joined, length) = (first.len() - headers, next.len().saturating_sub(headers));
+        let first = &self.packet;
+        let tcp = self.tcp;
+        let headers = self.headers;
+        let joined = first.len() - headers;
+        let length = next.len().saturating_sub(headers);
         let has_room = joined == self.count * self.size && first.len() + length <= u16::MAX.into();
         if self.count == 0 || !has_room || !(1..=self.size).contains(&length) {
             return false;
         }
+
         let same = |from: usize, to: usize| first[from..to] == next[from..to];
         let follows = match tcp {
             HEADER_V4 => same(0, 2) && usize::from(word(next, 2)) == next.len() && same(6, 10) && same(12, 24),
@@ -193,6 +205,7 @@ impl Joiner {
             && (first[tcp + TCP_FLAGS], next[tcp + TCP_FLAGS] & !PSH) == (ACK, ACK)
             && same(tcp + 14, tcp + TCP_CHECKSUM)
             && same(tcp + 18, headers);
+
         if follows {
             self.packet[tcp + TCP_FLAGS] = next[tcp + TCP_FLAGS];
             self.packet.extend_from_slice(&next[headers..]);
@@ -201,19 +214,21 @@ impl Joiner {
         follows
     }
 
-    /// Returns what it has joined, once.
+    /// Returns the coalesced packet, if there is any, and resets the joiner.
     pub(crate) fn take(&mut self) -> Option<(Offload, &[u8])> {
         let count = Some(std::mem::take(&mut self.count)).filter(|count| *count > 0)?;
-        let (packet, tcp) = (&mut self.packet, self.tcp);
+        let packet = &mut self.packet;
+        let tcp = self.tcp;
         let addresses = &packet[if tcp == HEADER_V4 { 12 } else { 8 }..tcp];
         let pseudo = sum_words(addresses) + u64::from(TCP) + (packet.len() - tcp) as u64;
         set_word(packet, tcp + TCP_CHECKSUM, !checksum(&[], pseudo));
         set_length(packet);
+
         Some((Offload { open: Some((tcp, TCP_CHECKSUM)), segment: if count > 1 { self.size } else { 0 } }, packet))
     }
 }
 
-/// Returns where TCP or UDP begins and where in it the checksum is, in a packet without options that is no fragment.
+/// Returns the TCP or UDP header's offset and its checksum's offset. Fragments and IP options give `None`.
 fn checksum_place(packet: &[u8]) -> Option<(usize, usize)> {
     let header: &[u8; HEADER_V4] = packet.first_chunk()?;
     let (start, protocol) = match header[0] {
@@ -234,7 +249,7 @@ fn payload_start(packet: &[u8], tcp: usize) -> Option<usize> {
     (tcp + TCP_BYTES..=packet.len()).contains(&start).then_some(start)
 }
 
-/// Makes the header of IP say how long the packet is.
+/// Updates the length field of the IP header, and for IPv4 the header checksum.
 fn set_length(packet: &mut [u8]) {
     if !is_v4(packet) {
         return set_word(packet, 4, (packet.len() - HEADER_V6) as u16);
@@ -273,7 +288,7 @@ mod tests {
         sum_words(&packet[if is_v4(packet) { 12 } else { 8 }..tcp]) + 6 + (packet.len() - tcp) as u64
     }
 
-    /// Returns a packet as the host hands it over, and where its TCP begins.
+    /// Returns an unsegmented packet as the TUN delivers it, and the offset of its TCP header.
     fn long(v4: bool, first: u32, length: usize, segment: usize) -> (Offload, Vec<u8>, usize) {
         let mut inner = [[0, 80, 1, 1], first.to_be_bytes(), [7; 4], [0x60, ACK | PSH, 9, 9], [0; 4], [1; 4]].concat();
         inner.extend((0..length).map(|n| (n % 251) as u8));
@@ -292,12 +307,13 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_that_differs_in_anything_but_id_and_checksums_is_not_joined() {
+    fn joins_only_matching_headers() {
         for v4 in [true, false] {
             let (offload, packet, tcp) = long(v4, 5, 300, 100);
             let cut = segments(offload, &packet, 1350);
             for at in 0..tcp + 24 {
-                let (mut joiner, mut next) = (Joiner::default(), cut[1].clone());
+                let mut joiner = Joiner::default();
+                let mut next = cut[1].clone();
                 next[at] ^= 1;
                 let is_free = v4 && [4, 5, 10, 11].contains(&at) || [tcp + 16, tcp + 17].contains(&at);
                 assert_eq!(joiner.begin(&cut[0]) && joiner.append(&next), is_free, "byte {at}");
@@ -306,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_to_congestion_is_in_the_first_segment_and_the_end_in_the_last() {
+    fn cwr_is_set_first_and_fin_last() {
         let (offload, mut packet, tcp) = long(true, 5, 300, 100);
         packet[tcp + TCP_FLAGS] |= CWR | FIN;
         let flags: Vec<u8> = segments(offload, &packet, 1350).iter().map(|one| one[tcp + TCP_FLAGS]).collect();
@@ -317,7 +333,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 128, ..Default::default() })]
 
         #[test]
-        fn segments_stand_alone_and_join_to_what_they_were(
+        fn split_and_join_round_trip(
             v4: bool, first in u32::MAX - 70_000.., length in 1500..65_000usize, size in 88..1400usize, fits in 1172..1400usize,
         ) {
             let (offload, packet, tcp) = long(v4, first, length, size);
@@ -334,16 +350,22 @@ mod tests {
         }
 
         #[test]
-        fn with_loss_and_disorder_the_host_gets_the_segments_that_came(v4: bool, steps in prop::collection::vec(0..9usize, 40)) {
+        fn joining_survives_loss_and_reordering(v4: bool, steps in prop::collection::vec(0..9usize, 40)) {
             let (offload, packet, _) = long(v4, 1, 2950, 100);
-            let (cut, mut joiner, mut at) = (segments(offload, &packet, 1350), Joiner::default(), 0);
-            let (mut came, mut got) = (Vec::new(), Vec::new());
+            let cut = segments(offload, &packet, 1350);
+            let mut joiner = Joiner::default();
+            let mut at = 0;
+            let mut came = Vec::new();
+            let mut got = Vec::new();
+
             for step in steps {
                 at = (at + [0, 2, 29].get(step).unwrap_or(&1)) % cut.len();
                 came.push(cut[at].clone());
                 if !joiner.append(&cut[at]) {
                     got.extend(joiner.take().into_iter().flat_map(|(offload, joined)| segments(offload, joined, 1350)));
-                    got.extend((!joiner.begin(&cut[at])).then(|| cut[at].clone()));
+                    if !joiner.begin(&cut[at]) {
+                        got.push(cut[at].clone());
+                    }
                 }
             }
             got.extend(joiner.take().into_iter().flat_map(|(offload, joined)| segments(offload, joined, 1350)));
@@ -351,7 +373,7 @@ mod tests {
         }
 
         #[test]
-        fn broken_packets_are_no_panic(v4: bool, length in 1..120usize, start in 0..70usize, at in 0..60usize, byte: u8) {
+        fn malformed_packets_do_not_panic(v4: bool, length in 1..120usize, start in 0..70usize, at in 0..60usize, byte: u8) {
             let (mut offload, mut packet, _) = long(v4, 1, 100, 10);
             packet[at] = byte;
             packet.truncate(length);

@@ -1,8 +1,8 @@
-//! The lane: packets to and from one peer in datagrams of their own, beside the QUIC connection that gave their keys.
+//! The data channel, which carries packets to and from one peer in encrypted UDP datagrams.
 //!
-//! Input: packets of the host, datagrams of the peer, ticks. Output: datagrams into a [`Batch`], and the peer's
-//! packets. Nothing is acknowledged or sent twice. Stripes have numbers of their own, so that threads share none.
-//! See `docs/protocol.md#the-channel`.
+//! The channel runs next to the QUIC connection that its keys are derived from. Datagrams are never acknowledged or
+//! retransmitted. Each shard has its own sequence numbers, so threads do not share a counter. See
+//! `docs/internals/protocol.md#the-channel`.
 
 mod cipher;
 mod fragments;
@@ -19,7 +19,7 @@ use quinn::Connection;
 use shoal_cluster::id::NodeId;
 
 use self::cipher::{OVERHEAD, Opener, Sealer};
-use self::fragments::Pieces;
+use self::fragments::Reassembler;
 use self::key::Secret;
 use self::path::Path;
 use crate::packet::forward::DropReason;
@@ -27,38 +27,39 @@ use crate::packet::offload::{Checksum, Offload};
 use crate::tunnel::endpoint::DATAGRAM_BYTES_MIN;
 use crate::tunnel::socket::{Batch, Target};
 
-/// Stripes of a lane, and so threads that carry packets, at most.
+/// The maximum number of shards in a channel, and therefore of forwarding threads per direction.
 pub(crate) const SHARDS: usize = 4;
-/// How often [`DataChannel::tick`] is due.
+/// The interval between calls to [`DataChannel::tick`].
 pub(crate) const TICK: Duration = Duration::from_millis(250);
-/// How long a key is used at most.
+/// The maximum lifetime of a key.
 pub(crate) const EPOCH: Duration = Duration::from_secs(120);
-/// The longest packet that every path takes whole.
-const NARROW: usize = DATAGRAM_BYTES_MIN as usize - OVERHEAD;
+/// The largest packet that fits into one datagram on every path.
+const SAFE_PACKET_BYTES: usize = DATAGRAM_BYTES_MIN as usize - OVERHEAD;
+/// Both peers derive their keys from this label, so it must never change.
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-shoal-lane";
 
-/// The kinds of datagrams.
+// Datagram kinds.
 const PACKET: u8 = 0;
 const OPEN_PACKET: u8 = 1;
-const PIECE: u8 = 2;
+const FRAGMENT: u8 = 2;
 const PROBE: u8 = 3;
 const ANSWER: u8 = 4;
 
-/// What the receiver calls a lane.
+/// Identifies a channel. The receiver chooses it.
 pub(crate) type ChannelId = [u8; 3];
-/// A packet of the peer, not looked at yet.
+/// A decrypted packet from the peer that has not been validated yet.
 pub(crate) type Packet<'a> = (Cow<'a, [u8]>, Checksum);
 
-/// What one end says of its lane in the hello.
+/// The channel parameters that one side sends in its hello.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Offer {
     pub(crate) id: ChannelId,
-    /// Whether its processor has instructions for AES.
+    /// Whether the sender's CPU has AES instructions.
     pub(crate) has_aes: bool,
 }
 
 impl Offer {
-    /// Returns that of this machine for its lane with this number.
+    /// Creates this machine's offer for the channel with the given number.
     pub(crate) fn new(number: u32) -> Self {
         let [_, id @ ..] = number.to_be_bytes();
         let has_aes = cfg_select! {
@@ -70,75 +71,80 @@ impl Offer {
     }
 }
 
-/// Returns the lane that a datagram names; none if it is QUIC's, which has one of its first two bits set.
+/// Returns the channel ID of a datagram, or `None` for QUIC, which always sets one of the first two bits.
 pub(crate) fn id_of(datagram: &[u8]) -> Option<ChannelId> {
     let [first, id @ ..] = *datagram.first_chunk::<4>()?;
     (first & 0xc0 == 0).then_some(id)
 }
 
-/// One end of a lane.
+/// One end of a data channel.
 pub(crate) struct DataChannel {
     pub(crate) peer: NodeId,
     pub(crate) id: ChannelId,
     mtu: usize,
-    way: Mutex<(Target, Path)>,
-    /// Where the connection had the peer at the last tick.
+    route: Mutex<(Target, Path)>,
+    /// The remote address of the QUIC connection at the last tick.
     connected: Mutex<SocketAddr>,
     sealers: [Mutex<Sealer>; SHARDS],
-    openers: [Mutex<(Opener, Pieces)>; SHARDS],
+    openers: [Mutex<(Opener, Reassembler)>; SHARDS],
 }
 
 impl DataChannel {
-    /// Makes the lane beside a connection whose hellos had these offers.
+    /// Creates the channel for `connection` from the offers in the two hellos.
     pub(crate) fn new(peer: NodeId, connection: &Connection, own: Offer, other: Offer, mtu: u16) -> Option<Self> {
         let mut exported = [0; 64];
         connection.export_keying_material(&mut exported, EXPORTER_LABEL, b"").ok()?;
         let [client, server] = [0, 32].map(|at| Secret::new(&exported[at..at + 32], own.has_aes && other.has_aes));
         let (sending, receiving) = if connection.side().is_client() { (client, server) } else { (server, client) };
+
         let target = Target { address: connection.remote_address(), source: connection.local_ip() };
         Some(Self {
             peer,
             id: own.id,
             mtu: mtu.into(),
             connected: Mutex::new(target.address),
-            way: Mutex::new((target, Path::default())),
+            route: Mutex::new((target, Path::default())),
             sealers: array::from_fn(|shard| Mutex::new(Sealer::new(&sending, shard as u8, other.id))),
-            openers: array::from_fn(|shard| Mutex::new((Opener::new(&receiving, shard as u8), Pieces::default()))),
+            openers: array::from_fn(|shard| Mutex::new((Opener::new(&receiving, shard as u8), Reassembler::default()))),
         })
     }
 
-    /// Returns `true` if its datagrams are known to arrive.
+    /// Returns `true` once the peer has answered a probe.
     pub(crate) fn is_open(&self) -> bool {
-        self.way.lock().1.is_open
+        self.route.lock().1.is_open
     }
 
-    /// Returns where the peer's newest datagram came from.
+    /// Returns the source address of the peer's newest datagram.
     pub(crate) fn address(&self) -> SocketAddr {
-        self.way.lock().0.address
+        self.route.lock().0.address
     }
 
-    /// Returns `true` if it is open; the packet is a reason to probe its path in either case.
-    pub(crate) fn takes(&self, packet: &[u8]) -> bool {
-        let path = &mut self.way.lock().1;
-        path.carries(packet.len() > NARROW);
+    /// Returns `true` if the channel is open. In either case, the packet triggers probing of the path.
+    pub(crate) fn accepts(&self, packet: &[u8]) -> bool {
+        let path = &mut self.route.lock().1;
+        path.record_traffic(packet.len() > SAFE_PACKET_BYTES);
         path.is_open
     }
 
-    /// Sends a packet of the host.
+    /// Encrypts a packet from this host into `batch`, segmenting or fragmenting it to fit the path.
     pub(crate) fn send(&self, offload: Offload, packet: &[u8], batch: &mut Batch) {
         let (target, fits) = {
-            let (target, path) = &*self.way.lock();
-            (*target, if path.is_wide() { self.mtu } else { NARROW })
+            let (target, path) = &*self.route.lock();
+            (*target, if path.fits_full_mtu() { self.mtu } else { SAFE_PACKET_BYTES })
         };
         let kind = if offload.checksum(packet) == Checksum::Open { OPEN_PACKET } else { PACKET };
+
         let mut sealer = self.sealers[batch.shard()].lock();
         for segment in offload.cut(packet, fits) {
             if segment.len() > fits {
-                for piece in fragments::split(&segment.completed(offload), fits) {
-                    sealer.seal(PIECE, batch.next(target, piece.len() + OVERHEAD), |body| body.copy_from_slice(&piece));
+                for fragment in fragments::split(&segment.completed(offload), fits) {
+                    sealer.seal(FRAGMENT, batch.next(target, fragment.len() + OVERHEAD), |body| {
+                        body.copy_from_slice(&fragment)
+                    });
                 }
                 continue;
             }
+
             sealer.seal(kind, batch.next(target, segment.len() + OVERHEAD), |body| {
                 segment.write(body);
                 if kind == PACKET {
@@ -148,51 +154,60 @@ impl DataChannel {
         }
     }
 
-    /// Takes a datagram that [names](id_of) this lane. Returns the packet that it brings, if any.
+    /// Handles a datagram whose [ID](id_of) matches this channel. Returns a packet if the datagram completes one.
     pub(crate) fn receive<'a>(
         &self,
         datagram: &'a mut [u8],
         from: SocketAddr,
         batch: &mut Batch,
     ) -> Result<Option<Packet<'a>>, DropReason> {
-        let (opener, pieces) = &mut *self.openers[usize::from(datagram[0] >> 4) % SHARDS].lock();
+        let (opener, reassembler) = &mut *self.openers[usize::from(datagram[0] >> 4) % SHARDS].lock();
         let opened = opener.open(datagram)?;
-        let mut way = self.way.lock();
+
+        let mut route = self.route.lock();
         if opened.is_newest {
-            way.0.address = from;
+            route.0.address = from;
         }
+
         let packet = match opened.kind {
             PACKET => Some((opened.body.into(), Checksum::Complete)),
             OPEN_PACKET => Some((opened.body.into(), Checksum::Open)),
-            PIECE => pieces.add(opened.number, opened.body)?.map(|packet| (packet.into(), Checksum::Complete)),
+            FRAGMENT => reassembler.add(opened.number, opened.body)?.map(|packet| (packet.into(), Checksum::Complete)),
             PROBE => {
-                self.signal(ANSWER, opened.body.len().min(1), way.0, batch);
+                self.signal(ANSWER, opened.body.len().min(1), route.0, batch);
                 None
             }
             ANSWER => {
-                way.1.answered(!opened.body.is_empty());
+                route.1.answered(!opened.body.is_empty());
                 None
             }
-            // Of a later release.
+            // Ignore kinds that a later release adds.
             _ => None,
         };
-        Ok(packet.inspect(|_| way.1.carries(false)))
+        if packet.is_some() {
+            route.1.record_traffic(false);
+        }
+
+        Ok(packet)
     }
 
-    /// Sends the probes that are due. An idle lane hears of a move only by the `remote` end of the connection.
+    /// Sends the probes that are due. An idle channel learns that the peer moved only from `remote`, the QUIC address.
     pub(crate) fn tick(&self, remote: SocketAddr, batch: &mut Batch) {
-        let (target, path) = &mut *self.way.lock();
+        let (target, path) = &mut *self.route.lock();
         if std::mem::replace(&mut *self.connected.lock(), remote) != remote {
             target.address = remote;
         }
+
         for (_, length) in path.tick().into_iter().zip([0, self.mtu]).filter(|(is_due, _)| *is_due) {
             self.signal(PROBE, length, *target, batch);
         }
     }
 
-    /// Goes on with other keys.
+    /// Rotates the sending keys.
     pub(crate) fn end_epoch(&self) {
-        self.sealers.iter().for_each(|sealer| sealer.lock().end_epoch());
+        for sealer in &self.sealers {
+            sealer.lock().end_epoch();
+        }
     }
 
     fn signal(&self, kind: u8, length: usize, target: Target, batch: &mut Batch) {

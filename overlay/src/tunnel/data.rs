@@ -1,7 +1,7 @@
-//! The data threads: packets from the TUN to peers and from peers to the TUN.
+//! The data threads, which forward packets between the TUN and the peers.
 //!
-//! The first thread reads the TUN, runs QUIC, and carries the first stripe both ways. Where there are processors for
-//! more stripes, each has a thread for either way. All end when the sender of routes is dropped.
+//! The first thread reads the TUN, runs QUIC and handles the first shard in both directions. Each additional shard has
+//! one thread per direction. All threads exit when the sender of the routes is dropped.
 
 mod inbound;
 mod outbound;
@@ -30,29 +30,29 @@ use crate::tunnel::peers::{Identity, Peers};
 use crate::tunnel::socket::{ForQuic, QuicSocket, Socket};
 use crate::tunnel::stats::Counters;
 
-/// How long a stopping node waits for its peers to hear of it.
+/// How long a stopping node waits for its peers to learn that the connections are closed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// What the data threads are made of.
-pub(crate) struct Parts {
+/// The resources that the data threads take over.
+pub(crate) struct Resources {
     pub(crate) identity: Identity,
     pub(crate) configs: Configs,
-    /// One for each stripe.
+    /// One socket per shard.
     pub(crate) sockets: Vec<Socket>,
     pub(crate) tun: Tun,
     pub(crate) counters: Arc<Counters>,
 }
 
-/// Where packets may go.
+/// The information needed to forward packets.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ways {
-    /// Between tasks; nothing is carried before these are known.
+pub(crate) struct Forwarding {
+    /// Routes between tasks. No packets are forwarded until they are known.
     pub(crate) routes: Option<Arc<Routes>>,
-    /// From outside.
+    /// Routes for external clients.
     pub(crate) published: Arc<Published>,
 }
 
-/// What one thread carries packets with. Only the socket is its own.
+/// The state of one forwarding thread. Everything except the socket is shared with the other threads.
 #[derive(Clone)]
 struct Shard {
     socket: Arc<Socket>,
@@ -65,7 +65,7 @@ struct Shard {
 }
 
 impl Shard {
-    /// Reads its socket for as long as the runtime of this thread lives.
+    /// Reads the shard's socket until this thread's runtime stops.
     fn spawn(self) -> io::Result<()> {
         let socket = thread::watch(&self.socket.udp)?;
         tokio::spawn(Inbound::new(self).read_socket(socket));
@@ -73,8 +73,8 @@ impl Shard {
     }
 }
 
-/// Carries packets until `ways` has no sender any more; lets peers in once it has its first routes.
-pub(crate) async fn run(parts: Parts, mut ways: watch::Receiver<Ways>, ready: Ready) {
+/// Forwards packets until the sender of `forwarding` is dropped. Accepts peers only after the first routes arrive.
+pub(crate) async fn run(parts: Resources, mut forwarding: watch::Receiver<Forwarding>, ready: Ready) {
     let mut threads = Vec::new();
     let running = watch::Sender::new(());
     let (endpoint, peers) = match start(parts, &running, &mut threads) {
@@ -82,43 +82,53 @@ pub(crate) async fn run(parts: Parts, mut ways: watch::Receiver<Ways>, ready: Re
         Err(error) => return ready.report(Err(error)),
     };
     ready.report(Ok(()));
+
     let mut accepting = None;
-    while ways.changed().await.is_ok() {
-        let wanted = ways.borrow_and_update().clone();
+    while forwarding.changed().await.is_ok() {
+        let wanted = forwarding.borrow_and_update().clone();
         if let Some(routes) = wanted.routes {
             peers.set_routes(&routes);
             peers.set_published(wanted.published);
-            accepting.get_or_insert_with(|| tokio::spawn(Arc::clone(&peers).accept()));
+            if accepting.is_none() {
+                accepting = Some(tokio::spawn(Arc::clone(&peers).accept()));
+            }
         }
     }
+
     peers.stop();
     endpoint.close(Close::Shutdown.code(), Close::Shutdown.text().as_bytes());
-    // Peers that do not answer notice by their idle timeout.
+    // Peers that miss the close rely on their idle timeout.
     let _ = timeout(SHUTDOWN_TIMEOUT, endpoint.wait_idle()).await;
 }
 
-/// Starts the loops of this thread, and the other threads, which end with `running`.
+/// Starts this thread's loops and the other threads, which exit when `running` is dropped.
 fn start(
-    Parts { identity, configs, sockets, tun, counters }: Parts,
+    Resources { identity, configs, sockets, tun, counters }: Resources,
     running: &watch::Sender<()>,
     threads: &mut Vec<JoinOnDrop>,
 ) -> Result<(Endpoint, Arc<Peers>), OverlayError> {
     let sockets: Vec<_> = sockets.into_iter().map(Arc::new).collect();
     let senders = Senders::start(&sockets, &counters)?;
-    let (socket, tun) = (Arc::clone(&sockets[0]), Arc::new(tun));
+    let socket = Arc::clone(&sockets[0]);
+    let tun = Arc::new(tun);
     let (shared, quic) = QuicSocket::new(&socket);
     let endpoint = endpoint::endpoint(configs, shared).map_err(OverlayError::Thread)?;
-    let (clients, ingress) = (Arc::new(Clients::open()), Arc::new(Mutex::new(Ingress::new(identity.node))));
+
+    let clients = Arc::new(Clients::open());
+    let ingress = Arc::new(Mutex::new(Ingress::new(identity.node)));
     let (connected, mut connections) = mpsc::unbounded_channel();
     let peers = Peers::new(identity, endpoint.clone(), &socket, Arc::clone(&counters), connected);
     let first = Shard { socket, tun, peers: Arc::clone(&peers), quic, counters, clients, ingress };
+
     for socket in sockets.into_iter().skip(1) {
-        let (shard, mut running) = (Shard { socket, ..first.clone() }, running.subscribe());
+        let shard = Shard { socket, ..first.clone() };
+        let mut running = running.subscribe();
         threads.push(thread::start("shoal-overlay", move |ready| async move {
             ready.report(shard.spawn().map_err(OverlayError::Thread));
             while running.changed().await.is_ok() {}
         })?);
     }
+
     first.clone().spawn().map_err(OverlayError::Thread)?;
     let readable = thread::watch(&first.tun.0).map_err(OverlayError::Thread)?;
     tokio::spawn(Outbound::new(first.clone(), senders).read_tun(readable));

@@ -1,7 +1,6 @@
-//! The tunnel's end: one UDP socket with QUIC on it, set up for carrying datagrams rather than streams.
+//! The QUIC endpoint of the tunnel, tuned for datagrams instead of streams.
 //!
-//! Input: addresses and the TLS configurations. Output: a quinn endpoint and the settings of its connections. See
-//! `docs/protocol.md#tunnel`.
+//! See `docs/internals/protocol.md#tunnel`.
 
 use std::any::Any;
 use std::io;
@@ -15,50 +14,38 @@ use quinn::{Connection, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, Transpo
 
 use crate::tunnel::socket::{QuicSocket, Socket};
 
-/// What QUIC adds to an inner packet, in bytes, at most: flags 1, connection id 8, packet number 4, tag 16, and the
-/// datagram frame's header 9 (RFC 9000 §17.3, RFC 9221 §4).
+/// The maximum bytes that QUIC adds to an inner packet: flags 1, connection ID 8, packet number 4, tag 16 and
+/// datagram frame header 9 (RFC 9000 §17.3, RFC 9221 §4).
 pub(crate) const OVERHEAD: u16 = 38;
-/// Bytes of UDP payload that every path has to take (RFC 9000 §14).
+/// The UDP payload size that every path must support (RFC 9000 §14).
 pub(crate) const DATAGRAM_BYTES_MIN: u16 = 1200;
-/// The smallest inner MTU: what IPv6 demands of every link (RFC 8200 §5).
+/// The smallest inner MTU, which IPv6 requires of every link (RFC 8200 §5).
 pub const MTU_MIN: u16 = 1280;
-/// The largest inner MTU. Ten datagrams that leave together must fit into 64 KiB.
+/// The largest inner MTU. A batch of ten datagrams must fit into 64 KiB.
 pub const MTU_MAX: u16 = 6000;
 
-/// A peer that says nothing for this long is gone.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often an idle connection says something: three may be lost within [`IDLE_TIMEOUT`].
+/// Short enough that several keep-alives are sent within [`IDLE_TIMEOUT`].
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(2500);
-/// Datagrams that may wait for the network, per connection; about 5 ms at 1.6 Gbit/s.
+/// The datagram send buffer per connection, about 5 ms at 1.6 Gbit/s.
 const SEND_BUFFER_BYTES: usize = 1 << 20;
-/// Datagrams that may wait for this process, per connection.
+/// The datagram receive buffer per connection.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
-/// Bytes in flight per connection. Fixed: the inner connections do congestion control, and twice is once too often.
+/// The bytes in flight per connection. It is fixed because the inner connections do their own congestion control.
 const WINDOW_BYTES: u64 = 4 << 20;
-/// Handshakes at a time; beyond that the oldest make way.
+/// The limit on concurrent handshakes. Beyond it, the oldest handshake is aborted.
 pub(crate) const HANDSHAKES_MAX: usize = 256;
 
-/// Why the tunnel's socket could not be had.
+/// The tunnel's socket could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum TunnelError {
-    /// Another process listens there.
     #[error("udp port {} on {} is in use: stop the process that has it, or choose another tunnel port", address.port(), address.ip())]
-    PortInUse {
-        /// Where we should listen.
-        address: SocketAddr,
-    },
-    /// The address is not one of this host's.
+    PortInUse { address: SocketAddr },
     #[error("{} is not an address of this host: choose one that is, or 0.0.0.0", address.ip())]
-    NotOurAddress {
-        /// Where we should listen.
-        address: SocketAddr,
-    },
-    /// Anything else, in the system's words.
+    NotOurAddress { address: SocketAddr },
     #[error("cannot listen on udp {address}")]
     Io {
-        /// Where we should listen.
         address: SocketAddr,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
@@ -67,20 +54,20 @@ pub enum TunnelError {
     Tls(#[from] NoInitialCipherSuite),
 }
 
-/// Why a connection is closed; the number is on the wire.
+/// The reason for closing a connection. The numbers are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Close {
-    /// The node stops.
+    /// The node is shutting down.
     Shutdown = 0,
-    /// The certificate names no node, or another than was dialled.
+    /// The certificate identifies no node, or not the node that was dialled.
     Identity = 1,
     /// The node is not in our routes, perhaps not yet.
     NoRoute = 2,
-    /// There is another connection between the two nodes, and it stays.
+    /// An existing connection between the two nodes takes precedence.
     Duplicate = 3,
-    /// A newer connection of the same peer took its place.
+    /// A newer connection to the same peer replaced this connection.
     Replaced = 4,
-    /// No hello, or not one we understand.
+    /// The hello was missing or invalid.
     Hello = 5,
 }
 
@@ -100,7 +87,7 @@ impl Close {
             Self::Identity => "the certificate does not name the node expected",
             Self::NoRoute => "the node is not in this node's routes",
             Self::Duplicate => "another connection between these nodes stays",
-            Self::Replaced => "a newer connection took its place",
+            Self::Replaced => "a newer connection took its bucket",
             Self::Hello => "no hello that this node understands",
         }
     }
@@ -115,14 +102,14 @@ pub(crate) fn bind(address: SocketAddr, shards: usize) -> Result<Vec<Socket>, Tu
     })
 }
 
-/// The two configurations of the endpoint, for connections it makes and for those it accepts.
+/// The QUIC configurations for outgoing and incoming connections.
 pub(crate) struct Configs {
     pub(crate) client: quinn::ClientConfig,
     pub(crate) server: quinn::ServerConfig,
 }
 
 impl Configs {
-    /// Puts QUIC around the TLS configurations, for inner packets of up to `mtu` bytes.
+    /// Wraps the TLS configurations for QUIC, with inner packets of up to `mtu` bytes.
     pub(crate) fn new(
         client: Arc<rustls::ClientConfig>,
         server: Arc<rustls::ServerConfig>,
@@ -131,20 +118,23 @@ impl Configs {
         let transport = Arc::new(transport(mtu));
         let mut client = quinn::ClientConfig::new(Arc::new(QuicClientConfig::try_from(client)?));
         client.transport_config(Arc::clone(&transport));
+
         let mut server = quinn::ServerConfig::with_crypto(Arc::new(QuicServerConfig::try_from(server)?));
         server.transport_config(transport).max_incoming(HANDSHAKES_MAX);
         Ok(Self { client, server })
     }
 }
 
-/// Makes the endpoint on `socket`, in the runtime of the calling task.
+/// Creates the endpoint on `socket`, in the current runtime.
 pub(crate) fn endpoint(configs: Configs, socket: QuicSocket) -> io::Result<quinn::Endpoint> {
     let mut config = EndpointConfig::default();
-    // Never an error: the bound is 1200 or more.
+    // This fails only for sizes below 1200.
     let _ = config.max_udp_payload_size(MTU_MAX + OVERHEAD);
-    // That bit tells QUIC from the lane.
+    // The fixed bit distinguishes QUIC from data channel datagrams.
     config.grease_quic_bit(false);
-    let (socket, runtime) = (Arc::new(socket), Arc::new(quinn::TokioRuntime));
+
+    let socket = Arc::new(socket);
+    let runtime = Arc::new(quinn::TokioRuntime);
     let mut endpoint = quinn::Endpoint::new_with_abstract_socket(config, Some(configs.server), socket, runtime)?;
     endpoint.set_default_client_config(configs.client);
     Ok(endpoint)
@@ -154,6 +144,7 @@ fn transport(mtu: u16) -> TransportConfig {
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(mtu + OVERHEAD).minimum_change(1).black_hole_cooldown(KEEP_ALIVE_INTERVAL);
     let idle = IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT.as_millis() as u32));
+
     let mut config = TransportConfig::default();
     config
         .initial_mtu(DATAGRAM_BYTES_MIN)
@@ -171,7 +162,7 @@ fn transport(mtu: u16) -> TransportConfig {
     config
 }
 
-/// A congestion controller that does not control: the window is always [`WINDOW_BYTES`].
+/// Disables congestion control by keeping the window at [`WINDOW_BYTES`].
 #[derive(Clone, Copy, Debug)]
 struct FixedWindow;
 

@@ -1,17 +1,16 @@
-//! The hello: the first thing that each end of a tunnel says.
+//! The hello, which is the first message that each side of a tunnel sends.
 //!
-//! Input: a connection, this node's epoch and its lane. Output: the peer's. What follows them is of later releases.
+//! It contains the node's epoch and its data channel offer. Trailing bytes are reserved for later releases.
 
 use quinn::Connection;
 
 use crate::tunnel::channel::Offer;
 
-/// Length of a hello in bytes at most.
 const BYTES_MAX: usize = 1024;
-/// The first release insists on it, so it stays.
+/// The first release rejects any other version, so this must not change.
 const VERSION: u8 = 1;
 
-/// The hello could not be exchanged; the connection is of no use.
+/// The hello exchange failed, and the connection cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HelloError {
     #[error("the connection was lost before the hello: {0}")]
@@ -24,10 +23,10 @@ pub(crate) enum HelloError {
     Short,
 }
 
-/// Sends our hello and waits for the peer's. Returns the peer's epoch, which differs after each of its restarts, and
-/// its lane, if its release has one.
+/// Sends our hello and waits for the peer's hello. Returns the peer's epoch, which changes when it restarts, and its
+/// channel offer, if its release supports data channels.
 ///
-/// Only after this is the connection up: a TLS 1.3 client that was refused learns of it here, not in its handshake.
+/// The connection is usable only after this, because a TLS 1.3 client learns of a rejection only after its handshake.
 pub(crate) async fn exchange(
     connection: &Connection,
     epoch: u64,
@@ -36,11 +35,12 @@ pub(crate) async fn exchange(
     let send = async {
         let mut stream = connection.open_uni().await?;
         stream.write_all(&encode(epoch, channel)).await?;
-        // Finishing a stream twice is the only error, and it is finished once.
+        // This fails only if the stream was already finished.
         let _ = stream.finish();
         Ok::<_, HelloError>(())
     };
     let receive = async { decode(&connection.accept_uni().await?.read_to_end(BYTES_MAX).await?) };
+
     Ok(futures::try_join!(send, receive)?.1)
 }
 
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_bytes_are_too_short_or_say_what_stands_in_them() {
+    fn decodes_arbitrary_bytes() {
         let check = |bytes: Vec<u8>| {
             let Ok((epoch, channel)) = decode(&bytes) else {
                 prop_assert!(bytes.len() < 9);

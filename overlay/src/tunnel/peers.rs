@@ -1,9 +1,8 @@
-//! Connections to peers: who dials, which of two connections stays, and what happens when one is lost.
+//! Maintains at most one connection to each peer.
 //!
-//! Input: routes, incoming handshakes. Output: at most one connection per peer, up only after the hello. The node with
-//! the lower id dials at once, the other after a grace, so a restarted node is heard whichever it is. Of two
-//! connections with one epoch of the peer, the one that the lower id dialled stays; a peer's new epoch replaces the
-//! old at once. See `docs/protocol.md#tunnel`.
+//! The node with the lower ID dials immediately, and the other node dials after a grace period, so either node can
+//! reconnect after a restart. If two connections have the same peer epoch, the connection dialled by the lower ID
+//! wins. A connection with a new epoch always replaces the old connection. See `docs/internals/protocol.md#tunnel`.
 
 mod dial;
 
@@ -28,19 +27,19 @@ use crate::tunnel::endpoint::Close;
 use crate::tunnel::socket::{Batch, Socket};
 use crate::tunnel::stats::Counters;
 
-/// Is told of each new connection, whose packets are to be taken.
+/// Passes each new connection to the loop that reads its packets.
 type Connected = mpsc::UnboundedSender<(NodeId, Connection)>;
 
-/// Who this node is, and how it knows others.
+/// This node's identity, and the means to identify peers.
 #[derive(Clone)]
 pub(crate) struct Identity {
     pub(crate) node: NodeId,
-    /// Which start of the node this is: a random number, compared for equality only.
+    /// A random number that identifies this run of the node. It is only compared for equality.
     pub(crate) epoch: u64,
     /// The DNS name in every leaf certificate.
     pub(crate) server_name: String,
     pub(crate) identify: Arc<Identify>,
-    /// Longest inner packet in bytes.
+    /// The inner MTU in bytes.
     pub(crate) mtu: u16,
 }
 
@@ -58,7 +57,7 @@ pub(crate) struct Peers {
 #[derive(Default)]
 struct State {
     table: Option<Arc<Table>>,
-    /// Those of all tunnels, and until the next tick those that have ended: their last packets are under way.
+    /// The channels of all tunnels. A closed tunnel's channel remains until the next tick, for packets in flight.
     channels: BTreeMap<ChannelId, Arc<DataChannel>>,
     published: Arc<Published>,
     peers: BTreeMap<NodeId, Peer>,
@@ -67,16 +66,16 @@ struct State {
 /// A node in the routes.
 struct Peer {
     endpoint: SocketAddr,
-    /// Wakes the dialler: there is a new endpoint, or a connection.
+    /// Wakes the dialler when the endpoint changes or a connection is established.
     changed: Arc<Notify>,
     dialler: JoinHandle<()>,
     up: Option<Arc<Tunnel>>,
 }
 
-/// A connection after its hello.
+/// A connection that has completed the hello exchange.
 pub(crate) struct Tunnel {
     pub(crate) connection: Connection,
-    /// None to a peer whose release has none.
+    /// `None` if the peer's release does not support data channels.
     pub(crate) channel: Option<Arc<DataChannel>>,
     origin: ConnectionOrigin,
     since: Instant,
@@ -84,22 +83,24 @@ pub(crate) struct Tunnel {
 
 impl Tunnel {
     fn tick(&self, probes: &mut Batch) {
-        self.channel.iter().for_each(|channel| channel.tick(self.connection.remote_address(), probes));
+        if let Some(channel) = &self.channel {
+            channel.tick(self.connection.remote_address(), probes);
+        }
     }
 
-    /// Returns where the lane hears the peer, if the connection will not follow it there.
+    /// Returns the peer's new address if the channel has seen it move and QUIC will not follow.
     fn moved_to(&self) -> Option<SocketAddr> {
         Some(self.channel.as_ref()?.address()).filter(|address| self.is_dialled_elsewhere(*address))
     }
 
-    /// Returns `true` if this node has dialled, and another address than this.
+    /// Returns `true` if this node dialled the connection, and dialled an address other than `address`.
     fn is_dialled_elsewhere(&self, address: SocketAddr) -> bool {
         let plain = |address: SocketAddr| (address.ip().to_canonical(), address.port());
         self.connection.side().is_client() && plain(self.connection.remote_address()) != plain(address)
     }
 }
 
-/// What decides which of two connections to one peer stays.
+/// The facts that decide between two connections to the same peer.
 #[derive(Clone, Copy, Debug)]
 struct ConnectionOrigin {
     /// The peer's epoch, from its hello.
@@ -108,7 +109,7 @@ struct ConnectionOrigin {
 }
 
 impl Peers {
-    /// Makes the connections of this node on `endpoint`, whose socket this is; nothing is dialled yet.
+    /// Creates an empty set of peers on `endpoint`, which must use `socket`.
     pub(crate) fn new(
         identity: Identity,
         endpoint: Endpoint,
@@ -116,12 +117,12 @@ impl Peers {
         counters: Arc<Counters>,
         connected: Connected,
     ) -> Arc<Self> {
-        let (probes, channels_created) =
-            (Mutex::new(Batch::new(socket, &counters)), AtomicU32::new(identity.epoch as u32));
+        let probes = Mutex::new(Batch::new(socket, &counters));
+        let channels_created = AtomicU32::new(identity.epoch as u32);
         Arc::new(Self { identity, endpoint, counters, connected, probes, channels_created, state: Mutex::default() })
     }
 
-    /// Returns the table in force.
+    /// Returns the current forwarding table.
     pub(crate) fn table(&self) -> Result<Arc<Table>, DropReason> {
         self.state().table.clone().ok_or(DropReason::NotConnected)
     }
@@ -131,7 +132,6 @@ impl Peers {
         Arc::clone(&self.state().published)
     }
 
-    /// Sets them.
     pub(crate) fn set_published(&self, published: Arc<Published>) {
         self.state().published = published;
     }
@@ -143,7 +143,7 @@ impl Peers {
         peers.next().map(|(id, _)| *id)
     }
 
-    /// Returns `true` if this is the node itself, or another that is thought to be up.
+    /// Returns `true` if `node` is this node or is in the routes.
     pub(crate) fn is_own_or_up(&self, node: &NodeId) -> bool {
         *node == self.identity.node || self.state().peers.contains_key(node)
     }
@@ -153,35 +153,43 @@ impl Peers {
         self.state().peers.get(peer)?.up.clone()
     }
 
-    /// Returns the lane that a datagram names.
     pub(crate) fn channel(&self, id: ChannelId) -> Option<Arc<DataChannel>> {
         self.state().channels.get(&id).cloned()
     }
 
-    /// Has all lanes probe their paths and change their keys, for ever.
+    /// Probes the paths and rotates the keys of all channels. Never returns.
     pub(crate) async fn maintain_channels(self: Arc<Self>) {
         let mut keyed = Instant::now();
         loop {
             sleep(channel::TICK).await;
             let tunnels: Vec<_> = self.state().peers.values().filter_map(|peer| peer.up.clone()).collect();
             let channels: Vec<_> = tunnels.iter().filter_map(|tunnel| tunnel.channel.clone()).collect();
-            tunnels.iter().for_each(|tunnel| tunnel.tick(&mut self.probes.lock()));
+
+            for tunnel in &tunnels {
+                tunnel.tick(&mut self.probes.lock());
+            }
             if keyed.elapsed() + channel::TICK >= channel::EPOCH {
                 keyed = Instant::now();
-                channels.iter().for_each(|channel| channel.end_epoch());
+                for channel in &channels {
+                    channel.end_epoch();
+                }
             }
             self.counters.set_channels(channels.iter().filter(|channel| channel.is_open()).count());
+
             let mut state = self.state();
             state.channels = channels.into_iter().map(|channel| (channel.id, channel)).collect();
             let has_moved = |peer: &&Peer| peer.up.as_ref().is_some_and(|up| up.moved_to().is_some());
-            state.peers.values().filter(has_moved).for_each(|peer| peer.changed.notify_one());
+            for peer in state.peers.values().filter(has_moved) {
+                peer.changed.notify_one();
+            }
         }
     }
 
-    /// Makes the connections those that `routes` asks for. Level-based: calling again with the same does nothing.
+    /// Opens and closes connections to match `routes`. This is idempotent.
     pub(crate) fn set_routes(self: &Arc<Self>, routes: &Routes) {
         let mut state = self.state();
         state.table = Some(Arc::new(Table::new(routes)));
+
         let gone: Vec<NodeId> = state.peers.keys().filter(|peer| !routes.peers.contains_key(peer)).copied().collect();
         for id in gone {
             if let Some(peer) = state.peers.remove(&id) {
@@ -192,6 +200,7 @@ impl Peers {
                 self.counters.forget(&id);
             }
         }
+
         for (&id, route) in routes.peers.iter().filter(|(id, _)| **id != self.identity.node) {
             match state.peers.get_mut(&id) {
                 Some(peer) if peer.endpoint == route.endpoint => {}
@@ -209,14 +218,14 @@ impl Peers {
         }
     }
 
-    /// Stops dialling, for good.
+    /// Stops dialling permanently.
     pub(crate) fn stop(&self) {
         for peer in self.state().peers.values() {
             peer.dialler.abort();
         }
     }
 
-    /// Takes a connection into use, or closes it for a better one.
+    /// Starts using a new connection, or closes it if the existing connection takes precedence.
     fn install(&self, id: NodeId, new: Tunnel) {
         let mut state = self.state();
         let Some(peer) = state.peers.get_mut(&id) else {
@@ -230,16 +239,19 @@ impl Peers {
             }
             Close::Replaced.close(&old.connection);
         }
-        let (connection, channel) = (new.connection.clone(), new.channel.clone());
+
+        let connection = new.connection.clone();
+        let channel = new.channel.clone();
         tracing::info!(peer = %id, from = %connection.remote_address(), "the tunnel to a peer is up");
         peer.up = Some(Arc::new(new));
         peer.changed.notify_one();
         self.counters.set_connected(id, true);
+
         if let Some(channel) = channel {
             channel.tick(connection.remote_address(), &mut self.probes.lock());
             state.channels.insert(channel.id, channel);
         }
-        // Nobody listens once the node stops.
+        // The receiver is gone if the node is stopping.
         let _ = self.connected.send((id, connection));
     }
 
@@ -264,10 +276,10 @@ impl Peers {
     }
 }
 
-/// Returns `true` if a new connection replaces a live one to the same peer; both sides come to the same result.
+/// Returns `true` if a new connection replaces a live connection to the same peer. Both sides agree on the result.
 fn replaces(new: ConnectionOrigin, old: ConnectionOrigin) -> bool {
-    // Another epoch: the peer has restarted and knows nothing of the old connection. The same dialler: it would not
-    // have dialled again had it not lost the old one.
+    // A new epoch means that the peer restarted and lost the old connection. If the same side dialled again, that side
+    // has also lost the old connection.
     new.epoch != old.epoch || new.dialled_by_lower == old.dialled_by_lower || new.dialled_by_lower
 }
 
@@ -279,19 +291,19 @@ mod tests {
     const BY_HIGHER: ConnectionOrigin = ConnectionOrigin { epoch: 1, dialled_by_lower: false };
 
     #[test]
-    fn when_both_dial_at_once_the_lower_ones_connection_stays_in_whatever_order_they_come_up() {
+    fn lower_id_wins_a_simultaneous_dial() {
         assert!(replaces(BY_LOWER, BY_HIGHER));
         assert!(!replaces(BY_HIGHER, BY_LOWER));
     }
 
     #[test]
-    fn whoever_dials_again_has_lost_its_first_connection() {
+    fn redial_replaces_the_old_connection() {
         assert!(replaces(BY_LOWER, BY_LOWER));
         assert!(replaces(BY_HIGHER, BY_HIGHER));
     }
 
     #[test]
-    fn a_restarted_peer_replaces_its_old_connection_whoever_dials() {
+    fn restart_replaces_the_old_connection() {
         for old in [BY_LOWER, BY_HIGHER] {
             for dialled_by_lower in [true, false] {
                 assert!(replaces(ConnectionOrigin { epoch: 2, dialled_by_lower }, old));

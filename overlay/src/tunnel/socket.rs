@@ -1,4 +1,4 @@
-//! The tunnel's UDP port: a socket for each thread that carries packets, and many datagrams with each system call.
+//! The tunnel's UDP sockets. Each shard has a socket on the shared port, and system calls are batched.
 
 mod batch;
 mod quic;
@@ -17,22 +17,22 @@ use socket2::{Domain, Protocol, Type};
 pub(crate) use self::batch::Batch;
 pub(crate) use self::quic::{ForQuic, QuicSocket};
 
-/// What may wait in a socket, each way, in bytes.
+/// The size of each socket's send buffer and receive buffer.
 const BUFFER_BYTES: usize = 8 << 20;
-/// What the kernel cuts one message into at most: bytes, and datagrams.
+/// The limits of UDP segmentation offload for one message, in bytes and in datagrams.
 const MESSAGE_BYTES_MAX: usize = 65_400;
 const SEGMENTS_MAX: usize = 64;
 const HOP_LIMIT: u32 = 64;
 
-/// Where datagrams go.
+/// The destination of a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) address: SocketAddr,
-    /// The address of this host at which the peer has reached it.
+    /// The local address that the peer connected to.
     pub(crate) source: Option<IpAddr>,
 }
 
-/// The socket of one stripe.
+/// The socket of one shard.
 #[derive(Debug)]
 pub(crate) struct Socket {
     pub(crate) udp: std::net::UdpSocket,
@@ -41,13 +41,14 @@ pub(crate) struct Socket {
 }
 
 impl Socket {
-    /// Opens so many sockets on one port, in the network namespace of the calling thread.
+    /// Opens one socket per shard on the same port, in the network namespace of the calling thread.
     pub(crate) fn bind(address: SocketAddr, shards: usize) -> io::Result<Vec<Self>> {
-        // Only a socket that shares its port with none finds out that it is taken.
+        // Bind the first socket without `SO_REUSEPORT`, so that a port conflict is detected.
         let alone = Self::open(address, None)?;
         if shards == 1 {
             return Ok(vec![alone]);
         }
+
         let address = alone.udp.local_addr()?;
         socket2::SockRef::from(&alone.udp).set_reuse_port(true)?;
         let others = (1..shards).map(|shard| Self::open(address, Some(shard)));
@@ -61,20 +62,25 @@ impl Socket {
         if address.ip() == Ipv6Addr::UNSPECIFIED {
             socket.set_only_v6(false)?;
         }
-        // In a container, root gets no more than the host's limits allow.
+
+        // In a container, even root cannot exceed the host's buffer limits.
         setsockopt(&socket, RcvBufForce, &BUFFER_BYTES).or_else(|_| socket.set_recv_buffer_size(BUFFER_BYTES))?;
         setsockopt(&socket, SndBufForce, &BUFFER_BYTES).or_else(|_| socket.set_send_buffer_size(BUFFER_BYTES))?;
+
         if let Some(shard) = further {
             socket.set_reuse_port(true)?;
-            // The receiver's kernel joins no datagrams that differ in this, so each stripe stays with one thread.
+            // The receiving kernel does not coalesce datagrams with different TTLs, which keeps the shards apart.
             socket.set_ttl_v4(HOP_LIMIT + shard as u32)?;
-            address.is_ipv6().then(|| socket.set_unicast_hops_v6(HOP_LIMIT + shard as u32)).transpose()?;
+            if address.is_ipv6() {
+                socket.set_unicast_hops_v6(HOP_LIMIT + shard as u32)?;
+            }
         }
+
         socket.bind(&address.into())?;
         Ok(Self { state: UdpSocketState::new((&socket).into())?, udp: socket.into(), shard: further.unwrap_or(0) })
     }
 
-    /// Has the kernel give each datagram to the socket of its stripe, and those of QUIC to the first.
+    /// Attaches a BPF filter that steers each datagram to its shard's socket, and QUIC to the first socket.
     fn steer(&self, shards: usize) -> nix::Result<()> {
         use libc::{BPF_A, BPF_ABS, BPF_ALU, BPF_B, BPF_JMP, BPF_JSET, BPF_LD, BPF_MOD, BPF_RET, BPF_RSH};
         let mut filter = [
@@ -90,21 +96,22 @@ impl Socket {
         setsockopt(&self.udp, AttachReusePortCbpf, &program)
     }
 
-    /// Fills buffers with what has come, each with datagrams of one sender. Returns how many.
-    pub(crate) fn receive(&self, buffers: &mut [IoSliceMut<'_>], about: &mut [RecvMeta]) -> io::Result<usize> {
-        self.state.recv((&self.udp).into(), buffers, about)
+    /// Fills each buffer with datagrams from one sender. Returns the number of buffers filled.
+    pub(crate) fn receive(&self, buffers: &mut [IoSliceMut<'_>], meta: &mut [RecvMeta]) -> io::Result<usize> {
+        self.state.recv((&self.udp).into(), buffers, meta)
     }
 
     /// Sends datagrams of `size` bytes each; the last may be shorter. Never waits.
     pub(crate) fn send(&self, target: Target, datagrams: &[u8], size: usize) -> nix::Result<()> {
         let together = (MESSAGE_BYTES_MAX / size).clamp(1, SEGMENTS_MAX).min(self.state.max_gso_segments());
         let attempt = |target| match self.send_messages(target, datagrams, size, together) {
-            // Not every interface can cut.
+            // Some interfaces do not support segmentation offload.
             Err(_) if datagrams.len() > size => self.send_messages(target, datagrams, size, 1),
             sent => sent,
         };
+
         match attempt(target) {
-            // The host may have that address no more.
+            // The host may no longer have the source address.
             Err(Errno::EINVAL | Errno::ENETUNREACH) if target.source.is_some() => {
                 attempt(Target { source: None, ..target })
             }
@@ -112,11 +119,12 @@ impl Socket {
         }
     }
 
-    /// Sends messages that the kernel cuts into so many datagrams each.
+    /// Sends messages that the kernel splits into `together` datagrams each.
     fn send_messages(&self, target: Target, datagrams: &[u8], size: usize, together: usize) -> nix::Result<()> {
         let messages: Vec<_> = datagrams.chunks(size * together).map(|message| [IoSlice::new(message)]).collect();
         let segment = if together > 1 && datagrams.len() > size { size as u16 } else { 0 };
-        let (v4, v6);
+        let v4;
+        let v6;
         let cut = ControlMessage::UdpGsoSegments(&segment);
         let (control, space): (&[_], _) = match target.source {
             None => (&[cut], cmsg_space!(u16)),
@@ -130,6 +138,7 @@ impl Socket {
                 (&[cut, ControlMessage::Ipv6PacketInfo(&v6)], cmsg_space!(u16, libc::in6_pktinfo))
             }
         };
+
         let addresses = vec![Some(SockaddrStorage::from(target.address)); messages.len()];
         let mut headers = MultiHeaders::preallocate(messages.len(), Some(space));
         sendmmsg(self.udp.as_raw_fd(), &mut headers, &messages, addresses, control, MsgFlags::empty()).map(drop)

@@ -1,4 +1,4 @@
-//! Counters of the data path: written by the data thread, read by anybody.
+//! Counters that the data threads update and any thread can read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -9,24 +9,24 @@ use shoal_cluster::id::NodeId;
 
 use crate::packet::forward::DropReason;
 
-/// What the overlay has carried since it started. Segments that the host hands over or takes together are one packet.
+/// Traffic totals since the overlay started. Segments that cross the TUN together are counted as one packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stats {
     /// Inner packets sent to peers.
     pub packets_out: u64,
     /// Bytes of inner packets sent to peers.
     pub bytes_out: u64,
-    /// Inner packets taken from peers and given to this host.
+    /// Inner packets received from peers and delivered to this host.
     pub packets_in: u64,
-    /// Bytes of inner packets taken from peers and given to this host.
+    /// Bytes of inner packets received from peers and delivered to this host.
     pub bytes_in: u64,
-    /// Packets not carried, in either direction, per reason.
+    /// Dropped packets in both directions, by reason.
     pub drops: [(DropReason, u64); DropReason::ALL.len()],
-    /// The peers to which there is a connection now.
+    /// The peers that are currently connected.
     pub connected: BTreeSet<NodeId>,
-    /// To how many of them packets go by the lane.
+    /// The number of connected peers with an open data channel.
     pub channels: usize,
-    /// The other peers, with how long they have been without one.
+    /// The other peers, and how long each has been disconnected.
     pub unconnected: BTreeMap<NodeId, Duration>,
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Counters {
     packets_in: AtomicU64,
     bytes_in: AtomicU64,
     drops: [AtomicU64; DropReason::ALL.len()],
-    /// Since when each peer is without a connection, if it is.
+    /// The time at which each peer became disconnected, or `None` while it is connected.
     peers: Mutex<BTreeMap<NodeId, Option<Instant>>>,
     channels: AtomicUsize,
 }
@@ -97,13 +97,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_reason_has_a_counter_of_its_own() {
+    fn each_drop_reason_has_its_own_counter() {
         let counters = Counters::default();
         for (index, reason) in DropReason::ALL.into_iter().enumerate() {
             for _ in 0..=index {
                 counters.dropped(reason);
             }
         }
+
         let stats = counters.read();
         for (index, reason) in DropReason::ALL.into_iter().enumerate() {
             assert_eq!(stats.dropped(reason), index as u64 + 1);

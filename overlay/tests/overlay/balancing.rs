@@ -1,4 +1,4 @@
-//! What thousands of services cost a node and its connections: a benchmark, which `tests/bench/ports` runs.
+//! Measures the cost of thousands of services for a node and its connections. `tests/bench/ports` runs it.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -19,7 +19,7 @@ fn virtual_service(number: u32, tasks: Vec<(NodeId, Addresses)>) -> VirtualServi
     }
 }
 
-/// Returns how long it takes until the rules have these services.
+/// Applies `services` and returns how long it took to load the rules.
 fn set(overlay: &Overlay, services: &[VirtualService]) -> Duration {
     let open = services.iter().flat_map(|virtual_service| virtual_service.ports.keys().copied()).collect();
     let (virtual_services, begun) =
@@ -30,11 +30,11 @@ fn set(overlay: &Overlay, services: &[VirtualService]) -> Duration {
 }
 
 fn kernel_kibibytes() -> i64 {
-    let told = std::fs::read_to_string("/proc/meminfo").unwrap();
-    told.split_whitespace().skip_while(|word| *word != "SUnreclaim:").nth(1).unwrap().parse().unwrap()
+    let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap();
+    meminfo.split_whitespace().skip_while(|word| *word != "SUnreclaim:").nth(1).unwrap().parse().unwrap()
 }
 
-/// Returns the microseconds of a new connection and of a round trip; one thread plays both ends.
+/// Returns the microseconds per new connection and per round trip. One thread acts as both client and server.
 fn costs(server: &TcpListener, to: SocketAddr) -> [f64; 2] {
     let median = |work: &mut dyn FnMut()| {
         let mut took: Vec<_> = (0..TIMES).map(|_| (Instant::now(), work()).0.elapsed()).collect();
@@ -53,17 +53,21 @@ fn costs(server: &TcpListener, to: SocketAddr) -> [f64; 2] {
 fn services_of_ten_tasks() {
     for count in [1000, 5000] {
         let pair = Pair::new();
-        let ((client, _), (server, at)) = (pair.task(0, 2), pair.task(0, 3));
+        let (client, _) = pair.task(0, 2);
+        let (server, at) = pair.task(0, 3);
         let task = |number: u32| (node(1), block(1 + (number / 250) as u8).host(2 + (number % 250) as u8));
         let mut all: Vec<_> =
             (1..count).map(|one| virtual_service(one, (one * 10..one * 10 + 10).map(task).collect())).collect();
         std::thread::sleep(Duration::from_secs(3));
-        let (before, load) = (kernel_kibibytes(), set(pair.node(0), &all));
+        let before = kernel_kibibytes();
+        let load = set(pair.node(0), &all);
         std::thread::sleep(load * 5 + Duration::from_secs(1));
         all.push(virtual_service(0, vec![(node(0), at)]));
-        let (memory, change) = ((kernel_kibibytes() - before) / 1024, set(pair.node(0), &all));
+        let memory = (kernel_kibibytes() - before) / 1024;
+        let change = set(pair.node(0), &all);
         println!("{count} services: load {load:.2?}, one change {change:.0?}, {memory} MiB of the kernel");
-        let (task, server) = (at.v4.unwrap(), Arc::new(server.run(|| TcpListener::bind("0.0.0.0:80").unwrap())));
+        let task = at.v4.unwrap();
+        let server = Arc::new(server.run(|| TcpListener::bind("0.0.0.0:80").unwrap()));
         let rule = format!("type nat hook prerouting priority -101; tcp dport 81 dnat to {task}:80;");
         let plain = format!("table ip plain {{ chain in {{ {rule} }}; }}");
         assert!(pair.hosts[0].run(move || Command::new("nft").arg(plain).status()).unwrap().success());

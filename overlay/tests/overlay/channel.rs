@@ -1,4 +1,4 @@
-//! The lane on paths as they come: narrow, shrinking, lossy, with strangers on them, and with ends that move.
+//! Tests the data channel with small and shrinking MTUs, packet loss, forged datagrams and address changes.
 
 use std::io::IoSliceMut;
 use std::os::fd::AsRawFd;
@@ -8,7 +8,7 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, socko
 
 use super::*;
 
-/// Two nodes whose lanes are open, with a task on each.
+/// Two nodes with open data channels and one task each.
 struct Open {
     pair: Pair,
     near: Task,
@@ -20,8 +20,9 @@ impl Open {
     fn new(mtu: u32) -> Option<Self> {
         let ca = privileged().then(Ca::new)?;
         let pair = Pair::with([ca.issue(node(0)), ca.issue(node(1))], mtu);
-        let ((near, from), (far, to)) = (pair.task(0, 2), pair.task(1, 2));
-        wait_until("both lanes are open", || [0, 1].map(|number| pair.node(number).stats().channels) == [1, 1]);
+        let (near, from) = pair.task(0, 2);
+        let (far, to) = pair.task(1, 2);
+        wait_until("both channels are open", || [0, 1].map(|number| pair.node(number).stats().channels) == [1, 1]);
         Some(Self { pair, near, far, ways: pairs(from, to) })
     }
 
@@ -32,14 +33,16 @@ impl Open {
         assert!(output.as_ref().unwrap().status.success(), "{output:?}");
     }
 
-    /// Drops what comes to either host and matches, without a word.
+    /// Silently drops matching incoming packets on both hosts.
     fn drop_where(&self, matches: &str) {
         let table =
             format!("nft 'table ip path {{ chain in {{ type filter hook input priority 0; {matches} drop; }}; }}'");
-        (0..2).for_each(|host| self.sh(host, &table));
+        for host in 0..2 {
+            self.sh(host, &table);
+        }
     }
 
-    /// TCP, the longest datagram and one in fragments arrive whole, in both families.
+    /// Checks that TCP, a full-size datagram and a fragmented datagram arrive intact over IPv4 and IPv6.
     fn carries(&self) {
         for (from, to) in self.ways {
             assert!(self.near.exchange_tcp((to, self.far.echo_tcp(to)).into(), bytes(2 << 20)), "{to}");
@@ -50,20 +53,25 @@ impl Open {
         }
     }
 
-    /// Puts a relay between the nodes, which sends on what `pass` makes of each datagram of a lane, during `work`.
+    /// Runs `work` with a relay between the nodes. The relay replaces each channel datagram with the output of `pass`.
     fn relayed(&mut self, mut pass: impl FnMut(Vec<u8>) -> Vec<Vec<u8>> + Send, work: impl FnOnce(&Self)) {
         let relay = self.pair.hosts[0].run(|| UdpSocket::bind((UNDERLAY[0], 0)).unwrap());
         relay.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
         setsockopt(&relay, sockopt::RcvBufForce, &(8 << 20)).unwrap();
-        let (endpoint, done) = (relay.local_addr().unwrap(), AtomicBool::new(false));
-        (0..2).for_each(|own| block_on(self.pair.node(own).set_routes(routes(own, &[]), &[])).unwrap());
-        wait_until("the lanes are gone", || (0..2).all(|own| self.pair.node(own).stats().channels == 0));
+        let endpoint = relay.local_addr().unwrap();
+        let done = AtomicBool::new(false);
+        for own in 0..2 {
+            block_on(self.pair.node(own).set_routes(routes(own, &[]), &[])).unwrap();
+        }
+        wait_until("the channels are gone", || (0..2).all(|own| self.pair.node(own).stats().channels == 0));
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                let (mut buffer, begun) = ([0; 2000], Instant::now());
+                let mut buffer = [0; 2000];
+                let begun = Instant::now();
                 while !done.load(Ordering::Relaxed) && begun.elapsed() < 2 * support::DEADLINE {
                     let Ok((length, from)) = relay.recv_from(&mut buffer) else { continue };
-                    let (to, datagram) = (UNDERLAY[usize::from(from.ip() == UNDERLAY[0])], buffer[..length].to_vec());
+                    let to = UNDERLAY[usize::from(from.ip() == UNDERLAY[0])];
+                    let datagram = buffer[..length].to_vec();
                     for datagram in
                         if datagram[0] < 0x40 && to == UNDERLAY[1] { pass(datagram) } else { vec![datagram] }
                     {
@@ -83,12 +91,12 @@ impl Open {
 }
 
 #[test]
-fn a_path_with_1200_bytes_of_payload_carries_all() {
+fn works_with_1200_byte_datagrams() {
     Open::new(1228).inspect(Open::carries);
 }
 
 #[test]
-fn a_path_that_shrinks_without_a_word_carries_on() {
+fn survives_a_silent_mtu_reduction() {
     let Some(mut open) = Open::new(1500) else { return };
     let mut long = 0;
     let shrinks = |datagram: Vec<u8>| {
@@ -96,15 +104,18 @@ fn a_path_that_shrinks_without_a_word_carries_on() {
         if long > 500 && datagram.len() > 1200 { Vec::new() } else { vec![datagram] }
     };
     open.relayed(shrinks, |open| {
-        wait_until("the lane is open", || open.pair.node(0).stats().channels == 1);
-        (0..2).for_each(|_| open.carries());
+        wait_until("the channel is open", || open.pair.node(0).stats().channels == 1);
+        for _ in 0..2 {
+            open.carries();
+        }
     });
 }
 
 #[test]
-fn loss_disorder_copies_and_forgeries_change_no_byte_and_are_counted() {
+fn survives_loss_replay_and_forgery() {
     let Some(mut open) = Open::new(1500) else { return };
-    let (mut count, mut held) = (0, Vec::new());
+    let mut count = 0;
+    let mut held = Vec::new();
     let meddles = |datagram: Vec<u8>| {
         count += 1;
         match count % 23 {
@@ -116,7 +127,7 @@ fn loss_disorder_copies_and_forgeries_change_no_byte_and_are_counted() {
         }
     };
     open.relayed(meddles, |open| {
-        wait_until("the lane is open", || open.pair.node(0).stats().channels == 1);
+        wait_until("the channel is open", || open.pair.node(0).stats().channels == 1);
         open.carries();
     });
     let stats = open.pair.node(1).stats();
@@ -124,14 +135,14 @@ fn loss_disorder_copies_and_forgeries_change_no_byte_and_are_counted() {
 }
 
 #[test]
-fn where_only_quic_gets_through_it_carries_the_packets() {
+fn falls_back_to_quic_datagrams() {
     let Some(mut open) = Open::new(1500) else { return };
     open.relayed(|_| Vec::new(), Open::carries);
     assert_eq!(open.pair.node(0).stats().channels, 0);
 }
 
 #[test]
-fn the_lane_follows_either_end_to_another_address_before_quic_or_the_routes_do() {
+fn follows_an_address_change_of_either_side() {
     for host in 0..2 {
         let Some(open) = Open::new(1500) else { return };
         let (from, to) = open.ways[0];
@@ -141,39 +152,43 @@ fn the_lane_follows_either_end_to_another_address_before_quic_or_the_routes_do()
         open.drop_where("udp dport 7946 @th,64,2 != 0");
         open.sh(host, "ip -4 address flush dev cable0; ip address add 192.0.2.33/24 dev cable0");
         ping();
-        (0..2).for_each(|host| open.sh(host, "nft delete table ip path"));
-        // By then a connection to the old address is given up.
+        for host in 0..2 {
+            open.sh(host, "nft delete table ip path");
+        }
+        // Wait until a connection to the old address would have timed out.
         std::thread::sleep(Duration::from_secs(11));
         open.carries();
     }
 }
 
 #[test]
-fn an_idle_lane_follows_the_end_that_dialled_to_another_address() {
+fn idle_channel_follows_the_dialling_side() {
     let Some(open) = Open::new(1500) else { return };
     let (from, to) = open.ways[0];
     let echo = (from, open.near.echo_udp(from)).into();
-    // By then it sends no more probes.
+    // Wait until the channel stops sending probes.
     std::thread::sleep(Duration::from_secs(6));
     open.sh(0, "ip -4 address flush dev cable0; ip address add 192.0.2.33/24 dev cable0");
     wait_until("the other end gets an answer", || open.far.ping_udp(to, echo, bytes(10)));
 }
 
 #[test]
-fn marks_of_congestion_arrive_and_each_node_is_one_hop() {
+fn preserves_ecn_and_decrements_the_ttl() {
     let Some(open) = Open::new(1500) else { return };
     let (from, to) = open.ways[0];
     let (sender, receiver) =
         (open.near.run(move || UdpSocket::bind((from, 0))), open.far.run(move || UdpSocket::bind((to, 7))));
-    let (sender, receiver) = (sender.unwrap(), receiver.unwrap());
+    let sender = sender.unwrap();
+    let receiver = receiver.unwrap();
     receiver.set_read_timeout(Some(support::DEADLINE)).unwrap();
     setsockopt(&receiver, sockopt::IpRecvTos, &true).unwrap();
     setsockopt(&receiver, sockopt::Ipv4RecvTtl, &true).unwrap();
     setsockopt(&sender, sockopt::Ipv4Tos, &0x2b).unwrap();
     sender.set_ttl(9).unwrap();
     sender.send_to(b"", (to, 7)).unwrap();
-    let (mut space, mut buffers) = (nix::cmsg_space!(i32, i32), [IoSliceMut::new(&mut [])]);
+    let mut space = nix::cmsg_space!(i32, i32);
+    let mut buffers = [IoSliceMut::new(&mut [])];
     let message = recvmsg::<()>(receiver.as_raw_fd(), &mut buffers, Some(&mut space), MsgFlags::empty()).unwrap();
-    let told: Vec<_> = message.cmsgs().unwrap().collect();
-    assert_eq!(told, [ControlMessageOwned::Ipv4Ttl(7), ControlMessageOwned::Ipv4Tos(0x2b)]);
+    let control_messages: Vec<_> = message.cmsgs().unwrap().collect();
+    assert_eq!(control_messages, [ControlMessageOwned::Ipv4Ttl(7), ControlMessageOwned::Ipv4Tos(0x2b)]);
 }

@@ -1,4 +1,4 @@
-//! Hosts: network namespaces, each held by a thread, joined by veth cables.
+//! Test hosts. Each host is a network namespace owned by a thread, and veth pairs act as cables between hosts.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -24,21 +24,23 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// Makes a host with nothing but a loopback interface, which is up.
+    /// Creates a host that has only a loopback interface, which is up.
     pub(crate) fn new() -> Self {
         let (jobs, receive) = mpsc::channel::<Job>();
         let (opened, namespace) = mpsc::channel();
         let thread = thread::spawn(move || {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
             opened.send(File::open("/proc/thread-self/ns/net").unwrap()).unwrap();
-            receive.into_iter().for_each(|job| job());
+            for job in receive {
+                job();
+            }
         });
         let host = Self { jobs: Some(jobs), thread: Some(thread), namespace: namespace.recv().unwrap() };
         host.netlink(|handle| async move { set_up(&handle, "lo", None).await });
         host
     }
 
-    /// Runs `work` on the host's thread, so inside its namespace.
+    /// Runs `work` on the host's thread, inside its namespace.
     pub(crate) fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let (send, receive) = mpsc::channel();
         let job = Box::new(move || send.send(work()).unwrap());
@@ -63,7 +65,7 @@ impl Host {
         })
     }
 
-    /// Joins two hosts by a cable with these addresses, in one /24.
+    /// Connects two hosts with a veth pair and assigns these addresses, which must be in the same /24.
     pub(crate) fn join(&self, address: Ipv4Addr, other: &Self, other_address: Ipv4Addr, mtu: u32) {
         let far = LinkMessageBuilder::<LinkUnspec>::new()
             .name(CABLE.to_owned())
@@ -82,7 +84,7 @@ impl Host {
         other.netlink(move |handle| async move { set_up(&handle, CABLE, Some(other_address)).await });
     }
 
-    /// Plugs the host's end of the cable, or unplugs it.
+    /// Sets the host's end of the cable up or down.
     pub(crate) fn plug(&self, plugged: bool) {
         self.netlink(move |handle| async move {
             let link = find(&handle, CABLE).await.unwrap();

@@ -1,4 +1,4 @@
-//! Certificates for tests: a CA, and leaves that name nodes.
+//! A test CA that issues node certificates.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,13 +15,13 @@ use shoal_overlay::Identify;
 pub(crate) const SERVER_NAME: &str = "node.shoal.internal";
 const ALPN: &[u8] = b"shoal-overlay/1";
 
-/// A certificate authority, and which node each of its leaves belongs to.
+/// A certificate authority that remembers the node of each certificate it issued.
 pub(crate) struct Ca {
     issuer: CertifiedIssuer<'static, KeyPair>,
     leaves: Arc<Mutex<BTreeMap<Vec<u8>, NodeId>>>,
 }
 
-/// What one node needs for mutual TLS.
+/// The mutual TLS configuration of one node.
 #[derive(Clone)]
 pub(crate) struct Tls {
     pub(crate) server: Arc<ServerConfig>,
@@ -37,12 +37,12 @@ impl Ca {
         Self { issuer: CertifiedIssuer::self_signed(params, key).unwrap(), leaves: Arc::default() }
     }
 
-    /// Issues a leaf for `node` and the configurations around it.
+    /// Issues a certificate for `node` and builds its TLS configuration.
     pub(crate) fn issue(&self, node: NodeId) -> Tls {
         self.issue_trusting(node, self)
     }
 
-    /// Issues a leaf of this CA for `node`, which itself trusts the leaves of another CA.
+    /// Issues a certificate for `node`, but configures the node to trust the CA `trusted`.
     pub(crate) fn issue_trusting(&self, node: NodeId, trusted: &Self) -> Tls {
         let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
         let mut params = CertificateParams::new(vec![SERVER_NAME.to_owned()]).unwrap();

@@ -1,6 +1,6 @@
-//! The lab: network namespaces joined by a cable, nodes with certificates, and tasks that are `sleep` processes.
+//! Test fixtures: connected network namespaces, node certificates, and `sleep` processes that act as tasks.
 //!
-//! Everything made here ends with its value: a namespace with its thread, a task with its process.
+//! Each fixture releases its namespace or process when it is dropped.
 
 pub(crate) mod host;
 pub(crate) mod identity;
@@ -8,10 +8,10 @@ pub(crate) mod task;
 
 use std::time::{Duration, Instant};
 
-/// How long a predicate may take to come true on a busy machine.
+/// The timeout for [`wait_until`], long enough for a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Returns `true` if the test can run; without root it says why not, and in CI that is a failure.
+/// Returns `true` when running as root. Otherwise the test is skipped, which is a failure if `CI` is set.
 pub(crate) fn privileged() -> bool {
     if nix::unistd::geteuid().is_root() {
         return true;
@@ -21,7 +21,7 @@ pub(crate) fn privileged() -> bool {
     false
 }
 
-/// Waits until `predicate` holds; says what was awaited if it never does.
+/// Waits until `predicate` is true. On timeout, panics with a description of the condition.
 #[track_caller]
 pub(crate) fn wait_until(what: &str, mut predicate: impl FnMut() -> bool) -> Duration {
     let begin = Instant::now();

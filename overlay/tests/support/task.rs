@@ -1,4 +1,4 @@
-//! Tasks: `sleep` processes with a network namespace of their own, and real sockets inside it.
+//! Test tasks. Each task is a `sleep` process in its own network namespace, in which tests open real sockets.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// Held while a process begins: until its `exec` it has all sockets of the tests that run beside it.
+/// Held while spawning a process, because until `exec` the child holds copies of the sockets of concurrent tests.
 static BEGINNING: Mutex<()> = Mutex::new(());
 
-/// Runs `work` while no process begins, so that what `work` closes is closed.
+/// Runs `work` while no process is being spawned, so that the sockets it closes are really released.
 pub(crate) fn undisturbed<T>(work: impl FnOnce() -> T) -> T {
     let _guard = BEGINNING.lock().unwrap_or_else(PoisonError::into_inner);
     work()
@@ -70,7 +70,7 @@ impl Task {
         port
     }
 
-    /// Serves UDP echo on `address` for as long as somebody asks within 30 s; returns the port.
+    /// Serves UDP echo on `address` until it has been idle for 30 s. Returns the port.
     pub(crate) fn echo_udp(&self, address: IpAddr) -> u16 {
         let socket = self.run(move || UdpSocket::bind((address, 0)).unwrap());
         let port = socket.local_addr().unwrap().port();
@@ -89,7 +89,7 @@ impl Task {
         self.run(move || exchange_tcp(to, bytes))
     }
 
-    /// Asks a UDP echo server once. Returns `true` if it answered within 500 ms.
+    /// Sends one datagram to a UDP echo server. Returns `true` if it responds within 500 ms.
     pub(crate) fn ping_udp(&self, from: IpAddr, to: SocketAddr, bytes: Vec<u8>) -> bool {
         self.run(move || ping_udp(from, to, &bytes))
     }

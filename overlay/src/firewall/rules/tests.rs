@@ -1,4 +1,4 @@
-//! Packet rules against what tasks may do, stated a second time, and against the kernel as root.
+//! Checks the firewall rules against an independent model and, when run as root, against the kernel.
 
 use std::time::Instant;
 
@@ -13,10 +13,11 @@ fn task(node: u8, host: u8) -> Addresses {
     Addresses { v4: Some([10, 64, node, host].into()), v6: [0xfd00, 0, 0, 0, 0, 0, node.into(), host.into()].into() }
 }
 
-/// A service on these networks, with a task here and one elsewhere, which have its number.
+/// Returns a service with one local and one remote task, which both have `number` as their host number.
 fn service(number: u8, networks: &[&str]) -> ServicePolicy {
     let networks = networks.iter().map(|name| (*name).to_owned()).collect();
-    let (here, elsewhere) = (vec![task(0, number)], vec![task(1, number)]);
+    let here = vec![task(0, number)];
+    let elsewhere = vec![task(1, number)];
     ServicePolicy { networks, here, elsewhere, ..ServicePolicy::default() }
 }
 
@@ -26,7 +27,7 @@ fn rules(services: &[ServicePolicy]) -> Rules {
 }
 
 impl Rules {
-    /// Does what the kernel does with a packet from one task to another that is here.
+    /// Models the kernel's verdict for a packet from a task to a local task.
     fn passes(&self, from: IpAddr, to: IpAddr) -> bool {
         match self.sets["apart"].get(&from).filter(|_| self.sets["parted"].contains_key(&to)) {
             None | Some(Verdict::Member) => true,
@@ -48,13 +49,13 @@ fn a_change_names_only_what_differs() {
 }
 
 #[test]
-fn where_all_share_a_network_no_task_is_named() {
+fn shared_network_needs_no_elements() {
     let text = rules(&[service(2, &["a"]), service(3, &["a", "b"])]).load();
     assert!(text.starts_with(REMOVE) && !text.contains("LINKS") && !text.contains("10.64.0.2"), "{text}");
 }
 
 #[test]
-fn a_task_of_which_nothing_is_known_yet_is_let_through() {
+fn unknown_tasks_are_allowed() {
     let rules = rules(&[service(2, &["a"]), service(3, &["b"])]);
     let [one, other, new] = [task(1, 2), task(0, 3), task(1, 9)].map(|task| task.v6.into());
     assert!(!rules.passes(one, other) && rules.passes(new, other) && rules.passes(one, new));
@@ -78,12 +79,13 @@ proptest! {
     }
 }
 
-/// Runs `work` in a network namespace of its own, if this process may make one.
+/// Runs `work` in a new network namespace. Without root it is skipped, which is a failure in CI.
 fn in_new_namespace(work: impl FnOnce() + Send + 'static) {
     if !nix::unistd::geteuid().is_root() {
-        assert!(std::env::var_os("CI").is_none(), "skipped, which CI must not: it needs root");
+        assert!(std::env::var_os("CI").is_none(), "this test needs root and must not be skipped in CI");
         return;
     }
+
     let thread = std::thread::spawn(|| {
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         work();
@@ -91,7 +93,7 @@ fn in_new_namespace(work: impl FnOnce() + Send + 'static) {
     thread.join().unwrap();
 }
 
-/// Gives the program `nft` this text, and returns the words of the table that the kernel then has, in order.
+/// Runs a script with `nft` and returns the sorted words of the resulting table.
 fn table_after(text: &str) -> Vec<String> {
     nft(&["--file", "-"], text).unwrap();
     let table = nft(&["list", "table", "inet", "shoal"], "").unwrap();
@@ -101,10 +103,10 @@ fn table_after(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn changes_lead_to_the_same_table_as_a_new_one() {
+fn incremental_changes_match_a_full_load() {
     in_new_namespace(|| {
-        let mut present = rules(&[]);
-        table_after(&present.load());
+        let mut current = rules(&[]);
+        table_after(&current.load());
         let policies: [&[(u8, &[&str])]; 6] = [
             &[(2, &["a"])],
             &[(2, &["a"]), (3, &["b"])],
@@ -115,14 +117,14 @@ fn changes_lead_to_the_same_table_as_a_new_one() {
         ];
         for policy in policies {
             let next = rules(&policy.iter().map(|(number, networks)| service(*number, networks)).collect::<Vec<_>>());
-            let changed = table_after(&present.change(&next));
+            let changed = table_after(&current.change(&next));
             assert_eq!(changed, table_after(&next.load()), "{policy:?}");
-            present = next;
+            current = next;
         }
     });
 }
 
-/// A shoal of stacks with ten services each, each service with ten tasks. This node has a hundred tasks.
+/// Returns stacks of ten services with ten tasks each. A hundred of the tasks are on this node.
 fn stacks(services: u32) -> Vec<ServicePolicy> {
     let address = |task: u32| Addresses {
         v4: Some((0x0a40_0002 + task / 200 * 256 + task % 200).into()),
@@ -148,20 +150,23 @@ fn figures_of_large_shoals() {
     in_new_namespace(move || {
         for number in [1000, 5000] {
             let mut services = stacks(number);
-            let (before, begun) = (slab(), Instant::now());
-            let present = rules(&services);
+            let before = slab();
+            let begun = Instant::now();
+            let current = rules(&services);
             let computed = begun.elapsed();
-            nft(&["--file", "-"], &present.load()).unwrap();
+            nft(&["--file", "-"], &current.load()).unwrap();
             println!("{number} services: load {:?}, of that computing {computed:?}", begun.elapsed());
             println!("    kernel memory {:.1} MiB", slab() - before);
+
             services[500].elsewhere.pop();
             let begun = Instant::now();
             let next = rules(&services);
-            nft(&["--file", "-"], &present.change(&next)).unwrap();
+            nft(&["--file", "-"], &current.change(&next)).unwrap();
             println!("    a task ends: {:?}", begun.elapsed());
+
             let begun = Instant::now();
             nft(&["--terse", "list", "ruleset"], "").unwrap();
-            println!("    a look: {:?}", begun.elapsed());
+            println!("    a check: {:?}", begun.elapsed());
         }
     });
 }

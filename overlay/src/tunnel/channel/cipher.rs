@@ -1,24 +1,25 @@
-//! The cipher of a lane: the numbers of datagrams, their epochs, and the window against replays.
+//! Encryption for the data channel: sequence numbers, key epochs and replay protection.
 //!
-//! A datagram is its header, which is its nonce, what it carries, and a tag. See `docs/protocol.md#the-channel`.
+//! A datagram consists of a header, which is also the nonce, a body and a tag. See
+//! `docs/internals/protocol.md#the-channel`.
 
 use std::sync::Arc;
 
 use super::key::{Key, NONCE_LEN, Secret, TAG_BYTES};
 use crate::packet::forward::DropReason;
 
-/// What a datagram has besides what it carries, in bytes.
+/// The bytes that the header and the tag add to a datagram.
 pub(super) const OVERHEAD: usize = NONCE_LEN + TAG_BYTES;
-/// The bits of a datagram's number above these are its epoch, which has a key of its own.
+/// The bits of a sequence number above this position are its epoch. Each epoch has its own key.
 const EPOCH_SHIFT: u32 = 23;
-/// Words of the window: a datagram counts although 64 times as many, less 64, have overtaken it (RFC 6479).
+/// The replay window in 64-bit words (RFC 6479). All words but one are available for reordered datagrams.
 const WINDOW_WORDS: u64 = 128;
 
-/// Encrypts the datagrams of one stripe.
+/// Encrypts the datagrams of one shard.
 pub(super) struct Sealer {
     secret: Arc<Secret>,
     shard: u8,
-    /// What the peer calls the lane.
+    /// The channel ID that the peer chose.
     id: [u8; 3],
     next: u64,
     key: Option<Key>,
@@ -29,15 +30,20 @@ impl Sealer {
         Self { secret: Arc::clone(secret), shard, id, next: 0, key: None }
     }
 
-    /// Makes a datagram of what `fill` writes, which is [`OVERHEAD`] bytes shorter.
+    /// Builds an encrypted datagram in place. `fill` writes the body, which is [`OVERHEAD`] bytes shorter.
     pub(super) fn seal(&mut self, kind: u8, datagram: &mut [u8], fill: impl FnOnce(&mut [u8])) {
         let number = self.next;
         self.next += 1;
-        self.key.take_if(|_| number.is_multiple_of(1 << EPOCH_SHIFT));
+
+        if number.is_multiple_of(1 << EPOCH_SHIFT) {
+            self.key = None;
+        }
         let key = self.key.get_or_insert_with(|| self.secret.key(self.shard, number >> EPOCH_SHIFT));
+
         let mut nonce = [self.shard << 4 | kind; NONCE_LEN];
         nonce[1..4].copy_from_slice(&self.id);
         nonce[4..].copy_from_slice(&number.to_be_bytes());
+
         let (header, rest) = datagram.split_at_mut(NONCE_LEN);
         let (body, tag) = rest.split_at_mut(rest.len() - TAG_BYTES);
         header.copy_from_slice(&nonce);
@@ -45,17 +51,17 @@ impl Sealer {
         tag.copy_from_slice(&key.seal(nonce, body));
     }
 
-    /// Uses the present key no more.
+    /// Skips to the next epoch, so that the current key is not used again.
     pub(super) fn end_epoch(&mut self) {
         self.next = self.next.next_multiple_of(1 << EPOCH_SHIFT);
     }
 }
 
-/// Decrypts the datagrams of one stripe, each once.
+/// Decrypts the datagrams of one shard and rejects replays.
 pub(super) struct Opener {
     secret: Arc<Secret>,
     shard: u8,
-    /// The latest and the one before it.
+    /// The current epoch, followed by the previous epoch.
     epochs: Vec<Epoch>,
 }
 
@@ -65,7 +71,7 @@ struct Epoch {
     seen: [u64; WINDOW_WORDS as usize],
 }
 
-/// A datagram of the peer.
+/// A decrypted datagram.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Opened<'a> {
     pub(super) kind: u8,
@@ -79,37 +85,44 @@ impl Opener {
         Self { secret: Arc::clone(secret), shard, epochs: Vec::new() }
     }
 
-    /// Decrypts in place. Nothing is noted of a datagram that is refused.
+    /// Decrypts in place. A rejected datagram does not change any state.
     pub(super) fn open<'a>(&mut self, datagram: &'a mut [u8]) -> Result<Opened<'a>, DropReason> {
         let (&mut nonce, rest) = datagram.split_first_chunk_mut::<NONCE_LEN>().ok_or(DropReason::Stranger)?;
         let [first, _, _, _, number @ ..] = nonce;
         let number = u64::from_be_bytes(number);
         let is_newest = self.epochs.first().is_none_or(|latest| number > latest.newest);
         let known = self.epochs.iter().position(|epoch| (epoch.newest ^ number) >> EPOCH_SHIFT == 0);
+
         let body = match known {
             Some(known) => self.epochs[known].key.open(nonce, rest),
             None if is_newest => {
                 let key = self.secret.key(self.shard, number >> EPOCH_SHIFT);
-                key.open(nonce, rest).inspect(|_| {
+                let body = key.open(nonce, rest);
+                if body.is_some() {
                     self.epochs.truncate(1);
                     self.epochs.insert(0, Epoch { key, newest: number, seen: [0; _] });
-                })
+                }
+                body
             }
             None => return Err(DropReason::Replayed),
         };
         let body = body.ok_or(DropReason::Stranger)?;
+
         let is_new = self.epochs[known.unwrap_or(0)].admit(number);
         is_new.then_some(Opened { kind: first & 0x0f, number, is_newest, body }).ok_or(DropReason::Replayed)
     }
 }
 
 impl Epoch {
-    /// Returns `true` if this number has certainly not come before.
+    /// Records `number`, and returns `true` if it is inside the window and has not been seen before.
     fn admit(&mut self, number: u64) -> bool {
-        let (word, newest, bit) = (number / 64, self.newest / 64, 1 << (number % 64));
+        let word = number / 64;
+        let newest = self.newest / 64;
+        let bit = 1 << (number % 64);
         if word + WINDOW_WORDS <= newest {
             return false;
         }
+
         for passed in newest + 1..=word.min(newest + WINDOW_WORDS) {
             self.seen[(passed % WINDOW_WORDS) as usize] = 0;
         }
@@ -139,14 +152,14 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_on_the_wire_stay() {
+    fn wire_format_is_stable() {
         let hex = |with_aes| sealed(&mut pair(with_aes).0).map(|byte| format!("{byte:02x}")).concat();
         assert_eq!(hex(true), "1201020300000000000000001acf9968f911cb0753dbff2a9d0c7cdb393cbf71");
         assert_eq!(hex(false), "120102030000000000000000df25d88e855ec411eb60f8d5b14c82d299f11b56");
     }
 
     #[test]
-    fn a_datagram_counts_once_and_only_as_it_was_made() {
+    fn rejects_modified_and_replayed_datagrams() {
         for (mut sealer, mut opener) in [pair(true), pair(false)] {
             let datagram = sealed(&mut sealer);
             for at in 0..datagram.len() {
@@ -161,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn late_datagrams_count_within_the_window() {
+    fn accepts_late_datagrams_within_the_window() {
         let (mut sealer, mut opener) = pair(true);
         let all: Vec<_> = (0..=64 * 200).map(|_| sealed(&mut sealer)).collect();
         assert!(all[..4000].iter().all(|one| is_newest(&mut opener, one) == Ok(true)));
@@ -170,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_change_by_count_and_by_time_and_the_last_one_still_opens() {
+    fn previous_key_works_after_rotation() {
         let (mut sealer, mut opener) = pair(true);
         sealer.next = (1 << EPOCH_SHIFT) - 3;
         let [first, late, too_late, second] = [(); 4].map(|()| sealed(&mut sealer));

@@ -1,4 +1,4 @@
-//! The keys of a lane: one for each direction, stripe and epoch, of the cipher that suits both processors.
+//! Data channel keys, one per direction, shard and epoch. The cipher is AEGIS if both CPUs have AES, else ChaCha20.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
 
 pub(super) const TAG_BYTES: usize = 16;
 
-/// What the keys of one direction come from.
+/// The secret from which the keys of one direction are derived.
 pub(super) struct Secret {
     exported: Prk,
     with_aes: bool,
@@ -27,18 +27,19 @@ impl Secret {
 
     pub(super) fn key(&self, shard: u8, epoch: u64) -> Key {
         let info: [&[u8]; 2] = [&[shard], &epoch.to_be_bytes()];
-        let made = self.exported.expand(&info, &CHACHA20_POLY1305).expect("a key is no longer than a hash");
+        let derived = self.exported.expand(&info, &CHACHA20_POLY1305).expect("a key is no longer than a hash");
         if !self.with_aes {
-            return Key::ChaCha(LessSafeKey::new(made.into()));
+            return Key::ChaCha(LessSafeKey::new(derived.into()));
         }
+
         let mut halves = [[0; 16]; 2];
-        made.fill(halves.as_flattened_mut()).expect("it has 32 bytes");
+        derived.fill(halves.as_flattened_mut()).expect("the derived key has 32 bytes");
         Key::Aegis(halves[0])
     }
 }
 
 impl Key {
-    /// Encrypts in place, and returns the tag. No nonce may come twice.
+    /// Encrypts in place and returns the tag. A nonce must never be reused.
     pub(super) fn seal(&self, nonce: [u8; NONCE_LEN], body: &mut [u8]) -> [u8; TAG_BYTES] {
         match self {
             Self::Aegis(key) => aegis(key, nonce).encrypt_in_place(body, &[]),
@@ -49,7 +50,7 @@ impl Key {
         }
     }
 
-    /// Decrypts in place what ends with its tag, if that is right.
+    /// Decrypts a body followed by its tag in place. Returns `None` if the tag is invalid.
     pub(super) fn open<'a>(&self, nonce: [u8; NONCE_LEN], sealed: &'a mut [u8]) -> Option<&'a mut [u8]> {
         match self {
             Self::Aegis(key) => {

@@ -1,15 +1,14 @@
-//! The path to a peer: whether the lane gets through, whether long datagrams do, and when to find out.
+//! Path probing, which finds out whether the data channel reaches the peer and whether full-size datagrams do.
 //!
-//! Input: what was sent and heard, and ticks. Output: which probes are due. An idle lane sends nothing.
+//! An idle channel sends no probes.
 
-/// For so many ticks after its last packet a lane tells the peer where it is: its address may be why none comes.
+/// Probing continues for this many ticks after the last packet, in case traffic stopped because our address changed.
 const BUSY_TICKS: u8 = 20;
-/// So many ticks after that packet it begins to do so only once in as many.
+/// Probes are sent on every tick for this many ticks after the last packet, and then once per this many ticks.
 const CALM_TICKS: u8 = 4;
-/// After so many long probes without an answer, datagrams are short.
+/// The channel falls back to small datagrams when more than this many full-size probes are unanswered.
 const UNANSWERED_MAX: u8 = 2;
 
-/// What is known of a path.
 #[derive(Debug)]
 pub(super) struct Path {
     /// Whether the peer has ever answered.
@@ -26,13 +25,13 @@ impl Default for Path {
 }
 
 impl Path {
-    /// Returns `true` if datagrams with a packet of the full length arrive.
-    pub(super) fn is_wide(&self) -> bool {
+    /// Returns `true` if datagrams with a full-size packet reach the peer.
+    pub(super) fn fits_full_mtu(&self) -> bool {
         self.unanswered <= UNANSWERED_MAX
     }
 
-    /// Notes a packet; `is_long` if it is to be sent, and not every path takes it whole.
-    pub(super) fn carries(&mut self, is_long: bool) {
+    /// Records traffic. `is_long` marks an outgoing packet that is too large for some paths.
+    pub(super) fn record_traffic(&mut self, is_long: bool) {
         self.busy = BUSY_TICKS;
         self.wants_long |= is_long;
     }
@@ -44,11 +43,12 @@ impl Path {
         }
     }
 
-    /// Returns whether a short probe is due, and whether a long one.
+    /// Returns whether a small probe is due and whether a full-size probe is due.
     pub(super) fn tick(&mut self) -> [bool; 2] {
-        let is_in_doubt = self.unanswered > 0 && self.is_wide();
+        let is_in_doubt = self.unanswered > 0 && self.fits_full_mtu();
         let is_due = self.busy > BUSY_TICKS - CALM_TICKS || (self.busy > 0 && self.busy.is_multiple_of(CALM_TICKS));
         let due = [is_due, std::mem::take(&mut self.wants_long) || is_in_doubt];
+
         self.busy = self.busy.saturating_sub(1);
         self.unanswered = self.unanswered.saturating_add(due[1].into());
         due
@@ -60,16 +60,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_long_packet_is_enough_to_find_a_path_narrow_or_wide_again_and_an_idle_lane_is_silent() {
+    fn detects_mtu_changes_and_goes_idle() {
         let mut path = Path::default();
         path.answered(true);
-        assert_eq!([(); 3].map(|()| path.tick()[1] && path.is_wide()), [true, true, false]);
+        assert_eq!([(); 3].map(|()| path.tick()[1] && path.fits_full_mtu()), [true, true, false]);
         assert_eq!((0..100).filter(|_| path.tick() != [false; 2]).count(), 5);
-        path.carries(true);
+
+        path.record_traffic(true);
         assert_eq!(path.tick(), [true; 2]);
         path.answered(false);
-        assert!(!path.is_wide());
+        assert!(!path.fits_full_mtu());
         path.answered(true);
-        assert!(path.is_wide());
+        assert!(path.fits_full_mtu());
     }
 }

@@ -1,4 +1,4 @@
-//! From peers to this host: datagrams are opened, their packets checked and joined, and written to the TUN.
+//! The receive path: decrypts datagrams, validates and coalesces their packets, and writes them to the TUN.
 
 use std::io::IoSliceMut;
 use std::os::fd::OwnedFd;
@@ -19,22 +19,22 @@ use crate::tunnel::channel::{self, DataChannel};
 use crate::tunnel::endpoint::{MTU_MAX, OVERHEAD};
 use crate::tunnel::socket::Batch;
 
-/// Messages that one system call brings at most, and the bytes of each.
+/// The maximum number of messages received per system call.
 const MESSAGES: usize = 16;
 const MESSAGE_BYTES: usize = 1 << 16;
-/// Messages that it brings while they are long: more would leave the processor's cache before they are opened.
+/// The limit for large messages. More would be evicted from the CPU cache before they are decrypted.
 const LONG_MESSAGES: usize = 2;
-/// After so many datagrams the other direction has its turn.
+/// The receive loop yields to the send loop after this many datagrams.
 const TURN_DATAGRAMS: usize = 400;
 
-/// The way in of one thread, or of one QUIC connection.
+/// The receive state of one thread or one QUIC connection.
 pub(super) struct Inbound {
     shard: Shard,
     answers: Batch,
     joiner: Joiner,
-    /// Whose segments the joiner has, and of which kind.
+    /// The sender and checksum state of the segments in `joiner`.
     joining: Option<(NodeId, Checksum)>,
-    /// The lane of the last datagram of this turn.
+    /// The channel of the previous datagram in this turn, cached to avoid a lookup.
     channel: Option<Arc<DataChannel>>,
 }
 
@@ -44,7 +44,6 @@ impl Inbound {
         Self { shard, answers, joiner: Joiner::default(), joining: None, channel: None }
     }
 
-    /// Reads the socket for ever.
     pub(super) async fn read_socket(mut self, socket: AsyncFd<OwnedFd>) {
         let mut bytes = vec![0; MESSAGES * MESSAGE_BYTES];
         let mut buffers: Vec<_> = bytes.chunks_mut(MESSAGE_BYTES).map(IoSliceMut::new).collect();
@@ -60,70 +59,84 @@ impl Inbound {
         }
     }
 
-    /// Takes the packets that come by QUIC, until the connection is lost.
+    /// Handles packets that arrive as QUIC datagrams, until the connection is lost.
     pub(super) async fn read_connection(mut self, peer: NodeId, connection: Connection) {
         while let Ok(first) = connection.read_datagram().await {
             let waiting = std::iter::from_fn(|| connection.read_datagram().now_or_never()?.ok());
             for packet in [first].into_iter().chain(waiting) {
-                self.packet(peer, &packet, Checksum::Complete).unwrap_or_else(|why| self.shard.counters.dropped(why));
+                if let Err(why) = self.packet(peer, &packet, Checksum::Complete) {
+                    self.shard.counters.dropped(why);
+                }
             }
             self.flush();
         }
     }
 
-    /// Returns `true` if no datagram is left.
+    /// Handles a limited number of datagrams. Returns `true` if the socket is drained.
     fn turn(&mut self, buffers: &mut [IoSliceMut<'_>]) -> bool {
-        let (mut about, mut taken, mut asked) = ([RecvMeta::default(); MESSAGES], 0, LONG_MESSAGES);
+        let mut meta = [RecvMeta::default(); MESSAGES];
+        let mut taken = 0;
+        let mut asked = LONG_MESSAGES;
+
         while taken < TURN_DATAGRAMS {
-            let count = self.shard.socket.receive(&mut buffers[..asked], &mut about).unwrap_or(0);
-            for (buffer, about) in buffers.iter_mut().zip(&about[..count]) {
-                let datagrams = buffer[..about.len].chunks_mut(about.stride.max(1));
+            let count = self.shard.socket.receive(&mut buffers[..asked], &mut meta).unwrap_or(0);
+            for (buffer, meta) in buffers.iter_mut().zip(&meta[..count]) {
+                let datagrams = buffer[..meta.len].chunks_mut(meta.stride.max(1));
                 taken += datagrams.len().max(1);
                 for datagram in datagrams {
-                    self.datagram(datagram, about).unwrap_or_else(|why| self.shard.counters.dropped(why));
+                    if let Err(why) = self.datagram(datagram, meta) {
+                        self.shard.counters.dropped(why);
+                    }
                 }
             }
+
             if count < asked {
                 return true;
             }
-            asked = if about[0].len + about[1].len > MESSAGE_BYTES / 4 { LONG_MESSAGES } else { MESSAGES };
+            asked = if meta[0].len + meta[1].len > MESSAGE_BYTES / 4 { LONG_MESSAGES } else { MESSAGES };
         }
         false
     }
 
-    fn datagram(&mut self, datagram: &mut [u8], about: &RecvMeta) -> Result<(), DropReason> {
+    fn datagram(&mut self, datagram: &mut [u8], meta: &RecvMeta) -> Result<(), DropReason> {
         if datagram.len() > usize::from(MTU_MAX + OVERHEAD) {
             return Err(DropReason::Stranger);
         }
+
         let Some(id) = channel::id_of(datagram) else {
-            return self.shard.quic.try_send((*about, datagram.to_vec())).map_err(|_| DropReason::QueueFull);
+            return self.shard.quic.try_send((*meta, datagram.to_vec())).map_err(|_| DropReason::QueueFull);
         };
+
         if self.channel.as_ref().is_none_or(|channel| channel.id != id) {
             self.channel = self.shard.peers.channel(id);
         }
         let channel = self.channel.as_ref().ok_or(DropReason::Stranger)?;
-        match channel.receive(datagram, about.addr, &mut self.answers)? {
+        match channel.receive(datagram, meta.addr, &mut self.answers)? {
             Some((packet, checksum)) => self.packet(channel.peer, &packet, checksum),
             None => Ok(()),
         }
     }
 
     fn packet(&mut self, peer: NodeId, packet: &[u8], checksum: Checksum) -> Result<(), DropReason> {
-        // It has the addresses of the first segment then, which this peer may use.
+        // An appended segment has the same addresses as the first segment, which was already validated.
         if self.joining == Some((peer, checksum)) && self.joiner.append(packet) {
             return Ok(());
         }
         self.flush();
-        let (addresses, offload) = (packet::parse(packet)?, Offload::of(packet, checksum)?);
-        let of_task = self.shard.peers.table()?.inbound(&peer, &addresses);
-        let next = of_task.map(|()| Next::Tasks).or_else(|why| self.of_client(peer, packet, &addresses, why))?;
-        // A packet from outside may have been damaged on its way, which only its checksum tells.
-        let is_sound = of_task.is_ok() || checksum == Checksum::Open;
+
+        let addresses = packet::parse(packet)?;
+        let offload = Offload::of(packet, checksum)?;
+        let task_route = self.shard.peers.table()?.inbound(&peer, &addresses);
+        let next =
+            task_route.map(|()| Next::Tasks).or_else(|why| self.route_client_packet(peer, packet, &addresses, why))?;
+
+        // Coalescing discards checksums, which are the only way to detect corruption in an external client's packet.
+        let may_coalesce = task_route.is_ok() || checksum == Checksum::Open;
         if next == Next::Client {
             let mut packet = packet.to_vec();
             offload.complete(&mut packet);
             self.shard.clients.send(&packet, addresses.destination)?;
-        } else if is_sound && self.joiner.begin(packet) {
+        } else if may_coalesce && self.joiner.begin(packet) {
             self.joining = Some((peer, checksum));
             return Ok(());
         } else {
@@ -133,8 +146,8 @@ impl Inbound {
         Ok(())
     }
 
-    /// Decides about a packet that is not from task to task: it is dropped unless a published port has to do with it.
-    fn of_client(
+    /// Routes a packet that is not task-to-task traffic. It is dropped unless it belongs to a published port.
+    fn route_client_packet(
         &self,
         peer: NodeId,
         packet: &[u8],

@@ -1,4 +1,4 @@
-//! From this host to peers: each packet of the TUN goes into the lane of its node, or else into QUIC datagrams.
+//! The send path: forwards each packet from the TUN over its peer's data channel, or else in QUIC datagrams.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -17,22 +17,22 @@ use crate::packet::offload::{self, Offload};
 use crate::packet::{self, AddressPair, Flow};
 use crate::tunnel::endpoint::MTU_MIN;
 
-/// After so many packets, or bytes, the other direction has its turn.
+/// The send loop yields to the receive loop after this many packets or bytes.
 const TURN_PACKETS: usize = 64;
 const TURN_BYTES: usize = 512 << 10;
-/// Longest packet that a TUN hands out, in bytes.
+/// The size of the largest packet that a TUN can return.
 const PACKET_BYTES_MAX: usize = (1 << 16) + packet::HEADER_V6;
-/// ICMP errors per [`ICMP_INTERVAL`] at most (RFC 4443 §2.4 asks for a limit).
+/// The maximum number of ICMP errors per [`ICMP_INTERVAL`]. RFC 4443 §2.4 requires a rate limit.
 const ICMP_BURST: u32 = 100;
 const ICMP_INTERVAL: Duration = Duration::from_millis(100);
-/// Pause after a failed read of the TUN, which is down or gone.
+/// The delay after a failed read, which means that the TUN is down or was deleted.
 const TUN_RETRY: Duration = Duration::from_millis(100);
 
-/// The way out.
+/// The state of the send loop.
 pub(super) struct Outbound {
     shard: Shard,
     senders: Senders,
-    /// Since when ICMP errors are counted, and how many there were.
+    /// The start of the current rate limit interval, and the number of ICMP errors in it.
     errors: (Instant, u32),
 }
 
@@ -41,7 +41,6 @@ impl Outbound {
         Self { shard, senders, errors: (Instant::now(), 0) }
     }
 
-    /// Reads the TUN for ever.
     pub(super) async fn read_tun(mut self, tun: AsyncFd<OwnedFd>) {
         let mut buffer = vec![0; offload::HEADER_BYTES + PACKET_BYTES_MAX];
         while let Ok(mut ready) = tun.readable().await {
@@ -51,7 +50,7 @@ impl Outbound {
                 Ok(()) => tokio::task::yield_now().await,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => ready.clear_ready(),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot read from the overlay's interface; trying on");
+                    tracing::warn!(%error, "cannot read from the overlay's interface; retrying");
                     tokio::time::sleep(TUN_RETRY).await;
                 }
             }
@@ -59,14 +58,17 @@ impl Outbound {
     }
 
     fn turn(&mut self, buffer: &mut [u8]) -> io::Result<()> {
-        let (mut packets, mut bytes) = (0, 0);
+        let mut packets = 0;
+        let mut bytes = 0;
+
         while packets < TURN_PACKETS && bytes < TURN_BYTES {
             let (offload, packet) = self.shard.tun.read(buffer)?;
             match self.packet(offload, packet) {
                 Ok(()) => self.shard.counters.sent(packet.len()),
                 Err(why) => self.shard.counters.dropped(why),
             }
-            (packets, bytes) = (packets + 1, bytes + packet.len());
+            packets += 1;
+            bytes += packet.len();
         }
         Ok(())
     }
@@ -74,7 +76,7 @@ impl Outbound {
     fn packet(&mut self, offload: Offload, packet: &[u8]) -> Result<(), DropReason> {
         let addresses = packet::parse(packet)?;
         let next = self.shard.peers.table()?.outbound(&addresses).map(Next::Peer);
-        let peer = match next.or_else(|why| self.of_client(packet, &addresses).ok_or(why)) {
+        let peer = match next.or_else(|why| self.route_client_packet(packet, &addresses).ok_or(why)) {
             Ok(Next::Peer(peer)) => peer,
             Ok(Next::Tasks | Next::Client) => return self.shard.tun.write(offload, packet),
             Err(why) => {
@@ -84,11 +86,13 @@ impl Outbound {
                 return Err(why);
             }
         };
+
         let tunnel = self.shard.peers.tunnel(&peer).ok_or(DropReason::NotConnected)?;
-        if let Some(channel) = tunnel.channel.as_ref().filter(|channel| channel.takes(packet)) {
+        if let Some(channel) = tunnel.channel.as_ref().filter(|channel| channel.accepts(packet)) {
             self.senders.send(channel, offload, packet, &addresses);
             return Ok(());
         }
+
         let fits = tunnel.connection.max_datagram_size().ok_or(DropReason::NotConnected)?;
         let sent = offload.cut(packet, fits).try_for_each(|one| by_quic(&tunnel.connection, one.completed(offload)));
         if sent == Err(DropReason::TooBig) {
@@ -97,11 +101,13 @@ impl Outbound {
         sent
     }
 
-    /// Decides about a packet that is not from task to task, if a published port has to do with it.
-    fn of_client(&self, packet: &[u8], addresses: &AddressPair) -> Option<Next> {
+    /// Routes a packet that is not task-to-task traffic, if it belongs to a published port.
+    fn route_client_packet(&self, packet: &[u8], addresses: &AddressPair) -> Option<Next> {
         let Shard { peers, clients, ingress, .. } = &self.shard;
         let flow = Flow::read(packet, addresses)?;
-        let (is_own, is_up) = (|address| clients.is_own_address(address), |node: &NodeId| peers.is_own_or_up(node));
+        let is_own = |address| clients.is_own_address(address);
+        let is_up = |node: &NodeId| peers.is_own_or_up(node);
+
         ingress.lock().outbound(&peers.published(), &flow, is_own, |address| peers.at(address), is_up).ok()
     }
 
@@ -110,11 +116,12 @@ impl Outbound {
         if self.errors.0.elapsed() >= ICMP_INTERVAL {
             self.errors = (Instant::now(), 0);
         }
+
         self.errors.1 += 1;
         if self.errors.1 <= ICMP_BURST
             && let Some(answer) = icmp::error_message(packet, addresses, error)
         {
-            // An error message that the TUN does not take is lost, like the packet that it is about.
+            // ICMP errors are best effort.
             let _ = self.shard.tun.write(Offload::default(), &answer);
         }
     }

@@ -1,7 +1,7 @@
-//! Senders: which stripe a packet takes, and which thread encrypts it.
+//! Assigns outgoing packets to shards and to the threads that encrypt them.
 //!
-//! A TCP connection keeps to one stripe, and so to its order. A short packet leaves from the thread that has read it
-//! unless others of its stripe wait: a hop between threads costs more than carrying it.
+//! A TCP connection always uses the same shard, which preserves its packet order. The reading thread sends a small
+//! packet itself unless the shard has packets queued, because a handoff costs more than sending the packet.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
@@ -15,12 +15,12 @@ use crate::tunnel::channel::DataChannel;
 use crate::tunnel::socket::{Batch, Socket};
 use crate::tunnel::stats::Counters;
 
-/// From how many bytes on a packet is worth the hop.
+/// Packets of at least this size are worth handing to another thread.
 const LONG_BYTES: usize = 16 << 10;
-/// Packets that wait for one thread at most; further ones wait in the TUN.
+/// The queue limit per thread. Further packets wait in the TUN.
 const WAITING_MAX: usize = 16;
 
-/// For each stripe the batch of the reading thread, and for all but the first a helper.
+/// The reading thread's batch for each shard, plus a helper thread for every shard except the first.
 pub(super) struct Senders(Vec<(Batch, Option<Helper>)>);
 
 struct Helper {
@@ -48,11 +48,12 @@ impl Senders {
     ) {
         let hash = |flow: Flow| mix((flow.source_port ^ flow.destination_port).into()) as usize;
         let shard = Flow::read(packet, addresses).filter(Flow::is_tcp).map_or(0, hash) % self.0.len();
+
         match &mut self.0[shard] {
             (batch, Some(helper)) if packet.len() >= LONG_BYTES || helper.unsent.load(Ordering::Acquire) > 0 => {
                 batch.flush();
                 helper.unsent.fetch_add(1, Ordering::Relaxed);
-                // It ends only with this sender.
+                // The helper runs until this sender is dropped, so sending cannot fail.
                 let _ = helper.packets.send((Arc::clone(channel), offload, packet.to_vec()));
             }
             (batch, _) => channel.send(offload, packet, batch),
@@ -60,7 +61,9 @@ impl Senders {
     }
 
     pub(super) fn flush(&mut self) {
-        self.0.iter_mut().for_each(|(batch, _)| batch.flush());
+        for (batch, _) in &mut self.0 {
+            batch.flush();
+        }
     }
 }
 
@@ -69,6 +72,7 @@ impl Helper {
         let (packets, waiting) = mpsc::sync_channel::<(Arc<DataChannel>, Offload, Vec<u8>)>(WAITING_MAX);
         let unsent = Arc::new(AtomicUsize::new(0));
         let left = Arc::clone(&unsent);
+
         let thread = thread::start("shoal-overlay", move |ready| async move {
             ready.report(Ok(()));
             for (channel, offload, packet) in waiting {

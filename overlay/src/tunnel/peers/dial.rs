@@ -1,4 +1,4 @@
-//! Handshakes: dialling a peer until there is a tunnel, dialling it again where it has moved, and letting peers in.
+//! Dials peers, redials them when they move, and accepts their connections.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -18,23 +18,21 @@ use crate::tunnel::channel::{DataChannel, Offer};
 use crate::tunnel::endpoint::{Close, HANDSHAKES_MAX};
 use crate::tunnel::hello::{self, HelloError};
 
-/// Pause after the first failed dial; doubled each time up to [`REDIAL_MAX`].
+/// The delay after the first failed dial. It doubles with each failure, up to [`REDIAL_MAX`].
 const REDIAL_MIN: Duration = Duration::from_millis(200);
-/// Longest pause between dials.
 const REDIAL_MAX: Duration = Duration::from_secs(5);
-/// A failed dial is warned of once the pauses are so long.
+/// A failed dial is logged as a warning once the delay has grown to this value.
 const WARN_AFTER: Duration = Duration::from_secs(1);
 /// How long the node with the higher id waits for the other to dial.
 const GRACE: Duration = Duration::from_millis(500);
-/// Longest time for a handshake with its hello.
+/// The timeout for the handshake and the hello together.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// After the loss of a connection that lived this long, the first pause is short again.
+/// The redial delay is reset when a connection that lasted this long is lost.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
 
 const _: () = assert!(REDIAL_MIN.as_millis() < REDIAL_MAX.as_millis());
 const _: () = assert!(GRACE.as_millis() < HANDSHAKE_TIMEOUT.as_millis());
 
-/// Why a dial came to nothing.
 #[derive(Debug, thiserror::Error)]
 enum DialError {
     #[error("cannot dial: {0}")]
@@ -52,7 +50,7 @@ enum DialError {
 impl Peers {
     /// Accepts connections until the endpoint is closed.
     pub(crate) async fn accept(self: Arc<Self>) {
-        // A peer needs milliseconds: of too many at a time, the oldest are those of nobody.
+        // A real peer finishes within milliseconds, so under overload the oldest handshakes are the safest to abort.
         let mut handshakes: VecDeque<AbortHandle> = VecDeque::new();
         while let Some(incoming) = self.endpoint.accept().await {
             handshakes.retain(|handshake| !handshake.is_finished());
@@ -61,6 +59,7 @@ impl Peers {
             {
                 oldest.abort();
             }
+
             let peers = Arc::clone(&self);
             let handshake = tokio::spawn(async move {
                 let from = incoming.remote_address();
@@ -74,13 +73,14 @@ impl Peers {
         }
     }
 
-    /// Takes one incoming connection through handshake, checks and hello.
+    /// Completes the handshake, the identity checks and the hello for an incoming connection.
     async fn accept_incoming(self: &Arc<Self>, incoming: quinn::Incoming) -> Result<(), DialError> {
         let connection = incoming.accept()?.await?;
         let Some(peer) = self.node_of(&connection) else {
             Close::Identity.close(&connection);
             return Err(DialError::WrongNode { found: None });
         };
+
         if !self.state().peers.contains_key(&peer) {
             tracing::debug!(%peer, "refused a tunnel connection: the node is not in the routes");
             Close::NoRoute.close(&connection);
@@ -89,11 +89,13 @@ impl Peers {
         self.establish(peer, connection, peer < self.identity.node).await
     }
 
-    /// Keeps a connection to `peer`: dials while there is none. Runs until the peer leaves the routes.
+    /// Dials `peer` whenever there is no connection to it. Runs until the peer is removed from the routes.
     pub(super) async fn keep_connected(self: Arc<Self>, peer: NodeId, changed: Arc<Notify>) {
         let mut pause = REDIAL_MIN;
-        let (mut has_failed, mut warned) = (false, false);
+        let mut has_failed = false;
+        let mut warned = false;
         let grace = if self.identity.node > peer { GRACE } else { Duration::ZERO };
+
         while let Some(endpoint) = self.endpoint_of(&peer) {
             if let Some(tunnel) = self.tunnel(&peer) {
                 let reason = tokio::select! {
@@ -106,23 +108,26 @@ impl Peers {
                 if self.remove_connection(&peer, &tunnel.connection) {
                     tracing::info!(%peer, %reason, "lost the tunnel to a peer");
                 }
-                (has_failed, warned) = (false, false);
+                has_failed = false;
+                warned = false;
                 pause = if tunnel.since.elapsed() >= STABLE_AFTER { REDIAL_MIN } else { (pause * 2).min(REDIAL_MAX) };
                 self.wait(&peer, endpoint, pause + grace, &changed).await;
                 continue;
             }
+
             if !has_failed {
                 self.wait(&peer, endpoint, grace, &changed).await;
             }
             if self.tunnel(&peer).is_some() || self.endpoint_of(&peer) != Some(endpoint) {
                 continue;
             }
+
             if let Err(error) = self.dial(peer, endpoint).await {
-                // A node that has just joined is not in everybody's routes yet.
+                // Early failures are normal, because a node that just joined is not yet in every peer's routes.
                 if warned || pause < WARN_AFTER {
                     tracing::debug!(%peer, %endpoint, %error, "no tunnel to a peer yet");
                 } else {
-                    tracing::warn!(%peer, %endpoint, %error, "no tunnel to a peer; trying on");
+                    tracing::warn!(%peer, %endpoint, %error, "no tunnel to a peer; retrying");
                     warned = true;
                 }
                 has_failed = true;
@@ -132,11 +137,11 @@ impl Peers {
         }
     }
 
-    /// Dials a peer where it is now, if that is not where it `was`: QUIC follows only the end that dialled. The old
-    /// tunnel carries until the new one replaces it.
+    /// Redials a peer that has moved away from `was`, because QUIC supports migration only for the side that dialled.
+    /// The old tunnel stays in use until the new tunnel replaces it.
     async fn follow(self: &Arc<Self>, peer: NodeId, tunnel: &Tunnel, was: SocketAddr) {
-        let told = self.endpoint_of(&peer).filter(|now| *now != was && tunnel.is_dialled_elsewhere(*now));
-        if let Some(endpoint) = told.or_else(|| tunnel.moved_to())
+        let announced = self.endpoint_of(&peer).filter(|now| *now != was && tunnel.is_dialled_elsewhere(*now));
+        if let Some(endpoint) = announced.or_else(|| tunnel.moved_to())
             && let Err(error) = self.dial(peer, endpoint).await
         {
             tracing::debug!(%peer, %endpoint, %error, "no tunnel to where a peer has moved");
@@ -150,7 +155,7 @@ impl Peers {
                 changed.notified().await;
             }
         };
-        // Running out of time is the usual end.
+        // A timeout is the normal outcome.
         let _ = timeout(pause, is_changed).await;
     }
 
@@ -176,6 +181,7 @@ impl Peers {
         let own = Offer::new(self.channels_created.fetch_add(1, Ordering::Relaxed));
         let hello = hello::exchange(&connection, self.identity.epoch, own).await;
         let (epoch, other) = hello.inspect_err(|_| Close::Hello.close(&connection))?;
+
         let channel =
             other.and_then(|other| DataChannel::new(peer, &connection, own, other, self.identity.mtu)).map(Arc::new);
         let origin = ConnectionOrigin { epoch, dialled_by_lower };
@@ -183,7 +189,7 @@ impl Peers {
         Ok(())
     }
 
-    /// Returns the node that the verified certificate chain of the other side names.
+    /// Returns the node that the peer's verified certificate chain identifies.
     fn node_of(&self, connection: &Connection) -> Option<NodeId> {
         let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
         (self.identity.identify)(&chain)

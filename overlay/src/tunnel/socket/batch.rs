@@ -1,4 +1,4 @@
-//! Batches: datagrams of one length to one peer are made where they leave from, and leave together.
+//! Builds equal-sized datagrams for one peer in a send buffer, and sends them with one system call.
 
 use std::sync::Arc;
 
@@ -8,16 +8,16 @@ use super::{Socket, Target};
 use crate::packet::forward::DropReason;
 use crate::tunnel::stats::Counters;
 
-/// Bytes that wait at most: they are still in the processor's cache when they leave.
+/// The size limit of a batch, small enough that the bytes are still in the CPU cache when they are sent.
 const BATCH_BYTES: usize = 2 * super::MESSAGE_BYTES_MAX;
 
-/// Datagrams that have not left yet.
+/// Datagrams that have not been sent yet.
 pub(crate) struct Batch {
     socket: Arc<Socket>,
     counters: Arc<Counters>,
     bytes: Vec<u8>,
     filled: usize,
-    /// Where they go, and how long the first is.
+    /// The destination of the datagrams and the length of the first datagram.
     run: Option<(Target, usize)>,
 }
 
@@ -26,24 +26,23 @@ impl Batch {
         Self { socket: Arc::clone(socket), counters: Arc::clone(counters), bytes: Vec::new(), filled: 0, run: None }
     }
 
-    /// Returns the stripe of its socket.
     pub(crate) fn shard(&self) -> usize {
         self.socket.shard
     }
 
-    /// Returns the bytes of one more datagram, all of which are to be written.
+    /// Reserves space for another datagram. The caller must overwrite all of it.
     pub(crate) fn next(&mut self, target: Target, length: usize) -> &mut [u8] {
-        let goes_on = |(to, size)| to == target && length <= size && self.filled.is_multiple_of(size);
-        if !self.run.is_some_and(goes_on) || self.filled + length > BATCH_BYTES {
+        let fits_run = |(to, size)| to == target && length <= size && self.filled.is_multiple_of(size);
+        if !self.run.is_some_and(fits_run) || self.filled + length > BATCH_BYTES {
             self.flush();
             self.run = Some((target, length));
         }
+
         self.filled += length;
         self.bytes.resize(self.bytes.len().max(self.filled), 0);
         &mut self.bytes[self.filled - length..self.filled]
     }
 
-    /// Sends all.
     pub(crate) fn flush(&mut self) {
         let Some((target, size)) = self.run.take() else { return };
         match self.socket.send(target, &self.bytes[..std::mem::take(&mut self.filled)], size) {

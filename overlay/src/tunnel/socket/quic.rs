@@ -1,4 +1,4 @@
-//! The tunnel's port as QUIC sees it: it sends by itself, and is handed the datagrams that belong to no lane.
+//! Adapts the tunnel's socket for quinn, which sends directly and receives only the QUIC datagrams.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -13,10 +13,10 @@ use tokio::sync::mpsc;
 
 use super::{SEGMENTS_MAX, Socket, Target};
 
-/// Datagrams that wait for QUIC at most.
+/// The queue limit for received QUIC datagrams.
 const WAITING_MAX: usize = 1024;
 
-/// Takes datagrams for QUIC.
+/// Passes received datagrams to QUIC.
 pub(crate) type ForQuic = mpsc::Sender<(RecvMeta, Vec<u8>)>;
 
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl AsyncUdpSocket for QuicSocket {
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         let target = Target { address: transmit.destination, source: transmit.src_ip };
-        // What cannot be sent is lost, as it may be anywhere on its way.
+        // QUIC treats a failed send like any other packet loss.
         let _ = self.socket.send(target, transmit.contents, transmit.segment_size.unwrap_or(transmit.contents.len()));
         Ok(())
     }
@@ -48,16 +48,17 @@ impl AsyncUdpSocket for QuicSocket {
         &self,
         context: &mut Context<'_>,
         buffers: &mut [IoSliceMut<'_>],
-        about: &mut [RecvMeta],
+        meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let mut came = Vec::new();
         if ready!(self.waiting.lock().poll_recv_many(context, &mut came, buffers.len())) == 0 {
             return Poll::Pending;
         }
-        for (((from, datagram), buffer), about) in came.iter().zip(buffers).zip(about) {
+
+        for (((from, datagram), buffer), meta) in came.iter().zip(buffers).zip(meta) {
             let len = datagram.len().min(buffer.len());
             buffer[..len].copy_from_slice(&datagram[..len]);
-            *about = RecvMeta { len, stride: len, ..*from };
+            *meta = RecvMeta { len, stride: len, ..*from };
         }
         Poll::Ready(Ok(came.len()))
     }

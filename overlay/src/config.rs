@@ -1,0 +1,42 @@
+//! Configuration of the overlay, and its defaults.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use rustls::pki_types::CertificateDer;
+use shoal_cluster::address::Pool;
+use shoal_cluster::id::NodeId;
+
+/// Maps a verified certificate chain, leaf first, to the node that owns it.
+pub type Identify = dyn Fn(&[CertificateDer<'_>]) -> Option<NodeId> + Send + Sync;
+
+/// The default UDP port of the tunnel.
+pub const PORT: u16 = 7946;
+/// The default name of the TUN interface.
+pub const INTERFACE: &str = "shoal0";
+/// The default inner MTU in bytes. With the data channel, UDP and IPv6 headers added, a packet fits a path MTU of
+/// 1426 bytes, which clouds and PPPoE provide. On paths with a smaller MTU, packets are fragmented.
+pub const MTU: u16 = 1350;
+
+#[derive(Clone)]
+pub struct OverlayConfig {
+    pub node: NodeId,
+    /// The tunnel's listen address. Port 0 selects a free port. The default is 0.0.0.0, port [`PORT`].
+    pub listen: SocketAddr,
+    /// The cluster's IPv4 address pool.
+    pub pool: Pool,
+    /// The name of the TUN: 1 to 15 characters, unique in the network namespace. The default is [`INTERFACE`].
+    pub interface: String,
+    /// The inner MTU, from [`crate::MTU_MIN`] to [`crate::MTU_MAX`], equal on all nodes. The default is [`MTU`].
+    pub mtu: u16,
+    /// The number of forwarding threads per direction, clamped to between one and four.
+    pub threads: usize,
+    /// TLS for incoming connections. It must require a certificate from the cluster's CA. The caller sets ALPN.
+    pub server: Arc<rustls::ServerConfig>,
+    /// TLS for outgoing connections. It must present this node's certificate and require a certificate from the
+    /// cluster's CA. ALPN must match `server`.
+    pub client: Arc<rustls::ClientConfig>,
+    /// The DNS name in every leaf certificate.
+    pub server_name: String,
+    pub identify: Arc<Identify>,
+}
