@@ -1,10 +1,12 @@
-//! Placement measured: time, memory, balance, and what a loss moves, beside rendezvous hashing and a greedy spread.
+//! Measures the time, memory, balance and task movement of placement, and compares it with rendezvous hashing and a
+//! greedy spread.
 //!
-//! `cargo bench -p shoal-cluster --bench placement` prints the tables of `docs/figures.md#placement`, `-- --quick`
-//! those of a small shoal. Both fail if movement or load is beyond its bound, or a node over its capacity.
+//! `cargo bench -p shoal-cluster --bench placement` prints the tables of `docs/reference/figures.md#placement`. With
+//! `-- --quick` it measures only a small cluster. The benchmark fails if movement or load exceeds its limit, or if a
+//! node is over capacity.
 
 #![allow(clippy::disallowed_types, clippy::print_stdout, reason = "a benchmark measures time and prints")]
-#![allow(clippy::unwrap_used, reason = "a benchmark that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the benchmark")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::collections::BTreeMap;
@@ -17,17 +19,17 @@ use shoal_cluster::{NodeId, ServiceId, hash};
 
 struct Counting;
 
-static PRESENT: AtomicUsize = AtomicUsize::new(0);
+static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
 static PEAK: AtomicUsize = AtomicUsize::new(0);
 
 fn count(more: usize, less: usize) {
-    let present = PRESENT.fetch_add(more, Ordering::Relaxed).wrapping_add(more).wrapping_sub(less);
-    PRESENT.fetch_sub(less, Ordering::Relaxed);
-    PEAK.fetch_max(present, Ordering::Relaxed);
+    let current = ALLOCATED.fetch_add(more, Ordering::Relaxed).wrapping_add(more).wrapping_sub(less);
+    ALLOCATED.fetch_sub(less, Ordering::Relaxed);
+    PEAK.fetch_max(current, Ordering::Relaxed);
 }
 
-#[expect(unsafe_code, reason = "an allocator that counts is the only way to see the peak")]
-// SAFETY: every call goes to the system's allocator as it came; only numbers are kept beside.
+#[expect(unsafe_code, reason = "measuring peak memory needs a counting allocator")]
+// SAFETY: every call is forwarded unchanged to the system allocator. This type only updates counters.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size(), 0);
@@ -51,8 +53,8 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// Time that this process has had a core, so that a busy machine does not count; wall time where that is unknown.
-struct Watch {
+/// Measures CPU time, so that other load on the machine has no effect. Falls back to wall time.
+struct Stopwatch {
     wall: Instant,
     core: Option<u64>,
 }
@@ -61,14 +63,14 @@ fn core_ns() -> Option<u64> {
     std::fs::read_to_string("/proc/self/schedstat").ok()?.split(' ').next()?.parse().ok()
 }
 
-impl Watch {
+impl Stopwatch {
     fn start() -> Self {
         Self { wall: Instant::now(), core: core_ns() }
     }
 
     fn elapsed(&self) -> Duration {
         let wall = self.wall.elapsed();
-        // The kernel counts a core's time in ticks of some milliseconds.
+        // The kernel counts CPU time in ticks of several milliseconds.
         if wall < Duration::from_millis(20) {
             return wall;
         }
@@ -82,7 +84,7 @@ fn random(words: &[u64]) -> u64 {
     hash::rank64("bench", &[&bytes])
 }
 
-/// Machines of three sizes in three zones, half with fast disks, 40 to a rack.
+/// Generates nodes of three sizes in three zones, 40 per rack. Half of them have fast disks.
 fn nodes(count: u64) -> Vec<NodeInput> {
     let node = |number: u64| {
         let cpus = match number % 10 {
@@ -112,11 +114,15 @@ fn nodes(count: u64) -> Vec<NodeInput> {
     (0..count).map(node).collect()
 }
 
-/// Services of many sizes that reserve `percent` of all cpus: a third spread over zones, some bound to kinds of
-/// disk or to a rack, some with one replica per node at most.
+/// Generates services of many sizes that together reserve `percent` of all CPUs. A third are spread over zones, some
+/// are constrained to a disk type or a rack, and some allow only one replica per node.
 fn services(tasks: u64, nodes: &[NodeInput], percent: u64) -> Vec<ServiceInput> {
     let racks = nodes.len().div_ceil(40) as u64;
-    let (mut services, mut weights, mut left, mut number) = (Vec::new(), 0, tasks, 0_u64);
+    let mut services = Vec::new();
+    let mut weights = 0;
+    let mut left = tasks;
+    let mut number = 0_u64;
+
     while left > 0 {
         number += 1;
         let draw = |purpose: u64, below: u64| random(&[purpose, number]) % below;
@@ -130,6 +136,7 @@ fn services(tasks: u64, nodes: &[NodeInput], percent: u64) -> Vec<ServiceInput> 
             8..16 => Some("node.labels.disk!=ssd".to_owned()),
             _ => None,
         };
+
         let mut id = [0; 16];
         id[..8].copy_from_slice(&random(&[11, number]).to_be_bytes());
         services.push(ServiceInput {
@@ -143,12 +150,13 @@ fn services(tasks: u64, nodes: &[NodeInput], percent: u64) -> Vec<ServiceInput> 
         weights += weight * replicas;
         left -= replicas;
     }
+
     let cpus: u64 = nodes.iter().map(|node| node.capacity.nano_cpus).sum();
     for service in &mut services {
         let nano_cpus = (u128::from(service.reserved.nano_cpus) * u128::from(cpus) * u128::from(percent)
             / 100
             / u128::from(weights)) as u64;
-        // Half to one and a half of the 4 GiB that go with a cpu.
+        // Reserve up to the 4 GiB of memory that a node has per CPU.
         let memory_bytes = nano_cpus * 2 * service.reserved.memory_bytes * 4 / 4;
         service.reserved = Amounts { nano_cpus, memory_bytes: memory_bytes.min(nano_cpus * 4) };
     }
@@ -166,7 +174,7 @@ fn table(placement: &Placement) -> Table {
     services.collect()
 }
 
-/// Slots that are elsewhere, and those that had to: the ones on the node that is gone.
+/// Returns how many slots moved, and how many had to move because they were on the node `gone`.
 fn moved(before: &Table, after: &Table, gone: &NodeId) -> (usize, usize) {
     let pairs = || before.values().flatten().zip(after.values().flatten());
     let needed = before.values().flatten().filter(|node| **node == Some(*gone)).count();
@@ -176,7 +184,7 @@ fn moved(before: &Table, after: &Table, gone: &NodeId) -> (usize, usize) {
 struct Balance {
     over: usize,
     pending: usize,
-    /// Greatest reserved part of a node's cpus against the mean, in hundredths.
+    /// The highest share of reserved CPUs on any node, as a percentage of the mean.
     most: u64,
 }
 
@@ -195,6 +203,7 @@ fn balance(inputs: &Inputs, table: &Table) -> Balance {
             }
         }
     }
+
     let of = |node: &NodeInput| used.get(&node.id).copied().unwrap_or_default();
     let part = |node: &NodeInput| of(node).nano_cpus * 10_000 / node.capacity.nano_cpus;
     let total: u64 = used.values().map(|used| used.nano_cpus / 1_000).sum();
@@ -217,7 +226,7 @@ fn scramble(value: u64) -> u64 {
     value ^ (value >> 31)
 }
 
-/// Each slot on the eligible node of the greatest hash, whatever it carries already.
+/// Places each slot on the eligible node with the highest hash, regardless of the node's load.
 fn rendezvous(inputs: &Inputs) -> Table {
     let mut pools: BTreeMap<Vec<Constraint>, Vec<(u64, NodeId)>> = BTreeMap::new();
     let place = |service: &ServiceInput| {
@@ -235,8 +244,8 @@ fn rendezvous(inputs: &Inputs) -> Table {
     inputs.services.iter().map(place).collect()
 }
 
-/// Each service over the eligible nodes that have room, those with the least part reserved first, as a scheduler that
-/// knows only the present would.
+/// Spreads each service over the eligible nodes that have room, least reserved node first. This models a scheduler
+/// that knows only the current state.
 fn greedy(inputs: &Inputs) -> Table {
     let mut free: Vec<Amounts> = inputs.nodes.iter().map(|node| node.capacity).collect();
     let mut pools: BTreeMap<Vec<Constraint>, Vec<usize>> = BTreeMap::new();
@@ -245,9 +254,11 @@ fn greedy(inputs: &Inputs) -> Table {
         let eligible = || (0..inputs.nodes.len()).filter(|node| may(service, &inputs.nodes[*node])).collect();
         let mut order = pools.entry(service.constraints.clone()).or_insert_with(eligible).clone();
         order.sort_by_key(|node| {
-            let (free, all) = (free[*node].nano_cpus, inputs.nodes[*node].capacity.nano_cpus);
+            let free = free[*node].nano_cpus;
+            let all = inputs.nodes[*node].capacity.nano_cpus;
             (u64::MAX - free * 1_000_000 / (all / 1_000), *node)
         });
+
         let mut slots = Vec::with_capacity(service.replicas as usize);
         while slots.len() < service.replicas as usize {
             let before = slots.len();
@@ -278,21 +289,29 @@ fn without(inputs: &Inputs, gone: &NodeId) -> Inputs {
     rest
 }
 
-/// Loses one node after the other, so that rounded numbers change on the way, and prints what moved in all.
+/// Removes nodes one after another, so that rounded values change along the way, and prints the total movement.
 fn series(full: &Placement, losses: u64) {
-    let (mut present, mut before) = (full.clone(), table(full));
-    let (mut sum, mut minimum, mut times) = (0, 0, Vec::new());
+    let mut current = full.clone();
+    let mut before = table(full);
+    let mut sum = 0;
+    let mut minimum = 0;
+    let mut times = Vec::new();
+
     for loss in 0..losses {
-        let nodes = &present.inputs().nodes;
+        let nodes = &current.inputs().nodes;
         let gone = nodes[(random(&[21, loss]) % nodes.len() as u64) as usize].id;
-        let rest = without(present.inputs(), &gone);
-        let start = Watch::start();
-        present.follow(rest);
+        let rest = without(current.inputs(), &gone);
+        let start = Stopwatch::start();
+        current.follow(rest);
         times.push(start.elapsed());
-        let after = table(&present);
+
+        let after = table(&current);
         let (now, needed) = moved(&before, &after, &gone);
-        (sum, minimum, before) = (sum + now, minimum + needed, after);
+        sum += now;
+        minimum += needed;
+        before = after;
     }
+
     let longest = times.iter().max().copied().unwrap_or_default();
     let ratio = sum as u64 * 100 / minimum.max(1) as u64;
     println!(
@@ -301,43 +320,57 @@ fn series(full: &Placement, losses: u64) {
         longest.as_secs_f64() * 1e3,
         ratio / 100,
         ratio % 100,
-        balance(present.inputs(), &before).most as f64 / 100.0,
+        balance(current.inputs(), &before).most as f64 / 100.0,
     );
 }
 
-/// One row; returns the movement against the minimum and the greatest load, in hundredths.
+/// Prints one table row. Returns the movement as a percentage of the minimum, and [`Balance::most`].
 fn row(tasks: u64, count: u64, percent: u64, losses: u64, others: bool) -> (u64, u64) {
     let mut nodes = nodes(count);
     let mut services = services(tasks, &nodes, percent);
-    // As the planes hand them over.
+    // Sort by id, as the replicated state does.
     nodes.sort_by_key(|node| node.id);
     services.sort_by_key(|service| service.id);
     let inputs = Inputs::new(services, nodes);
+
     let given = inputs.clone();
-    PEAK.store(PRESENT.load(Ordering::Relaxed), Ordering::Relaxed);
-    let base = PRESENT.load(Ordering::Relaxed);
-    let start = Watch::start();
+    PEAK.store(ALLOCATED.load(Ordering::Relaxed), Ordering::Relaxed);
+    let base = ALLOCATED.load(Ordering::Relaxed);
+    let start = Stopwatch::start();
     let full = Placement::of(given);
     let took = start.elapsed();
     let peak = (PEAK.load(Ordering::Relaxed) - base) >> 20;
+
     let before = table(&full);
     let found = balance(&inputs, &before);
     assert_eq!(found.over, 0, "a node is over its capacity");
-    let (mut times, mut ratios, mut sum, mut minimum) = (Vec::new(), Vec::new(), 0, 0);
+
+    let mut times = Vec::new();
+    let mut ratios = Vec::new();
+    let mut sum = 0;
+    let mut minimum = 0;
     for loss in 0..losses {
         let gone = inputs.nodes[(random(&[20, loss]) % count) as usize].id;
-        let (mut followed, rest) = (full.clone(), without(&inputs, &gone));
-        let start = Watch::start();
+        let mut followed = full.clone();
+        let rest = without(&inputs, &gone);
+        let start = Stopwatch::start();
         followed.follow(rest);
         times.push(start.elapsed());
+
         let after = table(&followed);
         if loss < 3 {
-            assert_eq!(after, table(&Placement::of(without(&inputs, &gone))), "followed is not computed anew");
+            assert_eq!(
+                after,
+                table(&Placement::of(without(&inputs, &gone))),
+                "the incremental plan differs from a full plan"
+            );
         }
         let (now, needed) = moved(&before, &after, &gone);
         ratios.push(now as u64 * 100 / needed.max(1) as u64);
-        (sum, minimum) = (sum + now, minimum + needed);
+        sum += now;
+        minimum += needed;
     }
+
     ratios.sort_unstable();
     let longest = times.iter().max().copied().unwrap_or_default();
     let ratio = sum as u64 * 100 / minimum.max(1) as u64;
@@ -354,12 +387,13 @@ fn row(tasks: u64, count: u64, percent: u64, losses: u64, others: bool) -> (u64,
         found.most % 100,
         found.pending,
     );
+
     series(&full, (count / 10).min(36));
     if others {
         let gone = inputs.nodes[(random(&[20, 0]) % count) as usize].id;
         type Rule = fn(&Inputs) -> Table;
         for (name, place) in [("rendezvous", rendezvous as Rule), ("greedy spread", greedy as Rule)] {
-            let start = Watch::start();
+            let start = Stopwatch::start();
             let before = place(&inputs);
             let took = start.elapsed();
             let found = balance(&inputs, &before);
@@ -385,12 +419,13 @@ fn main() {
     println!(
         "   tasks  nodes  cpu   full plan      peak   loss: median     longest  moved/minimum      max/mean pending"
     );
+
     let sizes: &[(u64, u64, u64)] =
         if quick { &[(20_000, 200, 20)] } else { &[(20_000, 200, 40), (1_000_000, 5_000, 60)] };
     for (tasks, nodes, losses) in sizes {
         for percent in [50, 70, 85, 95] {
             let (ratio, most) = row(*tasks, *nodes, percent, *losses, percent == 70);
-            // The same on every machine.
+            // These results are deterministic, so the limits hold on every machine.
             let (ratio_max, most_max) = match (*nodes, percent) {
                 (5_000, 70) => (110, 115),
                 (5_000, 85) => (130, 115),

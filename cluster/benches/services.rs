@@ -1,9 +1,9 @@
-//! Growth measured: what one more service costs a node that knows many, in the core alone.
+//! Measures how long the core takes to create a service, depending on the number of existing services.
 //!
-//! `cargo bench -p shoal-cluster --bench services` prints the table of `docs/figures.md#growth`.
+//! `cargo bench -p shoal-cluster --bench services` prints the table of `docs/reference/figures.md#growth`.
 
 #![allow(clippy::disallowed_types, clippy::print_stdout, reason = "a benchmark measures time and prints")]
-#![allow(clippy::unwrap_used, reason = "a benchmark that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the benchmark")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,14 +17,13 @@ use shoal_cluster::record::Record;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::{Cluster, Command, Config, Input, Instant, NodeId, Now, TaskEvent, Views};
 
-/// How many services there are when the next ones are measured.
+/// The numbers of existing services at which creations are measured.
 const SIZES: [usize; 4] = [100, 1_000, 4_000, SERVICES_MAX - EACH];
-/// How many nodes there are.
 const NODES: u8 = 50;
-/// How many creations are measured each time.
+/// The number of creations measured at each size.
 const EACH: usize = 20;
 
-/// A node among others that say nothing, with the views that its edge holds.
+/// A node whose peers send nothing, with the copy of the views that the daemon would hold.
 struct Node {
     core: Cluster,
     views: Views,
@@ -33,16 +32,17 @@ struct Node {
 }
 
 impl Node {
-    /// A node that starts with so many services on its disk.
+    /// Starts a node with `services` services on its disk.
     fn new(services: usize) -> Self {
         let now = Now { mono: Instant::from_micros(1_000_000), wall_ms: 1_700_000_000_000 };
-        // Whoever computes no plan takes them fast.
+        // The services are written by a core that computes no plan, which is much faster.
         let others = (2..=NODES).map(|number| Record::Member(member(number)).encode());
         let mut writer = start(now, false, others.collect());
         for number in 0..services {
             writer.apply(now, Command::CreateService(spec(number))).unwrap();
             while writer.poll().is_some() {}
         }
+
         let mut core = start(now, true, writer.snapshot());
         core.handle(now, Input::Task(TaskEvent::Recovered(Vec::new())));
         while core.poll().is_some() {}
@@ -55,10 +55,12 @@ impl Node {
         self.now.mono = self.now.mono + Duration::from_millis(10);
         let command = Command::CreateService(spec(self.services));
         self.services += 1;
+
         let begun = Wall::now();
         self.core.apply(self.now, command).unwrap();
         while self.core.poll().is_some() {}
         let applied = begun.elapsed();
+
         let begun = Wall::now();
         self.views = self.core.views().clone();
         [applied, begun.elapsed()]
@@ -93,7 +95,7 @@ fn main() {
     println!("{:>9} {:>14} {:>14} {:>14}", "services", "creation, ms", "views, ms", "µs a service");
     for size in SIZES {
         let mut node = Node::new(size);
-        // Other work on the machine makes some slower, and none faster.
+        // Other load on the machine can only slow a run down, so use the fastest run.
         let least = (0..EACH).map(|_| node.create()).min().unwrap();
         let [creation, views] = least.map(|time| time.as_secs_f64() * 1e3);
         println!("{size:>9} {creation:>14.2} {views:>14.2} {:>14.2}", (creation + views) * 1e3 / size as f64);

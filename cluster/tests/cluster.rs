@@ -1,6 +1,6 @@
-//! Three cores in a small world: they join, agree, and come back from their disks.
+//! Tests small clusters of cores that join, converge and recover from their disks.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod support;
 
@@ -32,7 +32,7 @@ fn create(world: &mut World, number: usize, name: &str) -> shoal_cluster::Servic
 }
 
 #[test]
-fn a_lone_node_acts_at_once() {
+fn single_node_settles_immediately() {
     let mut world = World::new(1);
     assert!(world.nodes[0].events.contains(&Event::Settled));
     create(&mut world, 0, "web");
@@ -40,16 +40,16 @@ fn a_lone_node_acts_at_once() {
 }
 
 #[test]
-fn a_service_made_on_one_node_is_known_on_all() {
+fn new_service_reaches_all_nodes() {
     let mut world = joined();
     create(&mut world, 1, "web");
     let took = world.run_until("all have it", |world| (0..3).all(|number| world.services(number).len() == 1));
-    assert!(took < Duration::from_secs(1), "a push, not a round: {took:?}");
+    assert!(took < Duration::from_secs(1), "a push is faster than an anti-entropy round: {took:?}");
     world.run_until("all agree", World::agreed);
 }
 
 #[test]
-fn what_a_task_uses_is_in_the_views_of_all() {
+fn task_usage_reaches_all_nodes() {
     let mut world = joined();
     let usage = BTreeMap::from([(TaskId([7; 16]), Usage { millicpus: 250, memory_mib: 64 })]);
     world.input(1, Input::Usage(usage.clone()));
@@ -57,117 +57,133 @@ fn what_a_task_uses_is_in_the_views_of_all() {
 }
 
 #[test]
-fn which_images_a_node_had_is_known_while_it_is_down() {
+fn images_of_a_down_node_stay_known() {
     let mut world = joined();
     world.input(2, Input::Images(["app".to_string()].into()));
     let held = Some(BTreeSet::from([node_id(2)]));
     world.run_until("all know it", |world| (0..3).all(|number| world.views(number).images.get("app") == held.as_ref()));
+
     world.crash(2);
-    world.run_until("they hold it down", |world| {
+    world.run_until("the other nodes list the image as away", |world| {
         (0..2).all(|number| world.views(number).images_away.get("app") == held.as_ref())
     });
     assert!((0..2).all(|number| !world.views(number).images.contains_key("app")));
 }
 
 #[test]
-fn a_service_reaches_all_though_half_of_all_messages_are_lost() {
+fn services_spread_despite_50_percent_loss() {
     let mut world = joined();
     world.loss_permille = 500;
     for name in ["a", "b", "c", "d"] {
         create(&mut world, 2, name);
     }
+
     world.run(Duration::from_secs(10));
     world.loss_permille = 0;
     world.run_until("all have them", |world| (0..3).all(|number| world.services(number).len() == 4));
     world.run_until("all agree", World::agreed);
 }
 
-/// Both halves write the second version. The one that was read is the one that counts.
+/// Both sides of a partition write version 2. An update is accepted only if the client has read both writes.
 #[test]
-fn a_client_replaces_nothing_that_came_from_the_other_half_since_it_read() {
+fn update_does_not_replace_unseen_writes() {
     let mut world = joined();
     let id = create(&mut world, 0, "web");
     world.run_until("all agree", World::agreed);
     let read = |world: &mut World, node| world.views(node).services[0].index;
+
     world.crash(0);
     world.crash(1);
     let version = read(&mut world, 2);
     world.apply(2, Command::UpdateService { id, version, spec: spec("web", 5) }).unwrap();
     world.crash(2);
     world.run(Duration::from_secs(1));
+
     world.start(0);
     world.start(1);
     world.apply(0, Command::UpdateService { id, version, spec: spec("web", 4) }).unwrap();
     let version = read(&mut world, 0);
+
     world.start(2);
     world.run_until("all agree", World::agreed);
     assert_eq!((world.views(0).conflicts.len(), world.views(0).services[0].spec.replicas), (1, 4));
 
     let refused = world.apply(0, Command::UpdateService { id, version, spec: spec("web", 6) }).unwrap_err();
     assert!(matches!(&refused, CommandError::OutOfSequence { .. }), "{refused}");
-    assert_eq!(world.views(0).conflicts.len(), 1, "it is still shown");
+    assert_eq!(world.views(0).conflicts.len(), 1, "the conflict is still shown");
+
     let version = read(&mut world, 0);
     world.apply(0, Command::UpdateService { id, version, spec: spec("web", 6) }).unwrap();
-    assert!(world.views(0).conflicts.is_empty(), "who was shown it may settle it");
+    assert!(world.views(0).conflicts.is_empty(), "a client that has read the conflict can resolve it");
 }
 
 #[test]
-fn commands_are_refused_with_a_reason() {
+fn invalid_commands_return_specific_errors() {
     let mut world = World::new(1);
     let id = create(&mut world, 0, "web");
     let taken = world.apply(0, Command::CreateService(spec("WEB", 1)));
     assert!(matches!(taken, Err(CommandError::NameTaken(name)) if name.as_str() == "web"));
+
     let version = world.views(0).services[0].index;
     let renamed = world.apply(0, Command::UpdateService { id, version, spec: spec("other", 1) });
     assert!(matches!(renamed, Err(CommandError::Rename { .. })));
+
     let updated = world.apply(0, Command::UpdateService { id, version, spec: spec("web", 5) });
     assert_eq!(updated, Ok(Receipt::Service { id, version: 2 }));
-    // The second is what an earlier release called the present one.
+    // An earlier release used 2 to identify the current version.
     for version in [version, 2] {
         let stale = world.apply(0, Command::UpdateService { id, version, spec: spec("web", 6) });
         let text = stale.map_err(|error| error.to_string());
         assert!(text.is_err_and(|text| text.ends_with("update out of sequence")));
     }
+
     let service = world.views(0).services[0].clone();
     assert_eq!(
         (service.revision, service.spec.replicas),
         (spec("web", 3).task.revision(), 5),
-        "scaling is no revision"
+        "scaling does not change the revision"
     );
+
     let mut forced = spec("web", 5);
     forced.task.force_update = 1;
     assert!(world.apply(0, Command::UpdateService { id, version: service.index, spec: forced }).is_ok());
     assert_ne!(world.views(0).services[0].revision, service.revision);
+
     assert_eq!(world.apply(0, Command::RemoveService(id)), Ok(Receipt::Done));
     assert_eq!(world.apply(0, Command::RemoveService(id)), Err(CommandError::NoSuchService(id)));
+
     let again = create(&mut world, 0, "web");
     assert_ne!(again, id, "a new service under an old name has a new id");
 }
 
 #[test]
-fn two_creations_of_one_name_meet_in_one_service() {
+fn concurrent_creates_yield_one_service() {
     let mut world = joined();
     let first = create(&mut world, 0, "web");
     let second = create(&mut world, 1, "web");
     world.run_until("all agree", World::agreed);
+
     let served: Vec<_> = (0..3).map(|number| world.views(number).services[0].id).collect();
     assert_eq!(served, [served[0]; 3]);
     assert!(served[0] == first || served[0] == second);
-    // Whoever writes next overwrites both.
+
+    // The next write overwrites both versions.
     let version = world.views(2).services[0].index;
     world.apply(2, Command::UpdateService { id: served[0], version, spec: spec("web", 9) }).unwrap();
     world.run_until("all see it", |world| (0..3).all(|number| world.services(number)[0].2 == 9));
 }
 
 #[test]
-fn a_node_that_was_away_catches_up_and_resurrects_nothing() {
+fn returning_node_resurrects_nothing() {
     let mut world = joined();
     let gone = create(&mut world, 2, "gone");
     world.run_until("all have it", |world| (0..3).all(|number| world.services(number).len() == 1));
+
     world.crash(2);
     world.apply(0, Command::RemoveService(gone)).unwrap();
     create(&mut world, 0, "new");
     world.run(Duration::from_secs(30));
+
     world.start(2);
     world.run_until("all have the new one only", |world| {
         (0..3).all(|number| world.services(number) == [("new".to_string(), 1, 3)])
@@ -176,7 +192,7 @@ fn a_node_that_was_away_catches_up_and_resurrects_nothing() {
 }
 
 #[test]
-fn all_nodes_killed_at_once_come_back_with_everything() {
+fn cluster_recovers_after_all_nodes_crash() {
     for compacted in [false, true] {
         let mut world = joined();
         for (number, name) in ["a", "b", "c"].into_iter().enumerate() {
@@ -184,6 +200,7 @@ fn all_nodes_killed_at_once_come_back_with_everything() {
         }
         world.run_until("all have them", |world| (0..3).all(|number| world.services(number).len() == 3));
         world.run_until("all agree", World::agreed);
+
         let before = world.views(0).agreement.intent;
         for number in 0..3 {
             if compacted {
@@ -191,22 +208,24 @@ fn all_nodes_killed_at_once_come_back_with_everything() {
             }
             world.crash(number);
         }
+
         for number in 0..3 {
             world.start(number);
-            assert_eq!(world.services(number).len(), 3, "its own disk is enough");
+            assert_eq!(world.services(number).len(), 3, "a node recovers from its own disk");
         }
         world.run_until("all agree", World::agreed);
         assert_eq!(world.views(0).services.len(), 3);
         let blocks_moved = world.views(0).agreement.intent != before;
         assert!(!blocks_moved, "a restart writes nothing");
-        // The next write is a new one: no dot is used twice.
+
+        // The next write must reach all nodes, which shows that no dot is used twice.
         create(&mut world, 0, "d");
         world.run_until("all have it", |world| (0..3).all(|number| world.services(number).len() == 4));
     }
 }
 
 #[test]
-fn a_node_killed_at_any_record_loses_nothing_acknowledged() {
+fn crash_loses_no_acknowledged_write() {
     for victim in 0..2 {
         for boundary in 1.. {
             let mut world = joined();
@@ -223,12 +242,14 @@ fn a_node_killed_at_any_record_loses_nothing_acknowledged() {
                 world.run(Duration::from_millis(100));
             }
             world.run(Duration::from_secs(3));
+
             let crashed = world.nodes[victim].core.is_none();
             if crashed {
                 world.start(victim);
             }
             world.nodes[victim].crash_after_persists = None;
             world.run_until("all agree", World::agreed);
+
             for number in 0..3 {
                 let names: Vec<String> = world.services(number).into_iter().map(|(name, ..)| name).collect();
                 assert!(acknowledged.iter().all(|name| names.contains(name)), "{victim} {boundary}: {names:?}");
@@ -241,10 +262,11 @@ fn a_node_killed_at_any_record_loses_nothing_acknowledged() {
 }
 
 #[test]
-fn a_node_waits_for_the_others_before_it_acts_but_not_for_ever() {
+fn node_waits_for_peers_until_timeout() {
     let mut world = World::new(3);
     assert!(!world.nodes[1].events.contains(&Event::Settled));
     world.run_until("it has settled", |world| world.nodes[1].events.contains(&Event::Settled));
+
     world.run_until("all agree", World::agreed);
     for number in 0..3 {
         world.crash(number);
@@ -252,9 +274,10 @@ fn a_node_waits_for_the_others_before_it_acts_but_not_for_ever() {
     world.nodes[1].events.clear();
     world.start(1);
     assert!(!world.views(1).settled);
-    // The only node that is up accepts commands at once, and acts when it has waited long enough.
+
+    // The only node that is up accepts commands immediately, but settles only after the timeout.
     create(&mut world, 1, "web");
-    let took = world.run_until("it has given up waiting", |world| world.views(1).settled);
+    let took = world.run_until("the node has stopped waiting", |world| world.views(1).settled);
     assert!(took > Duration::from_secs(3), "{took:?}");
     assert_eq!(world.nodes[1].events.iter().filter(|event| **event == Event::Settled).count(), 1);
 }
@@ -266,7 +289,7 @@ fn running(world: &mut World, number: usize) -> usize {
 }
 
 #[test]
-fn replicas_of_a_dead_node_run_elsewhere_and_its_name_follows() {
+fn replicas_and_names_leave_a_dead_node() {
     let mut world = joined();
     create(&mut world, 0, "web");
     let all = |world: &mut World| {
@@ -276,14 +299,16 @@ fn replicas_of_a_dead_node_run_elsewhere_and_its_name_follows() {
     let took = world.run_until("three run", all);
     assert!(took < Duration::from_secs(2), "{took:?}");
     world.run_until("all agree", World::agreed);
+
     let victim = (0..3).find(|number| !world.nodes[*number].containers.is_empty()).unwrap();
     world.crash(victim);
     let id = world.nodes[victim].id;
     let took = world.run_until("three run elsewhere", |world| {
-        let (one, two) = ((victim + 1) % 3, (victim + 2) % 3);
-        [one, two].into_iter().all(|number| !world.views(number).member(&id).unwrap().state.is_up()) && all(world)
+        let survivors = [(victim + 1) % 3, (victim + 2) % 3];
+        survivors.into_iter().all(|number| !world.views(number).member(&id).unwrap().state.is_up()) && all(world)
     });
     assert!(took < Duration::from_secs(10), "{took:?}");
+
     world.start(victim);
     world.run_until("three run, and no more containers than that", |world| {
         let containers: usize = world.nodes.iter().map(|node| node.containers.len()).sum();
@@ -292,28 +317,31 @@ fn replicas_of_a_dead_node_run_elsewhere_and_its_name_follows() {
 }
 
 #[test]
-fn a_node_whose_disk_was_set_back_is_not_ignored() {
+fn node_restored_from_backup_can_write() {
     let mut world = joined();
     let old = world.nodes[0].disk.clone();
     for name in ["a", "b", "c"] {
         create(&mut world, 0, name);
     }
     world.run_until("all have them", |world| (0..3).all(|number| world.services(number).len() == 3));
-    // An old backup, and with it the old epoch: the others know more of this node than it does itself.
+
+    // The backup restores the old epoch, so the other nodes know writes of this node that it has lost.
     world.crash(0);
-    world.set_back(0, old);
+    world.restore_disk(0, old);
     world.start(0);
     create(&mut world, 0, "d");
     world.run_until("all have everything", |world| (0..3).all(|number| world.services(number).len() == 4));
     world.run_until("all agree", World::agreed);
+
     create(&mut world, 0, "e");
     world.run_until("all have the next one", |world| (0..3).all(|number| world.services(number).len() == 5));
 }
 
 #[test]
-fn an_idle_shoal_of_three_says_little() {
+fn idle_cluster_sends_little_traffic() {
     let mut world = joined();
     world.run(Duration::from_secs(10));
+
     let before = world.sent_bytes.clone();
     world.run(Duration::from_secs(60));
     for (sent, before) in world.sent_bytes.iter().zip(before) {
@@ -324,7 +352,7 @@ fn an_idle_shoal_of_three_says_little() {
 }
 
 #[test]
-fn the_same_seed_and_inputs_give_the_same_messages() {
+fn same_seed_gives_same_messages() {
     let play = || {
         let mut world = joined();
         create(&mut world, 0, "web");
@@ -337,7 +365,7 @@ fn the_same_seed_and_inputs_give_the_same_messages() {
 }
 
 #[test]
-fn a_node_that_says_goodbye_is_known_to_have_left() {
+fn peers_notice_a_graceful_leave() {
     let mut world = joined();
     world.apply(2, Command::Leave).unwrap();
     world.run_until("the others know", |world| {
@@ -347,11 +375,12 @@ fn a_node_that_says_goodbye_is_known_to_have_left() {
 }
 
 #[test]
-fn a_node_that_hands_over_stops_a_task_only_when_another_node_runs_its_slot() {
+fn handover_keeps_every_slot_running() {
     let mut world = World::new(3);
     world.run(Duration::from_secs(5));
     world.apply(0, Command::CreateService(spec("web", 6))).unwrap();
     world.run_until("all run", |world| slots_running(world, 0) == 6);
+
     world.apply(2, Command::HandOver).unwrap();
     let leaving = node_id(2);
     world.run_until("nothing runs on the node that leaves", |world| {
@@ -359,9 +388,11 @@ fn a_node_that_hands_over_stops_a_task_only_when_another_node_runs_its_slot() {
         let tasks = &world.views(2).tasks;
         tasks.iter().all(|task| task.node != leaving || task.report.state.is_final())
     });
+
     world.apply(2, Command::Leave).unwrap();
     world.run_until("six run on the others", |world| slots_running(world, 0) == 6);
-    // Back again it takes its part.
+
+    // After a restart, the node gets its share of the tasks again.
     world.crash(2);
     world.start(2);
     world.run_until("it runs some", |world| {
@@ -370,20 +401,21 @@ fn a_node_that_hands_over_stops_a_task_only_when_another_node_runs_its_slot() {
     });
 }
 
-/// How many slots of all services run somewhere, as a node sees it.
+/// Returns how many slots of all services have a running task, as `node` sees it.
 fn slots_running(world: &mut World, node: usize) -> usize {
     let running =
         world.views(node).tasks.iter().filter(|task| task.reachable && task.report.state == TaskState::Running);
     running.map(|task| (task.report.service, task.report.slot)).collect::<BTreeSet<_>>().len()
 }
 
-/// It shows itself, and is cut off before it can say what it runs.
+/// The rebooted node is seen as up, but its new report does not arrive.
 #[test]
-fn a_dead_host_that_boots_is_not_named_for_what_it_ran_before() {
+fn rebooted_node_has_no_stale_dns_names() {
     let mut world = joined();
     create(&mut world, 0, "web");
     let answers = |world: &mut World| world.views(0).names.services["web"].clone();
     world.run_until("three answer", |world| answers(world).len() == 3);
+
     let dead: Vec<_> = world.nodes[2].containers.values().map(|order| order.addresses).collect();
     assert!(!dead.is_empty());
     world.crash(2);
@@ -392,21 +424,23 @@ fn a_dead_host_that_boots_is_not_named_for_what_it_ran_before() {
         let answers = answers(world);
         answers.len() == 3 && answers.iter().all(|answer| !dead.contains(answer))
     });
-    // All but the messages of membership.
+
+    // Drop all messages except membership.
     world.lost_kinds = (2..=13).collect();
     world.start(2);
     let down = |world: &mut World| world.views(0).members.iter().any(|member| !member.state.is_up());
     world.run_until("it is seen", |world| !down(world));
+
     for _ in 0..100 {
         assert!(answers(&mut world).iter().all(|answer| !dead.contains(answer)), "a dead task has a name");
         world.run(Duration::from_millis(20));
     }
 }
 
-/// Found by a simulation of a thousand nodes: where plans are computed now and then only, a task that was watched for
-/// long enough between two of them kept its node awake until the next.
+/// A large cluster computes plans only at intervals. A task whose monitor period ends between two plans must not make
+/// the node's timer fire continuously until the next plan.
 #[test]
-fn a_task_that_is_due_while_a_plan_waits_keeps_nobody_awake() {
+fn delayed_plan_causes_no_busy_loop() {
     let config = Config::new([3; 32], 1, support::meta(0), Vec::new(), HashSigner::manager());
     let member = |number| Member {
         id: NodeId([number; 32]),
@@ -415,15 +449,18 @@ fn a_task_that_is_due_while_a_plan_waits_keeps_nobody_awake() {
         meta: support::meta(1).into(),
     };
     let known = (1..=200).map(|number| Record::Member(member(number)).encode());
+
     let mut mono = shoal_cluster::Instant::from_micros(1_000_000);
     let now = |mono| Now { mono, wall_ms: 1_700_000_000_000 };
     let mut core = Cluster::restore(NodeId([0; 32]), config, [1; 32], now(mono), known).unwrap();
     core.handle(now(mono), Input::Task(TaskEvent::Recovered(Vec::new())));
+
     let mut web = spec("web", 3);
     let Ok(Receipt::Service { id, .. }) = core.apply(now(mono), Command::CreateService(web.clone())) else {
-        panic!("nobody has a service of that name");
+        panic!("the service name should be free");
     };
     web.task.env.push("NEW=1".to_owned());
+
     let mut started = 0;
     for step in 0..60_000 {
         mono = mono + Duration::from_millis(1);
@@ -445,7 +482,8 @@ fn a_task_that_is_due_while_a_plan_waits_keeps_nobody_awake() {
             started += usize::from(matches!(event, TaskEvent::Running(_)));
             core.handle(now(mono), Input::Task(event));
         }
-        assert!(core.poll_timeout() > mono, "it is awake for ever at step {step}");
+        assert!(core.poll_timeout() > mono, "the timer is due again immediately at step {step}");
     }
+
     assert_eq!(started, 6, "three tasks were replaced");
 }

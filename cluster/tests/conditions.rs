@@ -1,6 +1,6 @@
-//! Nodes that cannot do their part: where the slots go, and in which order a node that stops ends its tasks.
+//! Tests how node conditions move slots, and the order in which a stopping node stops its tasks.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod support;
 
@@ -37,33 +37,39 @@ fn runs(world: &mut World, wanted: [usize; 3]) {
 }
 
 #[test]
-fn slots_leave_a_node_that_cannot_start_them_and_come_back_when_it_is_well() {
+fn slots_avoid_a_blocked_node() {
     let mut world = settled();
     let web = create(&mut world, spec("web", 6));
     runs(&mut world, [2, 2, 2]);
+
     world.input(1, blocked(web));
     runs(&mut world, [3, 0, 3]);
     assert_eq!(world.views(2).conditions[&node_id(1)][0].text, "no /srv");
+
     world.input(0, blocked(web));
     runs(&mut world, [0, 0, 6]);
-    // No node is better than another.
+
+    // When all nodes are blocked, no node is preferred.
     world.input(2, blocked(web));
     runs(&mut world, [2, 2, 2]);
+
     world.input(1, Input::Conditions(Vec::new()));
     runs(&mut world, [0, 6, 0]);
+
     world.crash(0);
     world.start(0);
     runs(&mut world, [3, 3, 0]);
 }
 
 #[test]
-fn what_runs_on_such_a_node_runs_on_while_no_other_has_room() {
+fn task_stays_if_no_other_node_has_room() {
     let mut world = settled();
     let mut web = spec("web", 3);
     web.placement.replicas_per_node_max = 1;
     let web = create(&mut world, web);
     runs(&mut world, [1, 1, 1]);
-    // The last slot is the one that waits.
+
+    // The last slot is the slot that the plan leaves unassigned.
     let (_, last) = world.views(0).assignments.slots(&web).last().unwrap();
     world.input((0..3).find(|number| node_id(*number) == last).unwrap(), blocked(web));
     world.run(Duration::from_secs(10));
@@ -72,7 +78,7 @@ fn what_runs_on_such_a_node_runs_on_while_no_other_has_room() {
 }
 
 #[test]
-fn while_an_older_format_is_in_force_troubles_move_nothing() {
+fn older_format_ignores_conditions() {
     let mut world = World::tuned(3, |config| config.meta.wire_version = 3);
     let web = create(&mut world, spec("web", 3));
     runs(&mut world, [1, 1, 1]);
@@ -82,18 +88,20 @@ fn while_an_older_format_is_in_force_troubles_move_nothing() {
 }
 
 #[test]
-fn a_node_that_stops_ends_last_what_cannot_go_elsewhere() {
+fn handover_stops_pinned_tasks_last() {
     let mut world = settled();
     let mut db = spec("db", 1);
     db.placement.constraints = vec![Constraint::node(&node_id(0))];
     create(&mut world, db);
     create(&mut world, spec("web", 3));
     runs(&mut world, [2, 1, 1]);
-    // Nobody hears of it, so no successor starts.
+
+    // The other nodes do not learn of the handover, so no replacement starts.
     world.side.insert(0);
     world.apply(0, Command::HandOver).unwrap();
     world.run(Duration::from_millis(1_500));
     assert_eq!(world.nodes[0].containers.len(), 2);
+
     world.side.clear();
-    world.run_until("all have ended", |world| world.nodes[0].containers.is_empty());
+    world.run_until("all tasks have stopped", |world| world.nodes[0].containers.is_empty());
 }

@@ -1,7 +1,6 @@
-//! Durability: acknowledged writes, tombstones that are forgotten without a resurrection, conflicts, and entries of
-//! unknown kinds.
+//! Tests acknowledged writes, tombstone collection, conflicts and entries of unknown kinds.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod support;
 
@@ -16,7 +15,7 @@ use shoal_cluster::signer::{AuthorProof, HashSigner};
 use shoal_cluster::{Command, Config, Event, Input, NodeId, Receipt, ServiceId};
 use support::{World, node_id, spec};
 
-/// Tombstones are kept for ten minutes here.
+/// Keeps tombstones for ten minutes.
 fn short_horizon(config: &mut Config) {
     config.tombstone_horizon = Duration::from_secs(600);
 }
@@ -36,7 +35,7 @@ fn tombstones(world: &World) -> Vec<usize> {
     world.nodes.iter().filter_map(|node| node.core.as_ref()).map(|core| core.intent().tombstone_count()).collect()
 }
 
-/// Three nodes on which `count` services were made and removed again.
+/// Returns three nodes on which `count` services were created and then removed.
 fn with_tombstones(count: usize) -> World {
     let mut world = World::tuned(3, short_horizon);
     world.run(Duration::from_secs(10));
@@ -50,10 +49,11 @@ fn with_tombstones(count: usize) -> World {
 }
 
 #[test]
-fn tombstones_go_once_all_know_them_and_the_horizon_has_passed() {
+fn tombstones_are_collected_after_horizon() {
     let mut world = with_tombstones(5);
     world.run(Duration::from_secs(500));
     assert_eq!(tombstones(&world), [5, 5, 5], "the horizon has not passed");
+
     world.run(Duration::from_secs(300));
     assert_eq!(tombstones(&world), [0, 0, 0]);
     assert!(world.agreed());
@@ -63,14 +63,16 @@ fn tombstones_go_once_all_know_them_and_the_horizon_has_passed() {
 }
 
 #[test]
-fn tombstones_wait_for_a_member_that_is_away_for_less_than_the_horizon() {
+fn tombstones_wait_for_an_absent_member() {
     let mut world = with_tombstones(0);
     let id = create(&mut world, 0, "gone");
     world.run_until("all agree", World::agreed);
+
     world.crash(2);
     world.apply(0, Command::RemoveService(id)).unwrap();
     world.run(Duration::from_secs(300));
-    // It comes back for a minute and receives nothing but membership, so that its absence begins anew.
+
+    // Node 2 returns for a minute and receives only membership messages. This restarts its period of absence.
     world.lost_kinds = (2..20).collect();
     world.start(2);
     world.run(Duration::from_secs(60));
@@ -78,6 +80,7 @@ fn tombstones_wait_for_a_member_that_is_away_for_less_than_the_horizon() {
     world.lost_kinds.clear();
     world.run(Duration::from_secs(400));
     assert_eq!(tombstones(&world), [1, 1], "the tombstone is older than the horizon, and the absence is not");
+
     world.start(2);
     world.run(Duration::from_secs(5));
     assert_eq!(names(&mut world, 2), ["stays"]);
@@ -86,29 +89,33 @@ fn tombstones_wait_for_a_member_that_is_away_for_less_than_the_horizon() {
 }
 
 #[test]
-fn a_node_away_for_longer_than_the_horizon_resurrects_nothing_and_keeps_what_only_it_knows() {
+fn long_absence_resurrects_nothing() {
     for compacted in [false, true] {
         let mut world = with_tombstones(0);
         let ids = [create(&mut world, 0, "gone"), create(&mut world, 2, "its-own")];
         world.run_until("all agree", World::agreed);
+
         // A write that reached no other node before the partition.
         world.loss_permille = 1_000;
         create(&mut world, 2, "unheard");
         world.crash(2);
         world.loss_permille = 0;
+
         for id in ids {
             world.apply(0, Command::RemoveService(id)).unwrap();
         }
         world.run(Duration::from_secs(2_000));
-        assert_eq!(tombstones(&world), [0, 0], "who is away for that long is not waited for");
+        assert_eq!(tombstones(&world), [0, 0], "collection does not wait for a node that is away for that long");
+
         for number in 0..2 {
             if compacted {
                 world.compact(number);
             }
-            // What was forgotten stays known over a restart.
+            // The record of collected tombstones survives a restart.
             world.crash(number);
             world.start(number);
         }
+
         world.run(Duration::from_secs(20));
         world.start(2);
         world.run(Duration::from_millis(300));
@@ -119,7 +126,8 @@ fn a_node_away_for_longer_than_the_horizon_resurrects_nothing_and_keeps_what_onl
         for number in 0..3 {
             assert_eq!(names(&mut world, number), ["stays", "unheard"]);
         }
-        // Its own restart does not bring them back either.
+
+        // A restart of node 2 does not resurrect the services either.
         world.crash(2);
         world.start(2);
         assert_eq!(names(&mut world, 2), ["stays", "unheard"]);
@@ -128,15 +136,16 @@ fn a_node_away_for_longer_than_the_horizon_resurrects_nothing_and_keeps_what_onl
     }
 }
 
-/// A node that had forgotten a tombstone took back what it had removed, and then refused the tombstone for as long as
-/// the others kept it: up to a sixteenth of the horizon, which is hours.
+/// A node that has collected a tombstone can receive the removed value again. It must then accept the tombstone again.
+/// Otherwise the value lives until the other nodes collect the tombstone: up to a sixteenth of the horizon, or hours.
 #[test]
-fn a_tombstone_counts_again_where_what_it_removed_has_come_back() {
+fn collected_tombstone_can_apply_again() {
     let mut world = with_tombstones(0);
     world.crash(1);
     let id = create(&mut world, 2, "gone");
     world.run(Duration::from_secs(5));
     world.crash(2);
+
     // Node 1 gets the tombstone, but not the service: only pushes reach it before node 0 dies.
     world.lost_kinds = (2..20).filter(|kind| *kind != 5).collect();
     world.start(1);
@@ -146,11 +155,14 @@ fn a_tombstone_counts_again_where_what_it_removed_has_come_back() {
     world.crash(0);
     world.lost_kinds.clear();
     assert_eq!(tombstones(&world), [1]);
+
     world.run(Duration::from_secs(2_000));
     assert_eq!(tombstones(&world), [0], "the others are away for longer than the horizon");
+
     world.start(2);
     world.run(Duration::from_secs(10));
-    assert_eq!(names(&mut world, 1), ["gone", "stays"], "nobody who is up knows better");
+    assert_eq!(names(&mut world, 1), ["gone", "stays"], "no running node has the tombstone");
+
     world.start(0);
     world.run(Duration::from_secs(10));
     for number in 0..3 {
@@ -159,7 +171,7 @@ fn a_tombstone_counts_again_where_what_it_removed_has_come_back() {
 }
 
 #[test]
-fn what_is_removed_for_ever_takes_no_room_in_a_snapshot() {
+fn collected_entries_leave_the_snapshot() {
     let mut world = with_tombstones(0);
     let before = world.core(0).snapshot().len();
     for round in 0..40 {
@@ -169,8 +181,9 @@ fn what_is_removed_for_ever_takes_no_room_in_a_snapshot() {
     }
     world.run_until("all agree", World::agreed);
     assert!(world.core(0).snapshot().len() >= before + 40);
+
     world.run(Duration::from_secs(900));
-    // One more record has the forgotten tombstones.
+    // One extra record lists the collected tombstones.
     assert!(
         world.core(0).snapshot().len() <= before + 2,
         "{} records, {before} before",
@@ -179,33 +192,34 @@ fn what_is_removed_for_ever_takes_no_room_in_a_snapshot() {
 }
 
 #[test]
-fn a_worker_cannot_make_others_forget() {
+fn only_managers_may_report_removals() {
     let mut world = with_tombstones(0);
     let entry = world.core(1).intent().entries().find(|entry| entry.key.kind == 1).unwrap();
+
     let stranger = NodeId([99; 32]);
     let gone = shoal_cluster::gossip::message::Gone { writes: vec![(entry.key.clone(), entry.version.dot)] };
     world.input(1, Input::Received { from: stranger, message: Message::Gone(gone).encode() });
     assert_eq!(names(&mut world, 1), ["stays"]);
-    let reason = "only a manager may say what was removed";
+    let reason = "only a manager may report removed entries";
     assert!(world.nodes[1].events.contains(&Event::MessageDropped { from: stranger, reason }));
 }
 
 #[test]
-fn a_write_is_known_to_be_on_another_disk_within_a_second_though_half_of_all_messages_are_lost() {
+fn writes_are_acknowledged_despite_loss() {
     let mut world = World::new(3);
     world.run(Duration::from_secs(10));
     world.loss_permille = 500;
     for round in 0..20 {
         create(&mut world, round % 3, &format!("s{round}"));
         let write = world.core(round % 3).written();
-        assert_eq!(world.core(round % 3).copies(write), 0, "nobody can have said so yet");
+        assert_eq!(world.core(round % 3).copies(write), 0, "no acknowledgement can have arrived yet");
         let took = world.run_until("a copy", |world| world.core(round % 3).copies(write) > 0);
         assert!(took < Duration::from_secs(3), "{took:?}");
     }
 }
 
 #[test]
-fn a_lone_node_knows_that_it_is_alone_with_its_write() {
+fn single_node_reports_no_copies() {
     let mut world = World::new(1);
     create(&mut world, 0, "web");
     world.run(Duration::from_secs(10));
@@ -213,7 +227,7 @@ fn a_lone_node_knows_that_it_is_alone_with_its_write() {
 }
 
 #[test]
-fn who_left_might_not_store_a_write_and_who_is_down_might() {
+fn peer_count_includes_down_but_not_left() {
     let mut world = World::new(3);
     world.run(Duration::from_secs(10));
     assert_eq!(world.core(0).others_count(), 2);
@@ -230,36 +244,39 @@ fn a_copy_survives_the_writer() {
     create(&mut world, 0, "web");
     let write = world.core(0).written();
     world.run_until("a copy", |world| world.core(0).copies(write) > 0);
+
     world.crash(0);
     world.nodes[0].disk.clear();
     world.crash(1);
     world.start(1);
-    assert_eq!(names(&mut world, 1), ["web"], "it was durable there when it said so");
+    assert_eq!(names(&mut world, 1), ["web"], "the write was durable when it was acknowledged");
 }
 
 #[test]
-fn conflicts_are_alike_on_all_nodes_until_someone_writes_again() {
+fn conflicts_last_until_the_next_write() {
     let mut world = World::new(3);
     world.run(Duration::from_secs(10));
     create(&mut world, 0, "web");
     create(&mut world, 2, "web");
     world.run_until("all agree", World::agreed);
+
     let conflicts = world.views(0).conflicts.clone();
     assert_eq!(conflicts.len(), 1);
     assert_eq!(conflicts[0].key.name, "web");
     let authors: Vec<NodeId> = conflicts[0].versions.iter().map(|rival| rival.author).collect();
     assert!(authors.contains(&node_id(0)) && authors.contains(&node_id(2)) && authors.len() == 2);
     let ranks: Vec<_> = conflicts[0].versions.iter().map(|rival| (rival.stamp, rival.dot.actor)).collect();
-    assert!(ranks[0] > ranks[1], "the later one counts");
+    assert!(ranks[0] > ranks[1], "the later write wins");
     for number in 1..3 {
         assert_eq!(world.views(number).conflicts, conflicts);
     }
+
     let service = world.views(1).services[0].clone();
     world.apply(1, Command::UpdateService { id: service.id, version: service.index, spec: spec("web", 2) }).unwrap();
-    world.run_until("it is settled", |world| (0..3).all(|number| world.views(number).conflicts.is_empty()));
+    world.run_until("the conflict is resolved", |world| (0..3).all(|number| world.views(number).conflicts.is_empty()));
 }
 
-/// An entry of a kind that no binary of today knows.
+/// Returns an entry of a kind that this release does not know.
 fn from_the_future() -> Entry {
     let dot = Dot::new(Actor { node: NodeId([77; 32]), epoch: 3 }, 1);
     let stamp = shoal_cluster::clock::Stamp { wall_ms: 1_700_000_000_000, logical: 0 };
@@ -269,18 +286,20 @@ fn from_the_future() -> Entry {
 }
 
 #[test]
-fn entries_of_unknown_kinds_are_kept_and_passed_on_as_they_are() {
+fn unknown_kinds_are_kept_and_forwarded() {
     let mut world = World::new(3);
     world.run(Duration::from_secs(10));
+
     let entry = from_the_future();
     let push = Message::Push(Push { hops: 1, entries: vec![entry.clone()], reports: Vec::new() });
     world.input(0, Input::Received { from: NodeId([77; 32]), message: push.encode() });
     world.run_until("all agree", World::agreed);
+
     for number in [1, 2] {
         world.crash(number);
         world.start(number);
         assert!(world.core(number).intent().entries().any(|held| held == entry));
     }
     let kept = world.nodes[2].disk.iter().any(|record| Record::decode(record) == Ok(Record::Entry(entry.clone())));
-    assert!(kept, "byte for byte");
+    assert!(kept, "the entry is stored unchanged");
 }

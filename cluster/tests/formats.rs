@@ -1,6 +1,6 @@
-//! Formats: how nodes of different releases read each other's writes, and when a newer format comes into force.
+//! Tests how nodes of different releases read each other's writes, and when a newer format is activated.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod support;
 
@@ -26,7 +26,7 @@ fn with_nfs(name: &str) -> ServiceSpec {
     spec
 }
 
-/// Nodes run the first release until they are started again.
+/// Runs the first release on each node until the node restarts.
 fn replaced_at_restart(config: &mut Config) {
     config.meta.wire_version = if config.epoch == 1 { FORMAT_FIRST } else { FORMAT };
 }
@@ -39,7 +39,7 @@ fn replace(world: &mut World, number: usize) {
     world.crash(number);
     world.run(Duration::from_secs(1));
     world.start(number);
-    world.run_until("the node acts", |world| world.views(number).settled);
+    world.run_until("the node has settled", |world| world.views(number).settled);
 }
 
 fn in_force(world: &mut World) -> Vec<u16> {
@@ -48,47 +48,56 @@ fn in_force(world: &mut World) -> Vec<u16> {
 }
 
 #[test]
-fn a_newer_format_comes_into_force_once_every_member_reads_it_those_that_are_down_included() {
+fn format_upgrade_waits_for_every_member() {
     let mut world = World::tuned(3, replaced_at_restart);
     world.run_until("all agree", World::agreed);
+
     replace(&mut world, 0);
     replace(&mut world, 1);
     world.run(Duration::from_secs(10));
     assert_eq!(in_force(&mut world), [FORMAT_FIRST; 3]);
+
     let error = world.apply(0, Command::CreateService(with_nfs("films"))).unwrap_err();
     assert!(matches!(&error, CommandError::FormatBehind { behind, .. } if behind == "node-2"), "{error}");
     world.apply(0, Command::CreateService(spec("web", 2))).unwrap();
+
     world.crash(2);
     world.run(Duration::from_secs(30));
-    assert_eq!(in_force(&mut world), [FORMAT_FIRST; 2], "it comes back with what it has");
+    assert_eq!(in_force(&mut world), [FORMAT_FIRST; 2], "a down node may return with its old release");
+
     world.apply(0, Command::RemoveNode { node: node_id(2), force: false }).unwrap();
-    world.run_until("who was removed is not waited for", |world| in_force(world) == [FORMAT; 2]);
+    world.run_until("the upgrade ignores the removed node", |world| in_force(world) == [FORMAT; 2]);
     let raised = (0..2).filter(|number| world.nodes[*number].events.contains(&Event::FormatRaised(FORMAT)));
-    assert_eq!(raised.count(), 1, "one of them did it");
+    assert_eq!(raised.count(), 1, "exactly one node raises the format");
+
     world.apply(1, Command::CreateService(with_nfs("films"))).unwrap();
     let runs = |world: &mut World| world.views(0).names.services.get("films").is_some_and(|tasks| tasks.len() == 2);
     world.run_until("it runs", runs);
 }
 
 #[test]
-fn operators_hold_the_format_and_let_it_go() {
+fn operator_can_hold_the_format() {
     let mut world = World::tuned(2, replaced_at_restart);
     world.run_until("all agree", World::agreed);
+
     replace(&mut world, 0);
     world.apply(0, Command::HoldFormat(true)).unwrap();
     replace(&mut world, 1);
     world.run(Duration::from_secs(10));
     assert_eq!(in_force(&mut world), [FORMAT_FIRST; 2]);
+
     let error = world.apply(1, Command::CreateService(with_nfs("films"))).unwrap_err();
     assert!(matches!(&error, CommandError::FormatBehind { behind, .. } if behind.is_empty()), "{error}");
+
     world.apply(1, Command::HoldFormat(false)).unwrap();
-    world.run_until("it rises", |world| in_force(world) == [FORMAT; 2]);
+    world.run_until("the format is raised", |world| in_force(world) == [FORMAT; 2]);
 }
 
 #[test]
-fn settings_and_any_label_to_spread_over_wait_for_format_4() {
+fn settings_and_spread_labels_need_format_4() {
     let mut world = World::tuned(2, |config| config.meta.wire_version = if config.epoch == 1 { 3 } else { FORMAT });
     world.run_until("format 3 is in force", |world| in_force(world) == [3; 2]);
+
     let mut spread = spec("web", 2);
     spread.placement.spread = vec![Spread::parse("node.labels.rack:row").unwrap()];
     let settings = Command::UpdateSettings { version: 1, verbatim: [("Name".into(), "1".into())].into() };
@@ -96,73 +105,87 @@ fn settings_and_any_label_to_spread_over_wait_for_format_4() {
     for command in commands.clone() {
         assert!(matches!(world.apply(0, command), Err(CommandError::FormatBehind { needs: 4, .. })));
     }
-    (0..2).for_each(|number| replace(&mut world, number));
-    world.run_until("it rises", |world| in_force(world) == [FORMAT; 2]);
+
+    for number in 0..2 {
+        replace(&mut world, number);
+    }
+    world.run_until("the format is raised", |world| in_force(world) == [FORMAT; 2]);
     for command in commands {
         world.apply(0, command).unwrap();
     }
+
     world.run_until("the other knows", |world| world.views(1).settings.version == 1);
     assert!(matches!(world.apply(1, settings), Err(CommandError::OutOfSequence { .. })));
     assert_eq!(world.views(0).node_times.clone(), world.views(1).node_times);
 }
 
-/// Returns a service as a later release writes it: with a field that nobody here knows.
-fn of_a_later_release(service: &Service) -> Vec<u8> {
+/// Encodes a service as a later release would, with a field that this release does not know.
+fn encode_with_unknown_field(service: &Service) -> Vec<u8> {
     [wire::encode(service), wire::encode(&(FORMAT + 3, vec![(900_u16, vec![1_u8])]))].concat()
 }
 
 #[test]
-fn the_tasks_of_a_service_that_a_later_release_wrote_run_on_as_they_are() {
+fn service_of_newer_format_is_frozen() {
     let mut world = World::tuned(2, newest);
     world.apply(0, Command::CreateService(spec("web", 4))).unwrap();
     world.run_until("they run", |world| world.views(0).names.services["web"].len() == 4);
     let before = (world.nodes[0].containers.clone(), world.nodes[1].containers.clone());
+
     let mut service = world.views(0).services[0].clone();
     service.version += 1;
     service.spec.replicas = 1;
     service.spec.task.args = vec!["something else".into()];
+
     let mut intent = world.core(0).intent().clone();
-    let entry = intent.write(2_000_000_000_000, Key::service(&service.spec.name), Some(of_a_later_release(&service)));
+    let value = encode_with_unknown_field(&service);
+    let entry = intent.write(2_000_000_000_000, Key::service(&service.spec.name), Some(value));
     let push = shoal_cluster::gossip::message::Push { hops: 1, entries: vec![entry], reports: Vec::new() };
-    // As if another node had written it.
+    // Deliver the entry as a push from node 0.
     let message = shoal_cluster::gossip::message::Message::Push(push).encode();
     world.input(1, shoal_cluster::Input::Received { from: node_id(0), message });
     world.run(Duration::from_secs(30));
+
     let id = service.id;
     for number in 0..2 {
         assert_eq!(world.views(number).upgrade.frozen.get(&id), Some(&(FORMAT + 3)), "on node {number}");
     }
     assert_eq!((&world.nodes[0].containers, &world.nodes[1].containers), (&before.0, &before.1));
+
     let update = Command::UpdateService { id, version: world.views(1).services[0].index, spec: spec("web", 2) };
     assert!(matches!(world.apply(1, update), Err(CommandError::FormatNewer { needs, .. }) if needs == FORMAT + 3));
+
     world.apply(1, Command::RemoveService(id)).unwrap();
-    world.run_until("they end", |world| world.nodes.iter().all(|node| node.containers.is_empty()));
+    world.run_until("the tasks have stopped", |world| world.nodes.iter().all(|node| node.containers.is_empty()));
 }
 
 #[test]
-fn a_service_of_which_nothing_can_be_read_ends_no_task() {
+fn unreadable_service_keeps_its_tasks() {
     let mut world = World::tuned(1, newest);
     world.apply(0, Command::CreateService(spec("web", 2))).unwrap();
     world.run_until("they run", |world| world.nodes[0].containers.len() == 2);
+
     let stranger = shoal_cluster::crdt::Actor { node: node_id(7), epoch: 1 };
     let mut other = shoal_cluster::intent::Intent::new(stranger, HashSigner::manager());
     for entry in world.core(0).intent().entries() {
         other.learn(entry);
     }
+
     let entry = other.write(2_000_000_000_000, Key::service(&Name::new("web").unwrap()), Some(vec![0xff; 9]));
     let push = shoal_cluster::gossip::message::Push { hops: 1, entries: vec![entry], reports: Vec::new() };
     let message = shoal_cluster::gossip::message::Message::Push(push).encode();
     world.input(0, shoal_cluster::Input::Received { from: node_id(7), message });
     world.run(Duration::from_secs(30));
+
     assert!(world.views(0).services.is_empty());
     assert_eq!(world.nodes[0].containers.len(), 2);
 }
 
 #[test]
-fn a_node_does_not_start_with_what_only_a_later_release_can_read() {
+fn restore_rejects_a_newer_format() {
     let mut world = World::tuned(1, newest);
     world.run(Duration::from_secs(1));
     assert_eq!(in_force(&mut world), [FORMAT]);
+
     let mut intent = world.core(0).intent().clone();
     let later = shoal_cluster::record::Record::Entry(intent.raise_format(2_000_000_000_000, FORMAT + 1)).encode();
     let now = world.now();
@@ -170,6 +193,7 @@ fn a_node_does_not_start_with_what_only_a_later_release_can_read() {
         let config = Config::new([3; 32], 9, meta(0), Vec::new(), HashSigner::manager());
         Cluster::restore(node_id(0), config, [1; 32], now, disk.into_iter()).map(drop)
     };
+
     let disk = world.core(0).snapshot();
     assert_eq!(restore(disk.clone()), Ok(()));
     let found = restore([disk, vec![later]].concat());

@@ -1,7 +1,8 @@
-//! The encodings, byte for byte: whoever changes one of these breaks every shoal that runs. What releases add stands
-//! behind what there was, and gets a line of its own (`CONTRIBUTING.md`).
+//! Checks all encodings byte for byte against `golden.txt`. Changing an encoding breaks every running cluster.
+//!
+//! A release appends new fields after the existing fields and adds a line to `golden.txt` (see `CONTRIBUTING.md`).
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -60,10 +61,17 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 fn object<T>(name: &str, spec: T) -> Object<T> {
-    let (id, name, author) = (ObjectId([0x44; 16]), ObjectName::new(name).unwrap(), NodeId([0x11; 32]));
-    let labels = BTreeMap::from([("k".into(), "v".into())]);
-    let (created_ms, updated_ms) = (1_700_000_000_000, 1_700_000_000_001);
-    Object { id, name, version: 2, index: 0, created_ms, updated_ms, author, labels, spec }
+    Object {
+        id: ObjectId([0x44; 16]),
+        name: ObjectName::new(name).unwrap(),
+        version: 2,
+        index: 0,
+        created_ms: 1_700_000_000_000,
+        updated_ms: 1_700_000_000_001,
+        author: NodeId([0x11; 32]),
+        labels: BTreeMap::from([("k".into(), "v".into())]),
+        spec,
+    }
 }
 
 fn part() -> (Key, Part) {
@@ -84,11 +92,13 @@ fn service() -> Service {
     task.container.mounts = vec![Mount { target: "/data".into(), read_only: false, source }];
     task.container.hosts = vec![ExtraHost { address: [10, 9, 8, 7].into(), names: vec!["db".into()] }];
     task.container.ulimits = vec![Ulimit { name: "nofile".into(), soft: 1024, hard: -1 }];
-    let (id, name) = (ObjectId([0x44; 16]), ObjectName::new("key").unwrap());
+    let id = ObjectId([0x44; 16]);
+    let name = ObjectName::new("key").unwrap();
     let target = "/k".into();
     task.container.files = vec![FileMount { kind: DataKind::Config, id, name, target, uid: 7, gid: 8, mode: 0o400 }];
     task.container.log = Some(Log { file_bytes_max: Some(1 << 20), files_max: None });
     task.health = Some(HealthCheck::new(HealthTest::Http { port: 8080, path: "/".into() }));
+
     let mut spec = ServiceSpec::new(Name::new("Web").unwrap(), 3, task);
     spec.labels = BTreeMap::from([("k".into(), "v".into())]);
     spec.reserved = Reserved { nano_cpus: 500_000_000, memory_bytes: 1 << 20 };
@@ -98,10 +108,17 @@ fn service() -> Service {
         replicas_per_node_max: 2,
         platforms: vec![("linux".into(), "amd64".into())],
     };
-    let (network, aliases) = (ObjectName::new("back").unwrap(), vec![Name::new("db").unwrap()]);
+
+    let network = ObjectName::new("back").unwrap();
+    let aliases = vec![Name::new("db").unwrap()];
     spec.networks = vec![Attachment { network, aliases }];
-    let (protocol, mode) = (Protocol::Udp, PublishMode::Host);
-    let ports = vec![Port { name: "http".into(), protocol, target: 80, published: 8080, mode }];
+    let ports = vec![Port {
+        name: "http".into(),
+        protocol: Protocol::Udp,
+        target: 80,
+        published: 8080,
+        mode: PublishMode::Host,
+    }];
     spec.endpoint = Endpoint { mode: EndpointMode::DnsRr, ports };
     spec.update = UpdateConfig {
         parallelism: 2,
@@ -111,10 +128,11 @@ fn service() -> Service {
         failure_ratio_max_ppm: 250_000,
         order: UpdateOrder::StartFirst,
     };
+
     spec.into_service()
 }
 
-/// Fields that came after format 1 stand behind the others, those of the history too.
+/// Fields added after format 1 are encoded after all other fields. This also applies to specs in the history.
 fn service_of_format_2() -> Service {
     let mut service = service();
     let options = VolumeOptions { kind: "nfs".into(), device: ":/films".into(), options: "ro".into() };
@@ -124,7 +142,7 @@ fn service_of_format_2() -> Service {
     service
 }
 
-/// It has one of its ports since an update.
+/// Returns a service with a port that an update added.
 fn service_of_format_3() -> Service {
     Service { ports_ms: BTreeMap::from([((Protocol::Udp, 8080), 1_700_000_000_001)]), ..service() }
 }
@@ -182,7 +200,7 @@ fn entry() -> Entry {
     }
 }
 
-/// What puts a format in force has a record of its own kind, which the first release refuses.
+/// The entry that raises the format has its own record kind, which the first release rejects.
 fn raised() -> Entry {
     Entry { key: Key::format_raised(), ..entry() }
 }
@@ -212,7 +230,8 @@ fn task() -> TaskReport {
 }
 
 fn attempts() -> (AttemptsKey, Attempts) {
-    let (since_ms, counted_ms) = (1_700_000_000_000, vec![250, 70_000]);
+    let since_ms = 1_700_000_000_000;
+    let counted_ms = vec![250, 70_000];
     let past = Attempts { ended: 9, next: Next::GivenUp, in_a_row: 3, since_ms, counted_ms, version: 2 };
     ((ServiceId([0x22; 16]), 2, 1), past)
 }
@@ -230,6 +249,7 @@ fn report() -> ReportRange {
     let usage = BTreeMap::from([(TaskId([0x33; 16]), Usage { millicpus: 1_500, memory_mib: 64 })]);
     let usage = Item { seq: 12, kind: 5, key: Vec::new(), value: Some(wire::encode(&usage)) };
     let gone = Item { seq: 9, kind: 2, key: wire::encode(&"sha256:ab"), value: None };
+
     ReportRange {
         node,
         after: 7,
@@ -270,8 +290,11 @@ fn node_intent() -> NodeIntent {
 }
 
 fn completions() -> (Key, Completions) {
-    let (service, node, mut slots) = (ServiceId([0x22; 16]), NodeId([0x11; 32]), SlotSet::default());
-    [3, 300].into_iter().for_each(|slot| slots.insert(slot));
+    let service = ServiceId([0x22; 16]);
+    let node = NodeId([0x11; 32]);
+    let mut slots = SlotSet::default();
+    slots.insert(3);
+    slots.insert(300);
     (Key::completions(&service, &node), Completions { service, node, revision: 1, slots })
 }
 
@@ -285,7 +308,7 @@ fn ruling() -> Ruling {
 }
 
 fn vectors() -> Vec<(&'static str, Vec<u8>)> {
-    [messages(), records_and_values(), of_format_5()].concat()
+    [messages(), records_and_values(), format_5_vectors()].concat()
 }
 
 fn messages() -> Vec<(&'static str, Vec<u8>)> {
@@ -300,8 +323,10 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
         actors: vec![ActorKnown { actor: actor(), upto: 7, ahead: BTreeSet::from([9, 300]) }],
         reports: vec![(node, Head { epoch: 300, edition: 1, seq: 9 })],
     };
+
     let range = Range { actor: actor(), after: 5, upto: 7, entries: vec![entry()], collected: 6 };
-    let (of, head) = (NodePrefix::of(&node), Head { epoch: 300, edition: 1, seq: 9 });
+    let of = NodePrefix::of(&node);
+    let head = Head { epoch: 300, edition: 1, seq: 9 };
     let given = Delta { intent: vec![range.clone()], reports: vec![report()] };
     let ranges = Ranges {
         span: Span::only(node),
@@ -313,6 +338,7 @@ fn messages() -> Vec<(&'static str, Vec<u8>)> {
     let push = Push { hops: 3, entries: vec![entry(), tombstone()], reports: vec![report()] };
     let cursor = Cursor { key: Key { kind: 2, name: "00007".into() }, versions: 1 };
     let ping = MembershipMessage { body: Body::Ping { number: 5 }, updates: vec![update] };
+
     vec![
         ("membership", Message::Membership(ping).encode()),
         ("summary", Message::Summary(Summary { hashes, asks: true }).encode()),
@@ -374,9 +400,13 @@ fn records_and_values() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-fn of_format_5() -> Vec<(&'static str, Vec<u8>)> {
-    let (node, id, mark) = (NodeId([0x11; 32]), ObjectId([0x55; 16]), ObjectId([0x66; 16]));
-    let (term, key) = (Signatory::ManagerTerm { node, term: 300 }, Wrapped { ring: id, encrypted: vec![0xaa, 0xbb] });
+fn format_5_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    let node = NodeId([0x11; 32]);
+    let id = ObjectId([0x55; 16]);
+    let mark = ObjectId([0x66; 16]);
+    let term = Signatory::ManagerTerm { node, term: 300 };
+    let key = Wrapped { ring: id, encrypted: vec![0xaa, 0xbb] };
+
     let mut signed = entry();
     signed.version.proof = AuthorProof::Manager(300, [0x44; 64].into());
     let revoke = RoleChange::Revoke { of: term, for_good: true, acts: vec![id], pages: vec![mark] };
@@ -386,6 +416,7 @@ fn of_format_5() -> Vec<(&'static str, Vec<u8>)> {
     let certificate =
         Certificate { node, root: id, manager: true, issued_ms: 7, until_ms: 300, token: Some(mark), leaf: vec![0x30] };
     let handed = |purpose, sealed| extension::encode(&Handed { node, purpose, sealed });
+
     vec![
         ("record of a seat", Record::Entry(signed).encode()),
         ("value revocation", extension::encode(&revoke)),
@@ -406,14 +437,14 @@ fn of_format_5() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 #[test]
-fn encodings_are_what_they_were() {
+fn encodings_match_the_golden_file() {
     let golden = include_str!("golden.txt");
-    let present: String = vectors().iter().map(|(name, bytes)| format!("{name}: {}\n", hex(bytes))).collect();
-    assert!(present == golden, "the encodings are now:\n{present}");
+    let current: String = vectors().iter().map(|(name, bytes)| format!("{name}: {}\n", hex(bytes))).collect();
+    assert!(current == golden, "the encodings are now:\n{current}");
 }
 
 #[test]
-fn every_encoding_reads_back_as_itself() {
+fn encodings_round_trip() {
     for (name, bytes) in messages() {
         if let Ok(Some(message)) = Message::decode(&bytes).map_err(|error| (name, error))
             && !name.starts_with("record")
@@ -421,9 +452,11 @@ fn every_encoding_reads_back_as_itself() {
             assert_eq!(message.encode(), bytes, "{name}");
         }
     }
+
     for (_, bytes) in messages().into_iter().filter(|(name, _)| name.starts_with("record")) {
         assert_eq!(Record::decode(&bytes).map(|record| record.encode()), Ok(bytes));
     }
+
     for service in [service(), service_of_format_2(), service_of_format_3(), service_of_format_4()] {
         assert_eq!(extension::decode(&extension::encode(&service)), Ok((service, None)));
     }

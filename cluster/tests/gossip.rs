@@ -1,6 +1,6 @@
-//! Pushes: what eager pushes lose arrives by lazy push, by requests to any member that has it.
+//! Tests eager and lazy push. A node requests a change that eager push has lost from any member that has the change.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod support;
 
@@ -23,7 +23,7 @@ const SUMMARY: u16 = 2;
 const PUSH: u16 = 5;
 const I_HAVE: u16 = 11;
 
-/// No rounds of anti-entropy after the first.
+/// Disables anti-entropy rounds after the first round.
 fn no_rounds(config: &mut Config) {
     config.sync_interval = Duration::from_secs(3_600);
 }
@@ -38,10 +38,10 @@ fn all_have(world: &mut World, name: &str) -> bool {
     (0..world.nodes.len()).all(|number| world.services(number).iter().any(|(held, ..)| held == name))
 }
 
-/// Returns the requests that `from` sent to `to` since the world had sent so many messages.
+/// Returns the requests that `from` sent to `to`, skipping the first `since` messages of the world.
 fn requests(world: &World, since: usize, from: usize, to: usize) -> Vec<Request> {
-    let sent = world.messages[since..].iter().zip(&world.ways[since..]);
-    let between = sent.filter(|(_, way)| **way == (node_id(from), node_id(to)));
+    let sent = world.messages[since..].iter().zip(&world.routes[since..]);
+    let between = sent.filter(|(_, route)| **route == (node_id(from), node_id(to)));
     let requests = between.filter_map(|(message, _)| match Message::decode(message) {
         Ok(Some(Message::IWant(requests))) => Some(requests),
         _ => None,
@@ -66,25 +66,27 @@ fn send_digest_of_stranger(world: &mut World, from: usize, to: usize) {
 }
 
 #[test]
-fn a_change_that_all_eager_pushes_lose_is_requested() {
+fn lazy_push_recovers_lost_changes() {
     for count in [12, 20] {
         let mut world = met(count, no_rounds);
         world.lost_kinds.insert(PUSH);
         world.apply(0, Command::CreateService(spec("web", 3))).unwrap();
         let took = world.run_until("all have it", |world| all_have(world, "web"));
         assert!(took < Duration::from_secs(1), "{count}: {took:?}");
+
         world.run_until("all have all reports", |world| {
             let head = |world: &World, number: usize, of: usize| world.core(number).reports().head(&node_id(of));
             let nodes = 0..world.nodes.len();
             nodes.clone().all(|of| nodes.clone().all(|number| head(world, number, of) == head(world, of, of)))
         });
+
         let write = world.core(0).written();
         assert!(world.core(0).copies(write) > 0, "a member that got a write from its author has it on disk");
     }
 }
 
 #[test]
-fn without_loss_little_comes_twice() {
+fn few_duplicates_without_loss() {
     let mut world = met(20, no_rounds);
     let since = world.messages.len();
     for round in 0..20 {
@@ -92,6 +94,7 @@ fn without_loss_little_comes_twice() {
         world.run(Duration::from_secs(1));
         assert!(all_have(&mut world, &format!("s{round}")));
     }
+
     let of_intent = |message: &Vec<u8>| match Message::decode(message) {
         Ok(Some(Message::Push(push))) => push.entries.iter().filter(|entry| entry.key.kind == 1).count(),
         Ok(Some(Message::Delta(delta))) => {
@@ -105,52 +108,57 @@ fn without_loss_little_comes_twice() {
 
 /// Each task of a fenced service waits until the report of every other member is confirmed.
 #[test]
-fn confirming_all_reports_takes_no_rounds() {
+fn confirming_reports_needs_no_anti_entropy() {
     let mut world = met(12, no_rounds);
     let since = world.messages.len();
     let mut fenced = spec("web", 12);
     fenced.labels.insert(PARTITION_LABEL.to_owned(), "fenced".to_owned());
     world.apply(0, Command::CreateService(fenced)).unwrap();
+
     let runs = |world: &World| world.core(0).reports().running().map(|(_, tasks)| tasks.len()).sum::<usize>();
     world.run_until("all run", |world| runs(world) == 12);
+
     let kinds =
         world.messages[since..].iter().map(|message| wire::open_envelope(message, MESSAGE_BYTES_MAX).unwrap().kind);
     assert_eq!(kinds.filter(|kind| *kind == SUMMARY).count(), 0);
 }
 
 #[test]
-fn who_was_asked_and_does_not_answer_is_replaced_by_another() {
+fn unanswered_request_goes_to_another_peer() {
     let mut world = met(3, no_rounds);
     world.lost_kinds = [PUSH, I_HAVE].into();
     let push = Push { hops: 0, entries: vec![stranger_writes()], reports: Vec::new() };
     world.input(2, Input::Received { from: NodeId([99; 32]), message: Message::Push(push).encode() });
+
     let since = world.messages.len();
-    // Node 1 sends a digest of what it does not have.
+    // Node 1 announces a write that it does not have.
     send_digest_of_stranger(&mut world, 1, 0);
     send_digest_of_stranger(&mut world, 2, 0);
     assert_eq!((requests(&world, since, 0, 1).len(), requests(&world, since, 0, 2).len()), (1, 0), "one at a time");
+
     world.run(Duration::from_millis(400));
     assert!(!knows_stranger(&world, 0));
     world.run(Duration::from_millis(200));
     assert!(knows_stranger(&world, 0) && !knows_stranger(&world, 1));
     assert_eq!((requests(&world, since, 0, 1).len(), requests(&world, since, 0, 2).len()), (1, 1));
+
     world.run(Duration::from_secs(10));
-    assert_eq!(requests(&world, since, 0, 2).len(), 1, "what has come is not asked for again");
+    assert_eq!(requests(&world, since, 0, 2).len(), 1, "a received write is not requested again");
 }
 
 #[test]
-fn who_is_down_is_not_asked_again() {
+fn requests_to_a_down_peer_stop() {
     let mut world = met(3, no_rounds);
     world.lost_kinds = [PUSH, I_HAVE].into();
     let since = world.messages.len();
     send_digest_of_stranger(&mut world, 1, 0);
     world.crash(1);
     world.run(Duration::from_secs(10));
-    assert_eq!(requests(&world, since, 0, 1).len(), 2, "once more while it was thought to be up");
+    assert_eq!(requests(&world, since, 0, 1).len(), 2, "one retry is sent before the peer is marked down");
 }
 
 #[test]
-fn digests_of_things_that_do_not_exist_lead_to_a_bounded_number_of_requests() {
+fn bogus_digests_cause_limited_requests() {
     let mut world = met(3, no_rounds);
     let since = world.messages.len();
     for round in 0..50_u64 {
@@ -165,57 +173,64 @@ fn digests_of_things_that_do_not_exist_lead_to_a_bounded_number_of_requests() {
         let message = Message::IHave((0..4_000).map(digest).collect()).encode();
         world.input(0, Input::Received { from: node_id(1), message });
     }
+
     assert_eq!(requests(&world, since, 0, 1).len(), DIGESTS_MAX);
-    // Digests of others are still answered.
+
+    // Digests from other members are still handled.
     world.apply(2, Command::CreateService(spec("web", 1))).unwrap();
     let took = world.run_until("all have it", |world| all_have(world, "web"));
     assert!(took < Duration::from_secs(1), "{took:?}");
+
     world.run(Duration::from_secs(10));
-    assert!(requests(&world, since, 0, 1).len() <= 4 * DIGESTS_MAX, "and nothing is asked for ever");
+    assert!(requests(&world, since, 0, 1).len() <= 4 * DIGESTS_MAX, "retries are limited");
 }
 
 #[test]
-fn digests_are_accepted_only_from_members_that_are_up() {
+fn digests_from_strangers_are_ignored() {
     let mut world = met(2, no_rounds);
     let since = world.messages.len();
     let digest = Digest::Writes { of: NodePrefix([99; 8]), epoch: 3, upto: 1, beyond: 0 };
     let from = NodeId([98; 32]);
     world.input(0, Input::Received { from, message: Message::IHave(vec![digest]).encode() });
-    assert!(world.ways[since..].iter().all(|(_, to)| *to != from));
+    assert!(world.routes[since..].iter().all(|(_, to)| *to != from));
 }
 
 #[test]
-fn changes_arrive_soon_though_every_fifth_message_is_lost() {
+fn changes_spread_despite_20_percent_loss() {
     let mut world = met(20, |_| {});
     world.loss_permille = 200;
     let mut late = 0;
     for round in 0..20 {
         world.apply(round, Command::CreateService(spec(&format!("s{round}"), 1))).unwrap();
         let took = world.run_until("all have it", |world| all_have(world, &format!("s{round}")));
-        // What all pushes lose waits for a round of anti-entropy, every two seconds or so, whose messages are lost as
-        // well.
+        // A change that all pushes lose waits for anti-entropy. A round runs about every two seconds, and its messages
+        // can be lost too.
         assert!(took < Duration::from_secs(10), "{round}: {took:?}");
         late += u32::from(took >= Duration::from_secs(5));
     }
+
     assert!(late <= 1, "{late} of 20 took five seconds or more");
 }
 
-/// Among twenty it takes a minute until each has had a round with each.
+/// With 20 nodes, anti-entropy alone needs a minute to compare every pair of nodes.
 #[test]
-fn who_asks_whether_all_agree_learns_what_all_know_now() {
+fn compare_refreshes_the_agreement_view() {
     let mut world = met(20, |_| {});
     world.apply(3, Command::CreateService(spec("web", 3))).unwrap();
     world.run(Duration::from_secs(5));
+
     let agreed = |world: &mut World, number| {
         let agreement = world.views(number).agreement.clone();
         let same =
             agreement.peers.values().filter(|peer| (peer.intent, peer.plan) == (agreement.intent, agreement.plan));
         same.count()
     };
+
     let before = agreed(&mut world, 0);
     world.apply(0, Command::Compare { most: 3 }).unwrap();
     world.run(Duration::from_millis(100));
-    assert!((before + 3..19).contains(&agreed(&mut world, 0)), "what the others said last is older than the service");
+    assert!((before + 3..19).contains(&agreed(&mut world, 0)), "the other peers' hashes predate the service");
+
     world.apply(0, Command::Compare { most: 19 }).unwrap();
     world.run(Duration::from_millis(100));
     assert_eq!(agreed(&mut world, 0), 19);

@@ -1,6 +1,6 @@
-//! Bytes from broken and hostile peers: nothing panics, nothing is believed that must not be.
+//! Tests that bytes from broken or hostile peers cause no panic and that invalid data is rejected.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod support;
 
@@ -25,13 +25,14 @@ use shoal_cluster::wire;
 use shoal_cluster::{Command, Event, Input, NodeId, ServiceId};
 use support::{World, node_id, spec};
 
-/// Real messages of every kind that a small shoal exchanges.
+/// Returns the messages that a small cluster really exchanges.
 fn corpus() -> Vec<Vec<u8>> {
     let mut world = World::new(3);
     world.run(Duration::from_secs(5));
     for name in ["a", "b", "c"] {
         world.apply(1, Command::CreateService(spec(name, 2))).unwrap();
     }
+
     world.crash(2);
     world.apply(1, Command::CreateService(spec("d", 2))).unwrap();
     world.run(Duration::from_secs(20));
@@ -40,7 +41,7 @@ fn corpus() -> Vec<Vec<u8>> {
     world.messages
 }
 
-/// One message, record and value of every kind, as the golden vectors write them down.
+/// Returns the golden vectors, which cover every kind of message, record and value.
 fn golden() -> Vec<(&'static str, Vec<u8>)> {
     let byte = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap();
     let lines = include_str!("golden.txt").lines().map(|line| line.split_once(": ").unwrap());
@@ -51,15 +52,17 @@ fn golden_records() -> Vec<Vec<u8>> {
     golden().into_iter().filter(|(name, _)| name.starts_with("record")).map(|(_, bytes)| bytes).collect()
 }
 
-/// The values of registers that are understood, with keys that they fit.
+/// Returns a value of every known register kind, each with a matching key.
 fn golden_values() -> Vec<(Key, Vec<u8>)> {
     let value = |wanted: &str| golden().into_iter().find(|(name, _)| *name == wanted).unwrap().1;
-    let (node, web) = (NodeId([0x11; 32]), Name::new("web").unwrap());
+    let node = NodeId([0x11; 32]);
+    let web = Name::new("web").unwrap();
     let part: (Key, Part) = wire::decode(&value("part")).unwrap();
     let volume: (Key, NodeId) = wire::decode(&value("volume claim")).unwrap();
     let completions: (Key, Completions) = wire::decode(&value("completions")).unwrap();
     let id = shoal_cluster::ObjectId([0x55; 16]);
     let object = |kind, name| Key::object(kind, &ObjectName::new(name).unwrap());
+
     vec![
         (object(Kind::Network, "back"), value("network")),
         (object(Kind::Secret, "key"), value("secret")),
@@ -114,7 +117,7 @@ fn golden_messages() -> Vec<Vec<u8>> {
     messages.map(|(_, bytes)| bytes).collect()
 }
 
-/// What to do to a message: set a byte, cut it, or append to it.
+/// A change to a message: overwrite a byte, truncate the message, or append bytes.
 #[derive(Clone, Debug)]
 enum Corruption {
     Set(prop::sample::Index, u8),
@@ -122,17 +125,17 @@ enum Corruption {
     Append(Vec<u8>),
 }
 
-fn harm() -> impl Strategy<Value = Vec<Corruption>> {
+fn corruptions() -> impl Strategy<Value = Vec<Corruption>> {
     let set = (any::<prop::sample::Index>(), any::<u8>()).prop_map(|(at, byte)| Corruption::Set(at, byte));
     let cut = any::<prop::sample::Index>().prop_map(Corruption::Cut);
     let append = proptest::collection::vec(any::<u8>(), 0..40).prop_map(Corruption::Append);
     proptest::collection::vec(prop_oneof![6 => set, 1 => cut, 1 => append], 1..6)
 }
 
-fn harmed(message: &[u8], harms: &[Corruption]) -> Vec<u8> {
+fn corrupt(message: &[u8], changes: &[Corruption]) -> Vec<u8> {
     let mut bytes = message.to_vec();
-    for harm in harms {
-        match harm {
+    for change in changes {
+        match change {
             Corruption::Set(at, byte) if !bytes.is_empty() => {
                 let at = at.index(bytes.len());
                 bytes[at] = *byte;
@@ -145,42 +148,48 @@ fn harmed(message: &[u8], harms: &[Corruption]) -> Vec<u8> {
     bytes
 }
 
-/// Hands `count` harmed messages to the nodes in turn, always the same ones.
+/// Delivers `count` corrupted messages to the nodes in turn. The sequence is deterministic.
 fn corrupt_world(world: &mut World, corpus: &[Vec<u8>], count: usize) {
     let mut runner = proptest::test_runner::TestRunner::new_with_rng(
         ProptestConfig::default(),
         proptest::test_runner::TestRng::deterministic_rng(proptest::test_runner::RngAlgorithm::ChaCha),
     );
-    let strategy = (any::<prop::sample::Index>(), harm());
+    let strategy = (any::<prop::sample::Index>(), corruptions());
+
     for round in 0..count {
-        let (index, harms) = strategy.new_tree(&mut runner).unwrap().current();
-        let message = harmed(&corpus[index.index(corpus.len())], &harms);
+        let (index, changes) = strategy.new_tree(&mut runner).unwrap().current();
+        let message = corrupt(&corpus[index.index(corpus.len())], &changes);
         world.input(round % 3, Input::Received { from: node_id((round + 1) % 3), message });
     }
+
     let dropped = |event: &Event| matches!(event, Event::MessageDropped { .. });
     assert!(world.nodes[0].events.iter().any(dropped));
 }
 
 #[test]
-fn harmed_messages_of_every_kind_never_panic() {
+fn corrupt_messages_never_panic() {
     let mut corpus = corpus();
-    // The rarer kinds would drown among the others.
-    (0..corpus.len() / 20).for_each(|_| corpus.extend(golden_messages()));
+    // Repeat the golden messages, because the rare kinds would otherwise hardly be picked.
+    for _ in 0..corpus.len() / 20 {
+        corpus.extend(golden_messages());
+    }
     let kinds: BTreeSet<u16> = corpus.iter().map(|message| kind(message)).collect();
     assert_eq!(kinds, (1..=MESSAGE_KINDS).collect());
+
     let mut world = World::new(3);
     world.run(Duration::from_secs(5));
     corrupt_world(&mut world, &corpus, 4_000);
 }
 
-/// What a member says of intent and reports is believed, so the planes hold nonsense afterwards; but all hold the
-/// same nonsense, and go on.
+/// Nodes trust the intent and reports that a member sends, so the replicated state contains nonsense afterwards. All
+/// nodes must still converge and keep working.
 #[test]
-fn after_harmed_messages_the_nodes_agree_and_work() {
+fn nodes_converge_after_corrupt_messages() {
     let corpus: Vec<Vec<u8>> = corpus().into_iter().filter(|message| kind(message) != 1).collect();
     let mut world = World::new(3);
     world.run(Duration::from_secs(5));
     corrupt_world(&mut world, &corpus, 2_000);
+
     world.apply(0, Command::CreateService(spec("after", 1))).unwrap();
     world.run_until("all have the new service", |world| {
         (0..3).all(|number| world.services(number).iter().any(|(name, ..)| name == "after"))
@@ -192,30 +201,33 @@ fn kind(message: &[u8]) -> u16 {
     wire::open_envelope(message, MESSAGE_BYTES_MAX).unwrap().kind
 }
 
-/// Message kinds that there are, from 1; and record kinds.
+/// The number of message kinds. Message kinds and record kinds are both numbered from 1.
 const MESSAGE_KINDS: u16 = 13;
 const RECORD_KINDS: u16 = 8;
 
 #[test]
-fn there_is_a_golden_message_record_and_value_of_every_kind() {
+fn golden_file_covers_every_kind() {
     let kinds = |golden: Vec<Vec<u8>>| golden.iter().map(|bytes| kind(bytes)).collect::<BTreeSet<u16>>();
     assert_eq!(kinds(golden_messages()), (1..=MESSAGE_KINDS).collect());
     assert_eq!(kinds(golden_records()), (1..=RECORD_KINDS).collect());
+
     let values: BTreeSet<u16> = golden_values().iter().map(|(key, _)| key.kind).collect();
     let understood = |number: &u16| Key { kind: *number, name: String::new() }.kind().is_some();
     assert_eq!(values, (0..u16::MAX).filter(understood).collect());
-    // Whoever adds a kind adds its golden vector, and so its share of what is done here.
+
+    // These assertions fail when a kind is added, so that the new kind gets a golden vector and is tested here.
     assert!(matches!(Message::decode(&wire::encode_envelope(MESSAGE_KINDS + 1, &0)), Ok(None)));
     assert!(Record::decode(&wire::encode_envelope(RECORD_KINDS + 1, &0)).is_err_and(|error| error.contains("newer")));
 }
 
 proptest! {
     #[test]
-    fn harmed_messages_and_records_of_every_kind_decode_to_what_they_encode_or_not_at_all(
-        index in any::<prop::sample::Index>(), harms in harm(),
+    fn corrupt_input_round_trips_or_fails(
+        index in any::<prop::sample::Index>(), changes in corruptions(),
     ) {
         let golden: Vec<Vec<u8>> = golden_messages().into_iter().chain(golden_records()).collect();
-        let bytes = harmed(&golden[index.index(golden.len())], &harms);
+        let bytes = corrupt(&golden[index.index(golden.len())], &changes);
+
         if let Ok(Some(message)) = Message::decode(&bytes) {
             let again = message.encode();
             prop_assert_eq!(Message::decode(&again).unwrap().unwrap().encode(), again);
@@ -226,16 +238,17 @@ proptest! {
         }
     }
 
-    /// A store that was written by something broken: the start is refused, or the node works.
+    /// With a corrupt store, a node either fails to start or works normally.
     #[test]
-    fn a_store_of_harmed_records_never_panics(
-        picks in proptest::collection::vec((any::<prop::sample::Index>(), harm(), any::<bool>()), 1..8),
+    fn corrupt_store_never_panics(
+        picks in proptest::collection::vec((any::<prop::sample::Index>(), corruptions(), any::<bool>()), 1..8),
     ) {
         let golden = golden_records();
-        let records = picks.iter().map(|(index, harms, whole)| {
+        let records = picks.iter().map(|(index, changes, whole)| {
             let record = &golden[index.index(golden.len())];
-            if *whole { record.clone() } else { harmed(record, harms) }
+            if *whole { record.clone() } else { corrupt(record, changes) }
         });
+
         let config = shoal_cluster::Config::new([3; 32], 1, support::meta(0), Vec::new(), HashSigner::manager());
         let now = World::new(1).now();
         if let Ok(mut core) = shoal_cluster::Cluster::restore(node_id(0), config, [0; 32], now, records) {
@@ -246,25 +259,26 @@ proptest! {
         }
     }
 
-    /// Values of registers that an author garbled: they are kept and passed on, and what of them counts makes sense.
+    /// A node stores and forwards corrupt register values, and keeps working.
     #[test]
-    fn harmed_values_of_every_kind_never_panic(
-        picks in proptest::collection::vec((any::<prop::sample::Index>(), harm()), 1..6),
+    fn corrupt_values_never_panic(
+        picks in proptest::collection::vec((any::<prop::sample::Index>(), corruptions()), 1..6),
     ) {
         let values = golden_values();
         let author = NodeId([0x11; 32]);
-        let entries = picks.iter().zip(1..).map(|((index, harms), counter)| {
+        let entries = picks.iter().zip(1..).map(|((index, changes), counter)| {
             let (key, value) = &values[index.index(values.len())];
             let version = Version {
                 dot: Dot::new(Actor { node: author, epoch: 1 }, counter),
                 context: Context::default(),
                 stamp: Stamp { wall_ms: 1_700_000_000_000, logical: counter as u32 },
-                value: Some(harmed(value, harms)),
+                value: Some(corrupt(value, changes)),
                 proof: AuthorProof::default(),
             };
             Entry { key: key.clone(), version }.signed(&HashSigner::Manager)
         });
         let push = Message::Push(Push { hops: 0, entries: entries.collect(), reports: Vec::new() });
+
         let mut world = World::new(1);
         world.input(0, Input::Received { from: author, message: push.encode() });
         world.apply(0, Command::CreateService(spec("works", 1))).unwrap();
@@ -278,7 +292,10 @@ proptest! {
     }
 
     #[test]
-    fn random_bodies_of_every_kind_never_panic(kind in 0_u16..MESSAGE_KINDS + 2, body in proptest::collection::vec(any::<u8>(), 0..600)) {
+    fn random_bodies_never_panic(
+        kind in 0_u16..MESSAGE_KINDS + 2,
+        body in proptest::collection::vec(any::<u8>(), 0..600),
+    ) {
         let bytes = wire::encode(&(wire::WIRE_VERSION, kind, body));
         let _ = Message::decode(&bytes);
         let _ = Record::decode(&bytes);
@@ -286,7 +303,7 @@ proptest! {
 }
 
 #[test]
-fn a_message_that_is_too_long_is_dropped_unread() {
+fn oversized_message_is_dropped() {
     let mut world = World::new(1);
     let from = NodeId([200; 32]);
     world.input(0, Input::Received { from, message: vec![0; MESSAGE_BYTES_MAX + 1] });
@@ -295,7 +312,7 @@ fn a_message_that_is_too_long_is_dropped_unread() {
 }
 
 #[test]
-fn a_message_of_an_unknown_kind_is_ignored() {
+fn unknown_message_kind_is_ignored() {
     let mut world = World::new(1);
     let events = world.nodes[0].events.len();
     let message = wire::encode_envelope(4_000, &"from the future");
@@ -304,7 +321,7 @@ fn a_message_of_an_unknown_kind_is_ignored() {
 }
 
 #[test]
-fn a_record_that_does_not_decode_stops_the_start_and_says_which() {
+fn restore_error_names_the_bad_record() {
     let record = Record::Start(1).encode();
     for bad in [vec![], vec![9; 5], record[..record.len() - 1].to_vec(), vec![0; RECORD_BYTES_MAX + 1]] {
         let now = World::new(1).now();
@@ -312,6 +329,6 @@ fn a_record_that_does_not_decode_stops_the_start_and_says_which() {
         let records = [record.clone(), bad].into_iter();
         let error = shoal_cluster::Cluster::restore(node_id(0), config, [0; 32], now, records);
         let text = error.map(|_| ()).map_err(|error| error.to_string());
-        assert!(text.is_err_and(|text| text.starts_with("record 1 of the store does not decode")));
+        assert!(text.is_err_and(|text| text.starts_with("cannot read record 1 of the store")));
     }
 }

@@ -1,7 +1,7 @@
-//! Intent on a few nodes whose messages are lost, doubled and reordered, and which crash: all become equal, and
-//! equal to what a slow oracle says.
+//! Tests that intent converges on the result of a slow oracle, although nodes crash and messages are lost, duplicated
+//! and reordered.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -35,14 +35,14 @@ enum Step {
         entry: prop::sample::Index,
         to: usize,
     },
-    /// One round from `from` to `to`, cut to `bytes`; of the ranges only those whose bit is set arrive.
+    /// One round from `from` to `to`, limited to `bytes`. A range arrives only if its bit is set in `arrive`.
     Sync {
         from: usize,
         to: usize,
         bytes: usize,
         arrive: u8,
     },
-    /// The node starts again from what it made durable.
+    /// The node restarts from its durable state.
     Crash {
         node: usize,
     },
@@ -62,7 +62,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(prop_oneof![4 => write, 4 => push, 3 => sync, 1 => crash], 1..60)
 }
 
-/// What was ever written, and what each write overwrote, kept apart from the contexts of the planes.
+/// Tracks all writes and what each write overwrote, without using the causal contexts under test.
 #[derive(Default)]
 struct Oracle {
     written: Vec<Entry>,
@@ -70,14 +70,15 @@ struct Oracle {
 }
 
 impl Oracle {
-    /// A write overwrites the present survivors at its node and whatever those overwrote.
-    fn write(&mut self, entry: &Entry, present: &[Version]) {
+    /// Records a write, which overwrites the `current` versions on its node and everything that they overwrote.
+    fn write(&mut self, entry: &Entry, current: &[Version]) {
         let mut overwrites = BTreeSet::new();
-        for version in present {
+        for version in current {
             let index = self.written.iter().position(|known| known.version.dot == version.dot).unwrap();
             overwrites.insert(index);
             overwrites.extend(self.overwrites[index].iter().copied());
         }
+
         self.written.push(entry.clone());
         self.overwrites.push(overwrites);
     }
@@ -100,10 +101,10 @@ fn play(steps: &[Step]) -> (Vec<Node>, Oracle) {
         match step {
             Step::Write { node, key: number, tombstone, clock_ms } => {
                 let node = &mut nodes[*node];
-                let present = node.intent.versions(&key(*number)).to_vec();
+                let current = node.intent.versions(&key(*number)).to_vec();
                 let value = (!tombstone).then(|| vec![oracle.written.len() as u8; 100]);
                 let entry = node.write(*clock_ms, key(*number), value);
-                oracle.write(&entry, &present);
+                oracle.write(&entry, &current);
             }
             Step::Push { entry, to } => {
                 if !oracle.written.is_empty() {
@@ -125,7 +126,7 @@ fn play(steps: &[Step]) -> (Vec<Node>, Oracle) {
     (nodes, oracle)
 }
 
-/// Lets every node ask every other until nobody lacks anything.
+/// Synchronizes every pair of nodes until no node learns anything new.
 fn settle(nodes: &mut [Node]) {
     for _ in 0..1_000 {
         let mut news = false;
@@ -148,7 +149,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn nodes_converge_on_what_the_oracle_says(steps in steps()) {
+    fn nodes_converge_on_the_oracle(steps in steps()) {
         let (mut nodes, oracle) = play(&steps);
         settle(&mut nodes);
         for node in &nodes {
@@ -164,7 +165,7 @@ proptest! {
     }
 
     #[test]
-    fn the_digest_follows_the_entries_whatever_way_they_came(steps in steps()) {
+    fn digest_depends_only_on_entries(steps in steps()) {
         let (nodes, _) = play(&steps);
         for node in &nodes {
             let mut fresh = Intent::new(Actor { node: NodeId([99; 32]), epoch: 1 }, HashSigner::manager());
@@ -177,14 +178,16 @@ proptest! {
 }
 
 #[test]
-fn a_write_that_waits_for_a_lost_one_still_reaches_everyone() {
+fn write_after_a_gap_still_spreads() {
     let mut nodes: Vec<Node> = (0..3).map(Node::new).collect();
     let lost = nodes[0].intent.write(1, key(0), Some(vec![1]));
     let known = nodes[0].intent.write(1, key(1), Some(vec![2]));
     nodes[1].learn(&known);
-    // The author never comes back: what the second node has lies behind a hole for ever.
+
+    // The author never returns, so the gap before the second write is never filled.
     let mut left: Vec<Node> = nodes.drain(1..).collect();
     settle(&mut left);
+
     assert_eq!(left[0].intent.digest(), left[1].intent.digest());
     assert_eq!(left[1].intent.versions(&known.key).len(), 1);
     assert!(!left[1].intent.vector().knows(&lost.version.dot));
@@ -196,42 +199,45 @@ const HORIZON: Duration = Duration::from_secs(600);
 const AHEAD_MS: u64 = 3_600_000;
 
 #[test]
-fn a_write_of_a_clock_far_ahead_counts_at_once_until_somebody_writes_again() {
+fn write_from_fast_clock_can_be_overwritten() {
     let mut nodes: Vec<Node> = (0..2).map(Node::new).collect();
     nodes[0].intent.write(AHEAD_MS, key(0), Some(vec![1]));
     settle(&mut nodes);
     assert_eq!(nodes[1].intent.versions(&key(0))[0].value, Some(vec![1]));
+
     let later = nodes[1].intent.write(10, key(0), Some(vec![2]));
     let other = nodes[1].intent.write(10, key(1), Some(vec![3]));
-    assert_eq!(other.version.stamp.wall_ms, 10, "it harms no other object");
+    assert_eq!(other.version.stamp.wall_ms, 10, "the fast clock does not affect other keys");
     settle(&mut nodes);
     assert_eq!(nodes[0].intent.versions(&key(0)), [later.version]);
 }
 
 #[test]
-fn a_clock_that_is_set_back_and_a_restart_keep_no_write_from_the_others() {
+fn writes_spread_after_clock_is_set_back() {
     let mut nodes: Vec<Node> = (0..2).map(Node::new).collect();
     nodes[0].write(AHEAD_MS, key(0), Some(vec![1]));
     nodes[0].restart();
-    let mended = nodes[0].intent.write(10, key(1), Some(vec![2]));
-    assert_eq!(mended.version.stamp.wall_ms, 10);
+    let corrected = nodes[0].intent.write(10, key(1), Some(vec![2]));
+    assert_eq!(corrected.version.stamp.wall_ms, 10);
     settle(&mut nodes);
     assert_eq!(nodes[0].intent.digest(), nodes[1].intent.digest());
 }
 
 #[test]
-fn what_counts_does_not_depend_on_who_has_forgotten_a_tombstone() {
+fn winner_ignores_tombstone_collection() {
     let mut nodes: Vec<Node> = (0..2).map(Node::new).collect();
     let data = VolumeName::new("data").unwrap();
-    // The first node's clock is an hour ahead when it removes the claim; it forgets that, and claims again by a clock
-    // that is right.
+
+    // The first node's clock is an hour ahead when it releases the volume. The node then collects the tombstone and
+    // claims the volume again with a correct clock.
     nodes[0].intent.claim_volume(10, &data);
     nodes[0].intent.release_volume(AHEAD_MS, &data);
     settle(&mut nodes);
     assert!(nodes[0].intent.collect(u64::MAX, u64::MAX, 0).is_some());
     nodes[0].intent.claim_volume(20, &data);
     settle(&mut nodes);
-    assert_eq!(nodes[1].intent.versions(&Key::volume(&data)).len(), 2, "it still knows of the removal");
+
+    assert_eq!(nodes[1].intent.versions(&Key::volume(&data)).len(), 2, "the second node still has the tombstone");
     for node in &nodes {
         assert_eq!(node.intent.volumes().get(&data), Some(&NodeId([1; 32])));
     }
@@ -239,13 +245,14 @@ fn what_counts_does_not_depend_on_who_has_forgotten_a_tombstone() {
 }
 
 #[test]
-fn a_removal_that_some_have_forgotten_is_no_conflict_with_what_is_made_anew() {
+fn old_tombstone_is_not_a_conflict() {
     let mut nodes: Vec<Node> = (0..2).map(Node::new).collect();
     let horizon_ms = HORIZON.as_millis() as u64;
     nodes[0].intent.write(10, key(0), Some(vec![1]));
     nodes[0].intent.write(20, key(0), None);
     settle(&mut nodes);
     nodes[0].intent.collect(u64::MAX, 0, 20);
+
     for (later_ms, rivals) in [(horizon_ms - 1, [0, 1]), (horizon_ms, [0, 0])] {
         let mut nodes = [nodes[0].clone(), nodes[1].clone()];
         nodes[0].intent.write(20 + later_ms, key(0), Some(vec![2]));
@@ -255,21 +262,23 @@ fn a_removal_that_some_have_forgotten_is_no_conflict_with_what_is_made_anew() {
 }
 
 #[test]
-fn the_lower_key_hash_keeps_a_block_that_two_nodes_claim_at_once() {
+fn lower_hash_wins_concurrent_block_claims() {
     let mut nodes: Vec<Node> = (0..2).map(Node::new).collect();
     let claims: Vec<Entry> = nodes.iter_mut().map(|node| node.intent.claim_block(1, 7)).collect();
     nodes[0].learn(&claims[1]);
     nodes[1].learn(&claims[0]);
+
     let holders: Vec<Vec<(u16, NodeId)>> = nodes.iter().map(|node| node.intent.blocks().collect()).collect();
     assert_eq!(holders[0], holders[1]);
     assert_eq!(holders[0].len(), 1);
+
     let hash = |node: &NodeId| shoal_cluster::hash::digest("block-claim", &[&node.0]);
     let ids = nodes.iter().map(|node| node.intent.actor().node);
     assert_eq!(Some(holders[0][0].1), ids.min_by_key(hash));
 }
 
 #[test]
-fn a_claim_for_another_node_does_not_count() {
+fn claim_for_another_node_is_ignored() {
     let mut node = Node::new(0);
     let victim = shoal_cluster::wire::encode(&NodeId([9; 32]));
     node.intent.write(1, Key::block(7), Some(victim));
@@ -277,7 +286,7 @@ fn a_claim_for_another_node_does_not_count() {
 }
 
 #[test]
-fn a_range_that_claims_the_receivers_own_writes_changes_nothing() {
+fn range_of_own_writes_is_ignored() {
     let mut node = Node::new(0);
     let actor = node.intent.actor();
     node.intent.learn_range(Range { actor, after: 0, upto: u64::MAX, entries: Vec::new(), collected: 0 });
@@ -286,14 +295,16 @@ fn a_range_that_claims_the_receivers_own_writes_changes_nothing() {
 }
 
 #[test]
-fn nodes_that_know_the_same_writes_and_differ_repair_each_other() {
+fn repair_restores_a_skipped_write() {
     let mut nodes: Vec<Node> = (0..2).map(Node::new).collect();
     let entry = nodes[0].intent.write(1, key(0), Some(vec![1]));
     let actor = nodes[0].intent.actor();
-    // A broken node vouches for a write that it does not pass on.
+
+    // A broken node sends a range that covers the write but omits its entry.
     nodes[1].learn_range(Range { actor, after: 0, upto: 1, entries: Vec::new(), collected: 0 });
     assert!(nodes[1].intent.vector().knows(&entry.version.dot));
     assert_eq!(nodes[1].intent.learn(entry.clone()), Learned::Known);
+
     assert_eq!(nodes[1].intent.repair(&entry), Learned::New);
     assert_eq!(nodes[1].intent.repair(&entry), Learned::Known);
     assert_eq!(nodes[0].intent.digest(), nodes[1].intent.digest());

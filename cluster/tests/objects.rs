@@ -1,7 +1,6 @@
-//! Networks, secrets and configs in a shoal of three: made on one node, used on all, and kept as long as they are
-//! used.
+//! Tests that networks, secrets and configs reach all nodes and cannot be removed while they are in use.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod support;
 
@@ -37,12 +36,13 @@ fn network(number: u8, called: &str) -> Command {
     Command::CreateNetwork { new: new(number, called), spec: NetworkSpec::default() }
 }
 
-/// A service on the network `back`, with the secret of this number.
+/// Returns a service on the network `back` that mounts the secret with the id `number`.
 fn using(number: u8) -> ServiceSpec {
     let mut spec = spec("web", 3);
     let aliases = vec![Name::new("Front").unwrap()];
     spec.networks = vec![Attachment { network: name("back"), aliases }];
-    let (kind, id) = (DataKind::Secret, ObjectId([number; 16]));
+    let kind = DataKind::Secret;
+    let id = ObjectId([number; 16]);
     let file = FileMount { kind, id, name: name("key"), target: "key".into(), uid: 0, gid: 0, mode: 0o444 };
     spec.task.container.files = vec![file];
     spec
@@ -55,87 +55,99 @@ fn settled() -> World {
 }
 
 #[test]
-fn what_is_made_on_one_node_is_on_all_and_used_by_all() {
+fn objects_are_usable_on_all_nodes() {
     let mut world = settled();
     let bytes: Vec<u8> = (0..SECRET_BYTES_MAX).map(|at| (at % 251) as u8).collect();
     let has_them = |world: &mut World, node| {
         let opened = world.views(node).encrypted.open(&ObjectId([7; 16]), &node_id(node), &HashSigner::Manager);
         opened.is_some_and(|opened| opened.0 == bytes)
     };
+
     assert!(matches!(
         world.apply(0, Command::CreateService(using(7))),
         Err(CommandError::NoSuchObject { what: "network", .. })
     ));
+
     world.apply(1, network(8, "back")).unwrap();
     world.run_until("the network is known", |world| !world.views(0).networks.is_empty());
     let refused = world.apply(0, Command::CreateService(using(7))).unwrap_err();
     assert_eq!(refused, CommandError::NoSuchObject { what: "secret", name: "key".into() });
+
     world.apply(1, secret(7, "key", bytes.clone())).unwrap();
     world.run_until("all have its bytes", |world| (0..3).all(|node| has_them(world, node)));
     world.apply(0, Command::CreateService(using(7))).unwrap();
-    world.run_until("names say which networks", |world| {
+    world.run_until("the DNS names include the network alias", |world| {
         let on = |world: &mut World, node| world.views(node).names.networks.get("web").cloned();
         (0..3).all(|node| on(world, node).is_some_and(|networks| networks["back"].contains("front")))
     });
     world.run_until("all agree", World::agreed);
-    // A restarted node has them from its disk.
+
+    // A restarted node reads the secret from its disk.
     world.crash(2);
     world.start(2);
     assert!(has_them(&mut world, 2));
 }
 
 #[test]
-fn what_is_used_stays_and_what_is_not_goes_everywhere() {
+fn only_unused_objects_can_be_removed() {
     let mut world = settled();
     world.apply(0, network(8, "back")).unwrap();
     world.apply(0, secret(7, "key", vec![1, 2])).unwrap();
     world.apply(0, Command::CreateService(using(7))).unwrap();
     let remove = || Command::RemoveData { kind: DataKind::Secret, id: ObjectId([7; 16]) };
     world.run_until("all agree", World::agreed);
+
     for command in [remove(), Command::RemoveNetwork(ObjectId([8; 16]))] {
         let refused = world.apply(1, command).unwrap_err();
         assert!(matches!(&refused, CommandError::ObjectInUse { services, .. } if services == "web"), "{refused}");
     }
+
     let id = world.views(1).services[0].id;
     world.apply(1, Command::RemoveService(id)).unwrap();
     world.apply(1, remove()).unwrap();
     world.apply(1, Command::RemoveNetwork(ObjectId([8; 16]))).unwrap();
-    world.run_until("nothing of them is anywhere", |world| {
+    world.run_until("the objects are gone from all nodes", |world| {
         (0..3).all(|node| {
             let views = world.views(node);
             views.networks.is_empty() && views.secrets.is_empty() && !views.encrypted.has(&ObjectId([7; 16]))
         })
     });
-    // The name is free at once.
+
+    // The name can be reused immediately.
     world.apply(1, secret(9, "key", vec![3])).unwrap();
 }
 
-/// Both halves of a split deploy one stack: the service of either keeps its own secret.
+/// Both sides of a partition deploy the same stack. Each side's service keeps its own secret.
 #[test]
-fn a_service_can_be_changed_though_another_secret_of_that_name_is_served() {
+fn update_works_despite_secret_conflict() {
     let mut world = settled();
     world.apply(0, network(8, "back")).unwrap();
     world.run_until("all agree", World::agreed);
+
     world.crash(2);
     world.apply(0, secret(7, "key", vec![1, 2])).unwrap();
     world.apply(0, Command::CreateService(using(7))).unwrap();
     world.crash(0);
     world.crash(1);
     world.run(Duration::from_secs(1));
+
     world.start(2);
     world.apply(2, secret(9, "key", vec![3])).unwrap();
     let mut rival = using(9);
     rival.name = Name::new("rival").unwrap();
     world.apply(2, Command::CreateService(rival)).unwrap();
+
     world.start(0);
     world.start(1);
     world.run_until("all agree", World::agreed);
     assert_eq!(world.views(0).secrets[&name("key")].id, ObjectId([9; 16]));
+
     for service in world.views(0).services.clone().iter() {
         let spec = ServiceSpec { replicas: 4, ..service.spec.clone() };
         world.apply(0, Command::UpdateService { id: service.id, version: service.index, spec }).unwrap();
     }
-    // Both go with the name.
+
+    // Removing the name would remove both secrets, so `web` blocks the removal.
     let rival = world.views(0).services.iter().find(|service| service.spec.name.as_str() == "rival").unwrap().id;
     world.apply(0, Command::RemoveService(rival)).unwrap();
     let remove = Command::RemoveData { kind: DataKind::Secret, id: ObjectId([9; 16]) };
@@ -143,18 +155,21 @@ fn a_service_can_be_changed_though_another_secret_of_that_name_is_served() {
     assert!(matches!(&refused, CommandError::ObjectInUse { services, .. } if services == "web"), "{refused}");
 }
 
-/// What was removed in the middle of an update was missed by the tasks that had not moved yet, or went back.
+/// During an update, tasks that have not been replaced yet or that roll back still need the previous spec's objects.
 #[test]
-fn what_slots_may_still_be_given_is_in_use_and_without_it_there_is_no_way_back() {
+fn objects_stay_in_use_during_an_update() {
     let mut world = settled();
     world.apply(0, network(8, "back")).unwrap();
     world.apply(0, secret(7, "key", vec![1, 2])).unwrap();
-    let (mut before, volume) = (using(7), VolumeName::new("data").unwrap());
+    let mut before = using(7);
+    let volume = VolumeName::new("data").unwrap();
     let source = MountSource::Volume { name: Some(volume.clone()), no_copy: false, labels: BTreeMap::new() };
     before.task.container.mounts = vec![Mount { target: "/data".to_owned(), read_only: false, source }];
     world.apply(0, Command::CreateService(before)).unwrap();
-    world.run_until("the volume is made", |world| !world.views(0).volumes.is_empty());
-    let (id, version) = (world.views(0).services[0].id, world.views(0).services[0].index);
+    world.run_until("the volume is created", |world| !world.views(0).volumes.is_empty());
+
+    let id = world.views(0).services[0].id;
+    let version = world.views(0).services[0].index;
     world.apply(0, Command::UpdateService { id, version, spec: spec("web", 3) }).unwrap();
     let removals = [
         Command::RemoveData { kind: DataKind::Secret, id: ObjectId([7; 16]) },
@@ -165,21 +180,24 @@ fn what_slots_may_still_be_given_is_in_use_and_without_it_there_is_no_way_back()
         let refused = world.apply(0, command).unwrap_err().to_string();
         assert!(refused.contains("in use by"), "{refused}");
     }
+
     world.run_until("all have moved", |world| world.views(0).rollouts[&id].verdict == Verdict::Completed);
     for command in removals {
         world.apply(0, command).unwrap();
     }
+
     let version = world.views(0).services[0].index;
     let refused = world.apply(0, Command::RollbackService { id, version, to: None }).unwrap_err();
-    let expected = "service web cannot go back to version 1: network back not found";
+    let expected = "cannot roll back service web to version 1: network back not found";
     assert!(refused.to_string().starts_with(expected), "{refused}");
 }
 
 #[test]
-fn what_cannot_be_is_refused_and_changes_nothing() {
+fn rejected_commands_change_nothing() {
     let mut world = settled();
     world.apply(0, secret(7, "key", vec![1])).unwrap();
     world.apply(0, network(8, "back")).unwrap();
+
     let before = world.views(0).agreement.intent;
     let kind = DataKind::Secret;
     let labels = |bytes: usize| BTreeMap::from([("k".to_string(), "v".repeat(bytes))]);
@@ -190,7 +208,7 @@ fn what_cannot_be_is_refused_and_changes_nothing() {
         (secret(9, "key", vec![1]), "already exists"),
         (network(9, "back"), "already exists"),
         (network(9, BUILT_IN), "already exists"),
-        (secret(9, "large", vec![0; SECRET_BYTES_MAX + ENCRYPTION_BYTES_MAX + 1]), "more than 512000 bytes"),
+        (secret(9, "large", vec![0; SECRET_BYTES_MAX + ENCRYPTION_BYTES_MAX + 1]), "exceeds the limit of 512000 bytes"),
         (label(7, 1, 1), "update out of sequence"),
         (label(9, 1, 1), "not found"),
         (label(7, read, LABELS_BYTES_MAX), "too long"),
@@ -201,20 +219,22 @@ fn what_cannot_be_is_refused_and_changes_nothing() {
         assert!(refused.contains(part), "{part}: {refused}");
     }
     assert_eq!(world.views(0).agreement.intent, before);
+
     world.apply(0, label(7, read, 3)).unwrap();
     let secrets = &world.views(0).secrets;
     assert_eq!((secrets[&name("key")].version, &secrets[&name("key")].labels), (2, &labels(3)));
 }
 
-/// Its tasks ended, and none ever started again.
+/// No node could run the tasks of such a service.
 #[test]
-fn no_service_is_accepted_that_mounts_volumes_of_two_nodes() {
+fn volumes_on_two_nodes_are_rejected() {
     let mut world = settled();
     let volumes = ["one", "two"].map(|volume| VolumeName::new(volume).unwrap());
     for (node, volume) in volumes.iter().enumerate() {
         world.apply(node, Command::ClaimVolume(volume.clone())).unwrap();
     }
     world.run_until("all agree", World::agreed);
+
     let mounting = |volumes: &[VolumeName]| {
         let mut spec = spec("web", 1);
         spec.task.container.mounts = volumes.iter().cloned().map(Mount::volume).collect();
@@ -222,18 +242,21 @@ fn no_service_is_accepted_that_mounts_volumes_of_two_nodes() {
     };
     let refused = world.apply(2, Command::CreateService(mounting(&volumes))).unwrap_err();
     assert!(matches!(refused, CommandError::VolumesApart { .. }), "{refused}");
+
     world.apply(2, Command::CreateService(mounting(&volumes[..1]))).unwrap();
-    let (id, version) = (world.views(2).services[0].id, world.views(2).services[0].index);
+    let id = world.views(2).services[0].id;
+    let version = world.views(2).services[0].index;
     let update = |volumes| Command::UpdateService { id, version, spec: mounting(volumes) };
     assert_eq!(world.apply(2, update(&volumes)), Err(refused));
     world.apply(2, update(&volumes[1..])).unwrap();
 }
 
 #[test]
-fn a_service_whose_volumes_came_to_be_on_two_nodes_can_still_be_changed_and_rolled_back() {
+fn split_volumes_allow_update_and_rollback() {
     let mut world = settled();
     let volumes = ["one", "two"].map(|volume| VolumeName::new(volume).unwrap());
-    // Without a task it makes no volume, so that they are made after it and without it.
+
+    // A service without tasks creates no volumes, so two different nodes can claim them afterwards.
     let mut mounting = spec("web", 0);
     mounting.task.container.mounts = volumes.iter().cloned().map(Mount::volume).collect();
     world.apply(2, Command::CreateService(mounting.clone())).unwrap();
@@ -241,9 +264,13 @@ fn a_service_whose_volumes_came_to_be_on_two_nodes_can_still_be_changed_and_roll
         world.apply(node, Command::ClaimVolume(volume)).unwrap();
     }
     world.run_until("all agree", World::agreed);
-    let (id, read) = (world.views(2).services[0].id, |world: &mut World| world.views(2).services[0].index);
-    let (version, scaled) = (read(&mut world), ServiceSpec { replicas: 1, ..mounting });
+
+    let id = world.views(2).services[0].id;
+    let read = |world: &mut World| world.views(2).services[0].index;
+    let version = read(&mut world);
+    let scaled = ServiceSpec { replicas: 1, ..mounting };
     world.apply(2, Command::UpdateService { id, version, spec: scaled }).unwrap();
+
     let version = read(&mut world);
     world.apply(2, Command::RollbackService { id, version, to: None }).unwrap();
 }

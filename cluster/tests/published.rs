@@ -1,6 +1,6 @@
-//! Published ports in a shoal of three: who gets which, and who keeps it after a split.
+//! Tests how published ports are allocated, and which service keeps a port after a partition.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod support;
 
@@ -55,7 +55,7 @@ fn update(
     world.apply(node, Command::UpdateService { id, version: service.index, spec }).map(drop)
 }
 
-/// Returns who wants a port, as each node sees it.
+/// Returns the services that claim a port, as each node sees them.
 fn wanted(world: &mut World, outside: Outside) -> [Vec<ServiceId>; 3] {
     [0, 1, 2].map(|node| {
         let claims = world.views(node).ports.get(&outside).cloned().unwrap_or_default();
@@ -64,27 +64,31 @@ fn wanted(world: &mut World, outside: Outside) -> [Vec<ServiceId>; 3] {
 }
 
 #[test]
-fn a_port_in_use_is_refused_with_its_owner_and_what_to_do() {
+fn port_conflict_error_names_the_owner() {
     let mut world = settled();
     let web = create(&mut world, 0, publishing("web", 8080)).unwrap();
     world.run_until("all agree", World::agreed);
+
     let refused = create(&mut world, 1, publishing("other", 8080)).unwrap_err().to_string();
     let words = format!("port '8080' is already in use by service 'web' ({web}) as an ingress port");
     assert!(refused.starts_with(&words) && refused.contains("publish another"), "{refused}");
+
     let other = create(&mut world, 1, publishing("other", 8081)).unwrap();
     let refused = update(&mut world, 1, other, |spec| spec.endpoint.ports[0].published = 8080).unwrap_err();
     assert!(matches!(refused, CommandError::Port(PortError::Taken { port: 8080, .. })), "{refused}");
+
     update(&mut world, 1, other, |spec| spec.endpoint.ports[0].protocol = Protocol::Udp).unwrap();
     update(&mut world, 0, web, |spec| spec.endpoint.ports.clear()).unwrap();
     world.run_until("all agree", World::agreed);
     update(&mut world, 1, other, |spec| spec.endpoint.ports[0] = port(8080, PublishMode::Ingress)).unwrap();
+
     let version = world.views(1).services.iter().find(|service| service.id == web).unwrap().index;
     let back = world.apply(1, Command::RollbackService { id: web, version, to: None }).unwrap_err().to_string();
-    assert!(back.contains("cannot go back to version 1: port '8080' is already in use"), "{back}");
+    assert!(back.contains("cannot roll back service web to version 1: port '8080' is already in use"), "{back}");
 }
 
 #[test]
-fn a_port_without_a_number_gets_one_that_stays() {
+fn automatic_port_is_stable_and_unique() {
     let mut world = settled();
     let web = create(&mut world, 0, publishing("web", 0)).unwrap();
     let number = |world: &mut World| {
@@ -93,12 +97,14 @@ fn a_port_without_a_number_gets_one_that_stays() {
     };
     let chosen = number(&mut world);
     assert!(is_chosen(chosen), "{chosen}");
-    // As a Compose file says it again, with another port beside it.
+
+    // A redeployed Compose file lists the port without a number again, next to another port.
     let ports = vec![port(chosen + 1, PublishMode::Ingress), port(0, PublishMode::Ingress)];
     update(&mut world, 0, web, |spec| spec.endpoint.ports = ports.clone()).unwrap();
     let service = world.views(0).services[0].clone();
     assert_eq!(service.spec.endpoint.ports[1].published, chosen);
-    // Nobody gets one twice.
+
+    // No port is allocated twice.
     let mut all = BTreeSet::from([chosen, chosen + 1]);
     for name in ["a", "b", "c"] {
         let mut spec = publishing(name, 0);
@@ -112,22 +118,25 @@ fn a_port_without_a_number_gets_one_that_stays() {
     assert_eq!(all.len(), 2 + 3 * 64);
 }
 
-/// The older service took the port later, so it does not get it.
+/// The older service published the port later, so the newer service keeps the port.
 #[test]
-fn what_two_sides_of_a_split_gave_away_belongs_to_whom_it_was_given_first() {
+fn first_port_claim_wins_after_partition() {
     let mut world = settled();
     let old = create(&mut world, 0, spec("old", 1)).unwrap();
     world.run_until("all agree", World::agreed);
+
     world.side = BTreeSet::from([2]);
     let new = create(&mut world, 2, publishing("new", 8080)).unwrap();
     world.run(Duration::from_secs(60));
     update(&mut world, 0, old, |spec| spec.endpoint.ports = vec![port(8080, PublishMode::Ingress)]).unwrap();
     world.run(Duration::from_secs(1));
     assert_eq!(wanted(&mut world, (Protocol::Tcp, 8080)), [vec![old], vec![old], vec![new]]);
+
     world.side.clear();
     world.run_until("all agree", World::agreed);
     assert_eq!(wanted(&mut world, (Protocol::Tcp, 8080)), [0; 3].map(|_| vec![new, old]));
-    // Whoever waits for a port can be changed otherwise, and has it once it is free.
+
+    // A service that waits for a port can still be updated, and gets the port when it becomes free.
     update(&mut world, 0, old, |spec| spec.replicas = 2).unwrap();
     world.apply(0, Command::RemoveService(new)).unwrap();
     world.run_until("all agree", World::agreed);
@@ -135,11 +144,12 @@ fn what_two_sides_of_a_split_gave_away_belongs_to_whom_it_was_given_first() {
 }
 
 #[test]
-fn no_two_tasks_of_a_port_on_hosts_meet_on_one_node() {
+fn host_port_allows_one_task_per_node() {
     let mut world = settled();
     let mut spec = spec("web", 4);
     spec.endpoint.ports = vec![port(8080, PublishMode::Host)];
     let web = create(&mut world, 0, spec).unwrap();
+
     world.run_until("as many run as there are nodes", |world| {
         let views = world.views(0);
         views.names.services.get("web").is_some_and(|tasks| tasks.len() == 3)

@@ -1,6 +1,6 @@
-//! The register's laws, against histories that are possible and an oracle that is slower and independent.
+//! Checks the register's merge laws on generated histories, against a slower, independent oracle.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use proptest::prelude::*;
 use shoal_cluster::NodeId;
@@ -30,8 +30,8 @@ fn join_all(register: &mut Register, versions: &[Version]) {
     }
 }
 
-/// Plays a history and returns every version that was ever written, with the indices of those that its writer had
-/// seen, kept apart from the register's own contexts.
+/// Plays a history and returns every version written, with the indices of the versions that its writer had seen.
+/// The indices are tracked without using the register's own contexts.
 fn play(steps: &[Step]) -> Vec<(Version, Vec<usize>)> {
     let mut replicas = vec![(Register::default(), Vec::<usize>::new(), 0_u64); REPLICAS];
     let mut written: Vec<(Version, Vec<usize>)> = Vec::new();
@@ -50,6 +50,7 @@ fn play(steps: &[Step]) -> Vec<(Version, Vec<usize>)> {
                     value: Some(vec![written.len() as u8]),
                     proof: AuthorProof::default(),
                 };
+
                 register.join(version.clone());
                 written.push((version, seen.clone()));
                 seen.push(written.len() - 1);
@@ -66,7 +67,7 @@ fn play(steps: &[Step]) -> Vec<(Version, Vec<usize>)> {
     written
 }
 
-/// What should survive of some versions: those that no writer of another of them had seen.
+/// Returns the versions in `present` that should survive: no writer of another present version had seen them.
 fn oracle(written: &[(Version, Vec<usize>)], present: &[usize]) -> Vec<Version> {
     let overwritten = |index: usize| present.iter().any(|other| written[*other].1.contains(&index));
     let mut survivors: Vec<Version> =
@@ -79,17 +80,19 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn versions_in_any_order_and_number_give_what_the_oracle_says(
+    fn any_join_order_matches_the_oracle(
         steps in steps(),
         order in proptest::collection::vec(any::<prop::sample::Index>(), 0..60),
     ) {
         let written = play(&steps);
         prop_assume!(!written.is_empty());
+
         let order: Vec<usize> = order.iter().map(|index| index.index(written.len())).collect();
         let mut register = Register::default();
         for index in &order {
             register.join(written[*index].0.clone());
         }
+
         let mut present = order;
         present.sort_unstable();
         present.dedup();
@@ -97,7 +100,7 @@ proptest! {
     }
 
     #[test]
-    fn joins_are_idempotent_commutative_and_associative(
+    fn join_obeys_the_semilattice_laws(
         steps in steps(),
         parts in proptest::collection::vec(0_u8..8, 30),
     ) {
@@ -116,7 +119,10 @@ proptest! {
             join_all(&mut left, right.versions());
             left
         };
-        let (a, b, c) = (part(1), part(2), part(4));
+
+        let a = part(1);
+        let b = part(2);
+        let c = part(4);
         prop_assert_eq!(joined(&a, &a), a.clone());
         prop_assert_eq!(joined(&a, &b), joined(&b, &a));
         prop_assert_eq!(joined(&joined(&a, &b), &c), joined(&a, &joined(&b, &c)));
@@ -134,31 +140,34 @@ fn version(node: u8, stamp: u64, context: Context) -> Version {
 }
 
 #[test]
-fn more_concurrent_versions_than_may_be_kept_lose_the_oldest_stamps() {
+fn version_limit_drops_the_oldest_stamps() {
     let mut register = Register::default();
     for node in 0..40 {
         register.join(version(node, 1_000 - u64::from(node), Context::default()));
     }
     assert_eq!(register.versions().len(), VERSIONS_MAX);
     assert_eq!(register.versions()[0].stamp.wall_ms, 1_000);
+
     let late = register.join(version(50, 1, Context::default()));
     assert!(!late.added && late.removed.is_empty());
 }
 
 #[test]
-fn a_write_counts_that_a_later_removal_had_not_seen() {
+fn write_wins_over_concurrent_removal() {
     let mut register = Register::default();
     let written = Version { value: Some(vec![1]), ..version(1, 5, Context::default()) };
     join_all(&mut register, &[written.clone(), version(2, 9, Context::default())]);
     assert_eq!(register.winner(), Some(&written));
+
     register.join(version(3, 10, register.context()));
-    assert_eq!(register.winner(), None, "one that has seen it removes it");
+    assert_eq!(register.winner(), None, "a removal that has seen the write wins");
 }
 
 #[test]
-fn of_two_contents_under_one_dot_every_order_keeps_the_same() {
+fn duplicate_dot_resolves_in_any_order() {
     let one = Version { value: Some(vec![1]), ..version(1, 5, Context::default()) };
     let two = Version { value: Some(vec![2]), ..version(1, 5, Context::default()) };
+
     let mut registers = [Register::default(), Register::default()];
     join_all(&mut registers[0], &[one.clone(), two.clone()]);
     join_all(&mut registers[1], &[two.clone(), one]);

@@ -1,6 +1,6 @@
-//! Reports that reach a node in pieces that are lost, doubled and reordered: in the end it has the author's own.
+//! Tests that a node ends up with the author's report, although ranges are lost, duplicated and reordered.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
@@ -44,9 +44,9 @@ enum Step {
     Images {
         names: BTreeSet<String>,
     },
-    /// The node starts again.
+    /// The author restarts.
     Restart,
-    /// Somebody claims to have more than there is.
+    /// A peer claims to have a newer report than the author has written.
     Claim {
         epochs: u64,
         seq: u64,
@@ -57,7 +57,7 @@ enum Step {
         to: usize,
         bytes: usize,
     },
-    /// An answer given before reaches a node, for the second time or the first.
+    /// An earlier answer is delivered to a node, which may have received it before.
     Replay {
         answer: prop::sample::Index,
         to: usize,
@@ -77,7 +77,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..80)
 }
 
-/// The author's report, kept apart from its plane.
+/// Tracks the author's report without using the code under test.
 #[derive(Default)]
 struct Oracle {
     tasks: BTreeMap<TaskId, TaskReport>,
@@ -97,13 +97,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn in_the_end_everybody_has_what_the_author_says(steps in steps()) {
+    fn all_nodes_converge_on_the_author(steps in steps()) {
         let mut planes: Vec<Reports> = (1..=3).map(|number| Reports::new(NodeId([number; 32]), 1)).collect();
         planes[0].begin();
         let mut epoch = 1;
         let mut oracle = Oracle::default();
         let mut answers: Vec<ReportRange> = Vec::new();
         let mut digests: BTreeMap<[u8; 32], Vec<(NodeId, Head)>> = BTreeMap::new();
+
         for step in steps {
             match step {
                 Step::Task { number, state } => {
@@ -119,7 +120,7 @@ proptest! {
                     oracle.images = names;
                 }
                 Step::Restart => {
-                    // A claim may have raised the epoch; the node's own count is durable and independent of that.
+                    // A claim may have raised the epoch. The node's durable start counter does not depend on it.
                     epoch = planes[0].head(&AUTHOR).epoch.max(epoch) + 1;
                     planes[0] = Reports::new(AUTHOR, epoch);
                     planes[0].begin();
@@ -141,15 +142,17 @@ proptest! {
                 }
                 Step::Replay { .. } => {}
             }
+
             for plane in &mut planes {
-                let told: Vec<(NodeId, Head)> = plane.within(NodeId([0; 32]), NodeId([255; 32])).collect();
+                let heads: Vec<(NodeId, Head)> = plane.within(NodeId([0; 32]), NodeId([255; 32])).collect();
                 let digest = plane.digest();
-                let same = digests.iter().all(|(known, of)| (*known == digest) == (*of == told));
-                prop_assert!(same, "the digest of {told:?} does not follow from it alone");
-                digests.insert(digest, told);
+                let same = digests.iter().all(|(known, of)| (*known == digest) == (*of == heads));
+                prop_assert!(same, "the digest of {heads:?} does not depend on the heads alone");
+                digests.insert(digest, heads);
             }
         }
-        // By way of the second node only: a relay is as good as the author.
+
+        // The third node learns only from the second node, because a relay is as good as the author.
         for (from, to) in [(0, 1), (1, 2)] {
             for _ in 0..200 {
                 let head = planes[to].head(&AUTHOR);
@@ -165,31 +168,35 @@ proptest! {
 }
 
 #[test]
-fn an_edition_that_is_not_complete_does_not_count_yet() {
+fn incomplete_edition_is_not_used() {
     let mut author = Reports::new(AUTHOR, 1);
     author.begin();
     author.report_task(task(1, TaskState::Running));
     let mut other = Reports::new(NodeId([2; 32]), 1);
     other.follow(&author.range(&AUTHOR, Head::default(), 10_000).unwrap());
+
     let mut again = Reports::new(AUTHOR, 2);
     again.begin();
     for number in 1..=4 {
         again.report_task(task(number, TaskState::Running));
     }
+
     let first = again.range(&AUTHOR, other.head(&AUTHOR), 1).unwrap();
     assert!(!first.complete);
     assert_eq!(other.follow(&first), Followed::New);
-    assert_eq!(other.of(&AUTHOR).unwrap().tasks.len(), 1, "the earlier run's report still counts");
+    assert_eq!(other.of(&AUTHOR).unwrap().tasks.len(), 1, "the earlier run's report still applies");
+
     let rest = again.range(&AUTHOR, other.head(&AUTHOR), 10_000).unwrap();
     assert_eq!(other.follow(&rest), Followed::New);
     assert_eq!(other.of(&AUTHOR).unwrap().tasks.len(), 4);
 }
 
 #[test]
-fn a_node_whose_tasks_come_and_go_for_ever_is_still_followed() {
+fn reports_survive_endless_task_churn() {
     let mut author = Reports::new(AUTHOR, 1);
     author.begin();
     let mut other = Reports::new(NodeId([2; 32]), 1);
+
     for number in 0..3 * ITEMS_PER_NODE_MAX as u128 {
         let id = TaskId(number.to_be_bytes());
         author.report_task(TaskReport { id, ..task(1, TaskState::Running) });
@@ -203,59 +210,64 @@ fn a_node_whose_tasks_come_and_go_for_ever_is_still_followed() {
             assert_eq!(other.of(&AUTHOR).unwrap().tasks, author.of(&AUTHOR).unwrap().tasks);
         }
     }
-    assert!(author.head(&AUTHOR).edition > 0, "what was withdrawn is forgotten now and then");
+    assert!(author.head(&AUTHOR).edition > 0, "a new edition drops the retracted items");
 }
 
 #[test]
-fn a_range_about_oneself_or_with_a_gap_changes_nothing() {
+fn own_or_gapped_range_is_ignored() {
     let mut author = Reports::new(AUTHOR, 1);
     author.begin();
     for number in 0..3 {
         author.report_task(task(number, TaskState::Running));
     }
+
     let late = author.range(&AUTHOR, Head { epoch: 1, edition: 0, seq: 2 }, 10_000).unwrap();
     let mut other = Reports::new(NodeId([2; 32]), 1);
     assert_eq!(other.follow(&late), Followed::Gap);
     assert!(other.of(&AUTHOR).is_none());
+
     let changes = author.changes();
     assert_eq!((author.follow(&late), author.changes()), (Followed::Known, changes));
 }
 
 #[test]
-fn what_tasks_use_reaches_others_as_far_as_it_fits_and_decides_nothing() {
+fn usage_is_limited_and_affects_no_plan() {
     let mut author = Reports::new(AUTHOR, 1);
     author.begin();
     let mut other = Reports::new(NodeId([2; 32]), 1);
     other.follow(&author.range(&AUTHOR, Head::default(), 10_000).unwrap());
     let before = (other.running_changes(), other.rollout_changes());
+
     let most = Usage { millicpus: u32::MAX, memory_mib: u32::MAX };
     let usage = |count: u128| (0..count).map(|number| (TaskId(number.to_be_bytes()), most)).collect();
-    for (count, told) in [(USAGES_PER_NODE_MAX + 1, USAGES_PER_NODE_MAX), (1, 1), (0, 0)] {
+    for (count, received) in [(USAGES_PER_NODE_MAX + 1, USAGES_PER_NODE_MAX), (1, 1), (0, 0)] {
         author.report_usage(usage(count as u128));
         assert_eq!(other.follow(&author.range(&AUTHOR, other.head(&AUTHOR), 10_000).unwrap()), Followed::New);
-        assert_eq!(other.of(&AUTHOR).unwrap().usage, usage(told as u128));
+        assert_eq!(other.of(&AUTHOR).unwrap().usage, usage(received as u128));
     }
     assert_eq!((other.running_changes(), other.rollout_changes()), before);
 }
 
-/// Found by a simulation: a node restarted without its tasks before anybody missed it, and another node ended their
-/// successors.
+/// A node can restart without its tasks before any peer notices. If its old report were confirmed, another node would
+/// stop the replacement tasks.
 #[test]
-fn a_report_of_an_earlier_epoch_confirms_nothing() {
+fn earlier_epoch_confirms_nothing() {
     let mut other = Reports::new(NodeId([2; 32]), 1);
     let mut first = Reports::new(AUTHOR, 1);
     first.begin();
     first.report_task(task(1, TaskState::Running));
     let early = first.range(&AUTHOR, other.head(&AUTHOR), 10_000).unwrap();
     assert_eq!(other.follow(&early), Followed::New);
+
     first.report_task(task(2, TaskState::Running));
     let late = first.range(&AUTHOR, other.head(&AUTHOR), 10_000).unwrap();
     other.mark_unconfirmed(AUTHOR, 2, true);
     other.confirm(&AUTHOR, early.upto);
     assert_eq!((other.follow(&late), other.is_confirmed(&AUTHOR)), (Followed::New, false));
+
     let mut second = Reports::new(AUTHOR, 2);
     second.begin();
-    let present = second.range(&AUTHOR, other.head(&AUTHOR), 10_000).unwrap();
-    assert_eq!((other.follow(&present), other.is_confirmed(&AUTHOR)), (Followed::New, true));
+    let current = second.range(&AUTHOR, other.head(&AUTHOR), 10_000).unwrap();
+    assert_eq!((other.follow(&current), other.is_confirmed(&AUTHOR)), (Followed::New, true));
     assert!(other.of(&AUTHOR).unwrap().tasks.is_empty());
 }

@@ -1,6 +1,6 @@
-//! Rollouts and what operators write while they go on, stand, or are over.
+//! Tests service updates while a rollout is running, paused or finished.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod support;
 
@@ -20,7 +20,7 @@ use support::{World, spec};
 /// A variable in the environment of tasks that fail.
 const BAD: &str = "BAD=1";
 
-/// A lone node that runs two tasks of a service.
+/// Returns a single node that runs two tasks of a service.
 fn running() -> World {
     let mut world = World::new(1);
     world.apply(0, Command::CreateService(spec("web", 2))).unwrap();
@@ -51,7 +51,7 @@ fn revisions(world: &mut World) -> Vec<String> {
     running.filter_map(|task| containers.get(&task.report.id)).map(|order| order.spec.env.join(" ")).collect()
 }
 
-/// Lets time pass in which tasks that fail end as soon as they run.
+/// Runs until the rollout has `verdict`. Tasks with [`BAD`] in their environment exit as soon as they run.
 fn fail_until(world: &mut World, verdict: Verdict) {
     world.run_until("the verdict", |world| {
         let tasks = world.views(0).tasks.clone();
@@ -68,7 +68,7 @@ fn fail_until(world: &mut World, verdict: Verdict) {
 }
 
 #[test]
-fn a_paused_rollout_goes_on_when_it_is_asked_for_again_and_not_when_the_service_is_scaled() {
+fn paused_rollout_resumes_on_update_only() {
     let mut world = running();
     update(&mut world, |spec| spec.task.env = vec![BAD.to_owned()]);
     fail_until(&mut world, Verdict::Paused);
@@ -81,20 +81,19 @@ fn a_paused_rollout_goes_on_when_it_is_asked_for_again_and_not_when_the_service_
     assert_eq!(service(&mut world).rollout, paused);
     assert!(rollout(&mut world).verdict == Verdict::Paused && rollout(&mut world).written_since);
 
-    // Whatever was wrong is right now, and the operator says: go on.
+    // The operator has fixed the cause and repeats the update to resume the rollout.
     update(&mut world, |_| ());
     assert_ne!(service(&mut world).rollout, paused);
     world.run_until("all have moved", |world| rollout(world).verdict == Verdict::Completed);
     assert_eq!(revisions(&mut world), [BAD; 3]);
     assert!(!rollout(&mut world).written_since);
     update(&mut world, |spec| spec.replicas = 1);
-    assert!(rollout(&mut world).written_since, "that the rollout was completed says nothing of the scaling");
+    assert!(rollout(&mut world).written_since, "the completed rollout does not cover the scaling");
 }
 
-/// A stack was deployed again with another number of replicas after its update had been rolled back: it stayed at
-/// that.
+/// The update is retried even if the replica count changes too, as when a stack is deployed again after a rollback.
 #[test]
-fn what_was_rolled_back_is_tried_again_when_it_is_asked_for_whatever_else_changes() {
+fn rolled_back_update_can_be_retried() {
     let mut world = running();
     update(&mut world, |spec| {
         spec.task.env = vec![BAD.to_owned()];
@@ -102,12 +101,13 @@ fn what_was_rolled_back_is_tried_again_when_it_is_asked_for_whatever_else_change
     });
     fail_until(&mut world, Verdict::RollbackCompleted);
     assert_eq!(revisions(&mut world), ["", ""]);
+
     update(&mut world, |spec| spec.replicas = 3);
     world.run_until("all have moved", |world| rollout(world).verdict == Verdict::Completed);
     assert_eq!(revisions(&mut world), [BAD; 3]);
 }
 
-/// Makes a network, for a service to be on.
+/// Creates a network and returns an attachment to it.
 fn network(world: &mut World, number: u8, called: &str) -> Attachment {
     let name = ObjectName::new(called).unwrap();
     let new = NewObject { id: ObjectId([number; 16]), name: name.clone(), labels: BTreeMap::new() };
@@ -115,44 +115,53 @@ fn network(world: &mut World, number: u8, called: &str) -> Attachment {
     Attachment { network: name, aliases: Vec::new() }
 }
 
-/// The tasks were on the networks of the revision that had failed, and only where that might run; their own could be
-/// removed.
+/// After a rollback, the networks and constraints of the failed revision no longer apply, and the previous networks
+/// are in use again.
 #[test]
-fn tasks_that_go_back_go_back_to_their_networks_and_constraints() {
+fn rollback_restores_networks_and_placement() {
     let mut world = World::new(1);
-    let (before, after) = (network(&mut world, 1, "before"), network(&mut world, 2, "after"));
+    let before = network(&mut world, 1, "before");
+    let after = network(&mut world, 2, "after");
     let mut web = spec("web", 2);
     web.networks = vec![before];
     world.apply(0, Command::CreateService(web)).unwrap();
     world.run_until("both run", |world| revisions(world).len() == 2);
+
     let counts = |world: &mut World| {
         let views = world.views(0);
-        let (networks, input) = (&views.names.networks["web"], &views.inputs.services[0]);
+        let networks = &views.names.networks["web"];
+        let input = &views.inputs.services[0];
         (networks.keys().cloned().collect::<String>(), input.constraints.len(), input.replicas)
     };
+
     update(&mut world, |spec| {
         spec.task.env = vec![BAD.to_owned()];
         spec.update.failure_action = FailureAction::Rollback;
-        (spec.networks, spec.replicas) = (vec![after], 3);
+        spec.networks = vec![after];
+        spec.replicas = 3;
         spec.placement.constraints = vec![Constraint::parse("node.role==manager").unwrap()];
     });
     assert_eq!(counts(&mut world), ("after".to_owned(), 1, 3));
+
     fail_until(&mut world, Verdict::RollbackCompleted);
     assert_eq!(counts(&mut world), ("before".to_owned(), 0, 3));
+
     let remove = |number| Command::RemoveNetwork(ObjectId([number; 16]));
     assert!(world.apply(0, remove(1)).unwrap_err().to_string().contains("in use"));
     world.apply(0, remove(2)).unwrap();
 }
 
 #[test]
-fn an_update_during_an_update_moves_each_slot_from_what_it_runs() {
+fn second_update_replaces_a_running_update() {
     let mut world = running();
     update(&mut world, |spec| spec.task.env = vec!["NEW=1".to_owned()]);
     world.run(Duration::from_secs(1));
     assert_eq!(revisions(&mut world), ["NEW=1", ""], "the first slot is watched, the second waits");
+
     update(&mut world, |spec| spec.task.env = vec!["NEW=2".to_owned()]);
     world.run(Duration::from_secs(1));
     assert_eq!(revisions(&mut world), ["NEW=2", ""]);
+
     world.run_until("all have moved", |world| rollout(world).verdict == Verdict::Completed);
     assert_eq!(revisions(&mut world), ["NEW=2", "NEW=2"]);
 }

@@ -1,6 +1,6 @@
-//! Trust: who is a manager, whose writes count, and which node is handed which key.
+//! Tests role changes, the revocation of writes, and which nodes receive which keys.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod support;
 
@@ -21,7 +21,7 @@ use support::{World, node_id, spec};
 
 const SECRET: ObjectId = ObjectId([1; 16]);
 
-/// The first three nodes are managers, all further ones workers.
+/// Makes the first three nodes managers and all others workers. All nodes support the newest format.
 fn newest(config: &mut Config) {
     config.meta.wire_version = FORMAT;
     if let Some(number) = (3..9).find(|number| config.meta.name.as_str() == format!("node-{number}")) {
@@ -57,7 +57,7 @@ fn create_secret(world: &mut World) {
     world.apply(0, Command::CreateData { kind: DataKind::Secret, new, plain: Plain(b"sesame".to_vec()) }).unwrap();
 }
 
-/// Returns who can open the secret by what it holds itself.
+/// Returns the nodes that can decrypt the secret with the keys they hold.
 fn readers(world: &mut World) -> Vec<usize> {
     let opens = |number: &usize| {
         world.views(*number).encrypted.open(&SECRET, &node_id(*number), &HashSigner::Worker(node_id(*number)))
@@ -67,7 +67,7 @@ fn readers(world: &mut World) -> Vec<usize> {
 }
 
 #[test]
-fn of_two_managers_that_demote_each_other_in_a_split_the_first_stays_everywhere() {
+fn mutual_demotion_keeps_the_first_manager() {
     for (first, second) in [(0, 1), (1, 0)] {
         let mut world = world(2);
         world.side = [0].into();
@@ -75,10 +75,12 @@ fn of_two_managers_that_demote_each_other_in_a_split_the_first_stays_everywhere(
         world.run(Duration::from_millis(10));
         trust(&mut world, second, TrustCommand::Demote(node_id(first))).unwrap();
         world.apply(second, Command::CreateService(spec("late", 1))).unwrap();
+
         heal(&mut world);
         for at in 0..2 {
             assert_eq!((managers(&mut world, at), world.services(at)), (vec![first], vec![]));
         }
+
         assert!(world.apply(second, Command::CreateService(spec("later", 1))).is_err());
         let last = trust(&mut world, first, TrustCommand::Demote(node_id(first)));
         assert_eq!(last, Err(TrustError::LastManager.into()));
@@ -86,15 +88,17 @@ fn of_two_managers_that_demote_each_other_in_a_split_the_first_stays_everywhere(
 }
 
 #[test]
-fn whom_a_demoted_manager_promotes_afterwards_is_no_manager() {
+fn demoted_manager_cannot_promote() {
     let mut world = world(4);
     world.apply(2, Command::CreateService(spec("early", 1))).unwrap();
     world.run_until("all agree", World::agreed);
+
     world.side = [2, 3].into();
     trust(&mut world, 0, TrustCommand::Demote(node_id(2))).unwrap();
     trust(&mut world, 2, TrustCommand::Promote(node_id(3))).unwrap();
-    world.run_until("it believes so", |world| managers(world, 3).contains(&3));
+    world.run_until("node 3 considers itself a manager", |world| managers(world, 3).contains(&3));
     world.apply(3, Command::CreateService(spec("late", 1))).unwrap();
+
     heal(&mut world);
     for at in 0..4 {
         let names: Vec<String> = world.services(at).into_iter().map(|(name, ..)| name).collect();
@@ -103,12 +107,12 @@ fn whom_a_demoted_manager_promotes_afterwards_is_no_manager() {
 }
 
 #[test]
-fn what_was_removed_stays_so_when_the_write_that_followed_is_set_aside() {
+fn revocation_does_not_undo_a_removal() {
     remove_write_and_revoke(|_| {});
 }
 
 #[test]
-fn it_stays_so_after_a_start_from_a_snapshot() {
+fn revocation_after_snapshot_keeps_removal() {
     remove_write_and_revoke(|world| {
         for node in [1, 2] {
             world.compact(node);
@@ -122,12 +126,14 @@ fn remove_write_and_revoke(meanwhile: fn(&mut World)) {
     let mut world = world(3);
     world.apply(0, Command::CreateService(spec("old", 1))).unwrap();
     world.run_until("all agree", World::agreed);
+
     world.side = [0].into();
     let id = world.views(1).services[0].id;
     world.apply(1, Command::RemoveService(id)).unwrap();
     world.run_until("it is removed", |world| world.services(2).is_empty());
     world.apply(2, Command::CreateService(spec("old", 2))).unwrap();
     world.run_until("it is there again", |world| world.services(1).len() == 1);
+
     meanwhile(&mut world);
     trust(&mut world, 0, TrustCommand::Demote(node_id(2))).unwrap();
     heal(&mut world);
@@ -137,39 +143,46 @@ fn remove_write_and_revoke(meanwhile: fn(&mut World)) {
 }
 
 #[test]
-fn a_secret_opens_where_it_runs_and_where_it_would_after_one_loss() {
+fn secret_reaches_its_node_and_one_spare() {
     let mut world = world(6);
     create_secret(&mut world);
     world.run(Duration::from_secs(5));
     assert_eq!(readers(&mut world), [0, 1, 2]);
 
-    let (mut spec, name) = (spec("web", 1), ObjectName::new("key").unwrap());
+    let mut spec = spec("web", 1);
+    let name = ObjectName::new("key").unwrap();
     spec.placement.constraints = vec![Constraint::parse("node.role==worker").unwrap()];
     let file =
         FileMount { kind: DataKind::Secret, id: SECRET, name, target: "key".into(), uid: 0, gid: 0, mode: 0o444 };
     spec.task.container.files = vec![file];
     let service = world.apply(0, Command::CreateService(spec));
     world.run(Duration::from_secs(10));
-    let (before, runs) = (readers(&mut world), (3..6).find(|it| !world.nodes[*it].containers.is_empty()).unwrap());
+
+    let before = readers(&mut world);
+    let runs = (3..6).find(|number| !world.nodes[*number].containers.is_empty()).unwrap();
     assert!(service.is_ok() && before.len() == 5 && before.contains(&runs), "{before:?}");
 
-    [0, 1, 2, runs].into_iter().for_each(|number| world.crash(number));
+    for number in [0, 1, 2, runs] {
+        world.crash(number);
+    }
     let spare = *before[3..].iter().find(|number| **number != runs).unwrap();
-    world.run_until("the spare one runs it", |world| !world.nodes[spare].containers.is_empty());
+    world.run_until("the spare node runs the task", |world| !world.nodes[spare].containers.is_empty());
 }
 
 #[test]
-fn a_secret_of_format_4_is_encrypted_anew_and_closed_to_workers() {
+fn format_4_secret_is_encrypted_again() {
     let mut world = World::tuned(6, |config| {
         newest(config);
         config.meta.wire_version = if config.epoch == 1 { 4 } else { FORMAT };
     });
     world.run_until("format 4 is in force", |world| world.agreed() && world.views(0).upgrade.in_force == 4);
+
     create_secret(&mut world);
     let early = trust(&mut world, 0, TrustCommand::Promote(node_id(3)));
     assert!(matches!(early, Err(CommandError::FormatBehind { needs: 5, .. })), "{early:?}");
     world.run(Duration::from_secs(5));
     assert_eq!(readers(&mut world), [0, 1, 2, 3, 4, 5]);
+
     for number in 0..6 {
         world.crash(number);
         world.start(number);

@@ -1,6 +1,6 @@
-//! A small world for the core's own tests: a few cores, an in-memory network, disks that keep what was persisted.
+//! A small test environment with a few cores, an in-memory network and in-memory disks.
 //!
-//! The simulator proper is `simulations/`; this one has no faults but crashes and lost messages.
+//! Its only faults are crashes, partitions and lost messages. The full simulator is in `simulations/`.
 
 #![allow(dead_code, unreachable_pub, reason = "each test file uses its own part")]
 
@@ -22,7 +22,7 @@ use shoal_cluster::{
 
 /// Wall clock at the start of the world.
 const START_MS: u64 = 1_700_000_000_000;
-/// How long a message and a container's start take.
+/// The time it takes to deliver a message or start a container.
 const DELAY: Duration = Duration::from_millis(1);
 
 pub struct World {
@@ -31,18 +31,18 @@ pub struct World {
     queue: BTreeMap<(Instant, u64), (usize, Input)>,
     queued: u64,
     random: Stream,
-    /// Messages in a thousand that are lost.
+    /// The message loss rate, in thousandths.
     pub loss_permille: u64,
     /// Messages of these kinds are lost.
     pub lost_kinds: BTreeSet<u16>,
-    /// Nothing gets from these nodes to the others, or back.
+    /// These nodes are partitioned from all other nodes.
     pub side: BTreeSet<usize>,
     /// Bytes of messages sent, by node.
     pub sent_bytes: Vec<u64>,
     /// Every message ever sent.
     pub messages: Vec<Vec<u8>>,
-    /// Sender and receiver of each of them.
-    pub ways: Vec<(NodeId, NodeId)>,
+    /// The sender and receiver of each entry in `messages`.
+    pub routes: Vec<(NodeId, NodeId)>,
     /// Changes the configuration of each node that starts.
     tune: fn(&mut Config),
 }
@@ -85,12 +85,12 @@ pub fn spec(name: &str, replicas: u32) -> ServiceSpec {
 }
 
 impl World {
-    /// Makes `count` nodes: the first founds the shoal, the others know the first.
+    /// Creates `count` nodes. The first node creates the cluster, and the others use it as their contact.
     pub fn new(count: usize) -> Self {
         Self::tuned(count, |_| {})
     }
 
-    /// As [`Self::new`], with another configuration.
+    /// Like [`Self::new`], but `tune` changes each node's configuration.
     pub fn tuned(count: usize, tune: fn(&mut Config)) -> Self {
         let mut world = Self {
             nodes: Vec::new(),
@@ -103,9 +103,10 @@ impl World {
             side: BTreeSet::new(),
             sent_bytes: vec![0; count],
             messages: Vec::new(),
-            ways: Vec::new(),
+            routes: Vec::new(),
             tune,
         };
+
         for number in 0..count {
             let contacts = if number == 0 { Vec::new() } else { vec![(node_id(0), meta(0).gossip)] };
             world.nodes.push(Node {
@@ -132,15 +133,18 @@ impl World {
         let now = self.now();
         let node = &mut self.nodes[number];
         node.epoch += 1;
+
         let mut config = Config::new([3; 32], node.epoch, meta(number), node.contacts.clone(), HashSigner::manager());
         (self.tune)(&mut config);
         let mut seed = [number as u8; 32];
         seed[0] = node.epoch as u8;
         node.core = Some(Cluster::restore(node.id, config, seed, now, node.disk.clone().into_iter()).unwrap());
+
         let found = node.containers.values().map(|order| (order.clone(), TaskState::Running)).collect();
         self.drain(number);
         self.input(number, Input::Images(BTreeSet::from(["web:latest@sha256:00".to_string()])));
         self.input(number, Input::Task(TaskEvent::Recovered(found)));
+
         let id = self.nodes[number].id;
         for other in (0..self.nodes.len()).filter(|other| *other != number) {
             if self.nodes[other].core.is_some() {
@@ -151,12 +155,13 @@ impl World {
         }
     }
 
-    /// Ends a node as SIGKILL does; its containers run on, its disk keeps what was durable.
+    /// Kills a node as SIGKILL does. Its containers keep running, and its disk keeps the durable records.
     pub fn crash(&mut self, number: usize) {
         self.nodes[number].core = None;
         self.nodes[number].crash_after_persists = None;
         let id = self.nodes[number].id;
         self.queue.retain(|_, (to, _)| *to != number);
+
         for other in 0..self.nodes.len() {
             if self.nodes[other].core.is_some() {
                 self.later(other, Input::PeerLost(id));
@@ -164,13 +169,13 @@ impl World {
         }
     }
 
-    /// Puts an old disk back into a node that is not running, the count of its starts included.
-    pub fn set_back(&mut self, number: usize, disk: Vec<Vec<u8>>) {
+    /// Restores an old disk on a stopped node and resets the node's epoch.
+    pub fn restore_disk(&mut self, number: usize, disk: Vec<Vec<u8>>) {
         self.nodes[number].disk = disk;
         self.nodes[number].epoch = 0;
     }
 
-    /// Replaces a node's disk by its core's snapshot, as the store does now and then.
+    /// Replaces a node's disk with a snapshot of its core, as the store does during compaction.
     pub fn compact(&mut self, number: usize) {
         self.nodes[number].disk = self.core(number).snapshot();
     }
@@ -226,7 +231,8 @@ impl World {
     fn send(&mut self, number: usize, to: NodeId, message: Vec<u8>) {
         self.sent_bytes[number] += message.len() as u64;
         self.messages.push(message.clone());
-        self.ways.push((self.nodes[number].id, to));
+        self.routes.push((self.nodes[number].id, to));
+
         let kind = wire::open_envelope(&message, MESSAGE_BYTES_MAX).unwrap().kind;
         let lost = self.random.below(1_000) < self.loss_permille || self.lost_kinds.contains(&kind);
         let target = self.nodes.iter().position(|node| node.id == to && node.core.is_some());
@@ -250,22 +256,24 @@ impl World {
                 let ended = TaskEvent::Ended { id, exit_code: Some(0), error: String::new() };
                 self.later(number, Input::Task(ended));
             }
-            TaskCommand::Remove(id) => drop(self.nodes[number].containers.remove(&id)),
+            TaskCommand::Remove(id) => {
+                self.nodes[number].containers.remove(&id);
+            }
         }
     }
 
-    /// Lets time pass.
+    /// Advances the clock by `time`.
     pub fn run(&mut self, time: Duration) {
         let end = self.now + time;
         while self.step(end) {}
         self.now = end;
     }
 
-    /// Lets time pass until `done`, or fails after a minute.
+    /// Advances the clock until `done` returns `true`, and returns the elapsed time. Panics after a simulated minute.
     pub fn run_until(&mut self, what: &str, mut done: impl FnMut(&mut Self) -> bool) -> Duration {
         let start = self.now;
         while !done(self) {
-            assert!(self.now.since(start) < Duration::from_secs(60), "after a minute still not: {what}");
+            assert!(self.now.since(start) < Duration::from_secs(60), "timed out after a minute waiting until {what}");
             let end = self.now + Duration::from_millis(20);
             while self.step(end) {}
             self.now = end;
@@ -273,11 +281,12 @@ impl World {
         self.now.since(start)
     }
 
-    /// Does the next thing that happens up to `end`.
+    /// Handles the next message or timer. Returns `false` if nothing is due by `end`.
     fn step(&mut self, end: Instant) -> bool {
         let due = |node: &Node| node.core.as_ref().map(Cluster::poll_timeout);
         let timer = self.nodes.iter().enumerate().filter_map(|(number, node)| Some((due(node)?, number))).min();
         let message = self.queue.first_key_value().map(|(key, _)| *key);
+
         match (timer, message) {
             (timer, Some(key)) if key.0 <= end && timer.is_none_or(|(at, _)| key.0 <= at) => {
                 self.now = self.now.max(key.0);
@@ -296,7 +305,7 @@ impl World {
         }
     }
 
-    /// Returns `true` if all running nodes have the same intent and the same plan, and know it of each other.
+    /// Returns `true` if all running nodes have the same intent and plan, and each node knows that its peers do.
     pub fn agreed(&mut self) -> bool {
         let agreements: Vec<_> = self
             .nodes
@@ -304,6 +313,7 @@ impl World {
             .filter_map(|node| node.core.as_mut())
             .map(|core| core.views().agreement.clone())
             .collect();
+
         let first = &agreements[0];
         agreements.iter().all(|agreement| {
             let peers = agreement.peers.values();

@@ -1,4 +1,4 @@
-//! One node's intent, with its disk.
+//! A test node that consists only of intent and a disk.
 
 #![allow(unreachable_pub, reason = "part of a test")]
 
@@ -12,10 +12,8 @@ use shoal_cluster::intent::{Entry, Intent, Learned};
 use shoal_cluster::record::{Record, Restored};
 use shoal_cluster::signer::HashSigner;
 
-/// A node with what it made durable.
 #[derive(Clone)]
 pub struct Node {
-    /// What it knows.
     pub intent: Intent,
     disk: Restored,
 }
@@ -48,20 +46,24 @@ impl Node {
         let actor = range.actor;
         let learned = self.intent.learn_range(range);
         let news = !learned.new.is_empty() || learned.upto.is_some();
-        learned.new.into_iter().map(Record::Entry).for_each(|record| self.disk.add(record));
+
+        for entry in learned.new {
+            self.disk.add(Record::Entry(entry));
+        }
         if let Some(upto) = learned.upto {
             self.disk.add(Record::Vector(vec![(actor, upto)]));
         }
         news
     }
 
-    /// What `other` lacks of what is known here.
+    /// Returns the ranges of writes that this node has and `other` lacks.
     pub fn ranges_for(&self, other: &Intent, bytes: usize) -> Vec<Range> {
         let vector = self.intent.vector();
         let ahead: BTreeMap<Actor, BTreeSet<u64>> =
             other.vector().pending().map(|(actor, ahead)| (actor, ahead.clone())).collect();
         let actors: BTreeSet<Actor> =
             vector.iter().map(|(actor, _)| actor).chain(vector.pending().map(|(actor, _)| actor)).collect();
+
         let nothing = BTreeSet::new();
         let range = |actor: &Actor| {
             let ahead = ahead.get(actor).unwrap_or(&nothing);
