@@ -1,23 +1,22 @@
-//! The agent: this node's own tasks, from what the plan wants of it.
+//! The agent runs this node's share of the plan.
 //!
-//! Input: the plan, what became of containers, time. Output: commands to the executor, this node's report, claims of
-//! an address block. A task goes through the states of [`TaskState`], only forward:
+//! It compares the plan with the executor's events, and emits commands for the executor, updates to this node's
+//! report, and claims of address blocks and volumes. A task only moves forward through the states of [`TaskState`]:
 //!
-//! - preparing: the agent starts it, for its slot is assigned here and has no live task here. The executor's event
-//!   ends this state.
-//! - starting, running: the executor says so; running also when it outlived a restart of the node. Ended by its end,
-//!   or by the agent's stop.
-//! - stopping: the agent stops it, for its service, slot, address or revision is gone, its slot runs elsewhere, or its
-//!   health check failed. The executor's event ends this state.
-//! - complete, failed: it ended by itself. Forgotten when the slot's history is longer than it may be, or the slot is
-//!   gone.
-//! - shutdown: it ended because the agent stopped it. Forgotten likewise.
+//! - Preparing: the agent has ordered the task, because its slot is assigned here and has no live task here.
+//! - Starting and running: the executor has reported that state. A task that outlived a daemon restart is adopted in
+//!   the state in which the executor finds it.
+//! - Stopping: the task's service, slot, address or revision is gone, its slot has moved, or its health check failed.
+//! - Complete or failed: the task exited by itself.
+//! - Shutdown: the task exited because the agent stopped it.
 //!
-//! Make before break: a task that runs is kept until the node that the plan now names reports one that runs in the
-//! same slot. A new revision replaces tasks slot by slot as far as the watermark of its rollout has come
-//! ([`rolling`]), stop-first or start-first. Timers are a slot's restart delay ([`restart`]) and the time after which
-//! a moved task is stable. Nothing is started before the executor has reported which containers outlived the last run.
-//! See `docs/scheduling.md#tasks`.
+//! A finished task is forgotten when its slot is gone or the slot's history is too long.
+//!
+//! When a slot moves, the old task normally keeps running until the new node reports a running task ([`handover`]).
+//! Services that write data ([`single_writer`]) and fenced services ([`fence`]) stop first instead. A new revision
+//! replaces tasks slot by slot, up to the rollout's watermark ([`rolling`]). Restart delays are in [`restart`]. The
+//! agent starts nothing until the executor has reported which containers outlived the previous daemon. See
+//! `docs/internals/scheduling.md#tasks`.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
@@ -57,63 +56,60 @@ use task::Task;
 /// One replica of one service.
 type Slot = (ServiceId, u32);
 
-/// What the agent wants done, in order.
+/// An action that the agent requests. Actions must be carried out in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "orders are the most of what goes by, and a box would not make them smaller"
-)]
+#[expect(clippy::large_enum_variant, reason = "most actions are task orders, so boxing them would save no memory")]
 pub enum AgentAction {
-    /// Do something with a container.
+    /// Start, stop or remove a container.
     Task(TaskCommand),
-    /// Put this task into this node's report, in place of its older state.
+    /// Add or update a task in this node's report.
     Report(TaskReport),
-    /// Take this task out of this node's report.
+    /// Remove a task from this node's report.
     Retract(TaskId),
-    /// Put the slots of a service that failed in a rollout into this node's report, or take them out.
+    /// Report which slots of a service failed in a rollout. `None` removes the item.
     ReportFailures(ServiceId, RolloutDirection, Option<Failures>),
-    /// Put what came of the tasks in a slot into this node's report, durably, or take it out.
+    /// Durably report the restart history of a slot. `None` removes the item.
     ReportAttempts(AttemptsKey, Option<Attempts>),
     /// Claim the IPv4 block with this number for this node.
     ClaimBlock(u16),
-    /// Ask this node to confirm what it reported before it came up: a task here ends once it has.
+    /// Ask a node to confirm that its report is current, because a start or stop on this node depends on it.
     AskConfirmation(NodeId),
-    /// Add that a slot of a job, in this revision, did its work here.
+    /// Record that a slot of a job has completed. The fields are the service, the revision and the slot.
     Complete(ServiceId, u64, u32),
-    /// Forget the completions that this node recorded of a job that was removed.
+    /// Delete the completions that this node recorded for a job that was removed.
     ForgetCompletions(ServiceId),
-    /// Claim this volume for this node: the task that is started next makes it.
+    /// Claim a volume for this node. The task that starts next creates the volume.
     ClaimVolume(VolumeName),
-    /// Tell operators.
+    /// Notify operators.
     Notify(Event),
 }
 
-/// This node's tasks.
+/// The state of this node's tasks.
 #[derive(Clone, Debug)]
 pub struct Agent {
     own: NodeId,
     epoch: u64,
     counter: u64,
-    /// Whether the executor has reported which containers outlived the last run.
+    /// Whether the executor has reported which containers outlived the previous daemon.
     recovered: bool,
-    /// All that are reported, final ones included.
+    /// All reported tasks, including finished tasks.
     tasks: BTreeMap<TaskId, Task>,
-    /// The slots that are assigned here, or have a task here.
+    /// The restart state of the slots that are assigned here or have a task here.
     slots: BTreeMap<Slot, Restart>,
-    /// Tasks that ended by themselves before the first reconciliation, which counts them, and when.
+    /// The tasks that exited by themselves before the first reconciliation, with their exit times. `None` afterwards.
     early: Option<Vec<(Now, Task)>>,
-    /// What failed here in rollouts.
+    /// The slots that failed on this node during rollouts.
     failures: BTreeMap<(ServiceId, RolloutDirection), Failures>,
-    /// When a task that moved will have run for long enough, or a block may be used.
+    /// When the agent must reconcile again, even if nothing else changes.
     wake_at: Option<Instant>,
     hosts: HostNumbers,
     /// This node's IPv4 block at the last reconciliation.
     claimed: Option<u16>,
     /// See [`crate::Config::shunned_blocks`].
     pub(crate) shunned_blocks: BTreeSet<u16>,
-    /// When the block that was claimed last may be used.
+    /// When the most recently claimed block may be used.
     block_due: Instant,
-    /// The nodes for whose confirmation tasks here wait.
+    /// The nodes whose confirmation this node is waiting for.
     awaited: BTreeSet<NodeId>,
     fence: Fence,
     single_writer: SingleWriter,
@@ -121,7 +117,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Makes the agent of a node in its `epoch`-th run; no two runs may share one, or task ids would repeat.
+    /// Creates the agent of a node. Each start of the node needs a new `epoch`, or task ids would repeat.
     pub fn new(own: NodeId, epoch: u64) -> Self {
         Self {
             own,
@@ -144,12 +140,14 @@ impl Agent {
         }
     }
 
-    /// Takes in what became of a task.
+    /// Handles an event from the executor.
     pub fn handle(&mut self, now: Now, event: TaskEvent) {
         match event {
             TaskEvent::Recovered(found) => {
                 self.recovered = true;
-                found.into_iter().for_each(|(order, state)| self.adopt(now, order, state));
+                for (order, state) in found {
+                    self.adopt(now, order, state);
+                }
             }
             TaskEvent::Starting(id) => self.advance(now, id, TaskState::Starting),
             TaskEvent::Running(id) => self.advance(now, id, TaskState::Running),
@@ -158,11 +156,12 @@ impl Agent {
         }
     }
 
-    /// Compares what runs here with what the plan wants, and makes the next steps towards it.
+    /// Compares the local tasks with the plan and queues the actions that bring them closer to it.
     pub fn reconcile(&mut self, now: Now, planes: Planes<'_>) {
         if !self.recovered {
             return;
         }
+
         self.wake_at = None;
         let block = self.settle_block(now, planes);
         self.record_completions(planes);
@@ -172,38 +171,40 @@ impl Agent {
         self.watch_moved(now, planes, &mut goals);
         self.watch_fence(now, planes);
         self.watch_writers(now, planes, &mut goals);
+
         self.stop_unwanted(now, planes, block, &mut goals);
         self.replace_outdated(now, planes, &mut goals);
         self.start_missing(now, planes, block, &mut goals);
+
         self.await_successors(planes);
-        self.tell_attempts(planes);
+        self.report_attempts(planes);
         self.forget(planes);
         self.forget_failures(planes);
     }
 
-    /// Ends the restart delays that are over; [`Self::reconcile`] then starts what waited.
+    /// Clears the expired restart delays. The next call to [`Self::reconcile`] starts the waiting slots.
     pub fn timeout(&mut self, now: Now) {
         for restart in self.slots.values_mut() {
             restart.wake(now.mono);
         }
     }
 
-    /// Returns what to do next.
+    /// Returns the next action to carry out.
     pub fn poll(&mut self) -> Option<AgentAction> {
         self.actions.pop_front()
     }
 
-    /// Returns the nodes for whose confirmation tasks here wait: see [`AgentAction::AskConfirmation`].
+    /// Returns the nodes whose confirmation this node is waiting for. See [`AgentAction::AskConfirmation`].
     pub fn awaited(&self) -> impl Iterator<Item = &NodeId> {
         self.awaited.iter()
     }
 
-    /// Returns when [`Self::timeout`] is due, if anything waits.
+    /// Returns when [`Self::timeout`] must be called next, if at all.
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.slots.values().filter_map(Restart::deadline).chain(self.wake_at).min()
     }
 
-    /// Takes over a container that outlived the last run. Whether it is wanted is found by the reconciliation.
+    /// Adopts a container that outlived the previous daemon. The next reconciliation decides whether to keep it.
     fn adopt(&mut self, now: Now, order: TaskOrder, state: TaskState) {
         if !self.tasks.contains_key(&order.id) {
             self.counter += 1;
@@ -214,7 +215,7 @@ impl Agent {
         }
     }
 
-    /// Takes a task that does not work out of names and balancing while the executor ends it.
+    /// Removes an unhealthy task from DNS and load balancing while the executor stops it.
     fn give_up(&mut self, now: Now, id: TaskId) {
         if let Some(task) = self.tasks.get_mut(&id)
             && task.give_up(now)
@@ -223,7 +224,7 @@ impl Agent {
         }
     }
 
-    /// Moves a task forward and reports it. A container that the agent does not know is not wanted.
+    /// Moves a task to a later state and reports it. Stops the container if the agent does not know the task.
     fn advance(&mut self, now: Now, id: TaskId, state: TaskState) {
         let Some(task) = self.tasks.get_mut(&id) else {
             self.actions.push_back(AgentAction::Task(TaskCommand::Stop(id)));
@@ -234,7 +235,7 @@ impl Agent {
         }
     }
 
-    /// Takes in that nothing of a task runs any more.
+    /// Handles that a task's container has exited.
     fn ended(&mut self, now: Now, id: TaskId, exit_code: Option<i32>, error: String) {
         let Some(task) = self.tasks.get_mut(&id) else {
             self.actions.push_back(AgentAction::Task(TaskCommand::Remove(id)));
@@ -243,18 +244,20 @@ impl Agent {
         if !task.end(now, exit_code, error) {
             return;
         }
+
         let task = task.clone();
         self.actions.push_back(AgentAction::Report(task.report.clone()));
         if task.report.state == TaskState::Shutdown {
             return;
         }
+
         match &mut self.early {
             Some(early) => early.push((now, task)),
             None => self.count(now, &task),
         }
     }
 
-    /// Returns the tasks of which something may still run, by slot.
+    /// Returns the unfinished tasks of each slot.
     fn live(&self) -> BTreeMap<Slot, Vec<TaskId>> {
         let mut live: BTreeMap<Slot, Vec<TaskId>> = BTreeMap::new();
         for (id, task) in self.tasks.iter().filter(|(_, task)| !task.report.state.is_final()) {

@@ -1,10 +1,8 @@
-//! Attempts: this node goes on from what others know of its slots, and reports what came of its own tasks.
+//! Shares the restart history of slots between nodes.
 //!
-//! Input: what all nodes report of a slot, this one included as it did before it was restarted. Output: whether the
-//! slot may start, and this node's own report. A slot that is over is started nowhere again. See
-//! `docs/scheduling.md#restarts`.
-
-use alloc::vec::Vec;
+//! A node continues from the history that any node has reported for a slot, including its own report from before a
+//! restart. It also reports the outcome of its own tasks. A slot that has finished is not started again on any node.
+//! See `docs/internals/scheduling.md#restarts`.
 
 use super::restart::Restart;
 use super::rolling::Goals;
@@ -20,7 +18,7 @@ use crate::plan::rollout::Aim;
 use crate::reports::task::TaskState;
 
 impl Agent {
-    /// Returns what a slot waits for that is to run this, and begins anew if it was to run another.
+    /// Returns the restart state of a slot for this revision. Resets the state if the slot ran another revision.
     pub(super) fn follow(&mut self, slot: Slot, service: &Service, revision: u64) -> &mut Restart {
         let restart = self.slots.entry(slot).or_insert_with(|| Restart::new(revision, service.version));
         if restart.revision() != revision || service.ran_another_since(revision, restart.past().version) {
@@ -29,7 +27,7 @@ impl Agent {
         restart
     }
 
-    /// Lets a slot go on from what any node knows of it.
+    /// Merges the restart history that any node has reported into the slot's state.
     pub(super) fn learn(&mut self, now: Now, planes: Planes<'_>, slot: Slot, service: &Service, aim: Aim<'_>) {
         let known = attempts::known(planes.reports, service, slot.1, aim.revision);
         if let Some(known) = known.filter(|_| !mutation::on(Mutation::AttemptsForgotten)) {
@@ -37,15 +35,17 @@ impl Agent {
         }
     }
 
-    /// Counts the ends that came before anything was known of their slots, as those of tasks that ended while this
-    /// node was dead. Of revisions that no slot is to run they do not matter.
+    /// Counts the exits that happened before the first reconciliation, such as exits while the daemon was down.
+    /// Ignores revisions that no slot should run.
     pub(super) fn count_early<'a>(&mut self, planes: Planes<'a>, goals: &mut Goals<'a>) {
         for (at, mut task) in self.early.take().into_iter().flatten() {
-            let (slot, revision) = (task.slot(), task.report.revision);
+            let slot = task.slot();
+            let revision = task.report.revision;
             let Some(service) = planes.intent.service(&slot.0) else { continue };
             let goal = goals.of(service);
             let mut aims = [Some(goal.target), goal.base].into_iter().flatten();
             let Some(aim) = aims.find(|aim| aim.revision == revision) else { continue };
+
             self.follow(slot, service, revision);
             self.learn(at, planes, slot, service, aim);
             task.trial = goals.trial(service, revision);
@@ -53,13 +53,16 @@ impl Agent {
         }
     }
 
-    /// Counts the end of a task that ended by itself, and decides when its slot may start another.
+    /// Counts a task that exited by itself, and decides when its slot may start the next task.
     pub(super) fn count(&mut self, now: Now, task: &Task) {
-        let (failed, ran) = (task.report.state == TaskState::Failed, task.ran(now.mono));
+        let failed = task.report.state == TaskState::Failed;
+        let ran = task.ran(now.mono);
         let slot = self.slots.entry(task.slot()).or_insert_with(|| Restart::new(task.report.revision, 0));
-        // The older of two tasks in one slot says nothing of when the newer revision may start.
-        let present = slot.revision() == task.report.revision;
-        let delay = if present { slot.ended(now, &task.restart, failed, ran) } else { None };
+
+        // The exit of an outdated task must not delay the slot's current revision.
+        let is_current = slot.revision() == task.report.revision;
+        let delay = if is_current { slot.ended(now, &task.restart, failed, ran) } else { None };
+
         if failed || delay.is_some() {
             self.record_failure(task, ran, delay.is_none());
         }
@@ -69,24 +72,34 @@ impl Agent {
         }
     }
 
-    /// Tells what came of the tasks in slots here, and takes back what does not matter any more. A slot that runs here
-    /// though another node gave it up, or finished it, goes on: it was started before that was known, or on another
-    /// side of a split.
-    pub(super) fn tell_attempts(&mut self, planes: Planes<'_>) {
+    /// Reports the restart history of local slots, and retracts history that is no longer relevant.
+    pub(super) fn report_attempts(&mut self, planes: Planes<'_>) {
         self.advance_past_others(planes);
+
         let Some(own) = planes.reports.of(&self.own) else { return };
-        let matters = |(id, slot, revision), past| {
+        let is_relevant = |(id, slot, revision), past| {
             let service = planes.intent.service(&id);
             service.is_some_and(|service| attempts::matter(planes.intent, service, slot, revision, past))
         };
-        let here = self.slots.iter().map(|((id, slot), restart)| ((*id, *slot, restart.revision()), restart.past()));
-        let news = here.filter(|(key, past)| own.attempts.get(key).map_or(past.ended > 0, |told| told < past));
-        let news = news.filter(|(key, past)| matters(*key, past)).map(|(key, past)| (key, Some(past.clone())));
-        let gone = own.attempts.iter().filter(|(key, past)| !matters(**key, past)).map(|(key, _)| (*key, None));
-        let told: Vec<_> = news.chain(gone).collect();
-        self.actions.extend(told.into_iter().map(|(key, past)| AgentAction::ReportAttempts(key, past)));
+
+        for ((service, slot), restart) in &self.slots {
+            let key = (*service, *slot, restart.revision());
+            let past = restart.past();
+            let is_new = own.attempts.get(&key).map_or(past.ended > 0, |reported| reported < past);
+            if is_new && is_relevant(key, past) {
+                self.actions.push_back(AgentAction::ReportAttempts(key, Some(past.clone())));
+            }
+        }
+
+        for (key, past) in &own.attempts {
+            if !is_relevant(*key, past) {
+                self.actions.push_back(AgentAction::ReportAttempts(*key, None));
+            }
+        }
     }
 
+    /// Keeps a slot going that runs here although another node reports it as finished. The local task was started
+    /// before that report arrived, or on the other side of a partition.
     fn advance_past_others(&mut self, planes: Planes<'_>) {
         let others = planes.reports.iter().filter(|(node, _)| **node != self.own);
         let over = others.flat_map(|(_, report)| &report.attempts).filter(|(_, attempts)| attempts.is_over());
@@ -96,6 +109,7 @@ impl Agent {
             let Some(restart) = self.slots.get_mut(&slot).filter(|restart| here && restart.past() <= known) else {
                 continue;
             };
+
             let runs = |task: &Task| {
                 (task.slot(), task.report.revision, task.report.state) == (slot, revision, TaskState::Running)
             };

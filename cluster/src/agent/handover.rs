@@ -1,7 +1,4 @@
-//! Handover: when a task ends because another node runs one in its slot.
-//!
-//! Input: what that node reports, time. Output: whether the task here is to be stopped now. See
-//! `docs/scheduling.md#handover`.
+//! Decides when to stop a task whose slot has moved to another node. See `docs/internals/scheduling.md#handover`.
 
 use core::time::Duration;
 
@@ -16,23 +13,22 @@ use crate::plan::Planes;
 use crate::reports::attempts::Next;
 use crate::reports::task::TaskState;
 
-/// How long a task runs on beside its successor, or though no node is to run it. The plan may have changed once more,
-/// so that the other node gives the slot back and ends its own task, or has room for it after all: by then this one
-/// has heard of it.
+/// How long a task keeps running after it has become redundant or unassigned. The plan may have changed again, so that
+/// the slot comes back and the other node stops its own task. This node learns of such a change within this time.
 const HANDOVER: Duration = Duration::from_secs(1);
 
-/// What becomes of a task.
+/// The decision about a live task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
     Keep,
-    /// Another node runs its successor, or it has to go though no node has room for its slot.
+    /// Stop the task if this decision still holds after [`HANDOVER`].
     StopSoon,
     Stop,
 }
 
 impl Agent {
-    /// Returns `true` if a task is to be stopped now.
-    pub(super) fn ends(&mut self, now: Now, id: &TaskId, decision: Decision) -> bool {
+    /// Applies a decision to the task's handover timer. Returns `true` if the task must be stopped now.
+    pub(super) fn is_due_to_stop(&mut self, now: Now, id: &TaskId, decision: Decision) -> bool {
         let Some(task) = self.tasks.get_mut(id) else { return false };
         let since = match decision {
             Decision::Stop => return true,
@@ -42,6 +38,7 @@ impl Agent {
             }
             Decision::StopSoon => *task.spare_since.get_or_insert(now.mono),
         };
+
         let due = since + if mutation::on(Mutation::HandedOverAtOnce) { Duration::ZERO } else { HANDOVER };
         if due > now.mono {
             wake(&mut self.wake_at, due);
@@ -49,18 +46,19 @@ impl Agent {
         due <= now.mono
     }
 
-    /// Returns `true` if this node stops, and tasks still live here whose slots other nodes have got. What cannot go
-    /// elsewhere ends after them, so that it is down no longer than the node.
+    /// Returns `true` if this node is leaving and still has tasks that are moving to other nodes. Tasks that cannot
+    /// move are stopped after those, which keeps their downtime short.
     pub(super) fn hands_over(&self, planes: Planes<'_>) -> bool {
         let moves = |task: &Task| planes.plan.assignments.get(&task.slot()).is_some_and(|node| *node != self.own);
         let mut live = self.tasks.values().filter(|task| !task.report.state.is_final());
         planes.membership.own().meta.leaving && live.any(moves)
     }
 
-    /// Returns `true` if `node` is up and has reported since it came up that the slot of `task` has what it needs
-    /// there, of the same revision or of one that the service's slots run on purpose: a task that runs, or one that
-    /// did its work for good. One that failed for good is as much as will come where this one has to go. Revisions are
-    /// compared for equality only: after a split the write that wins may be of any.
+    /// Returns `true` if `node` is up and its confirmed report shows a successor of `task`.
+    ///
+    /// A successor is a task that runs or has completed for good, with a revision that [`Goals::succeeds`] accepts. If
+    /// the local task must leave this node, a slot that has run out of attempts also qualifies. Revisions are compared
+    /// only for equality, because any write may win after a partition.
     pub(super) fn is_succeeded<'a>(
         &self,
         node: &NodeId,
@@ -71,6 +69,7 @@ impl Agent {
     ) -> bool {
         let known = planes.membership.is_up(node) && planes.reports.is_confirmed(node);
         let Some(report) = planes.reports.of(node).filter(|_| known) else { return false };
+
         let (id, slot) = task.slot();
         let there = report.tasks_in(id, slot..=slot);
         let running = there.filter(|other| other.state == TaskState::Running).map(|other| other.revision);
@@ -79,6 +78,7 @@ impl Agent {
             Next::GivenUp => self.must_go(&task.report, planes),
             Next::Done => true,
         });
+
         let mut serving = running.chain(over.map(|((.., revision), _)| *revision));
         serving.any(|revision| goals.succeeds(service, revision, task.report.revision))
     }

@@ -1,8 +1,7 @@
-//! Jobs: their tasks end, and what they did is kept as intent.
+//! Records the completed slots of jobs in intent.
 //!
-//! Input: tasks here that ended with exit code 0, what is known to be done, what runs elsewhere. Output: completions
-//! to write. A job's task is never moved while it runs: nobody starts it anew elsewhere as long as a node that is up
-//! says that it runs. See `docs/scheduling.md#jobs`.
+//! A job's task is never moved while it runs. No node starts the slot again as long as a live node reports it as
+//! running. See `docs/internals/scheduling.md#jobs`.
 
 use super::{Agent, AgentAction, Slot};
 use crate::intent::model::service::Service;
@@ -11,12 +10,14 @@ use crate::plan::Planes;
 use crate::reports::task::TaskState;
 
 impl Agent {
-    /// Writes down what jobs have done here since, and forgets what is written of those that are no more.
+    /// Records newly completed slots, and deletes the completions of jobs that were removed.
     pub(super) fn record_completions(&mut self, planes: Planes<'_>) {
         let complete = self.tasks.values().filter(|task| task.report.state == TaskState::Complete);
         for report in complete.map(|task| &task.report) {
             let service = planes.intent.service(&report.service);
-            let Some(job) = service.filter(|service| is_of(service, report.slot, report.revision)) else { continue };
+            let Some(job) = service.filter(|service| is_current_job_task(service, report.slot, report.revision)) else {
+                continue;
+            };
             if mutation::on(Mutation::CompletionsForgotten) {
                 break;
             }
@@ -24,12 +25,13 @@ impl Agent {
                 self.actions.push_back(AgentAction::Complete(job.id, job.revision, report.slot));
             }
         }
+
         let outlived = planes.intent.outlived();
         self.actions.extend(outlived.into_iter().map(AgentAction::ForgetCompletions));
     }
 
-    /// Returns `true` if a slot of a job must not be started now: it is done, though plan and intent may not know it
-    /// yet, or a node that is up says that it runs it.
+    /// Returns `true` if a job's slot must not start now, because it has completed or runs on another live node. A
+    /// local completion applies even before it has reached intent.
     pub(super) fn holds_job(&self, job: &Service, slot: Slot, planes: Planes<'_>) -> bool {
         let mut own = self.tasks.values().map(|task| &task.report).filter(|task| (task.service, task.slot) == slot);
         let done_here = own.any(|task| task.state == TaskState::Complete && task.revision == job.revision);
@@ -43,7 +45,7 @@ impl Agent {
     }
 }
 
-/// Returns `true` if a task of this slot and revision is one of a job's present tasks.
-fn is_of(service: &Service, slot: u32, revision: u64) -> bool {
+/// Returns `true` if the service is a job, and this slot and revision belong to its current spec.
+fn is_current_job_task(service: &Service, slot: u32, revision: u64) -> bool {
     service.spec.mode.is_job() && service.revision == revision && service.spec.has_slot(slot)
 }

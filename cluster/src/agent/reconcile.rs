@@ -1,4 +1,4 @@
-//! Reconciling: what to stop, to replace, to start and to forget, from the difference of what runs and what is wanted.
+//! Compares the local tasks with the plan, and decides which tasks to stop, replace, start and forget.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -22,11 +22,11 @@ use crate::plan::Planes;
 use crate::plan::rollout::Aim;
 use crate::reports::task::{TaskReport, TaskState};
 
-/// How long a node waits for other claims of its block before it gives addresses from it.
+/// How long a node waits for competing claims before it assigns addresses from a newly claimed block.
 const CLAIM: Duration = Duration::from_secs(1);
 
 impl Agent {
-    /// Returns this node's block if it has one with IPv4; claims one if not, also after another node won it.
+    /// Returns this node's block if it has an IPv4 range. Claims a block if the node has none or has lost its block.
     pub(super) fn settle_block(&mut self, now: Now, planes: Planes<'_>) -> Option<Block> {
         let own = planes.intent.block_of(&self.own);
         if let Some(lost) = self.claimed.filter(|_| self.claimed != own)
@@ -35,6 +35,7 @@ impl Agent {
             self.actions.push_back(AgentAction::Notify(Event::BlockLost { to }));
         }
         self.claimed = own;
+
         let taken = || planes.intent.blocks().map(|(number, _)| number).collect();
         if own.is_none()
             && let Some(number) = block::choose(&self.own, planes.plan.pool, &taken(), &self.shunned_blocks)
@@ -42,23 +43,26 @@ impl Agent {
             self.actions.push_back(AgentAction::ClaimBlock(number));
             self.block_due = now.mono + CLAIM;
         }
+
         planes.plan.blocks.get(&self.own).copied().filter(|block| block.v4.is_some())
     }
 
-    /// Finds the nodes that should run what runs here, and of which it is not known whether they still run what they
-    /// reported before they came up.
+    /// Asks for the confirmations that local slots are waiting for. A task that moves away waits until its new node
+    /// has confirmed its report, because that node may have restarted since it sent the report.
     pub(super) fn await_successors(&mut self, planes: Planes<'_>) {
         let live = self.tasks.values().filter(|task| task.report.state == TaskState::Running);
         let nodes = live.filter_map(|task| planes.plan.assignments.get(&task.slot())).filter(|node| **node != self.own);
         let unconfirmed = |node: &&NodeId| planes.membership.is_up(node) && !planes.reports.is_confirmed(node);
-        let mut awaited: BTreeSet<NodeId> = nodes.filter(unconfirmed).chain(self.silent(planes)).copied().collect();
+        let mut awaited: BTreeSet<NodeId> =
+            nodes.filter(unconfirmed).chain(self.awaited_by_fence(planes)).copied().collect();
         awaited.extend(&self.single_writer.unconfirmed);
+
         let fresh = awaited.difference(&self.awaited).copied();
         self.actions.extend(fresh.map(AgentAction::AskConfirmation));
         self.awaited = awaited;
     }
 
-    /// Updates which slots are pinned here, so that another task follows whatever becomes of this one.
+    /// Marks the live tasks whose slot is pinned to this node, so that the slot stays here after the task exits.
     pub(super) fn update_pinned(&mut self, planes: Planes<'_>) {
         for task in self.tasks.values_mut().filter(|task| !task.report.state.is_final()) {
             let service = planes.intent.service(&task.report.service);
@@ -67,8 +71,8 @@ impl Agent {
         }
     }
 
-    /// Stops live tasks that are not wanted, and all but the best of several in one slot. Beside a task of the
-    /// revision that its slot is to run an older one runs on until the newer has run for long enough.
+    /// Stops the live tasks that are no longer wanted, and all but the best task in each slot. In a start-first
+    /// update, the old task keeps running until the new task has run long enough.
     pub(super) fn stop_unwanted<'a>(
         &mut self,
         now: Now,
@@ -82,11 +86,13 @@ impl Agent {
             if planes.intent.is_frozen(&slot.0) && !fenced_off && planes.membership.is_up(&self.own) {
                 continue;
             }
+
             let target = service.map(|service| {
                 let before = self.revision_of(&slot, goals.of(service).target.revision);
                 (service, goals.aim(service, slot.1, before))
             });
             let aim = target.map(|(_, aim)| aim.revision);
+
             let mut kept: Vec<(TaskId, u64, TaskState)> = Vec::new();
             let mut unwanted: Vec<TaskId> = Vec::new();
             for id in ids {
@@ -94,13 +100,14 @@ impl Agent {
                     continue;
                 }
                 let decision = self.decide(now, &self.tasks[&id], planes, block, goals);
-                if self.ends(now, &id, decision) {
+                if self.is_due_to_stop(now, &id, decision) {
                     unwanted.push(id);
                 } else {
                     let report = &self.tasks[&id].report;
                     kept.push((id, report.revision, report.state));
                 }
             }
+
             kept.sort_by_key(|(id, revision, state)| core::cmp::Reverse((Some(*revision) == aim, *state, *id)));
             let predecessor = match (kept.as_slice(), service) {
                 ([best, others @ ..], Some(service)) if Some(best.1) == aim && !others.is_empty() => {
@@ -114,11 +121,13 @@ impl Agent {
                 }
                 _ => None,
             };
+
             unwanted.extend(kept.iter().skip(1).map(|(id, ..)| *id).filter(|id| Some(*id) != predecessor));
             for id in unwanted {
                 self.stop(now, id, planes);
             }
-            // Somebody who did not know of this task gave its volumes up.
+
+            // Claim the task's volumes again, in case an operator who did not know about the task has released them.
             if let Some((service, aim)) =
                 target.filter(|(_, aim)| kept.first().is_some_and(|best| best.1 == aim.revision))
             {
@@ -127,7 +136,7 @@ impl Agent {
         }
     }
 
-    /// Decides on one live task, its revision apart.
+    /// Decides whether to keep one live task. [`Self::replace_outdated`] handles outdated revisions.
     fn decide<'a>(
         &self,
         now: Now,
@@ -142,21 +151,24 @@ impl Agent {
         let Some(service) = service.filter(|_| at_home || mutation::on(Mutation::LostBlockKept)) else {
             return Decision::Stop;
         };
+
         let job = service.spec.mode.is_job();
         if job && (report.revision != service.revision || planes.intent.is_completed(service, report.slot)) {
             return Decision::Stop;
         }
+
         let fenced = service.spec.is_fenced();
         if fenced && self.fence.is_lost(now.mono) {
             return Decision::Stop;
         }
+
         match planes.plan.assignments.get(&task.slot()) {
             Some(node) if *node == self.own || mutation::on(Mutation::DoublePlacement) => Decision::Keep,
             Some(_) if fenced && !mutation::on(Mutation::FenceIgnored) => Decision::Stop,
             Some(_) if mutation::on(Mutation::BreakBeforeMake) => Decision::Stop,
             Some(_) if report.state < TaskState::Running => Decision::Stop,
             Some(node) if self.is_succeeded(node, task, planes, service, goals) => Decision::StopSoon,
-            // Nobody starts a job's task elsewhere while it runs here.
+            // No other node starts a job's slot while the slot runs here.
             Some(_) if job && self.must_go(report, planes) => Decision::Stop,
             Some(node) if !job && single_writer::applies_to(service, &goals.of(service)) => {
                 self.decide_writer(now, task, node, planes, service, &goals.of(service))
@@ -166,17 +178,17 @@ impl Agent {
             {
                 Decision::Stop
             }
-            // It runs, and the node that should run it does not yet.
+            // The new node does not run the slot yet.
             Some(_) => Decision::Keep,
             None if report.state < TaskState::Running => Decision::Stop,
             None if self.must_go(report, planes) && !self.hands_over(planes) => Decision::StopSoon,
-            // No node has room for it, or this one stops and it ends last.
+            // No node has room for the slot, or this node is leaving and stops such tasks last.
             None => Decision::Keep,
         }
     }
 
-    /// Returns `true` if a task has to end though no node takes its slot: its node is drained, leaves, or does not
-    /// meet its service's constraints any more, or it is of a global service, which this node should not run.
+    /// Returns `true` if a task whose slot is not assigned here must stop even without a successor. That is the case
+    /// if this node is drained or leaving, no longer meets the constraints, or should not run this global service.
     pub(super) fn must_go(&self, report: &TaskReport, planes: Planes<'_>) -> bool {
         let global = planes.intent.service(&report.service).is_some_and(|service| service.spec.mode.is_global());
         self.is_evacuating(planes) || global || !planes.plan.may_run(&self.own, &report.service)
@@ -188,9 +200,10 @@ impl Agent {
         availability == Some(Availability::Drain) || planes.membership.own().meta.leaving
     }
 
-    /// Stops tasks of another revision than their slot is to run, in slots assigned here: those that do not run at
-    /// once, those that run if the watermark of the rollout has reached them and they need not wait for a successor,
-    /// or that has done its work.
+    /// Stops outdated tasks in the slots that are assigned here.
+    ///
+    /// A task that does not run yet stops immediately. A running task stops once the rollout's watermark has reached
+    /// its slot. With start-first it keeps running, unless its successor has already completed.
     pub(super) fn replace_outdated<'a>(&mut self, now: Now, planes: Planes<'a>, goals: &mut Goals<'a>) {
         let live = self.live();
         for (slot, service) in self.assigned(planes) {
@@ -209,7 +222,7 @@ impl Agent {
                     TaskState::Stopping | TaskState::Complete | TaskState::Failed | TaskState::Shutdown => false,
                 };
                 if stops {
-                    // From now on it has moved, whatever becomes of the slots before it.
+                    // The slot stays on the new revision from now on, whatever happens to lower slots.
                     self.follow(slot, service, aim.revision);
                     self.stop(now, id, planes);
                 }
@@ -217,8 +230,8 @@ impl Agent {
         }
     }
 
-    /// Starts a task in each slot that is assigned here, has no live task here and need not wait; start-first also
-    /// beside one that runs and is to be replaced.
+    /// Starts a task in each assigned slot that has no live task and does not have to wait. With start-first, also
+    /// starts the new task next to a running outdated task.
     pub(super) fn start_missing<'a>(
         &mut self,
         now: Now,
@@ -226,10 +239,11 @@ impl Agent {
         block: Option<Block>,
         goals: &mut Goals<'a>,
     ) {
-        // Others may have claimed the same block and not said so yet.
+        // Another node may have claimed the same block, and its claim may still be in transit.
         if self.block_due > now.mono && !planes.membership.others_up().is_empty() {
             return wake(&mut self.wake_at, self.block_due);
         }
+
         let live = self.live();
         let mut room = self.room(planes);
         for (slot, service) in self.assigned(planes) {
@@ -239,6 +253,7 @@ impl Agent {
                 self.follow(slot, service, aim.revision);
                 self.learn(now, planes, slot, service, aim);
             }
+
             let mut tasks = live.get(&slot).into_iter().flatten().map(|id| &self.tasks[id].report);
             let waits = tasks.any(|task| {
                 let predecessor = task.state == TaskState::Running && task.revision != aim.revision;
@@ -252,42 +267,48 @@ impl Agent {
             if !self.passes_fence(now, planes, service, slot.1) {
                 continue;
             }
+
             let restart = self.follow(slot, service, aim.revision);
             restart.wake(now.mono);
             if restart.deadline().is_none() {
                 self.learn(now, planes, slot, service, aim);
             }
+
             let ready = self.slots.get(&slot).is_some_and(Restart::is_ready);
-            // Beside a predecessor it needs no room of its own: it will have that of the predecessor.
+            // A start-first task needs no room of its own, because it takes over the room of its predecessor.
             let beside = live.contains_key(&slot);
             let Some(block) = block.filter(|_| ready) else { continue };
             if !self.is_only_writer(now, planes, slot, service, &goals.of(service)) {
                 continue;
             }
-            let starts = (beside || room.take(service)) && {
+
+            let mut started = false;
+            if beside || room.take(service) {
                 self.claim_volumes(planes, service, aim.task);
                 let trial = goals.trial(service, aim.revision);
-                self.start(now, block, service, (slot.1, aim, trial))
-            };
-            if !starts && aim.revision == goals.of(service).target.revision {
-                self.make_way(now, planes, service, aim.revision);
+                started = self.start(now, block, service, slot.1, aim, trial);
+            }
+            if !started && aim.revision == goals.of(service).target.revision {
+                self.make_room(now, planes, service, aim.revision);
             }
         }
     }
 
-    /// Returns `true` if another node holds a volume of a task, and so its data: the slot waits until it is to run
-    /// another revision, or has moved there.
+    /// Returns `true` if another node holds one of the task's volumes. The slot then waits until it gets another
+    /// revision or moves to that node.
     fn is_away(&self, planes: Planes<'_>, task: &TaskSpec) -> bool {
         let volumes = planes.intent.volumes();
         let is_away = |name| volumes.get(name).is_some_and(|holder| *holder != self.own);
         task.container.volumes().any(is_away) && !mutation::on(Mutation::VolumesElsewhere)
     }
 
-    /// Claims the volumes that a task of a service makes here, or has; global services use those of each node.
+    /// Claims the task's unclaimed volumes for this node. Global services use each node's own volumes and claim
+    /// nothing.
     fn claim_volumes(&mut self, planes: Planes<'_>, service: &Service, task: &TaskSpec) {
         if service.spec.mode.is_global() || mutation::on(Mutation::VolumesUnclaimed) {
             return;
         }
+
         let known = planes.intent.volumes();
         for name in task.container.volumes().filter(|name| !known.contains_key(*name)) {
             let claim = AgentAction::ClaimVolume(name.clone());
@@ -297,20 +318,24 @@ impl Agent {
         }
     }
 
-    /// Starts a task, if there is an address for it and room in the report. Returns `true` if so.
+    /// Starts a task. Returns `false` if there is no free address or no room in the report.
     fn start(
         &mut self,
         now: Now,
         block: Block,
         service: &Service,
-        (slot, aim, trial): (u32, Aim<'_>, Option<Trial>),
+        slot: u32,
+        aim: Aim<'_>,
+        trial: Option<Trial>,
     ) -> bool {
         if self.tasks.len() >= TASKS_PER_NODE_MAX && !self.forget_oldest() {
             return false;
         }
+
         let live = self.tasks.values().filter(|task| !task.report.state.is_final());
         let used = live.map(|task| task.report.addresses.v6.octets()[15]).collect();
         let Some(host) = self.hosts.take(&used) else { return false };
+
         self.counter += 1;
         let order = TaskOrder {
             id: TaskId::derive(&self.own, self.epoch, self.counter),
@@ -323,20 +348,23 @@ impl Agent {
             spec: aim.task.clone(),
         };
         let mut task = Task::new(&order, self.counter, now.wall_ms);
-        (task.trial, task.pinned) = (trial, service.spec.is_pinned());
+        task.trial = trial;
+        task.pinned = service.spec.is_pinned();
+
         self.actions.push_back(AgentAction::Report(task.report.clone()));
         self.tasks.insert(order.id, task);
         self.actions.push_back(AgentAction::Task(TaskCommand::Start(order)));
         true
     }
 
-    /// Forgets final tasks of services and slots that are gone, those beyond a slot's history, and slots that are
+    /// Forgets the finished tasks of removed slots and those beyond the history limit. Also forgets slots that are
     /// assigned elsewhere and have no task here.
     pub(super) fn forget(&mut self, planes: Planes<'_>) {
         let mut history: BTreeMap<Slot, Vec<(u64, TaskId)>> = BTreeMap::new();
         for (id, task) in self.tasks.iter().filter(|(_, task)| task.report.state.is_final()) {
             history.entry(task.slot()).or_default().push((task.number, *id));
         }
+
         for (slot, mut tasks) in history {
             let wanted = planes.intent.service(&slot.0).is_some_and(|service| service.spec.has_slot(slot.1))
                 || planes.intent.is_frozen(&slot.0);
@@ -347,33 +375,38 @@ impl Agent {
                 self.forget_task(*id);
             }
         }
+
         let is_here = |slot: &Slot| planes.plan.assignments.get(slot) == Some(&self.own);
         let lives = |task: &&Task| task.report.state < TaskState::Stopping;
         let live: BTreeSet<Slot> = self.tasks.values().filter(lives).map(Task::slot).collect();
         self.slots.retain(|slot, _| is_here(slot) || live.contains(slot));
+
         for task in self.tasks.values_mut().filter(|task| task.report.held && !is_here(&task.slot())) {
             task.report.held = false;
             self.actions.push_back(AgentAction::Report(task.report.clone()));
         }
     }
 
-    /// Returns `true` if the first of a slot's ended tasks pins it, and the others end in such quick turns that
-    /// another node might hear of none of them before it is forgotten.
+    /// Returns `true` if the oldest finished task pins the slot and must be kept. That is needed when the later tasks
+    /// exit in such quick succession that they could be forgotten before another node learns of them.
     fn first_must_hold(&self, history: &[(u64, TaskId)]) -> bool {
         let [first, second, .., last] = history else { return false };
         let [first, second, last] = [first, second, last].map(|(_, id)| &self.tasks[id].report);
         first.held && u128::from(last.since_ms.saturating_sub(second.since_ms)) < STABLE.as_millis()
     }
 
-    /// Forgets the oldest final task; the first that pins a slot only if there is no other. Returns `true` if there
-    /// was one.
+    /// Forgets the oldest finished task. The first task that pins a slot is forgotten only as a last resort. Returns
+    /// `false` if there is no finished task.
     fn forget_oldest(&mut self) -> bool {
         let mut finals: Vec<&Task> = self.tasks.values().filter(|task| task.report.state.is_final()).collect();
         finals.sort_unstable_by_key(|task| task.number);
+
         let mut pinned = BTreeSet::new();
         let spare = finals.iter().find(|task| !(task.report.held && pinned.insert(task.slot())));
-        let oldest = spare.or(finals.first()).map(|task| task.report.id);
-        oldest.inspect(|id| self.forget_task(*id)).is_some()
+        let Some(oldest) = spare.or(finals.first()).map(|task| task.report.id) else { return false };
+
+        self.forget_task(oldest);
+        true
     }
 
     fn forget_task(&mut self, id: TaskId) {
@@ -382,8 +415,8 @@ impl Agent {
         self.actions.push_back(AgentAction::Task(TaskCommand::Remove(id)));
     }
 
-    /// Returns the slots that are assigned here, with their services, in order, but for those of which this node does
-    /// not understand what they are to run.
+    /// Returns the slots that are assigned here, in order, with their services. Skips services whose spec is too new
+    /// for this node.
     fn assigned<'a>(&self, planes: Planes<'a>) -> Vec<(Slot, &'a Service)> {
         let own = planes.plan.assignments.of(&self.own).filter(|slot| !planes.intent.is_frozen(&slot.0));
         own.filter_map(|slot| Some((slot, planes.intent.service(&slot.0)?))).collect()

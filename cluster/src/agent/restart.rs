@@ -1,10 +1,9 @@
-//! Restart: when a slot whose task ended may start another.
+//! Decides whether and when a slot starts another task after its task has exited.
 //!
-//! Input: ends, the policy of the task that ended, and what other nodes know of the slot. Output: the delay, or that
-//! no other follows, and the same for other nodes. The delay doubles with each end in a row, up to
-//! [`RESTART_DELAY_MAX`](crate::intent::service::RESTART_DELAY_MAX); a task that ran for [`STABLE`] begins a new row,
-//! as does a new revision. The attempts that a policy allows are those in a row or, if it has a window, those within
-//! that. See `docs/scheduling.md#restarts`.
+//! The delay doubles with each consecutive exit, up to
+//! [`RESTART_DELAY_MAX`](crate::intent::model::service::RESTART_DELAY_MAX). A task that ran for [`STABLE`] resets the
+//! count, and so does a new revision. A policy's attempt limit applies to consecutive restarts or, if the policy has a
+//! window, to the restarts within that window. See `docs/internals/scheduling.md#restarts`.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -14,74 +13,84 @@ use crate::intent::model::service::{RestartCondition, RestartPolicy};
 use crate::limits::ATTEMPTS_COUNTED_MAX;
 use crate::reports::attempts::{Attempts, Next};
 
-/// How long a task has to run for its end to count as the first in a row: half of the longest delay.
+/// How long a task must run to reset the count of consecutive exits. This is half of the longest delay.
 pub(super) const STABLE: Duration = Duration::from_secs(30);
 
-/// What one slot waits for while it has no live task.
+/// The restart state of one slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Restart {
     revision: u64,
-    /// What came of its tasks so far, as this node reports it.
+    /// The slot's restart history, as this node reports it.
     past: Attempts,
-    /// Until when each of its restarts counts within its policy's window.
+    /// For each recent restart, the time at which it leaves the policy's window.
     counted: Vec<Instant>,
-    /// When its delay is over, if it has one.
+    /// When the current restart delay expires, if there is one.
     waits: Option<Instant>,
 }
 
 impl Restart {
-    /// Makes a slot that may start at once, and is to run this revision since that version of its service.
+    /// Returns the state of a slot that may start at once. `version` is the service version that set this revision.
     pub(super) fn new(revision: u64, version: u64) -> Self {
         let past = Attempts { version, ..Attempts::default() };
         Self { revision, past, counted: Vec::new(), waits: None }
     }
 
-    /// Returns which revision the slot is to run.
+    /// Returns the revision that the slot should run.
     pub(super) fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Returns what came of its tasks.
+    /// Returns the slot's restart history.
     pub(super) fn past(&self) -> &Attempts {
         &self.past
     }
 
-    /// Goes on from what is known of the slot's tasks, if that is more than what is known here.
+    /// Adopts a reported history if it is further along than the local history.
     pub(super) fn learn(&mut self, now: Now, known: &Attempts, policy: &RestartPolicy) {
         if *known <= self.past {
             return;
         }
-        // By two clocks, so that it may be off by what they differ: no more than the time itself.
+
+        // This compares two nodes' wall clocks. Clock skew can shorten a delay, but never extends it beyond its full
+        // length.
         let ago = Duration::from_millis(now.wall_ms.saturating_sub(known.since_ms));
         let left = |time: Duration| Some(now.mono + time.saturating_sub(ago)).filter(|at| *at > now.mono);
         self.counted = known.counted_ms.iter().filter_map(|ms| left(Duration::from_millis(*ms))).collect();
         self.waits = left(policy.delay(known.in_a_row)).filter(|_| !known.is_over());
         self.past = known.clone();
-        // Nothing has ended for so long: the task that followed ran, wherever that was, and its end begins a new row.
+
+        // If no exit was reported for this long, the next task has run stably on some node, which resets the count.
         if !known.is_over() && ago >= policy.delay(known.in_a_row) + STABLE {
             self.past.in_a_row = 0;
         }
     }
 
-    /// Records that a task runs here though another node reports that none follows: that node knew too little.
+    /// Overrides another node's report that the slot has finished, because a task is running here.
     pub(super) fn advance_past(&mut self, known: &Attempts) {
         self.past.ended = self.past.ended.max(known.ended.saturating_add(1));
         self.past.next = Next::Another;
     }
 
-    /// Takes in that the slot's task ended by itself after it `ran` so long; returns the delay of the next, if any.
+    /// Records that a task exited by itself after running for `ran`. Returns the restart delay, or `None` for no
+    /// restart.
     pub(super) fn ended(&mut self, now: Now, policy: &RestartPolicy, failed: bool, ran: Duration) -> Option<Duration> {
         if ran >= STABLE {
             self.past.in_a_row = 0;
         }
+
         let wanted = match policy.condition {
             RestartCondition::None => false,
             RestartCondition::OnFailure => failed,
             RestartCondition::Any => true,
         };
         let follows = wanted && !self.is_exhausted(now.mono, policy);
-        let window = policy.window_ms.filter(|_| follows && policy.attempts_max.is_some());
-        self.counted.extend(window.map(|window| now.mono + Duration::from_millis(window)));
+        if follows
+            && policy.attempts_max.is_some()
+            && let Some(window_ms) = policy.window_ms
+        {
+            self.counted.push(now.mono + Duration::from_millis(window_ms));
+        }
+
         let counted = &self.counted[self.counted.len().saturating_sub(ATTEMPTS_COUNTED_MAX)..];
         let in_a_row = self.past.in_a_row.saturating_add(1);
         self.past = Attempts {
@@ -96,19 +105,20 @@ impl Restart {
             counted_ms: counted.iter().map(|until| until.since(now.mono).as_millis() as u64).collect(),
             version: self.past.version,
         };
+
         let delay = Some(policy.delay(in_a_row)).filter(|_| follows);
         self.waits = delay.map(|delay| now.mono + delay);
         delay
     }
 
-    /// Returns `true` if it was restarted as often as its policy allows.
+    /// Returns `true` if the slot has used all the restarts that its policy allows.
     fn is_exhausted(&mut self, now: Instant, policy: &RestartPolicy) -> bool {
         self.counted.retain(|until| *until > now);
         let restarts = if policy.window_ms.is_some() { self.counted.len() as u64 } else { self.past.in_a_row };
         policy.attempts_max.is_some_and(|most| restarts >= most)
     }
 
-    /// Ends a delay that is over.
+    /// Clears the restart delay if it has expired.
     pub(super) fn wake(&mut self, now: Instant) {
         self.waits = self.waits.filter(|at| *at > now);
     }
@@ -118,12 +128,12 @@ impl Restart {
         self.waits.is_none() && !self.past.is_over()
     }
 
-    /// Returns `true` if the slot's task of this revision did its work, and no other follows.
+    /// Returns `true` if a task of this revision has completed and will not be restarted.
     pub(super) fn is_done_with(&self, revision: u64) -> bool {
         self.past.next == Next::Done && self.revision == revision
     }
 
-    /// Returns when the delay is over, if there is one.
+    /// Returns when the restart delay expires, if there is one.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.waits
     }
@@ -145,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn delays_double_up_to_the_bound_and_begin_anew_after_a_long_run() {
+    fn delay_doubles_and_resets_after_a_long_run() {
         let mut restart = Restart::new(1, 1);
         let policy = policy(RestartCondition::Any, None);
         let mut end = |ran| restart.ended(at(0), &policy, true, Duration::from_secs(ran)).map(|d| d.as_secs());
@@ -155,39 +165,43 @@ mod tests {
     }
 
     #[test]
-    fn conditions_and_attempts_end_the_row() {
+    fn condition_and_attempt_limit_stop_restarts() {
         let end = |restart: &mut Restart, policy: &RestartPolicy, failed| {
             restart.ended(at(0), policy, failed, Duration::ZERO).is_some()
         };
         let never = policy(RestartCondition::None, None);
         let failure = policy(RestartCondition::OnFailure, Some(2));
+
         let mut restart = Restart::new(1, 1);
         assert!(!end(&mut restart, &never, true) && restart.past.next == Next::GivenUp && !restart.is_ready());
+
         restart = Restart::new(2, 1);
         assert!(!end(&mut restart, &failure, false) && restart.is_done_with(2));
+
         restart = Restart::new(3, 1);
         assert!(end(&mut restart, &failure, true) && end(&mut restart, &failure, true));
         assert!(!end(&mut restart, &failure, true) && restart.past.next == Next::GivenUp && !restart.is_ready());
     }
 
     #[test]
-    fn with_a_window_only_the_restarts_within_it_count() {
+    fn only_restarts_within_the_window_count() {
         let policy = RestartPolicy { window_ms: Some(100_000), ..policy(RestartCondition::Any, Some(3)) };
         let mut restart = Restart::new(1, 1);
-        // A long run does not make up for them.
+        // With a window, a long run does not reset the count.
         let mut end = |seconds| restart.ended(at(seconds), &policy, true, Duration::from_secs(35)).is_some();
         assert!(end(0) && end(40) && end(80), "three restarts within 100 s");
-        assert!(end(120), "the first is longer ago");
-        assert!(!end(139), "those at 40, 80 and 120 are not");
+        assert!(end(120), "the first restart has left the window");
+        assert!(!end(139), "the restarts at 40, 80 and 120 s are within the window");
         assert_eq!(restart.past.next, Next::GivenUp);
     }
 
-    /// A daemon that starts does not know for how long a task ran that ended meanwhile.
+    /// A restarted daemon does not know how long a task ran that exited while the daemon was down.
     #[test]
-    fn what_failed_long_ago_is_not_held_against_a_task_that_has_run_since() {
+    fn old_failures_do_not_count_after_a_long_run() {
         let policy = policy(RestartCondition::Any, Some(3));
         let mut first = Restart::new(1, 1);
         assert!((0..3).all(|_| first.ended(at(0), &policy, true, Duration::ZERO).is_some()));
+
         for (seconds, follows) in [(10, false), (1_000, true)] {
             let mut second = Restart::new(1, 1);
             second.learn(at(seconds), first.past(), &policy);
@@ -196,11 +210,12 @@ mod tests {
     }
 
     #[test]
-    fn another_node_goes_on_with_delay_row_and_window_where_the_first_was() {
+    fn another_node_continues_the_restart_history() {
         let policy = RestartPolicy { window_ms: Some(100_000), ..policy(RestartCondition::Any, Some(4)) };
         let mut first = Restart::new(1, 1);
         assert!((0..3).all(|_| first.ended(at(0), &policy, true, Duration::ZERO).is_some()));
-        // Its clock began elsewhere.
+
+        // The second node's monotonic clock has a different origin.
         let later = |seconds: u64| Now {
             mono: Instant::from_micros(seconds * 1_000_000),
             wall_ms: 5_001_000 + seconds * 1_000,
@@ -208,21 +223,28 @@ mod tests {
         let mut second = Restart::new(1, 1);
         second.learn(later(0), first.past(), &policy);
         assert_eq!(second.deadline(), Some(later(3).mono), "one of four seconds has passed");
+
         let mut third = second.clone();
         assert!(second.ended(later(98), &policy, true, Duration::ZERO).is_some());
         assert!(second.ended(later(98), &policy, true, Duration::ZERO).is_none(), "four restarts within 100 s");
-        assert!((0..3).all(|_| third.ended(later(99), &policy, true, Duration::ZERO).is_some()), "they are longer ago");
-        // What is known already, or less, changes nothing; nor does a clock that is far behind make the delay longer.
+        assert!(
+            (0..3).all(|_| third.ended(later(99), &policy, true, Duration::ZERO).is_some()),
+            "the old restarts have left the window"
+        );
+
+        // An older history changes nothing.
         let before = second.clone();
         second.learn(later(98), first.past(), &policy);
         assert_eq!(second, before);
+
+        // A wall clock that is far behind does not extend the delay.
         let mut fourth = Restart::new(1, 1);
         fourth.learn(Now { mono: Instant::default(), wall_ms: 0 }, first.past(), &policy);
         assert_eq!(fourth.deadline(), Some(Instant::from_micros(4_000_000)));
     }
 
     proptest! {
-        /// However often it fails, a delay never shrinks within a row and never exceeds what is allowed.
+        /// The delay never shrinks with more consecutive failures, and never exceeds its limit.
         #[test]
         fn delays_are_bounded(delay_ms in any::<u64>(), before in any::<u64>()) {
             let policy = RestartPolicy { delay_ms, ..RestartPolicy::default() };

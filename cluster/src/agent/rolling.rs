@@ -1,9 +1,7 @@
-//! Rolling: what each slot here is to run while its service moves to another revision, and what this node reports of
-//! it.
+//! Decides which revision each local slot runs during a rollout, and reports the rollout's local progress.
 //!
-//! Input: the goals of services and the watermark of each rollout (`crate::plan::rollout`), what runs here, time.
-//! Output: for each slot the revision to run and whether it may move now; reports of tasks that are stable and of
-//! slots that failed. See `docs/scheduling.md#rollouts`.
+//! The goal and the watermark of each rollout come from `crate::plan::rollout`. This module reports the tasks that
+//! have run long enough and the slots that failed. See `docs/internals/scheduling.md#rollouts`.
 
 use alloc::collections::BTreeMap;
 use alloc::collections::btree_map::Entry;
@@ -23,7 +21,7 @@ use crate::plan::rollout::{self, Aim, Goal, Stage, Watermark};
 use crate::reports::item::Failures;
 use crate::reports::task::TaskState;
 
-/// What services are to run, each looked up once in a reconciliation.
+/// Caches the rollout state of each service for one reconciliation.
 pub(super) struct Goals<'a> {
     planes: Planes<'a>,
     goals: BTreeMap<ServiceId, Goal<'a>>,
@@ -36,20 +34,22 @@ impl<'a> Goals<'a> {
         Self { planes, goals: BTreeMap::new(), watermarks: BTreeMap::new(), proven: BTreeMap::new() }
     }
 
-    /// Returns where the slots of a service are to go.
+    /// Returns the service's goal.
     pub(super) fn of(&mut self, service: &'a Service) -> Goal<'a> {
         *self.goals.entry(service.id).or_insert_with(|| Goal::of(service, self.planes.intent.verdict(service)))
     }
 
-    /// Returns `true` if the watermark of the rollout has reached a slot, so that what runs in it may be replaced.
+    /// Returns `true` if the rollout's watermark has reached a slot, so that the slot's task may be replaced.
     pub(super) fn reaches(&mut self, service: &'a Service, slot: u32) -> bool {
-        let (goal, planes) = (self.of(service), self.planes);
+        let goal = self.of(service);
+        let planes = self.planes;
         let watermark = self.watermarks.entry(service.id).or_insert_with(|| rollout::watermark(service, &goal, planes));
         watermark.includes(slot)
     }
 
-    /// Returns what a slot is to run; `before` is the revision that it was to run last on this node. One that has
-    /// moved does not move back because a slot before it is open again.
+    /// Returns the revision and spec that a slot should run. `before` is the slot's last revision on this node.
+    ///
+    /// A slot that has been updated stays updated, even if the watermark falls back because a lower slot has failed.
     pub(super) fn aim(&mut self, service: &'a Service, slot: u32, before: Option<u64>) -> Aim<'a> {
         let goal = self.of(service);
         match (goal.stage, goal.base) {
@@ -60,16 +60,17 @@ impl<'a> Goals<'a> {
         }
     }
 
-    /// Returns `true` if the old task of a slot may run on while the new one starts beside it.
+    /// Returns `true` if the slot's new task may start while the old task still runs.
     pub(super) fn starts_beside(&mut self, service: &'a Service, slot: u32, before: Option<u64>) -> bool {
         let goal = self.of(service);
         goal.config.order == UpdateOrder::StartFirst
             && (before == Some(goal.target.revision) || self.reaches(service, slot))
     }
 
-    /// Returns `true` if a task of revision `other` on the node that a slot is given to is a successor for one of
-    /// revision `own`: the same, or one that the service's slots run on purpose. While slots move none goes back by
-    /// moving to another node.
+    /// Returns `true` if a task of revision `other` on the slot's new node can replace a local task of revision `own`.
+    ///
+    /// The other revision must be the same, the target, or the rollout's base. During an update, moving to another
+    /// node must not take a slot from the target back to the base.
     pub(super) fn succeeds(&mut self, service: &'a Service, other: u64, own: u64) -> bool {
         let goal = self.of(service);
         let moves = matches!(goal.stage, Stage::There(_));
@@ -77,27 +78,31 @@ impl<'a> Goals<'a> {
         other == own || other == goal.target.revision || (goal.base.is_some_and(|base| base.revision == other) && !back)
     }
 
-    /// Returns which rollout the end of a task of this revision is a failure of, if of any.
+    /// Returns the rollout in which a task of this revision is monitored, if any.
     pub(super) fn trial(&mut self, service: &'a Service, revision: u64) -> Option<Trial> {
         let goal = self.of(service);
         let direction = goal.direction().filter(|_| revision == goal.target.revision)?;
         Some(Trial { direction, monitor: Duration::from_millis(goal.config.monitor_ms) })
     }
 
-    /// Returns how long a moved task of a service must have run before its predecessor ends and, after the delay, the
-    /// next slot moves: the monitor time, until one has run for that long. Then what follows is watched meanwhile.
+    /// Returns how long an updated task must run before its predecessor stops and the update delay begins.
+    ///
+    /// This is the monitor time until one task of the service has run that long. After that it is zero, and later
+    /// tasks are monitored while the rollout continues.
     pub(super) fn probation(&mut self, service: &'a Service) -> Duration {
-        let (goal, planes) = (self.of(service), self.planes);
+        let goal = self.of(service);
+        let planes = self.planes;
         let proven = self.proven.entry(service.id).or_insert_with(|| rollout::is_proven(service, &goal, planes));
         if *proven { Duration::ZERO } else { Duration::from_millis(goal.config.monitor_ms) }
     }
 }
 
 impl Agent {
-    /// Returns the revision that a slot was to run last. One in which a task of the target is has moved, though this
-    /// run of the node or the slot's other nodes know nothing of how: a daemon that restarts must not move it back.
-    /// One in which only others are has not, whatever it was to run meanwhile: what did not start then starts in its
-    /// turn.
+    /// Returns the slot's last revision on this node.
+    ///
+    /// A slot with a live task of the target has been updated, even if this daemon never saw the update, so a
+    /// restarted daemon does not revert the slot. A slot with only outdated live tasks has not been updated, and waits
+    /// for its turn.
     pub(super) fn revision_of(&self, slot: &Slot, target: u64) -> Option<u64> {
         let live = || self.tasks.values().filter(|task| task.slot() == *slot && !task.report.state.is_final());
         if live().any(|task| task.report.revision == target) {
@@ -107,8 +112,8 @@ impl Agent {
         predecessor.or_else(|| self.slots.get(slot).map(Restart::revision))
     }
 
-    /// Records which tasks are on trial, and reports those that have run for long enough: for the next slot, and for
-    /// the verdict.
+    /// Updates which tasks are monitored, and reports those that have run long enough. A stable task lets the next
+    /// slot proceed, and a proven task counts towards the rollout's verdict.
     pub(super) fn watch_moved<'a>(&mut self, now: Now, planes: Planes<'a>, goals: &mut Goals<'a>) {
         for task in self.tasks.values_mut().filter(|task| task.report.state < TaskState::Stopping) {
             task.trial = None;
@@ -116,10 +121,12 @@ impl Agent {
             let trial = goals.trial(service, task.report.revision);
             let Some(trial) = trial.filter(|trial| task.report.proven != Some(trial.direction)) else { continue };
             task.trial = Some(trial);
+
             let delay = Duration::from_millis(goals.of(service).config.delay_ms);
             let times = [goals.probation(service), trial.monitor].map(|time| time + delay);
             let times = if mutation::on(Mutation::MonitorIgnored) { [Duration::ZERO; 2] } else { times };
             let dues = times.map(|time| task.due(time));
+
             let before = (task.report.stable, task.report.proven);
             for (mark, due) in [&mut task.report.stable, &mut task.report.proven].into_iter().zip(dues) {
                 match due.filter(|_| *mark != Some(trial.direction)) {
@@ -134,24 +141,26 @@ impl Agent {
         }
     }
 
-    /// Returns `true` if the task that runs beside an older one in its slot has run for long enough to take over.
+    /// Returns `true` if a start-first task has run long enough to replace its predecessor.
     pub(super) fn takes_over(&mut self, now: Now, id: &TaskId, monitor: Duration) -> bool {
         let monitor = if mutation::on(Mutation::StartFirstIgnored) { Duration::ZERO } else { monitor };
         let Some(due) = self.tasks.get(id).and_then(|task| task.due(monitor)) else {
             return mutation::on(Mutation::StartFirstIgnored);
         };
+
         if due > now.mono {
             wake(&mut self.wake_at, due);
         }
         due <= now.mono
     }
 
-    /// Records that a task on trial ended by itself; with `last`, no other follows it.
+    /// Records that a monitored task exited by itself. `last` means that the slot will not restart.
     pub(super) fn record_failure(&mut self, task: &Task, ran: Duration, last: bool) {
         let Some(trial) = task.trial.filter(|trial| ran < trial.monitor || last) else { return };
         if mutation::on(Mutation::FailuresForgotten) {
             return;
         }
+
         let (service, slot) = task.slot();
         let failures = match self.failures.entry((service, trial.direction)) {
             Entry::Occupied(known) => known.into_mut(),
@@ -159,19 +168,20 @@ impl Agent {
                 new.insert(Failures { slots: alloc::collections::BTreeSet::new(), task: task.report.id })
             }
         };
+
         if failures.slots.len() < FAILED_SLOTS_MAX && failures.slots.insert(slot) {
-            let told = Some(failures.clone());
-            self.actions.push_back(AgentAction::ReportFailures(service, trial.direction, told));
+            self.actions.push_back(AgentAction::ReportFailures(service, trial.direction, Some(failures.clone())));
         }
     }
 
-    /// Forgets failures of rollouts that are no longer their services' present ones.
+    /// Retracts the failures of rollouts that have been replaced or removed.
     pub(super) fn forget_failures(&mut self, planes: Planes<'_>) {
         let gone = |(service, direction): &&(ServiceId, RolloutDirection)| {
             let rollout = planes.intent.service(service).and_then(|service| service.rollout);
             rollout.is_none_or(|rollout| *direction != rollout.id.there() && *direction != rollout.id.back())
         };
         let gone: alloc::vec::Vec<(ServiceId, RolloutDirection)> = self.failures.keys().filter(gone).copied().collect();
+
         for (service, direction) in gone {
             self.failures.remove(&(service, direction));
             self.actions.push_back(AgentAction::ReportFailures(service, direction, None));
@@ -179,6 +189,7 @@ impl Agent {
     }
 }
 
+/// Moves the wake-up time `at` forward to `due`, if that is earlier.
 pub(super) fn wake(at: &mut Option<Instant>, due: Instant) {
     *at = Some(at.map_or(due, |at| at.min(due)));
 }

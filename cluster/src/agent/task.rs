@@ -1,4 +1,4 @@
-//! One task of this node: its report, and what is needed to go on when it ends.
+//! The agent's record of one local task.
 
 use alloc::format;
 use alloc::string::String;
@@ -12,37 +12,34 @@ use crate::io::TaskOrder;
 use crate::limits::ERROR_BYTES_MAX;
 use crate::reports::task::{TaskReport, TaskState};
 
-/// One task; its report is what all others see.
 #[derive(Clone, Debug)]
 pub(super) struct Task {
-    /// What this node says of it.
+    /// The part of the task's state that other nodes see.
     pub(super) report: TaskReport,
-    /// When its end is followed by another.
     pub(super) restart: RestartPolicy,
-    /// Grows from task to task of this run.
+    /// Increases with each task since the daemon started.
     pub(super) number: u64,
-    /// Which rollout its end would be a failure of, if any.
+    /// The rollout that an exit of this task would count against, if any.
     pub(super) trial: Option<Trial>,
-    /// Whether its slot is pinned here when it ends.
+    /// Whether the slot stays pinned to this node when the task exits.
     pub(super) pinned: bool,
-    /// Since when it could end: see [`super::handover::Decision::StopSoon`].
+    /// Since when the decision has been [`super::handover::Decision::StopSoon`].
     pub(super) spare_since: Option<Instant>,
     running_since: Option<Instant>,
-    /// Whether it is ended because it does not work, so that its end is a failure whoever asked for it.
+    /// Whether the task is being stopped because it is unhealthy. Its exit is then a failure, whatever its exit code.
     unhealthy: bool,
 }
 
-/// A task of the revision that a rollout moves to, until it is proven.
+/// Marks a task of a rollout's target revision that is still being monitored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Trial {
-    /// Which rollout, in which direction.
     pub(super) direction: RolloutDirection,
-    /// How long it is watched.
+    /// How long the task is monitored.
     pub(super) monitor: Duration,
 }
 
 impl Task {
-    /// Makes a task that is being prepared.
+    /// Creates a task in the preparing state.
     pub(super) fn new(order: &TaskOrder, number: u64, wall_ms: u64) -> Self {
         let report = TaskReport {
             id: order.id,
@@ -58,6 +55,7 @@ impl Task {
             error: String::new(),
             exit_code: None,
         };
+
         let restart = order.spec.restart;
         Self {
             report,
@@ -71,16 +69,16 @@ impl Task {
         }
     }
 
-    /// Returns which replica of which service it is.
     pub(super) fn slot(&self) -> Slot {
         (self.report.service, self.report.slot)
     }
 
-    /// Moves it to a later state. Returns `true` if it was one.
+    /// Moves the task to a later state. Returns `false` if the state is not later or the task has finished.
     pub(super) fn advance(&mut self, now: Now, state: TaskState) -> bool {
         if state <= self.report.state || self.report.state.is_final() {
             return false;
         }
+
         self.report.state = state;
         self.report.since_ms = now.wall_ms;
         if state == TaskState::Running {
@@ -89,13 +87,13 @@ impl Task {
         true
     }
 
-    /// Takes it out of names and balancing because it does not work. Returns `true` if it was there.
+    /// Marks the task as unhealthy and stopping. Returns `false` if it was already stopping or finished.
     pub(super) fn give_up(&mut self, now: Now) -> bool {
         self.unhealthy |= self.report.state < TaskState::Stopping;
         self.advance(now, TaskState::Stopping)
     }
 
-    /// Moves it to its final state. Returns `true` if it had none before.
+    /// Moves the task to its final state. Returns `false` if it had already finished.
     pub(super) fn end(&mut self, now: Now, exit_code: Option<i32>, error: String) -> bool {
         let asked = self.report.state == TaskState::Stopping && !self.unhealthy;
         let state = match exit_code {
@@ -106,6 +104,7 @@ impl Task {
         if !self.advance(now, state) {
             return false;
         }
+
         self.report.held = self.pinned;
         self.report.exit_code = exit_code;
         self.report.error = match exit_code {
@@ -115,17 +114,18 @@ impl Task {
         if self.report.error.is_empty() && state == TaskState::Failed {
             self.report.error = "task: ended by a signal, or never started".into();
         }
+
         let end = self.report.error.floor_char_boundary(ERROR_BYTES_MAX);
         self.report.error.truncate(end);
         true
     }
 
-    /// Returns when it will have run for `time`, if it runs.
+    /// Returns when the task will have run for `time`, or `None` if it is not running.
     pub(super) fn due(&self, time: Duration) -> Option<Instant> {
         (self.report.state == TaskState::Running).then_some(self.running_since? + time)
     }
 
-    /// Returns how long it has run.
+    /// Returns how long the task has run.
     pub(super) fn ran(&self, now: Instant) -> Duration {
         self.running_since.map_or(Duration::ZERO, |since| now.since(since))
     }

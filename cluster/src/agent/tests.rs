@@ -1,4 +1,4 @@
-//! Sequences of events against an executor that obeys, with the real planes around the agent.
+//! A test harness that runs the agent with real intent, membership and reports, and a fake executor.
 
 extern crate std;
 
@@ -33,30 +33,30 @@ mod situations;
 const SHOAL: [u8; 32] = [9; 32];
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Node 0 with its agent; node 1 is up too.
+/// The agent of node 0, in a cluster in which node 1 is also up.
 struct World {
     agent: Agent,
     intent: Intent,
     membership: Membership,
     reports: Reports,
     now: Now,
-    /// Which node every slot is assigned to; the placement's choice if absent.
+    /// The node to which every slot is assigned. `None` uses the real placement.
     assigned: Option<NodeId>,
-    /// The containers that the executor has, and whether each has answered that it runs.
+    /// The executor's containers, and whether each has been reported as running.
     containers: BTreeMap<TaskId, (TaskOrder, bool)>,
     started: Vec<TaskOrder>,
     removed: Vec<TaskId>,
     drained: Vec<TaskId>,
     stopping: BTreeSet<TaskId>,
     events: Vec<Event>,
-    /// Whether containers run, and end when asked, at once.
-    obedient: bool,
-    /// Whether a slot may have two live tasks, of two revisions.
+    /// Whether containers start and stop immediately.
+    instant: bool,
+    /// Whether a slot may have two live tasks with different revisions.
     beside: bool,
 }
 
 impl World {
-    /// All slots are assigned to node 0, whose containers run at once.
+    /// Returns a world in which all slots are assigned to node 0 and containers start immediately.
     fn new(services: &[Service]) -> Self {
         let mut world = Self {
             agent: Agent::new(id(0), 1),
@@ -71,11 +71,12 @@ impl World {
             drained: Vec::new(),
             stopping: BTreeSet::new(),
             events: Vec::new(),
-            obedient: true,
+            instant: true,
             beside: false,
         };
+
         let number =
-            block::choose(&id(0), Default::default(), &BTreeSet::new(), &BTreeSet::new()).expect("none is taken");
+            block::choose(&id(0), Default::default(), &BTreeSet::new(), &BTreeSet::new()).expect("all blocks are free");
         world.intent.claim_block(1, number);
         for service in services {
             world.intent.write_service(1, service);
@@ -106,13 +107,14 @@ impl World {
         self.settle();
     }
 
-    /// Lets agent, planes and executor answer each other until nothing is left to say.
+    /// Reconciles and carries out actions until the agent requests nothing more.
     fn settle(&mut self) {
         for _ in 0..1_000 {
             let plan = self.plan();
             let planes =
                 Planes { intent: &self.intent, membership: &self.membership, reports: &self.reports, plan: &plan };
             self.agent.reconcile(self.now, planes);
+
             let mut quiet = true;
             while let Some(action) = self.agent.poll() {
                 quiet = false;
@@ -123,7 +125,7 @@ impl World {
             }
             self.check();
         }
-        panic!("the agent never comes to rest: {:?}", self.reports.of(&id(0)));
+        panic!("the agent never settles: {:?}", self.reports.of(&id(0)));
     }
 
     fn carry_out(&mut self, action: AgentAction) {
@@ -161,14 +163,16 @@ impl World {
                 self.started.push(order.clone());
                 let id = order.id;
                 assert!(self.containers.insert(id, (order, false)).is_none(), "no id is used twice");
-                if self.obedient {
+                if self.instant {
                     self.run(id);
                 }
             }
             AgentAction::Task(command @ (TaskCommand::Stop(id) | TaskCommand::Drain(id))) => {
-                self.drained.extend(matches!(command, TaskCommand::Drain(_)).then_some(id));
+                if matches!(command, TaskCommand::Drain(_)) {
+                    self.drained.push(id);
+                }
                 self.stopping.insert(id);
-                if self.obedient {
+                if self.instant {
                     self.stop(id);
                 }
             }
@@ -190,7 +194,7 @@ impl World {
         self.agent.handle(self.now, TaskEvent::Ended { id, exit_code: None, error: String::new() });
     }
 
-    /// The container ends by itself.
+    /// Makes a container exit by itself.
     fn end(&mut self, id: TaskId, exit_code: i32) {
         self.containers.remove(&id);
         self.event(TaskEvent::Ended { id, exit_code: Some(exit_code), error: String::new() });
@@ -203,7 +207,7 @@ impl World {
         self.settle();
     }
 
-    /// Lets a task end that another node took over.
+    /// Waits for the handover delay, after which a replaced task stops.
     fn hand_over(&mut self) {
         self.settle();
         self.pass(SECOND);
@@ -219,8 +223,7 @@ impl World {
         self.settle();
     }
 
-    /// What holds at every moment: no slot has two live tasks, no two containers share an address, all is in the
-    /// block.
+    /// Checks that no slot has two live tasks and that no two live tasks share an address.
     fn check(&self) {
         let live: Vec<&TaskReport> = self.own().into_iter().filter(|task| !task.state.is_final()).collect();
         let revision = |task: &TaskReport| if self.beside { task.revision } else { 0 };
@@ -234,7 +237,7 @@ impl World {
         self.reports.of(&id(0)).map(|own| own.tasks.values().collect()).unwrap_or_default()
     }
 
-    /// Slot and revision of the tasks in this state, sorted.
+    /// Returns the sorted slots and revisions of the tasks in this state.
     fn in_state(&self, state: TaskState) -> Vec<(u32, u64)> {
         let mut found: Vec<(u32, u64)> =
             self.own().into_iter().filter(|task| task.state == state).map(|task| (task.slot, task.revision)).collect();
@@ -247,7 +250,7 @@ impl World {
     }
 
     fn the_running(&self) -> TaskId {
-        self.own().into_iter().find(|task| task.state == TaskState::Running).expect("one runs").id
+        self.own().into_iter().find(|task| task.state == TaskState::Running).expect("a task is running").id
     }
 
     fn block(&self) -> Option<u16> {

@@ -1,14 +1,15 @@
-//! This node's block, and the addresses that its tasks have from it.
+//! Tests for this node's address block and the addresses of its tasks.
 
 use super::*;
 
 #[test]
-fn a_block_is_used_once_others_can_have_said_that_they_claimed_it() {
+fn new_block_waits_for_competing_claims() {
     for others in [&[][..], &[(1, MemberState::Alive)]] {
         let mut world = World::new(&[]);
         world.intent = Intent::new(Actor { node: id(0), epoch: 1 }, HashSigner::manager());
         world.intent.write_service(1, &service(1, "web", 1, 1));
         world.membership = membership(others);
+
         let mut world = world.recovered(Vec::new());
         assert!(world.block().is_some());
         assert_eq!(world.started.is_empty(), !others.is_empty());
@@ -18,7 +19,7 @@ fn a_block_is_used_once_others_can_have_said_that_they_claimed_it() {
 }
 
 #[test]
-fn addresses_are_taken_in_order_from_the_block() {
+fn addresses_are_assigned_in_order() {
     let world = World::new(&[service(1, "web", 3, 1)]).recovered(Vec::new());
     let block = world.plan().blocks[&id(0)];
     let addresses: Vec<Addresses> = world.started.iter().map(|order| order.addresses).collect();
@@ -27,11 +28,12 @@ fn addresses_are_taken_in_order_from_the_block() {
 }
 
 #[test]
-fn a_block_won_by_another_node_is_left_and_its_tasks_move_to_a_new_one() {
+fn tasks_move_when_the_block_is_lost() {
     let mut world = World::new(&[service(1, "web", 2, 1)]).recovered(Vec::new());
-    let lost = world.block().expect("it was claimed");
+    let lost = world.block().expect("a block was claimed");
     let before = world.plan().blocks[&id(0)];
-    // The node whose key hashes lower keeps a block that two claimed.
+
+    // If two nodes claim one block, the node with the lower key hash wins.
     let winner = (1..=255_u8).find(|number| {
         let mut trial = world.intent.clone();
         let theirs = Intent::new(Actor { node: id(*number), epoch: 1 }, HashSigner::manager()).claim_block(1, lost);
@@ -39,10 +41,12 @@ fn a_block_won_by_another_node_is_left_and_its_tasks_move_to_a_new_one() {
         trial.blocks().any(|block| block == (lost, id(*number)))
     });
     let winner = winner.expect("some key hashes lower");
+
     let theirs = Intent::new(Actor { node: id(winner), epoch: 1 }, HashSigner::manager()).claim_block(1, lost);
     world.intent.learn(theirs);
     world.settle();
     assert_eq!(world.events, [Event::BlockLost { to: id(winner) }]);
+
     world.pass(SECOND);
     let after = world.plan().blocks[&id(0)];
     assert!(after.v4.is_some() && after.v4 != before.v4);
@@ -52,10 +56,11 @@ fn a_block_won_by_another_node_is_left_and_its_tasks_move_to_a_new_one() {
 }
 
 #[test]
-fn a_node_has_as_many_tasks_as_addresses_and_the_rest_wait_for_one() {
+fn slots_wait_for_a_free_address() {
     let mut world = World::new(&[service(1, "web", 300, 1)]).recovered(Vec::new());
     assert_eq!(world.running().len(), 253);
-    assert_eq!(world.agent.poll_timeout(), None, "nothing is tried in vain");
+    assert_eq!(world.agent.poll_timeout(), None, "the agent does not poll for an address");
+
     world.end(world.the_running(), 1);
-    assert_eq!(world.running().len(), 253, "the freed address goes to a slot that waits for one");
+    assert_eq!(world.running().len(), 253, "a waiting slot gets the freed address");
 }

@@ -1,4 +1,4 @@
-//! Slots whose tasks have ended before, here or elsewhere.
+//! Tests for slots with a restart history from this node or from another node.
 
 use super::*;
 use crate::intent::model::history::{Ended, Kept};
@@ -15,18 +15,18 @@ fn own_past(world: &World) -> Option<Attempts> {
     world.reports.of(&id(0)).and_then(|own| own.attempts.get(&(ServiceId([1; 16]), 1, 1)).cloned())
 }
 
-/// The daemon starts again, and finds all containers running.
+/// Restarts the daemon, which then finds all containers running.
 fn restart(world: World) -> World {
-    let (next, live) = reborn(world);
+    let (next, live) = new_daemon(world);
     next.recovered(live)
 }
 
-/// Returns a new daemon, which knows what the one before made durable, and the containers that it is to find.
-fn reborn(world: World) -> (World, Vec<TaskOrder>) {
-    let told = own_past(&world);
+/// Returns a new daemon with the previous daemon's durable state, and the containers that it will find.
+fn new_daemon(world: World) -> (World, Vec<TaskOrder>) {
+    let reported = own_past(&world);
     let live = world.containers.values().map(|(order, _)| order.clone()).collect();
     let mut next = World { agent: Agent::new(id(0), 2), reports: Reports::new(id(0), 2), started: Vec::new(), ..world };
-    next.reports.report_attempts((ServiceId([1; 16]), 1, 1), told.as_ref());
+    next.reports.report_attempts((ServiceId([1; 16]), 1, 1), reported.as_ref());
     next.containers = BTreeMap::new();
     (next, live)
 }
@@ -36,7 +36,7 @@ fn kept(version: u64, revision: u64, ended: Ended) -> Kept {
 }
 
 #[test]
-fn what_is_finished_or_given_up_is_not_started_again_where_its_slot_goes_nor_after_a_restart() {
+fn finished_slot_is_never_started_again() {
     for next in [Next::Done, Next::GivenUp] {
         for state in [MemberState::Alive, MemberState::Down] {
             let mut world = World::new(&[migration()]);
@@ -44,20 +44,22 @@ fn what_is_finished_or_given_up_is_not_started_again_where_its_slot_goes_nor_aft
             report_past(&mut world.reports, 1, 1, [], past(1, next, 0));
             let world = world.recovered(Vec::new());
             assert!(world.started.is_empty(), "{next:?} on a node that is {state:?}");
-            // It says so itself from now on, for when the other is gone for ever.
+
+            // This node now reports the history itself, in case the other node never returns.
             let mut world = restart(world);
             assert_eq!((world.started.len(), own_past(&world)), (0, past(1, next, 0)));
+
             let again = Service { revision: 2, ..migration() };
             world.intent.write_service(2, &again);
             world.settle();
             assert_eq!(world.running(), [(1, 2)]);
-            assert_eq!(own_past(&world), None, "it does not matter any more");
+            assert_eq!(own_past(&world), None, "the old revision's history is retracted");
         }
     }
 }
 
 #[test]
-fn a_crash_loop_goes_on_with_its_delays_after_a_restart_of_the_daemon_and_on_another_node() {
+fn backoff_survives_a_restart_or_a_move() {
     let mut world = World::new(&[service(1, "web", 1, 1)]).recovered(Vec::new());
     for delay in [1, 2, 4] {
         world.end(world.the_running(), 1);
@@ -66,8 +68,12 @@ fn a_crash_loop_goes_on_with_its_delays_after_a_restart_of_the_daemon_and_on_ano
             world.pass(Duration::from_secs(delay));
         }
     }
-    let told = own_past(&world);
-    assert_eq!(told.as_ref().map(|told| (told.ended, told.in_a_row, told.next)), Some((3, 3, Next::Another)));
+    let reported = own_past(&world);
+    assert_eq!(
+        reported.as_ref().map(|reported| (reported.ended, reported.in_a_row, reported.next)),
+        Some((3, 3, Next::Another))
+    );
+
     let mut again = restart(world);
     assert_eq!(again.running(), []);
     again.pass(Duration::from_secs(3));
@@ -76,62 +82,69 @@ fn a_crash_loop_goes_on_with_its_delays_after_a_restart_of_the_daemon_and_on_ano
     assert_eq!(again.running(), [(1, 1)]);
 
     let mut other = World::new(&[service(1, "web", 1, 1)]);
-    report_past(&mut other.reports, 1, 1, [], told.map(|told| Attempts { since_ms: 1_000, ..told }));
+    report_past(&mut other.reports, 1, 1, [], reported.map(|reported| Attempts { since_ms: 1_000, ..reported }));
     let mut other = other.recovered(Vec::new());
     other.pass(Duration::from_secs(3));
     assert_eq!(other.running(), []);
     other.pass(Duration::from_secs(1));
     assert_eq!(other.running(), [(1, 1)]);
+
     other.end(other.the_running(), 1);
-    assert_eq!(own_past(&other).map(|told| (told.ended, told.in_a_row)), Some((4, 4)));
+    assert_eq!(own_past(&other).map(|reported| (reported.ended, reported.in_a_row)), Some((4, 4)));
 }
 
-/// Its node learns of the end before it looks at its own report of the slot.
+/// The daemon learns of the exit before it has read its own report of the slot.
 #[test]
-fn what_failed_while_its_daemon_was_dead_counts_after_what_failed_before() {
+fn exit_while_daemon_is_down_is_counted() {
     let web = with_policy(service(1, "web", 1, 1), RestartCondition::OnFailure, Some(1));
     let history = alloc::vec![kept(3, 2, Ended::Completed)];
     let mut world = World::new(&[Service { version: 4, history, ..web }]).recovered(Vec::new());
     world.end(world.the_running(), 1);
     world.pass(SECOND);
-    assert_eq!(world.running(), [(1, 1)], "it is tried once more");
-    let (mut world, found) = reborn(world);
+    assert_eq!(world.running(), [(1, 1)], "the task is restarted once");
+
+    let (mut world, found) = new_daemon(world);
     let last = found[0].id;
     let found = found.into_iter().map(|order| (order, TaskState::Running)).collect();
     world.agent.handle(world.now, TaskEvent::Recovered(found));
     world.event(TaskEvent::Ended { id: last, exit_code: Some(3), error: String::new() });
     assert_eq!((world.started.len(), world.own()[0].exit_code), (0, Some(3)));
-    assert_eq!(own_past(&world).map(|told| (told.ended, told.next)), Some((2, Next::GivenUp)));
+    assert_eq!(own_past(&world).map(|reported| (reported.ended, reported.next)), Some((2, Next::GivenUp)));
 }
 
-/// What it was asked to do is not what it did: its slot is another node's, which would start nothing.
+/// If the exit counted as a completion, the slot's next node would never start a task.
 #[test]
-fn a_task_that_was_asked_to_end_before_its_daemon_died_did_not_do_its_work() {
+fn requested_stop_is_not_a_completion() {
     let web = with_policy(service(1, "web", 1, 1), RestartCondition::OnFailure, None);
     for (state, next) in [(TaskState::Running, Some(Next::Done)), (TaskState::Stopping, None)] {
-        let (mut world, found) = reborn(World::new(core::slice::from_ref(&web)).recovered(Vec::new()));
+        let (mut world, found) = new_daemon(World::new(core::slice::from_ref(&web)).recovered(Vec::new()));
         let last = found[0].id;
         world.agent.handle(world.now, TaskEvent::Recovered(found.into_iter().map(|order| (order, state)).collect()));
         world.event(TaskEvent::Ended { id: last, exit_code: Some(0), error: String::new() });
-        assert_eq!(own_past(&world).map(|told| told.next), next, "{state:?}");
+        assert_eq!(own_past(&world).map(|reported| reported.next), next, "{state:?}");
         assert_eq!(world.started.len(), usize::from(next.is_none()));
     }
 }
 
 #[test]
-fn a_slot_that_runs_here_though_another_node_gave_it_up_goes_on() {
+fn running_task_overrides_remote_give_up() {
     let mut world = World::new(&[service(1, "web", 1, 1)]).recovered(Vec::new());
     report_past(&mut world.reports, 1, 1, [], past(4, Next::GivenUp, 0));
     world.settle();
     assert_eq!(world.running(), [(1, 1)]);
-    assert_eq!(own_past(&world).map(|told| (told.ended, told.next)), Some((5, Next::Another)), "as all others hear");
+    assert_eq!(
+        own_past(&world).map(|reported| (reported.ended, reported.next)),
+        Some((5, Next::Another)),
+        "the override is reported"
+    );
+
     world.end(world.the_running(), 1);
     world.pass(Duration::from_secs(1));
     assert_eq!(world.running(), [(1, 1)]);
 }
 
 #[test]
-fn what_every_slot_has_run_before_begins_anew_when_the_service_goes_back_to_it() {
+fn returning_to_a_revision_resets_its_history() {
     for (ended, starts) in [(Ended::Completed, 1), (Ended::RolledBack, 0)] {
         let history = alloc::vec![kept(3, 2, ended), kept(2, 1, Ended::Completed)];
         let mut world = World::new(&[Service { version: 4, history, ..migration() }]);

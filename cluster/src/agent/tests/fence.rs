@@ -8,7 +8,7 @@ use crate::membership::message::Body;
 use crate::membership::{MembershipMessage, member::Member};
 use crate::plan::tests::{member, own_membership};
 
-/// What Docker gives a task to end.
+/// Docker's default stop grace period.
 const GRACE: Duration = Duration::from_secs(10);
 
 fn fenced() -> Service {
@@ -20,36 +20,40 @@ fn fenced() -> Service {
 fn counting(number: u8, state: MemberState) -> Member {
     let mut member = member(number, state);
     let meta = Arc::make_mut(&mut member.meta);
-    (meta.counts, meta.leaving) = (true, state == Left);
+    meta.counts = true;
+    meta.leaving = state == Left;
     member
 }
 
-/// The membership of node 0 after another sent it these members, which all count.
+/// Returns node 0's membership after it has received these members, all of which count towards the majority.
 fn seen(others: &[(u8, MemberState)]) -> Membership {
     let mut membership = own_membership(Arc::unwrap_or_clone(counting(0, Alive).meta));
-    others.iter().for_each(|(number, state)| membership.restore(counting(*number, *state)));
-    let told = others.iter().map(|(number, state)| counting(*number, *state)).collect();
-    let body = Body::List { after: None, until: None, members: told, answer: false };
+    for (number, state) in others {
+        membership.restore(counting(*number, *state));
+    }
+
+    let reported = others.iter().map(|(number, state)| counting(*number, *state)).collect();
+    let body = Body::List { after: None, until: None, members: reported, answer: false };
     membership.handle(Instant::default(), id(1), MembershipMessage { body, updates: Vec::new() });
     membership
 }
 
-/// Node 0 with a fenced service of one replica, which is assigned to it.
+/// Returns a world in which the only replica of a fenced service is assigned to node 0.
 fn world(others: &[(u8, MemberState)]) -> World {
     let mut world = World::new(&[fenced()]);
     world.membership = seen(others);
     world
 }
 
-/// A node reports, and says itself that this is all.
-fn say(world: &mut World, number: u8, epoch: u64, tasks: impl IntoIterator<Item = TaskReport>) {
+/// Delivers a node's report together with that node's confirmation.
+fn report_confirmed(world: &mut World, number: u8, epoch: u64, tasks: impl IntoIterator<Item = TaskReport>) {
     report(&mut world.reports, number, epoch, tasks);
     let head = world.reports.head(&id(number));
     world.reports.confirm(&id(number), head);
 }
 
-/// Lets time pass; then these nodes confirm their reports again.
-fn pass_and_hear(world: &mut World, time: Duration, numbers: &[u8]) {
+/// Advances the time, lets these nodes confirm their reports again, and waits for the fence's remaining delay.
+fn pass_and_confirm(world: &mut World, time: Duration, numbers: &[u8]) {
     world.pass(time);
     for number in numbers {
         let head = world.reports.head(&id(*number));
@@ -65,141 +69,158 @@ fn away(state: TaskState) -> TaskReport {
 }
 
 #[test]
-fn a_fenced_slot_starts_once_its_place_is_settled_and_all_others_have_said_what_they_run() {
+fn fenced_slot_waits_for_all_confirmations() {
     let mut world = world(&[(1, Alive), (2, Alive)]).recovered(Vec::new());
-    say(&mut world, 1, 1, []);
+    report_confirmed(&mut world, 1, 1, []);
     world.pass(SECOND * 5);
-    assert!(world.running().is_empty(), "node 2 has said nothing");
+    assert!(world.running().is_empty(), "node 2 has not reported");
     assert_eq!(world.agent.awaited().copied().collect::<BTreeSet<_>>(), BTreeSet::from([id(1), id(2)]));
-    say(&mut world, 2, 1, []);
+
+    report_confirmed(&mut world, 2, 1, []);
     world.pass(SECOND);
-    assert!(world.running().is_empty(), "what node 1 said before all else was settled may be old");
+    assert!(world.running().is_empty(), "node 1 confirmed before the other conditions were met");
     assert_eq!(world.agent.awaited().collect::<Vec<_>>(), [&id(1)]);
-    pass_and_hear(&mut world, SECOND, &[1]);
+
+    pass_and_confirm(&mut world, SECOND, &[1]);
     assert_eq!(world.running(), [(1, 1)]);
     assert_eq!(world.agent.awaited().count(), 0);
 }
 
-/// Found by a simulation: each side of a partition still took the other for up, with reports confirmed before it.
+/// Both sides of a partition may still consider each other up, with reports that were confirmed before the partition.
 #[test]
-fn a_side_that_splits_off_while_a_fenced_slot_waits_is_asked_in_vain() {
+fn confirmations_from_before_a_split_expire() {
     let mut world = world(&[(1, Alive), (2, Alive)]).recovered(Vec::new());
-    say(&mut world, 1, 1, []);
-    say(&mut world, 2, 1, []);
-    pass_and_hear(&mut world, SECOND * 600, &[1]);
-    assert!(world.running().is_empty(), "node 2 is silent, and counts as up");
+    report_confirmed(&mut world, 1, 1, []);
+    report_confirmed(&mut world, 2, 1, []);
+    pass_and_confirm(&mut world, SECOND * 600, &[1]);
+    assert!(world.running().is_empty(), "node 2 is up but silent");
+
     world.membership = seen(&[(1, Suspect), (2, Down)]);
     world.settle();
     world.membership = seen(&[(1, Alive), (2, Alive)]);
-    pass_and_hear(&mut world, SECOND, &[2]);
-    assert!(world.running().is_empty(), "node 2 was down for a moment: what node 1 said before that is old too");
-    pass_and_hear(&mut world, SECOND, &[1]);
+    pass_and_confirm(&mut world, SECOND, &[2]);
+    assert!(world.running().is_empty(), "node 1 last confirmed before node 2 was briefly down");
+
+    pass_and_confirm(&mut world, SECOND, &[1]);
     assert_eq!(world.running(), [(1, 1)]);
 }
 
-/// After a split others may pass on the state of a node's report from before, or a part of it.
+/// After a partition, other nodes may relay an old or incomplete copy of a node's report.
 #[test]
-fn what_others_pass_on_of_a_nodes_report_is_not_its_word() {
+fn relayed_report_is_not_a_confirmation() {
     let mut world = world(&[(1, Alive), (2, Alive)]).recovered(Vec::new());
-    say(&mut world, 1, 1, []);
+    report_confirmed(&mut world, 1, 1, []);
     report(&mut world.reports, 2, 1, []);
     world.pass(SECOND * 600);
     assert!(world.running().is_empty());
-    say(&mut world, 2, 1, []);
+
+    report_confirmed(&mut world, 2, 1, []);
     world.reports.mark_unconfirmed(id(2), 1, true);
     report(&mut world.reports, 2, 2, []);
     world.pass(SECOND);
-    assert!(world.running().is_empty(), "it came up anew");
-    say(&mut world, 2, 3, []);
-    pass_and_hear(&mut world, SECOND, &[1]);
+    assert!(world.running().is_empty(), "node 2 has restarted");
+
+    report_confirmed(&mut world, 2, 3, []);
+    pass_and_confirm(&mut world, SECOND, &[1]);
     assert_eq!(world.running(), [(1, 1)]);
 }
 
 #[test]
-fn a_fenced_slot_in_which_something_lives_elsewhere_waits_for_its_end() {
+fn fenced_slot_waits_for_a_remote_task() {
     for state in [TaskState::Preparing, TaskState::Running, TaskState::Stopping] {
         let mut world = world(&[(1, Alive), (2, Alive)]).recovered(Vec::new());
-        say(&mut world, 1, 1, [away(state)]);
-        say(&mut world, 2, 1, []);
-        pass_and_hear(&mut world, SECOND * 600, &[1, 2]);
+        report_confirmed(&mut world, 1, 1, [away(state)]);
+        report_confirmed(&mut world, 2, 1, []);
+        pass_and_confirm(&mut world, SECOND * 600, &[1, 2]);
         assert!(world.running().is_empty(), "{state:?}");
-        say(&mut world, 1, 2, [away(TaskState::Shutdown)]);
+
+        report_confirmed(&mut world, 1, 2, [away(TaskState::Shutdown)]);
         world.hand_over();
         assert_eq!(world.running(), [(1, 1)]);
     }
 }
 
 #[test]
-fn a_node_without_the_majority_stops_fenced_tasks_without_draining_and_starts_none() {
+fn minority_stops_fenced_tasks_at_once() {
     let mut world = world(&[(1, Alive), (2, Alive)]).recovered(Vec::new());
-    say(&mut world, 1, 1, []);
-    say(&mut world, 2, 1, []);
-    pass_and_hear(&mut world, SECOND * 5, &[1, 2]);
+    report_confirmed(&mut world, 1, 1, []);
+    report_confirmed(&mut world, 2, 1, []);
+    pass_and_confirm(&mut world, SECOND * 5, &[1, 2]);
     assert_eq!(world.running(), [(1, 1)]);
+
     world.membership = seen(&[(1, Down), (2, Suspect)]);
     world.pass(SECOND);
     assert!(world.running().is_empty() && world.drained.is_empty());
     world.pass(SECOND * 600);
     assert_eq!(world.started.len(), 1);
+
     world.membership = seen(&[(1, Down), (2, Alive)]);
-    pass_and_hear(&mut world, FENCE + GRACE, &[2]);
-    assert_eq!(world.running(), [(1, 1)], "half and itself are more than half, and node 1 has been down for long");
+    pass_and_confirm(&mut world, FENCE + GRACE, &[2]);
+    assert_eq!(world.running(), [(1, 1)], "two of three nodes are a majority, and node 1 has been down long enough");
 }
 
 #[test]
-fn a_fenced_slot_waits_until_a_node_that_is_down_must_have_ended_its_task() {
+fn fenced_slot_waits_out_a_down_node() {
     let mut world = world(&[(1, Alive), (2, Down)]).recovered(Vec::new());
-    say(&mut world, 1, 1, []);
+    report_confirmed(&mut world, 1, 1, []);
     world.pass(FENCE + GRACE - SECOND);
     assert!(world.running().is_empty());
-    assert!(world.agent.poll_timeout().is_some_and(|due| due <= world.now.mono + SECOND), "it looks again");
-    pass_and_hear(&mut world, SECOND, &[1]);
+    assert!(
+        world.agent.poll_timeout().is_some_and(|due| due <= world.now.mono + SECOND),
+        "the agent checks again soon"
+    );
+
+    pass_and_confirm(&mut world, SECOND, &[1]);
     assert_eq!(world.running(), [(1, 1)]);
 }
 
 #[test]
-fn a_node_that_was_removed_is_waited_for_like_one_that_is_down() {
+fn fenced_slot_waits_out_a_removed_node() {
     let mut world = world(&[(1, Alive), (2, Down)]).recovered(Vec::new());
-    say(&mut world, 1, 1, []);
+    report_confirmed(&mut world, 1, 1, []);
     world.membership.remove(world.now.mono, id(2));
     assert_eq!(world.membership.members()[&id(2)].state, Left);
     world.pass(FENCE + GRACE - SECOND);
     assert!(world.running().is_empty());
-    pass_and_hear(&mut world, SECOND, &[1]);
+
+    pass_and_confirm(&mut world, SECOND, &[1]);
     assert_eq!(world.running(), [(1, 1)]);
 }
 
 #[test]
-fn a_node_that_left_is_waited_for_no_longer_than_its_tasks_may_take_to_end() {
+fn node_that_left_needs_only_the_grace_period() {
     let mut world = world(&[(1, Alive), (2, Left)]).recovered(Vec::new());
-    say(&mut world, 1, 1, []);
-    pass_and_hear(&mut world, GRACE, &[1]);
+    report_confirmed(&mut world, 1, 1, []);
+    pass_and_confirm(&mut world, GRACE, &[1]);
     assert_eq!(world.running(), [(1, 1)]);
 }
 
 #[test]
-fn a_fenced_task_ends_before_another_runs_where_its_slot_went() {
+fn fenced_task_stops_before_it_moves() {
     let mut world = world(&[(1, Alive), (2, Alive)]).recovered(Vec::new());
-    say(&mut world, 1, 1, []);
-    say(&mut world, 2, 1, []);
-    pass_and_hear(&mut world, SECOND * 5, &[1, 2]);
+    report_confirmed(&mut world, 1, 1, []);
+    report_confirmed(&mut world, 2, 1, []);
+    pass_and_confirm(&mut world, SECOND * 5, &[1, 2]);
     assert_eq!(world.running(), [(1, 1)]);
+
     world.assigned = Some(id(1));
     world.settle();
     assert!(world.running().is_empty());
 }
 
 #[test]
-fn a_daemon_that_was_away_keeps_its_fenced_tasks_while_it_looks_for_the_others_but_not_for_ever() {
+fn restarted_daemon_keeps_fenced_tasks_briefly() {
     let mut before = world(&[(1, Alive), (2, Alive)]).recovered(Vec::new());
-    say(&mut before, 1, 1, []);
-    say(&mut before, 2, 1, []);
-    pass_and_hear(&mut before, SECOND * 5, &[1, 2]);
+    report_confirmed(&mut before, 1, 1, []);
+    report_confirmed(&mut before, 2, 1, []);
+    pass_and_confirm(&mut before, SECOND * 5, &[1, 2]);
+
     let order = before.started[0].clone();
     let mut world = world(&[(1, Down), (2, Down)]);
     world.intent = before.intent;
     world.agent = Agent::new(id(0), 2);
     let mut world = world.recovered([order].into());
+
     world.pass(SECOND * 9);
     assert_eq!(world.running(), [(1, 1)]);
     world.pass(SECOND);

@@ -3,14 +3,14 @@ use crate::intent::model::service::Mode;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A job of so many tasks, so many at once.
+/// Returns a job with `replicas` slots, of which `concurrent` run at once.
 fn job(replicas: u32, concurrent: u32) -> Service {
     let mut job = with_policy(service(1, "job", replicas, 1), RestartCondition::OnFailure, None);
     job.spec.mode = Mode::ReplicatedJob { concurrent };
     job
 }
 
-/// Ends the task that runs in a slot.
+/// Makes the running task of a slot exit.
 fn end(world: &mut World, slot: u32, exit_code: i32) {
     let runs = |task: &&TaskReport| (task.slot, task.state) == (slot, TaskState::Running);
     let task = world.own().into_iter().find(runs).expect("the slot runs").id;
@@ -22,13 +22,14 @@ fn slots(world: &World, state: TaskState) -> Vec<u32> {
 }
 
 #[test]
-fn each_slot_of_a_job_runs_once_and_no_more_at_once_than_may() {
+fn job_slots_run_once_within_concurrency() {
     let mut world = World::new(&[job(5, 2)]).recovered(Vec::new());
     assert_eq!(slots(&world, TaskState::Running), [0, 1]);
     end(&mut world, 1, 0);
-    assert_eq!(slots(&world, TaskState::Running), [0, 3], "the second lane goes on, whatever the first does");
+    assert_eq!(slots(&world, TaskState::Running), [0, 3], "the second runner continues independently of the first");
     end(&mut world, 3, 0);
     assert_eq!(slots(&world, TaskState::Running), [0]);
+
     for slot in [0, 2, 4] {
         end(&mut world, slot, 0);
     }
@@ -40,48 +41,54 @@ fn each_slot_of_a_job_runs_once_and_no_more_at_once_than_may() {
 }
 
 #[test]
-fn a_task_that_fails_is_tried_again_and_does_not_count() {
+fn failed_job_task_is_retried() {
     let mut world = World::new(&[job(2, 1)]).recovered(Vec::new());
     end(&mut world, 0, 7);
     assert_eq!(slots(&world, TaskState::Running), []);
     world.pass(SECOND);
     assert_eq!(slots(&world, TaskState::Running), [0]);
+
     end(&mut world, 0, 0);
     assert_eq!(slots(&world, TaskState::Running), [1]);
 }
 
 #[test]
-fn a_job_that_begins_anew_forgets_what_was_done_and_stops_what_runs() {
+fn new_revision_restarts_the_job() {
     let mut world = World::new(&[job(3, 2)]).recovered(Vec::new());
     end(&mut world, 0, 0);
-    let anew = Service { version: 2, revision: 2, ..job(3, 2) };
-    world.intent.write_service(2, &anew);
+
+    let updated = Service { version: 2, revision: 2, ..job(3, 2) };
+    world.intent.write_service(2, &updated);
     world.settle();
     assert_eq!(world.running(), [(0, 2), (1, 2)]);
     assert_eq!(world.in_state(TaskState::Shutdown), [(1, 1), (2, 1)]);
+
     for slot in [0, 1, 2] {
         end(&mut world, slot, 0);
     }
-    let anew = world.intent.jobs().next().unwrap();
-    assert!(world.intent.is_done(anew));
+    let updated = world.intent.jobs().next().unwrap();
+    assert!(world.intent.is_done(updated));
 }
 
 #[test]
-fn what_a_job_has_done_survives_the_node_and_goes_with_the_job() {
+fn completions_last_as_long_as_the_job() {
     let mut world = World::new(&[job(2, 2)]).recovered(Vec::new());
     end(&mut world, 0, 0);
-    // Another run of the node, which knows of no task.
-    (world.agent, world.reports) = (Agent::new(id(0), 2), Reports::new(id(0), 2));
+
+    // Restart the node without any of its tasks.
+    world.agent = Agent::new(id(0), 2);
+    world.reports = Reports::new(id(0), 2);
     world.containers.clear();
     let mut world = world.recovered(Vec::new());
     assert_eq!(slots(&world, TaskState::Running), [1]);
+
     world.intent.remove_service(2, &job(2, 2).spec.name);
     world.settle();
     assert!(world.intent.outlived().is_empty() && slots(&world, TaskState::Running).is_empty());
 }
 
 #[test]
-fn a_task_of_a_job_is_not_moved_while_it_runs() {
+fn running_job_task_is_not_moved() {
     let mut world = World::new(&[job(1, 1)]).recovered(Vec::new());
     world.assigned = Some(id(1));
     world.settle();
@@ -92,19 +99,21 @@ fn a_task_of_a_job_is_not_moved_while_it_runs() {
     report(&mut world.reports, 1, 1, [task(50, 1, 0, TaskState::Running, address)]);
     let mut world = world.recovered(Vec::new());
     assert!(world.started.is_empty(), "node 1 runs it");
+
     report(&mut world.reports, 1, 2, [task(50, 1, 0, TaskState::Failed, address)]);
     world.settle();
     assert_eq!(slots(&world, TaskState::Running), [0]);
 }
 
 #[test]
-fn a_global_job_runs_once_on_its_node() {
+fn global_job_runs_once_per_node() {
     let mut global = job(1, 1);
     global.spec.mode = Mode::GlobalJob;
     let mut world = World::new(&[global]);
     world.assigned = None;
     let mut world = world.recovered(Vec::new());
-    assert_eq!(world.running().len(), 1, "one of two nodes");
+    assert_eq!(world.running().len(), 1, "this node runs one of the two slots");
+
     let task = world.the_running();
     world.end(task, 0);
     world.pass(100 * SECOND);

@@ -4,15 +4,15 @@ use super::*;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Write a service: its number, replicas, revision.
+    /// Writes a service with this number, replica count and revision.
     Write(u8, u32, u64),
     Remove(u8),
     Assign(Option<u8>),
-    /// The n-th container that is being made runs.
+    /// The n-th starting container begins to run.
     Run(usize),
-    /// The n-th container ends.
+    /// The n-th container exits with this code.
     End(usize, i32),
-    /// The n-th container that was asked to stop ends.
+    /// The n-th stopping container exits.
     Stop(usize),
     Pass(u64),
     Elsewhere(u8, u32, bool),
@@ -97,17 +97,18 @@ impl World {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Whatever happens, the invariants of [`World::check`] hold, the agent comes to rest, and once the world is kind
-    /// again exactly the wanted slots run, in the wanted revision.
+    /// After any sequence of events, the invariants of [`World::check`] hold and the agent settles. Once the faults
+    /// stop, exactly the wanted slots run, with the wanted revision.
     #[test]
-    fn every_sequence_of_events_ends_with_what_is_wanted(list in prop::collection::vec(steps(), 0..60)) {
+    fn any_event_sequence_converges(list in prop::collection::vec(steps(), 0..60)) {
         let mut world = World::new(&[service(0, "s0", 2, 1)]);
-        world.obedient = false;
+        world.instant = false;
         let mut world = world.recovered(Vec::new());
         for (epoch, step) in list.into_iter().enumerate() {
             world.step(step, epoch as u64 + 1);
         }
-        world.obedient = true;
+
+        world.instant = true;
         world.assigned = Some(id(0));
         for made in world.containers.keys().copied().collect::<Vec<_>>() {
             world.run(made);
@@ -118,6 +119,7 @@ proptest! {
         for _ in 0..20 {
             world.pass(Duration::from_secs(61));
         }
+
         let wanted: BTreeSet<(ServiceId, u32, u64)> = world.intent.services()
             .flat_map(|service| (1..=service.spec.replicas).map(|slot| (service.id, slot, service.revision)))
             .collect();

@@ -8,7 +8,7 @@ use crate::wire::extension::FORMAT;
 const MONITOR: Duration = Duration::from_millis(400);
 const ROLLOUT: RolloutId = RolloutId(7);
 
-/// A service of so many slots that is to move from revision 1 to revision 2.
+/// Returns a service with a rollout from revision 1 to revision 2.
 fn moving(replicas: u32, edit: impl FnOnce(&mut UpdateConfig)) -> Service {
     let before = service(1, "web", replicas, 1);
     let mut after = service(1, "web", replicas, 2);
@@ -27,7 +27,7 @@ fn moving(replicas: u32, edit: impl FnOnce(&mut UpdateConfig)) -> Service {
     after
 }
 
-/// All slots run revision 1, then the service is to move.
+/// Returns a world in which all slots ran revision 1 and the rollout has just begun.
 fn world(replicas: u32, edit: impl FnOnce(&mut UpdateConfig)) -> World {
     let mut world = World::new(&[service(1, "web", replicas, 1)]).recovered(Vec::new());
     world.beside = true;
@@ -43,17 +43,20 @@ fn rule(world: &mut World, verdict: Verdict) {
 }
 
 fn newest(world: &World, revision: u64) -> TaskId {
-    world.started.iter().rev().find(|order| order.revision == revision).expect("one was started").id
+    world.started.iter().rev().find(|order| order.revision == revision).expect("a task of the revision was started").id
 }
 
-/// Returns what nodes say of the slots that failed on their way to the new revision.
+/// Returns the failures that nodes report for the rollout.
 fn failures(world: &World) -> Vec<Failures> {
-    world.reports.failures(&ServiceId([1; 16]), ROLLOUT.there()).map(|(_, told)| told.clone()).collect()
+    world.reports.failures(&ServiceId([1; 16]), ROLLOUT.there()).map(|(_, reported)| reported.clone()).collect()
 }
 
 #[test]
-fn the_next_slots_move_when_those_before_have_run_for_the_monitor_time_and_the_delay() {
-    let mut world = world(4, |config| (config.parallelism, config.delay_ms) = (2, 600));
+fn next_slots_wait_for_monitor_and_delay() {
+    let mut world = world(4, |config| {
+        config.parallelism = 2;
+        config.delay_ms = 600;
+    });
     assert_eq!(world.running(), [(1, 2), (2, 2), (3, 1), (4, 1)]);
     world.pass(MONITOR);
     assert_eq!(world.running(), [(1, 2), (2, 2), (3, 1), (4, 1)], "the delay is not over");
@@ -63,33 +66,41 @@ fn the_next_slots_move_when_those_before_have_run_for_the_monitor_time_and_the_d
 }
 
 #[test]
-fn a_slot_that_fails_is_told_and_the_others_stay_until_a_verdict() {
+fn failed_slot_is_reported_and_blocks_others() {
     let mut world = world(3, |_| ());
     world.end(newest(&world, 2), 1);
     assert_eq!(failures(&world), [Failures { slots: BTreeSet::from([1]), task: newest(&world, 2) }]);
+
     world.pass(Duration::from_secs(2));
     world.pass(MONITOR);
-    assert_eq!(world.running(), [(1, 2), (2, 1), (3, 1)], "the slot is tried again, and no other moves");
+    assert_eq!(world.running(), [(1, 2), (2, 1), (3, 1)], "the slot is retried, and no other slot is updated");
+
     rule(&mut world, Verdict::Paused);
     world.pass(MONITOR * 10);
     assert_eq!(world.running(), [(1, 2), (2, 1), (3, 1)]);
-    // A task of a slot that has not moved dies, and its successor is not of the revision that failed.
-    let old =
-        world.own().into_iter().find(|task| task.slot == 3 && task.state == TaskState::Running).expect("it runs").id;
+
+    // A task in a slot that has not been updated exits. Its replacement must run the old revision.
+    let old = world
+        .own()
+        .into_iter()
+        .find(|task| task.slot == 3 && task.state == TaskState::Running)
+        .expect("the task runs")
+        .id;
     world.end(old, 1);
     world.pass(Duration::from_secs(2));
     assert_eq!(world.running(), [(1, 2), (2, 1), (3, 1)]);
+
     rule(&mut world, Verdict::RolledBack);
     assert_eq!(world.running(), [(1, 1), (2, 1), (3, 1)]);
 }
 
-/// The first slots prove the revision; the others are watched while the next ones move, and the rollout ends when all
-/// were.
+/// The first slots prove the revision. Later slots are monitored while the rollout continues, and the rollout
+/// completes once every slot has been monitored.
 #[test]
-fn once_one_task_has_run_for_the_monitor_time_the_others_move_after_the_delay() {
+fn only_first_slots_wait_for_the_monitor() {
     let mut world = world(4, |config| config.delay_ms = 100);
     world.pass(MONITOR);
-    assert_eq!(world.running(), [(1, 2), (2, 1), (3, 1), (4, 1)], "none is proven yet");
+    assert_eq!(world.running(), [(1, 2), (2, 1), (3, 1), (4, 1)], "no task is proven yet");
     world.pass(Duration::from_millis(100));
     assert_eq!(world.running(), [(1, 2), (2, 2), (3, 1), (4, 1)]);
     world.pass(Duration::from_millis(100));
@@ -97,28 +108,30 @@ fn once_one_task_has_run_for_the_monitor_time_the_others_move_after_the_delay() 
     world.pass(Duration::from_millis(100));
     assert_eq!(world.running(), [(1, 2), (2, 2), (3, 2), (4, 2)]);
     world.pass(Duration::from_millis(100));
-    let web = world.intent.service(&ServiceId([1; 16])).expect("it is there").clone();
+
+    let web = world.intent.service(&ServiceId([1; 16])).expect("the service exists").clone();
     assert!(world.own().iter().all(|task| task.state.is_final() || task.stable == Some(ROLLOUT.there())));
     let ruling = |world: &World| {
         let plan = world.plan();
         rollout::ruling(&web, Verdict::Progressing, world.planes(&plan)).map(|ruling| ruling.verdict)
     };
-    assert_eq!(ruling(&world), None, "the last is watched still");
+    assert_eq!(ruling(&world), None, "the last slot is still monitored");
+
     world.pass(MONITOR);
     assert_eq!(ruling(&world), Some(Verdict::Completed));
 }
 
 #[test]
-fn what_fails_within_the_monitor_time_counts_though_the_next_slot_has_moved() {
+fn failure_during_the_monitor_time_counts() {
     let mut world = world(4, |_| ());
     world.pass(MONITOR);
-    assert_eq!(world.running(), [(1, 2), (2, 2), (3, 2), (4, 2)], "no delay, and all run at once here");
+    assert_eq!(world.running(), [(1, 2), (2, 2), (3, 2), (4, 2)], "there is no delay, and tasks start immediately");
     world.end(newest(&world, 2), 1);
     assert_eq!(failures(&world)[0].slots, BTreeSet::from([4]));
 }
 
 #[test]
-fn what_fails_after_the_monitor_time_is_no_failure_of_the_rollout() {
+fn failure_after_the_monitor_time_is_ignored() {
     let mut world = world(2, |config| config.delay_ms = 60_000);
     world.pass(MONITOR * 2);
     world.end(newest(&world, 2), 1);
@@ -126,38 +139,44 @@ fn what_fails_after_the_monitor_time_is_no_failure_of_the_rollout() {
 }
 
 #[test]
-fn a_node_that_says_that_slots_of_others_failed_stops_no_rollout() {
+fn failures_of_foreign_slots_are_ignored() {
     let mut world = world(3, |_| ());
     let mut liar = Reports::new(id(7), 1);
     liar.begin();
     let lie = Failures { slots: (1..=3).collect(), task: TaskId([7; 16]) };
     liar.report_failures(ServiceId([1; 16]), ROLLOUT.there(), Some(&lie));
-    world.reports.follow(&liar.range(&id(7), Head::default(), usize::MAX).expect("it says something"));
+    world.reports.follow(&liar.range(&id(7), Head::default(), usize::MAX).expect("the report is not empty"));
     assert_eq!(failures(&world), [lie]);
+
     world.pass(MONITOR);
     assert_eq!(world.running(), [(1, 2), (2, 2), (3, 2)]);
 }
 
 #[test]
-fn failures_that_may_be_hold_up_nobody() {
-    let mut world =
-        world(2, |config| (config.failure_ratio_max_ppm, config.failure_action) = (0, FailureAction::Continue));
+fn tolerated_failure_does_not_block_rollout() {
+    let mut world = world(2, |config| {
+        config.failure_ratio_max_ppm = 0;
+        config.failure_action = FailureAction::Continue;
+    });
     world.end(newest(&world, 2), 1);
-    assert_eq!(world.running(), [(2, 2)], "the second slot moves while the first waits to be tried again");
+    assert_eq!(world.running(), [(2, 2)], "the second slot is updated while the first waits for its restart");
 }
 
 #[test]
-fn start_first_the_old_task_stays_until_the_new_one_has_run_for_the_monitor_time() {
-    let mut world = world(2, |config| (config.order, config.delay_ms) = (UpdateOrder::StartFirst, 400));
+fn start_first_keeps_old_task_until_proven() {
+    let mut world = world(2, |config| {
+        config.order = UpdateOrder::StartFirst;
+        config.delay_ms = 400;
+    });
     assert_eq!(world.running(), [(1, 1), (1, 2), (2, 1)]);
     world.pass(MONITOR);
     assert_eq!(world.running(), [(1, 2), (2, 1)]);
     world.pass(MONITOR);
-    assert_eq!(world.running(), [(1, 2), (2, 2)], "it is proven");
+    assert_eq!(world.running(), [(1, 2), (2, 2)], "the revision is proven");
 }
 
 #[test]
-fn start_first_a_new_task_that_fails_never_takes_the_old_one_away() {
+fn start_first_keeps_old_task_on_failure() {
     let mut world = world(2, |config| config.order = UpdateOrder::StartFirst);
     world.end(newest(&world, 2), 1);
     assert_eq!(world.running(), [(1, 1), (2, 1)]);
@@ -167,49 +186,62 @@ fn start_first_a_new_task_that_fails_never_takes_the_old_one_away() {
     }
 }
 
-/// Found by a simulation: beside a task that no node has room for, a rollout that starts first waited for ever.
+/// Otherwise a start-first rollout would wait forever next to a task for which no node has room.
 #[test]
-fn start_first_the_new_task_takes_the_room_of_the_old_one() {
+fn start_first_reuses_the_old_tasks_room() {
     let mut world = World::new(&[service(1, "web", 1, 1), service(2, "large", 1, 1)]).recovered(Vec::new());
     world.beside = true;
     let mut large = service(2, "large", 1, 1);
     large.spec.reserved.nano_cpus = u64::MAX;
     world.intent.write_service(1, &large);
+
     let mut web = moving(1, |config| config.order = UpdateOrder::StartFirst);
     web.spec.placement.replicas_per_node_max = 1;
     world.intent.write_service(1, &web);
     world.settle();
-    assert_eq!(world.running(), [(1, 1), (1, 1), (1, 2)], "the large one runs on");
+    assert_eq!(world.running(), [(1, 1), (1, 1), (1, 2)], "the large task keeps running");
+
     world.pass(MONITOR);
     assert_eq!(world.running(), [(1, 1), (1, 2)]);
 }
 
 #[test]
-fn a_full_node_keeps_what_it_runs_and_replaces_it_start_first() {
+fn full_node_can_still_update_start_first() {
     let mut world = World::new(&[service(1, "web", 260, 1)]);
-    (world.membership, world.assigned, world.beside) = (membership(&[(1, MemberState::Down)]), None, true);
+    world.membership = membership(&[(1, MemberState::Down)]);
+    world.assigned = None;
+    world.beside = true;
     let mut world = world.recovered(Vec::new());
-    assert_eq!(world.running().len(), 253, "by the rules of earlier formats");
+    assert_eq!(world.running().len(), 253, "earlier formats fill the whole block");
+
     world.intent.raise_format(1, FORMAT);
     world.settle();
-    assert_eq!(world.running().len(), 253, "nothing ends for the new rule");
-    let start_first = |config: &mut UpdateConfig| (config.order, config.parallelism) = (UpdateOrder::StartFirst, 0);
+    assert_eq!(world.running().len(), 253, "the new limit stops no task");
+
+    let start_first = |config: &mut UpdateConfig| {
+        config.order = UpdateOrder::StartFirst;
+        config.parallelism = 0;
+    };
     world.intent.write_service(1, &moving(260, start_first));
     world.settle();
-    (0..3).for_each(|_| world.pass(MONITOR));
+    for _ in 0..3 {
+        world.pass(MONITOR);
+    }
     let new = world.running().into_iter().filter(|(_, revision)| *revision == 2).count();
     assert!(new >= 6, "only {new} were replaced");
 }
 
 #[test]
-fn on_the_way_back_its_own_parallelism_holds() {
+fn rollback_uses_its_own_parallelism() {
     let mut world = world(4, |config| config.parallelism = 0);
     assert_eq!(world.running(), [(1, 2), (2, 2), (3, 2), (4, 2)], "all at once");
+
     let mut service = moving(4, |config| config.parallelism = 0);
     service.spec.rollback.delay_ms = 400;
     world.intent.write_service(1, &service);
     rule(&mut world, Verdict::RolledBack);
     assert_eq!(world.running(), [(1, 1), (2, 2), (3, 2), (4, 2)], "one at a time");
+
     world.pass(MONITOR);
     for back in 2..=4 {
         world.pass(MONITOR);
@@ -218,7 +250,7 @@ fn on_the_way_back_its_own_parallelism_holds() {
 }
 
 #[test]
-fn scaled_up_on_the_way_new_slots_run_the_base_until_it_is_their_turn() {
+fn slots_added_mid_rollout_wait_their_turn() {
     let mut world = world(2, |_| ());
     world.intent.write_service(1, &moving(4, |_| ()));
     world.settle();
@@ -229,63 +261,73 @@ fn scaled_up_on_the_way_new_slots_run_the_base_until_it_is_their_turn() {
     assert_eq!(world.running(), [(1, 2), (2, 2), (3, 2), (4, 2)]);
 }
 
-/// Found by a simulation: nothing was said between the order to start and the end.
+/// The executor may report the exit without reporting any earlier state.
 #[test]
-fn a_task_that_does_not_even_start_has_failed_too() {
+fn task_that_never_starts_counts_as_failed() {
     let mut world = World::new(&[service(1, "web", 2, 1)]).recovered(Vec::new());
-    world.obedient = false;
+    world.instant = false;
     world.intent.write_service(1, &moving(2, |_| ()));
     world.settle();
-    let stopped = *world.stopping.first().expect("one stops");
+    let stopped = *world.stopping.first().expect("a task is stopping");
     world.stop(stopped);
     world.settle();
+
     let started = newest(&world, 2);
     world.containers.remove(&started);
     world.event(TaskEvent::Ended { id: started, exit_code: None, error: "no such image".into() });
     assert_eq!(failures(&world)[0].slots, BTreeSet::from([1]));
 }
 
-/// Found by `shoal-simulations steps`: the daemon dies with two tasks in a slot, and none is known to have arrived
-/// after.
+/// The daemon crashes while slots have two tasks. After the restart, no slot is known to have arrived.
 #[test]
-fn a_slot_that_moved_stays_moved_when_its_daemon_starts_again() {
+fn updated_slot_survives_a_daemon_restart() {
     let start_first = |config: &mut UpdateConfig| config.order = UpdateOrder::StartFirst;
-    let earlier = world(2, |config| (config.parallelism, config.order) = (2, UpdateOrder::StartFirst));
+    let earlier = world(2, |config| {
+        config.parallelism = 2;
+        config.order = UpdateOrder::StartFirst;
+    });
     assert_eq!(earlier.running(), [(1, 1), (1, 2), (2, 1), (2, 2)]);
+
     let mut again = World::new(&[moving(2, start_first)]);
     again.agent = Agent::new(id(0), 2);
     again.beside = true;
-    again.intent.claim_block(1, earlier.block().expect("it was claimed"));
+    again.intent.claim_block(1, earlier.block().expect("a block was claimed"));
     let mut again = again.recovered(earlier.containers.into_values().map(|(order, _)| order).collect());
-    assert_eq!(again.running(), [(1, 1), (1, 2), (2, 1), (2, 2)], "the newer of the two is not taken away");
+    assert_eq!(again.running(), [(1, 1), (1, 2), (2, 1), (2, 2)], "the newer tasks are not stopped");
+
     again.pass(MONITOR);
     assert_eq!(again.running(), [(1, 2), (2, 2)]);
 }
 
-/// Found by a simulation: what the daemon found running counted as moved, since its slot was to go back.
+/// An adopted task must not count as rolled back just because its slot is due to be rolled back.
 #[test]
-fn start_first_a_slot_goes_back_in_its_turn_when_its_daemon_starts_again() {
-    let start_first = |config: &mut UpdateConfig| (config.parallelism, config.order) = (0, UpdateOrder::StartFirst);
+fn rollback_keeps_order_after_a_restart() {
+    let start_first = |config: &mut UpdateConfig| {
+        config.parallelism = 0;
+        config.order = UpdateOrder::StartFirst;
+    };
     let mut earlier = world(3, start_first);
     earlier.pass(MONITOR);
     assert_eq!(earlier.running(), [(1, 2), (2, 2), (3, 2)]);
+
     let mut service = moving(3, start_first);
     service.spec.rollback.order = UpdateOrder::StartFirst;
     let mut again = World::new(&[service]);
     again.agent = Agent::new(id(0), 2);
     again.beside = true;
-    again.intent.claim_block(1, earlier.block().expect("it was claimed"));
+    again.intent.claim_block(1, earlier.block().expect("a block was claimed"));
     rule(&mut again, Verdict::RolledBack);
     let mut again = again.recovered(earlier.containers.into_values().map(|(order, _)| order).collect());
     again.settle();
+
     assert_eq!(again.running(), [(1, 1), (1, 2), (2, 2), (3, 2)], "one at a time");
     again.pass(MONITOR);
     assert_eq!(again.running(), [(1, 1), (2, 1), (3, 1)]);
 }
 
-/// A node that does not know yet that a slot was moved forward must not take it for one that was moved back.
+/// A node that has not yet seen a slot's update must not mistake the slot for one that was already rolled back.
 #[test]
-fn what_a_task_showed_before_a_rollback_is_shown_anew_on_the_way_back() {
+fn rollback_needs_its_own_stability_marks() {
     let mut service = moving(4, |config| config.parallelism = 2);
     service.spec.rollback.delay_ms = 400;
     let mut world = World::new(&[super::service(1, "web", 4, 1)]).recovered(Vec::new());
@@ -293,49 +335,57 @@ fn what_a_task_showed_before_a_rollback_is_shown_anew_on_the_way_back() {
     world.intent.write_service(1, &service);
     world.settle();
     assert_eq!(world.running(), [(1, 2), (2, 2), (3, 1), (4, 1)]);
+
     rule(&mut world, Verdict::RolledBack);
     let arrived = |world: &World| {
-        let (plan, goal) = (world.plan(), rollout::Goal::of(&service, Verdict::RolledBack));
+        let plan = world.plan();
+        let goal = rollout::Goal::of(&service, Verdict::RolledBack);
         rollout::Progress::of(&service, &goal, world.planes(&plan)).arrived
     };
-    assert_eq!(arrived(&world), BTreeSet::from([3, 4]), "what has not moved has run for long enough");
+    assert_eq!(arrived(&world), BTreeSet::from([3, 4]), "the slots that were never updated have run long enough");
+
     world.pass(MONITOR);
     assert_eq!(arrived(&world), BTreeSet::from([1, 3, 4]));
-    let mut early = world.own().into_iter().find(|task| task.slot == 3).expect("it runs").clone();
+
+    let mut early = world.own().into_iter().find(|task| task.slot == 3).expect("the task runs").clone();
     early.stable = Some(ROLLOUT.there());
     world.reports.report_task(early);
     assert_eq!(arrived(&world), BTreeSet::from([1, 4]));
 }
 
-/// Found by a simulation: the old task ran on for ever, since the new one never ran for the monitor time.
+/// Otherwise the old task would run forever, because the new task never runs for the monitor time.
 #[test]
-fn start_first_a_new_task_that_did_its_work_takes_over_too() {
+fn completed_start_first_task_takes_over() {
     let mut world = World::new(&[service(1, "web", 2, 1)]).recovered(Vec::new());
     world.beside = true;
     let after = moving(2, |config| config.order = UpdateOrder::StartFirst);
     world.intent.write_service(1, &with_policy(after, RestartCondition::OnFailure, None));
     world.settle();
     assert_eq!(world.running(), [(1, 1), (1, 2), (2, 1)]);
+
     world.end(newest(&world, 2), 0);
     assert_eq!(world.running(), [(2, 1), (2, 2)], "the slot has arrived, and the next one moves");
 }
 
-/// Found by a simulation: a rollout to what a slot had given up before waited for it for ever.
+/// Otherwise a rollout to a revision that a slot has already given up on would wait forever.
 #[test]
-fn a_slot_whose_task_ended_for_good_has_arrived_until_another_follows() {
+fn finished_slot_counts_as_arrived() {
     let never = |service| with_policy(service, RestartCondition::None, None);
     let mut world = World::new(&[never(service(1, "web", 2, 2))]).recovered(Vec::new());
     world.end(newest(&world, 2), 1);
     let after = never(moving(2, |_| ()));
     world.intent.write_service(1, &after);
     world.settle();
+
     let arrived = |world: &World, service: &Service| {
-        let (plan, goal) = (world.plan(), rollout::Goal::of(service, Verdict::Progressing));
+        let plan = world.plan();
+        let goal = rollout::Goal::of(service, Verdict::Progressing);
         rollout::Progress::of(service, &goal, world.planes(&plan)).arrived
     };
     world.pass(MONITOR);
     assert_eq!(arrived(&world, &after), BTreeSet::from([1, 2]));
-    // The same image once more: there is a task to come.
+
+    // A new revision of the same image starts another task.
     let again = Service { revision: 3, ..after.clone() };
     world.intent.write_service(1, &again);
     world.settle();

@@ -1,10 +1,10 @@
-//! Tasks where room is short, or where they may run no longer.
+//! Tests for nodes that are short of room or no longer meet a service's constraints.
 
 use super::*;
 use crate::intent::model::constraint::Constraint;
 use crate::intent::model::node::{Availability, NodeIntent, NodeSpec};
 
-/// Node 0 of two with one CPU each, one of the two replicas of a service that takes a CPU, and which of them.
+/// Returns two nodes with one CPU each and a service whose two replicas need one CPU each, and the slot on node 0.
 fn one_of_two(number: u8) -> (World, u32) {
     let mut web = service(number, "web", 2, 1);
     web.spec.reserved.nano_cpus = 1;
@@ -17,7 +17,7 @@ fn one_of_two(number: u8) -> (World, u32) {
 }
 
 #[test]
-fn what_runs_is_not_ended_for_what_does_not_run_yet_and_no_node_is_filled_beyond_what_it_has() {
+fn running_task_is_not_evicted_for_a_new_one() {
     let mut displaced = 0;
     for number in 1..30 {
         let (mut world, own) = one_of_two(number);
@@ -26,18 +26,18 @@ fn what_runs_is_not_ended_for_what_does_not_run_yet_and_no_node_is_filled_beyond
         assert_eq!(world.running(), [(own, 1)]);
         let slot = world.plan().assignments.slots(&ServiceId([number; 16])).map(|(slot, _)| slot).collect::<Vec<_>>();
         displaced += usize::from(slot != [own]);
+
         world.end(world.the_running(), 3);
         world.pass(SECOND * 2);
         let after: Vec<u32> = world.running().iter().map(|(slot, _)| *slot).collect();
-        assert_eq!(after, slot, "with its room free the slot starts that the plan has here");
+        assert_eq!(after, slot, "the assigned slot starts once the room is free");
     }
-    assert!(displaced > 0, "the plan never left the slot that ran without a node");
+    assert!(displaced > 0, "the plan never left the running slot unassigned");
 }
 
-/// Found by a simulation: a node was drained for ever, since the one that should run its task ran another for which no
-/// node had room.
+/// Otherwise a drain would never finish if the destination runs a task for which no node has room.
 #[test]
-fn a_task_that_has_to_go_does_not_wait_for_a_node_that_runs_what_has_no_room() {
+fn drain_does_not_wait_for_a_full_node() {
     let mut displaced = 0;
     for number in 1..30 {
         let (mut world, own) = one_of_two(number);
@@ -45,22 +45,23 @@ fn a_task_that_has_to_go_does_not_wait_for_a_node_that_runs_what_has_no_room() {
         report(&mut world.reports, 1, 1, [other]);
         world.settle();
         assert_eq!(world.running(), [(own, 1)]);
+
         let spec = NodeSpec { availability: Availability::Drain, ..NodeSpec::default() };
         world.intent.write_node(1, &NodeIntent { node: id(0), version: 1, index: 0, removed: false, spec });
         world.hand_over();
         assert_eq!(world.running(), [], "slot {own} of service {number}");
         displaced += u32::from(world.plan().assignments.get(&(ServiceId([number; 16]), own)) == Some(&id(1)));
     }
-    assert!(displaced > 0, "the plan never gave the other node the slot that ran here");
+    assert!(displaced > 0, "the plan never assigned the local slot to the other node");
 }
 
-/// A label is taken off the only node that had it: no node may run the task any more, and this one does not go on. But
-/// what has no node for a moment only, as while many nodes come back, runs on: it was stopped, and nothing ran in its
-/// place.
+/// The label is removed from the only node that had it, so the task must stop. A slot that is unassigned only briefly,
+/// as when many nodes return, must keep its task.
 #[test]
-fn a_task_ends_where_its_constraints_are_met_no_longer_though_no_node_takes_it() {
+fn task_stops_when_no_node_meets_constraints() {
     let mut web = service(1, "web", 1, 1);
-    web.spec.placement.constraints = alloc::vec![Constraint::parse("node.labels.disk==ssd").expect("it is one")];
+    web.spec.placement.constraints =
+        alloc::vec![Constraint::parse("node.labels.disk==ssd").expect("the constraint is valid")];
     let mut world = World::new(&[web]);
     world.assigned = None;
     let label = |labels: &[(&str, &str)], version| NodeIntent {
@@ -73,36 +74,43 @@ fn a_task_ends_where_its_constraints_are_met_no_longer_though_no_node_takes_it()
             labels: labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect(),
         },
     };
+
     world.intent.write_node(1, &label(&[("disk", "ssd")], 1));
     let mut world = world.recovered(Vec::new());
     world.settle();
     assert_eq!(world.running().len(), 1);
+
     world.intent.write_node(2, &label(&[], 2));
     world.settle();
     assert_eq!(world.running().len(), 1);
+
     world.intent.write_node(3, &label(&[("disk", "ssd")], 3));
     world.hand_over();
     assert_eq!(world.running().len(), 1);
+
     world.intent.write_node(4, &label(&[], 4));
     world.hand_over();
     assert_eq!(world.running(), []);
 }
 
-/// Found by a simulation: the old tasks ran on, as no node had room for them, and the new ones waited for theirs.
+/// Otherwise the old tasks would keep running unassigned, and the new tasks would wait for their room forever.
 #[test]
-fn an_update_to_fewer_tasks_on_a_node_ends_those_for_which_there_is_no_room_any_more() {
+fn lower_per_node_limit_stops_surplus_tasks() {
     for rebalance in [true, false] {
         let web = |revision| {
             let mut web = service(1, "web", 5, revision);
-            let off = (!rebalance).then(|| ("shoal.rebalance".into(), "off".into()));
-            web.spec.labels.extend(off);
+            if !rebalance {
+                web.spec.labels.insert("shoal.rebalance".into(), "off".into());
+            }
             web
         };
+
         let mut world = World::new(&[web(1)]);
         world.membership = membership(&[(1, MemberState::Down)]);
         world.assigned = None;
         let mut world = world.recovered(Vec::new());
         assert_eq!(world.running().len(), 5);
+
         let mut after = web(2);
         after.spec.placement.replicas_per_node_max = 2;
         world.intent.write_service(1, &after);
