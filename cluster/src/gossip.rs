@@ -1,9 +1,9 @@
-//! Gossip: how changes reach every node.
+//! Spreads changes of intent and reports to every node.
 //!
-//! Input: what this node writes, what peers send, and time. Output: changes of the planes, and in the outbox records,
-//! messages and events. A change is pushed in full to a few random members ([`eager_push`]) and as a digest to
-//! neighbours ([`lazy_push`]), who request what they lack ([`requests`]). What pushes miss, anti-entropy finds, in
-//! [`rounds`] with one random member each. See `docs/protocol.md#gossip`.
+//! A change is pushed in full to a few random members ([`eager_push`]). It is also announced as a digest to this
+//! node's neighbours ([`lazy_push`]), which request the change if they lack it ([`requests`]). Anti-entropy finds the
+//! changes that the pushes have missed, in [`rounds`] with one random member each. See
+//! `docs/internals/protocol.md#gossip`.
 
 pub mod acknowledged;
 pub mod compare;
@@ -31,38 +31,41 @@ use self::write_acks::WriteAcks;
 use crate::clock::{Instant, NEVER, Now};
 use crate::config::Config;
 use crate::id::NodeId;
-use crate::intent::Intent;
+use crate::intent::range::Range;
+use crate::intent::{Entry, Intent};
 use crate::membership::Membership;
 use crate::outbox::Outbox;
 use crate::plan::{self, Plan, Planes};
-use crate::reports::{Head, Reports};
+use crate::reports::item::Item;
+use crate::reports::{Head, ReportRange, Reports};
 use crate::seed::Stream;
 
-/// This node's part in gossip.
+/// The gossip state of this node.
 #[derive(Debug)]
 pub(crate) struct Gossip {
     rounds: Rounds,
     eager: EagerPush,
     lazy: LazyPush,
     requests: Requests,
-    copies: WriteAcks,
+    write_acks: WriteAcks,
     acknowledged: Acknowledged,
-    /// The members that this node catches up from after its start, and how often it has asked each.
+    /// The members from which this node catches up after starting, with the number of rounds repeated with each.
     catching_up: BTreeMap<NodeId, u32>,
-    /// How far the repair with each peer has come.
+    /// The position of the running repair with each peer.
     repairing: BTreeMap<NodeId, message::Cursor>,
     hashed: Option<Hashed>,
-    /// The digest of intent at the last summary of any peer, and since when it has been that.
+    /// This node's intent digest when the last summary arrived, and the time since which the digest has been
+    /// unchanged.
     unchanged: Option<([u8; 32], Instant)>,
-    /// Up to where this node's own report has been pushed.
+    /// The part of this node's own report that has been pushed.
     pushed: Head,
-    /// When operators may be warned again of clocks that differ.
+    /// The earliest time for the next warning about clock skew.
     warn_after: Instant,
-    /// When to look for tombstones to forget.
+    /// The time of the next tombstone collection.
     collect_at: Instant,
 }
 
-/// Hashes of the planes, and the changes for which they hold.
+/// Cached hashes of the replicated state, with the change counters for which they are valid.
 #[derive(Clone, Copy, Debug)]
 struct Hashed {
     intent_changes: u64,
@@ -70,7 +73,7 @@ struct Hashed {
     hashes: PlaneHashes,
 }
 
-/// What gossip works on: this node's planes and outbox.
+/// The replicated state and the outbox, borrowed for one gossip operation.
 #[derive(Debug)]
 pub(crate) struct Replica<'a> {
     pub(crate) own: NodeId,
@@ -84,28 +87,26 @@ pub(crate) struct Replica<'a> {
 }
 
 impl Replica<'_> {
-    /// Returns the planes, to read.
     fn planes(&self) -> Planes<'_> {
         Planes { intent: self.intent, membership: self.membership, reports: self.reports, plan: self.plan }
     }
 
-    /// Returns `true` if a node is a manager, as far as is known here.
     fn is_manager(&self, node: &NodeId) -> bool {
         self.membership.members().get(node).is_some_and(|member| plan::manages(self.intent, member))
     }
 }
 
 impl Gossip {
-    /// Makes the gossip of a node that settles at once if it is `alone`.
+    /// Creates the gossip state. A node that is `alone` has nothing to catch up on and settles immediately.
     pub(crate) fn new(config: &Config, alone: bool, now: Instant, stream: impl Fn(&str) -> Stream) -> Self {
         let until = now + config.settle_timeout;
         Self {
             rounds: Rounds::new(config.sync_interval, alone, until, stream("rounds"), now),
-            // The name of a stream is a part of every recorded seed: this one keeps its first name.
+            // Recorded simulation seeds depend on the names of the streams, so this name cannot change.
             eager: EagerPush::new(stream("rumours"), config.batch_bytes),
             lazy: LazyPush::new(config.lazy_push_interval, now),
             requests: Requests::default(),
-            copies: WriteAcks::default(),
+            write_acks: WriteAcks::default(),
             acknowledged: Acknowledged::default(),
             catching_up: BTreeMap::new(),
             repairing: BTreeMap::new(),
@@ -117,35 +118,51 @@ impl Gossip {
         }
     }
 
-    /// Returns the rounds of anti-entropy, with the last state of each peer.
+    /// Returns the anti-entropy state, which includes the last summary of each peer.
     pub(crate) fn rounds(&self) -> &Rounds {
         &self.rounds
     }
 
-    /// Opens rounds with some of these members.
+    /// Starts anti-entropy rounds with these members, or with a random subset if there are many.
     pub(crate) fn ask(&mut self, members: &[NodeId]) {
         if !members.is_empty() {
             self.rounds.sync_with_some_of(members, usize::MAX);
         }
     }
 
-    /// Returns `true` if this node has caught up, or given up waiting, and so acts.
+    /// Returns `true` if this node has caught up or has stopped waiting, and therefore acts on the plan.
     pub(crate) fn is_settled(&self) -> bool {
         self.rounds.settling() == Settling::Settled
     }
 
-    /// Returns how many other nodes have this node's write with this number on disk, as far as is known here.
+    /// Returns how many other nodes are known to have stored one of this node's writes on disk.
     pub(crate) fn copies(&self, write: u64) -> usize {
-        self.copies.count(write)
+        self.write_acks.count(write)
     }
 
-    /// Returns when there is something to do at the latest.
+    /// Returns the next time at which gossip has work to do.
     pub(crate) fn deadline(&self, intent: &Intent) -> Instant {
-        let pushes = [self.lazy.deadline(), self.requests.deadline(), self.copies.deadline()].into_iter().flatten();
+        let pushes = [self.lazy.deadline(), self.requests.deadline(), self.write_acks.deadline()].into_iter().flatten();
         let collect = if intent.tombstone_count() > 0 { self.collect_at } else { NEVER };
         pushes.chain([self.rounds.deadline(), collect]).min().unwrap_or(NEVER)
     }
 }
 
-/// Time between two warnings of clocks that differ.
-const WARNING_PAUSE: Duration = Duration::from_secs(60);
+/// The minimum time between two warnings about clock skew.
+const SKEW_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// An upper estimate of the bytes that a range of writes needs in a message, excluding its entries.
+const WRITE_RANGE_BYTES: usize = 64;
+
+/// An upper estimate of the bytes that a range of a report needs in a message, excluding its items.
+const REPORT_RANGE_BYTES: usize = 96;
+
+/// Estimates the size of a range of writes in a message.
+fn write_range_weight(range: &Range) -> usize {
+    WRITE_RANGE_BYTES + range.entries.iter().map(Entry::weight).sum::<usize>()
+}
+
+/// Estimates the size of a range of a report in a message.
+fn report_range_weight(range: &ReportRange) -> usize {
+    REPORT_RANGE_BYTES + range.items.iter().map(Item::weight).sum::<usize>()
+}

@@ -1,8 +1,7 @@
-//! Acknowledged tombstones: up to which one each member knows them, and since when members are away.
+//! Tracks which tombstones each member knows, to decide which tombstones can be collected.
 //!
-//! Input: the results of rounds, and who is up. Output: the last tombstone that may be forgotten. A member that is
-//! away for longer than the horizon does not delay that: it learns what was removed when it returns. A restart forgets
-//! all of this, which only delays, too.
+//! A member that has been down for longer than the tombstone horizon does not delay collection. It learns about the
+//! removals when it returns. This state is lost on a restart, which only postpones collection.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;
@@ -10,18 +9,21 @@ use core::time::Duration;
 use crate::clock::Instant;
 use crate::id::NodeId;
 
-/// What other members know of the tombstones here.
+/// The tombstones that other members have acknowledged. Tombstones are identified by their local sequence numbers.
 #[derive(Clone, Debug, Default)]
 pub struct Acknowledged {
     upto: BTreeMap<NodeId, u64>,
-    away: BTreeMap<NodeId, Instant>,
-    /// The last tombstone at some moment.
-    seen: (Instant, u64),
+    /// The time since which each member has been down.
+    down_since: BTreeMap<NodeId, Instant>,
+    sampled_at: Instant,
+    /// The last tombstone at the time `sampled_at`.
+    sampled: u64,
+    /// The last tombstone that is known to be older than the horizon.
     aged: u64,
 }
 
 impl Acknowledged {
-    /// Returns up to which tombstone a member knows all.
+    /// Returns the number up to which a member knows all tombstones.
     pub fn of(&self, member: &NodeId) -> u64 {
         self.upto.get(member).copied().unwrap_or_default()
     }
@@ -32,8 +34,9 @@ impl Acknowledged {
         *known = upto.max(*known);
     }
 
-    /// Returns the last tombstone that every other member knows; `last` if there is no other member. `members` says
-    /// who is up.
+    /// Returns the last tombstone that all other members know, or `last` if there are no other members.
+    ///
+    /// `members` lists the other members and whether each is up.
     pub fn by_all(
         &mut self,
         now: Instant,
@@ -41,27 +44,30 @@ impl Acknowledged {
         last: u64,
         members: impl Iterator<Item = (NodeId, bool)>,
     ) -> u64 {
-        let mut away = BTreeMap::new();
+        let mut down_since = BTreeMap::new();
         let mut least = last;
         for (member, is_up) in members {
-            let since = self.away.get(&member).copied().unwrap_or(now);
+            let since = self.down_since.get(&member).copied().unwrap_or(now);
             if !is_up {
-                away.insert(member, since);
+                down_since.insert(member, since);
             }
             if is_up || now.since(since) < horizon {
                 least = least.min(self.of(&member));
             }
         }
-        self.away = away;
+
+        self.down_since = down_since;
         least
     }
 
-    /// Returns the last tombstone that has been here for the whole horizon in this epoch; `last` is the last of all.
-    /// Ages by the wall clock are not enough: an author may have had a clock that was far ahead.
+    /// Returns the last tombstone that this node has had for a whole horizon since it started. `last` is the newest.
+    ///
+    /// The timestamps of tombstones are not sufficient for this, because the author's clock may have been wrong.
     pub fn aged(&mut self, now: Instant, horizon: Duration, last: u64) -> u64 {
-        if now.since(self.seen.0) >= horizon {
-            self.aged = self.seen.1;
-            self.seen = (now, last);
+        if now.since(self.sampled_at) >= horizon {
+            self.aged = self.sampled;
+            self.sampled = last;
+            self.sampled_at = now;
         }
         self.aged
     }
@@ -72,27 +78,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tombstone_is_old_between_one_horizon_and_two_after_it_came() {
+    fn tombstone_ages_within_two_horizons() {
         let day = Duration::from_secs(86_400);
         let at = |days: u32| Instant::default() + day * days;
         let mut acknowledged = Acknowledged::default();
-        let looks = [(9, 3), (10, 4), (11, 5), (12, 5), (14, 6), (17, 6)];
-        let aged = looks.map(|(days, last)| acknowledged.aged(at(days), day * 3, last));
+
+        let checks = [(9, 3), (10, 4), (11, 5), (12, 5), (14, 6), (17, 6)];
+        let aged = checks.map(|(days, last)| acknowledged.aged(at(days), day * 3, last));
         assert_eq!(aged, [0, 0, 0, 3, 3, 5]);
     }
 
     #[test]
-    fn the_slowest_member_counts_unless_it_is_away_for_longer_than_the_horizon() {
-        let (one, two) = (NodeId([1; 32]), NodeId([2; 32]));
+    fn long_absent_member_is_ignored() {
+        let one = NodeId([1; 32]);
+        let two = NodeId([2; 32]);
         let hour = Duration::from_secs(3_600);
         let at = |hours: u32| Instant::default() + hour * hours;
         let mut acknowledged = Acknowledged::default();
         assert_eq!(acknowledged.by_all(at(0), hour * 24, 9, core::iter::empty()), 9);
+
         acknowledged.advance(one, 7);
         assert_eq!(acknowledged.by_all(at(0), hour * 24, 9, [(one, true), (two, false)].into_iter()), 0);
         assert_eq!(acknowledged.by_all(at(23), hour * 24, 9, [(one, true), (two, false)].into_iter()), 0);
         assert_eq!(acknowledged.by_all(at(24), hour * 24, 9, [(one, true), (two, false)].into_iter()), 7);
         assert_eq!(acknowledged.by_all(at(25), hour * 24, 9, [(one, true), (two, true)].into_iter()), 0);
-        assert_eq!(acknowledged.by_all(at(26), hour * 24, 9, [(one, true), (two, false)].into_iter()), 0, "from anew");
+        assert_eq!(
+            acknowledged.by_all(at(26), hour * 24, 9, [(one, true), (two, false)].into_iter()),
+            0,
+            "timer reset"
+        );
     }
 }

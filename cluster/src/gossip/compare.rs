@@ -1,4 +1,4 @@
-//! Comparison of two nodes: what this node knows, what a peer lacks, and whether the peer knows more. Pure.
+//! Compares this node's state with a peer's state. Nothing in this module has side effects.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -7,20 +7,20 @@ use alloc::vec::Vec;
 use super::message::{
     ActorKnown, BUCKETS_MAX, BucketHashes, Buckets, Cursor, Known, PlaneHashes, Ranges, Repair, Span,
 };
+use super::{report_range_weight, write_range_weight};
 use crate::crdt::{Actor, Dot};
 use crate::hash;
 use crate::id::NodeId;
-use crate::intent::Entry;
 use crate::intent::key::Key;
 use crate::limits::BATCH_BYTES_MAX;
 use crate::plan::Planes;
 use crate::reports::Head;
-use crate::reports::item::Item;
 use crate::wire;
 
 impl Planes<'_> {
-    /// Returns hashes of the planes. `same` has earlier ones if the writes have not changed since; `reports` is the
-    /// hash of the heads of reports.
+    /// Returns the hashes of the replicated state.
+    ///
+    /// Pass the previous hashes as `same` if intent has not changed since. `reports` is the hash of the report heads.
     pub fn hashes(&self, same: Option<PlaneHashes>, reports: &[u8; 32]) -> PlaneHashes {
         let (intent, writes) = match same {
             Some(same) => (same.intent, same.writes),
@@ -30,36 +30,40 @@ impl Planes<'_> {
                 (self.intent.digest(), hash::digest("writes", &[&wire::encode(&actors)]))
             }
         };
+
         let known = hash::digest("known", &[&writes, reports]);
         PlaneHashes { intent, plan: self.plan.digest, known, writes }
     }
 
-    /// Returns a hash per bucket, if this node knows too much to send it in full; there are no more buckets than
-    /// nodes.
+    /// Returns one hash per bucket, or `None` if the state is small enough to be listed in full.
+    ///
+    /// The number of buckets grows with the number of nodes.
     pub fn bucket_hashes(&self) -> Option<BucketHashes> {
         let all = Buckets::default();
         let digests = self.actors(Span::ALL, &all).count().max(self.heads(Span::ALL, &all).count());
-        if digests < KNOWN_IN_FULL {
+        if digests < BUCKET_THRESHOLD {
             return None;
         }
+
         Some(BucketHashes { hashes: self.hash_buckets(digests.next_power_of_two().min(BUCKETS_MAX)) })
     }
 
-    /// Returns the buckets in which this node differs from the sender of the hashes; none if there is no difference or
-    /// the hashes are malformed.
+    /// Returns the buckets whose hashes differ, or `None` if all are equal or the peer's hashes are malformed.
     pub fn differing(&self, theirs: &BucketHashes) -> Option<Buckets> {
         let count = theirs.hashes.len();
         if !count.is_power_of_two() || count > BUCKETS_MAX {
             return None;
         }
+
         let ours = self.hash_buckets(count);
         let differ = ours.iter().zip(&theirs.hashes).enumerate().filter(|(_, (ours, theirs))| ours != theirs);
         let numbers: Vec<u16> = differ.filter_map(|(number, _)| u16::try_from(number).ok()).collect();
         (!numbers.is_empty()).then_some(Buckets { of: u16::try_from(count).ok()?, numbers })
     }
 
-    /// Returns what this node knows of the nodes in `span` and `buckets`, in as many messages as necessary; `hashes`
-    /// are its own.
+    /// Lists this node's version vectors and report heads for `span` and `buckets`, in as many messages as necessary.
+    ///
+    /// `hashes` are this node's own hashes.
     pub fn known(&self, hashes: PlaneHashes, span: Span, buckets: &Buckets, asks: bool) -> Vec<Known> {
         let actors: Vec<ActorKnown> = self.actors(span, buckets).map(ActorKnown::from).collect();
         let heads: Vec<(NodeId, Head)> = self.heads(span, buckets).collect();
@@ -67,6 +71,7 @@ impl Planes<'_> {
         for known in &actors {
             *weights.entry(known.actor.node).or_default() += weight(known);
         }
+
         pieces(span, &weights)
             .into_iter()
             .map(|span| Known {
@@ -80,7 +85,7 @@ impl Planes<'_> {
             .collect()
     }
 
-    /// Returns what a peer with this knowledge lacks, cut to one message; none if it lacks nothing.
+    /// Returns as much of the data that a peer lacks as fits in one message, or `None` if the peer lacks nothing.
     pub fn lacking(&self, theirs: &Known, batch: usize) -> Option<Ranges> {
         let mut ranges = Ranges {
             span: theirs.span,
@@ -91,21 +96,23 @@ impl Planes<'_> {
         };
         let mut budget = batch;
         let known = by_actor(theirs);
+
         let nothing = BTreeSet::new();
         for (actor, own_upto, own_ahead) in self.actors(theirs.span, &theirs.buckets) {
             let (upto, ahead) = find(&known, &actor).map_or((0, &nothing), |known| (known.upto, &known.ahead));
             if own_upto <= upto && own_ahead.is_empty() {
                 continue;
             }
+
             let Some((range, complete)) = self.intent.range(actor, upto, ahead, budget) else { continue };
-            let weight = 64 + range.entries.iter().map(Entry::weight).sum::<usize>();
-            budget = budget.saturating_sub(weight);
+            budget = budget.saturating_sub(write_range_weight(&range));
             ranges.intent.push(range);
             if !complete || budget == 0 {
                 ranges.more = true;
                 return Some(ranges);
             }
         }
+
         let mut heads: Vec<&(NodeId, Head)> = theirs.reports.iter().collect();
         heads.sort_by_key(|(node, _)| *node);
         for (node, own) in self.heads(theirs.span, &theirs.buckets) {
@@ -113,9 +120,9 @@ impl Planes<'_> {
             if head >= own {
                 continue;
             }
+
             let Some(range) = self.reports.range(&node, head, budget) else { continue };
-            let weight = 96 + range.items.iter().map(Item::weight).sum::<usize>();
-            budget = budget.saturating_sub(weight);
+            budget = budget.saturating_sub(report_range_weight(&range));
             let complete = range.complete;
             ranges.reports.push(range);
             if !complete || budget == 0 {
@@ -123,21 +130,24 @@ impl Planes<'_> {
                 return Some(ranges);
             }
         }
+
         (!ranges.intent.is_empty() || !ranges.reports.is_empty()).then_some(ranges)
     }
 
-    /// Returns `true` if a peer with this knowledge has something that this node lacks.
+    /// Returns `true` if the peer has something that this node lacks.
     pub fn lacks_of(&self, theirs: &Known) -> bool {
         let vector = self.intent.vector();
         let own = self.intent.actor();
-        let writes = theirs.actors.iter().filter(|known| known.actor != own).any(|known| {
-            let beyond = |counter: &u64| !vector.knows(&Dot::new(known.actor, *counter));
-            vector.counter(&known.actor) < known.upto || known.ahead.iter().any(beyond)
+
+        let lacks_writes = theirs.actors.iter().filter(|known| known.actor != own).any(|known| {
+            let is_unknown = |counter: &u64| !vector.knows(&Dot::new(known.actor, *counter));
+            vector.counter(&known.actor) < known.upto || known.ahead.iter().any(is_unknown)
         });
-        writes || theirs.reports.iter().any(|(node, theirs)| *node != own.node && self.reports.head(node) < *theirs)
+        lacks_writes
+            || theirs.reports.iter().any(|(node, theirs)| *node != own.node && self.reports.head(node) < *theirs)
     }
 
-    /// Returns how many writes that are known here a peer lacks, of the nodes in its message.
+    /// Returns the number of writes that this node has and the peer lacks, for the nodes that the message covers.
     pub fn behind(&self, theirs: &Known) -> u64 {
         let known = by_actor(theirs);
         self.actors(theirs.span, &theirs.buckets)
@@ -145,10 +155,12 @@ impl Planes<'_> {
             .fold(0, u64::saturating_add)
     }
 
-    /// Returns the entries from a cursor on, cut to one message.
+    /// Returns as many entries as fit in one message, starting at a cursor.
     pub fn repair(&self, from: Option<&Cursor>, batch: usize) -> Repair {
         let mut repair = Repair { entries: Vec::new(), next: None };
-        let (mut used, mut cursor) = (0, Cursor { key: Key { kind: 0, name: String::new() }, versions: 0 });
+        let mut used = 0;
+        let mut cursor = Cursor { key: Key { kind: 0, name: String::new() }, versions: 0 };
+
         for entry in self.intent.entries_from(from.map(|from| &from.key)) {
             cursor.versions = if cursor.key == entry.key { cursor.versions.saturating_add(1) } else { 0 };
             cursor.key = entry.key.clone();
@@ -165,26 +177,27 @@ impl Planes<'_> {
         repair
     }
 
-    /// Returns what is known of each actor in `span` and `buckets`, in order: all writes up to one, and some beyond a
-    /// hole.
+    /// Returns each actor in `span` and `buckets` in order, with its contiguous counter and its writes beyond a gap.
     fn actors(&self, span: Span, buckets: &Buckets) -> impl Iterator<Item = (Actor, u64, &BTreeSet<u64>)> {
         buckets.spans(span).flat_map(|Span { first, last }| self.intent.vector().within(first, last))
     }
 
-    /// Returns how far each report in `span` and `buckets` goes, in order of node.
+    /// Returns the head of each report in `span` and `buckets`, in order of node.
     fn heads(&self, span: Span, buckets: &Buckets) -> impl Iterator<Item = (NodeId, Head)> {
         buckets.spans(span).flat_map(|Span { first, last }| self.reports.within(first, last))
     }
 
-    /// Returns a hash of what is known of the nodes in each of `count` buckets: the sum of the hashes of each actor
-    /// and report.
+    /// Returns the hashes of `count` buckets. A bucket's hash is the sum of the hashes of its actors and reports.
     fn hash_buckets(&self, count: usize) -> Vec<u32> {
-        let (all, of) = (Buckets::default(), u16::try_from(count).unwrap_or(1));
+        let all = Buckets::default();
+        let of = u16::try_from(count).unwrap_or(1);
         let mut buckets = alloc::vec![0_u64; count];
+
         let mut add = |node: &NodeId, digest: u64| {
             let bucket = &mut buckets[usize::from(Buckets::number(of, node))];
             *bucket = bucket.wrapping_add(digest);
         };
+
         for (actor, upto, ahead) in self.actors(Span::ALL, &all) {
             let words = [1, actor.epoch, upto].into_iter().chain(ahead.iter().copied());
             add(&actor.node, hash::quick(actor.node.words().into_iter().chain(words)));
@@ -203,10 +216,10 @@ impl From<(Actor, u64, &BTreeSet<u64>)> for ActorKnown {
     }
 }
 
-/// Below so many actors or nodes, what is known is sent in full at once.
-const KNOWN_IN_FULL: usize = 64;
+/// The number of actors or reports from which two nodes compare bucket hashes before they list their state.
+const BUCKET_THRESHOLD: usize = 64;
 
-/// Returns what a peer knows of each actor, in order.
+/// Returns the actors of a peer's message, sorted.
 fn by_actor(known: &Known) -> Vec<&ActorKnown> {
     let mut actors: Vec<&ActorKnown> = known.actors.iter().collect();
     actors.sort_by_key(|known| known.actor);
@@ -217,43 +230,50 @@ fn find<'a>(actors: &[&'a ActorKnown], actor: &Actor) -> Option<&'a ActorKnown> 
     actors.binary_search_by_key(actor, |known| known.actor).ok().map(|place| actors[place])
 }
 
-/// What one element of [`Known::reports`] takes in a message at most, in bytes.
+/// The maximum encoded size of one element of [`Known::reports`], in bytes.
 const HEAD_BYTES_MAX: usize = 56;
 
-/// Returns the bytes that one element of [`Known::actors`] takes in a message at most.
+/// Returns the maximum encoded size of one element of [`Known::actors`], in bytes.
 fn weight(known: &ActorKnown) -> usize {
     64 + 9 * known.ahead.len()
 }
 
-/// Returns the actors in a span. If a single node has more of them than a message holds, the rest is left out, and at
-/// worst sent again.
+/// Returns the actors in a span.
+///
+/// If a single node has more actors than fit in a message, the rest are omitted. At worst, the peer then sends their
+/// writes again.
 fn actors_within(actors: &[ActorKnown], span: &Span) -> Vec<ActorKnown> {
-    let mut left = 2 * BATCH_BYTES_MAX;
-    let inside = actors.iter().filter(|known| span.contains(&known.actor.node));
-    let fits = inside.take_while(|known| {
-        let fits = weight(known) <= left;
-        left = left.saturating_sub(weight(known));
-        fits
-    });
-    fits.cloned().collect()
+    let mut budget = 2 * BATCH_BYTES_MAX;
+    let mut within = Vec::new();
+
+    for known in actors.iter().filter(|known| span.contains(&known.actor.node)) {
+        let Some(remaining) = budget.checked_sub(weight(known)) else { break };
+        budget = remaining;
+        within.push(known.clone());
+    }
+    within
 }
 
-/// Cuts a span into pieces that fit into one message each and leave nothing out.
+/// Splits a span into adjacent pieces that each fit in one message.
 fn pieces(span: Span, weights: &BTreeMap<NodeId, usize>) -> Vec<Span> {
     let mut pieces = Vec::new();
-    let (mut first, mut used) = (span.first, 0);
+    let mut first = span.first;
+    let mut used = 0;
+
     for (&node, &weight) in weights {
         if used > 0 && used + weight > 2 * BATCH_BYTES_MAX {
             pieces.push(Span { first, last: before(node) });
-            (first, used) = (node, 0);
+            first = node;
+            used = 0;
         }
         used += weight;
     }
+
     pieces.push(Span { first, last: span.last });
     pieces
 }
 
-/// Returns the greatest id below one that is not the least.
+/// Returns the id that precedes `node`, which must not be the lowest id.
 fn before(node: NodeId) -> NodeId {
     let mut bytes = node.0;
     for byte in bytes.iter_mut().rev() {
@@ -271,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_cover_the_span_without_a_gap() {
+    fn pieces_cover_span_without_gaps() {
         let weights: BTreeMap<NodeId, usize> = (0..5_000_u32)
             .map(|number| {
                 let mut bytes = [0; 32];
@@ -279,6 +299,7 @@ mod tests {
                 (NodeId(bytes), 60)
             })
             .collect();
+
         let pieces = pieces(Span::ALL, &weights);
         assert_eq!(pieces.len(), 3);
         assert_eq!((pieces[0].first, pieces[2].last), (Span::ALL.first, Span::ALL.last));

@@ -1,7 +1,7 @@
-//! Digests, requests and deltas: how far a node knows something, what another lacks of it, and the answer. Pure.
+//! Digests announce a change, requests ask for it, and deltas deliver it. Nothing in this module has side effects.
 //!
-//! A digest takes some fifteen bytes and the change itself hundreds: so a node may get the digest from several
-//! members, and the change from one. See `docs/protocol.md#lazy-push`.
+//! A digest needs about 15 bytes, while the change itself needs hundreds. A node can therefore receive the digest from
+//! several members and fetch the change from only one. See `docs/internals/protocol.md#lazy-push`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -9,86 +9,81 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::message::{Delta, Span};
+use super::{report_range_weight, write_range_weight};
 use crate::crdt::{Actor, Dot};
 use crate::id::NodeId;
-use crate::intent::Entry;
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::plan::Planes;
 use crate::reports::Head;
-use crate::reports::item::Item;
 
-/// Digests or requests in one message at most.
+/// The maximum number of digests or requests in one message.
 pub const DIGESTS_MAX: usize = 1_024;
-/// Writes beyond a hole that one request names; those left out are at worst sent again.
+
+/// The maximum number of writes beyond a gap that one request lists. At worst, omitted writes are sent again.
 pub const AHEAD_MAX: usize = 16;
 
 const _: () =
-    assert!(DIGESTS_MAX * (40 + AHEAD_MAX * 9) < MESSAGE_BYTES_MAX, "a message holds as many requests as digests");
+    assert!(DIGESTS_MAX * (40 + AHEAD_MAX * 9) < MESSAGE_BYTES_MAX, "DIGESTS_MAX requests must fit in one message");
 
-/// The first bytes of a node's id. To find a key with given ones takes 2⁶⁴ tries; if two nodes were alike in them all
-/// the same, a digest says only what its sender knows of both.
+/// The first eight bytes of a node id.
+///
+/// Finding a key with a given prefix takes 2⁶⁴ attempts. If two nodes share a prefix anyway, a digest announces only
+/// the state that its sender has for both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NodePrefix(#[serde(with = "crate::bytes::array")] pub [u8; 8]);
 
-/// What a digest or a request is about.
+/// The data that a digest or a request refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
-    /// What a node wrote in one of its epochs.
+    /// The writes of a node in one epoch.
     Writes(NodePrefix, u64),
-    /// What a node reports.
+    /// The report of a node.
     Report(NodePrefix),
 }
 
-/// How far the sender knows something.
+/// Announces how much of a subject the sender has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Digest {
-    /// What a node wrote in one of its epochs: all up to a counter, and the last known is so many further.
+    /// The writes of a node in one epoch.
     Writes {
-        /// The node.
         of: NodePrefix,
-        /// Which epoch.
         epoch: u64,
-        /// The last write up to which the sender knows all.
+        /// The sender has all writes up to this counter.
         upto: u64,
-        /// By how much the last known write is further; 0 if none is beyond a hole.
+        /// The distance from `upto` to the sender's last write, or 0 if there is no gap.
         beyond: u64,
     },
-    /// What a node reports.
+    /// The report of a node.
     Report {
-        /// The node.
         of: NodePrefix,
-        /// Up to which change the sender knows it.
+        /// The last change that the sender has.
         head: Head,
     },
 }
 
-/// A request of what the sender lacks: everything beyond this.
+/// Requests everything about a subject that the sender does not have yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// What a node wrote in one of its epochs.
+    /// The writes of a node in one epoch.
     Writes {
-        /// The node.
         of: NodePrefix,
-        /// Which epoch.
         epoch: u64,
-        /// The last write up to which the sender knows all.
+        /// The sender has all writes up to this counter.
         upto: u64,
-        /// The writes that it knows beyond a hole, at most [`AHEAD_MAX`].
+        /// Up to [`AHEAD_MAX`] writes that the sender has beyond a gap.
         ahead: BTreeSet<u64>,
     },
-    /// What a node reports.
+    /// The report of a node.
     Report {
-        /// The node.
         of: NodePrefix,
-        /// The change up to which the sender knows it.
+        /// The last change that the sender has.
         head: Head,
     },
 }
 
 impl NodePrefix {
-    /// Returns the first bytes of an id.
     pub fn of(node: &NodeId) -> Self {
-        Self(*node.0.first_chunk().expect("an id is longer"))
+        Self(*node.0.first_chunk().expect("a node id is longer than its prefix"))
     }
 
     /// Returns the span of all ids with this prefix.
@@ -103,19 +98,16 @@ impl NodePrefix {
 }
 
 impl Subject {
-    /// Returns the writes of an actor.
     pub fn writes(actor: &Actor) -> Self {
         Self::Writes(NodePrefix::of(&actor.node), actor.epoch)
     }
 
-    /// Returns the report of a node.
     pub fn report(node: &NodeId) -> Self {
         Self::Report(NodePrefix::of(node))
     }
 }
 
 impl Digest {
-    /// Returns what it is about.
     pub fn subject(&self) -> Subject {
         match *self {
             Self::Writes { of, epoch, .. } => Subject::Writes(of, epoch),
@@ -123,7 +115,7 @@ impl Digest {
         }
     }
 
-    /// Returns `true` if a node with this digest knows all that one with `other` does, of the same subject.
+    /// Returns `true` if this digest includes everything in `other`. Both must have the same subject.
     pub fn covers(&self, other: &Self) -> bool {
         match (*self, *other) {
             (Self::Writes { upto, beyond, .. }, Self::Writes { upto: others, beyond: further, .. }) => {
@@ -136,7 +128,6 @@ impl Digest {
 }
 
 impl Request {
-    /// Returns what it is about.
     pub fn subject(&self) -> Subject {
         match *self {
             Self::Writes { of, epoch, .. } => Subject::Writes(of, epoch),
@@ -146,7 +137,7 @@ impl Request {
 }
 
 impl Planes<'_> {
-    /// Returns how far a subject is known here; none if nothing is known of it.
+    /// Returns this node's digest of a subject, or `None` if it has no data for the subject.
     pub fn digest(&self, subject: &Subject) -> Option<Digest> {
         match *subject {
             Subject::Writes(of, epoch) => {
@@ -155,6 +146,7 @@ impl Planes<'_> {
                     let upto = vector.counter(&actor);
                     (upto, vector.ahead(&actor).and_then(BTreeSet::last).map_or(upto, |last| upto.max(*last)))
                 });
+
                 let (upto, last) = known.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1)))?;
                 Some(Digest::Writes { of, epoch, upto, beyond: last.saturating_sub(upto) })
             }
@@ -174,6 +166,7 @@ impl Planes<'_> {
                 if Subject::writes(&own) == digest.subject() && actors.len() <= 1 {
                     return false;
                 }
+
                 let vector = self.intent.vector();
                 let knows = |actor: &Actor| vector.counter(actor) >= upto && vector.knows(&Dot::new(*actor, last));
                 last > 0 && (actors.is_empty() || !actors.iter().all(knows))
@@ -185,7 +178,7 @@ impl Planes<'_> {
         }
     }
 
-    /// Returns a request of what this node lacks of a subject.
+    /// Returns a request for the part of a subject that this node lacks.
     pub fn request(&self, subject: &Subject) -> Request {
         match *subject {
             Subject::Writes(of, epoch) => {
@@ -202,23 +195,24 @@ impl Planes<'_> {
         }
     }
 
-    /// Returns the answer to requests, cut to one message; none if this node has nothing to send.
+    /// Answers as many requests as fit in one message. Returns `None` if there is nothing to send.
     pub fn delta(&self, requests: &[Request], batch: usize) -> Option<Delta> {
         let mut delta = Delta { intent: Vec::new(), reports: Vec::new() };
         let mut budget = batch;
+
         for request in requests.iter().take(DIGESTS_MAX) {
             match request {
                 Request::Writes { of, epoch, upto, ahead } => {
                     for actor in self.actors_of(*of, *epoch) {
                         let Some((range, _)) = self.intent.range(actor, *upto, ahead, budget) else { continue };
-                        budget = budget.saturating_sub(64 + range.entries.iter().map(Entry::weight).sum::<usize>());
+                        budget = budget.saturating_sub(write_range_weight(&range));
                         delta.intent.push(range);
                     }
                 }
                 Request::Report { of, head } => {
                     for (node, _) in self.heads_of(*of) {
                         let Some(range) = self.reports.range(&node, *head, budget) else { continue };
-                        budget = budget.saturating_sub(96 + range.items.iter().map(Item::weight).sum::<usize>());
+                        budget = budget.saturating_sub(report_range_weight(&range));
                         delta.reports.push(range);
                     }
                 }
@@ -227,6 +221,7 @@ impl Planes<'_> {
                 break;
             }
         }
+
         (!delta.intent.is_empty() || !delta.reports.is_empty()).then_some(delta)
     }
 
@@ -246,8 +241,8 @@ impl Planes<'_> {
 mod tests {
     use super::*;
     use crate::crdt::{Context, Version};
-    use crate::intent::Intent;
     use crate::intent::key::Key;
+    use crate::intent::{Entry, Intent};
     use crate::limits::BATCH_BYTES_MAX;
     use crate::plan::{self, Plan};
     use crate::reports::Reports;
@@ -255,8 +250,8 @@ mod tests {
 
     const OWN: NodeId = NodeId([1; 32]);
     const OTHER: Actor = Actor { node: NodeId([7; 32]), epoch: 5 };
-    /// Alike in as many bytes as digests name nodes by.
-    const ALIKE: Actor = Actor {
+    /// Has the same prefix as `OTHER`.
+    const SAME_PREFIX: Actor = Actor {
         node: NodeId([7, 7, 7, 7, 7, 7, 7, 7, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 0, 1, 2, 3]),
         epoch: 5,
     };
@@ -278,8 +273,11 @@ mod tests {
     }
 
     fn with<T>(writes: &[(Actor, u64)], question: impl FnOnce(&Planes<'_>) -> T) -> T {
-        let (intent, reports) = (intent(writes), Reports::new(OWN, 1));
-        let (membership, plan) = (plan::tests::membership(&[]), Plan::default());
+        let intent = intent(writes);
+        let reports = Reports::new(OWN, 1);
+        let membership = plan::tests::membership(&[]);
+        let plan = Plan::default();
+
         question(&Planes { intent: &intent, membership: &membership, reports: &reports, plan: &plan })
     }
 
@@ -288,64 +286,67 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_shows_in_the_digest_and_is_filled_with_nothing_that_is_known() {
+    fn gap_is_announced_and_filled() {
         let subject = Subject::writes(&OTHER);
         let all: Vec<_> = (1..=4).map(|counter| (OTHER, counter)).collect();
         assert_eq!(with(&[], |planes| planes.digest(&subject)), None);
         assert_eq!(with(&all, |planes| planes.digest(&subject)), Some(digest(4, 0)));
-        let holey = [(OTHER, 1), (OTHER, 3)];
-        assert_eq!(with(&holey, |planes| planes.digest(&subject)), Some(digest(1, 2)));
-        for (told, lacks) in [(digest(0, 0), false), (digest(1, 2), false), (digest(2, 0), true), (digest(1, 3), true)]
+
+        let with_gap = [(OTHER, 1), (OTHER, 3)];
+        assert_eq!(with(&with_gap, |planes| planes.digest(&subject)), Some(digest(1, 2)));
+        for (theirs, lacks) in
+            [(digest(0, 0), false), (digest(1, 2), false), (digest(2, 0), true), (digest(1, 3), true)]
         {
-            assert_eq!(with(&holey, |planes| planes.lacks(&told)), lacks, "{told:?}");
-            assert_eq!(with(&[], |planes| planes.lacks(&told)), told != digest(0, 0), "{told:?}");
+            assert_eq!(with(&with_gap, |planes| planes.lacks(&theirs)), lacks, "{theirs:?}");
+            assert_eq!(with(&[], |planes| planes.lacks(&theirs)), theirs != digest(0, 0), "{theirs:?}");
         }
-        let request = with(&holey, |planes| planes.request(&subject));
+
+        let request = with(&with_gap, |planes| planes.request(&subject));
         let delta = with(&all, |planes| planes.delta(&[request], BATCH_BYTES_MAX)).expect("there is something to send");
         let counters: Vec<u64> = delta.intent[0].entries.iter().map(|entry| entry.version.dot.counter).collect();
         assert_eq!((counters, delta.intent[0].after, delta.intent[0].upto), (alloc::vec![2, 4], 1, 4));
     }
 
     #[test]
-    fn a_digest_covers_what_goes_no_further_in_any_way() {
-        assert!(
-            digest(3, 0).covers(&digest(3, 0))
-                && digest(3, 2).covers(&digest(2, 3))
-                && digest(4, 0).covers(&digest(2, 2))
-        );
-        assert!(!digest(3, 0).covers(&digest(2, 2)) && !digest(2, 9).covers(&digest(3, 0)));
+    fn digest_covers_smaller_digests() {
+        assert!(digest(3, 0).covers(&digest(3, 0)));
+        assert!(digest(3, 2).covers(&digest(2, 3)));
+        assert!(digest(4, 0).covers(&digest(2, 2)));
         assert!(digest(u64::MAX, u64::MAX).covers(&digest(u64::MAX, 1)));
+
+        assert!(!digest(3, 0).covers(&digest(2, 2)));
+        assert!(!digest(2, 9).covers(&digest(3, 0)));
     }
 
     #[test]
-    fn what_a_node_wrote_itself_it_never_lacks() {
-        let told = Digest::Writes { of: NodePrefix::of(&OWN), epoch: 1, upto: 9, beyond: 0 };
-        assert!(!with(&[], |planes| planes.lacks(&told)));
-        assert!(!with(&[], |planes| planes
-            .lacks(&Digest::Report { of: NodePrefix::of(&OWN), head: Head { epoch: 9, ..Head::default() } })));
+    fn node_never_lacks_own_current_writes() {
+        let writes = Digest::Writes { of: NodePrefix::of(&OWN), epoch: 1, upto: 9, beyond: 0 };
+        assert!(!with(&[], |planes| planes.lacks(&writes)));
+
+        let report = Digest::Report { of: NodePrefix::of(&OWN), head: Head { epoch: 9, ..Head::default() } };
+        assert!(!with(&[], |planes| planes.lacks(&report)));
+
         let earlier = Digest::Writes { of: NodePrefix::of(&OWN), epoch: 0, upto: 9, beyond: 0 };
-        assert!(with(&[], |planes| planes.lacks(&earlier)), "what it wrote in an epoch that it lost it may lack");
+        assert!(with(&[], |planes| planes.lacks(&earlier)), "a node can lack its writes from a lost epoch");
     }
 
     #[test]
-    fn of_two_that_are_alike_no_more_is_told_than_is_known_of_both() {
+    fn shared_prefix_announces_the_minimum() {
         let subject = Subject::writes(&OTHER);
-        assert_eq!(subject, Subject::writes(&ALIKE));
-        let both = [(OTHER, 1), (OTHER, 2), (ALIKE, 1)];
+        assert_eq!(subject, Subject::writes(&SAME_PREFIX));
+
+        let both = [(OTHER, 1), (OTHER, 2), (SAME_PREFIX, 1)];
         assert_eq!(with(&both, |planes| planes.digest(&subject)), Some(digest(1, 0)));
         assert!(with(&[(OTHER, 1), (OTHER, 2)], |planes| !planes.lacks(&digest(2, 0))));
         assert!(with(&both, |planes| planes.lacks(&digest(2, 0))));
-        let delta = with(&both, |planes| {
-            planes.delta(
-                &[Request::Writes { of: NodePrefix([7; 8]), epoch: 5, upto: 0, ahead: BTreeSet::new() }],
-                BATCH_BYTES_MAX,
-            )
-        });
-        assert_eq!(delta.map(|delta| delta.intent.len()), Some(2), "whoever asks gets both");
+
+        let request = Request::Writes { of: NodePrefix([7; 8]), epoch: 5, upto: 0, ahead: BTreeSet::new() };
+        let delta = with(&both, |planes| planes.delta(&[request], BATCH_BYTES_MAX));
+        assert_eq!(delta.map(|delta| delta.intent.len()), Some(2), "the response covers both nodes");
     }
 
     #[test]
-    fn requests_for_the_impossible_are_answered_with_nothing() {
+    fn impossible_requests_get_no_response() {
         let requests = [
             Request::Writes { of: NodePrefix([7; 8]), epoch: 5, upto: u64::MAX, ahead: BTreeSet::from([0, u64::MAX]) },
             Request::Writes { of: NodePrefix([8; 8]), epoch: 5, upto: 0, ahead: BTreeSet::new() },

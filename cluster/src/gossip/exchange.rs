@@ -1,10 +1,11 @@
-//! Anti-entropy: handles summaries, hashes, ranges and repairs of peers, and answers them. See
-//! `docs/protocol.md#anti-entropy`.
+//! Handles the messages of anti-entropy: summaries, hashes, ranges and repairs.
+//!
+//! See `docs/internals/protocol.md#anti-entropy`.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use super::message::{Buckets, Known, Message, PlaneHashes, Ranges, Repair, RepairAsk, Span, Summary};
+use super::message::{Buckets, Gone, Known, Message, PlaneHashes, Ranges, Repair, RepairAsk, Span, Summary};
 use super::rounds::PeerState;
 use super::{Gossip, Hashed, Replica};
 use crate::crdt::Version;
@@ -16,13 +17,15 @@ use crate::limits::SYNC_AT_ONCE;
 use crate::mutation::{self, Mutation};
 use crate::record::Record;
 
-/// Members from which a node catches up after its start, besides those that open a round with it.
-const CATCH_UP_WITH: usize = 3;
-/// How often it asks one of them again when an answer brought something new: in a busy shoal every answer does.
-const CATCH_UP_AGAIN: u32 = 3;
+/// The number of members that a node contacts to catch up after starting.
+const CATCH_UP_PEERS: usize = 3;
+
+/// How often a round with one of those members is repeated because it brought new data. A limit is needed because in a
+/// busy cluster every round does.
+const CATCH_UP_REPEATS_MAX: u32 = 3;
 
 impl Gossip {
-    /// Handles a message of a peer; those of membership are not for gossip.
+    /// Handles a peer's message. Membership messages are ignored.
     pub(crate) fn receive(&mut self, replica: &mut Replica<'_>, from: NodeId, message: Message) {
         match message {
             Message::Membership(_) => {}
@@ -48,12 +51,13 @@ impl Gossip {
         }
     }
 
-    /// Handles a new connection to a peer: opens a round with it soon, if that is up to this node.
+    /// Handles a new connection. Starts a round if this node is catching up or was selected to sync with this peer.
     pub(crate) fn connected(&mut self, replica: &Replica<'_>, peer: NodeId) {
-        let catches_up = !self.is_settled() && self.catching_up.len() < CATCH_UP_WITH;
+        let catches_up = !self.is_settled() && self.catching_up.len() < CATCH_UP_PEERS;
         if catches_up {
             self.catching_up.insert(peer, 0);
         }
+
         if catches_up || syncs_at_once(replica, &peer) {
             self.rounds.sync_now(peer);
         }
@@ -64,25 +68,26 @@ impl Gossip {
         self.catching_up.remove(peer);
     }
 
-    /// Handles that a member came up or was restarted.
+    /// Handles a member that came up or restarted.
     pub(crate) fn came_up(&mut self, replica: &Replica<'_>, member: NodeId) {
         if syncs_at_once(replica, &member) {
             self.rounds.sync_now(member);
         }
     }
 
-    /// Opens rounds with so many members that last said otherwise than this node does now, or nothing.
+    /// Starts rounds with up to `most` members whose last summary is missing or differs from this node's state.
     pub(crate) fn compare(&mut self, replica: &mut Replica<'_>, most: usize) {
         let own = self.hashes(replica);
-        let agrees = |state: &PeerState| (state.hashes.intent, state.hashes.plan) == (own.intent, own.plan);
+        let agrees = |state: &PeerState| state.hashes.intent == own.intent && state.hashes.plan == own.plan;
         let agreed: BTreeSet<&NodeId> =
             self.rounds.peers().filter(|(_, state)| agrees(state)).map(|(peer, _)| peer).collect();
+
         let others = replica.membership.others_up().iter();
         let differ: Vec<NodeId> = others.filter(|peer| !agreed.contains(peer)).copied().collect();
         self.rounds.sync_with_some_of(&differ, most);
     }
 
-    /// Opens the rounds that are due.
+    /// Starts the rounds that are due.
     pub(crate) fn open_rounds(&mut self, replica: &mut Replica<'_>) {
         if self.rounds.is_due(replica.now.mono) {
             let up = replica.membership.others_up();
@@ -93,18 +98,16 @@ impl Gossip {
         }
     }
 
-    /// Opens a round with a peer.
     fn open_round(&mut self, replica: &mut Replica<'_>, peer: NodeId) {
         let hashes = self.hashes(replica);
         replica.outbox.send(peer, &Message::Summary(Summary { hashes, asks: true }));
     }
 
-    /// Opens another round with a peer whose answer brought something new, until this node has caught up, a bounded
-    /// number of times.
+    /// Repeats the round with a peer whose response brought new data, unless this node has already caught up.
     pub(super) fn catch_up(&mut self, replica: &mut Replica<'_>, peer: NodeId) {
         let asked = self.catching_up.entry(peer).or_default();
         *asked += 1;
-        if *asked <= CATCH_UP_AGAIN && !self.is_settled() {
+        if *asked <= CATCH_UP_REPEATS_MAX && !self.is_settled() {
             self.open_round(replica, peer);
         }
     }
@@ -118,9 +121,11 @@ impl Gossip {
         if hashes.writes == summary.hashes.writes {
             self.has_same_writes(replica, from);
         }
-        // Two nodes that know the same writes have different versions: one of them has a fault, or was away for so
-        // long that it has missed tombstones, or has set aside a write and lacks the one before.
-        let is_stuck = self.is_stuck(replica, from, (hashes.intent, summary.hashes.intent));
+
+        // If two nodes know the same writes but hold different versions, they need a repair. Either one of them has a
+        // fault, or it was down for so long that it missed tombstones, or it revoked a write and lacks the previous
+        // one.
+        let is_stuck = self.is_stuck(replica, from, hashes.intent, summary.hashes.intent);
         let differs = (hashes.writes == summary.hashes.writes || is_stuck) && hashes.intent != summary.hashes.intent;
         if self.rounds.summary(replica.now.mono, from, summary.hashes, same && !differs) {
             replica.outbox.notify(Event::Settled);
@@ -129,6 +134,7 @@ impl Gossip {
             self.repairing.remove(&from);
             replica.outbox.send(from, &Message::RepairAsk(RepairAsk { from: None }));
         }
+
         if !summary.asks {
             return;
         }
@@ -141,15 +147,18 @@ impl Gossip {
         }
     }
 
-    /// Returns `true` if a round has passed that changed the intent neither of this node nor of a peer, in a shoal
-    /// that has revoked a manager: nobody may be left to vouch for the last writes of that one, so vectors stay apart.
-    fn is_stuck(&mut self, replica: &Replica<'_>, peer: NodeId, (own, theirs): ([u8; 32], [u8; 32])) -> bool {
+    /// Returns `true` if this node's intent differs from a peer's and a whole round has changed neither.
+    ///
+    /// This is only checked after a manager was revoked. No node may be left that can vouch for that manager's last
+    /// writes, so the version vectors may never become equal.
+    fn is_stuck(&mut self, replica: &Replica<'_>, peer: NodeId, own: [u8; 32], theirs: [u8; 32]) -> bool {
         let now = replica.now.mono;
         let since = self.unchanged.filter(|(digest, _)| *digest == own).map_or(now, |(_, since)| since);
         self.unchanged = Some((own, since));
-        let was_so =
+
+        let peer_unchanged =
             |(id, state): (&NodeId, &PeerState)| *id == peer && state.hashes.intent == theirs && state.at > since;
-        own != theirs && replica.intent.role_log().revoked().next().is_some() && self.rounds.peers().any(was_so)
+        own != theirs && replica.intent.role_log().revoked().next().is_some() && self.rounds.peers().any(peer_unchanged)
     }
 
     fn receive_known(&mut self, replica: &mut Replica<'_>, from: NodeId, known: &Known) {
@@ -158,12 +167,15 @@ impl Gossip {
         for (_, head) in known.reports.iter().filter(|(node, _)| *node == from) {
             replica.reports.confirm(&from, *head);
         }
+
         let planes = replica.planes();
-        let (behind, lacking) = (planes.behind(known), planes.lacks_of(known));
+        let behind = planes.behind(known);
+        let lacking = planes.lacks_of(known);
         let ranges = planes.lacking(known, replica.config.batch_bytes);
         if self.rounds.known(replica.now.mono, from, known.hashes, known.span, behind, lacking) {
             replica.outbox.notify(Event::Settled);
         }
+
         if let Some(ranges) = ranges {
             replica.outbox.send(from, &Message::Ranges(ranges));
         }
@@ -172,11 +184,13 @@ impl Gossip {
         }
     }
 
-    /// Sends a peer what this node knows of the nodes in `span` and `buckets`, so that the peer sends what it lacks.
+    /// Sends this node's version vectors and report heads for `span` and `buckets`, so that the peer can send the
+    /// rest.
     fn send_known(&mut self, replica: &mut Replica<'_>, to: NodeId, span: Span, buckets: &Buckets, asks: bool) {
         if mutation::on(Mutation::NoAntiEntropy) {
             return;
         }
+
         let hashes = self.hashes(replica);
         for known in replica.planes().known(hashes, span, buckets, asks) {
             replica.outbox.send(to, &Message::Known(known));
@@ -184,12 +198,13 @@ impl Gossip {
     }
 
     fn receive_ranges(&mut self, replica: &mut Replica<'_>, from: NodeId, ranges: Ranges) {
-        let news = self.learn_ranges(replica, from, ranges.intent, &ranges.reports);
-        // Only an answer that brought something new is followed up, so that two nodes that cannot agree do not
-        // exchange messages without end.
-        if news && ranges.more {
+        let learned = self.learn_ranges(replica, from, ranges.intent, &ranges.reports);
+
+        // Continue only if the response brought new data. Otherwise two nodes that cannot agree would exchange
+        // messages forever.
+        if learned && ranges.more {
             self.send_known(replica, from, ranges.span, &ranges.buckets, false);
-        } else if news && !self.is_settled() {
+        } else if learned && !self.is_settled() {
             self.catch_up(replica, from);
         }
     }
@@ -198,7 +213,8 @@ impl Gossip {
         let mut gone = Vec::new();
         for entry in repair.entries {
             let dot = entry.version.dot;
-            // A tombstone that was forgotten here is needed again if what it removed has come back.
+
+            // A collected tombstone is needed again if the version that it removed has come back.
             let removes = |held: &Version| entry.version.value.is_none() && entry.version.context.covers(&held.dot);
             let needed = replica.intent.versions(&entry.key).iter().any(removes);
             if replica.intent.is_gone(&entry.key, &dot) && !needed {
@@ -207,25 +223,31 @@ impl Gossip {
                 }
                 continue;
             }
+
             match replica.intent.repair(&entry) {
                 Learned::New => replica.outbox.persist(&Record::Entry(entry)),
                 Learned::Known => {}
                 Learned::Refused(reason) => replica.outbox.dropped(from, reason),
             }
         }
+
         if !gone.is_empty() {
-            replica.outbox.send(from, &Message::Gone(super::message::Gone { writes: gone }));
+            replica.outbox.send(from, &Message::Gone(Gone { writes: gone }));
         }
-        // Else an answer that comes twice, or a round that begins another repair, would have all the rest sent twice.
+
+        // Only move forward. Otherwise a duplicate response or a second repair would transfer all remaining entries
+        // twice.
         if let Some(next) = repair.next.filter(|next| self.repairing.get(&from).is_none_or(|asked| asked < next)) {
             self.repairing.insert(from, next.clone());
             replica.outbox.send(from, &Message::RepairAsk(RepairAsk { from: Some(next) }));
         }
     }
 
-    /// Returns hashes of the planes, which are computed once per change.
+    /// Returns the hashes of the replicated state. They are recomputed only after a change.
     fn hashes(&mut self, replica: &mut Replica<'_>) -> PlaneHashes {
-        let (intent_changes, report_changes) = (replica.intent.changes(), replica.reports.changes());
+        let intent_changes = replica.intent.changes();
+        let report_changes = replica.reports.changes();
+
         let known = self.hashed.filter(|known| known.intent_changes == intent_changes);
         let hashes = match known {
             Some(known) if known.report_changes == report_changes => {
@@ -236,13 +258,15 @@ impl Gossip {
                 replica.planes().hashes(known.map(|known| known.hashes), &reports)
             }
         };
+
         self.hashed = Some(Hashed { intent_changes, report_changes, hashes });
         hashes
     }
 }
 
-/// Advances this node's counters past what a peer claims to know of its writes and report. Otherwise the peer would
-/// take the next ones for known.
+/// Advances this node's counters past the values that a peer claims to know for this node's writes and report.
+///
+/// Otherwise the peer would ignore this node's next changes as already known.
 fn advance_past(replica: &mut Replica<'_>, known: &Known) {
     let actor = replica.intent.actor();
     let claims = known.actors.iter().filter(|known| known.actor == actor);
@@ -250,15 +274,19 @@ fn advance_past(replica: &mut Replica<'_>, known: &Known) {
     if let Some(upto) = upto.and_then(|upto| replica.intent.advance_past(upto)) {
         replica.outbox.persist(&Record::Vector(alloc::vec![(actor, upto)]));
     }
+
     for (_, head) in known.reports.iter().filter(|(node, _)| *node == replica.own) {
         replica.reports.advance_past(*head);
     }
 }
 
-/// Returns `true` if this node is one of the few that open a round at once with a member that came up or connected.
-/// They are drawn by a hash.
+/// Returns `true` if this node is one of the few that immediately sync with a member that came up or connected.
+///
+/// A hash of both ids selects about [`SYNC_AT_ONCE`] such nodes.
 fn syncs_at_once(replica: &Replica<'_>, peer: &NodeId) -> bool {
     let others = replica.membership.members().len().saturating_sub(1);
-    let lot = hash::quick(replica.own.words().into_iter().chain(peer.words()));
-    (u128::from(lot) * others as u128) >> u64::BITS < SYNC_AT_ONCE as u128
+    let draw = hash::quick(replica.own.words().into_iter().chain(peer.words()));
+    let rank = (u128::from(draw) * others as u128) >> u64::BITS;
+
+    rank < SYNC_AT_ONCE as u128
 }

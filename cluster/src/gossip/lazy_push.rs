@@ -1,8 +1,8 @@
-//! Lazy push: which digests this node has yet to send to its neighbours, when, and who the neighbours are.
+//! Collects digests of changes and sends them to this node's neighbours at intervals.
 //!
-//! Input: what was learnt or written, and who has it anyway. Output: subjects to send digests of, at intervals. Each
-//! of several rings has all members in an order of its own, and a node's neighbours are those after it: each member
-//! has as many that send to it as it sends to, and no two are far apart. See `docs/protocol.md#gossip`.
+//! All members are arranged on several rings, each in a different order. A node's neighbours are its successors on
+//! these rings. Each member therefore receives from as many members as it sends to, and any two members are only a few
+//! hops apart. See `docs/internals/protocol.md#gossip`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -13,86 +13,89 @@ use crate::clock::Instant;
 use crate::hash;
 use crate::id::NodeId;
 
-/// Rings, and so neighbours in a large shoal.
+/// The number of rings, which is also the number of neighbours in a large cluster.
 const RINGS: u64 = 3;
-/// Members that are remembered to have one change.
+/// The maximum number of members that are remembered as already having a change.
 const HAVE_MAX: usize = 8;
-/// The time between two pushes grows by one interval for each so many others: larger shoals have more changes, and
-/// save more by gathering digests in a message.
+/// The time between two pushes grows by one interval for each group of this many other members. Larger clusters have
+/// more changes, so batching digests saves more.
 const OTHERS_PER_INTERVAL: u32 = 2_000;
 
-/// The digests that one node has yet to send.
+/// The digests that this node has not sent yet.
 #[derive(Clone, Debug)]
 pub struct LazyPush {
     interval: Duration,
-    /// What has changed, and who has it.
+    /// The subjects that have changed, each with the members that already have the change.
     pending: BTreeMap<Subject, Vec<NodeId>>,
-    /// When to send it at the earliest.
+    /// The earliest time for the next push.
     next: Instant,
-    /// This node's neighbours, and the changes of the members for which they hold.
-    neighbours: (u64, Vec<NodeId>),
+    neighbours: Vec<NodeId>,
+    /// The membership change counter for which `neighbours` was computed.
+    member_changes: u64,
 }
 
 impl LazyPush {
-    /// Makes one with nothing to send.
     pub fn new(interval: Duration, now: Instant) -> Self {
-        Self { interval, pending: BTreeMap::new(), next: now, neighbours: (0, Vec::new()) }
+        Self { interval, pending: BTreeMap::new(), next: now, neighbours: Vec::new(), member_changes: 0 }
     }
 
-    /// Adds what was written or learnt, and who has it.
+    /// Adds a changed subject. The members in `have` already have the change.
     pub fn add(&mut self, subject: Subject, have: Vec<NodeId>) {
         self.pending.insert(subject, have);
     }
 
-    /// Records that another member has it too.
+    /// Records that another member already has the change.
     pub fn has(&mut self, subject: &Subject, member: NodeId) {
         if let Some(have) = self.pending.get_mut(subject).filter(|have| have.len() < HAVE_MAX) {
             have.push(member);
         }
     }
 
-    /// Returns `true` if a digest of this is yet to be sent.
+    /// Returns `true` if a digest of this subject is waiting to be sent.
     pub fn is_pending(&self, subject: &Subject) -> bool {
         self.pending.contains_key(subject)
     }
 
-    /// Takes what has changed, each with those who have it, if it is time; `others` is how many other members are up.
+    /// Removes and returns the pending changes if a push is due. `others` is the number of other members that are up.
     pub fn take(&mut self, now: Instant, others: usize) -> BTreeMap<Subject, Vec<NodeId>> {
         if now < self.next || self.pending.is_empty() {
             return BTreeMap::new();
         }
+
         let others = u32::try_from(others).unwrap_or(u32::MAX);
         self.next = now + self.interval + self.interval.saturating_mul(others) / OTHERS_PER_INTERVAL;
         core::mem::take(&mut self.pending)
     }
 
-    /// Returns when [`Self::take`] has something to return.
+    /// Returns the time at which the next push is due.
     pub fn deadline(&self) -> Option<Instant> {
         (!self.pending.is_empty()).then_some(self.next)
     }
 
-    /// Returns the neighbours among `others`, which are in order; `member_changes` is a number that changes whenever
-    /// they do.
+    /// Returns this node's neighbours among `others`, which must be sorted.
+    ///
+    /// The result is cached until `member_changes` changes.
     pub fn neighbours(&mut self, own: NodeId, member_changes: u64, others: &[NodeId]) -> &[NodeId] {
-        if self.neighbours.0 != member_changes {
-            let mut found: Vec<NodeId> = (0..RINGS).filter_map(|ring| after(ring, own, others)).collect();
-            found.sort_unstable();
-            found.dedup();
-            self.neighbours = (member_changes, found);
+        if self.member_changes != member_changes {
+            self.neighbours = (0..RINGS).filter_map(|ring| successor(ring, own, others)).collect();
+            self.neighbours.sort_unstable();
+            self.neighbours.dedup();
+            self.member_changes = member_changes;
         }
-        &self.neighbours.1
+        &self.neighbours
     }
 }
 
-/// Returns who comes after a node on one ring.
-fn after(ring: u64, own: NodeId, others: &[NodeId]) -> Option<NodeId> {
-    let place = |node: &NodeId| (hash::quick(core::iter::once(ring).chain(node.words())), *node);
-    let own = place(&own);
-    let ahead = |node: &NodeId| {
-        let place = place(node);
-        (place < own, place)
-    };
-    others.iter().copied().min_by_key(ahead)
+/// Returns the member that follows `own` on one ring.
+fn successor(ring: u64, own: NodeId, others: &[NodeId]) -> Option<NodeId> {
+    let position = |node: &NodeId| (hash::quick(core::iter::once(ring).chain(node.words())), *node);
+    let own_position = position(&own);
+
+    others.iter().copied().min_by_key(|node| {
+        let position = position(node);
+        let wraps_around = position < own_position;
+        (wraps_around, position)
+    })
 }
 
 #[cfg(test)]
@@ -117,17 +120,18 @@ mod tests {
     }
 
     #[test]
-    fn everybody_is_told_by_as_many_as_it_tells_and_all_are_reached_within_few_steps() {
+    fn rings_are_balanced_and_well_connected() {
         let all = nodes(1_000);
-        let mut told: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
+        let mut senders: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
         for own in &all {
             for neighbour in neighbours(*own, &all) {
                 assert_ne!(neighbour, *own);
-                told.entry(neighbour).or_default().push(*own);
+                senders.entry(neighbour).or_default().push(*own);
             }
         }
-        assert!(told.values().all(|by| by.len() <= RINGS as usize));
-        assert!(told.values().filter(|by| by.len() == RINGS as usize).count() > 980, "rings hardly ever coincide");
+        assert!(senders.values().all(|from| from.len() <= RINGS as usize));
+        assert!(senders.values().filter(|from| from.len() == RINGS as usize).count() > 980, "rings rarely coincide");
+
         let mut reached: BTreeSet<NodeId> = BTreeSet::from([all[0]]);
         let mut steps = 0;
         while reached.len() < all.len() {
@@ -138,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn in_a_small_shoal_everybody_is_reached_too() {
+    fn small_cluster_is_fully_connected() {
         for count in 1..12 {
             let all = nodes(count);
             let mut reached: BTreeSet<NodeId> = BTreeSet::from([all[0]]);
@@ -151,25 +155,31 @@ mod tests {
     }
 
     #[test]
-    fn the_first_news_after_a_pause_is_told_at_once_and_what_follows_is_gathered() {
+    fn first_change_is_not_delayed() {
         let subject = |number: u8| Subject::Report(NodePrefix([number; 8]));
         let at = |millis: u64| Instant::from_micros(millis * 1_000);
         let mut lazy = LazyPush::new(Duration::from_millis(100), at(0));
         assert_eq!(lazy.deadline(), None);
+
         lazy.add(subject(1), Vec::new());
         assert_eq!(lazy.take(at(5), 0).len(), 1);
+
         lazy.add(subject(2), Vec::new());
         lazy.add(subject(3), Vec::new());
         assert_eq!((lazy.deadline(), lazy.take(at(104), 10).len()), (Some(at(105)), 0));
         assert_eq!(lazy.take(at(105), 1_000).len(), 2);
+
         lazy.add(subject(1), Vec::new());
-        assert_eq!(lazy.deadline(), Some(at(255)), "it takes longer among many");
+        assert_eq!(lazy.deadline(), Some(at(255)), "the interval is longer in a large cluster");
     }
 
     #[test]
-    fn who_has_an_older_state_is_told_of_the_newer_one() {
-        let (subject, one, two) = (Subject::Report(NodePrefix([1; 8])), NodeId([1; 32]), NodeId([2; 32]));
+    fn newer_change_resets_known_holders() {
+        let subject = Subject::Report(NodePrefix([1; 8]));
+        let one = NodeId([1; 32]);
+        let two = NodeId([2; 32]);
         let mut lazy = LazyPush::new(Duration::ZERO, Instant::default());
+
         lazy.add(subject, alloc::vec![one]);
         lazy.add(subject, Vec::new());
         lazy.has(&subject, two);

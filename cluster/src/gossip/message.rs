@@ -1,4 +1,4 @@
-//! Messages: what nodes send each other, and their kinds on the wire.
+//! The messages that nodes exchange, and their kind numbers on the wire.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -16,189 +16,170 @@ use crate::membership::MembershipMessage;
 use crate::reports::{Head, ReportRange};
 use crate::wire::{self, WireError};
 
-/// All that one node says to another.
 #[derive(Clone, Debug)]
 pub enum Message {
-    /// SWIM's own; kind 1.
+    /// Kind 1. A message of the membership protocol.
     Membership(MembershipMessage),
-    /// Opens or closes a round: hashes of what the sender has; kind 2.
+    /// Kind 2. Starts or ends an anti-entropy round.
     Summary(Summary),
-    /// All that the sender knows, so that the receiver sends the rest; kind 3.
+    /// Kind 3. Lists what the sender has, so that the receiver can send the rest.
     Known(Known),
-    /// What the receiver lacks; kind 4.
+    /// Kind 4. The response to [`Self::Known`].
     Ranges(Ranges),
-    /// New entries and reports in full: eager push; kind 5.
+    /// Kind 5. An eager push of new entries and reports.
     Push(Push),
-    /// A request of all entries, from a node that knows the same writes and yet differs; kind 6.
+    /// Kind 6. Requests all entries, because both nodes know the same writes but their intent differs.
     RepairAsk(RepairAsk),
-    /// The answer to [`Self::RepairAsk`]; kind 7.
+    /// Kind 7. The response to [`Self::RepairAsk`].
     Repair(Repair),
-    /// Which of the receiver's writes the sender has on disk; kind 8.
+    /// Kind 8. Acknowledges the receiver's writes that the sender has stored on disk.
     Stored(ActorKnown),
-    /// Writes that were removed and whose tombstones are forgotten; kind 9.
+    /// Kind 9. Lists removed writes whose tombstones have been collected.
     Gone(Gone),
-    /// A hash per bucket: the answer has what the receiver knows where they differ; kind 10.
+    /// Kind 10. The receiver responds with [`Self::Known`] for the buckets whose hashes differ.
     BucketHashes(BucketHashes),
-    /// Digests of new entries and reports: lazy push; kind 11.
+    /// Kind 11. A lazy push, which announces new entries and reports as digests.
     IHave(Vec<Digest>),
-    /// Requests of what the sender lacks, after [`Self::IHave`]; kind 12.
+    /// Kind 12. Requests changes that [`Self::IHave`] has announced.
     IWant(Vec<Request>),
-    /// The answer to [`Self::IWant`]; kind 13.
+    /// Kind 13. The response to [`Self::IWant`].
     Delta(Delta),
 }
 
-/// Hashes of what a node has.
+/// Hashes of a node's state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlaneHashes {
-    /// Hash of its intent plane.
+    /// The hash of the contents of intent.
     #[serde(with = "crate::bytes::array")]
     pub intent: [u8; 32],
-    /// Hash of its plan.
+    /// The hash of the plan.
     #[serde(with = "crate::bytes::array")]
     pub plan: [u8; 32],
-    /// Hash of which intent writes and which reports it knows.
+    /// The hash of the version vector and the report heads.
     #[serde(with = "crate::bytes::array")]
     pub known: [u8; 32],
-    /// Hash of which intent writes it knows.
+    /// The hash of the version vector alone.
     #[serde(with = "crate::bytes::array")]
     pub writes: [u8; 32],
 }
 
-/// Opens a round of anti-entropy, or closes it when both have the same.
+/// Starts an anti-entropy round, or ends it if both nodes have the same state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// What the sender has.
     pub hashes: PlaneHashes,
-    /// Whether the sender waits for an answer.
+    /// Whether the sender expects a response.
     pub asks: bool,
 }
 
-/// A span of node ids, both ends included: what a node knows may take several messages.
+/// An inclusive range of node ids. Spans let a node list its state in several messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
-    /// The first id.
     pub first: NodeId,
-    /// The last id.
     pub last: NodeId,
 }
 
-/// Some of the equal buckets into which the space of ids is divided; all of them if none is named.
+/// A selection from the equally sized buckets into which node ids are divided. An empty selection means all buckets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Buckets {
-    /// How many buckets there are: a power of two of at most [`BUCKETS_MAX`].
+    /// The total number of buckets, which is a power of two up to [`BUCKETS_MAX`].
     pub of: u16,
-    /// The numbers of those meant, ascending.
+    /// The numbers of the selected buckets, in ascending order.
     pub numbers: Vec<u16>,
 }
 
-/// What a node knows, as a hash per bucket.
+/// A node's version vector and report heads, as one hash per bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketHashes {
-    /// A hash of what is known of the nodes in each bucket; as many as a power of two of at most [`BUCKETS_MAX`].
+    /// The number of hashes is a power of two up to [`BUCKETS_MAX`].
     pub hashes: Vec<u32>,
 }
 
-/// Buckets in which the space of ids is divided, at most.
+/// The maximum number of buckets into which node ids are divided.
 pub const BUCKETS_MAX: usize = 1_024;
 
-/// What a node knows of the writes and reports of the nodes in a span, complete.
+/// The sender's complete version vector and report heads for the nodes that are in both `span` and `buckets`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Known {
-    /// What the sender has in all.
+    /// The hashes of the sender's whole state.
     pub hashes: PlaneHashes,
-    /// The nodes that this is about,
     pub span: Span,
-    /// as far as they are in one of these buckets.
     pub buckets: Buckets,
-    /// Whether the receiver, if it lacks something, should send what it knows.
+    /// Whether the receiver should respond with its own `Known` if it lacks something.
     pub asks: bool,
-    /// The known writes of each actor.
     pub actors: Vec<ActorKnown>,
-    /// How far the report of each node is known.
     pub reports: Vec<(NodeId, Head)>,
 }
 
-/// Which writes of one actor a node knows.
+/// The writes of one actor that a node has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActorKnown {
-    /// The author of the writes.
     pub actor: Actor,
-    /// The last write up to which all are known.
+    /// The node has all writes up to this counter.
     pub upto: u64,
-    /// The known writes beyond a hole.
+    /// The writes that the node has beyond a gap.
     pub ahead: BTreeSet<u64>,
 }
 
-/// What the receiver lacked, by its [`Known`].
+/// The data that the receiver lacked according to its [`Known`]. `span` and `buckets` are copied from that message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ranges {
-    /// The nodes that this is about,
     pub span: Span,
-    /// as far as they are in one of these buckets.
     pub buckets: Buckets,
-    /// Writes.
     pub intent: Vec<Range>,
-    /// Reports.
     pub reports: Vec<ReportRange>,
-    /// Whether there is more: the receiver should send what it knows again.
+    /// Whether more data is available. If so, the receiver should send its [`Known`] again.
     pub more: bool,
 }
 
-/// What is new at the sender.
+/// Changes that the sender has just written or received.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Push {
-    /// How often it may be forwarded.
+    /// The remaining hop limit.
     pub hops: u8,
-    /// Writes.
     pub entries: Vec<Entry>,
-    /// Reports.
     pub reports: Vec<ReportRange>,
 }
 
-/// What the receiver has requested.
+/// The changes that the receiver has requested.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
-    /// Writes.
     pub intent: Vec<Range>,
-    /// Reports.
     pub reports: Vec<ReportRange>,
 }
 
-/// Requests every entry from a cursor on.
+/// Requests all entries, starting at a cursor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairAsk {
-    /// The cursor; from the first entry if absent.
+    /// `None` starts at the first entry.
     pub from: Option<Cursor>,
 }
 
-/// Some entries in order of key.
+/// One page of entries, in order of key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repair {
-    /// The entries.
     pub entries: Vec<Entry>,
-    /// Where to continue, if there are more.
+    /// The start of the next page, if there is one.
     pub next: Option<Cursor>,
 }
 
-/// The answer to a repair that would bring back what was removed: the receiver was away for longer than tombstones are
-/// kept.
+/// The response to a repair that would restore removed entries. This happens when the receiver was down for longer
+/// than tombstones are kept.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gone {
     /// The removed writes, with the keys of their registers.
     pub writes: Vec<(Key, Dot)>,
 }
 
-/// A place among all entries.
+/// A position in the list of all entries.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Cursor {
     /// The key of the next entry.
     pub key: Key,
-    /// How many versions of it come before.
+    /// The number of versions of that key to skip.
     pub versions: u16,
 }
 
 impl Message {
-    /// Returns the bytes to send.
     pub fn encode(&self) -> Vec<u8> {
         let message = match self {
             Self::Membership(body) => wire::encode_envelope(1, body),
@@ -219,7 +200,7 @@ impl Message {
         message
     }
 
-    /// Decodes received bytes; none if they are of a kind that only newer nodes know.
+    /// Decodes a message. Returns `None` for a kind that only newer releases know.
     pub fn decode(bytes: &[u8]) -> Result<Option<Self>, WireError> {
         let envelope = wire::open_envelope(bytes, MESSAGE_BYTES_MAX)?;
         Ok(Some(match envelope.kind {
@@ -242,28 +223,25 @@ impl Message {
 }
 
 impl Span {
-    /// All nodes.
     pub const ALL: Self = Self { first: NodeId([0; 32]), last: NodeId([0xff; 32]) };
 
-    /// Returns the span of one node.
     pub fn only(node: NodeId) -> Self {
         Self { first: node, last: node }
     }
 
-    /// Returns `true` if the node is in it.
     pub fn contains(&self, node: &NodeId) -> bool {
         self.first <= *node && *node <= self.last
     }
 }
 
 impl Buckets {
-    /// Returns the number of the bucket that a node is in.
+    /// Returns the number of the bucket that contains a node, if there are `of` buckets.
     pub fn number(of: u16, node: &NodeId) -> u16 {
         let high = u32::from(u16::from_be_bytes([node.0[0], node.0[1]]));
         u16::try_from((high * u32::from(of)) >> 16).unwrap_or(u16::MAX)
     }
 
-    /// Returns `true` if this means all nodes.
+    /// Returns `true` if the selection covers all nodes.
     pub fn is_all(&self) -> bool {
         self.numbers.is_empty()
     }
@@ -271,23 +249,29 @@ impl Buckets {
     /// Returns the parts of `span` that these buckets cover, in order.
     pub fn spans(&self, span: Span) -> impl Iterator<Item = Span> {
         let all = self.is_all().then_some(Span::ALL).into_iter();
-        // Peers may send them in any order, and several times.
+        // A peer may send the numbers in any order and with duplicates.
         let numbers: BTreeSet<u16> = self.numbers.iter().copied().collect();
         let buckets = all.chain(numbers.into_iter().filter_map(|number| self.span(number)));
-        let cut = move |bucket: Span| Span { first: bucket.first.max(span.first), last: bucket.last.min(span.last) };
-        buckets.map(cut).filter(|bucket| bucket.first <= bucket.last)
+
+        let clamp = move |bucket: Span| Span { first: bucket.first.max(span.first), last: bucket.last.min(span.last) };
+        buckets.map(clamp).filter(|bucket| bucket.first <= bucket.last)
     }
 
-    /// Returns the span of one bucket: the ids whose first bytes have that [number](Self::number).
+    /// Returns the span of the ids in one bucket, or `None` if the bucket is empty or does not exist.
     fn span(&self, number: u16) -> Option<Span> {
-        let (number, of) = (u32::from(number), u32::from(self.of));
-        let begins = |number: u32| (number << 16).div_ceil(of);
-        let id = |high: u32, others: u8| {
-            let mut id = [others; 32];
+        if number >= self.of {
+            return None;
+        }
+
+        let start_of = |number: u32| (number << 16).div_ceil(u32::from(self.of));
+        let first = start_of(u32::from(number));
+        let next = start_of(u32::from(number) + 1);
+
+        let id = |high: u32, fill: u8| {
+            let mut id = [fill; 32];
             id[..2].copy_from_slice(&(high as u16).to_be_bytes());
             NodeId(id)
         };
-        let (first, next) = (number < of).then(|| (begins(number), begins(number + 1)))?;
         (next > first).then(|| Span { first: id(first, 0), last: id(next - 1, 0xff) })
     }
 }
@@ -297,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_have_the_nodes_of_their_buckets_and_no_others() {
+    fn spans_match_their_buckets() {
         let ids = (0..=u16::MAX).step_by(7).map(|high| {
             let mut id = [high as u8; 32];
             id[..2].copy_from_slice(&high.to_be_bytes());
@@ -305,13 +289,14 @@ mod tests {
         });
         let ids: Vec<NodeId> = ids.collect();
         let half = Span { first: ids[0], last: ids[ids.len() / 2] };
+
         for (of, numbers) in [(1, &[0][..]), (64, &[63, 0, 7, 7, 31]), (1_000, &[999, 1_000, 3]), (0, &[0]), (0, &[])] {
             let buckets = Buckets { of, numbers: numbers.to_vec() };
             let spans: Vec<Span> = buckets.spans(half).collect();
             for id in &ids {
-                let told = buckets.is_all() || of > 0 && buckets.numbers.contains(&Buckets::number(of, id));
+                let selected = buckets.is_all() || of > 0 && buckets.numbers.contains(&Buckets::number(of, id));
                 let found = spans.iter().filter(|span| span.contains(id)).count();
-                assert_eq!(found, usize::from(told && half.contains(id)), "{buckets:?} {id}");
+                assert_eq!(found, usize::from(selected && half.contains(id)), "{buckets:?} {id}");
             }
         }
     }

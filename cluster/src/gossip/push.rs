@@ -1,12 +1,14 @@
-//! Pushes: new entries and reports go in full to a few members and as digests to neighbours; what a digest shows to be
-//! lacking here is requested. See `docs/protocol.md#eager-push` and `docs/protocol.md#lazy-push`.
+//! Pushes new entries and reports to other members, and handles their pushes.
+//!
+//! A few members get a change in full, and neighbours get a digest. A node that learns from a digest that it lacks a
+//! change requests it. See `docs/internals/protocol.md#eager-push` and `docs/internals/protocol.md#lazy-push`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use super::digest::{DIGESTS_MAX, Digest, NodePrefix, Request, Subject};
 use super::message::{Delta, Message, Push};
-use super::{Gossip, Replica, WARNING_PAUSE, eager_push};
+use super::{Gossip, Replica, SKEW_WARNING_INTERVAL, eager_push};
 use crate::crdt::Actor;
 use crate::id::NodeId;
 use crate::intent::range::Range;
@@ -18,18 +20,19 @@ use crate::record::Record;
 use crate::reports::{Followed, ReportRange};
 
 impl Gossip {
-    /// Makes a write of this node durable, then pushes it.
+    /// Persists a write of this node and queues it for pushing.
     pub(crate) fn publish(&mut self, replica: &mut Replica<'_>, entry: Entry) {
         if !mutation::on(Mutation::AcknowledgeBeforeDurable) {
             replica.outbox.persist_entry(&entry);
         }
+
         let dot = entry.version.dot;
-        self.copies.wrote(replica.now.mono, dot.counter);
+        self.write_acks.wrote(replica.now.mono, dot.counter);
         self.lazy.add(Subject::writes(&dot.actor), Vec::new());
         self.eager.entry(hops(replica), None, entry);
     }
 
-    /// Pushes what was written or learnt in this turn, and repeats requests that were not answered in time.
+    /// Pushes the changes that were written or received in this turn, and retries requests that have timed out.
     pub(crate) fn push(&mut self, replica: &mut Replica<'_>) {
         let hops = hops(replica);
         while let Some(range) = replica.reports.range(&replica.own, self.pushed, replica.config.batch_bytes) {
@@ -37,6 +40,7 @@ impl Gossip {
             self.lazy.add(Subject::report(&replica.own), Vec::new());
             self.eager.report(hops, None, range);
         }
+
         if !self.eager.is_empty() {
             for (to, push) in self.eager.flush(replica.membership.others_up()) {
                 for entry in &push.entries {
@@ -48,11 +52,12 @@ impl Gossip {
                 replica.outbox.send(to, &Message::Push(push));
             }
         }
+
         self.push_digests(replica);
         self.request_again(replica);
     }
 
-    /// Requests what this node lacks of a member's report. If it lacks nothing, the answer confirms the report.
+    /// Requests the missing part of a member's report. If nothing is missing, the response confirms the report.
     pub(crate) fn ask_confirmation(&self, replica: &mut Replica<'_>, member: NodeId) {
         let request = replica.planes().request(&Subject::report(&member));
         send_requests(replica, member, &[request]);
@@ -61,14 +66,15 @@ impl Gossip {
     pub(super) fn receive_push(&mut self, replica: &mut Replica<'_>, from: NodeId, push: Push) {
         let hops = push.hops.saturating_sub(1).min(hops(replica));
         let actors: BTreeSet<Actor> = push.entries.iter().map(|entry| entry.version.dot.actor).collect();
+
         for entry in push.entries {
-            // Most pushed entries are known already: those are not cloned.
+            // Most pushed entries are already known. Skip them before cloning.
             if replica.intent.vector().knows(&entry.version.dot) {
                 continue;
             }
             match replica.intent.learn(entry.clone()) {
                 Learned::New => {
-                    self.watch_clock(replica, &entry);
+                    self.check_clock_skew(replica, &entry);
                     self.pass_on(replica, hops, from, entry);
                 }
                 Learned::Known => {}
@@ -76,6 +82,7 @@ impl Gossip {
             }
         }
         self.confirm_stored(replica, from, &actors);
+
         let mut requests = Vec::new();
         for range in push.reports {
             match self.follow(replica, from, &range) {
@@ -83,18 +90,21 @@ impl Gossip {
                 Followed::New | Followed::Known | Followed::Refused(_) => {}
                 Followed::Gap => {
                     let of = NodePrefix::of(&range.node);
-                    requests.extend(self.consider(replica, from, Digest::Report { of, head: range.upto }));
+                    if let Some(request) = self.consider(replica, from, Digest::Report { of, head: range.upto }) {
+                        requests.push(request);
+                    }
                 }
             }
         }
         send_requests(replica, from, &requests);
     }
 
-    /// Requests what this node lacks of what a member has.
+    /// Requests the changes that a member has announced and this node lacks.
     pub(super) fn receive_digests(&mut self, replica: &mut Replica<'_>, from: NodeId, digests: Vec<Digest>) {
         if !replica.membership.is_up(&from) {
             return;
         }
+
         let digests = digests.into_iter().take(DIGESTS_MAX);
         let requests: Vec<Request> = digests.filter_map(|digest| self.consider(replica, from, digest)).collect();
         send_requests(replica, from, &requests);
@@ -107,6 +117,7 @@ impl Gossip {
         if let Some(delta) = delta {
             replica.outbox.send(from, &Message::Delta(delta));
         }
+
         if !has_own
             && requests.iter().any(|request| request.subject() == own)
             && let Some(digest) = replica.planes().digest(&own)
@@ -120,8 +131,10 @@ impl Gossip {
         let subjects = actors.iter().map(Subject::writes);
         let subjects: Vec<Subject> =
             subjects.chain(delta.reports.iter().map(|range| Subject::report(&range.node))).collect();
+
         self.learn_ranges(replica, from, delta.intent, &delta.reports);
         self.confirm_stored(replica, from, &actors);
+
         for subject in subjects {
             let planes = replica.planes();
             let next = self.requests.answered(replica.now.mono, from, subject, |digest| planes.lacks(digest));
@@ -132,7 +145,7 @@ impl Gossip {
         }
     }
 
-    /// Takes in ranges of writes and reports, and makes what is new in them durable. Returns `true` if anything was.
+    /// Applies ranges of writes and reports, and persists the new writes. Returns `true` if anything was new.
     pub(super) fn learn_ranges(
         &mut self,
         replica: &mut Replica<'_>,
@@ -140,70 +153,83 @@ impl Gossip {
         intent: Vec<Range>,
         reports: &[ReportRange],
     ) -> bool {
-        let mut news = self.learn_writes(replica, from, intent);
+        let mut changed = self.learn_writes(replica, from, intent);
         for range in reports {
-            news |= self.follow(replica, from, range) == Followed::New;
+            changed |= self.follow(replica, from, range) == Followed::New;
         }
-        news
+        changed
     }
 
     fn learn_writes(&mut self, replica: &mut Replica<'_>, from: NodeId, ranges: Vec<Range>) -> bool {
         let mut vector = Vec::new();
-        let (mut news, mut collected) = (false, false);
-        // A worker cannot vouch that a range is complete, but one of its own writes.
+        let mut changed = false;
+        let mut collected = false;
+
+        // A worker can vouch for the completeness of a range only if the range contains its own writes.
         let vouches = replica.is_manager(&from);
         let mut unvouched = false;
+
         for range in ranges {
-            let (actor, upto) = (range.actor, range.upto);
-            let range = match (vouches, actor.node == from) {
-                (true, _) => range,
-                (false, true) => Range { collected: 0, ..range },
-                (false, false) => range.unvouched(),
+            let actor = range.actor;
+            let upto = range.upto;
+            let range = if vouches {
+                range
+            } else if actor.node == from {
+                Range { collected: 0, ..range }
+            } else {
+                range.unvouched()
             };
+
             let learned = replica.intent.learn_range(range);
             unvouched |= !vouches && replica.intent.vector().counter(&actor) < upto;
+
             if !learned.new.is_empty() || learned.upto.is_some() {
-                news = true;
+                changed = true;
                 self.lazy.add(Subject::writes(&actor), alloc::vec![from, actor.node]);
             }
             for entry in learned.new {
-                self.watch_clock(replica, &entry);
+                self.check_clock_skew(replica, &entry);
                 replica.outbox.persist_entry(&entry);
             }
-            vector.extend(learned.upto.map(|upto| (actor, upto)));
+            if let Some(upto) = learned.upto {
+                vector.push((actor, upto));
+            }
             collected |= learned.collected;
             if let Some(reason) = learned.refused {
                 replica.outbox.dropped(from, reason);
             }
         }
+
         if !vector.is_empty() {
             replica.outbox.persist(&Record::Vector(vector));
         }
         if collected {
             replica.outbox.persist(&Record::Collected(replica.intent.collected().iter().collect()));
         }
+
         if unvouched {
             let others = replica.membership.others_up().iter().filter(|member| replica.is_manager(member));
             let managers: Vec<NodeId> = others.copied().collect();
             self.rounds.sync_with_one_of(&managers);
         }
-        news
+        changed
     }
 
-    /// Warns operators, now and then, of a clock that is far ahead of this node's.
-    fn watch_clock(&mut self, replica: &mut Replica<'_>, entry: &Entry) {
+    /// Warns if the clock of an entry's author is far ahead of this node's clock. The warning is rate limited.
+    fn check_clock_skew(&mut self, replica: &mut Replica<'_>, entry: &Entry) {
         let ahead_ms = entry.version.stamp.ahead_ms(replica.now.wall_ms);
         if ahead_ms > SKEW_MAX_MS && replica.now.mono >= self.warn_after {
-            self.warn_after = replica.now.mono + WARNING_PAUSE;
+            self.warn_after = replica.now.mono + SKEW_WARNING_INTERVAL;
             replica.outbox.notify(Event::ClockAhead { node: entry.version.dot.actor.node, ahead_ms });
         }
     }
 
-    /// Makes a learnt entry durable and passes it on.
+    /// Persists a received entry and queues it for forwarding.
     fn pass_on(&mut self, replica: &mut Replica<'_>, hops: u8, from: NodeId, entry: Entry) {
         if !mutation::on(Mutation::StoredNowhere) {
             replica.outbox.persist_entry(&entry);
         }
+
         let actor = entry.version.dot.actor;
         self.lazy.add(Subject::writes(&actor), alloc::vec![from, actor.node]);
         if hops > 0 {
@@ -216,6 +242,7 @@ impl Gossip {
         if range.node == from && range.complete {
             replica.reports.confirm(&from, range.upto);
         }
+
         match followed {
             Followed::New => self.lazy.add(Subject::report(&range.node), alloc::vec![from, range.node]),
             Followed::Refused(reason) => replica.outbox.dropped(from, reason),
@@ -224,7 +251,7 @@ impl Gossip {
         followed
     }
 
-    /// Compares a member's digest with what is known here. Returns what to request of that member, if anything.
+    /// Compares a member's digest with this node's state. Returns the request to send to that member, if any.
     fn consider(&mut self, replica: &mut Replica<'_>, from: NodeId, digest: Digest) -> Option<Request> {
         let subject = digest.subject();
         if let Digest::Report { of, head } = digest
@@ -232,23 +259,26 @@ impl Gossip {
         {
             replica.reports.confirm(&from, head);
         }
+
         let planes = replica.planes();
         if planes.lacks(&digest) {
             return self.requests.offered(replica.now.mono, from, digest).then(|| planes.request(&subject));
         }
+
         if self.lazy.is_pending(&subject) && planes.digest(&subject).is_some_and(|own| digest.covers(&own)) {
             self.lazy.has(&subject, from);
         }
         None
     }
 
-    /// Sends neighbours the digests of what they may lack, if it is time.
+    /// Sends each neighbour the digests of the changes that it may lack, if the next lazy push is due.
     fn push_digests(&mut self, replica: &mut Replica<'_>) {
         let others = replica.membership.others_up();
         let pending = self.lazy.take(replica.now.mono, others.len());
         if pending.is_empty() {
             return;
         }
+
         for to in self.lazy.neighbours(replica.own, replica.membership.plan_changes(), others) {
             let lacking = pending.iter().filter(|(_, have)| !have.contains(to));
             let digests: Vec<Digest> = lacking.filter_map(|(subject, _)| replica.planes().digest(subject)).collect();
@@ -258,14 +288,16 @@ impl Gossip {
         }
     }
 
-    /// Requests from other members what was not answered in time.
+    /// Retries the requests that have timed out, preferably with other members.
     fn request_again(&mut self, replica: &mut Replica<'_>) {
         if self.requests.deadline().is_none_or(|due| due > replica.now.mono) {
             return;
         }
+
         let planes = replica.planes();
         let lacks = |digest: &Digest| planes.lacks(digest);
         let again = self.requests.overdue(replica.now.mono, lacks, |member| planes.membership.is_up(member));
+
         let mut requests: BTreeMap<NodeId, Vec<Request>> = BTreeMap::new();
         for (member, subject) in again {
             requests.entry(member).or_default().push(planes.request(&subject));
@@ -276,7 +308,7 @@ impl Gossip {
     }
 }
 
-/// Returns how often a write or report of this node may be forwarded in full.
+/// Returns the hop limit for eager pushes in this cluster.
 pub(super) fn hops(replica: &Replica<'_>) -> u8 {
     eager_push::hops(replica.membership.members().len())
 }

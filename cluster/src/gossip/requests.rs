@@ -1,8 +1,7 @@
-//! Requests: what members have and this node lacks, which member it was requested from, and which is next.
+//! Tracks the requests for changes that other members have announced.
 //!
-//! Input: digests, answers, and time. Output: requests and their receivers. Each subject is requested from one member
-//! at a time; if that one does not answer, another is asked that has it too. What nobody sends is left to
-//! anti-entropy.
+//! Each subject is requested from one member at a time. If that member does not respond, the request goes to another
+//! member that has announced the subject. Anti-entropy recovers the changes that no member sends.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -12,24 +11,24 @@ use super::digest::{Digest, Subject};
 use crate::clock::Instant;
 use crate::id::NodeId;
 
-/// How long an answer may take: longer than the round trip of a slow link.
+/// The timeout of a request. It exceeds the round-trip time of a slow link.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// How often one subject is requested.
+/// The maximum number of attempts per subject.
 const TRIES_MAX: u32 = 4;
-/// Members that are remembered to have one subject.
+/// The maximum number of members that are remembered as sources of one subject.
 const OFFERS_MAX: usize = 4;
-/// Subjects that are requested at a time.
+/// The maximum number of pending requests.
 pub const REQUESTS_MAX: usize = 4_096;
-/// Subjects that are requested from one member at a time.
+/// The maximum number of pending requests to one member.
 pub const REQUESTS_PER_MEMBER_MAX: usize = 1_024;
 
-/// The requests of one node that have no answer yet.
+/// The pending requests of one node.
 #[derive(Clone, Debug, Default)]
 pub struct Requests {
     pending: BTreeMap<Subject, Pending>,
-    /// When to ask another member.
+    /// The pending requests in order of timeout.
     due: BTreeSet<(Instant, Subject)>,
-    /// How many subjects are requested from each member.
+    /// The number of pending requests to each member.
     loads: BTreeMap<NodeId, usize>,
 }
 
@@ -38,32 +37,34 @@ struct Pending {
     asked: NodeId,
     until: Instant,
     tries: u32,
-    /// The digests of the members that have it, `asked` among them.
+    /// The members that have announced the subject, including `asked`, with their digests.
     offers: Vec<(NodeId, Digest)>,
 }
 
 impl Requests {
-    /// Records that a member has something that this node lacks. Returns `true` if it is to be requested now.
+    /// Records that a member has announced a change that this node lacks. Returns `true` if it should be requested
+    /// now.
     pub fn offered(&mut self, now: Instant, from: NodeId, digest: Digest) -> bool {
         let subject = digest.subject();
         if let Some(ask) = self.pending.get_mut(&subject) {
-            if let Some((_, told)) = ask.offers.iter_mut().find(|(member, _)| *member == from) {
-                *told = digest;
+            if let Some((_, offered)) = ask.offers.iter_mut().find(|(member, _)| *member == from) {
+                *offered = digest;
             } else if ask.offers.len() < OFFERS_MAX {
                 ask.offers.push((from, digest));
             }
             return false;
         }
-        if self.pending.len() >= REQUESTS_MAX
-            || self.loads.get(&from).is_some_and(|load| *load >= REQUESTS_PER_MEMBER_MAX)
-        {
+
+        let member_is_busy = self.loads.get(&from).is_some_and(|load| *load >= REQUESTS_PER_MEMBER_MAX);
+        if self.pending.len() >= REQUESTS_MAX || member_is_busy {
             return false;
         }
+
         self.ask(now, subject, from, 1, alloc::vec![(from, digest)]);
         true
     }
 
-    /// Records an answer. Returns another member to ask, if one has more than this node has now.
+    /// Records a response. Returns the next member to ask if one has announced more than this node has now.
     pub fn answered(
         &mut self,
         now: Instant,
@@ -71,14 +72,18 @@ impl Requests {
         subject: Subject,
         lacks: impl Fn(&Digest) -> bool,
     ) -> Option<NodeId> {
-        self.pending.get(&subject).filter(|ask| ask.asked == from)?;
+        if self.pending.get(&subject)?.asked != from {
+            return None;
+        }
+
         let ask = self.remove(&subject)?;
         let others = ask.offers.into_iter().filter(|(member, digest)| *member != from && lacks(digest)).collect();
         self.ask_next(now, subject, ask.tries, others)
     }
 
-    /// Returns the members to ask now for what was not answered in time. `lacks` says whether this node still lacks
-    /// something of a digest, `is_up` whether a member is up.
+    /// Returns the subjects whose requests have timed out, each with the member to ask next.
+    ///
+    /// `lacks` checks whether this node still lacks something that a digest announces.
     pub fn overdue(
         &mut self,
         now: Instant,
@@ -88,26 +93,29 @@ impl Requests {
         let mut again = Vec::new();
         while let Some((_, subject)) = self.due.first().copied().filter(|(until, _)| *until <= now) {
             let Some(ask) = self.remove(&subject) else { continue };
+
+            // The member that was asked last is tried last. It stays a candidate because its response may have been
+            // lost.
             let mut offers = ask.offers;
-            // The member that was asked last is the last choice: its answer may only have been lost.
             offers.sort_by_key(|(member, _)| *member == ask.asked);
             offers.retain(|(member, digest)| is_up(member) && lacks(digest));
-            again.extend(self.ask_next(now, subject, ask.tries, offers).map(|member| (member, subject)));
+
+            if let Some(member) = self.ask_next(now, subject, ask.tries, offers) {
+                again.push((member, subject));
+            }
         }
         again
     }
 
-    /// Returns when [`Self::overdue`] has something to do.
+    /// Returns the time at which the next request times out.
     pub fn deadline(&self) -> Option<Instant> {
         self.due.first().map(|(until, _)| *until)
     }
 
-    /// Returns how many subjects are requested.
     pub fn len(&self) -> usize {
         self.pending.len()
     }
 
-    /// Returns `true` if nothing is requested.
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
@@ -134,6 +142,7 @@ impl Requests {
     fn remove(&mut self, subject: &Subject) -> Option<Pending> {
         let ask = self.pending.remove(subject)?;
         self.due.remove(&(ask.until, *subject));
+
         if let Some(load) = self.loads.get_mut(&ask.asked) {
             *load -= 1;
             if *load == 0 {
@@ -165,11 +174,12 @@ mod tests {
     }
 
     #[test]
-    fn one_is_asked_at_a_time_and_a_silent_one_is_replaced() {
+    fn silent_member_is_replaced() {
         let mut requests = Requests::default();
         assert!(requests.offered(at(0), node(1), digest(7, 1)));
         assert!(!requests.offered(at(1), node(2), digest(7, 1)));
         assert!(!requests.offered(at(1), node(3), digest(7, 1)));
+
         let subject = digest(7, 1).subject();
         assert_eq!(requests.deadline(), Some(at(500)));
         assert_eq!(requests.overdue(at(499), |_| true, |_| true), []);
@@ -181,21 +191,23 @@ mod tests {
     }
 
     #[test]
-    fn whoever_told_of_more_than_was_given_is_asked_too() {
+    fn member_with_newer_data_is_asked_next() {
         let mut requests = Requests::default();
         let subject = digest(7, 1).subject();
+
         requests.offered(at(0), node(1), digest(7, 1));
         requests.offered(at(0), node(2), digest(7, 1));
         requests.offered(at(0), node(3), digest(7, 2));
-        let lacks = |told: &Digest| *told > digest(7, 1);
-        assert_eq!(requests.answered(at(1), node(2), subject, lacks), None, "it was not asked");
+
+        let lacks = |offered: &Digest| *offered > digest(7, 1);
+        assert_eq!(requests.answered(at(1), node(2), subject, lacks), None, "this member was not asked");
         assert_eq!(requests.answered(at(1), node(1), subject, lacks), Some(node(3)));
         assert_eq!(requests.answered(at(2), node(3), subject, |_| false), None);
         assert!(requests.is_empty() && requests.loads.is_empty() && requests.due.is_empty());
     }
 
     #[test]
-    fn what_came_another_way_is_not_asked_for_again() {
+    fn received_change_is_not_requested_again() {
         let mut requests = Requests::default();
         requests.offered(at(0), node(1), digest(7, 1));
         assert_eq!(requests.overdue(at(500), |_| false, |_| true), []);
@@ -203,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_bounded_whatever_members_offer() {
+    fn pending_requests_are_limited() {
         let mut requests = Requests::default();
         for member in 1..=20 {
             for number in 0..5_000 {
@@ -211,10 +223,12 @@ mod tests {
                 requests.offered(at(0), node(member), digest(number, 1));
             }
         }
+
         assert_eq!(requests.len(), REQUESTS_MAX);
         assert!(requests.loads.values().all(|load| *load <= REQUESTS_PER_MEMBER_MAX));
         assert!(requests.pending.values().all(|ask| ask.offers.len() <= OFFERS_MAX));
         assert_eq!(requests.loads.values().sum::<usize>(), REQUESTS_MAX);
+
         for round in 1..10 {
             requests.overdue(at(500 * round), |_| true, |_| true);
         }

@@ -1,6 +1,4 @@
-//! Rounds of anti-entropy: with whom and when, the last state of each peer, and whether this node has caught up.
-//!
-//! Input: time, peers that came up, and their summaries. Output: peers to open a round with, and the next deadline.
+//! Schedules anti-entropy rounds, remembers the last summary of each peer, and tracks whether this node has caught up.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -11,32 +9,28 @@ use crate::clock::Instant;
 use crate::id::NodeId;
 use crate::seed::Stream;
 
-/// Rounds that are opened at once because somebody asks whether all agree.
+/// The maximum number of rounds that one request for a comparison starts.
 const AT_ONCE_MAX: usize = 100;
 
-/// Whether this node acts on what it knows.
+/// Whether this node has caught up with the cluster and acts on the plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Settling {
-    /// The first state if others are known, since they may know more. Ends with the first round in which this node
-    /// lacks nothing, or at `until`.
-    Waiting {
-        /// When this node gives up waiting.
-        until: Instant,
-    },
-    /// This node acts. It never leaves this state.
+    /// The initial state if other members are known, because they may have newer data. It ends after the first round
+    /// in which this node lacks nothing, or at `until`.
+    Waiting { until: Instant },
+    /// The final state.
     Settled,
 }
 
 /// The last known state of a peer.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerState {
-    /// Hashes of its planes.
     pub hashes: PlaneHashes,
-    /// How many intent writes that are known here it lacked.
+    /// The number of intent writes that this node has and the peer lacked.
     pub behind: u64,
-    /// When this was received.
+    /// The time at which this state was received.
     pub at: Instant,
-    /// The sum so far, while what it knows arrives in several messages.
+    /// The running totals while the peer's state arrives in several messages.
     gathered: Option<Gathered>,
 }
 
@@ -46,67 +40,76 @@ struct Gathered {
     lacking: bool,
 }
 
-/// The rounds of one node.
 #[derive(Clone, Debug)]
 pub struct Rounds {
     interval: Duration,
     next: Instant,
     random: Stream,
-    /// Peers to open a round with at once.
+    /// The peers with which a round starts in this turn.
     due: BTreeSet<NodeId>,
-    /// Whether a manager was chosen since the last round.
-    sought: bool,
+    /// Whether an extra round with a manager has been started since the last regular round.
+    asked_manager: bool,
     peers: BTreeMap<NodeId, PeerState>,
     settling: Settling,
 }
 
 impl Rounds {
-    /// Makes the rounds of a node that settles at once if it is `alone`, otherwise at `until` at the latest.
+    /// Creates the schedule. A node that is `alone` settles immediately, and any other node at `until` at the latest.
     pub fn new(interval: Duration, alone: bool, until: Instant, random: Stream, now: Instant) -> Self {
         let settling = if alone { Settling::Settled } else { Settling::Waiting { until } };
-        Self { interval, next: now, random, due: BTreeSet::new(), sought: false, peers: BTreeMap::new(), settling }
+        Self {
+            interval,
+            next: now,
+            random,
+            due: BTreeSet::new(),
+            asked_manager: false,
+            peers: BTreeMap::new(),
+            settling,
+        }
     }
 
-    /// Returns whether this node acts yet.
     pub fn settling(&self) -> Settling {
         self.settling
     }
 
-    /// Opens a round with this peer in the present turn.
+    /// Starts a round with this peer in the current turn.
     pub fn sync_now(&mut self, peer: NodeId) {
         self.due.insert(peer);
     }
 
-    /// Opens a round with one of these managers, once between two regular rounds: only managers vouch that a range is
-    /// complete.
+    /// Starts a round with one of these managers, at most once between two regular rounds.
+    ///
+    /// Only managers are trusted to state that a range of another node's writes is complete.
     pub fn sync_with_one_of(&mut self, managers: &[NodeId]) {
-        if !core::mem::replace(&mut self.sought, true) {
+        if !self.asked_manager {
+            self.asked_manager = true;
             self.due.extend(self.random.choose(managers, 1));
         }
     }
 
-    /// Opens rounds with these peers in the present turn, if there are many with `most` of them.
+    /// Starts rounds with up to `most` of these peers in the current turn.
     pub fn sync_with_some_of(&mut self, peers: &[NodeId], most: usize) {
         self.due.extend(self.random.choose(peers, most.min(AT_ONCE_MAX)));
     }
 
-    /// Returns `true` if [`Self::ask`] has something to do.
+    /// Returns `true` if [`Self::ask`] has work to do.
     pub fn is_due(&self, now: Instant) -> bool {
         !self.due.is_empty() || now >= self.next
     }
 
-    /// Returns with whom to open a round now: those that came up, and one random member of `up` if it is time.
+    /// Returns the peers to start a round with: the requested peers, plus one member of `up` if a regular round is
+    /// due.
     pub fn ask(&mut self, now: Instant, up: &[NodeId]) -> Vec<NodeId> {
         let mut asked = core::mem::take(&mut self.due);
         if now >= self.next {
             self.next = now + scaled(self.jittered(), up.len());
-            self.sought = false;
+            self.asked_manager = false;
             asked.extend(self.random.choose(up, 1));
         }
         asked.into_iter().collect()
     }
 
-    /// Gives up waiting if it is time. Returns `true` if it was.
+    /// Stops waiting for other members if the timeout has passed. Returns `true` if this node has just settled.
     pub fn give_up(&mut self, now: Instant) -> bool {
         match self.settling {
             Settling::Waiting { until } if now >= until => self.settle(),
@@ -114,7 +117,7 @@ impl Rounds {
         }
     }
 
-    /// Returns when [`Self::ask`] or [`Self::give_up`] has something to do at the latest.
+    /// Returns the next time at which [`Self::ask`] or [`Self::give_up`] has work to do.
     pub fn deadline(&self) -> Instant {
         match self.settling {
             Settling::Waiting { until } => until.min(self.next),
@@ -122,16 +125,19 @@ impl Rounds {
         }
     }
 
-    /// Handles a peer's summary. `same` says whether it knows the same as this node. Returns `true` if this node
-    /// settled by it.
+    /// Records a peer's summary. `same` is `true` if the peer has the same data as this node.
+    ///
+    /// Returns `true` if this node has just settled.
     pub fn summary(&mut self, now: Instant, peer: NodeId, hashes: PlaneHashes, same: bool) -> bool {
         let behind = if same { 0 } else { self.peers.get(&peer).map_or(0, |state| state.behind) };
         self.peers.insert(peer, PeerState { hashes, behind, at: now, gathered: None });
         same && self.settle()
     }
 
-    /// Handles what a peer knows of a span: how many writes it lacks there, and whether this node lacks some. Returns
-    /// `true` if this node settled by it.
+    /// Records the comparison of one span with a peer, which lacks `behind` writes in that span. `lacking` is `true`
+    /// if this node lacks something that the peer has.
+    ///
+    /// Returns `true` if this node has just settled.
     pub fn known(
         &mut self,
         now: Instant,
@@ -150,6 +156,7 @@ impl Rounds {
             gathered.behind = gathered.behind.saturating_add(behind);
             gathered.lacking |= lacking;
         }
+
         let mut state = PeerState { hashes, behind: before.map_or(0, |state| state.behind), at: now, gathered };
         let complete = gathered.filter(|_| span.last == Span::ALL.last);
         if let Some(complete) = complete {
@@ -157,6 +164,7 @@ impl Rounds {
             state.gathered = None;
         }
         self.peers.insert(peer, state);
+
         complete.is_some_and(|complete| !complete.lacking) && self.settle()
     }
 
@@ -165,7 +173,6 @@ impl Rounds {
         self.peers.iter()
     }
 
-    /// Forgets the state of the peers for which `keep` is false.
     pub fn retain(&mut self, keep: impl Fn(&NodeId) -> bool) {
         self.peers.retain(|peer, _| keep(peer));
     }
@@ -176,19 +183,17 @@ impl Rounds {
         was_waiting
     }
 
-    /// Three to five quarters of the interval, so that nodes that started together do not open all their rounds
-    /// together.
+    /// Returns 75 % to 125 % of the interval, so that nodes that started together do not run their rounds together.
     fn jittered(&mut self) -> Duration {
         let micros = u64::try_from(self.interval.as_micros()).unwrap_or(u64::MAX / 2);
         Duration::from_micros(micros / 4 * 3 + self.random.below(micros / 2 + 1))
     }
 }
 
-/// Returns the time between rounds among so many others: most changes come by pushes, and a round costs more in a
-/// larger shoal.
+/// Scales the interval with the cluster size. A round costs more in a large cluster, and pushes deliver most changes.
 fn scaled(interval: Duration, others: usize) -> Duration {
     interval.saturating_mul(u32::try_from(others / OTHERS_PER_INTERVAL).unwrap_or(u32::MAX).max(1))
 }
 
-/// The time between rounds grows by one interval for each so many others.
+/// The time between rounds grows by one interval for each group of this many other members.
 const OTHERS_PER_INTERVAL: usize = 100;

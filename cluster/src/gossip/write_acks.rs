@@ -1,7 +1,6 @@
-//! Copies: which members have this node's own writes on disk, and when to push them again.
+//! Tracks which members have stored this node's writes on disk, and when to push the writes again.
 //!
-//! Input: own writes, and what members have stored. Output: how many members have a write on disk. They acknowledge a
-//! write only after they made it durable.
+//! A member acknowledges a write only after it has persisted the write.
 
 use alloc::collections::BTreeMap;
 use core::time::Duration;
@@ -10,34 +9,42 @@ use super::message::ActorKnown;
 use crate::clock::Instant;
 use crate::id::NodeId;
 
-/// Time between attempts to have a write stored elsewhere.
+/// The time between attempts to replicate a write.
 const RETRY: Duration = Duration::from_millis(250);
-/// Attempts before the rest is left to anti-entropy.
+/// The number of attempts after which replication is left to anti-entropy.
 const TRIES_MAX: u32 = 12;
 
-/// What others have of this node's writes in this epoch.
+/// The acknowledgements of this node's writes in the current epoch.
 #[derive(Clone, Debug, Default)]
 pub struct WriteAcks {
     by_member: BTreeMap<NodeId, ActorKnown>,
-    /// The last write, while not all up to it are known to be on another disk; when to push them again, and how often
-    /// that was done.
-    waiting: Option<(u64, Instant, u32)>,
+    /// Set while some writes are not known to be on another node's disk.
+    retry: Option<Retry>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Retry {
+    /// The counter of this node's last write.
+    counter: u64,
+    due: Instant,
+    tries: u32,
 }
 
 impl WriteAcks {
-    /// Records a write of this node, which was pushed just now.
+    /// Records that this node has just pushed a new write.
     pub fn wrote(&mut self, now: Instant, counter: u64) {
-        self.waiting = Some((counter, now + RETRY, 0));
+        self.retry = Some(Retry { counter, due: now + RETRY, tries: 0 });
     }
 
-    /// Records what a member has made durable.
+    /// Records which writes a member has stored.
     pub fn stored(&mut self, member: NodeId, known: &ActorKnown) {
         let before = self.by_member.get(&member);
         if before.is_none_or(|before| before.upto <= known.upto) {
             self.by_member.insert(member, known.clone());
         }
-        if self.waiting.is_some_and(|(counter, ..)| self.upto() >= counter) {
-            self.waiting = None;
+
+        if self.retry.is_some_and(|retry| self.upto() >= retry.counter) {
+            self.retry = None;
         }
     }
 
@@ -46,21 +53,23 @@ impl WriteAcks {
         self.by_member.values().filter(|known| known.upto >= counter || known.ahead.contains(&counter)).count()
     }
 
-    /// Returns up to which write all are on another disk.
+    /// Returns the counter up to which all writes are on another node's disk.
     pub fn upto(&self) -> u64 {
         self.by_member.values().map(|known| known.upto).max().unwrap_or_default()
     }
 
-    /// Returns `true` if it is time to push again.
+    /// Returns `true` if the writes should be pushed again now, and schedules the next attempt.
     pub fn is_due(&mut self, now: Instant) -> bool {
-        let Some((counter, at, tries)) = self.waiting.filter(|(_, at, _)| *at <= now) else { return false };
-        self.waiting = (tries + 1 < TRIES_MAX).then_some((counter, at.max(now) + RETRY, tries + 1));
+        let Some(retry) = self.retry.filter(|retry| retry.due <= now) else { return false };
+
+        let tries = retry.tries + 1;
+        self.retry = (tries < TRIES_MAX).then_some(Retry { due: now + RETRY, tries, ..retry });
         true
     }
 
-    /// Returns when [`Self::is_due`] becomes true.
+    /// Returns the time of the next attempt.
     pub fn deadline(&self) -> Option<Instant> {
-        self.waiting.map(|(_, at, _)| at)
+        self.retry.map(|retry| retry.due)
     }
 }
 
@@ -77,19 +86,26 @@ mod tests {
     }
 
     #[test]
-    fn a_write_is_told_again_until_somebody_has_stored_it() {
-        let mut copies = WriteAcks::default();
+    fn write_is_retried_until_stored() {
+        let mut acks = WriteAcks::default();
         let at = |millis: u64| Instant::from_micros(millis * 1_000);
-        copies.wrote(at(0), 5);
-        assert!(!copies.is_due(at(249)) && copies.is_due(at(250)) && !copies.is_due(at(300)) && copies.is_due(at(500)));
-        copies.stored(NodeId([1; 32]), &known(3, &[5]));
-        assert_eq!((copies.count(4), copies.count(5)), (0, 1));
-        assert_eq!(copies.deadline(), Some(at(750)), "a secret without one of its parts is none");
-        copies.stored(NodeId([2; 32]), &known(5, &[]));
-        assert_eq!(copies.deadline(), None);
-        copies.stored(NodeId([2; 32]), &known(4, &[]));
-        assert_eq!((copies.count(4), copies.count(5), copies.upto()), (1, 2, 5));
-        copies.wrote(at(0), 6);
-        assert_eq!((1..100).filter(|second| copies.is_due(at(second * 1_000))).count(), TRIES_MAX as usize);
+
+        acks.wrote(at(0), 5);
+        assert!(!acks.is_due(at(249)));
+        assert!(acks.is_due(at(250)));
+        assert!(!acks.is_due(at(300)));
+        assert!(acks.is_due(at(500)));
+
+        acks.stored(NodeId([1; 32]), &known(3, &[5]));
+        assert_eq!((acks.count(4), acks.count(5)), (0, 1));
+        assert_eq!(acks.deadline(), Some(at(750)), "earlier writes, such as the parts of a secret, are needed too");
+
+        acks.stored(NodeId([2; 32]), &known(5, &[]));
+        assert_eq!(acks.deadline(), None);
+        acks.stored(NodeId([2; 32]), &known(4, &[]));
+        assert_eq!((acks.count(4), acks.count(5), acks.upto()), (1, 2, 5));
+
+        acks.wrote(at(0), 6);
+        assert_eq!((1..100).filter(|second| acks.is_due(at(second * 1_000))).count(), TRIES_MAX as usize);
     }
 }
