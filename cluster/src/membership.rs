@@ -1,24 +1,25 @@
-//! Membership: which nodes are members and which are up (SWIM, Das et al. 2002, with Lifeguard, Dadgar et al. 2018).
+//! Tracks which nodes are members and which are up, using SWIM (Das et al., 2002) and Lifeguard (Dadgar et al., 2018).
 //!
-//! Input: messages of other members, changes of connections, time. Output: messages, members to make durable, events.
-//! What enters each state of a member, and what ends it:
+//! A member is in one of four states:
 //!
-//! - alive: by the member's own record, with a greater incarnation than any before. Ended by any below.
-//! - suspect: by a failed probe, here or elsewhere, or by a record that says down, about a member that is alive here.
-//!   Ended by its refutation (alive with a greater incarnation), or by the suspicion's deadline ([`suspicion`]).
-//! - down: by the deadline here, which is short once others declare the member down. Ended by its refutation; it is
-//!   pinged again each `redial_interval`, without end.
-//! - left: by the member's own record. Ended by its return with a greater incarnation.
+//! - **Alive.** The member has announced itself with a higher incarnation than any before.
+//! - **Suspect.** A probe has failed on this or another node, or another node has declared the member down while it
+//!   was alive here. The member can refute this by announcing a higher incarnation before the [`suspicion`] times out.
+//! - **Down.** The suspicion has timed out on this node. The timeout is short once other nodes have declared the
+//!   member down. Members that are down are pinged every `redial_interval`, forever, and can still refute.
+//! - **Left.** The member has announced that it is leaving. It can return with a higher incarnation.
 //!
-//! Timers: each `probe_interval` one member is pinged, in turn two neighbours on the ring of ids and a random member;
-//! after `probe_timeout` others are asked to ping it; after `probe_deadline` it is suspect. Some of the members that
-//! learn of a suspicion probe the suspect, too. After a lost connection all of this happens at once, with
-//! `suspicion_timeout_evidence`. [`dissemination`] spreads changes, and what it misses is repaired by comparing member
-//! lists ([`list`]). A node that no member has confirmed, or that sees nobody up, sends its list to some each
+//! Every `probe_interval`, a node pings one member. It alternates between its two neighbours on the ring of ids and a
+//! random member. After `probe_timeout` without a response, it asks other members to ping the target. After
+//! `probe_deadline`, the target becomes a suspect. Some of the members that learn of a suspicion also probe the
+//! suspect. When a connection is lost, all these steps start immediately and `suspicion_timeout_evidence` applies.
+//!
+//! [`dissemination`] spreads changes, and comparing member lists ([`list`]) repairs the changes that it misses. A node
+//! that no member has confirmed, or that sees no other member up, sends its list to a few members every
 //! `join_interval`.
 //!
-//! A node's own record is made durable before it is sent, so that a restart begins with a greater incarnation. The
-//! other planes share nothing of this. See `docs/protocol.md#membership`.
+//! A node persists its own record before sending it, so that it always restarts with a higher incarnation. Membership
+//! is independent of intent and reports. See `docs/internals/protocol.md#membership`.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
@@ -52,6 +53,7 @@ mod tests;
 
 use dissemination::{FANOUT, Updates};
 use health::Health;
+use list::IdRange;
 use majority::RecentProbes;
 use member::{Contacts, Member, MemberState, NodeMeta};
 pub use message::MembershipMessage;
@@ -61,45 +63,40 @@ use roster::Roster;
 use slowness::Slowness;
 use suspicion::Suspicion;
 
-/// Members that a leaving node tells directly.
+/// The number of members that a leaving node informs directly.
 const LEAVE_FANOUT: usize = 8;
 
-/// An action of membership, in order.
+/// An action for the caller to carry out, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipAction {
-    /// Send a message, best effort.
-    Send {
-        /// The receiver.
-        to: NodeId,
-        /// The message.
-        message: MembershipMessage,
-    },
-    /// Make this member durable, in place of its older record, before anything later is sent.
+    /// Send a message. Delivery is not guaranteed.
+    Send { to: NodeId, message: MembershipMessage },
+    /// Persist this member, replacing its previous record, before any later message is sent.
     Persist(Member),
-    /// A member that was up, and is, has begun another epoch: what it reported before may be out of date.
+    /// A member has restarted without being seen as down. Its report may be out of date.
     Restarted(NodeId),
-    /// Show this to operators.
+    /// Report this event to operators.
     Notify(Event),
 }
 
-/// This node's view of all members, and its part in the protocol.
+/// This node's view of all members, and its state in the membership protocol.
 #[derive(Clone, Debug)]
 pub struct Membership {
     own: Member,
-    /// All members, `own` included.
+    /// All members, including `own`.
     members: BTreeMap<NodeId, Member>,
-    /// The others that are up.
+    /// The other members that are up.
     up: Roster,
-    /// Those who are out for good, this node perhaps included, each with who removed it.
+    /// The removed nodes, each with the node that removed it. This may include this node.
     out: BTreeMap<NodeId, NodeId>,
     config: MembershipConfig,
     random: Stream,
     contacts: BTreeSet<NodeId>,
-    /// Whether any member has answered with its list.
+    /// Whether any member has responded with its list.
     joined: bool,
-    /// Whether any member has sent anything in this epoch.
+    /// Whether any member has sent a message since this node started.
     heard: bool,
-    /// Restored members that count as up though they have sent nothing yet.
+    /// Members restored from disk that are treated as up although they have not sent anything yet.
     unconfirmed: BTreeSet<NodeId>,
     probes: Probes,
     suspicions: BTreeMap<NodeId, Suspicion>,
@@ -109,26 +106,25 @@ pub struct Membership {
     recent_probes: RecentProbes,
     timers: Timers,
     changes: u64,
-    /// Those of the changes that a plan depends on.
+    /// The number of changes that affect the plan.
     plan_changes: u64,
-    /// The digest of the member list, and the number of changes for which it holds.
+    /// The value of `changes` and the digest of the member list at that point.
     digest: Option<(u64, [u8; 32])>,
     actions: VecDeque<MembershipAction>,
 }
 
-/// The periodic deadlines.
 #[derive(Clone, Copy, Debug)]
 struct Timers {
     probe: Instant,
     join: Instant,
     redial: Instant,
     list: Instant,
-    /// When unconfirmed members become suspects.
+    /// The time at which unconfirmed members become suspects.
     grace: Instant,
 }
 
 impl Membership {
-    /// Makes the membership of a node that starts with this incarnation, which must exceed all that it ever used.
+    /// Creates the membership of a starting node. `incarnation` must be higher than any that the node has used before.
     pub fn new(
         own: NodeId,
         meta: NodeMeta,
@@ -140,7 +136,8 @@ impl Membership {
     ) -> Self {
         let record = Member { id: own, incarnation, state: MemberState::Alive, meta: Arc::new(meta) };
         let contacts = contacts.into_iter().map(|(id, _)| id).filter(|id| *id != own).take(NODES_MAX).collect();
-        // Nodes that start together spread out over the interval.
+
+        // A random offset keeps nodes that start together from probing at the same moment.
         let offset = Duration::from_micros(random.below(config.probe_interval.as_micros() as u64 + 1));
         let timers = Timers {
             probe: now + offset,
@@ -149,6 +146,7 @@ impl Membership {
             list: now + config.list_interval + offset,
             grace: now + config.suspicion_timeout,
         };
+
         let mut membership = Self {
             own: record.clone(),
             members: BTreeMap::from([(own, record)]),
@@ -176,9 +174,10 @@ impl Membership {
         membership
     }
 
-    /// Adds a member that an earlier epoch made durable; to be called before the first message. Those that were up
-    /// count as up until the suspicion timeout.
-    pub fn restore(&mut self, member: Member) {
+    /// Adds a member that was persisted in an earlier epoch. Call this before the first message.
+    ///
+    /// A member that was up is treated as up until the suspicion timeout has passed.
+    pub fn restore(&mut self, mut member: Member) {
         if member.id == self.own.id {
             if member.incarnation >= self.own.incarnation {
                 self.own.incarnation = member.incarnation.saturating_add(1);
@@ -190,7 +189,7 @@ impl Membership {
         if self.members.len() >= NODES_MAX && !self.members.contains_key(&member.id) {
             return;
         }
-        let mut member = member;
+
         self.up.remove(&member.id);
         self.unconfirmed.remove(&member.id);
         if member.state.is_up() {
@@ -198,11 +197,13 @@ impl Membership {
             self.up.insert(member.id);
             self.unconfirmed.insert(member.id);
         }
+
         self.members.insert(member.id, member);
-        (self.changes, self.plan_changes) = (self.changes + 1, self.plan_changes + 1);
+        self.changes += 1;
+        self.plan_changes += 1;
     }
 
-    /// Handles a message of a peer whose identity is proven.
+    /// Handles a message from an authenticated peer.
     pub fn handle(&mut self, now: Instant, from: NodeId, message: MembershipMessage) {
         if from == self.own.id || self.is_outsider(&from) {
             return;
@@ -211,14 +212,17 @@ impl Membership {
             self.actions.push_back(MembershipAction::Notify(Event::MessageDropped { from, reason }));
             return;
         }
+
         self.heard = true;
         self.unconfirmed.remove(&from);
-        let mut wrong = false;
+
+        let mut sender_is_outdated = false;
         for update in message.updates {
-            wrong |= self.learn(now, from, update, true);
+            sender_is_outdated |= self.learn(now, from, update, true);
         }
-        // A member with an old record of this node gets the present one with the answer.
-        let first: Vec<Update> = if wrong { [self.own_update()].into() } else { Vec::new() };
+        // If the sender has an outdated record of this node, the response includes the current record.
+        let first: Vec<Update> = if sender_is_outdated { [self.own_update()].into() } else { Vec::new() };
+
         match message.body {
             Body::Ping { number } => {
                 if !self.members.contains_key(&from) {
@@ -234,17 +238,20 @@ impl Membership {
                     self.send_list(from);
                 }
             }
-            Body::List { after, until, members, answer } => self.compare(now, from, (after, until), members, answer),
-            Body::Gossip if wrong => self.send(from, Body::Gossip, first),
+            Body::List { after, until, members, answer } => {
+                self.merge_list(now, from, IdRange { after, until }, members, answer)
+            }
+            Body::Gossip if sender_is_outdated => self.send(from, Body::Gossip, first),
             Body::Gossip => {}
         }
+
         self.gossip_if_due(now);
     }
 
-    /// Does what is due. Early or twice is harmless.
+    /// Runs the timers that are due. An early or repeated call is harmless.
     pub fn timeout(&mut self, now: Instant) {
         if self.own.state.is_up() {
-            self.excuse_own_sleep(now);
+            self.compensate_for_pause(now);
             self.check_probes(now);
             self.check_suspicions(now);
             self.begin_probe(now);
@@ -254,11 +261,12 @@ impl Membership {
         self.gossip_if_due(now);
     }
 
-    /// Handles a new connection to `peer`. If that is not up here, it learns so at once.
+    /// Handles a new connection. If this node does not consider the peer up, it informs the peer immediately.
     pub fn peer_connected(&mut self, now: Instant, peer: NodeId) {
         if self.up.contains(&peer) || !self.own.state.is_up() || self.is_outsider(&peer) {
             return;
         }
+
         if !self.joined && self.contacts.contains(&peer) {
             self.send_list(peer);
         } else if self.members.contains_key(&peer) {
@@ -267,7 +275,7 @@ impl Membership {
         self.gossip_if_due(now);
     }
 
-    /// Handles that the last connection to `peer` is lost or was refused: with this evidence it is probed at once.
+    /// Handles a lost or refused connection to a peer by probing that peer immediately.
     pub fn peer_lost(&mut self, now: Instant, peer: NodeId) {
         if self.own.state.is_up() && self.up.contains(&peer) {
             self.probe_on_evidence(now, peer);
@@ -282,19 +290,25 @@ impl Membership {
         self.publish_own(now);
     }
 
-    /// Announces that this node listens at another address.
+    /// Announces that this node's IP address has changed.
     pub fn move_own(&mut self, from: core::net::IpAddr, to: core::net::IpAddr, now: Instant) {
         let meta = Arc::make_mut(&mut self.own.meta);
-        [&mut meta.gossip, &mut meta.tunnel].into_iter().filter(|at| at.ip() == from).for_each(|at| at.set_ip(to));
+        for address in [&mut meta.gossip, &mut meta.tunnel] {
+            if address.ip() == from {
+                address.set_ip(to);
+            }
+        }
+
         self.own.incarnation = self.own.incarnation.saturating_add(1);
         self.publish_own(now);
     }
 
-    /// Leaves: tells several members, who spread it. Nothing is probed afterwards.
+    /// Leaves the cluster. This node informs several members, which spread the update, and stops probing.
     pub fn leave(&mut self, now: Instant) {
         Arc::make_mut(&mut self.own.meta).leaving = true;
         self.own.state = MemberState::Left;
         self.publish_own(now);
+
         let targets = self.up.choose(&mut self.random, LEAVE_FANOUT, None);
         let first: Vec<Update> = [self.own_update()].into();
         for target in targets {
@@ -302,21 +316,23 @@ impl Membership {
         }
     }
 
-    /// Returns what to do next.
+    /// Returns the next action.
     pub fn poll(&mut self) -> Option<MembershipAction> {
         self.actions.pop_front()
     }
 
-    /// Returns when [`Self::timeout`] is due.
+    /// Returns the time at which [`Self::timeout`] is due.
     pub fn poll_timeout(&self) -> Instant {
         let gossip = self.updates.due().unwrap_or(NEVER);
         if !self.own.state.is_up() {
             return gossip;
         }
+
         let lost = mutation::on(Mutation::LostSuspicionTimer);
         let suspicion = self.suspicions.values().map(Suspicion::deadline).min().filter(|_| !lost);
         let grace = (!self.unconfirmed.is_empty()).then_some(self.timers.grace);
         let join = self.seeks().then_some(self.timers.join);
+
         let Timers { probe, redial, list, .. } = self.timers;
         let others = [suspicion, grace, join, self.probes.deadline()].into_iter().flatten();
         others.chain([gossip, probe, redial, list]).min().unwrap_or(NEVER)
@@ -327,7 +343,7 @@ impl Membership {
         &self.own
     }
 
-    /// Returns all members, this node included.
+    /// Returns all members, including this node.
     pub fn members(&self) -> &BTreeMap<NodeId, Member> {
         &self.members
     }
@@ -337,43 +353,46 @@ impl Membership {
         self.up.all()
     }
 
-    /// Returns `true` if a node may have tasks: it is a member, and alive or suspect.
+    /// Returns `true` if the node is a member that is alive or suspect, and can therefore run tasks.
     pub fn is_up(&self, id: &NodeId) -> bool {
         self.members.get(id).is_some_and(|member| member.state.is_up())
     }
 
-    /// Returns a number that grows whenever [`Self::members`] changes.
+    /// Returns a counter that increases whenever [`Self::members`] changes.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// Returns a number that grows whenever a member comes up, goes down or changes its meta. Suspicions and
-    /// incarnations, which are most of the changes, do not matter to a plan.
+    /// Returns a counter that increases whenever a member comes up, goes down or changes its metadata.
+    ///
+    /// Most changes are suspicions and new incarnations, which do not affect the plan and are not counted.
     pub fn plan_changes(&self) -> u64 {
         self.plan_changes
     }
 
-    /// Sends a message with updates: what the receiver should know of itself, `first`, and then what is to be spread
-    /// anyway.
+    /// Sends a message with piggybacked updates: the recipient's own record if needed, then `first`, then queued
+    /// updates.
     fn send(&mut self, to: NodeId, body: Body, first: Vec<Update>) {
-        let mut updates = self.about(&to);
+        let mut updates = self.record_to_refute(&to);
         updates.extend(first);
         let updates = self.updates.take(updates, 1, self.members.len());
         self.actions.push_back(MembershipAction::Send { to, message: MembershipMessage { body, updates } });
     }
 
-    /// Returns a member's record if it is not alive here, so that it refutes (Lifeguard's buddy system, for every
-    /// message).
-    fn about(&self, id: &NodeId) -> Vec<Update> {
-        let unwell = self.members.get(id).filter(|member| member.state != MemberState::Alive);
-        unwell.map(|member| Update { member: member.clone(), accuser: self.own.id }).into_iter().collect()
+    /// Returns a member's record if this node does not consider it alive, so that the member can refute it.
+    ///
+    /// This is Lifeguard's buddy system, applied to every message.
+    fn record_to_refute(&self, id: &NodeId) -> Vec<Update> {
+        let record = self.members.get(id).filter(|member| member.state != MemberState::Alive);
+        record.map(|member| Update { member: member.clone(), accuser: self.own.id }).into_iter().collect()
     }
 
-    /// Sends new changes to a few members, if it is time.
+    /// Sends the queued updates to a few members if a gossip round is due.
     fn gossip_if_due(&mut self, now: Instant) {
         if self.updates.due().is_none_or(|due| due > now) {
             return;
         }
+
         let targets = self.up.choose(&mut self.random, FANOUT, None);
         let updates = self.updates.take(Vec::new(), targets.len().max(1), self.members.len());
         for to in targets {

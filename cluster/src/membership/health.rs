@@ -1,39 +1,38 @@
-//! Local health: how much this node trusts its own probes (Lifeguard §4.1).
+//! Local health measures how far this node can trust its own probes (Lifeguard §4.1).
 //!
-//! A node that receives too little, because it is overloaded, paused or badly connected, would suspect everybody.
-//! Failed probes and missing replies raise a multiplier of its own probe times; answers lower it.
+//! A node that is overloaded, paused or badly connected misses responses and would suspect every member. Failed probes
+//! and missing replies therefore increase a multiplier on the node's probe timeouts, and responses decrease it.
 
 use core::time::Duration;
 
-/// Greatest multiplier on top of 1; memberlist's awareness bound.
+/// The worst score. memberlist uses the same limit for its awareness.
 const WORST: u32 = 8;
 
-/// How badly this node receives answers, from 0 (well) to [`WORST`].
+/// A score from 0 (healthy) to [`WORST`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Health(u32);
 
 impl Health {
-    /// Records an answer.
+    /// Records a response.
     pub(super) fn better(&mut self) {
         self.0 = self.0.saturating_sub(1);
     }
 
-    /// Records this many missing answers.
-    pub(super) fn worse(&mut self, signs: usize) {
-        self.0 = self.0.saturating_add(u32::try_from(signs).unwrap_or(WORST)).min(WORST);
+    /// Records missing responses.
+    pub(super) fn worse(&mut self, missing: usize) {
+        self.0 = self.0.saturating_add(u32::try_from(missing).unwrap_or(WORST)).min(WORST);
     }
 
-    /// Returns `true` if no answers are missing.
+    /// Returns `true` if the score is 0.
     pub(super) fn is_well(self) -> bool {
         self.0 == 0
     }
 
-    /// Returns `true` if the multiplier is at its greatest.
     pub(super) fn is_worst(self) -> bool {
         self.0 >= WORST
     }
 
-    /// Returns the time that this node allows where a healthy one allows `time`.
+    /// Multiplies a timeout by one plus the score.
     pub(super) fn stretch(self, time: Duration) -> Duration {
         time.saturating_mul(1 + self.0)
     }

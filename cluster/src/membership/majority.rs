@@ -1,9 +1,9 @@
-//! The majority: whether this node is on the greater side of a partition.
+//! Decides whether this node is on the majority side of a partition. Fenced services run only on that side.
 //!
-//! Input: the members, and the results of probes. Output: [`Membership::has_majority`], on which fenced services
-//! depend. A shoal has no list of voters. The node that founds it counts; one that joins counts once it sees the
-//! majority of those that count, and announces that in its meta ([`super::member::NodeMeta::counts`]). So nodes that
-//! join the lesser side of a partition never make it the greater. See `docs/protocol.md#membership`.
+//! A cluster has no list of voters. The node that creates the cluster counts towards the majority. A node that joins
+//! counts once it sees a majority of the counting members, and it announces that in its metadata
+//! ([`super::member::NodeMeta::counts`]). Nodes that join the minority side of a partition therefore never turn it
+//! into the majority. See `docs/internals/protocol.md#membership`.
 
 use alloc::sync::Arc;
 
@@ -12,12 +12,12 @@ use super::member::MemberState;
 use super::probe::Cause;
 use crate::clock::Instant;
 
-/// A node counts as cut off if so many of the last [`SAMPLE`] random members that it probed did not answer.
+/// A node considers itself cut off if this many of its last [`SAMPLE`] probes of random members have failed.
 const FAILED_MAX: u32 = 3;
-/// How many probes of random members are remembered.
+/// The number of probes of random members that are remembered.
 const SAMPLE: u32 = 4;
 
-/// The results of the last probes of random members: a bit for each that failed.
+/// The results of the last probes of random members, with one bit set for each failure.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RecentProbes(u32);
 
@@ -32,32 +32,37 @@ impl RecentProbes {
 }
 
 impl Membership {
-    /// Returns `true` if more than half of the members that count and have not left are alive here. Half is not
-    /// enough. Suspects do not count. While hardly any probe of this node is answered, or few random members do, there
-    /// is no majority either: a node that is cut off, alone or with a few others, needs minutes to declare many
-    /// members down, but only seconds to find that it reaches hardly any.
+    /// Returns `true` if more than half of the counting members that have not left are alive. Suspects are not alive.
+    ///
+    /// There is also no majority while most of this node's probes fail. A node that is cut off, alone or with a few
+    /// others, needs minutes to declare many members down, but only seconds to notice that it reaches almost none of
+    /// them.
     pub fn has_majority(&self) -> bool {
         if self.health.is_worst() || self.recent_probes.is_bad() {
             return false;
         }
-        let counts = self.members.values().filter(|member| member.meta.counts && member.state != MemberState::Left);
-        let (mut all, mut alive) = (0, 0);
-        for member in counts {
+
+        let mut all = 0;
+        let mut alive = 0;
+        for member in self.members.values().filter(|member| member.meta.counts && member.state != MemberState::Left) {
             all += 1;
-            alive += usize::from(member.state == MemberState::Alive && !self.unconfirmed.contains(&member.id));
+            if member.state == MemberState::Alive && !self.unconfirmed.contains(&member.id) {
+                alive += 1;
+            }
         }
+
         2 * alive > all
     }
 
-    /// Records whether a member answered a probe. Probes of neighbours are no sample: all neighbours may be on the
-    /// same side of a partition.
+    /// Records the result of a probe. Only random probes are used, because all neighbours may be on this node's side
+    /// of a partition.
     pub(super) fn record_probe(&mut self, cause: Cause, reached: bool) {
         if cause == Cause::Random {
             self.recent_probes.record(reached);
         }
     }
 
-    /// Makes this node count once it sees the majority.
+    /// Starts counting this node towards the majority once it sees a majority.
     pub(super) fn count_if_due(&mut self, now: Instant) {
         if !self.own.meta.counts && self.joined && self.has_majority() {
             Arc::make_mut(&mut self.own.meta).counts = true;

@@ -1,4 +1,4 @@
-//! Members: the record that every node has of every other.
+//! The record that each node keeps of every member.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -14,21 +14,19 @@ use crate::signer::{KeyHolder, Signature, Signer};
 use crate::wire;
 use crate::wire::extension::FORMAT;
 
-/// One member as this node sees it: a join semilattice over `(incarnation, state)`.
+/// This node's view of one member. Records form a join semilattice over `(incarnation, state)`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The member's id.
     pub id: NodeId,
-    /// Raised only by the member itself, to refute a suspicion or to change its [`NodeMeta`].
+    /// Only the member itself increases this, to refute a suspicion or to change its [`NodeMeta`].
     pub incarnation: u64,
-    /// Whether it is up.
     pub state: MemberState,
-    /// What the member says of itself; belongs to `incarnation`.
+    /// The metadata that the member announced with this incarnation.
     #[serde(with = "shared")]
     pub meta: Arc<NodeMeta>,
 }
 
-/// Encodes a shared meta like one that is not shared.
+/// Encodes an `Arc<NodeMeta>` exactly like a `NodeMeta`.
 mod shared {
     use serde::{Deserializer, Serializer};
 
@@ -44,15 +42,16 @@ mod shared {
 }
 
 impl Member {
-    /// Returns `true` if this is later than `other` in the total order that all nodes join members by: incarnation,
-    /// then state, then meta (which differs at equal incarnations only if a node lost its disk; it then raises its
-    /// own).
+    /// Returns `true` if this record wins over `other` when the two are merged.
+    ///
+    /// All nodes use the same total order: incarnation, then state, then metadata. The metadata differs at equal
+    /// incarnations only if a node has lost its disk, and that node then increases its incarnation.
     pub fn supersedes(&self, other: &Self) -> bool {
         let order = (self.incarnation, self.state).cmp(&(other.incarnation, other.state));
         order.then_with(|| self.meta.key().cmp(&other.meta.key())).is_gt()
     }
 
-    /// Returns `true` if its role is proven: a manager must prove that it holds the managers' key.
+    /// Returns `true` if the member's role is valid. A manager must prove that it holds the shared manager key.
     pub fn has_its_role(&self, signer: &dyn Signer) -> bool {
         match (self.meta.role, &self.meta.proof) {
             (Role::Worker, None) => true,
@@ -62,71 +61,70 @@ impl Member {
     }
 }
 
-/// Returns what a manager signs to prove that it is one.
+/// Returns the statement that a manager signs to prove its role.
 fn role_statement(node: &NodeId) -> Vec<u8> {
     wire::encode(&("manager", node))
 }
 
-/// Whether a member is up; at equal incarnations the later state here wins.
+/// The state of a member. At equal incarnations, the later variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum MemberState {
-    /// It answers.
     Alive,
-    /// It missed a probe and has until the suspicion timeout to refute. Still counted as up.
+    /// The member has missed a probe and has until the suspicion timeout to refute. It is still treated as up.
     Suspect,
-    /// It did not refute in time. It is probed at a slow rate, without end, and comes back with a greater incarnation.
+    /// The member did not refute in time. It is still probed at a low rate and can return with a higher incarnation.
     Down,
-    /// It left. It comes back in the same way.
+    /// The member has left. It can return with a higher incarnation.
     Left,
 }
 
 impl MemberState {
-    /// Returns `true` if tasks may be placed on such a member.
+    /// Returns `true` if tasks may be placed on a member in this state.
     pub fn is_up(self) -> bool {
         matches!(self, Self::Alive | Self::Suspect)
     }
 }
 
-/// What a node tells all others of itself.
+/// The metadata that a node announces about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeMeta {
-    /// Its name, unique by admission.
+    /// The node's name. Admission ensures that it is unique.
     pub name: Name,
-    /// Where it listens for gossip and admission (TCP).
+    /// The TCP address for gossip and admission.
     pub gossip: SocketAddr,
-    /// Where its tunnel listens (UDP).
+    /// The UDP address of the tunnel.
     pub tunnel: SocketAddr,
-    /// Whether it holds the managers' key. From format 5 on the charter decides its role, and views show that.
+    /// Whether the node holds the shared manager key. Since format 5, the role log decides the role that views show.
     pub role: Role,
-    /// Proof that it is a manager, signed with the managers' key. The core fills it in.
+    /// The proof of the manager role, signed with the shared manager key. The core sets this field.
     pub proof: Option<Signature>,
-    /// The newest wire version that it speaks.
+    /// The newest format that the node supports.
     pub wire_version: u16,
-    /// The newest plan that it can compute; the plan in force is the least over live members.
+    /// The newest plan version that the node can compute. The cluster uses the lowest version of all live members.
     pub plan_version: u16,
-    /// The version of its binary, such as `0.1.0`.
+    /// The version of the node's binary, such as `0.1.0`.
     pub software: String,
-    /// The host: `linux`.
+    /// The host's operating system, such as `linux`.
     pub os: String,
-    /// The host's architecture as OCI names it, such as `amd64`.
+    /// The host's architecture in OCI notation, such as `amd64`.
     pub architecture: String,
-    /// CPUs of the host, in billionths.
+    /// The host's CPU capacity, in billionths of a CPU.
     pub nano_cpus: u64,
-    /// Memory of the host, in bytes.
     pub memory_bytes: u64,
-    /// The labels that it was started with, for constraints and preferences on `engine.labels`.
+    /// The labels that the node was started with. Constraints and preferences refer to them as `engine.labels`.
     pub labels: BTreeMap<String, String>,
-    /// Whether it is about to leave: it gets no tasks, and other nodes start replacements for its own before those
-    /// end.
+    /// Whether the node is about to leave. It gets no new tasks, and other nodes start replacements for its tasks
+    /// before these are stopped.
     pub leaving: bool,
-    /// Whether it counts for the majority of fenced services ([`super::majority`]). The core sets it.
+    /// Whether the node counts towards the majority for fenced services ([`super::majority`]). The core sets this
+    /// field.
     pub counts: bool,
-    /// Which start of the node this is: the epoch of all that it writes and reports. The core fills it in.
+    /// Identifies the node's current start, to which its writes and its report belong. The core sets this field.
     pub epoch: u64,
 }
 
 impl NodeMeta {
-    /// Returns the meta of a node of this release with one address for all, without anything on its host.
+    /// Creates metadata for this release, with one address for gossip and the tunnel and no details of the host.
     pub fn new(name: Name, address: SocketAddr, role: Role) -> Self {
         Self {
             name,
@@ -148,12 +146,12 @@ impl NodeMeta {
         }
     }
 
-    /// Adds the proof that node `id` is a manager, if it is one.
+    /// Adds the proof of the manager role if this is a manager's metadata.
     pub fn prove(&mut self, id: &NodeId, signer: &dyn Signer) {
         self.proof = (self.role == Role::Manager).then(|| signer.sign(&KeyHolder::Managers, &role_statement(id)));
     }
 
-    /// Returns all of it as a value with a total order; names are compared as they are written.
+    /// Returns a sort key that covers all fields. Names are compared case-sensitively.
     pub(super) fn key(&self) -> impl Ord + '_ {
         (
             (self.name.as_str(), self.gossip, self.tunnel, self.role, self.proof, self.wire_version, self.plan_version),
@@ -162,7 +160,7 @@ impl NodeMeta {
         )
     }
 
-    /// Appends an encoding that is the same on every node and different for different metas.
+    /// Appends an encoding for hashing. It is the same on every node, and different metadata never encodes the same.
     pub(super) fn encode(&self, bytes: &mut Vec<u8>) {
         bytes.extend((self.labels.len() as u64).to_be_bytes());
         let labels = self.labels.iter().flat_map(|(key, value)| [key.as_str(), value.as_str()]);
@@ -170,6 +168,7 @@ impl NodeMeta {
             bytes.extend((text.len() as u64).to_be_bytes());
             bytes.extend(text.as_bytes());
         }
+
         for address in [self.gossip, self.tunnel] {
             let (kind, octets) = match address.ip() {
                 IpAddr::V4(v4) => (4, v4.to_ipv6_mapped().octets()),
@@ -179,6 +178,7 @@ impl NodeMeta {
             bytes.extend(octets);
             bytes.extend(address.port().to_be_bytes());
         }
+
         bytes.push(match self.role {
             Role::Manager => 0,
             Role::Worker => 1,
@@ -193,14 +193,13 @@ impl NodeMeta {
     }
 }
 
-/// A node's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Role {
-    /// May write intent and admit nodes; all managers are equals.
+    /// A manager can write intent and admit nodes. All managers are equal.
     Manager,
-    /// Runs tasks.
+    /// A worker only runs tasks.
     Worker,
 }
 
-/// What a new node needs to find the others: some members and where they listen.
+/// The ids and addresses of some members, through which a new node finds the cluster.
 pub type Contacts = Vec<(NodeId, SocketAddr)>;

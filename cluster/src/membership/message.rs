@@ -1,7 +1,4 @@
-//! The messages of membership, and which claims are believable.
-//!
-//! Input: messages of peers, decoded but hostile. Output: whether they are within bounds. Knows no timers and no
-//! state.
+//! The messages of the membership protocol, and the stateless checks that untrusted messages must pass.
 
 use alloc::vec::Vec;
 
@@ -11,82 +8,77 @@ use super::member::Member;
 use crate::id::NodeId;
 use crate::limits::{ENGINE_LABELS_BYTES_MAX, MESSAGE_BYTES_MAX};
 
-/// Updates that one message carries.
+/// The maximum number of updates in one message.
 pub const UPDATES_MAX: usize = 16;
-/// Members in one piece of a member list.
+/// The maximum number of members in one page of a member list.
 pub const LIST_MEMBERS_MAX: usize = 128;
-/// Bytes of each free text in a member's meta: software, operating system, architecture.
+/// The maximum length in bytes of the software version, operating system and architecture in a member's metadata.
 pub const META_TEXT_BYTES_MAX: usize = 64;
-/// By how much a claimed incarnation may exceed the known one, so that no claim uses up a member's incarnations.
+/// How far a claimed incarnation may exceed the known one. This stops a peer from exhausting a member's incarnations.
 pub const INCARNATION_JUMP_MAX: u64 = 1 << 32;
 
-/// Upper bound of the bytes that one member takes on the wire: its labels, as many lengths, and 512 for the rest.
+/// The maximum encoded size of a member: its labels, as much again for their length prefixes, and 512 other bytes.
 const MEMBER_BYTES_MAX: usize = 2 * ENGINE_LABELS_BYTES_MAX + 512;
 const _: () = assert!((LIST_MEMBERS_MAX + 2 * UPDATES_MAX) * MEMBER_BYTES_MAX < MESSAGE_BYTES_MAX);
 
-/// One message of the membership protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembershipMessage {
-    /// Its purpose.
     pub body: Body,
-    /// Changes of members that it carries, newest first, at most [`UPDATES_MAX`].
+    /// Up to [`UPDATES_MAX`] piggybacked updates, newest first.
     pub updates: Vec<Update>,
 }
 
-/// The purpose of a message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
     /// A probe.
     Ping {
-        /// Repeated in the answer.
+        /// The response repeats this number.
         number: u64,
     },
-    /// The answer to a ping.
+    /// The response to a ping.
     Ack {
         /// The number of the ping.
         number: u64,
     },
-    /// A request to ping another member, which does not answer the sender.
+    /// Asks the receiver to ping a member that does not respond to the sender.
     PingRequest {
-        /// Repeated in the answer.
+        /// The response repeats this number.
         number: u64,
-        /// The member to ping.
         target: NodeId,
     },
-    /// The answer to a ping request; if it is missing, the connection to the asked member is bad, too (Lifeguard).
+    /// The response to a ping request. If it is missing, the connection to the helper is bad too (Lifeguard).
     PingReply {
         /// The number of the request.
         number: u64,
-        /// Whether the target answered.
+        /// Whether the target responded.
         reached: bool,
     },
-    /// Nothing but the updates.
+    /// A message that only carries updates.
     Gossip,
-    /// The digest of the sender's member list; the receiver sends its list if that differs.
+    /// The digest of the sender's member list. If the receiver's list differs, the receiver sends that list.
     Digest {
-        /// The digest of all members, with suspects counted as alive.
+        /// Suspects are hashed as alive.
         #[serde(with = "crate::bytes::array")]
         digest: [u8; 32],
     },
-    /// A piece of the sender's member list, in order of id.
+    /// One page of the sender's member list, in order of id.
     List {
-        /// Only members with a greater id are in this piece.
+        /// The exclusive lower end of the ids that this page covers.
         after: Option<NodeId>,
-        /// Only members up to this id are in this piece.
+        /// The inclusive upper end of the ids that this page covers.
         until: Option<NodeId>,
-        /// The members, at most [`LIST_MEMBERS_MAX`].
+        /// Up to [`LIST_MEMBERS_MAX`] members.
         members: Vec<Member>,
-        /// Whether the receiver should answer with newer records; an answer does not ask for one.
+        /// Whether the receiver should respond with its newer records. This is `false` in such a response.
         answer: bool,
     },
 }
 
-/// One change of a member.
+/// A change to a member's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
-    /// The new record of the member.
     pub member: Member,
-    /// Who found this: suspicions by different accusers confirm each other.
+    /// The node that observed the change. Suspicions from different accusers confirm each other.
     pub accuser: NodeId,
 }
 
@@ -97,15 +89,16 @@ impl MembershipMessage {
         self.updates.iter().map(|update| &update.member).chain(list)
     }
 
-    /// Checks the bounds of the message. If it breaks one, nothing of it may be used; the error says which.
+    /// Checks the message against the limits. If this returns an error, no part of the message may be used.
     pub fn validate(&self) -> Result<(), &'static str> {
         if self.updates.len() > UPDATES_MAX {
-            return Err("a membership message carries too many updates");
+            return Err("the membership message has too many updates");
         }
+
         match &self.body {
-            Body::List { members, .. } if members.len() > LIST_MEMBERS_MAX => Err("a member list's piece is too long"),
+            Body::List { members, .. } if members.len() > LIST_MEMBERS_MAX => Err("the member list page is too long"),
             Body::List { after: Some(after), until: Some(until), .. } if after >= until => {
-                Err("a member list's piece covers nothing")
+                Err("the member list page covers an empty range")
             }
             Body::Ping { .. }
             | Body::Ack { .. }
@@ -118,12 +111,14 @@ impl MembershipMessage {
     }
 }
 
-/// Returns `true` if a claim about a member can be believed, given the incarnation of it known here (0 if unknown).
-pub(super) fn believable(member: &Member, known_incarnation: u64) -> bool {
+/// Returns `true` if a member's record is within the limits. `known_incarnation` is 0 for an unknown member.
+pub(super) fn is_plausible(member: &Member, known_incarnation: u64) -> bool {
     let meta = &member.meta;
-    let texts = [&meta.software, &meta.os, &meta.architecture];
-    texts.iter().all(|text| text.len() <= META_TEXT_BYTES_MAX)
-        && meta.labels.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() <= ENGINE_LABELS_BYTES_MAX
+    let texts_fit = [&meta.software, &meta.os, &meta.architecture].iter().all(|text| text.len() <= META_TEXT_BYTES_MAX);
+    let label_bytes: usize = meta.labels.iter().map(|(key, value)| key.len() + value.len()).sum();
+
+    texts_fit
+        && label_bytes <= ENGINE_LABELS_BYTES_MAX
         && meta.labels.len() <= ENGINE_LABELS_BYTES_MAX
         && member.incarnation <= known_incarnation.saturating_add(INCARNATION_JUMP_MAX)
         && member.incarnation < u64::MAX

@@ -1,9 +1,9 @@
-//! Probes: which member is next, which have not answered yet, and pings on behalf of others.
+//! Chooses the next member to probe, and tracks the running probes and the pings sent on behalf of other members.
 //!
-//! A probe begins with a ping, and another follows each time that the member is next again: pings may be lost. Without
-//! an answer by `ask_at` others are asked to ping (SWIM §3.1), without one by `fails_at` the probe has failed. A probe
-//! on evidence of the transport asks the others at once and fails sooner. Output: targets and results; the parent
-//! makes the messages.
+//! A probe starts with a ping. Pings can be lost, so another ping follows whenever the member's turn comes again. If
+//! there is no response by `ask_at`, other members are asked to ping the target (SWIM §3.1). If there is none by
+//! `fails_at`, the probe has failed. A probe that follows a lost connection asks other members immediately and fails
+//! sooner. The messages themselves are built in [`super::probing`].
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -14,88 +14,93 @@ use crate::clock::Instant;
 use crate::id::NodeId;
 use crate::seed::Stream;
 
-/// How many members that follow a node on the ring of ids it probes regularly.
+/// The number of successors on the ring of ids that a node probes regularly.
 const NEIGHBOURS: usize = 2;
-/// Pings after which the same neighbour is next again: one goes to a random member.
+/// The length of the probe cycle: one ping per neighbour and one to a random member.
 pub(super) const TURNS: u32 = NEIGHBOURS as u32 + 1;
 
-/// Pings on behalf of others at one time; further requests get no reply.
+/// The maximum number of concurrent pings on behalf of other members. Further requests get no reply.
 const RELAYS_MAX: usize = 256;
-/// Failed probes that are remembered.
+/// The number of failed pings that are remembered.
 const OVERDUE_MAX: usize = 256;
 
-/// The probes and relays that have no answer yet.
+/// The probes and relayed pings that are waiting for a response.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Probes {
+    /// The shuffled members that have not had their random probe in this pass.
     order: Vec<NodeId>,
-    /// Counts the regular probes.
+    /// The position in the probe cycle.
     turns: usize,
     counter: u64,
     pending: BTreeMap<NodeId, Probe>,
-    /// The last failed probes, by number: late answers show which members are slow.
+    /// The most recent failed pings by number. A late response shows that the member is slow.
     overdue: BTreeMap<u64, NodeId>,
     relays: BTreeMap<u64, Relay>,
 }
 
-/// One member that was pinged and has not answered yet.
+/// A probe that is waiting for a response.
 #[derive(Clone, Debug)]
 pub(super) struct Probe {
-    /// The number of its ping, which the answer repeats.
+    /// The number of the first ping, which the response repeats.
     pub(super) number: u64,
-    /// When it began.
+    /// The time of the first ping.
     pub(super) sent: Instant,
-    /// The last further ping, if the member was next again before the end: its number, and when it was sent.
+    /// The number and time of the latest repeated ping.
     pub(super) again: Option<(u64, Instant)>,
-    /// When others are asked; absent once they were.
+    /// The time at which other members are asked to ping. `None` if they were already asked or will not be.
     pub(super) ask_at: Option<Instant>,
-    /// When it has failed.
     pub(super) fails_at: Instant,
-    /// Why it was begun.
     pub(super) cause: Cause,
-    /// How many others were asked.
+    /// The number of other members that were asked.
     pub(super) asked: usize,
-    /// How many of them replied that they got no answer either.
+    /// The number of those members that got no response either.
     pub(super) denied: usize,
 }
 
-/// Why a member is probed.
+impl Probe {
+    pub(super) fn new(number: u64, sent: Instant, fails_at: Instant, cause: Cause) -> Self {
+        Self { number, sent, again: None, ask_at: None, fails_at, cause, asked: 0, denied: 0 }
+    }
+}
+
+/// The reason for a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// It was next as a neighbour.
+    /// A regular probe of a neighbour.
     Neighbour,
-    /// It was next as a random member.
+    /// A regular probe of a random member.
     Random,
-    /// Another member suspects it; no others are asked.
+    /// Another member suspects the target. No other members are asked to help.
     Suspicion,
-    /// The transport has evidence against it.
+    /// The connection to the target was lost or refused.
     Evidence,
 }
 
 /// A ping on behalf of `origin`.
 #[derive(Clone, Debug)]
 pub(super) struct Relay {
-    /// The member that asked.
+    /// The member that requested the ping.
     pub(super) origin: NodeId,
-    /// The number of its request.
+    /// The number of that member's request.
     pub(super) number: u64,
     target: NodeId,
     expires_at: Instant,
 }
 
 impl Probes {
-    /// Returns a number for a ping, never used before in this epoch.
+    /// Returns a ping number that has not been used in this epoch.
     pub(super) fn number(&mut self) -> u64 {
         self.counter += 1;
         self.counter
     }
 
-    /// Returns the next member to probe: two neighbours of `own` on the ring, then a random one. The random ones are
-    /// taken from a shuffled list of all.
+    /// Returns the next member to probe: two neighbours of `own` on the ring, then one member from a shuffled list.
     pub(super) fn next(&mut self, random: &mut Stream, own: &NodeId, up: &Roster) -> Option<(NodeId, Cause)> {
         self.turns = (self.turns + 1) % (NEIGHBOURS + 1);
         if self.turns < NEIGHBOURS {
             return Some((up.neighbour(own, self.turns)?, Cause::Neighbour));
         }
+
         loop {
             if self.order.is_empty() {
                 self.order = up.all().to_vec();
@@ -108,7 +113,7 @@ impl Probes {
         }
     }
 
-    /// Puts a new member at a random place of the shuffled list.
+    /// Inserts a new member at a random position in the shuffled list.
     pub(super) fn insert(&mut self, random: &mut Stream, id: NodeId) {
         if !self.order.contains(&id) {
             let place = random.below(self.order.len() as u64 + 1) as usize;
@@ -116,17 +121,17 @@ impl Probes {
         }
     }
 
-    /// Begins a probe.
     pub(super) fn begin(&mut self, target: NodeId, probe: Probe) {
         self.pending.insert(target, probe);
     }
 
-    /// Returns the probe of this member, if one is under way.
+    /// Returns the running probe of a member.
     pub(super) fn of(&mut self, target: &NodeId) -> Option<&mut Probe> {
         self.pending.get_mut(target)
     }
 
-    /// Ends the probe of `target` if the number is that of a ping of its own, and returns it with the time of that.
+    /// Ends the probe of `target` if `number` matches one of its pings. In the result, `sent` is the time of that
+    /// ping.
     pub(super) fn answered(&mut self, target: &NodeId, number: u64) -> Option<Probe> {
         let probe = self.pending.get(target)?;
         let again = probe.again.filter(|(again, _)| *again == number).map(|(_, sent)| sent);
@@ -134,7 +139,7 @@ impl Probes {
         self.pending.remove(target).map(|probe| Probe { sent, ..probe })
     }
 
-    /// Returns `true` if this is the answer to a probe of `target` that has failed.
+    /// Returns `true` if this is a late response to a failed probe of `target`, and forgets that ping.
     pub(super) fn is_overdue(&mut self, target: &NodeId, number: u64) -> bool {
         self.overdue.get(&number) == Some(target) && self.overdue.remove(&number).is_some()
     }
@@ -144,59 +149,68 @@ impl Probes {
         self.pending.iter().find(|(_, probe)| probe.number == number).map(|(id, _)| *id)
     }
 
-    /// Forgets a probe: the member is no longer thought to be up.
-    pub(super) fn drop(&mut self, target: &NodeId) {
+    /// Cancels the probe of a member that is no longer considered up.
+    pub(super) fn cancel(&mut self, target: &NodeId) {
         self.pending.remove(target);
     }
 
-    /// Returns the members that others should be asked to ping now, and records that they were.
+    /// Returns the targets that other members should now be asked to ping, with their ping numbers. Each is returned
+    /// once.
     pub(super) fn unasked(&mut self, now: Instant) -> Vec<(NodeId, u64)> {
-        let due = self.pending.iter_mut().filter(|(_, probe)| probe.ask_at.is_some_and(|at| at <= now));
-        due.map(|(id, probe)| {
-            probe.ask_at = None;
-            (*id, probe.number)
-        })
-        .collect()
+        let mut due = Vec::new();
+        for (id, probe) in &mut self.pending {
+            if probe.ask_at.is_some_and(|at| at <= now) {
+                probe.ask_at = None;
+                due.push((*id, probe.number));
+            }
+        }
+        due
     }
 
-    /// Takes out the probes that have failed.
+    /// Removes and returns the probes that have failed.
     pub(super) fn failed(&mut self, now: Instant) -> Vec<(NodeId, Probe)> {
         let due: Vec<NodeId> =
             self.pending.iter().filter(|(_, probe)| probe.fails_at <= now).map(|(id, _)| *id).collect();
         let failed: Vec<(NodeId, Probe)> =
             due.into_iter().filter_map(|id| self.pending.remove(&id).map(|probe| (id, probe))).collect();
-        let pings = |probe: &Probe| [Some(probe.number), probe.again.map(|(number, _)| number)].into_iter().flatten();
-        self.overdue.extend(failed.iter().flat_map(|(id, probe)| pings(probe).map(|number| (number, *id))));
+
+        for (id, probe) in &failed {
+            self.overdue.insert(probe.number, *id);
+            if let Some((number, _)) = probe.again {
+                self.overdue.insert(number, *id);
+            }
+        }
         while self.overdue.len() > OVERDUE_MAX {
             self.overdue.pop_first();
         }
         failed
     }
 
-    /// Adds a ping on behalf of another; returns its number, or none if there are too many.
+    /// Registers a ping on behalf of another member. Returns its number, or `None` if too many are pending.
     pub(super) fn relay(&mut self, origin: NodeId, number: u64, target: NodeId, expires_at: Instant) -> Option<u64> {
         if self.relays.len() >= RELAYS_MAX {
             return None;
         }
+
         let own = self.number();
         self.relays.insert(own, Relay { origin, number, target, expires_at });
         Some(own)
     }
 
-    /// Takes out the relay that this answer of `target` ends.
+    /// Removes and returns the relayed ping that this response from `target` belongs to.
     pub(super) fn relayed(&mut self, target: &NodeId, number: u64) -> Option<Relay> {
         self.relays.get(&number).filter(|relay| relay.target == *target)?;
         self.relays.remove(&number)
     }
 
-    /// Takes out the relays whose target has not answered.
+    /// Removes and returns the relayed pings that have timed out.
     pub(super) fn unanswered(&mut self, now: Instant) -> Vec<Relay> {
         let due: Vec<u64> =
             self.relays.iter().filter(|(_, relay)| relay.expires_at <= now).map(|(number, _)| *number).collect();
         due.into_iter().filter_map(|number| self.relays.remove(&number)).collect()
     }
 
-    /// Extends all deadlines by the time in which this node slept.
+    /// Extends the deadlines of all probes by the time for which this node was paused.
     pub(super) fn extend(&mut self, slept: Duration) {
         for probe in self.pending.values_mut() {
             probe.ask_at = probe.ask_at.map(|at| at + slept);

@@ -1,4 +1,4 @@
-//! Probing: sends pings, handles answers and missing ones, and ends suspicions.
+//! Sends pings, handles their responses and timeouts, and expires suspicions.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -11,52 +11,54 @@ use crate::id::NodeId;
 use crate::mutation::{self, Mutation};
 
 impl Membership {
-    /// Begins the probe of the next member, once per interval.
+    /// Starts the next regular probe if it is due.
     pub(super) fn begin_probe(&mut self, now: Instant) {
         if self.timers.probe > now {
             return;
         }
-        self.timers.probe = now + self.health.stretch(self.pause());
+        self.timers.probe = now + self.health.stretch(self.ping_interval());
+
         let Some((target, cause)) = self.probes.next(&mut self.random, &self.own.id, &self.up) else { return };
         let number = self.probes.number();
         if let Some(probe) = self.probes.of(&target) {
-            // A probe takes long if the member or this node is slow, and one ping may be lost.
+            // The previous probe is still running because one of the two nodes is slow. Its ping may have been lost.
             probe.again = Some((number, now));
             self.send(target, Body::Ping { number }, Vec::new());
             return;
         }
+
         let ask_at = Some(now + self.health.stretch(self.config.probe_timeout));
         let leniency = self.leniency(now, &target);
         let fails_at = now + self.health.stretch(self.config.probe_deadline).saturating_mul(leniency * leniency);
-        self.probes
-            .begin(target, Probe { number, sent: now, again: None, ask_at, fails_at, cause, asked: 0, denied: 0 });
+        self.probes.begin(target, Probe { ask_at, ..Probe::new(number, now, fails_at, cause) });
         self.send(target, Body::Ping { number }, Vec::new());
     }
 
-    /// Returns the time between two pings: where there are fewer than three others, each is pinged once every three
-    /// intervals, as neighbours are in large shoals.
-    fn pause(&self) -> Duration {
+    /// Returns the time between two pings.
+    ///
+    /// With fewer than three other members, each is pinged once every three intervals, like a neighbour in a large
+    /// cluster.
+    fn ping_interval(&self) -> Duration {
         let others = u32::try_from(self.up.len()).unwrap_or(u32::MAX).clamp(1, TURNS);
         self.config.probe_interval * TURNS / others
     }
 
-    /// Probes a member at once, directly and through others, with only `probe_timeout` to answer.
+    /// Probes a member immediately, both directly and through other members. It has only `probe_timeout` to respond.
     pub(super) fn probe_on_evidence(&mut self, now: Instant, target: NodeId) {
-        let fails_at = now + self.config.probe_timeout;
         if self.probes.of(&target).is_some_and(|probe| probe.cause == Cause::Evidence) {
             return;
         }
+
         let number = self.probes.number();
-        let cause = Cause::Evidence;
-        self.probes.begin(
-            target,
-            Probe { number, sent: now, again: None, ask_at: None, fails_at, cause, asked: 0, denied: 0 },
-        );
+        let fails_at = now + self.config.probe_timeout;
+        self.probes.begin(target, Probe::new(number, now, fails_at, Cause::Evidence));
         self.ask_others(target, number);
     }
 
-    /// Probes a member that others suspect, so that it learns of the suspicion soon and some accusers are independent.
-    /// Only some of the members that learn of a suspicion do so, and none with missing answers of its own.
+    /// Probes a member that other nodes suspect, so that it learns of the suspicion early and gets independent
+    /// accusers.
+    ///
+    /// Only a random subset of the members does this, and only members with good local health.
     pub(super) fn probe_suspect(&mut self, now: Instant, target: NodeId) {
         let asked = self.config.suspicion_probes as u64;
         let others = (self.up.len() as u64).saturating_sub(1).max(1);
@@ -65,22 +67,20 @@ impl Membership {
         if !chosen || !self.health.is_well() || self.probes.of(&target).is_some() {
             return;
         }
+
         let number = self.probes.number();
         let fails_at = now + self.config.probe_deadline.saturating_mul(leniency * leniency);
-        let cause = Cause::Suspicion;
-        self.probes.begin(
-            target,
-            Probe { number, sent: now, again: None, ask_at: None, fails_at, cause, asked: 0, denied: 0 },
-        );
+        self.probes.begin(target, Probe::new(number, now, fails_at, Cause::Suspicion));
         self.send(target, Body::Ping { number }, Vec::new());
     }
 
-    /// Pings once more, and asks some others to.
+    /// Pings the target again and asks a few other members to ping it too.
     fn ask_others(&mut self, target: NodeId, number: u64) {
         let helpers = self.up.choose(&mut self.random, self.config.indirect_probes, Some(target));
         if let Some(probe) = self.probes.of(&target) {
             probe.asked = helpers.len();
         }
+
         self.send(target, Body::Ping { number }, Vec::new());
         for helper in helpers {
             self.send(helper, Body::PingRequest { number, target }, Vec::new());
@@ -92,7 +92,7 @@ impl Membership {
         if target == self.own.id {
             self.send(origin, Body::PingReply { number, reached: true }, Vec::new());
         } else if self.members.contains_key(&target) {
-            // The reply must arrive before the asker gives up, or it counts as a missing one.
+            // The reply must arrive before the requester times out, or the requester counts it as missing.
             let expires_at = now + self.config.probe_timeout;
             if let Some(own) = self.probes.relay(origin, number, target, expires_at) {
                 self.send(target, Body::Ping { number: own }, Vec::new());
@@ -100,7 +100,7 @@ impl Membership {
         }
     }
 
-    /// Handles the answer of `from` to a ping.
+    /// Handles the response to a ping.
     pub(super) fn acknowledged(&mut self, now: Instant, from: NodeId, number: u64) {
         if let Some(probe) = self.probes.answered(&from, number) {
             self.health.better();
@@ -131,17 +131,19 @@ impl Membership {
         }
     }
 
-    /// Handles the deadlines of probes and relays.
+    /// Handles the timeouts of probes and relayed pings.
     pub(super) fn check_probes(&mut self, now: Instant) {
         for relay in self.probes.unanswered(now) {
             self.send(relay.origin, Body::PingReply { number: relay.number, reached: false }, Vec::new());
         }
+
         for (target, number) in self.probes.unasked(now) {
             self.ask_others(target, number);
         }
+
         for (target, probe) in self.probes.failed(now) {
             match probe.cause {
-                // If all who were asked replied, this node is well connected.
+                // Only missing replies from the helpers indicate that this node itself is badly connected.
                 Cause::Neighbour | Cause::Random if probe.asked == 0 => self.health.worse(1),
                 Cause::Neighbour | Cause::Random => self.health.worse(probe.asked.saturating_sub(probe.denied)),
                 Cause::Suspicion | Cause::Evidence => {}
@@ -151,19 +153,26 @@ impl Membership {
         }
     }
 
-    /// Handles the deadlines of suspicions, and of restored members that are unconfirmed.
+    /// Handles the timeouts of suspicions and of restored members that are still unconfirmed.
     pub(super) fn check_suspicions(&mut self, now: Instant) {
         if self.timers.grace <= now {
             let unconfirmed = core::mem::take(&mut self.unconfirmed);
-            // A node that has heard from nobody is alone; any other finds out by probing.
-            let alone = !self.heard;
-            for id in unconfirmed.into_iter().filter(|_| alone) {
-                self.accuse(now, id, true);
+
+            // A node that has not heard from any member is alone. Any other node finds failed members by probing.
+            if !self.heard {
+                for id in unconfirmed {
+                    self.accuse(now, id, true);
+                }
             }
         }
+
+        if mutation::on(Mutation::LostSuspicionTimer) {
+            return;
+        }
+
         let due: Vec<NodeId> =
             self.suspicions.iter().filter(|(_, suspicion)| suspicion.deadline() <= now).map(|(id, _)| *id).collect();
-        for id in due.into_iter().filter(|_| !mutation::on(Mutation::LostSuspicionTimer)) {
+        for id in due {
             self.declare_down(now, id);
         }
     }

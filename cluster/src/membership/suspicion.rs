@@ -1,9 +1,8 @@
-//! Suspicion: how long a silent member has to refute before it is declared down.
+//! Computes how long a suspect has to refute before it is declared down.
 //!
-//! Input: who accuses it, and evidence of the transport. Output: the deadline. The time shrinks with each independent
-//! accuser from twice the timeout to the timeout, with the logarithm of their number, as in Lifeguard §4.2; where
-//! nobody else could accuse it, it is the timeout at once, as in memberlist. Evidence caps it. Knows nothing of
-//! sockets, probes or dissemination. See `docs/protocol.md#suspicion`.
+//! The time starts at twice the timeout and shrinks to the timeout with the logarithm of the number of independent
+//! accusers (Lifeguard §4.2). If no other member could accuse the suspect, it starts at the timeout, as in memberlist.
+//! A lost connection shortens it further. See `docs/internals/protocol.md#suspicion`.
 
 use alloc::collections::BTreeSet;
 use core::time::Duration;
@@ -12,13 +11,13 @@ use super::health::Health;
 use crate::clock::Instant;
 use crate::id::NodeId;
 
-/// Accusers beyond the first that shorten the time; memberlist's figure, less for few members.
+/// The number of additional accusers that shorten the timeout, as in memberlist. Small clusters expect fewer.
 const CONFIRMATIONS_MAX: usize = 3;
-/// `log(c + 1) / log(k + 1)` in thousandths, by `k` expected (row) and `c` received (column).
+/// `log(c + 1) / log(k + 1)` in thousandths, for `k` expected (row) and `c` received (column) confirmations.
 const SHARE: [[u64; CONFIRMATIONS_MAX + 1]; CONFIRMATIONS_MAX + 1] =
     [[1_000; CONFIRMATIONS_MAX + 1], [0, 1_000, 1_000, 1_000], [0, 631, 1_000, 1_000], [0, 500, 792, 1_000]];
 
-/// One member's suspicion. It begins when the member becomes suspect and ends when it refutes or is declared down.
+/// The suspicion of one member. It ends when the member refutes or is declared down.
 #[derive(Clone, Debug)]
 pub(super) struct Suspicion {
     started: Instant,
@@ -30,9 +29,10 @@ pub(super) struct Suspicion {
 }
 
 impl Suspicion {
-    /// Begins a suspicion by `accuser` among `nodes` members that are up, the suspect included; confirmed, it lasts
-    /// for `timeout`, longer in large shoals. A node of bad health gives twice as much time to members that nobody
-    /// else accuses.
+    /// Starts a suspicion. `nodes` is the number of members that are up, including the suspect.
+    ///
+    /// A fully confirmed suspicion lasts for `timeout`, or longer in a large cluster. If this node's own health is
+    /// bad, an unconfirmed suspicion lasts twice as long as usual.
     pub(super) fn new(now: Instant, accuser: NodeId, timeout: Duration, health: Health, nodes: usize) -> Self {
         let shortest = scaled(timeout, nodes);
         Self {
@@ -45,45 +45,46 @@ impl Suspicion {
         }
     }
 
-    /// Adds an accuser. Returns `true` if it shortens the time, so that others should learn of it.
+    /// Adds an accuser. Returns `true` if that shortens the timeout, so other members should learn of it.
     pub(super) fn confirm(&mut self, accuser: NodeId) -> bool {
         self.accusers.len() <= self.expected && self.accusers.insert(accuser)
     }
 
-    /// Returns when the member became suspect here.
     pub(super) fn started(&self) -> Instant {
         self.started
     }
 
-    /// Caps the time: the transport has evidence, too.
+    /// Ends the suspicion no later than `deadline`.
     pub(super) fn cap(&mut self, deadline: Instant) {
         self.at_most = Some(self.at_most.map_or(deadline, |earlier| earlier.min(deadline)));
     }
 
-    /// Extends the time by that in which this node slept.
+    /// Extends the suspicion by the time for which this node was paused.
     pub(super) fn extend(&mut self, slept: Duration) {
         self.started = self.started + slept;
         self.at_most = self.at_most.map(|deadline| deadline + slept);
     }
 
-    /// Makes the time longer: the suspect turned out to be slow.
+    /// Multiplies the timeout because the suspect has turned out to be slow.
     pub(super) fn relax(&mut self, factor: u32) {
         self.shortest = self.shortest.saturating_mul(factor);
         self.longest = self.longest.saturating_mul(factor);
     }
 
-    /// Returns when the member is declared down unless it refutes.
+    /// Returns the time at which the member is declared down unless it refutes.
     pub(super) fn deadline(&self) -> Instant {
         let confirmations = (self.accusers.len() - 1).min(self.expected);
         let micros = u64::try_from((self.longest - self.shortest).as_micros()).unwrap_or(u64::MAX);
         let shortened = Duration::from_micros(micros.saturating_mul(SHARE[self.expected][confirmations]) / 1_000);
+
         let regular = self.started + (self.longest - shortened);
         self.at_most.map_or(regular, |deadline| regular.min(deadline))
     }
 }
 
-/// Returns `timeout` grown by the logarithm to base 100 of the number of nodes, at least by 1, in integers: changes
-/// take longer to reach more nodes.
+/// Multiplies `timeout` by the base-100 logarithm of the number of nodes, but at least by 1.
+///
+/// Updates take longer to reach all nodes of a large cluster.
 pub(super) fn scaled(timeout: Duration, nodes: usize) -> Duration {
     let log100_thousandths = nodes.max(1).ilog2() * 301 / 2;
     timeout.saturating_mul(log100_thousandths.max(1_000)) / 1_000
@@ -100,13 +101,14 @@ mod tests {
     }
 
     #[test]
-    #[expect(clippy::disallowed_types, reason = "the oracle may use floats: it decides nothing")]
-    fn each_independent_accuser_shortens_the_time_as_lifeguard_says() {
+    #[expect(clippy::disallowed_types, reason = "the reference computation makes no decisions, so it may use floats")]
+    fn accusers_shorten_timeout_as_in_lifeguard() {
         for nodes in 2..40_usize {
             let timeout = Duration::from_secs(3);
             let mut suspicion = Suspicion::new(Instant::default(), id(0), timeout, Health::default(), nodes);
             let expected = (nodes - 2).min(3);
             let longest = 2.0 * scaled(timeout, nodes).as_secs_f64();
+
             for confirmations in 0..=5_usize {
                 let share = if expected == 0 {
                     1.0
@@ -117,23 +119,24 @@ mod tests {
                 let found = suspicion.deadline().as_micros() as f64 / 1e6;
                 assert!((wanted - found).abs() < 0.005, "{nodes} nodes, {confirmations}: {found}, not {wanted}");
                 assert_eq!(suspicion.confirm(id(confirmations as u8 + 1)), confirmations < expected);
-                assert!(!suspicion.confirm(id(0)), "the first accuser again is no news");
+                assert!(!suspicion.confirm(id(0)), "a repeated accuser is not a confirmation");
             }
         }
     }
 
     #[test]
-    fn evidence_caps_the_time_and_sleep_gives_it_back() {
+    fn evidence_caps_and_pause_extends_timeout() {
         let mut suspicion = Suspicion::new(Instant::default(), id(0), Duration::from_secs(3), Health::default(), 3);
         suspicion.cap(Instant::from_micros(500_000));
         suspicion.cap(Instant::from_micros(900_000));
         assert_eq!(suspicion.deadline(), Instant::from_micros(500_000));
+
         suspicion.extend(Duration::from_secs(10));
         assert_eq!(suspicion.deadline(), Instant::from_micros(10_500_000));
     }
 
     #[test]
-    fn the_time_grows_with_the_logarithm_of_the_nodes() {
+    fn timeout_grows_logarithmically() {
         let second = Duration::from_secs(1);
         assert_eq!(scaled(second, 3), second);
         assert_eq!(scaled(second, 100), second);

@@ -1,4 +1,4 @@
-//! Named situations in a small network of memberships: virtual time, loss, delay, cut links, crashes, pauses.
+//! Tests membership in a small simulated network with virtual time, loss, delay, partitions, crashes and pauses.
 
 extern crate std;
 
@@ -36,7 +36,7 @@ enum Delivery {
     Timer { node: usize },
 }
 
-/// A node of the network; its disk outlives its epochs.
+/// A simulated node. Its disk survives restarts.
 struct Node {
     running: Option<Membership>,
     paused: bool,
@@ -60,7 +60,7 @@ struct Network {
 }
 
 impl Network {
-    /// `count` nodes; all but the first begin with the first as contact.
+    /// Starts `count` nodes. The first node is the contact of all others.
     fn new(seed: u8, count: usize) -> Self {
         let random = Stream::new(&[seed; 32], "network");
         let node = |number| Node {
@@ -73,6 +73,7 @@ impl Network {
             timer: NEVER,
             events: Vec::new(),
         };
+
         let mut network = Self {
             now: Instant::from_micros(1_000_000),
             random,
@@ -83,13 +84,14 @@ impl Network {
             cut: BTreeSet::new(),
             sent: 0,
         };
+
         for number in 0..count {
             network.start(number);
         }
         network
     }
 
-    /// As [`Self::new`], after all have met.
+    /// Like [`Self::new`], but runs until all nodes know each other.
     fn settled(seed: u8, count: usize) -> Self {
         let mut network = Self::new(seed, count);
         network.run(SECOND * 15);
@@ -102,11 +104,13 @@ impl Network {
         let seed = Stream::new(&[self.random.next() as u8; 32], &format!("{number}"));
         let node = &mut self.nodes[number];
         node.epoch += 1;
+
         let config = MembershipConfig::default();
         let mut membership = Membership::new(id(number), node.meta.clone(), 0, contacts, config, seed, self.now);
         for member in node.disk.values().cloned().collect::<Vec<_>>() {
             membership.restore(member);
         }
+
         node.running = Some(membership);
         self.carry_out(number);
     }
@@ -129,6 +133,7 @@ impl Network {
                 MembershipAction::Send { to, message } => self.send(number, to, message),
             }
         }
+
         let Some(membership) = &self.nodes[number].running else { return };
         let due = membership.poll_timeout().max(self.now);
         if self.nodes[number].timer > due || self.nodes[number].timer < self.now {
@@ -140,10 +145,11 @@ impl Network {
     fn send(&mut self, from: usize, to: NodeId, message: MembershipMessage) {
         assert!(message.validate().is_ok(), "{message:?}");
         let own = &self.nodes[from].disk[&id(from)];
-        let told = message.updates.iter().find(|update| update.member.id == own.id);
-        assert!(told.is_none_or(|told| told.member.incarnation <= own.incarnation || told.accuser != own.id));
+        let sent = message.updates.iter().find(|update| update.member.id == own.id);
+        assert!(sent.is_none_or(|sent| sent.member.incarnation <= own.incarnation || sent.accuser != own.id));
+
         self.sent += 1;
-        let to = (0..self.nodes.len()).find(|number| id(*number) == to).expect("a node of the network");
+        let to = (0..self.nodes.len()).find(|number| id(*number) == to).expect("the recipient is in the network");
         let lost = self.random.below(1_000) < self.loss_permille || self.cut.contains(&(from, to));
         let delay = Duration::from_micros(500 + self.random.below(1_500));
         let epoch = self.nodes[to].epoch;
@@ -159,7 +165,7 @@ impl Network {
                 break;
             }
             self.now = at;
-            let delivery = self.queue.remove(&(at, sequence)).expect("it was there");
+            let delivery = self.queue.remove(&(at, sequence)).expect("the key was just read");
             self.deliver(delivery);
         }
         self.now = end;
@@ -195,12 +201,13 @@ impl Network {
                 number
             }
         };
+
         if !self.nodes[number].paused {
             self.carry_out(number);
         }
     }
 
-    /// Kills a node; with `evidence` the others' connections to it are reset.
+    /// Kills a node. If `evidence` is set, the other nodes see their connections to it reset.
     fn kill(&mut self, number: usize, evidence: bool) {
         self.nodes[number].running = None;
         if evidence {
@@ -213,7 +220,8 @@ impl Network {
     fn resume(&mut self, number: usize) {
         self.nodes[number].paused = false;
         let inbox = core::mem::take(&mut self.nodes[number].inbox);
-        // The timer first: the worst order for a node that slept.
+
+        // Running the timers before the messages is the worst case for a node that was paused.
         let now = self.now;
         if let Some(membership) = self.nodes[number].running.as_mut() {
             membership.timeout(now);
@@ -221,6 +229,7 @@ impl Network {
                 membership.handle(now, id(from), message);
             }
         }
+
         self.carry_out(number);
     }
 
@@ -234,7 +243,7 @@ impl Network {
     }
 
     fn membership(&self, number: usize) -> &Membership {
-        self.nodes[number].running.as_ref().expect("the node runs")
+        self.nodes[number].running.as_ref().expect("the node is running")
     }
 
     fn state(&self, at: usize, of: usize) -> Option<MemberState> {
@@ -245,7 +254,7 @@ impl Network {
         (0..self.nodes.len()).filter(|number| self.nodes[*number].running.is_some()).collect()
     }
 
-    /// All that run hold the same list, with `up` members up.
+    /// Asserts that all running nodes have the same list and that `up` members are up.
     fn assert_agreed(&self, up: usize) {
         let digests: BTreeSet<[u8; 32]> = self.running().iter().map(|at| self.membership(*at).list_digest()).collect();
         for at in self.running() {
@@ -256,7 +265,7 @@ impl Network {
         assert_eq!(digests.len(), 1);
     }
 
-    /// When the last running node first thought what `wanted` says after `since`.
+    /// Returns how long after `since` the last running node reported the event, or `None` if some node has not.
     fn last_to_notice(&self, since: Instant, wanted: &Event) -> Option<Duration> {
         let first = |at: &usize| {
             let mut events = self.nodes[*at].events.iter();
@@ -265,9 +274,16 @@ impl Network {
         self.running().iter().map(first).collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 
+    /// Returns all `NodeDown` events, each with the reporting node and the time.
     fn deaths(&self) -> Vec<(usize, Instant, Event)> {
-        let all =
-            self.nodes.iter().enumerate().flat_map(|(at, node)| node.events.iter().map(move |(w, e)| (at, *w, e)));
-        all.filter(|(_, _, event)| matches!(event, Event::NodeDown(_))).map(|(at, w, e)| (at, w, e.clone())).collect()
+        let mut deaths = Vec::new();
+        for (at, node) in self.nodes.iter().enumerate() {
+            for (when, event) in &node.events {
+                if matches!(event, Event::NodeDown(_)) {
+                    deaths.push((at, *when, event.clone()));
+                }
+            }
+        }
+        deaths
     }
 }

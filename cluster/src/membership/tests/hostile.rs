@@ -1,3 +1,5 @@
+//! Tests membership with invalid and malicious messages.
+
 use proptest::prelude::*;
 
 use super::*;
@@ -20,20 +22,21 @@ fn gossip(members: impl IntoIterator<Item = Member>) -> MembershipMessage {
 }
 
 #[test]
-fn absurd_incarnations_are_not_believed_of_anybody() {
+fn absurd_incarnations_are_ignored() {
     let mut membership = alone();
     for incarnation in [u64::MAX, u64::MAX - 1, 2 + INCARNATION_JUMP_MAX] {
         let message = gossip([0, 1].map(|number| member(number, incarnation, MemberState::Down)));
         membership.handle(Instant::default(), id(1), message);
     }
     assert_eq!((membership.own().incarnation, membership.members().len()), (1, 1));
+
     membership.handle(Instant::default(), id(1), gossip([member(0, 1 + INCARNATION_JUMP_MAX, MemberState::Left)]));
     assert_eq!(membership.own().incarnation, 2 + INCARNATION_JUMP_MAX);
     assert_eq!(membership.own().state, MemberState::Alive);
 }
 
 #[test]
-fn whoever_holds_a_stale_record_of_this_node_hears_the_present_one_with_the_answer() {
+fn response_corrects_a_stale_record() {
     let mut membership = alone();
     let answer = |membership: &mut Membership, incarnation, body| {
         let mut message = gossip([member(0, incarnation, MemberState::Down)]);
@@ -45,29 +48,32 @@ fn whoever_holds_a_stale_record_of_this_node_hears_the_present_one_with_the_answ
         });
         sends.last()
     };
+
     answer(&mut membership, 5, Body::Gossip);
     for number in 0..20 {
         let body = if number % 2 == 0 { Body::Ping { number } } else { Body::Gossip };
-        let updates = answer(&mut membership, 5, body).expect("it answers").updates;
-        let own = updates.iter().find(|update| update.member.id == id(0)).expect("its own record is there");
+        let updates = answer(&mut membership, 5, body).expect("the node responds").updates;
+        let own = updates.iter().find(|update| update.member.id == id(0)).expect("the response has the node's record");
         assert_eq!((own.member.incarnation, own.member.state), (6, MemberState::Alive));
     }
 }
 
 #[test]
-fn messages_beyond_the_bounds_are_dropped_whole() {
+fn invalid_messages_are_dropped_entirely() {
     let mut membership = alone();
     let members: Vec<Member> = (1..1_000).map(|number| member(number, 1, MemberState::Alive)).collect();
     let list = |after, until, count: usize| MembershipMessage {
         body: Body::List { after, until, members: members[..count].to_vec(), answer: true },
         updates: Vec::new(),
     };
+
     let bad = [
         gossip(members[..=UPDATES_MAX].to_vec()),
         list(None, None, LIST_MEMBERS_MAX + 1),
         list(Some(id(5)), Some(id(5)), 1),
         list(Some(id(6)), Some(id(5)), 1),
     ];
+
     for message in bad {
         membership.handle(Instant::default(), id(1), message);
         let dropped = core::iter::from_fn(|| membership.poll())
@@ -78,7 +84,7 @@ fn messages_beyond_the_bounds_are_dropped_whole() {
 }
 
 #[test]
-fn the_number_of_members_is_bounded() {
+fn member_count_is_limited() {
     let mut membership = alone();
     for start in (1..NODES_MAX + 1_000).step_by(LIST_MEMBERS_MAX) {
         let members = (start..start + LIST_MEMBERS_MAX).map(|number| member(number, 1, MemberState::Down)).collect();
@@ -90,7 +96,7 @@ fn the_number_of_members_is_bounded() {
 }
 
 #[test]
-fn long_texts_in_a_meta_are_not_taken_over() {
+fn oversized_metadata_is_ignored() {
     let mut membership = alone();
     let mut long = member(1, 1, MemberState::Alive);
     Arc::make_mut(&mut long.meta).software = "x".repeat(65);
@@ -99,7 +105,7 @@ fn long_texts_in_a_meta_are_not_taken_over() {
 }
 
 #[test]
-fn engine_labels_are_bounded_in_all() {
+fn engine_label_size_is_limited() {
     let mut membership = alone();
     for (number, bytes) in [(1, ENGINE_LABELS_BYTES_MAX), (2, ENGINE_LABELS_BYTES_MAX + 1)] {
         let mut labelled = member(number, 1, MemberState::Alive);
@@ -139,14 +145,20 @@ fn bodies() -> impl Strategy<Value = Body> {
 }
 
 proptest! {
-    /// Whatever messages arrive, nothing panics, this node stays up, its incarnation never falls and is durable before
-    /// it is sent, and the answers are bounded.
+    /// No sequence of messages causes a panic, takes this node down or lowers its incarnation. The incarnation is
+    /// persisted before it is sent, and the number of responses is limited.
     #[test]
-    fn no_sequence_of_messages_breaks_a_node(
-        inputs in prop::collection::vec((0..5_usize, bodies(), prop::collection::vec(records(), 0..5), 0..4u8, 0..3_000_000u64), 0..60)
+    fn no_message_sequence_breaks_a_node(
+        inputs in prop::collection::vec(
+            (0..5_usize, bodies(), prop::collection::vec(records(), 0..5), 0..4u8, 0..3_000_000u64),
+            0..60,
+        )
     ) {
         let mut membership = alone();
-        let (mut now, mut durable, mut incarnation) = (Instant::default(), 0, 1);
+        let mut now = Instant::default();
+        let mut durable = 0;
+        let mut incarnation = 1;
+
         for (from, body, members, kind, micros) in inputs {
             now = now + Duration::from_micros(micros);
             let mut message = gossip(members);
@@ -157,6 +169,7 @@ proptest! {
                 2 => membership.peer_connected(now, id(from)),
                 _ => membership.handle(now, id(from), message),
             }
+
             prop_assert!(membership.own().incarnation >= incarnation);
             incarnation = membership.own().incarnation;
             let mut sends = 0;
@@ -172,15 +185,18 @@ proptest! {
                     MembershipAction::Persist(_) | MembershipAction::Restarted(_) | MembershipAction::Notify(_) => {},
                 }
             }
+
             prop_assert!(sends < 100);
             prop_assert_eq!(membership.own().state, MemberState::Alive);
             prop_assert_eq!(&membership.members()[&id(0)], membership.own());
-            let up: BTreeSet<NodeId> = membership.members().values().filter(|m| m.state.is_up() && m.id != id(0)).map(|m| m.id).collect();
+
+            let others = membership.members().values().filter(|member| member.id != id(0));
+            let up: BTreeSet<NodeId> = others.filter(|member| member.state.is_up()).map(|member| member.id).collect();
             prop_assert_eq!(membership.up.all().iter().copied().collect::<BTreeSet<NodeId>>(), up);
         }
     }
 
-    /// Members are joined by a total order: whatever the order of arrival, the result is the same.
+    /// Records are merged by a total order, so the result does not depend on the order of arrival.
     #[test]
     fn records_are_totally_ordered(one in records(), two in records(), three in records()) {
         prop_assert!(!one.supersedes(&one));
