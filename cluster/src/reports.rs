@@ -1,9 +1,9 @@
-//! Reports: what each node says of itself, with that node as the only writer.
+//! Reports hold the observed state: the tasks, images and conditions of each node.
 //!
-//! Input: this node's own changes, and ranges of others' changes by way of any relay. Output: each node's tasks and
-//! images. A report is a numbered list of items; a range of numbers applies only where it leaves no gap. A newer
-//! edition, such as after a restart of its node, replaces the one before as soon as all of it has come. See
-//! `docs/protocol.md#reports`.
+//! Each node is the only writer of its own report, but any node can relay it. A report is a list of items, and each
+//! change has a sequence number. A range of changes is applied only if it leaves no gap. When a node restarts or
+//! renumbers its report, it starts a new *edition*, which replaces the previous edition once it has arrived
+//! completely. See `docs/internals/protocol.md#reports`.
 
 pub mod attempts;
 pub mod condition;
@@ -31,86 +31,91 @@ use crate::id::{NodeId, RolloutDirection, ServiceId, TaskId};
 use crate::limits::{CLAIM_JUMP_MAX, ERROR_BYTES_MAX, NODES_MAX, TASKS_PER_NODE_MAX};
 use crate::wire::extension;
 
-/// How far a node's report goes, here or on a peer.
+/// The position of the latest change in a copy of a node's report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Head {
-    /// The epoch of the node.
     pub epoch: u64,
-    /// Counts how often the node renumbered its report in this epoch.
+    /// The number of times that the node has renumbered its report in this epoch.
     pub edition: u32,
-    /// The number of the last change in it.
+    /// The sequence number of the last change.
     pub seq: u64,
 }
 
-/// The items of one edition of a report that changed last in `after+1..=upto`, in order of number.
+/// The items of one edition whose last change is in `after + 1..=upto`, in order of sequence number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportRange {
     /// The node that writes the report.
     pub node: NodeId,
-    /// The receiver has all changes up to this one.
+    /// The receiver must already have all changes up to this sequence number.
     pub after: u64,
-    /// It will have all changes up to this one.
+    /// The receiver's head after it has applied this range.
     pub upto: Head,
-    /// The items that changed.
     pub items: Vec<Item>,
-    /// Whether this is all that the sender has of the report.
+    /// Whether the range reaches the end of the sender's copy of the report.
     pub complete: bool,
-    /// Room for the signature of its node; empty so far.
+    /// Reserved for a signature by the report's node. Currently empty.
     #[serde(with = "crate::bytes")]
     pub signature: Vec<u8>,
 }
 
-/// What became of a range from another node.
+/// The result of applying a range from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Followed {
-    /// It was new here, and is to be forwarded.
+    /// The range was new and should be forwarded.
     New,
-    /// It was known, or replaced already.
+    /// The range was already known or has been superseded.
     Known,
-    /// Changes before it are missing: ask for them.
+    /// Earlier changes are missing and should be requested.
     Gap,
-    /// It was not taken, with the reason. Nothing was changed.
+    /// The range was rejected for this reason. Nothing was changed.
     Refused(&'static str),
 }
 
-/// The reports plane of one node.
+/// A node that came up or restarted and has not confirmed its report yet.
+#[derive(Clone, Copy, Debug)]
+struct Unconfirmed {
+    /// The node's current epoch.
+    epoch: u64,
+    /// Whether the node was seen as down before.
+    was_down: bool,
+}
+
+/// This node's copies of the reports of all nodes, including its own.
 #[derive(Clone, Debug)]
 pub struct Reports {
     own: NodeId,
-    /// Whether this node's report is sent to others.
+    /// Whether this node has started sending its report to other nodes.
     begun: bool,
     nodes: BTreeMap<NodeId, NodeReport>,
-    /// Newer editions of which not all has come yet; what they replace counts until then.
-    coming: BTreeMap<NodeId, NodeReport>,
-    /// Nodes that came up, each with its epoch and whether it was down before, and have not confirmed yet what they
-    /// reported then.
-    unconfirmed: BTreeMap<NodeId, (u64, bool)>,
-    /// The nodes that have confirmed their reports themselves since they came up; each with the number of its last
-    /// confirmation.
+    /// Newer editions that have not arrived completely. The previous editions stay in effect until then.
+    incoming: BTreeMap<NodeId, NodeReport>,
+    unconfirmed: BTreeMap<NodeId, Unconfirmed>,
+    /// The nodes that have confirmed their reports directly since they came up, each with the value of `confirmations`
+    /// at its last confirmation.
     confirmed_at: BTreeMap<NodeId, u64>,
-    /// How many confirmations there were, of all nodes.
+    /// The total number of confirmations from all nodes.
     confirmations: u64,
     changes: u64,
-    /// The changes by which tasks came to run or run no longer, or a report was confirmed.
+    /// The number of changes in which a task started or stopped running, or a report was confirmed.
     running_changes: u64,
-    /// The changes by which a rollout may come further.
+    /// The number of changes that may advance a rollout.
     rollout_changes: u64,
-    /// The services that changed since the last plan.
+    /// The services that have changed since the last plan.
     touched: Touched,
-    /// The tasks that run, of each node that ever ran any.
+    /// The running tasks of each node that has ever run a task.
     running: BTreeMap<NodeId, Vec<Running>>,
     heads: Heads,
 }
 
 impl Reports {
-    /// Makes a plane in which node `own`, in its `epoch`-th run, has reported nothing yet.
+    /// Creates the state of a node that has not reported anything in this epoch.
     pub fn new(own: NodeId, epoch: u64) -> Self {
         let report = NodeReport::new(Head { epoch, edition: 0, seq: 0 });
         Self {
             own,
             begun: false,
             nodes: BTreeMap::from([(own, report)]),
-            coming: BTreeMap::new(),
+            incoming: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
             confirmed_at: BTreeMap::new(),
             confirmations: 0,
@@ -123,54 +128,64 @@ impl Reports {
         }
     }
 
-    /// Returns what this node said of itself last; a node that has said nothing has no report.
+    /// Returns the latest report of a node, or `None` if no report has arrived.
     pub fn of(&self, node: &NodeId) -> Option<&NodeReport> {
         self.nodes.get(node)
     }
 
-    /// Records that a node has come up, or has begun this epoch: it may have lost everything that it reported before.
-    /// Reports of earlier epochs, which may still be on their way, confirm nothing.
+    /// Records that a node has come up or restarted, so the tasks in its report may be gone.
+    ///
+    /// Reports from epochs before `epoch` may still be in transit. They do not confirm the report.
     pub fn mark_unconfirmed(&mut self, node: NodeId, epoch: u64, was_down: bool) {
         if node != self.own {
             self.confirmed_at.remove(&node);
-            let was_down = was_down || self.unconfirmed.get(&node).is_some_and(|(_, was_down)| *was_down);
-            self.unconfirmed.insert(node, (epoch, was_down));
+            let was_down = was_down || self.was_down(&node);
+            self.unconfirmed.insert(node, Unconfirmed { epoch, was_down });
         }
     }
 
-    /// Takes in that a node has said itself how far its report goes. If all of that is known here, its report is
-    /// confirmed.
+    /// Handles the head that a node has sent for its own report. The report is confirmed if this copy has reached that
+    /// head.
     pub fn confirm(&mut self, node: &NodeId, theirs: Head) {
         if self.head(node) < theirs || self.is_of_earlier_epoch(node, theirs) {
             return;
         }
+
         self.confirmations += 1;
         self.confirmed_at.insert(*node, self.confirmations);
         if self.unconfirmed.remove(node).is_some() {
-            (self.changes, self.running_changes, self.rollout_changes) =
-                (self.changes + 1, self.running_changes + 1, self.rollout_changes + 1);
+            self.changes += 1;
+            self.running_changes += 1;
+            self.rollout_changes += 1;
         }
     }
 
-    /// Returns `true` if a report is of an earlier epoch than an unconfirmed node has begun.
-    fn is_of_earlier_epoch(&self, node: &NodeId, head: Head) -> bool {
-        self.unconfirmed.get(node).is_some_and(|(epoch, _)| head.epoch < *epoch)
+    /// Returns `true` if the node is unconfirmed and was seen as down before it came up.
+    fn was_down(&self, node: &NodeId) -> bool {
+        self.unconfirmed.get(node).is_some_and(|unconfirmed| unconfirmed.was_down)
     }
 
-    /// Returns `true` if a node has reported something since it came up, or confirmed what it reported before. Names
-    /// may follow an unconfirmed report for a moment; a task must not be ended because of one.
+    /// Returns `true` if the node is unconfirmed and `head` is from before its current epoch.
+    fn is_of_earlier_epoch(&self, node: &NodeId, head: Head) -> bool {
+        self.unconfirmed.get(node).is_some_and(|unconfirmed| head.epoch < unconfirmed.epoch)
+    }
+
+    /// Returns `true` if a node has changed or confirmed its report since it came up.
+    ///
+    /// DNS may briefly follow an unconfirmed report, but a task must never be stopped because of one.
     pub fn is_confirmed(&self, node: &NodeId) -> bool {
         !self.unconfirmed.contains_key(node)
     }
 
-    /// Returns `true` if a node has confirmed its report itself, since it came up and after so many confirmations of
-    /// all nodes. That is more than [`Self::is_confirmed`], for which what others pass on is enough, whatever they
-    /// lack.
+    /// Returns `true` if a node has confirmed its report directly since it came up, and did so after
+    /// [`Self::confirmations`] was `after`.
+    ///
+    /// This is stricter than [`Self::is_confirmed`], which also accepts a relayed copy that may be incomplete.
     pub fn has_confirmed_since(&self, node: &NodeId, after: u64) -> bool {
-        self.confirmed_at.get(node).is_some_and(|word| *word > after)
+        self.confirmed_at.get(node).is_some_and(|confirmation| *confirmation > after)
     }
 
-    /// Returns how many confirmations there have been: see [`Self::has_confirmed_since`].
+    /// Returns the total number of confirmations. See [`Self::has_confirmed_since`].
     pub fn confirmations(&self) -> u64 {
         self.confirmations
     }
@@ -180,60 +195,64 @@ impl Reports {
         self.nodes.iter()
     }
 
-    /// Returns a number that grows with each change.
+    /// Returns a counter that increases with each change.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// Returns a number that grows whenever a task of any node comes to run or runs no longer, or a report is
-    /// confirmed.
+    /// Returns a counter that increases whenever a task starts or stops running, or a report is confirmed.
     pub fn running_changes(&self) -> u64 {
         self.running_changes
     }
 
-    /// Returns a number that grows whenever a rollout may have come further, or failed, by what a node reports.
+    /// Returns a counter that increases whenever a report may have advanced a rollout or made it fail.
     pub fn rollout_changes(&self) -> u64 {
         self.rollout_changes
     }
 
-    /// Returns the services of which other tasks run, or are pinned, than when this was asked last.
+    /// Returns the services whose running or pinned tasks have changed since the last call.
     pub fn take_touched(&mut self) -> Touched {
         core::mem::take(&mut self.touched)
     }
 
-    /// Returns which slots of a service failed in one direction of a rollout, as each node says, up or not.
+    /// Returns the failed slots that each node reports for one direction of a rollout, including nodes that are down.
     pub fn failures(
         &self,
         service: &ServiceId,
         direction: RolloutDirection,
     ) -> impl Iterator<Item = (&NodeId, &Failures)> {
-        let of = (*service, direction);
-        self.nodes.iter().filter_map(move |(node, report)| Some((node, report.failures.get(&of)?)))
+        let key = (*service, direction);
+        self.nodes.iter().filter_map(move |(node, report)| Some((node, report.failures.get(&key)?)))
     }
 
-    /// Returns the nodes that have reported tasks that run, in order, with those that run now. A node that was down
-    /// and has started again runs nothing until it says so; after a restart that nobody missed its tasks run on.
+    /// Returns the running tasks of each node that has ever run a task, in order of node.
+    ///
+    /// A node that was down and has restarted is omitted until it reports again. If no member noticed the restart, its
+    /// tasks are assumed to be still running.
     pub fn running(&self) -> impl Iterator<Item = (&NodeId, &[Running])> {
-        let may_be_dead = |node: &NodeId| {
-            let was_down = self.unconfirmed.get(node).is_some_and(|(_, was_down)| *was_down);
-            was_down && self.nodes.get(node).is_some_and(|report| self.is_of_earlier_epoch(node, report.head()))
+        let is_stale = |node: &NodeId| {
+            self.was_down(node)
+                && self.nodes.get(node).is_some_and(|report| self.is_of_earlier_epoch(node, report.head()))
         };
-        let running = self.running.iter().filter(move |(node, _)| !may_be_dead(node));
+
+        let running = self.running.iter().filter(move |(node, _)| !is_stale(node));
         running.map(|(node, tasks)| (node, tasks.as_slice()))
     }
 
-    /// Returns the state of each report here of the nodes from `first` to `last`, in order; this node's only once it
-    /// has begun.
+    /// Returns the heads of the reports of the nodes from `first` to `last`, in order.
+    ///
+    /// This node's own report is included only after [`Self::begin`].
     pub fn within(&self, first: NodeId, last: NodeId) -> impl Iterator<Item = (NodeId, Head)> {
-        let told = self.nodes.range(first..=last).filter(|(node, _)| self.begun || **node != self.own);
-        let both = told.merge_join_by(self.coming.range(first..=last), |(one, _), (other, _)| one.cmp(other));
+        let current = self.nodes.range(first..=last).filter(|(node, _)| self.is_published(node));
+        let both = current.merge_join_by(self.incoming.range(first..=last), |(one, _), (other, _)| one.cmp(other));
+
         both.map(|known| {
             let (node, report) = known.into_right();
             (*node, report.head())
         })
     }
 
-    /// Begins to send this node's report to others: it replaces those of earlier epochs.
+    /// Starts sending this node's report to other nodes, where it replaces the reports of earlier epochs.
     pub fn begin(&mut self) {
         if !self.begun {
             self.own().touch();
@@ -242,8 +261,10 @@ impl Reports {
         }
     }
 
-    /// Adds or replaces one task of this node. Does nothing if it has as many as it may have, or if the task had come
-    /// further before: it only moves forward, and others take the last change for the truth.
+    /// Adds or replaces a task in this node's report.
+    ///
+    /// This does nothing if the report is full or already has the task in a later state. A task's state must only move
+    /// forward, because other nodes keep the last change.
     pub fn report_task(&mut self, mut report: TaskReport) {
         let own = self.own();
         if own.tasks.get(&report.id).is_some_and(|before| before.state > report.state) {
@@ -252,37 +273,42 @@ impl Reports {
         if own.tasks.len() >= TASKS_PER_NODE_MAX && !own.tasks.contains_key(&report.id) {
             return;
         }
-        cut(&mut report.error, ERROR_BYTES_MAX);
+
+        truncate(&mut report.error, ERROR_BYTES_MAX);
         let effect = own.put(&Item::task(0, report));
         self.count_change(self.own, effect);
     }
 
-    /// Withdraws one task of this node.
+    /// Removes a task from this node's report.
     pub fn retract_task(&mut self, id: &TaskId) {
         if let Some(effect) = self.own().withdraw(&ItemKey::Task(*id)) {
             self.count_change(self.own, effect);
         }
     }
 
-    /// Reports which slots failed here in one direction of a rollout; `None` withdraws the report.
+    /// Reports the slots that have failed on this node in one direction of a rollout. `None` removes the item.
     pub fn report_failures(&mut self, service: ServiceId, direction: RolloutDirection, failures: Option<&Failures>) {
         let key = ItemKey::Failures(service, direction);
         let effect = match failures {
             Some(failures) => Some(self.own().put(&Item::make(0, &key, Some(extension::encode(failures))))),
             None => self.own().withdraw(&key),
         };
+
         if let Some(effect) = effect {
             self.count_change(self.own, effect);
         }
     }
 
-    /// Replaces this node's images.
+    /// Replaces the images in this node's report.
     pub fn report_images(&mut self, images: &BTreeSet<String>) {
-        self.changes += u64::from(self.own().put_images(images));
+        if self.own().put_images(images) {
+            self.changes += 1;
+        }
     }
 
-    /// Renumbers this node's report if a peer claims to have more of it than there is: this node's disk was set back,
-    /// or the peer is broken. Returns `true` if it did.
+    /// Renumbers this node's report if a peer claims to have a later head. Returns `true` if it did.
+    ///
+    /// This happens when this node's disk was restored from a backup, or when the peer is faulty.
     pub fn advance_past(&mut self, theirs: Head) -> bool {
         let own = self.own();
         let beyond = theirs > own.head() && theirs.epoch.saturating_sub(own.head().epoch) <= CLAIM_JUMP_MAX;
@@ -293,31 +319,36 @@ impl Reports {
         beyond
     }
 
-    /// Returns the state of one report here.
+    /// Returns the head of this node's copy of a report.
     pub fn head(&self, node: &NodeId) -> Head {
-        let report = self.coming.get(node).or_else(|| self.nodes.get(node));
+        let report = self.incoming.get(node).or_else(|| self.nodes.get(node));
         report.map(NodeReport::head).unwrap_or_default()
     }
 
-    /// Returns what somebody with `theirs` lacks of a report, in at most `bytes` bytes (at least one item).
+    /// Returns the changes of a report after `theirs`. The range has at most `bytes` bytes, but at least one item.
     pub fn range(&self, node: &NodeId, theirs: Head, bytes: usize) -> Option<ReportRange> {
-        let told = self.begun || *node != self.own;
-        self.nodes.get(node).filter(|_| told)?.range(*node, theirs, bytes)
+        if !self.is_published(node) {
+            return None;
+        }
+        self.nodes.get(node)?.range(*node, theirs, bytes)
     }
 
-    /// Takes in a range of another node's report.
+    /// Applies a range of another node's report.
     pub fn follow(&mut self, range: &ReportRange) -> Followed {
-        let (node, upto) = (range.node, range.upto);
+        let node = range.node;
+        let upto = range.upto;
         if node == self.own {
             return Followed::Known;
         }
-        let present = self.nodes.get(&node).map(NodeReport::head);
-        if present.is_none() && self.nodes.len() + self.coming.len() >= 2 * NODES_MAX {
-            return Followed::Refused("more nodes report than a shoal may have");
+
+        let current = self.nodes.get(&node).map(NodeReport::head);
+        if current.is_none() && self.nodes.len() + self.incoming.len() >= 2 * NODES_MAX {
+            return Followed::Refused("the number of reports exceeds the node limit");
         }
-        if upto.epoch.saturating_sub(present.unwrap_or_default().epoch) > CLAIM_JUMP_MAX {
-            return Followed::Refused("a report jumps too far");
+        if upto.epoch.saturating_sub(current.unwrap_or_default().epoch) > CLAIM_JUMP_MAX {
+            return Followed::Refused("the report skips too many epochs");
         }
+
         self.touch(node);
         let followed = match self.nodes.get_mut(&node) {
             Some(report) if upto.same_edition(&report.head()) => {
@@ -330,60 +361,74 @@ impl Reports {
             Some(report) if upto < report.head() => Followed::Known,
             Some(_) | None => self.follow_edition(range),
         };
-        if followed == Followed::New && !self.coming.contains_key(&node) && !self.is_of_earlier_epoch(&node, upto) {
-            self.running_changes += u64::from(self.unconfirmed.remove(&node).is_some());
+
+        let confirms =
+            followed == Followed::New && !self.incoming.contains_key(&node) && !self.is_of_earlier_epoch(&node, upto);
+        if confirms && self.unconfirmed.remove(&node).is_some() {
+            self.running_changes += 1;
         }
         followed
     }
 
-    /// Takes in a range of a newer edition than the one that counts; it replaces that once it is complete.
+    /// Applies a range of a newer edition. That edition replaces the current one once it is complete.
     fn follow_edition(&mut self, range: &ReportRange) -> Followed {
-        let (node, upto) = (range.node, range.upto);
-        let fresh = match self.coming.get(&node).map(NodeReport::head) {
-            Some(coming) if upto.same_edition(&coming) => false,
-            Some(coming) if upto < coming => return Followed::Known,
+        let node = range.node;
+        let upto = range.upto;
+        let mut report = match self.incoming.get(&node) {
+            Some(incoming) if upto.same_edition(&incoming.head()) => incoming.clone(),
+            Some(incoming) if upto < incoming.head() => return Followed::Known,
             Some(_) | None if range.after > 0 => return Followed::Gap,
-            Some(_) | None => true,
+            Some(_) | None => NodeReport::new(upto),
         };
-        let mut report = if fresh { NodeReport::new(upto) } else { self.coming[&node].clone() };
+
         let (followed, _) = report.follow(range);
         if followed != Followed::New {
             return followed;
         }
+
         let mut effect = Effect::default();
         if range.complete {
-            self.coming.remove(&node);
+            self.incoming.remove(&node);
             let services: BTreeSet<ServiceId> = report.services().collect();
             let blocks = report.blocked().next().is_some();
             let before = self.nodes.insert(node, report);
             effect = Effect::whole(before.iter().flat_map(NodeReport::services).chain(services).collect());
             effect.services.blocked = blocks || before.iter().flat_map(NodeReport::blocked).next().is_some();
         } else {
-            self.coming.insert(node, report);
+            self.incoming.insert(node, report);
         }
+
         self.count_change(node, effect);
         followed
     }
 
-    /// Counts a change of a node's report.
+    /// Updates the change counters and the running tasks after a node's report has changed.
     fn count_change(&mut self, node: NodeId, effect: Effect) {
         self.changes += 1;
-        self.rollout_changes += u64::from(effect.proves);
-        let answers = !effect.services.answers.is_empty();
+        if effect.affects_rollout {
+            self.rollout_changes += 1;
+        }
+
+        let running_changed = !effect.services.answers.is_empty();
         self.touched.add(effect.services);
-        if answers {
+        if running_changed {
             self.running_changes += 1;
             self.running.insert(node, self.nodes.get(&node).into_iter().flat_map(NodeReport::running).collect());
         }
     }
 
+    /// Returns `true` if a node's report may be sent to other nodes.
+    fn is_published(&self, node: &NodeId) -> bool {
+        self.begun || *node != self.own
+    }
+
     fn own(&mut self) -> &mut NodeReport {
         self.touch(self.own);
-        self.nodes.get_mut(&self.own).expect("this node's report is made with the plane and never removed")
+        self.nodes.get_mut(&self.own).expect("this node's report is never removed")
     }
 }
 
-/// Cuts a text to at most `bytes` bytes, between two characters.
-fn cut(text: &mut String, bytes: usize) {
+/// Shortens a text to at most `bytes` bytes, at a character boundary.
+fn truncate(text: &mut String, bytes: usize) {
     text.truncate(text.floor_char_boundary(bytes));
 }

@@ -1,7 +1,7 @@
-//! Troubles: what is wrong with a node's host, as that node reports it.
+//! Node conditions are problems that a node has found on its own host.
 //!
-//! Input: what the node has found. Output: sentences for operators on every node, and for the plan the services that
-//! this node cannot start. See `docs/scheduling.md#nodes-that-cannot-start-a-service`.
+//! Operators can read them on every node, and the plan avoids a node for the services that it cannot start. See
+//! `docs/internals/scheduling.md#nodes-that-cannot-start-a-service`.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -11,30 +11,34 @@ use serde::{Deserialize, Serialize};
 
 use super::effect::Effect;
 use super::item::{Item, ItemKey};
-use super::{Reports, cut};
+use super::{Reports, truncate};
 use crate::id::{NodeId, ServiceId};
 use crate::limits::{ERROR_BYTES_MAX, ITEM_BYTES_MAX};
 use crate::wire;
 
-/// One thing that is wrong with a node's host.
+/// One problem with a node's host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeCondition {
-    /// What is wrong and what to type, for operators.
+    /// A description of the problem and of the command that fixes it.
     pub text: String,
-    /// The services whose tasks cannot start there because of it.
+    /// The services whose tasks cannot start on the node because of the problem.
     pub blocks: BTreeSet<ServiceId>,
 }
 
 impl Reports {
-    /// Replaces this node's troubles. What does not fit into one item is left out, from the end.
+    /// Replaces this node's conditions. If they do not fit in one item, the list is shortened from the end.
     pub fn report_conditions(&mut self, mut conditions: Vec<NodeCondition>) {
-        conditions.iter_mut().for_each(|condition| cut(&mut condition.text, ERROR_BYTES_MAX));
+        for condition in &mut conditions {
+            truncate(&mut condition.text, ERROR_BYTES_MAX);
+        }
+
         while wire::encode(&conditions).len() > ITEM_BYTES_MAX {
             let last = conditions.last_mut().map(|last| &mut last.blocks).filter(|blocks| blocks.len() > 1);
             if last.and_then(BTreeSet::pop_last).is_none() {
                 conditions.pop();
             }
         }
+
         let own = self.own();
         let effect: Option<Effect> = match &conditions[..] {
             same if own.conditions == same => None,
@@ -46,7 +50,7 @@ impl Reports {
         }
     }
 
-    /// Returns each service that a node cannot start, with that node, in order of node.
+    /// Returns each pair of a service and a node that cannot start it, in order of node.
     pub fn blocked(&self) -> impl Iterator<Item = (ServiceId, NodeId)> {
         self.nodes.iter().flat_map(|(node, report)| report.blocked().map(|service| (service, *node)))
     }
@@ -57,14 +61,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_troubles_than_an_item_holds_are_left_out_from_the_end() {
+    fn excess_conditions_are_dropped() {
         let own = NodeId([1; 32]);
         let services = (0..1_000_u128).map(|number| ServiceId(number.to_be_bytes()));
         let full = NodeCondition { text: "é".repeat(1_000), blocks: services.collect() };
         let mut reports = Reports::new(own, 1);
+
         reports.report_conditions(alloc::vec![full.clone(), full]);
         assert_eq!(reports.of(&own).unwrap().conditions.len(), 1);
         assert!(reports.blocked().count() > 200);
+
         reports.report_conditions(Vec::new());
         assert_eq!(reports.blocked().count(), 0);
     }

@@ -1,41 +1,40 @@
-//! What a change of a report means to others.
-//!
-//! Input: an item of a report before and after a change. Output: the services whose names, pinned slots and rollouts
-//! have to be looked at again.
+//! Describes how a change to a report affects DNS names, pinned slots and rollouts, so that only those are recomputed.
 
 use alloc::collections::BTreeSet;
 
 use super::task::{TaskReport, TaskState};
 use crate::id::{RolloutDirection, ServiceId};
 
-/// What a change of a report means to others.
+/// The effect of one or more changes to a report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Effect {
-    /// Whether a rollout may have come further.
-    pub(super) proves: bool,
-    /// Whose tasks are not what they were.
+    /// Whether a rollout may have advanced.
+    pub(super) affects_rollout: bool,
     pub(super) services: Touched,
 }
 
-/// The services that a plan has to look at again after reports have changed.
+/// The services that the plan must recompute after reports have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Touched {
-    /// Those of which a task came to run, or runs no longer.
+    /// The services of which a task has started or stopped running, which changes DNS answers.
     pub answers: BTreeSet<ServiceId>,
-    /// Those of which other slots may be pinned.
+    /// The services whose pinned slots may have changed.
     pub pinned: BTreeSet<ServiceId>,
-    /// Whether other services may be those that a node cannot start.
+    /// Whether the set of services that a node cannot start may have changed.
     pub blocked: bool,
 }
 
 impl Effect {
-    /// Returns that of replacing all that was said of these services.
+    /// Returns the effect of replacing everything that a node has reported about these services.
     pub(super) fn whole(services: BTreeSet<ServiceId>) -> Self {
-        Self { proves: true, services: Touched { answers: services.clone(), pinned: services, blocked: false } }
+        Self {
+            affects_rollout: true,
+            services: Touched { answers: services.clone(), pinned: services, blocked: false },
+        }
     }
 
     pub(super) fn add(&mut self, other: Self) {
-        self.proves |= other.proves;
+        self.affects_rollout |= other.affects_rollout;
         self.services.add(other.services);
     }
 }
@@ -48,24 +47,25 @@ impl Touched {
     }
 }
 
-/// What a rollout can see in an item.
+/// The part of an item that matters to a rollout.
 #[derive(PartialEq, Eq)]
-pub(super) enum Proof {
-    /// A task has run for long enough, in this direction; and whether for the whole monitor time.
+pub(super) enum RolloutSignal {
+    /// A task is stable in this direction. The flag is set once it has run for the whole monitor period.
     Stable(RolloutDirection, bool),
-    /// A task has done its work.
+    /// A task has completed successfully.
     Complete,
-    /// So many slots have failed.
+    /// This many slots have failed.
     Failed(usize),
-    /// No other task follows in a slot.
+    /// No further task will start in a slot.
     Over,
 }
 
-/// Returns what a rollout can see in a task.
-pub(super) fn proof(task: &TaskReport) -> Option<Proof> {
+pub(super) fn rollout_signal(task: &TaskReport) -> Option<RolloutSignal> {
     match task.state {
-        TaskState::Running => task.stable.map(|direction| Proof::Stable(direction, task.proven == Some(direction))),
-        TaskState::Complete => Some(Proof::Complete),
+        TaskState::Running => {
+            task.stable.map(|direction| RolloutSignal::Stable(direction, task.proven == Some(direction)))
+        }
+        TaskState::Complete => Some(RolloutSignal::Complete),
         TaskState::Accepted
         | TaskState::Preparing
         | TaskState::Starting

@@ -1,5 +1,4 @@
-//! The hash of how far all reports go, kept up to date change by change: nodes compare it with each other many times a
-//! second.
+//! The hash of all report heads. It is updated incrementally, because nodes compare it many times per second.
 
 use alloc::collections::BTreeMap;
 
@@ -7,46 +6,52 @@ use super::{Head, Reports};
 use crate::hash::{self, Sum};
 use crate::id::NodeId;
 
-/// The sum of the hashes of all lines of [`Reports::within`].
+/// The sum of the hashes of all heads that [`Reports::within`] returns.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Heads {
     sum: Sum,
-    /// How far the reports went that may have changed since, when they were hashed last.
+    /// The reports that may have changed since the last hash, each with the head that is included in `sum`.
     hashed: BTreeMap<NodeId, Option<Head>>,
 }
 
 impl Reports {
-    /// Marks a report that is about to change; to be called before it does.
+    /// Marks a report as changed. Call this before changing the report.
     pub(super) fn touch(&mut self, node: NodeId) {
-        let told = self.told(&node);
-        self.heads.hashed.entry(node).or_insert(told);
+        let head = self.published_head(&node);
+        self.heads.hashed.entry(node).or_insert(head);
     }
 
-    /// Returns a hash of how far each report goes, as [`Reports::within`] returns it.
+    /// Returns the hash of all heads that [`Reports::within`] returns.
     pub fn digest(&mut self) -> [u8; 32] {
         for (node, before) in core::mem::take(&mut self.heads.hashed) {
-            let now = self.told(&node);
-            if now != before {
-                before.inspect(|head| self.heads.sum.remove(&line(&node, head)));
-                now.inspect(|head| self.heads.sum.add(&line(&node, head)));
+            let after = self.published_head(&node);
+            if after == before {
+                continue;
+            }
+
+            if let Some(head) = before {
+                self.heads.sum.remove(&hash_head(&node, &head));
+            }
+            if let Some(head) = after {
+                self.heads.sum.add(&hash_head(&node, &head));
             }
         }
+
         self.heads.sum.digest("reports")
     }
 
-    /// Returns how far a report goes that is sent to others.
-    fn told(&self, node: &NodeId) -> Option<Head> {
+    fn published_head(&self, node: &NodeId) -> Option<Head> {
         self.within(*node, *node).next().map(|(_, head)| head)
     }
 }
 
-fn line(node: &NodeId, head: &Head) -> [u8; 32] {
+fn hash_head(node: &NodeId, head: &Head) -> [u8; 32] {
     hash::digest("report", &[&node.0, &head.epoch.to_be_bytes(), &head.edition.to_be_bytes(), &head.seq.to_be_bytes()])
 }
 
 impl Head {
-    /// Returns `true` if two states are of one edition, so that their numbers compare.
+    /// Returns `true` if both heads belong to the same edition, so their sequence numbers are comparable.
     pub fn same_edition(&self, other: &Self) -> bool {
-        (self.epoch, self.edition) == (other.epoch, other.edition)
+        self.epoch == other.epoch && self.edition == other.edition
     }
 }

@@ -1,4 +1,4 @@
-//! Items: the numbered parts of a report. Kinds that are not known here are kept and relayed, not read.
+//! Items are the numbered parts of a report. Items of unknown kinds are stored and relayed without being decoded.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -17,50 +17,49 @@ use crate::limits::{
 use crate::wire::extension::{self, Extensible};
 use crate::wire::{self, WireError};
 
-/// One part of a report as it travels.
+/// An item in its wire format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Item {
-    /// The number of the change that made it what it is.
+    /// The sequence number of the item's last change.
     pub seq: u64,
-    /// What kind of item.
     pub kind: u16,
-    /// The item's key, encoded as the kind prescribes.
+    /// The encoded key. The encoding depends on the kind.
     #[serde(with = "crate::bytes")]
     pub key: Vec<u8>,
-    /// The item's value, encoded as the kind prescribes; absent if it was withdrawn.
+    /// The encoded value, or `None` if the item was withdrawn.
     #[serde(with = "crate::bytes::optional")]
     pub value: Option<Vec<u8>>,
 }
 
-/// Which part of a report.
+/// Identifies an item within a report.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ItemKey {
-    /// A task; kind 1, value a [`TaskReport`].
+    /// Kind 1. The value is a [`TaskReport`].
     Task(TaskId),
-    /// An image that the node has, as [`crate::Input::Images`] names it; kind 2, value empty.
+    /// Kind 2. An image on the node, in the notation of [`crate::Input::Images`]. The value is empty.
     Image(String),
-    /// Slots of a service that failed in one direction of a rollout; kind 3, value [`Failures`].
+    /// Kind 3. The value is [`Failures`].
     Failures(ServiceId, RolloutDirection),
-    /// What came of the tasks in a slot; kind 4, value [`Attempts`].
+    /// Kind 4. The value is [`Attempts`].
     Attempts(AttemptsKey),
-    /// What the node's tasks use; kind 5, key empty, value a map of [`Usage`] by task.
+    /// Kind 5. The key is empty, and the value maps tasks to their [`Usage`].
     Usage,
-    /// What is wrong with the node's host; kind 6, key empty, value a list of [`NodeCondition`].
+    /// Kind 6. The key is empty, and the value is a list of [`NodeCondition`].
     Conditions,
-    /// A kind that this code does not know.
+    /// A kind that this release does not know.
     Other(u16, Vec<u8>),
 }
 
-/// The slots whose moved tasks failed on one node in one direction of a rollout. It only grows.
+/// The slots whose updated tasks have failed on one node in one direction of a rollout. Slots are only ever added.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failures {
-    /// The slots; at most [`FAILED_SLOTS_MAX`].
+    /// At most [`FAILED_SLOTS_MAX`] slots.
     pub slots: BTreeSet<u32>,
     /// The task that failed first.
     pub task: TaskId,
 }
 
-/// What a part of a report is.
+/// The decoded value of an item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ItemBody {
     Task(TaskReport),
@@ -98,7 +97,7 @@ impl ItemKey {
         }
     }
 
-    /// Reads an encoded key; one that this code cannot read is of a kind that it does not know.
+    /// Decodes a key. A key that cannot be decoded is treated as being of an unknown kind.
     fn decode(kind: u16, key: &[u8]) -> Self {
         let known = match kind {
             TASK => wire::decode(key).map(Self::Task).ok(),
@@ -114,84 +113,86 @@ impl ItemKey {
 }
 
 impl Item {
-    /// Returns the item of a task.
     pub fn task(seq: u64, report: TaskReport) -> Self {
         Self::make(seq, &ItemKey::Task(report.id), Some(extension::encode(&report)))
     }
 
-    /// Returns an item from its parts.
     pub(super) fn make(seq: u64, key: &ItemKey, value: Option<Vec<u8>>) -> Self {
         let (kind, key) = key.encode();
         Self { seq, kind, key, value }
     }
 
-    /// Returns the bytes that it takes, roughly and never too few in a message.
+    /// Returns an upper estimate of the item's size in a message, in bytes.
     pub fn weight(&self) -> usize {
         48 + self.key.len() + self.value.as_ref().map_or(0, Vec::len)
     }
 
-    /// Reads it, or says what is wrong with it. What this code does not understand, or not all of it, is no error.
-    pub(super) fn read(&self) -> Result<Read, &'static str> {
+    /// Decodes and validates the item. It is not an error if this release understands the value only in part or not at
+    /// all.
+    pub(super) fn read(&self) -> Result<DecodedItem, &'static str> {
         if self.key.len() + self.value.as_ref().map_or(0, Vec::len) > ITEM_BYTES_MAX {
-            return Err("a report's item is too long");
+            return Err("a report item is too large");
         }
+
         let key = ItemKey::decode(self.kind, &self.key);
-        let Some(value) = &self.value else { return Ok(Read { key, body: ItemBody::Withdrawn, bytes: None }) };
-        let (body, is_all) = match ItemBody::decode(&key, value) {
+        let Some(value) = &self.value else { return Ok(DecodedItem { key, body: ItemBody::Withdrawn, raw: None }) };
+        let (body, fully_understood) = match ItemBody::decode(&key, value) {
             Ok((body, needs)) => (body, needs.is_none()),
             Err(_) => (ItemBody::Withdrawn, false),
         };
         body.check(&key)?;
-        Ok(Read { key, body, bytes: (!is_all).then(|| value.clone()) })
+
+        Ok(DecodedItem { key, body, raw: (!fully_understood).then(|| value.clone()) })
     }
 }
 
-/// An item as far as this code understands it.
-pub(super) struct Read {
+/// An item, decoded as far as this release understands it.
+pub(super) struct DecodedItem {
     pub(super) key: ItemKey,
     pub(super) body: ItemBody,
-    /// Its value as it came, if that is not all in `body`: it is kept and passed on.
-    pub(super) bytes: Option<Vec<u8>>,
+    /// The original value if `body` does not contain all of it. It is kept so that it can be relayed unchanged.
+    pub(super) raw: Option<Vec<u8>>,
 }
 
 impl ItemBody {
-    /// Decodes the value of an item, and tells which format it takes to understand all of it, if that is newer than
-    /// this code's.
+    /// Decodes the value of an item. Also returns the format that the value needs, if that is newer than this release.
     fn decode(key: &ItemKey, value: &[u8]) -> Result<(Self, Option<u16>), WireError> {
         Ok(match key {
-            ItemKey::Task(_) => of(extension::decode(value)?, Self::Task),
+            ItemKey::Task(_) => decode_extensible(value, Self::Task)?,
             ItemKey::Image(_) => (Self::Image, None),
-            ItemKey::Failures(..) => of(extension::decode(value)?, Self::Failures),
-            ItemKey::Attempts(_) => of(extension::decode(value)?, Self::Attempts),
+            ItemKey::Failures(..) => decode_extensible(value, Self::Failures)?,
+            ItemKey::Attempts(_) => decode_extensible(value, Self::Attempts)?,
             ItemKey::Usage => (Self::Usage(wire::decode(value)?), None),
             ItemKey::Conditions => (Self::Conditions(wire::decode(value)?), None),
             ItemKey::Other(..) => (Self::Other(value.to_vec()), None),
         })
     }
 
-    /// Refuses what no node can honestly say.
+    /// Rejects values that a correct node never sends.
     fn check(&self, key: &ItemKey) -> Result<(), &'static str> {
         match (key, self) {
             (ItemKey::Task(id), Self::Task(report)) if report.id != *id || report.error.len() > ERROR_BYTES_MAX => {
-                Err("a report's task contradicts itself")
+                Err("a reported task has the wrong id or an error message that is too long")
             }
-            (ItemKey::Image(digest), _) if digest.len() > IMAGE_BYTES_MAX => {
-                Err("a report's image has too long a name")
-            }
+            (ItemKey::Image(digest), _) if digest.len() > IMAGE_BYTES_MAX => Err("a reported image name is too long"),
             (_, Self::Failures(failures)) if failures.slots.len() > FAILED_SLOTS_MAX => {
-                Err("a report tells of too many failures")
+                Err("the report lists too many failed slots")
             }
             (_, Self::Attempts(attempts)) if attempts.counted_ms.len() > ATTEMPTS_COUNTED_MAX => {
-                Err("a report counts too many attempts")
+                Err("the report lists too many restart attempts")
             }
             (_, Self::Usage(usage)) if usage.len() > USAGES_PER_NODE_MAX => {
-                Err("a report tells what too many tasks use")
+                Err("the report lists the usage of too many tasks")
             }
             _ => Ok(()),
         }
     }
 }
 
-fn of<T>((value, needs): (T, Option<u16>), body: impl Fn(T) -> ItemBody) -> (ItemBody, Option<u16>) {
-    (body(value), needs)
+fn decode_extensible<T: Extensible>(
+    bytes: &[u8],
+    body: impl Fn(T) -> ItemBody,
+) -> Result<(ItemBody, Option<u16>), WireError> {
+    let (value, needs) = extension::decode(bytes)?;
+    Ok((body(value), needs))
 }

@@ -1,4 +1,4 @@
-//! One node's report: what it runs and has, and which change made each part what it is.
+//! The report of one node: its items, and the sequence number of each item's last change.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -10,8 +10,8 @@ use litemap::LiteMap;
 
 use super::attempts::{Attempts, AttemptsKey};
 use super::condition::NodeCondition;
-use super::effect::{Effect, Proof, Touched, proof};
-use super::item::{Failures, Item, ItemBody, ItemKey, Read};
+use super::effect::{Effect, RolloutSignal, Touched, rollout_signal};
+use super::item::{DecodedItem, Failures, Item, ItemBody, ItemKey};
 use super::task::{PinnedTask, TaskReport, pinned_task, running};
 use super::usage::Usage;
 use super::{Followed, Head, ReportRange, Running};
@@ -21,38 +21,37 @@ use crate::limits::{
 };
 use crate::wire::{self, extension};
 
-/// What one node says of itself. Every node keeps that of all others, most of them short: so its maps are sorted
-/// lists.
+/// The observed state of one node.
+///
+/// Every node stores the reports of all nodes and most reports are short, so the maps are sorted vectors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeReport {
-    /// Its tasks, finished ones that it still remembers included.
+    /// The node's tasks, including the finished tasks that it still remembers.
     pub tasks: LiteMap<TaskId, TaskReport>,
-    /// The images that it can run, as [`crate::Input::Images`] names them.
+    /// The images on the node, in the notation of [`crate::Input::Images`].
     pub images: BTreeSet<String>,
-    /// The slots that failed in rollouts.
+    /// The slots that have failed in rollouts.
     pub failures: LiteMap<(ServiceId, RolloutDirection), Failures>,
-    /// What came of the tasks in the slots that it has, or had.
+    /// The restart history of the slots that the node runs or used to run.
     pub attempts: LiteMap<AttemptsKey, Attempts>,
-    /// What its tasks use, as it reported last.
     pub usage: BTreeMap<TaskId, Usage>,
-    /// What is wrong with its host.
     pub conditions: Vec<NodeCondition>,
-    /// Items of kinds that this code does not know.
+    /// Items of kinds that this release does not know.
     others: BTreeMap<(u16, Vec<u8>), Vec<u8>>,
-    /// The values of items of which this code does not understand all, as they came.
-    unread: BTreeMap<ItemKey, Vec<u8>>,
-    /// Its tasks by service and slot.
-    places: LiteMap<(ServiceId, u32, TaskId), ()>,
-    /// Those of its tasks whose slots are pinned here.
+    /// The original values of items that this release understands only in part, kept for relaying.
+    raw: BTreeMap<ItemKey, Vec<u8>>,
+    /// An index of the tasks by service and slot.
+    by_slot: LiteMap<(ServiceId, u32, TaskId), ()>,
+    /// The tasks that pin their slots to this node.
     pinned: Vec<PinnedTask>,
     head: Head,
-    /// The last change of each item, withdrawn ones included, and the items by it.
+    /// The sequence number of each item's last change, including withdrawn items.
     seqs: LiteMap<ItemKey, u64>,
+    /// The inverse of `seqs`.
     order: LiteMap<u64, ItemKey>,
 }
 
 impl NodeReport {
-    /// Makes an empty report.
     pub(super) fn new(head: Head) -> Self {
         Self {
             tasks: LiteMap::new(),
@@ -62,8 +61,8 @@ impl NodeReport {
             usage: BTreeMap::new(),
             conditions: Vec::new(),
             others: BTreeMap::new(),
-            unread: BTreeMap::new(),
-            places: LiteMap::new(),
+            raw: BTreeMap::new(),
+            by_slot: LiteMap::new(),
             pinned: Vec::new(),
             head: Head { seq: 0, ..head },
             seqs: LiteMap::new(),
@@ -71,41 +70,42 @@ impl NodeReport {
         }
     }
 
-    /// Returns the epoch and edition of the report, and the number of its last change.
     pub fn head(&self) -> Head {
         self.head
     }
 
-    /// Makes a change that says nothing.
+    /// Advances the sequence number without changing an item.
     pub(super) fn touch(&mut self) {
         self.head.seq += 1;
     }
 
-    /// Adds or replaces an item of this node's own report.
+    /// Adds or replaces an item in this node's own report.
     pub(super) fn put(&mut self, item: &Item) -> Effect {
         self.touch();
-        let effect = self.set(self.head.seq, item.read().expect("an item of one's own decodes"));
-        self.forget();
+        let effect = self.set(self.head.seq, item.read().expect("an item that this node encoded is valid"));
+        self.compact();
         effect
     }
 
-    /// Withdraws an item of this node's own report; none if it was not there.
+    /// Withdraws an item from this node's own report. Returns `None` if the item was not there.
     pub(super) fn withdraw(&mut self, key: &ItemKey) -> Option<Effect> {
         if !self.holds(key) {
             return None;
         }
+
         self.touch();
-        let effect = self.set(self.head.seq, Read { key: key.clone(), body: ItemBody::Withdrawn, bytes: None });
-        self.forget();
+        let effect = self.set(self.head.seq, DecodedItem { key: key.clone(), body: ItemBody::Withdrawn, raw: None });
+        self.compact();
         Some(effect)
     }
 
-    /// Replaces the images of this node's own report. Returns `true` if they changed.
+    /// Replaces the images in this node's own report. Returns `true` if they have changed.
     pub(super) fn put_images(&mut self, images: &BTreeSet<String>) -> bool {
-        let bounded = images.iter().filter(|image| image.len() <= IMAGE_BYTES_MAX);
-        let wanted: BTreeSet<String> = bounded.take(IMAGES_PER_NODE_MAX).cloned().collect();
+        let valid = images.iter().filter(|image| image.len() <= IMAGE_BYTES_MAX);
+        let wanted: BTreeSet<String> = valid.take(IMAGES_PER_NODE_MAX).cloned().collect();
         let gone: Vec<String> = self.images.difference(&wanted).cloned().collect();
         let new: Vec<String> = wanted.difference(&self.images).cloned().collect();
+
         for image in &gone {
             self.withdraw(&ItemKey::Image(image.clone()));
         }
@@ -115,7 +115,7 @@ impl NodeReport {
         !gone.is_empty() || !new.is_empty()
     }
 
-    /// Renumbers this node's own report, as an edition that replaces every one before and the one at `beyond`.
+    /// Renumbers this node's own report as a new edition that is later than both the current head and `beyond`.
     pub(super) fn renew(&mut self, beyond: Head) {
         let last = self.head.max(beyond);
         let head = match last.edition.checked_add(1) {
@@ -123,7 +123,9 @@ impl NodeReport {
             None => Head { epoch: last.epoch.saturating_add(1), edition: 0, seq: 0 },
         };
         let keys: Vec<ItemKey> = self.order.values().filter(|key| self.holds(key)).cloned().collect();
-        (self.seqs, self.order) = (LiteMap::new(), LiteMap::new());
+
+        self.seqs = LiteMap::new();
+        self.order = LiteMap::new();
         self.head = head;
         for key in keys {
             self.touch();
@@ -133,21 +135,23 @@ impl NodeReport {
         self.touch();
     }
 
-    /// Begins a new edition without the withdrawn items if there are too many of them to remember.
-    fn forget(&mut self) {
+    /// Starts a new edition without the withdrawn items if the report has too many items.
+    fn compact(&mut self) {
         if self.order.len() > ITEMS_PER_NODE_MAX {
             self.renew(self.head);
         }
     }
 
-    /// Returns what somebody with `theirs` lacks (see [`super::Reports::range`]).
+    /// Returns the changes after `theirs`. See [`super::Reports::range`].
     pub(super) fn range(&self, node: NodeId, theirs: Head, bytes: usize) -> Option<ReportRange> {
         if theirs >= self.head {
             return None;
         }
+
         let after = if theirs.same_edition(&self.head) { theirs.seq } else { 0 };
         let mut range =
             ReportRange { node, after, upto: self.head, items: Vec::new(), complete: true, signature: Vec::new() };
+
         let mut used = 0;
         for (seq, key) in beginning_at(&self.order, &(after + 1)) {
             let item = Item::make(*seq, key, self.value(key));
@@ -162,10 +166,10 @@ impl NodeReport {
         Some(range)
     }
 
-    /// Takes in a range of this edition from its node or a relay.
+    /// Applies a range of this edition.
     pub(super) fn follow(&mut self, range: &ReportRange) -> (Followed, Effect) {
         let none = Effect::default();
-        debug_assert!(range.upto.same_edition(&self.head), "the plane picks the edition");
+        debug_assert!(range.upto.same_edition(&self.head), "the caller must select the matching edition");
         if range.upto <= self.head {
             return (Followed::Known, none);
         }
@@ -173,28 +177,31 @@ impl NodeReport {
             return (Followed::Gap, none);
         }
         if range.upto.seq - self.head.seq > CLAIM_JUMP_MAX {
-            return (Followed::Refused("a report jumps too far"), none);
+            return (Followed::Refused("the report skips too many changes"), none);
         }
-        let items = match check(range) {
+
+        let items = match decode_items(range) {
             Ok(items) => items,
             Err(reason) => return (Followed::Refused(reason), none),
         };
         if self.order.len() + items.len() > 2 * ITEMS_PER_NODE_MAX {
-            return (Followed::Refused("a report has too many items"), none);
+            return (Followed::Refused("the report has too many items"), none);
         }
+
         let mut effect = Effect::default();
         for (seq, item) in items {
             if seq > self.head.seq && self.has_room(&item) {
                 effect.add(self.set(seq, item));
             }
         }
+
         self.head = range.upto;
         (Followed::New, effect)
     }
 
-    /// Returns `true` if an item that is not withdrawn is here.
+    /// Returns `true` if the report has this item and it is not withdrawn.
     fn holds(&self, key: &ItemKey) -> bool {
-        self.unread.contains_key(key) || self.understands(key)
+        self.raw.contains_key(key) || self.understands(key)
     }
 
     fn understands(&self, key: &ItemKey) -> bool {
@@ -209,10 +216,12 @@ impl NodeReport {
         }
     }
 
-    fn has_room(&self, Read { key, body, bytes }: &Read) -> bool {
-        if bytes.is_some() && !self.unread.contains_key(key) && self.unread.len() >= IMAGES_PER_NODE_MAX {
+    fn has_room(&self, item: &DecodedItem) -> bool {
+        let DecodedItem { key, body, raw } = item;
+        if raw.is_some() && !self.raw.contains_key(key) && self.raw.len() >= IMAGES_PER_NODE_MAX {
             return false;
         }
+
         self.understands(key)
             || match body {
                 ItemBody::Task(_) => self.tasks.len() < TASKS_PER_NODE_MAX,
@@ -224,11 +233,12 @@ impl NodeReport {
             }
     }
 
-    /// Returns the encoded value of an item; none if it was withdrawn.
+    /// Returns the encoded value of an item, or `None` if it was withdrawn.
     fn value(&self, key: &ItemKey) -> Option<Vec<u8>> {
-        if let Some(bytes) = self.unread.get(key) {
+        if let Some(bytes) = self.raw.get(key) {
             return Some(bytes.clone());
         }
+
         match key {
             ItemKey::Task(id) => self.tasks.get(id).map(extension::encode),
             ItemKey::Image(image) => self.images.contains(image).then(Vec::new),
@@ -240,34 +250,73 @@ impl NodeReport {
         }
     }
 
-    /// Puts an item at its place, and returns what has to be looked at again.
-    fn set(&mut self, seq: u64, Read { key, body, bytes }: Read) -> Effect {
-        match bytes {
-            Some(bytes) => drop(self.unread.insert(key.clone(), bytes)),
-            None => drop(self.unread.remove(&key)),
+    /// Stores an item under a sequence number and returns the effect of the change.
+    fn set(&mut self, seq: u64, item: DecodedItem) -> Effect {
+        let DecodedItem { key, body, raw } = item;
+        if let Some(raw) = raw {
+            self.raw.insert(key.clone(), raw);
+        } else {
+            self.raw.remove(&key);
         }
-        let before = (self.answer(&key), self.proof(&key), self.pinned_by(&key));
-        match (&key, body) {
+
+        let running_before = self.running_task(&key);
+        let pinned_before = self.pinned_by(&key);
+        let signal_before = self.rollout_signal(&key);
+        self.store(&key, body);
+        let running_after = self.running_task(&key);
+        let pinned_after = self.pinned_by(&key);
+        let affects_rollout = self.rollout_signal(&key) != signal_before;
+
+        let mut services = Touched { blocked: key == ItemKey::Conditions, ..Touched::default() };
+        if running_after != running_before {
+            services.answers = [running_before, running_after].into_iter().flatten().map(|task| task.service).collect();
+        }
+        if pinned_after != pinned_before {
+            services.pinned = [pinned_before, pinned_after].into_iter().flatten().map(|task| task.service).collect();
+            self.pinned = self.tasks.values().filter_map(pinned_task).collect();
+        }
+
+        if let Some(previous) = self.seqs.insert(key.clone(), seq) {
+            self.order.remove(&previous);
+        }
+        self.order.insert(seq, key);
+        Effect { affects_rollout, services }
+    }
+
+    /// Writes an item's value to the field for its kind.
+    fn store(&mut self, key: &ItemKey, body: ItemBody) {
+        match (key, body) {
             (ItemKey::Task(id), ItemBody::Task(report)) => {
-                let place = (report.service, report.slot, *id);
-                let before = self.tasks.insert(*id, report).map(|before| (before.service, before.slot, *id));
-                before.filter(|before| *before != place).map(|before| self.places.remove(&before));
-                self.places.insert(place, ());
+                let slot = (report.service, report.slot, *id);
+                let previous = self.tasks.insert(*id, report).map(|previous| (previous.service, previous.slot, *id));
+                if let Some(previous) = previous.filter(|previous| *previous != slot) {
+                    self.by_slot.remove(&previous);
+                }
+                self.by_slot.insert(slot, ());
             }
             (ItemKey::Task(id), ItemBody::Withdrawn) => {
-                let before = self.tasks.remove(id);
-                before.map(|before| self.places.remove(&(before.service, before.slot, *id)));
+                if let Some(previous) = self.tasks.remove(id) {
+                    self.by_slot.remove(&(previous.service, previous.slot, *id));
+                }
             }
-            (ItemKey::Image(image), ItemBody::Image) => drop(self.images.insert(image.clone())),
-            (ItemKey::Image(image), ItemBody::Withdrawn) => drop(self.images.remove(image)),
+            (ItemKey::Image(image), ItemBody::Image) => {
+                self.images.insert(image.clone());
+            }
+            (ItemKey::Image(image), ItemBody::Withdrawn) => {
+                self.images.remove(image);
+            }
             (ItemKey::Failures(service, direction), ItemBody::Failures(failures)) => {
                 self.failures.insert((*service, *direction), failures);
             }
             (ItemKey::Failures(service, direction), ItemBody::Withdrawn) => {
-                drop(self.failures.remove(&(*service, *direction)))
+                self.failures.remove(&(*service, *direction));
             }
-            (ItemKey::Attempts(key), ItemBody::Attempts(attempts)) => drop(self.attempts.insert(*key, attempts)),
-            (ItemKey::Attempts(key), ItemBody::Withdrawn) => drop(self.attempts.remove(key)),
+            (ItemKey::Attempts(key), ItemBody::Attempts(attempts)) => {
+                self.attempts.insert(*key, attempts);
+            }
+            (ItemKey::Attempts(key), ItemBody::Withdrawn) => {
+                self.attempts.remove(key);
+            }
             (ItemKey::Usage, ItemBody::Usage(usage)) => self.usage = usage,
             (ItemKey::Usage, ItemBody::Withdrawn) => self.usage.clear(),
             (ItemKey::Conditions, ItemBody::Conditions(conditions)) => self.conditions = conditions,
@@ -275,7 +324,9 @@ impl NodeReport {
             (ItemKey::Other(kind, name), ItemBody::Other(value)) => {
                 self.others.insert((*kind, name.clone()), value);
             }
-            (ItemKey::Other(kind, name), ItemBody::Withdrawn) => drop(self.others.remove(&(*kind, name.clone()))),
+            (ItemKey::Other(kind, name), ItemBody::Withdrawn) => {
+                self.others.remove(&(*kind, name.clone()));
+            }
             (
                 ItemKey::Task(_)
                 | ItemKey::Image(_)
@@ -286,33 +337,19 @@ impl NodeReport {
                 | ItemKey::Other(..),
                 _,
             ) => {
-                debug_assert!(false, "a body is of its key's kind");
+                debug_assert!(false, "an item's body must match the kind of its key");
             }
         }
-        let (answer, proves, pin) = (self.answer(&key), self.proof(&key) != before.1, self.pinned_by(&key));
-        let (answers, pins) = (answer != before.0, pin != before.2);
-        let answered = [before.0, answer].into_iter().flatten().map(|task| task.service).filter(|_| answers);
-        let repinned = [before.2, pin].into_iter().flatten().map(|task| task.service).filter(|_| pins);
-        let blocked = key == ItemKey::Conditions;
-        let services = Touched { answers: answered.collect(), pinned: repinned.collect(), blocked };
-        if pins {
-            self.pinned = self.tasks.values().filter_map(pinned_task).collect();
-        }
-        if let Some(before) = self.seqs.insert(key.clone(), seq) {
-            self.order.remove(&before);
-        }
-        self.order.insert(seq, key);
-        Effect { proves, services }
     }
 
-    /// Returns its tasks in these slots of a service.
+    /// Returns the node's tasks in these slots of a service.
     pub fn tasks_in(&self, service: ServiceId, slots: RangeInclusive<u32>) -> impl Iterator<Item = &TaskReport> {
-        let places = beginning_at(&self.places, &(service, *slots.start(), TaskId([0; 16])));
-        let inside = places.iter().take_while(move |((of, slot, _), ())| *of == service && slots.contains(slot));
+        let index = beginning_at(&self.by_slot, &(service, *slots.start(), TaskId([0; 16])));
+        let inside = index.iter().take_while(move |((of, slot, _), ())| *of == service && slots.contains(slot));
         inside.filter_map(|((.., id), ())| self.tasks.get(id))
     }
 
-    /// Returns what it knows of the tasks that were in these slots of a service.
+    /// Returns the restart history that the node reports for these slots of a service.
     pub fn attempts_in(
         &self,
         service: ServiceId,
@@ -322,64 +359,64 @@ impl NodeReport {
         attempts.iter().take_while(move |((of, slot, _), _)| *of == service && slots.contains(slot))
     }
 
-    /// Returns whose tasks it has.
+    /// Returns the services of which the node has tasks.
     pub(super) fn services(&self) -> impl Iterator<Item = ServiceId> {
-        self.places.keys().map(|(service, ..)| *service).dedup()
+        self.by_slot.keys().map(|(service, ..)| *service).dedup()
     }
 
-    /// Returns the services that it cannot start.
+    /// Returns the services that the node cannot start.
     pub(super) fn blocked(&self) -> impl Iterator<Item = ServiceId> {
         self.conditions.iter().flat_map(|condition| condition.blocks.iter().copied())
     }
 
-    /// Returns its tasks that run.
     pub(super) fn running(&self) -> impl Iterator<Item = Running> {
         self.tasks.values().filter_map(running)
     }
 
-    /// Returns its tasks whose slots are pinned here, as far as placement is concerned.
+    /// Returns the tasks that pin their slots to this node.
     pub fn pinned(&self) -> &[PinnedTask] {
         &self.pinned
     }
 
-    /// Returns what a rollout can see in an item, its running apart.
-    fn proof(&self, key: &ItemKey) -> Option<Proof> {
+    fn rollout_signal(&self, key: &ItemKey) -> Option<RolloutSignal> {
         match key {
-            ItemKey::Task(id) => self.tasks.get(id).and_then(proof),
+            ItemKey::Task(id) => self.tasks.get(id).and_then(rollout_signal),
             ItemKey::Failures(service, direction) => {
-                self.failures.get(&(*service, *direction)).map(|failures| Proof::Failed(failures.slots.len()))
+                self.failures.get(&(*service, *direction)).map(|failures| RolloutSignal::Failed(failures.slots.len()))
             }
-            ItemKey::Attempts(key) => self.attempts.get(key).filter(|attempts| attempts.is_over()).map(|_| Proof::Over),
+            ItemKey::Attempts(key) => {
+                self.attempts.get(key).filter(|attempts| attempts.is_over()).map(|_| RolloutSignal::Over)
+            }
             ItemKey::Image(_) | ItemKey::Usage | ItemKey::Conditions | ItemKey::Other(..) => None,
         }
     }
 
-    /// Returns what names can say of an item.
-    fn answer(&self, key: &ItemKey) -> Option<Running> {
+    /// Returns the part of an item that matters to DNS, if the item is a running task.
+    fn running_task(&self, key: &ItemKey) -> Option<Running> {
         let ItemKey::Task(id) = key else { return None };
         self.tasks.get(id).and_then(running)
     }
 
-    /// Returns what placement can see of an item.
+    /// Returns the part of an item that matters to placement, if the item is a task that pins its slot.
     fn pinned_by(&self, key: &ItemKey) -> Option<PinnedTask> {
         let ItemKey::Task(id) = key else { return None };
         self.tasks.get(id).and_then(pinned_task)
     }
 }
 
-/// Returns all from a key on.
+/// Returns the entries whose keys are at least `first`.
 fn beginning_at<'a, K: Ord, V>(map: &'a LiteMap<K, V>, first: &K) -> &'a [(K, V)] {
     let at = map.find_index(first).unwrap_or_else(|next| next);
     &map.as_slice()[at..]
 }
 
-/// Reads the items of a range, which must ascend and lie in it.
-fn check(range: &ReportRange) -> Result<Vec<(u64, Read)>, &'static str> {
+/// Decodes the items of a range. Their sequence numbers must be ascending and inside the range.
+fn decode_items(range: &ReportRange) -> Result<Vec<(u64, DecodedItem)>, &'static str> {
     let mut last = range.after;
     let mut items = Vec::with_capacity(range.items.len());
     for item in &range.items {
         if item.seq <= last || item.seq > range.upto.seq {
-            return Err("a report's items are out of order");
+            return Err("the report's items are out of order");
         }
         last = item.seq;
         items.push((item.seq, item.read()?));

@@ -1,4 +1,4 @@
-//! Tasks as their nodes report them.
+//! The observed state of tasks.
 
 use alloc::string::String;
 
@@ -7,97 +7,89 @@ use serde::{Deserialize, Serialize};
 use crate::address::Addresses;
 use crate::id::{RolloutDirection, ServiceId, TaskId};
 
-/// One task as the node that runs it reports it.
+/// A task as reported by the node that runs it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskReport {
-    /// The id of the task.
     pub id: TaskId,
-    /// The service.
     pub service: ServiceId,
-    /// The number of its slot, from 1.
+    /// The slot number, starting at 1.
     pub slot: u32,
-    /// The revision of the service's task spec that it runs.
+    /// The revision of the task spec.
     pub revision: u64,
-    /// Its addresses; meaningful while it is not final.
+    /// The task's addresses. They are valid only until its state is final.
     pub addresses: Addresses,
-    /// How far it has come.
     pub state: TaskState,
-    /// The direction of a rollout in which it has shown that its slot arrived: it has run for as long as that wants
-    /// before the next slot may move. What it showed earlier does not count: it may have gone since and be on its way
+    /// The rollout direction in which this task has run long enough for the next slot to be updated.
+    ///
+    /// Stability in another direction does not apply, because the slot may have been updated since and now be rolling
     /// back.
     pub stable: Option<RolloutDirection>,
-    /// The direction of a rollout in which it has run for the monitor time and the delay. Where one has, the next
-    /// slots wait for the delay only; the rollout has ended when all have.
+    /// The rollout direction in which this task has run for the monitor period and the delay.
+    ///
+    /// Once one task has done so, later slots wait only for the delay. The rollout is complete when all tasks have.
     pub proven: Option<RolloutDirection>,
-    /// Whether its slot is pinned to this node though it has ended: only of services that are not rebalanced, and
-    /// withdrawn once the slot is given to another node.
+    /// Whether the slot stays pinned to this node although the task has exited.
+    ///
+    /// This is set only for services that are not rebalanced, and it is cleared when the slot moves to another node.
     pub held: bool,
-    /// When it came into this state, in milliseconds since the Unix epoch by its node's clock.
+    /// The time of the last state change, in milliseconds since the Unix epoch on the node's clock.
     pub since_ms: u64,
-    /// Why it failed, in words for operators; empty otherwise.
+    /// The error message for operators if the task has failed, and empty otherwise.
     pub error: String,
-    /// The exit code, once it has exited.
     pub exit_code: Option<i32>,
 }
 
-/// A task that runs, as far as names are concerned.
+/// The details of a running task that DNS needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Running {
-    /// The service.
     pub service: ServiceId,
-    /// The slot.
     pub slot: u32,
-    /// The task.
     pub id: TaskId,
-    /// The addresses at which it answers.
     pub addresses: Addresses,
 }
 
 impl TaskReport {
-    /// Returns `true` if its node goes on with its slot: it has not ended, or is followed by another there.
+    /// Returns `true` if the node keeps the slot, because the task has not exited or another task will follow it
+    /// there.
     pub fn pins_slot(&self) -> bool {
         !self.state.is_final() || self.held
     }
 }
 
-/// How far a task has come; it only moves forward, so states merge by `max`. Docker's words.
+/// The state of a task, in Docker's terms. It only moves forward, so states are merged with `max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TaskState {
-    /// The node has accepted it and waits, for instance for a restart delay.
+    /// The node has accepted the task and is waiting, for example for a restart delay.
     Accepted,
-    /// The image is fetched and unpacked.
+    /// The image is being pulled and unpacked.
     Preparing,
-    /// The container is made and started.
+    /// The container is being created and started.
     Starting,
-    /// It runs.
     Running,
-    /// It was asked to end and has not ended yet: it has left names and balancing.
+    /// The task was asked to stop and has not exited yet. DNS and load balancing no longer include it.
     Stopping,
-    /// It ended by itself with exit code 0.
+    /// The task exited by itself with code 0.
     Complete,
-    /// It ended with another exit code or a signal, or did not start.
+    /// The task failed to start, exited with another code, or was killed by a signal.
     Failed,
-    /// It was ended because the plan no longer wants it here.
+    /// The task was stopped because the plan no longer wants it on this node.
     Shutdown,
 }
 
 impl TaskState {
-    /// Returns `true` if nothing of it runs any more.
+    /// Returns `true` if no process of the task is running any longer.
     pub fn is_final(self) -> bool {
         matches!(self, Self::Complete | Self::Failed | Self::Shutdown)
     }
 }
 
-/// A task whose slot is pinned to its node, if its service or node says so.
+/// A task that pins its slot to its node, if the service or the node calls for pinning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PinnedTask {
-    /// The service.
     pub service: ServiceId,
-    /// The slot.
     pub slot: u32,
-    /// The state of the task.
     pub state: TaskState,
-    /// When it came into this state, in milliseconds since the Unix epoch by its node's clock.
+    /// The time of the last state change, in milliseconds since the Unix epoch on the node's clock.
     pub since_ms: u64,
 }
 

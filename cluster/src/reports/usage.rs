@@ -1,4 +1,5 @@
-//! What tasks use, as their node reports it: coarsely and rarely, for people to read. Nothing is decided by it.
+//! The resource usage of tasks. It is coarse and rarely updated, because it is only displayed and never used for
+//! decisions.
 
 use alloc::collections::BTreeMap;
 
@@ -10,28 +11,29 @@ use crate::id::TaskId;
 use crate::limits::USAGES_PER_NODE_MAX;
 use crate::wire;
 
-/// What one task uses.
+/// The resource usage of one task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    /// Thousandths of one processor, on average since its node looked before.
+    /// The average CPU usage since the previous sample, in thousandths of a CPU.
     pub millicpus: u32,
-    /// Memory in MiB, without page cache that the kernel would give back first.
+    /// The memory usage in MiB, excluding page cache that the kernel would reclaim first.
     pub memory_mib: u32,
 }
 
 impl Reports {
-    /// Replaces what this node's tasks use; of more than [`USAGES_PER_NODE_MAX`], those with the least ids are
+    /// Replaces the usage of this node's tasks. Only the [`USAGES_PER_NODE_MAX`] tasks with the lowest ids are
     /// reported.
     pub fn report_usage(&mut self, usage: BTreeMap<TaskId, Usage>) {
-        let told: BTreeMap<TaskId, Usage> = usage.into_iter().take(USAGES_PER_NODE_MAX).collect();
+        let usage: BTreeMap<TaskId, Usage> = usage.into_iter().take(USAGES_PER_NODE_MAX).collect();
         let own = self.own();
-        if own.usage == told {
+        if own.usage == usage {
             return;
         }
-        if told.is_empty() {
+
+        if usage.is_empty() {
             own.withdraw(&ItemKey::Usage);
         } else {
-            own.put(&Item::make(0, &ItemKey::Usage, Some(wire::encode(&told))));
+            own.put(&Item::make(0, &ItemKey::Usage, Some(wire::encode(&usage))));
         }
         self.changes += 1;
     }
