@@ -1,7 +1,7 @@
-//! Bytes: vectors of bytes that are encoded and decoded as a whole, not one by one.
+//! Serde helpers that encode a byte vector in one step instead of byte by byte.
 //!
-//! For `#[serde(with = "…")]` on a field. The encoded form is the same as that of a vector of numbers: the length,
-//! then the bytes. It is only faster.
+//! Use them with `#[serde(with = "…")]`. The encoding is the same as serde's default, a length followed by the bytes,
+//! but it is faster.
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -9,33 +9,31 @@ use core::fmt;
 use serde::de::{Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Encodes the bytes.
 pub fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_bytes(bytes)
 }
 
-/// Decodes the bytes.
 pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
     deserializer.deserialize_byte_buf(Bytes)
 }
 
-/// The same for bytes that may be absent.
+/// Helpers for `Option<Vec<u8>>`.
 pub mod optional {
     use super::{Deserialize, Deserializer, Owned, Serialize, Serializer, Slice, Vec};
 
-    /// Encodes the bytes, if there are any.
     pub fn serialize<S: Serializer>(bytes: &Option<Vec<u8>>, serializer: S) -> Result<S::Ok, S::Error> {
         bytes.as_deref().map(Slice).serialize(serializer)
     }
 
-    /// Decodes the bytes, if there are any.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<u8>>, D::Error> {
         Ok(Option::<Owned>::deserialize(deserializer)?.map(|Owned(bytes)| bytes))
     }
 }
 
-/// The same for arrays of any length, which are encoded without their length. Ids, signatures and hashes are a good
-/// part of all messages, and serde reads arrays of up to 32 elements only, with a function call for each.
+/// Helpers for byte arrays of any length, which are encoded without a length.
+///
+/// Ids, signatures and hashes make up much of every message. Serde itself supports only arrays of up to 32 elements,
+/// and makes a function call for each element.
 pub mod array {
     use core::fmt;
 
@@ -43,7 +41,6 @@ pub mod array {
     use serde::ser::SerializeTuple;
     use serde::{Deserializer, Serializer};
 
-    /// Encodes the bytes.
     pub fn serialize<S: Serializer, const N: usize>(bytes: &[u8; N], serializer: S) -> Result<S::Ok, S::Error> {
         let mut tuple = serializer.serialize_tuple(N)?;
         for byte in bytes {
@@ -52,7 +49,6 @@ pub mod array {
         tuple.end()
     }
 
-    /// Decodes as many bytes as the array has.
     pub fn deserialize<'de, D: Deserializer<'de>, const N: usize>(deserializer: D) -> Result<[u8; N], D::Error> {
         deserializer.deserialize_tuple(N, Bytes)
     }
@@ -76,7 +72,7 @@ pub mod array {
     }
 }
 
-/// Bytes to encode.
+/// A byte slice that is serialised in one step.
 #[derive(Clone, Copy, Debug)]
 pub struct Slice<'a>(pub &'a [u8]);
 
@@ -124,7 +120,7 @@ mod tests {
     struct Whole(#[serde(with = "super")] Vec<u8>, #[serde(with = "super::optional")] Option<Vec<u8>>);
 
     #[test]
-    fn bytes_are_encoded_as_a_vector_of_numbers_is() {
+    fn vector_encoding_matches_serde() {
         for (one, other) in [(vec![], None), (vec![7], Some(vec![])), (vec![9; 300], Some(vec![251; 70_000]))] {
             let plain = wire::encode(&(one.clone(), other.clone()));
             assert_eq!(wire::encode(&Whole(one.clone(), other.clone())), plain);
@@ -138,7 +134,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_array_is_encoded_as_serde_does_it(bytes in any::<[u8; 32]>()) {
+        fn array_encoding_matches_serde(bytes in any::<[u8; 32]>()) {
             let plain = wire::encode(&bytes);
             prop_assert_eq!(&wire::encode(&Array(bytes)), &plain);
             prop_assert_eq!(wire::decode(&plain), Ok(Array(bytes)));

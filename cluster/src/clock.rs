@@ -1,22 +1,22 @@
-//! Time as an argument: instants and wall-clock readings that the caller hands in, and hybrid stamps.
+//! The time types of the core.
 //!
-//! Nothing here reads a clock. [`Instant`] drives timers, `wall_ms` feeds only [`Stamp`]s.
+//! This crate never reads a clock. The caller passes in an [`Instant`] for timers and the wall time for [`Stamp`]s.
 
 use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A point on a clock that never goes back within one epoch; it means nothing on another node or after a restart.
+/// A time on a monotonic clock. It is meaningless on another node or after a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Instant {
     micros: u64,
 }
 
-/// Later than everything.
+/// A deadline that never arrives.
 pub(crate) const NEVER: Instant = Instant::from_micros(u64::MAX);
 
 impl Instant {
-    /// Returns the instant that lies this many microseconds after the clock's start.
+    /// Creates an instant from the microseconds since the clock's start.
     pub const fn from_micros(micros: u64) -> Self {
         Self { micros }
     }
@@ -26,7 +26,7 @@ impl Instant {
         self.micros
     }
 
-    /// Returns the time from `earlier` to this instant, zero if `earlier` is later.
+    /// Returns the time since `earlier`, or zero if `earlier` is later than this instant.
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.micros.saturating_sub(earlier.micros))
     }
@@ -41,28 +41,29 @@ impl core::ops::Add<Duration> for Instant {
     }
 }
 
-/// Both clocks, read once per turn by the driver.
+/// The readings of both clocks. The driver takes them once per turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Now {
-    /// Drives timers.
+    /// The monotonic time, which drives timers.
     pub mono: Instant,
-    /// Milliseconds since the Unix epoch by the wall clock, which may jump.
+    /// The wall time in milliseconds since the Unix epoch. It may jump in either direction.
     pub wall_ms: u64,
 }
 
-/// A reading of a hybrid logical clock (Kulkarni et al., 2014): wall time, then a counter that breaks ties.
+/// A timestamp of a hybrid logical clock (Kulkarni et al., 2014): the wall time and a counter that breaks ties.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Stamp {
     /// Milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// Counts the stamps that share one `wall_ms`.
+    /// Orders the stamps that have the same `wall_ms`.
     pub logical: u32,
 }
 
 impl Stamp {
-    /// Returns the stamp of a write at this wall time that overwrites a write with this stamp; it is always the later
-    /// one, whatever the clock says. In this way each object has a hybrid clock of its own, and a clock that was wrong
-    /// once harms no other object.
+    /// Returns the stamp for a write at `wall_ms` that overwrites the write with this stamp.
+    ///
+    /// The result is always later than this stamp, whatever the wall time is. Each object therefore has its own hybrid
+    /// clock, and a clock that was once wrong affects no other object.
     pub fn next(self, wall_ms: u64) -> Self {
         if wall_ms > self.wall_ms {
             Self { wall_ms, logical: 0 }
@@ -73,8 +74,9 @@ impl Stamp {
         }
     }
 
-    /// Returns by how many milliseconds its author's clock was ahead of `wall_ms`; 0 if it was not, or if the stamp
-    /// follows another instead of a clock.
+    /// Returns by how many milliseconds the author's clock was ahead of `wall_ms`.
+    ///
+    /// The result is 0 if the clock was not ahead, or if this stamp was derived from another stamp instead of a clock.
     pub fn ahead_ms(self, wall_ms: u64) -> u64 {
         if self.logical == 0 { self.wall_ms.saturating_sub(wall_ms) } else { 0 }
     }
@@ -87,20 +89,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stamps_of_one_object_grow_even_when_the_wall_clock_steps_back() {
+    fn stamps_increase_when_clock_goes_back() {
         let mut stamps = vec![Stamp { wall_ms: 10, logical: 0 }];
         for wall_ms in [10, 3, 11, 0] {
             stamps.push(stamps[stamps.len() - 1].next(wall_ms));
         }
         assert!(stamps.windows(2).all(|pair| pair[0] < pair[1]), "{stamps:?}");
+
         let full = Stamp { wall_ms: 10, logical: u32::MAX };
         assert!(full.next(10) > full);
     }
 
     #[test]
-    fn only_a_stamp_that_was_read_off_a_clock_tells_of_one_that_is_ahead() {
+    fn derived_stamp_shows_no_clock_skew() {
         let far = Stamp { wall_ms: 100_000, logical: 0 };
         assert_eq!((far.ahead_ms(1_000), far.ahead_ms(200_000)), (99_000, 0));
-        assert_eq!(far.next(1_000).ahead_ms(1_000), 0, "whoever overwrites it has a clock that is right");
+        assert_eq!(far.next(1_000).ahead_ms(1_000), 0, "the author of the second write has a correct clock");
     }
 }

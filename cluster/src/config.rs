@@ -1,4 +1,4 @@
-//! The configuration of one core.
+//! The configuration of one node's core.
 
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
@@ -9,88 +9,113 @@ use crate::limits::{BATCH_BYTES_MAX, TOMBSTONE_HORIZON};
 use crate::membership::member::{Contacts, NodeMeta};
 use crate::signer::Signer;
 
-/// The knobs of one core. The defaults suit a LAN.
+/// The configuration of a [`crate::Cluster`]. The defaults suit a LAN.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Fingerprint of the shoal's CA: which shoal this is.
+    /// The fingerprint of the cluster's CA, which identifies the cluster.
     pub shoal: [u8; 32],
-    /// Which start of this node this is. Must be durable before the core is made, so that no dot is ever used twice.
+    /// The number of this start of the node. It must be persisted before the core is created, so that no dot is
+    /// reused.
     pub epoch: u64,
-    /// What other members learn of this node.
+    /// The metadata that this node announces to other members.
     pub meta: NodeMeta,
-    /// Signs for this node, and checks what others signed.
     pub signer: Arc<dyn Signer>,
-    /// Members to begin with, from admission; those in the records are added.
+    /// The members learned during admission. The members in the records are contacted too.
     pub contacts: Contacts,
-    /// SWIM's timers.
     pub membership: MembershipConfig,
-    /// Time between anti-entropy rounds with one random member, times the number of hundreds of members. Anti-entropy
-    /// repairs what pushes have missed; shorter costs a message and its answer each. Default 2 s, chosen so that
-    /// `settle_timeout` is a few seconds; `shoal-simulations dissemination` prints what it costs (383 B/s a node among
-    /// 1,000). memberlist's LAN profile has 30 s, and sends everything each time.
+    /// The time between anti-entropy rounds, which repair the changes that pushes have missed.
+    ///
+    /// The interval is multiplied by the number of hundreds of members. Each round costs one message and its response.
+    /// The default is 2 s, so that `settle_timeout` can be a few seconds. `shoal-simulations dissemination` prints the
+    /// cost (383 B/s per node with 1,000 nodes). memberlist's LAN profile uses 30 s and sends the whole state each
+    /// time.
     pub sync_interval: Duration,
-    /// Time between two lazy pushes, and half as long again for each thousand of members; the first change after a
-    /// pause is pushed at once. Longer gathers more digests in a message, which costs as much as six of them by
-    /// itself; shorter spreads changes sooner, by as much at each of the three or so pushes between an author and the
-    /// last of a thousand members. Default 100 ms.
+    /// The time between two lazy pushes. It grows by half for each 1,000 members, and the first change after a pause
+    /// is pushed immediately.
+    ///
+    /// A longer interval batches more digests into one message, whose overhead equals six digests. A shorter interval
+    /// spreads changes faster: a change needs about three pushes to reach the last of 1,000 members. The default is
+    /// 100 ms.
     pub lazy_push_interval: Duration,
-    /// Bytes of intent and reports in one message; a single longer entry still goes in one. Less lets other traffic
-    /// through sooner on slow links, for more messages. Default and maximum [`BATCH_BYTES_MAX`].
+    /// The size of the entries and reports in one message, in bytes. A larger entry is still sent, in a message of its
+    /// own.
+    ///
+    /// A smaller value needs more messages but delays other traffic less on slow links. The default and the maximum
+    /// are [`BATCH_BYTES_MAX`].
     pub batch_bytes: usize,
-    /// How long a node that knows of others waits for a first anti-entropy round before it acts on its own
-    /// records. Default 4 s, which exceeds two sync intervals.
+    /// How long a starting node waits for a first anti-entropy round before it acts on its own records.
+    ///
+    /// This applies only if the node knows other members. The default is 4 s, which is two sync intervals.
     pub settle_timeout: Duration,
-    /// How long a tombstone is kept at least, and how long a member may be away and still learn of removals by
-    /// tombstones alone. Longer costs memory and disk for each removal. Default 3 days.
+    /// The minimum time for which a tombstone is kept.
+    ///
+    /// A member that is down for longer needs a repair to learn of removals. A longer horizon costs memory and disk
+    /// space for each removal. The default is 3 days.
     pub tombstone_horizon: Duration,
-    /// Whether this node computes the plan and acts on it. A node that does not only replicates the planes. Default
-    /// true.
+    /// Whether this node computes the plan and acts on it. Otherwise it only replicates state. The default is `true`.
     pub plans: bool,
-    /// Where IPv4 addresses come from; the same on all nodes.
+    /// The network from which IPv4 addresses are allocated. It must be the same on all nodes.
     pub pool: Pool,
-    /// The blocks in which this host has networks of its own. The node claims another if it can. Default none.
+    /// The blocks that overlap this host's own networks. The node claims another block if it can. The default is none.
     pub shunned_blocks: BTreeSet<u16>,
 }
 
-/// SWIM's timers; the names are those of the paper (Das et al., 2002) and of Lifeguard (Dadgar et al., 2018). The
-/// defaults were found by `shoal-simulations membership`: see `docs/protocol.md#membership`.
+/// The timers of the membership protocol, named as in SWIM (Das et al., 2002) and Lifeguard (Dadgar et al., 2018).
+///
+/// The defaults were tuned with `shoal-simulations membership`. See `docs/internals/protocol.md#membership`.
 #[derive(Clone, Debug)]
 pub struct MembershipConfig {
-    /// Time between two pings of one node. Two of three pings go to the neighbours on the ring of ids, so that each
-    /// member is pinged by two others every three intervals; the third goes to a random member. Where there are fewer
-    /// than three others, each is pinged once every three intervals. Shorter finds failures sooner, for one message
-    /// and its answer each. Default 300 ms; memberlist's LAN profile has 1 s.
+    /// The time between two pings from this node.
+    ///
+    /// Two of three pings go to the neighbours on the ring of ids, and the third goes to a random member. Each member
+    /// is therefore pinged by two others every three intervals. With fewer than three other members, each is pinged
+    /// once every three intervals.
+    ///
+    /// A shorter interval detects failures sooner. Each ping costs one message and its response. The default is 300
+    /// ms, and memberlist's LAN profile uses 1 s.
     pub probe_interval: Duration,
-    /// Time to wait for a direct answer before others are asked to probe. Default 200 ms; memberlist's LAN profile has
-    /// 500 ms, a LAN's round trip and a busy scheduler take less than 50 ms. Must be at most half of `probe_deadline`.
+    /// The time to wait for a direct response before asking other members to probe.
+    ///
+    /// It must be at most half of `probe_deadline`. The default is 200 ms, and memberlist's LAN profile uses 500 ms. A
+    /// round trip on a LAN takes less than 50 ms, even on a busy host.
     pub probe_timeout: Duration,
-    /// Time from a ping until the member is suspect, if nobody got an answer. Default 600 ms.
+    /// The time after a ping at which the target becomes a suspect if no member has reached it. The default is 600 ms.
     pub probe_deadline: Duration,
-    /// How many members are asked to probe for us. Default 3, memberlist's.
+    /// The number of members that are asked to probe on this node's behalf. The default is 3, as in memberlist.
     pub indirect_probes: usize,
-    /// How many of the members that learn of a suspicion probe the suspect themselves. It can refute sooner, and a
-    /// correct suspicion is confirmed at once. Default 24.
+    /// The number of members that probe a suspect themselves when they learn of the suspicion.
+    ///
+    /// These probes let the suspect refute sooner, and they confirm a correct suspicion immediately. The default is
+    /// 24.
     pub suspicion_probes: usize,
-    /// How long a suspect has to refute once the suspicion is confirmed; twice as long without confirmations, and
-    /// longer in large shoals. Default 3.5 s; memberlist's LAN profile has 4 s and 6 × that. Must exceed the time in
-    /// which a slow node learns of the suspicion and its refutation spreads.
+    /// The time that a suspect has to refute a confirmed suspicion. It is doubled without confirmations and grows with
+    /// the cluster size.
+    ///
+    /// It must be long enough for a slow node to learn of the suspicion and for its refutation to spread. The default
+    /// is 3.5 s. memberlist's LAN profile uses 4 s, and six times that without confirmations.
     pub suspicion_timeout: Duration,
-    /// By what factor a member has longer to refute that answered or refuted late within the last ten minutes: it is
-    /// slow, not down. To answer a probe it has the square of that. Default 4.
+    /// The factor by which a slow member gets more time to refute. Its probe deadline grows by the square of the
+    /// factor.
+    ///
+    /// A member is slow if it has responded or refuted late in the last ten minutes. The default is 4.
     pub slow_factor: u32,
-    /// How long a suspect has to refute when the transport has evidence too: its connection was reset or a redial
-    /// refused. Default 500 ms.
+    /// The time that a suspect has to refute if a connection to it was also reset or refused. The default is 500 ms.
     pub suspicion_timeout_evidence: Duration,
-    /// Time between attempts to reach a member that is down; they never end. Shorter finds a node sooner that came
-    /// back unnoticed, for one message each. Default 5 s, chosen, not measured; Serf has 30 s, and gives up after a
-    /// day.
+    /// The time between attempts to reach a member that is down. The attempts never stop.
+    ///
+    /// A shorter interval finds a returned node sooner, at the cost of more messages. The default of 5 s is not based
+    /// on measurements. Serf uses 30 s and gives up after a day.
     pub redial_interval: Duration,
-    /// Time between attempts to join while nobody has answered. Default 1 s, chosen, not measured: it passes only
-    /// while a node is alone, and costs a message to three members that it knows.
+    /// The time between attempts to join while no member has responded.
+    ///
+    /// Each attempt sends a message to three known members, and attempts are made only while the node is alone. The
+    /// default of 1 s is not based on measurements.
     pub join_interval: Duration,
-    /// Time between comparisons of the member list with a random member, more in large shoals. Shorter repairs lost
-    /// updates of members sooner. Default 5 s, chosen: `shoal-simulations membership --nodes 100` prints what an idle
-    /// node sends, this included. memberlist's LAN profile has 30 s, and sends the whole list each time.
+    /// The time between comparisons of the member list with a random member. It grows with the cluster size.
+    ///
+    /// A shorter interval repairs lost updates sooner. The default is 5 s. `shoal-simulations membership --nodes 100`
+    /// prints the traffic of an idle node, including these comparisons. memberlist's LAN profile uses 30 s and sends
+    /// the whole list each time.
     pub list_interval: Duration,
 }
 
@@ -113,7 +138,7 @@ impl Default for MembershipConfig {
 }
 
 impl Config {
-    /// Returns the default knobs for this node of this shoal.
+    /// Creates a configuration with the default settings.
     pub fn new(shoal: [u8; 32], epoch: u64, meta: NodeMeta, contacts: Contacts, signer: Arc<dyn Signer>) -> Self {
         Self {
             shoal,

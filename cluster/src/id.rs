@@ -1,7 +1,7 @@
-//! Identities: nodes, services and tasks, and how each is shown.
+//! The ids of nodes, services, tasks and other objects.
 //!
-//! A [`NodeId`] is the node's ed25519 public key, so it is also its libp2p peer id and its TLS leaf key.
-//! All ids are shown as Docker shows its own: 25 characters of base 36. See `docs/protocol.md#ids`.
+//! A [`NodeId`] is the node's ed25519 public key, so it is also its libp2p peer id and the key of its TLS certificate.
+//! Ids are displayed like Docker's, as 25 characters in base 36. See `docs/internals/protocol.md#ids`.
 
 use alloc::string::String;
 use core::cmp::Ordering;
@@ -11,22 +11,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::hash;
 
-/// Length in characters of every id as it is shown.
+/// The length of a displayed id, in characters.
 pub const ID_TEXT_LENGTH: usize = 25;
 
-/// The id of a node: its ed25519 public key.
+/// The id of a node, which is its ed25519 public key.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NodeId(#[serde(with = "crate::bytes::array")] pub [u8; 32]);
 
-/// The id of a service, which it keeps for life.
+/// The id of a service. It never changes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ServiceId(#[serde(with = "crate::bytes::array")] pub [u8; 16]);
 
-/// The id of a task: one start of one container. A restart is a new task with a new id.
+/// The id of a task, which is one run of one container. A restart creates a new task with a new id.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TaskId(#[serde(with = "crate::bytes::array")] pub [u8; 16]);
 
-/// The id of a network, secret or config, which it keeps for life.
+/// The id of a network, secret or config. It never changes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ObjectId(#[serde(with = "crate::bytes::array")] pub [u8; 16]);
 
@@ -37,7 +37,7 @@ impl NodeId {
         [words[0], words[1], words[2], words[3]].map(u64::from_be_bytes)
     }
 
-    /// Returns the first 128 bits of a hash of the key, which is what people see and type.
+    /// Returns the 128 bits that users see and type. They are a hash of the key.
     pub(crate) fn shown(&self) -> [u8; 16] {
         hash::id128("node", &[&self.0])
     }
@@ -58,35 +58,41 @@ impl TaskId {
 }
 
 impl ObjectId {
-    /// Reads an id as it is shown.
+    /// Parses a displayed id.
     pub fn parse(text: &str) -> Option<Self> {
         parse(text).map(Self)
     }
 }
 
-/// Reads the 128 bits of an id as it is shown: there is one text for each.
+/// Parses a displayed id into its 128 bits. Upper case is rejected, so that each id has only one spelling.
 pub(crate) fn parse(text: &str) -> Option<[u8; 16]> {
-    let digit = |character: char| character.to_digit(36).filter(|_| !character.is_ascii_uppercase());
-    let add = |value: u128, character| value.checked_mul(36)?.checked_add(u128::from(digit(character)?));
-    let value = (text.len() == ID_TEXT_LENGTH).then(|| text.chars().try_fold(0, add)).flatten()?;
+    if text.len() != ID_TEXT_LENGTH {
+        return None;
+    }
+
+    let mut value = 0_u128;
+    for character in text.chars() {
+        let digit = character.to_digit(36).filter(|_| !character.is_ascii_uppercase())?;
+        value = value.checked_mul(36)?.checked_add(u128::from(digit))?;
+    }
     Some(value.to_be_bytes())
 }
 
-/// The id of a rollout: a hash of the write that began it.
+/// The id of a rollout, which is a hash of the write that started it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RolloutId(pub u64);
 
-/// One direction of a rollout. Failures on the way to the new revision do not count on the way back.
+/// Identifies either the update or the rollback of a rollout. Failures of the update do not apply to the rollback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RolloutDirection(pub u64);
 
 impl RolloutId {
-    /// Derives the id of the rollout that `author` began with its `counter`-th write in `epoch`.
+    /// Derives the id of the rollout that `author` started with its `counter`-th write in `epoch`.
     pub fn derive(author: &NodeId, epoch: u64, counter: u64) -> Self {
         Self(hash::rank64("rollout", &[&author.0, &epoch.to_be_bytes(), &counter.to_be_bytes()]))
     }
 
-    /// Returns the direction to the new revision.
+    /// Returns the direction of the update to the new revision.
     pub fn there(self) -> RolloutDirection {
         RolloutDirection(self.0)
     }
@@ -97,9 +103,9 @@ impl RolloutId {
     }
 }
 
-/// Ids are ordered by their bytes. Everything is kept by id, so nodes compare ids all the time, and two numbers are
-/// compared faster than bytes.
-macro_rules! ordered {
+/// Orders ids by their bytes. Ids are the keys of most maps, and comparing two integers is faster than comparing
+/// bytes.
+macro_rules! impl_ord {
     ($type:ty, $halves:expr) => {
         impl Ord for $type {
             fn cmp(&self, other: &Self) -> Ordering {
@@ -116,15 +122,15 @@ macro_rules! ordered {
     };
 }
 
-ordered!(NodeId, |id| {
+impl_ord!(NodeId, |id| {
     let (halves, _) = id.0.as_chunks::<16>();
     (u128::from_be_bytes(halves[0]), u128::from_be_bytes(halves[1]))
 });
-ordered!(ServiceId, |id| (u128::from_be_bytes(id.0), 0));
-ordered!(TaskId, |id| (u128::from_be_bytes(id.0), 0));
-ordered!(ObjectId, |id| (u128::from_be_bytes(id.0), 0));
+impl_ord!(ServiceId, |id| (u128::from_be_bytes(id.0), 0));
+impl_ord!(TaskId, |id| (u128::from_be_bytes(id.0), 0));
+impl_ord!(ObjectId, |id| (u128::from_be_bytes(id.0), 0));
 
-/// Returns the 128 bits as 25 characters of base 36, most significant first, padded with zeros.
+/// Formats 128 bits as 25 digits in base 36, padded with leading zeros.
 fn base36(bits: [u8; 16]) -> String {
     const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
     let mut value = u128::from_be_bytes(bits);
@@ -136,7 +142,7 @@ fn base36(bits: [u8; 16]) -> String {
     text.iter().map(|&byte| char::from(byte)).collect()
 }
 
-macro_rules! shown {
+macro_rules! impl_display {
     ($type:ty, $bits:expr) => {
         impl fmt::Display for $type {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -153,10 +159,10 @@ macro_rules! shown {
     };
 }
 
-shown!(NodeId, NodeId::shown);
-shown!(ServiceId, |id| id.0);
-shown!(TaskId, |id| id.0);
-shown!(ObjectId, |id| id.0);
+impl_display!(NodeId, NodeId::shown);
+impl_display!(ServiceId, |id| id.0);
+impl_display!(TaskId, |id| id.0);
+impl_display!(ObjectId, |id| id.0);
 
 #[cfg(test)]
 mod tests {
@@ -168,10 +174,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ids_are_in_the_order_of_their_bytes(one in any::<[u8; 32]>(), other in any::<[u8; 32]>(), same in 0_usize..33) {
+        fn ids_are_ordered_by_their_bytes(one in any::<[u8; 32]>(), other in any::<[u8; 32]>(), same in 0_usize..33) {
             let mut other = other;
             other[..same].copy_from_slice(&one[..same]);
             prop_assert_eq!(NodeId(one).cmp(&NodeId(other)), one.cmp(&other));
+
             let half = |bytes: [u8; 32]| bytes.as_chunks::<16>().0[0];
             prop_assert_eq!(TaskId(half(one)).cmp(&TaskId(half(other))), half(one).cmp(&half(other)));
             prop_assert_eq!(parse(&ObjectId(half(one)).to_string()), Some(half(one)));
@@ -183,6 +190,7 @@ mod tests {
         assert_eq!(TaskId([0; 16]).to_string(), "0".repeat(25));
         assert_eq!(TaskId([0xff; 16]).to_string(), "f5lxx1zz5pnorynqglhzmsp33");
         assert_eq!(NodeId([7; 32]).to_string().len(), ID_TEXT_LENGTH);
+
         for bad in ["", "0", "f5lxx1zz5pnorynqglhzmsp34", &"Z".repeat(25), &"ä".repeat(25), &"-".repeat(25)] {
             assert_eq!(parse(bad), None, "{bad}");
         }

@@ -1,4 +1,4 @@
-//! What goes into the core and what comes out of it: plain values that can be compared, recorded and replayed.
+//! The inputs and outputs of the core. They are plain values that can be compared, recorded and replayed.
 
 mod command;
 mod error;
@@ -23,172 +23,161 @@ use crate::reports::condition::NodeCondition;
 use crate::reports::task::TaskState;
 use crate::reports::usage::Usage;
 
-/// What happened.
+/// An event that the caller passes to the core.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// A message came from a peer whose identity the transport has proven; its bytes are hostile.
-    Received {
-        /// The peer.
-        from: NodeId,
-        /// Its bytes.
-        message: Vec<u8>,
-    },
-    /// A connection to this peer has passed its hello.
+    /// A message has arrived. The transport has authenticated the peer, but the bytes are untrusted.
+    Received { from: NodeId, message: Vec<u8> },
+    /// A connection to this peer has completed its handshake.
     PeerConnected(NodeId),
-    /// The last connection to this peer was closed or reset, or a redial was refused: evidence against it.
+    /// The last connection to this peer was closed or reset, or a redial was refused. The peer may have failed.
     PeerLost(NodeId),
-    /// Something happened to a task of this node.
+    /// The state of a task on this node has changed.
     Task(TaskEvent),
-    /// The images that this node can run, complete: `reference@digest` for each name, `digest` for those without.
+    /// All images on this node: `reference@digest` for each name, and only `digest` for an image without a name.
     Images(BTreeSet<String>),
-    /// What this node's tasks use, complete. Each change is sent to all nodes: changes should be rare.
+    /// The resource usage of all tasks on this node. Each change is sent to all nodes, so changes should be rare.
     Usage(BTreeMap<TaskId, Usage>),
-    /// What is wrong with this node's host, complete. Each change is sent to all nodes, too.
+    /// All current problems with this node's host. Each change is sent to all nodes.
     Conditions(Vec<NodeCondition>),
-    /// A deadline passed (see [`crate::Cluster::poll_timeout`]); early or twice is harmless.
+    /// The deadline from [`crate::Cluster::poll_timeout`] has passed. An early or repeated timeout is harmless.
     Timeout,
 }
 
-/// What to do, in order.
+/// An action for the caller to carry out, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "plain values, moved once or twice; a box would show at every use")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the values are moved only once or twice, and a box would clutter every use"
+)]
 pub enum Action {
-    /// Make this record durable before anything later leaves.
+    /// Write this record to disk before any later action takes effect.
     Persist(Vec<u8>),
-    /// Send these bytes to a peer, best effort: it may be lost, doubled or reordered.
+    /// Send a message to a peer. It may be lost, duplicated or reordered.
     Send {
-        /// The receiver.
         to: NodeId,
-        /// The message, of at most [`crate::limits::MESSAGE_BYTES_MAX`] bytes.
+        /// At most [`crate::limits::MESSAGE_BYTES_MAX`] bytes.
         message: Vec<u8>,
     },
-    /// Do something with a container of this node.
+    /// Start, stop or remove a container on this node.
     Task(TaskCommand),
-    /// Show this to operators.
+    /// Report this event to operators.
     Notify(Event),
 }
 
-/// How long a replaced task runs on after DNS has stopped naming it: as long as clients may cache an answer (1 s), and
-/// some time for the change to reach all nodes.
+/// How long a replaced task keeps running after it was removed from DNS.
+///
+/// This covers the TTL of DNS responses (1 s) and the time that the change needs to reach all nodes.
 pub const DRAIN: Duration = Duration::from_millis(1_500);
 
-/// An order of the agent to the executor. Idempotent: doing it twice is harmless.
+/// A command from the agent to the executor. All commands are idempotent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "plain values, moved once or twice; a box would show at every use")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "the values are moved only once or twice, and a box would clutter every use"
+)]
 pub enum TaskCommand {
-    /// Fetch the image, create the container, connect it to its networks and start it; answer with [`TaskEvent`]s.
+    /// Pull the image, create the container, connect it to its networks and start it. Report progress with
+    /// [`TaskEvent`]s.
     Start(TaskOrder),
-    /// Send the stop signal, and kill it after the grace period; answer with [`TaskEvent::Ended`].
+    /// Send the stop signal and kill the task after the grace period. Respond with [`TaskEvent::Ended`].
     Stop(TaskId),
-    /// The same after [`DRAIN`]: DNS no longer names it, but clients may have resolved it just before.
+    /// Like `Stop`, but wait for [`DRAIN`] first, because clients may have just resolved the task's address.
     Drain(TaskId),
-    /// Remove what is left of an ended task, its logs included.
+    /// Remove everything that is left of an exited task, including its logs.
     Remove(TaskId),
 }
 
-/// All that is needed to run one task; kept with the container so that a restarted node knows its tasks again.
+/// Everything that is needed to run a task. It is stored with the container, so that a restarted node can recover the
+/// task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskOrder {
-    /// The task.
     pub id: TaskId,
-    /// The service it belongs to.
     pub service: ServiceId,
-    /// The service's name.
     pub service_name: Name,
-    /// Which replica it is, from 1.
+    /// The replica number, starting at 1.
     pub slot: u32,
-    /// Which revision of the service it runs.
+    /// The revision of the task spec.
     pub revision: u64,
-    /// Its overlay addresses.
+    /// The task's overlay addresses.
     pub addresses: Addresses,
-    /// Whether it is of a fenced service, so that it must end soon after this node's daemon.
+    /// Whether the task belongs to a fenced service, and must therefore stop soon after this node's daemon does.
     #[serde(default)]
     pub fenced: bool,
-    /// What to run.
     pub spec: TaskSpec,
 }
 
-/// Something that happened to a task of this node.
+/// A change in the state of a task on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TaskEvent {
-    /// All containers that were found when the node started and whose end has not been reported, and the state of
-    /// each: [`TaskState::Starting`] if its health check was never passed, [`TaskState::Stopping`] if it was asked to
-    /// end, or [`TaskState::Running`]. The agent starts nothing before this event.
+    /// The containers that were found at startup and whose exit has not been reported yet. The agent starts no task
+    /// before this event.
+    ///
+    /// The state is [`TaskState::Starting`] if the health check has never passed, [`TaskState::Stopping`] if the task
+    /// was asked to stop, and [`TaskState::Running`] otherwise.
     Recovered(Vec<(TaskOrder, TaskState)>),
-    /// The image is there and the container is being made.
+    /// The image is available and the container is being created.
     Starting(TaskId),
-    /// The process runs and, if the task has a health check, is healthy.
+    /// The process is running, and it is healthy if the task has a health check.
     Running(TaskId),
-    /// Its health check has failed too often: the executor ends it, which counts as a failure.
+    /// The health check has failed too often. The executor stops the task, which is treated as a failure.
     Unhealthy(TaskId),
-    /// No process of it runs any more.
+    /// All processes of the task have exited.
     Ended {
-        /// The task.
         id: TaskId,
-        /// The exit code; absent if it never started or was ended by a signal.
+        /// `None` if the task never started or was killed by a signal.
         exit_code: Option<i32>,
-        /// Why, in words for operators; empty after a plain exit.
+        /// An error message for operators. It is empty after a normal exit.
         error: String,
     },
 }
 
-/// An event for operators: a log line and a counter each.
+/// An event for operators. Each event has a log line and a counter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A node came up, or was seen for the first time.
+    /// A node came up or was seen for the first time.
     NodeUp(NodeId),
-    /// A node missed probes.
+    /// A node has missed probes.
     NodeSuspect(NodeId),
-    /// A node was declared down.
     NodeDown(NodeId),
-    /// A node left.
     NodeLeft(NodeId),
-    /// Another node was removed; or it has left for good, if it did so itself.
+    /// Another node was removed. If `by` is that node itself, it has left permanently.
     NodeRemoved {
-        /// The node.
         node: NodeId,
-        /// Who removed it.
         by: NodeId,
     },
-    /// This node was removed by that one.
+    /// This node was removed by the given node.
     Removed(NodeId),
-    /// A node that was a manager is none any more.
+    /// A node is no longer a manager.
     Revoked(NodeId),
-    /// Writes of a node that is no manager any more came too late to count.
+    /// Writes by this former manager were discarded, because its revocation did not include them.
     WritesRevoked(NodeId),
-    /// Every node shows a certificate by the new root, and those before it are trusted no longer.
+    /// All nodes have certificates from the new root, and the earlier roots are no longer trusted.
     RootRotated,
-    /// This node was suspected and has refuted with this incarnation.
+    /// This node was suspected and has refuted the suspicion with this incarnation.
     Refuted(u64),
-    /// A peer's message was dropped, with the reason.
     MessageDropped {
-        /// The sender.
         from: NodeId,
-        /// Why it was dropped.
         reason: &'static str,
     },
-    /// The clock of the author of a write is far ahead of this node's: one of the two is wrong. Reported once a minute
-    /// at most.
+    /// The clock of a write's author is far ahead of this node's clock, so one of them is wrong. This is reported at
+    /// most once a minute.
     ClockAhead {
-        /// The author.
         node: NodeId,
-        /// By how much, in milliseconds.
         ahead_ms: u64,
     },
-    /// This node's IPv4 block went to another node that claimed it too; it takes another.
+    /// Another node has claimed the same IPv4 block and won it. This node claims a different block.
     BlockLost {
-        /// The node that holds it now.
+        /// The node that now holds the block.
         to: NodeId,
     },
-    /// A task failed; the next start in its slot waits this long, in milliseconds.
     TaskFailed {
-        /// The task.
         id: TaskId,
-        /// The delay; absent if the task is not restarted.
+        /// The delay before the next task starts in the slot, or `None` if the task is not restarted.
         retry_ms: Option<u64>,
     },
-    /// This node has caught up with the others, or given up waiting, and starts to act on the plan.
+    /// This node has caught up with the cluster or has stopped waiting, and now acts on the plan.
     Settled,
-    /// Every member can read this format, and it is in force from now on: no node can go back to an earlier release.
+    /// This format is now active, because all members support it. No node can be downgraded to an earlier release.
     FormatRaised(u16),
 }

@@ -109,7 +109,7 @@ pub struct Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     #[error(
-        "record {index} of the store does not decode ({reason}): restore the data directory from a backup, \
+        "cannot read record {index} of the store ({reason}): restore the data directory from a backup, \
          or remove it and join again"
     )]
     Record {
@@ -119,8 +119,8 @@ pub enum RestoreError {
     },
     /// The cluster has moved to a format that this binary cannot read.
     #[error(
-        "the data directory needs a shoal that reads format {needs}, and this one reads up to {FORMAT}: start the release that \
-         ran here last, or a later one. Nothing was changed"
+        "the data directory uses format {needs}, but this release supports only formats up to {FORMAT}: start the \
+         release that last ran here, or a newer one. Nothing was changed"
     )]
     Format { needs: u16 },
 }

@@ -1,139 +1,137 @@
-//! Bounds on everything that comes from outside, and their relations, checked when the crate is compiled.
+//! The limits on all external input. The relations between the limits are checked at compile time.
 
 use core::time::Duration;
 
 use crate::address::TASK_HOSTS_COUNT;
 
-/// Longest message between nodes, in bytes. Answers of anti-entropy are split to fit.
+/// The maximum size of a message between nodes. Anti-entropy responses are split to fit.
 pub const MESSAGE_BYTES_MAX: usize = 256 * 1024;
-/// Longest encoded value of one intent entry, in bytes.
+/// The maximum size of the encoded value of one intent entry.
 pub const VALUE_BYTES_MAX: usize = 64 * 1024;
-/// Longest durable record, in bytes.
+/// The maximum size of a persisted record.
 pub const RECORD_BYTES_MAX: usize = 512 * 1024;
-/// Concurrent versions of one entry; beyond that those with the oldest stamps are dropped.
+/// The maximum number of concurrent versions of one key. Beyond that, the oldest versions are dropped.
 pub const VERSIONS_MAX: usize = 16;
-/// How long tombstones are kept by default: three days, so that a node may be off for a weekend and then need no
+/// The default time for which tombstones are kept. Three days let a node be off for a weekend without needing a
 /// repair.
 pub const TOMBSTONE_HORIZON: Duration = Duration::from_secs(3 * 24 * 3_600);
-/// Replicas that one service may have.
+/// The maximum number of replicas of one service.
 pub const REPLICAS_MAX: u32 = 100_000;
-/// Services in one shoal.
+/// The maximum number of services in a cluster.
 pub const SERVICES_MAX: usize = 10_000;
-/// Nodes in one shoal.
+/// The maximum number of nodes in a cluster.
 pub const NODES_MAX: usize = 10_000;
-/// Bytes of a service or node name: one DNS label.
+/// The maximum length of a service or node name, which must be one DNS label.
 pub const NAME_BYTES_MAX: usize = 63;
-/// Tasks that one node may report, finished ones included.
+/// The maximum number of tasks in one node's report, including finished tasks.
 pub const TASKS_PER_NODE_MAX: usize = 2_000;
-/// Tasks that the plan gives one node, a few less than it has addresses: a task that comes from elsewhere, or replaces
-/// another start-first, needs one while its predecessor still has its own.
+/// The maximum number of tasks that the plan assigns to one node.
+///
+/// This is slightly below the number of addresses, because a task that moves in or replaces another start-first needs
+/// an address while its predecessor still has one.
 pub const PLACED_PER_NODE_MAX: usize = 250;
-/// Slots for which one node may report attempts.
+/// The maximum number of slots for which one node reports a restart history.
 pub const ATTEMPTS_PER_NODE_MAX: usize = TASKS_PER_NODE_MAX;
-/// Restarts within the window of a restart policy that one node reports.
+/// The maximum number of restarts within the window of a restart policy that a node reports.
 pub const ATTEMPTS_COUNTED_MAX: usize = 256;
-/// Slots that one plan places; those beyond, of the services with the greatest ids, wait.
+/// The maximum number of slots in a plan. Further slots, from the services with the highest ids, stay pending.
 pub const SLOTS_MAX: usize = 4_000_000;
-/// Constraints, preferences or platforms of one service.
+/// The maximum number of constraints, of preferences and of platforms in one service.
 pub const CONSTRAINTS_MAX: usize = 64;
-/// Mounts, hosts, capabilities, sysctls and the like of one service, of each.
+/// The maximum length of each list of container options, such as mounts, hosts, capabilities and sysctls.
 pub const CONTAINER_OPTIONS_MAX: usize = 64;
-/// Bytes of the name of a volume.
+/// The maximum length of a volume name.
 pub const VOLUME_NAME_BYTES_MAX: usize = 128;
-/// Bytes of the name of a network, secret or config.
+/// The maximum length of the name of a network, secret or config.
 pub const OBJECT_NAME_BYTES_MAX: usize = 128;
-
-/// Networks, secrets and configs in one shoal, of each.
+/// The maximum number of networks, of secrets and of configs in a cluster.
 pub const OBJECTS_MAX: usize = 10_000;
-
-/// Volumes that were created with options. They are read anew for each view.
+/// The maximum number of volumes that are created with driver options. They are decoded again for each view.
 pub const SHARES_MAX: usize = 1_000;
-
-/// Bytes of one secret, as in Docker.
+/// The maximum size of a secret, as in Docker.
 pub const SECRET_BYTES_MAX: usize = 500 * 1024;
-
-/// Bytes of one config, as in Docker.
+/// The maximum size of a config, as in Docker.
 pub const CONFIG_BYTES_MAX: usize = 1_000 * 1024;
-
-/// Bytes that encryption may add.
+/// The maximum overhead of encryption.
 pub const ENCRYPTION_BYTES_MAX: usize = 256;
-
-/// Encrypted bytes of a secret or config in one entry.
+/// The maximum size of the part of an encrypted secret or config that one entry holds.
 pub const PART_BYTES_MAX: usize = VALUE_BYTES_MAX - 4 * 1024;
-
-/// Bytes that all secrets and configs may take together: half of what intent may.
+/// The maximum total size of all secrets and configs.
 pub const ALL_DATA_BYTES_MAX: usize = INTENT_BYTES_MAX / 2;
-
-/// Bytes of all labels of one network, secret or config.
+/// The maximum total size of the labels of one network, secret or config.
 pub const LABELS_BYTES_MAX: usize = VALUE_BYTES_MAX / 2;
-/// Bytes of the verbatim fields of a network, beside its labels, or of the shoal.
+/// The maximum size of the verbatim fields of a network (excluding its labels) or of the cluster settings.
 pub const VERBATIM_BYTES_MAX: usize = VALUE_BYTES_MAX / 4;
-
-/// Networks, aliases on one network, ports, secrets and configs of one service, of each.
+/// The maximum number of networks, of aliases per network, of ports, and of secrets and configs in one service.
 pub const ATTACHMENTS_MAX: usize = 64;
-
-/// Labels that operators may write on one node.
+/// The maximum number of labels that operators can set on one node.
 pub const LABELS_MAX: usize = 64;
-/// Bytes of one label of a node, name and value together.
+/// The maximum combined length of the name and value of one node label.
 pub const LABEL_BYTES_MAX: usize = 256;
-/// Bytes of all labels that a node is started with: every member keeps them of every other.
+/// The maximum total size of the labels that a node is started with. Every member stores them for every node.
 pub const ENGINE_LABELS_BYTES_MAX: usize = 512;
-/// Bytes of one constraint or placement preference.
+/// The maximum length of one constraint or placement preference.
 pub const CONSTRAINT_BYTES_MAX: usize = 512;
-/// Finished tasks kept per slot for `service ps`, as Docker's `TaskHistoryRetentionLimit`.
+/// The number of finished tasks per slot that are kept for `service ps`, like Docker's `TaskHistoryRetentionLimit`.
 pub const TASK_HISTORY_PER_SLOT: usize = 4;
-/// How long a member is down before others start its fenced tasks, besides their grace period. The member stops them
-/// itself once it has lost the majority or, if its daemon is gone, their shims do so after 20 s; the other 15 s allow
-/// for its noticing later than others.
+/// How long a member must be down before other nodes start its fenced tasks, in addition to the stop grace period.
+///
+/// The member stops these tasks itself when it loses the majority. If its daemon has died, their shims stop them after
+/// 20 s. The other 15 s allow for the member noticing the partition later than the other nodes.
 pub const FENCE: Duration = Duration::from_secs(35);
-/// Earlier revisions that a service keeps, to show and to roll back to.
+/// The number of earlier versions that a service keeps for its history and for rollbacks.
 pub const HISTORY_MAX: usize = 10;
-/// Failed slots of one rollout that one node may report; more make no difference.
+/// The maximum number of failed slots that one node reports for a rollout. More would not change the verdict.
 pub const FAILED_SLOTS_MAX: usize = 256;
-/// Images that one node may report.
+/// The maximum number of images in one node's report.
 pub const IMAGES_PER_NODE_MAX: usize = 1_000;
-/// Bytes of the name of an image in a report, such as `web:latest@sha256:…`.
+/// The maximum length of an image name in a report, such as `web:latest@sha256:…`.
 pub const IMAGE_BYTES_MAX: usize = 512;
-/// Bytes of an error text in a report; longer ones are cut.
+/// The maximum length of an error message in a report. Longer messages are truncated.
 pub const ERROR_BYTES_MAX: usize = 512;
-/// Actors that the context of one version may name; a writer that has seen more leaves out the oldest.
+/// The maximum number of actors in the context of one version. A writer that has seen more omits the oldest.
 pub const CONTEXT_ACTORS_MAX: usize = 1_024;
-/// Writes of one actor that may be pending until those before them arrive.
+/// The maximum number of one actor's writes that can wait for earlier writes to arrive.
 pub const PENDING_DOTS_MAX: usize = 256;
-/// Hashes of writes in one act of the charter. A manager that has made more managers than that cannot be revoked.
-pub const MARKS_MAX: usize = 3_900;
-/// Tokens with bounds that have not run out of time.
+/// The maximum number of write hashes in one role change. A manager that has promoted more nodes cannot be revoked.
+pub const WRITE_HASHES_MAX: usize = 3_900;
+/// The maximum number of unexpired join tokens that have a time or use limit.
 pub const TOKENS_MAX: usize = 1_000;
-/// Bytes of the name of an intent key.
+/// The maximum length of the name in an intent key.
 pub const KEY_BYTES_MAX: usize = 255;
-/// Bytes that all intent entries may take together.
+/// The maximum total size of all intent entries.
 pub const INTENT_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// Bytes of the key and value of one report item of a kind that is not known here.
+/// The maximum combined size of the key and value of one report item.
 pub const ITEM_BYTES_MAX: usize = 4 * 1024;
-/// Tasks whose usage one node reports: as many as fit into an item.
+/// The maximum number of tasks whose usage one node reports. This many fit in one item.
 pub const USAGES_PER_NODE_MAX: usize = 150;
-/// Items of one node's report, withdrawn ones included.
+/// The maximum number of items in one node's report, including withdrawn items.
 pub const ITEMS_PER_NODE_MAX: usize = 2 * (TASKS_PER_NODE_MAX + ATTEMPTS_PER_NODE_MAX + IMAGES_PER_NODE_MAX);
-/// Bytes of entries and items in one message between nodes: what is left beside the longest single one.
+/// The target size of the entries and items in one message. It leaves room for the largest single entry.
 pub const BATCH_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 4;
-/// Random members that a change is pushed to. Serf's and memberlist's default.
+/// The number of random members to which a change is pushed. This is the default of Serf and memberlist.
 pub const FANOUT: usize = 3;
-/// Members that compare at once with one that came up, on average. If all did, a thousand that start together would
-/// make a million comparisons. With eight, none does with a probability of e⁻⁸, and then its own rounds remain.
+/// The average number of members that immediately sync with a member that has come up.
+///
+/// If all members did, 1,000 nodes that start together would run a million comparisons. With eight, the probability
+/// that none does is e⁻⁸, and the member's own rounds cover that case.
 pub const SYNC_AT_ONCE: usize = 8;
-/// By how much one claim of a peer may raise a counter of this node, so that no claim uses it up.
+/// How far one claim by a peer may advance a counter of this node. This stops a peer from exhausting the counter.
 pub const CLAIM_JUMP_MAX: u64 = 1 << 32;
-/// By how many milliseconds another node's wall clock may be ahead of this one's before operators are warned.
+/// How far another node's wall clock may be ahead of this node's before operators are warned.
 pub const SKEW_MAX_MS: u64 = 60_000;
 
 const _: () = assert!(
     VALUE_BYTES_MAX + CONTEXT_ACTORS_MAX * 64 + KEY_BYTES_MAX + 1_024 < MESSAGE_BYTES_MAX,
-    "the longest version fits into one message"
+    "the largest version must fit in one message"
 );
-const _: () = assert!(PLACED_PER_NODE_MAX < TASK_HOSTS_COUNT, "a node that is full has an address for a successor");
-const _: () = assert!(BATCH_BYTES_MAX * 2 + VALUE_BYTES_MAX < MESSAGE_BYTES_MAX, "a message holds what `Known` tells");
-const _: () = assert!(ITEM_BYTES_MAX > 2 * ERROR_BYTES_MAX && ITEM_BYTES_MAX > IMAGE_BYTES_MAX, "an item holds a task");
-const _: () = assert!(ITEM_BYTES_MAX > 12 * ATTEMPTS_COUNTED_MAX, "an item holds the attempts of a slot");
-const _: () = assert!(ITEM_BYTES_MAX > 26 * USAGES_PER_NODE_MAX + 1, "an item holds what tasks use");
-const _: () = assert!(VALUE_BYTES_MAX * 2 < MESSAGE_BYTES_MAX, "a message carries at least one entry");
-const _: () = assert!(MESSAGE_BYTES_MAX <= RECORD_BYTES_MAX, "what was received can be made durable");
+const _: () = assert!(PLACED_PER_NODE_MAX < TASK_HOSTS_COUNT, "a full node must have a spare address");
+const _: () = assert!(BATCH_BYTES_MAX * 2 + VALUE_BYTES_MAX < MESSAGE_BYTES_MAX, "a `Known` must fit in one message");
+const _: () = assert!(
+    ITEM_BYTES_MAX > 2 * ERROR_BYTES_MAX && ITEM_BYTES_MAX > IMAGE_BYTES_MAX,
+    "a task or an image must fit in one item"
+);
+const _: () = assert!(ITEM_BYTES_MAX > 12 * ATTEMPTS_COUNTED_MAX, "a restart history must fit in one item");
+const _: () = assert!(ITEM_BYTES_MAX > 26 * USAGES_PER_NODE_MAX + 1, "the usage of tasks must fit in one item");
+const _: () = assert!(VALUE_BYTES_MAX * 2 < MESSAGE_BYTES_MAX, "at least one entry must fit in a message");
+const _: () = assert!(MESSAGE_BYTES_MAX <= RECORD_BYTES_MAX, "anything that is received must fit in a record");

@@ -1,20 +1,20 @@
-//! Mutations: deliberate bugs, one at a time, each of which the simulator must catch.
+//! Mutations are deliberate bugs that the simulator must catch.
 //!
-//! Input: which one is on, for the whole process. Output: [`on`], asked at one line of the core for each. Without the
-//! feature `mutations`, which no build but the simulator's own has, [`on`] is constantly false and costs nothing. See
-//! `docs/testing.md#mutations`.
+//! At most one mutation is enabled at a time, for the whole process, and the core checks for it with [`on`]. Only the
+//! simulator's own build has the `mutations` feature. Without it, [`on`] is always `false` and costs nothing. See
+//! `docs/internals/testing.md#mutations`.
 
 /// One deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Mutation {
-    /// Every fifth pushed entry is counted as known and dropped.
+    /// Every fifth pushed entry is marked as known and then dropped.
     DroppedDelta = 1,
-    /// Every fourth write of a node has the dot of the one before.
+    /// Every fourth write of a node reuses the previous dot.
     ReusedDot,
-    /// The version vector advances over holes.
+    /// The version vector advances over gaps.
     VectorOverHole,
-    /// No node sends what it knows, so that none learns what another lacks.
+    /// Nodes never send their version vectors, so anti-entropy repairs nothing.
     NoAntiEntropy,
     /// A plan depends on the node that computes it.
     PlanByOwner,
@@ -22,114 +22,114 @@ pub enum Mutation {
     StalePlan,
     /// A compacted log has no tombstones.
     TombstoneCollectedEarly,
-    /// A suspected node does not refute.
+    /// A suspected node does not refute the suspicion.
     MissingRefutation,
-    /// Suspicions have no end.
+    /// Suspicions never time out.
     LostSuspicionTimer,
-    /// A node's incarnation is not made durable.
+    /// A node's incarnation is not persisted.
     IncarnationNotPersisted,
     /// Members that are down are never pinged again.
     NoRedial,
     /// A restarted node keeps its first epoch.
     EpochReused,
-    /// Writes are acknowledged that were not made durable.
+    /// Writes are acknowledged without being persisted.
     AcknowledgeBeforeDurable,
-    /// A task that moved runs on at its old node.
+    /// A task that has moved keeps running on its old node.
     DoublePlacement,
-    /// A task that moved ends at its old node before it runs at the new one.
+    /// A task that has moved stops on its old node before it runs on the new node.
     BreakBeforeMake,
-    /// A task that moved ends as soon as its successor is reported to run.
+    /// A task that has moved stops as soon as its successor is reported as running.
     HandedOverAtOnce,
-    /// Third slots are never started.
+    /// The third slot of a service is never started.
     LostSlot,
-    /// DNS names tasks of nodes that are down.
+    /// DNS returns tasks on nodes that are down.
     NamesOfTheDead,
     /// All nodes have the same IPv6 block.
     SharedBlock,
-    /// Of two services that want one port, the later has it.
+    /// If two services claim the same port, the later claim wins.
     PortStolen,
     /// Drained nodes get tasks.
     DrainIgnored,
-    /// Every node may run everything.
+    /// Placement constraints are ignored.
     ConstraintsIgnored,
-    /// Reservations are ignored: everything fits everywhere.
+    /// Resource reservations are ignored, so every task fits on every node.
     RoomIgnored,
-    /// A node acknowledges others' writes that are not on its disk.
+    /// A node acknowledges the writes of other nodes without persisting them.
     StoredNowhere,
-    /// A node counts every member that is up as having stored its writes.
+    /// A node assumes that every member that is up has stored its writes.
     CopiesOverstated,
-    /// Tombstones are forgotten before all members know them.
+    /// Tombstones are collected before all members know them.
     CollectedUnheard,
-    /// Tombstones are never forgotten.
+    /// Tombstones are never collected.
     NeverCollected,
     /// A forecast ignores that a node is lost or drained.
     ForecastOfNothing,
-    /// All slots move at once to another revision.
+    /// An update changes all slots at once.
     ParallelismIgnored,
-    /// All slots move back at once.
+    /// A rollback changes all slots at once.
     RollbackParallelismIgnored,
-    /// A node does not merge verdicts of others.
+    /// A node does not merge the verdicts of other nodes.
     VerdictNotJoined,
-    /// A moved task counts as stable as soon as it runs.
+    /// An updated task is considered stable as soon as it runs.
     MonitorIgnored,
-    /// Failures of moved tasks are forgotten.
+    /// Failures of updated tasks are forgotten.
     FailuresForgotten,
-    /// The first task of a slot that moves start-first ends before the new one has run for long enough.
+    /// In a start-first update, the old task stops before the new task has run for long enough.
     StartFirstIgnored,
-    /// An updated plan keeps the assignments of the one before, with a new digest.
+    /// An updated plan gets a new digest but keeps the previous assignments.
     AssignmentsKept,
-    /// A node that comes up is believed to run what it reported before.
+    /// A node that comes up is assumed to run the tasks that it reported before.
     StaleReportBelieved,
     /// Completions of jobs are not recorded.
     CompletionsForgotten,
-    /// A member that was slow once counts as slow for ten minutes.
+    /// A member that was slow once is considered slow for the full ten minutes.
     SlowForLong,
-    /// Fenced services run like all others.
+    /// Fenced services are treated like all other services.
     FenceIgnored,
-    /// Slots are rebalanced whether their services allow it or not.
+    /// Slots are rebalanced even if their services do not allow it.
     RebalanceForced,
-    /// A node starts what others gave up or finished, as if there had been no attempts.
+    /// A node ignores the restart history and restarts slots that other nodes have given up or completed.
     AttemptsForgotten,
-    /// Entries of kinds that a node does not know are counted as known and not kept.
+    /// Entries of unknown kinds are marked as known but not stored.
     UnknownDropped,
-    /// A node that holds all others down refuses commands.
+    /// A node that sees all other members down rejects commands.
     LoneNodeRefuses,
-    /// A node that holds all others down answers no names.
+    /// A node that sees all other members down resolves no names.
     LoneNodeSilent,
     /// Tasks keep their addresses when their node has lost its block to another.
     LostBlockKept,
-    /// A node accepts writes whoever signed them.
+    /// A node accepts writes without checking their signatures.
     SignaturesIgnored,
-    /// Of concurrent writes only the latest is kept.
+    /// Only the latest of several concurrent writes is kept.
     RivalDropped,
-    /// The plan ignores where the volumes of services are.
+    /// The plan ignores the locations of volumes.
     VolumesUnplanned,
-    /// A node starts tasks whose volumes are on another.
+    /// A node starts tasks whose volumes are on another node.
     VolumesElsewhere,
     /// A node creates volumes without claiming them.
     VolumesUnclaimed,
-    /// Members keep the address at which they were known first.
+    /// A member's address is never updated.
     AddressKept,
-    /// What a newer binary says is refused if it has a field more.
+    /// A message from a newer release is rejected if it has an additional field.
     NewerRefused,
-    /// A node writes what members of the last release cannot read.
+    /// A node writes a format that members on the previous release cannot read.
     FormatIgnored,
-    /// Removed nodes go on as members.
+    /// Removed nodes remain members.
     RemovalIgnored,
-    /// A client may write over what it has not read, if that was written as often.
+    /// A client can overwrite a version that it has not read if that version has the same write count.
     OverwrittenUnread,
-    /// What a manager writes after its revocation counts.
+    /// Writes that a manager makes after its revocation are accepted.
     CutIgnored,
-    /// Workers get keys only for what they run now.
+    /// Workers get keys only for their current tasks.
     StandbyForgotten,
-    /// No certificate is issued twice.
+    /// Certificates are never renewed.
     NeverRenewed,
     /// A service that writes to a volume moves like a stateless one, so its old and new tasks overlap.
     WritersOverlap,
 }
 
 impl Mutation {
-    /// All of them that must be caught.
+    /// All mutations that the simulator must catch.
     pub const ALL: [Self; 59] = [
         Self::DroppedDelta,
         Self::ReusedDot,
@@ -199,7 +199,7 @@ mod switch {
 
     static ACTIVE: AtomicU8 = AtomicU8::new(0);
 
-    /// Switches one mutation on, or all off, for the whole process.
+    /// Enables one mutation for the whole process, or disables all with `None`.
     pub fn set(mutation: Option<super::Mutation>) {
         ACTIVE.store(mutation.map_or(0, |mutation| mutation as u8), Ordering::SeqCst);
     }
@@ -212,13 +212,13 @@ mod switch {
 #[cfg(feature = "mutations")]
 pub use switch::set;
 
-/// Returns `true` if this mutation is on.
+/// Returns `true` if this mutation is enabled.
 #[cfg(feature = "mutations")]
 pub(crate) fn on(mutation: Mutation) -> bool {
     switch::active() == mutation as u8
 }
 
-/// Returns `true` if this mutation is on: no.
+/// Always returns `false`, because this build has no mutations.
 #[cfg(not(feature = "mutations"))]
 pub(crate) const fn on(_: Mutation) -> bool {
     false

@@ -1,4 +1,4 @@
-//! Names of services and nodes: types that cannot be wrong.
+//! Validated names of services and nodes.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -9,16 +9,16 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::limits::NAME_BYTES_MAX;
 
-/// A service's or node's name: letters, digits, `-` and `_`, beginning and ending with a letter or digit,
-/// at most [`NAME_BYTES_MAX`] bytes, so that it is one DNS label. Compared without regard to case, as DNS does.
-/// Cheap to clone.
+/// The name of a service or node. It is cheap to clone.
+///
+/// A name is one DNS label of at most [`NAME_BYTES_MAX`] bytes. It consists of letters, digits, `-` and `_`, and it
+/// starts and ends with a letter or digit. As in DNS, comparison ignores case.
 #[derive(Clone)]
 pub struct Name {
     text: Arc<str>,
     folded: Arc<str>,
 }
 
-/// The text is no valid name. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "\"{text}\" is not a valid name: use letters, digits, \"-\" and \"_\", begin and end with a letter or digit, \
@@ -29,18 +29,19 @@ pub struct NameError {
 }
 
 impl Name {
-    /// Parses a name.
     pub fn new(text: &str) -> Result<Self, NameError> {
-        let inner = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+        let is_alphanumeric = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
+
         let bytes = text.as_bytes();
-        let ends = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
         let valid = bytes.len() <= NAME_BYTES_MAX
-            && ends(bytes.first())
-            && ends(bytes.last())
-            && bytes.iter().copied().all(inner);
+            && is_alphanumeric(bytes.first())
+            && is_alphanumeric(bytes.last())
+            && bytes.iter().copied().all(is_allowed);
         if !valid {
             return Err(NameError { text: text.chars().take(2 * NAME_BYTES_MAX).collect() });
         }
+
         let written: Arc<str> = text.into();
         let is_folded = !bytes.iter().any(u8::is_ascii_uppercase);
         let folded = if is_folded { Arc::clone(&written) } else { text.to_ascii_lowercase().into() };
@@ -52,7 +53,7 @@ impl Name {
         &self.text
     }
 
-    /// Returns the name in lower case, which is what is compared, kept as a key, and served by DNS.
+    /// Returns the name in lower case. This form is used for comparisons, keys and DNS.
     pub fn folded(&self) -> &str {
         &self.folded
     }
@@ -98,13 +99,13 @@ impl Serialize for Name {
 
 impl<'de> Deserialize<'de> for Name {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_str(Text)
+        deserializer.deserialize_str(NameVisitor)
     }
 }
 
-struct Text;
+struct NameVisitor;
 
-impl Visitor<'_> for Text {
+impl Visitor<'_> for NameVisitor {
     type Value = Name;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

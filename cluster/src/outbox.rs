@@ -1,4 +1,4 @@
-//! The outbox: actions for the caller, in order.
+//! The queue of actions for the caller.
 
 use alloc::collections::VecDeque;
 
@@ -8,12 +8,11 @@ use crate::intent::Entry;
 use crate::io::{Action, Event};
 use crate::record::{self, Record};
 
-/// The actions that the caller has not taken yet.
+/// The actions that the caller has not polled yet, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox(VecDeque<Action>);
 
 impl Outbox {
-    /// Returns the next action.
     pub(crate) fn poll(&mut self) -> Option<Action> {
         self.0.pop_front()
     }
@@ -26,7 +25,7 @@ impl Outbox {
         self.push(Action::Persist(record.encode()));
     }
 
-    /// Makes an entry durable, as [`Record::Entry`].
+    /// Persists an entry as a [`Record::Entry`] without cloning it.
     pub(crate) fn persist_entry(&mut self, entry: &Entry) {
         self.push(Action::Persist(record::encode_entry(entry)));
     }
@@ -39,7 +38,7 @@ impl Outbox {
         self.push(Action::Notify(event));
     }
 
-    /// Tells operators that a peer's message was dropped.
+    /// Reports that a peer's message was dropped.
     pub(crate) fn dropped(&mut self, from: NodeId, reason: &'static str) {
         self.notify(Event::MessageDropped { from, reason });
     }

@@ -1,7 +1,7 @@
-//! Records: what a node makes durable, and what it is made of again after a restart.
+//! The records that a node persists, and from which it is restored after a restart.
 //!
-//! Input and output: bytes, one record each, in order. Entries are made durable before the vector that vouches for
-//! them, so that a vector never claims more than what is there, wherever the node was interrupted.
+//! Entries are persisted before the version vector that covers them. The vector on disk therefore never claims a write
+//! that is missing, no matter when the node was interrupted.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -19,28 +19,28 @@ use crate::reports::{NodeReport, Reports};
 use crate::wire::extension::FORMAT;
 use crate::wire::{self, WireError};
 
-/// One durable record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
-    /// The node started with this epoch; kind 1.
+    /// Kind 1. The node has started with this epoch.
     Start(u64),
-    /// An entry of intent was written or learnt; kind 2. One that puts a newer format in force has kind 8: an older
-    /// binary that does not know it refuses the data directory before it touches anything.
+    /// Kind 2. An intent entry that was written or received.
+    ///
+    /// An entry that activates a newer format has kind 8 instead. An older binary does not know that kind, so it
+    /// rejects the data directory before changing anything.
     Entry(Entry),
-    /// All writes of these actors up to these counters are known; kind 3.
+    /// Kind 3. This node has all writes of these actors up to these counters.
     Vector(Vec<(Actor, u64)>),
-    /// What is known of a member, this node included; kind 4.
+    /// Kind 4. The record of a member, which may be this node.
     Member(Member),
-    /// Writes up to these counters may have been removed by tombstones that are forgotten; kind 5.
+    /// Kind 5. Writes up to these counters may have been removed by tombstones that have been collected.
     Collected(Vec<(Actor, u64)>),
-    /// These writes were removed by tombstones that others have forgotten; kind 6.
+    /// Kind 6. These writes were removed by tombstones that other nodes have already collected.
     Gone(Vec<(Key, Dot)>),
-    /// What this node says of the attempts in a slot, or that it says nothing of them any more; kind 7.
+    /// Kind 7. The restart history that this node reports for a slot, or `None` if it was withdrawn.
     Attempts(AttemptsKey, Option<Attempts>),
 }
 
 impl Record {
-    /// Returns its bytes.
     pub fn encode(&self) -> Vec<u8> {
         match self {
             Self::Start(epoch) => wire::encode_envelope(1, epoch),
@@ -53,35 +53,37 @@ impl Record {
         }
     }
 
-    /// Reads one record, or says what is wrong with it.
+    /// Decodes a record, or returns the reason why that is not possible.
     pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
-        let decode = || -> Result<Option<Self>, WireError> {
-            let envelope = wire::open_envelope(bytes, RECORD_BYTES_MAX)?;
-            Ok(Some(match envelope.kind {
-                1 => Self::Start(envelope.read()?),
-                ENTRY | RAISED => Self::Entry(envelope.read()?),
-                3 => Self::Vector(envelope.read()?),
-                4 => Self::Member(envelope.read()?),
-                5 => Self::Collected(envelope.read()?),
-                6 => Self::Gone(envelope.read()?),
-                7 => {
-                    let (key, attempts) = envelope.read()?;
-                    Self::Attempts(key, attempts)
-                }
-                _ => return Ok(None),
-            }))
-        };
-        match decode() {
+        match Self::decode_known(bytes) {
             Ok(Some(record)) => Ok(record),
-            Ok(None) => Err("it is of a kind that only a newer shoal knows"),
-            Err(WireError::Version) => Err("it was written by a shoal too old for this one"),
+            Ok(None) => Err("it was written by a newer release of shoal"),
+            Err(WireError::Version) => Err("it was written by a release of shoal that is no longer supported"),
             Err(WireError::Length) => Err("it is too long"),
             Err(WireError::Malformed | WireError::Trailing) => Err("it is malformed"),
         }
     }
+
+    /// Returns `None` for a kind that this release does not know.
+    fn decode_known(bytes: &[u8]) -> Result<Option<Self>, WireError> {
+        let envelope = wire::open_envelope(bytes, RECORD_BYTES_MAX)?;
+        Ok(Some(match envelope.kind {
+            1 => Self::Start(envelope.read()?),
+            ENTRY | RAISED => Self::Entry(envelope.read()?),
+            3 => Self::Vector(envelope.read()?),
+            4 => Self::Member(envelope.read()?),
+            5 => Self::Collected(envelope.read()?),
+            6 => Self::Gone(envelope.read()?),
+            7 => {
+                let (key, attempts) = envelope.read()?;
+                Self::Attempts(key, attempts)
+            }
+            _ => return Ok(None),
+        }))
+    }
 }
 
-/// Refuses a record by which its shoal has gone on to a format that this code cannot read.
+/// Returns an error if the record activates a format that this release cannot read.
 pub fn check_format(record: &[u8]) -> Result<(), RestoreError> {
     let raised = wire::open_envelope(record, RECORD_BYTES_MAX).ok().filter(|envelope| envelope.kind == RAISED);
     let entry = raised.and_then(|envelope| envelope.read::<Entry>().ok());
@@ -91,7 +93,7 @@ pub fn check_format(record: &[u8]) -> Result<(), RestoreError> {
     }
 }
 
-/// Returns the bytes of [`Record::Entry`]: entries may be long, and need not be copied to be recorded.
+/// Encodes a [`Record::Entry`] from a reference, which avoids cloning a large entry.
 pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
     let raises = entry.key == Key::format_raised() && entry.version.value.is_some();
     wire::encode_envelope(if raises { RAISED } else { ENTRY }, entry)
@@ -100,7 +102,7 @@ pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
 const ENTRY: u16 = 2;
 const RAISED: u16 = 8;
 
-/// What the records of earlier runs say.
+/// The combined contents of the records from earlier runs.
 #[derive(Clone, Debug, Default)]
 pub struct Restored {
     epoch: u64,
@@ -109,12 +111,12 @@ pub struct Restored {
     collected: Context,
     gone: Vec<(Key, Dot)>,
     attempts: BTreeMap<AttemptsKey, Attempts>,
-    /// The members, each as it was recorded last.
+    /// The latest record of each member.
     pub members: BTreeMap<NodeId, Member>,
 }
 
 impl Restored {
-    /// Takes in the next record.
+    /// Adds the next record.
     pub fn add(&mut self, record: Record) {
         match record {
             Record::Start(epoch) => self.epoch = self.epoch.max(epoch),
@@ -125,40 +127,49 @@ impl Restored {
                     *known = counter.max(*known);
                 }
             }
-            Record::Member(member) => drop(self.members.insert(member.id, member)),
+            Record::Member(member) => {
+                self.members.insert(member.id, member);
+            }
             Record::Collected(counters) => self.collected.merge(&counters.into_iter().collect()),
             Record::Gone(dots) => self.gone.extend(dots),
-            Record::Attempts(key, Some(attempts)) => drop(self.attempts.insert(key, attempts)),
-            Record::Attempts(key, None) => drop(self.attempts.remove(&key)),
+            Record::Attempts(key, Some(attempts)) => {
+                self.attempts.insert(key, attempts);
+            }
+            Record::Attempts(key, None) => {
+                self.attempts.remove(&key);
+            }
         }
     }
 
-    /// Returns the epoch to start with: the one given, unless a run before had the same or a later one, in which
-    /// case dots would be used twice.
+    /// Returns the epoch for this start.
+    ///
+    /// This is `given`, unless an earlier run has used that epoch or a later one. Reusing an epoch would reuse dots.
     pub fn next_epoch(&self, own: &NodeId, given: u64) -> u64 {
         let written = self.entries.iter().map(|entry| entry.version.dot.actor);
         let used = written.chain(self.vector.keys().copied()).filter(|actor| actor.node == *own);
         let used = used.map(|actor| actor.epoch).fold(self.epoch, u64::max);
+
         if mutation::on(Mutation::EpochReused) {
             return 1;
         }
         given.max(used.saturating_add(1))
     }
 
-    /// Puts what this node said of itself, and is to say again, into its empty report.
+    /// Restores the persisted restart histories into this node's empty report.
     pub fn fill_report(&mut self, reports: &mut Reports) {
         for (key, attempts) in core::mem::take(&mut self.attempts) {
             reports.report_attempts(key, Some(&attempts));
         }
     }
 
-    /// Puts the entries and the vector into an empty plane.
+    /// Restores the entries and the version vector into an empty intent store.
     pub fn fill(&mut self, intent: &mut Intent) {
         for entry in core::mem::take(&mut self.entries) {
             intent.restore(entry);
         }
         intent.end_holding_over();
-        intent.take_overruled();
+        intent.take_revoked_authors();
+
         for (actor, counter) in core::mem::take(&mut self.vector) {
             intent.restore_vector(actor, counter);
         }
@@ -169,39 +180,47 @@ impl Restored {
     }
 }
 
-/// Returns the records of a whole node, complete.
+/// Returns the records from which a node's current state can be restored.
 pub fn snapshot<'a>(
     epoch: u64,
     members: impl Iterator<Item = &'a Member>,
     intent: &Intent,
     own: Option<&NodeReport>,
 ) -> Vec<Vec<u8>> {
-    let start = core::iter::once(Record::Start(epoch));
-    let told = own.into_iter().flat_map(|report| &report.attempts);
-    let attempts = told.map(|(key, attempts)| Record::Attempts(*key, Some(attempts.clone())));
-    let members = members.map(|member| Record::Member(member.clone()));
-    let early = mutation::on(Mutation::TombstoneCollectedEarly);
-    // The charter comes first: it says what counts of the rest.
-    let is_act = |entry: &Entry| entry.key.kind() == Some(Kind::RoleLog);
-    let first = Key::of(Kind::RoleLog, "");
-    let acts = intent.entries_from(Some(&first)).take_while(is_act);
-    let entries = acts.chain(intent.entries().filter(|entry| !is_act(entry))).chain(intent.revoked_entries());
-    let entries = entries.chain(intent.superseded());
-    let entries = entries.filter(|entry| !early || entry.version.value.is_some()).map(Record::Entry);
-    let counters: Vec<(Actor, u64)> = intent.vector().iter().collect();
-    let vector = counters.chunks(VECTOR_ACTORS_MAX).map(|chunk| Record::Vector(chunk.to_vec()));
-    let forgotten: Vec<(Actor, u64)> = intent.collected().iter().collect();
-    let collected = forgotten.chunks(VECTOR_ACTORS_MAX).map(|chunk| Record::Collected(chunk.to_vec()));
-    start
-        .chain(members)
-        .chain(entries)
-        .chain(vector)
-        .chain(collected)
-        .chain(attempts)
-        .map(|record| record.encode())
-        .collect()
+    let mut records = Vec::new();
+    let mut add = |record: Record| records.push(record.encode());
+
+    add(Record::Start(epoch));
+    for member in members {
+        add(Record::Member(member.clone()));
+    }
+
+    // The role log comes first, because it decides which of the other entries are valid.
+    let is_role_change = |entry: &Entry| entry.key.kind() == Some(Kind::RoleLog);
+    let role_log_start = Key::of(Kind::RoleLog, "");
+    let role_changes = intent.entries_from(Some(&role_log_start)).take_while(is_role_change);
+    let others = intent.entries().filter(|entry| !is_role_change(entry));
+    for entry in role_changes.chain(others).chain(intent.revoked_entries()).chain(intent.superseded()) {
+        if entry.version.value.is_some() || !mutation::on(Mutation::TombstoneCollectedEarly) {
+            add(Record::Entry(entry));
+        }
+    }
+
+    let vector: Vec<(Actor, u64)> = intent.vector().iter().collect();
+    for chunk in vector.chunks(VECTOR_ACTORS_MAX) {
+        add(Record::Vector(chunk.to_vec()));
+    }
+    let collected: Vec<(Actor, u64)> = intent.collected().iter().collect();
+    for chunk in collected.chunks(VECTOR_ACTORS_MAX) {
+        add(Record::Collected(chunk.to_vec()));
+    }
+
+    for (key, attempts) in own.into_iter().flat_map(|report| &report.attempts) {
+        add(Record::Attempts(*key, Some(attempts.clone())));
+    }
+    records
 }
 
-/// Actors in one vector record.
+/// The maximum number of actors in one vector record.
 const VECTOR_ACTORS_MAX: usize = 1_024;
-const _: () = assert!(VECTOR_ACTORS_MAX * 64 < RECORD_BYTES_MAX, "a vector record fits");
+const _: () = assert!(VECTOR_ACTORS_MAX * 64 < RECORD_BYTES_MAX, "a vector record must fit the record limit");

@@ -1,4 +1,6 @@
-//! Randomness arrives as a seed: one independent stream per purpose.
+//! Derives an independent stream of random numbers for each purpose from the seed that the caller provides.
+
+use alloc::vec::Vec;
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
@@ -10,39 +12,40 @@ use crate::hash;
 pub struct Stream(ChaCha8Rng);
 
 impl Stream {
-    /// Returns the stream of `seed` for `purpose`; other purposes neither shift nor repeat it.
+    /// Creates the stream for one purpose. Drawing from the streams of other purposes does not affect it.
     pub fn new(seed: &[u8; 32], purpose: &str) -> Self {
         Self(ChaCha8Rng::from_seed(hash::digest(purpose, &[seed])))
     }
 
     /// Returns the next 64 bits.
-    #[expect(clippy::should_implement_trait, reason = "a stream never ends, so it is no iterator to collect")]
+    #[expect(clippy::should_implement_trait, reason = "the stream is endless, so it should not be collectable")]
     pub fn next(&mut self) -> u64 {
         self.0.next_u64()
     }
 
-    /// Returns a number below `bound`, which must not be zero; the bias is below 2⁻⁶⁴ × `bound`.
+    /// Returns a number below `bound`, which must not be zero. The bias is less than 2⁻⁶⁴ × `bound`.
     pub fn below(&mut self, bound: u64) -> u64 {
         let wide = u128::from(self.next()) * u128::from(bound);
         (wide >> 64) as u64
     }
 
-    /// Shuffles in place (Fisher and Yates).
+    /// Shuffles in place with the Fisher-Yates algorithm.
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
             items.swap(last, self.below(last as u64 + 1) as usize);
         }
     }
 
-    /// Returns up to `count` distinct members of `items`, in random order (Floyd's sampling, then a shuffle).
-    pub fn choose<T: Clone>(&mut self, items: &[T], count: usize) -> alloc::vec::Vec<T> {
+    /// Returns up to `count` distinct items in random order, using Floyd's sampling followed by a shuffle.
+    pub fn choose<T: Clone>(&mut self, items: &[T], count: usize) -> Vec<T> {
         let count = count.min(items.len());
-        let mut places: alloc::vec::Vec<usize> = alloc::vec::Vec::with_capacity(count);
+        let mut indices = Vec::with_capacity(count);
         for last in items.len() - count..items.len() {
-            let place = self.below(last as u64 + 1) as usize;
-            places.push(if places.contains(&place) { last } else { place });
+            let index = self.below(last as u64 + 1) as usize;
+            indices.push(if indices.contains(&index) { last } else { index });
         }
-        self.shuffle(&mut places);
-        places.into_iter().map(|place| items[place].clone()).collect()
+
+        self.shuffle(&mut indices);
+        indices.into_iter().map(|index| items[index].clone()).collect()
     }
 }

@@ -1,8 +1,7 @@
-//! Signer: proof of who wrote an entry, and of who is a manager.
+//! Signatures that prove who wrote an entry and which nodes are managers.
 //!
-//! Input: bytes. Output: signatures, and whether one is valid. The core computes no cipher: its caller hands in a
-//! [`Signer`]. That of the binary signs with ed25519, that of simulations and tests with [`HashSigner`]. See
-//! `docs/protocol.md#authority`.
+//! The core contains no ciphers, so the caller provides a [`Signer`]. The daemon signs with ed25519, and simulations
+//! and tests use [`HashSigner`]. See `docs/internals/protocol.md#authority`.
 
 pub mod vault;
 
@@ -14,27 +13,27 @@ use self::vault::Vault;
 use crate::hash;
 use crate::id::NodeId;
 
-/// A signature of 64 bytes, as ed25519 makes them.
+/// A 64-byte signature, as produced by ed25519.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Signature(#[serde(with = "crate::bytes::array")] [u8; 64]);
 
-/// Who holds the key that made a signature.
+/// The owner of a signing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyHolder {
-    /// All managers, who share one key.
+    /// The key that all managers share.
     Managers,
-    /// A node, whose key is its id.
+    /// A node's own key, which is also its id.
     Node(NodeId),
 }
 
-/// The signature of a write, by its author or as a manager. The default is all zeros, which no valid signature is.
+/// The signature of a write. The default is all zeros, which is never a valid signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AuthorProof {
-    /// Signed with the managers' key: managers may write anything.
+    /// Signed with the shared manager key. Managers may write any entry.
     Managers(Signature),
-    /// Signed with the author's own key: a worker may write only what concerns itself.
+    /// Signed with the author's own key. A worker may write only entries about itself.
     Author(Signature),
-    /// Signed with the author's own key as a manager, in one of its terms: since format 5.
+    /// Signed with the author's own key during this manager term. Added in format 5.
     Manager(u32, Signature),
 }
 
@@ -44,12 +43,12 @@ impl Default for AuthorProof {
     }
 }
 
-/// Signs for one node, and checks what others signed. The same bytes always get the same signature.
+/// Signs for one node and verifies the signatures of others. Signing must be deterministic.
 pub trait Signer: Vault {
-    /// Returns `true` if this node holds the managers' key.
+    /// Returns `true` if this node holds the shared manager key.
     fn is_manager(&self) -> bool;
 
-    /// Signs with the key of `holder` if this node holds it, or else with the node's own.
+    /// Signs with the key of `holder` if this node has that key, and otherwise with the node's own key.
     fn sign(&self, holder: &KeyHolder, statement: &[u8]) -> Signature;
 
     /// Returns `true` if `holder` signed this statement.
@@ -63,23 +62,19 @@ impl From<[u8; 64]> for Signature {
 }
 
 impl Signature {
-    /// Returns its bytes.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 }
 
-/// A signer for simulations and tests. It protects against nothing: anybody can compute its signatures.
+/// A signer for simulations and tests. It provides no security, because anyone can compute its signatures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HashSigner {
-    /// The signer of a manager.
     Manager,
-    /// The signer of a worker.
     Worker(NodeId),
 }
 
 impl HashSigner {
-    /// Returns the signer of a manager.
     pub fn manager() -> Arc<dyn Signer> {
         Arc::new(Self::Manager)
     }
@@ -107,11 +102,13 @@ fn hashed(holder: &KeyHolder, statement: &[u8]) -> Signature {
         KeyHolder::Managers => [0; 4],
         KeyHolder::Node(node) => node.words(),
     };
+
     let (words, rest) = statement.as_chunks::<8>();
     let mut last = [0; 8];
     last[..rest.len()].copy_from_slice(rest);
     let words = words.iter().chain([&last]).map(|word| u64::from_le_bytes(*word));
     let hash = hash::quick(key.into_iter().chain([statement.len() as u64]).chain(words));
+
     let mut bytes = [0; 64];
     bytes.as_chunks_mut::<8>().0.fill(hash.to_be_bytes());
     bytes.into()
@@ -122,12 +119,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hash_stands_for_its_signer_and_all_of_the_statement() {
-        let (one, other) = (NodeId([1; 32]), NodeId([2; 32]));
+    fn signature_covers_signer_and_statement() {
+        let one = NodeId([1; 32]);
+        let other = NodeId([2; 32]);
         let signature = HashSigner::Worker(one).sign(&KeyHolder::Managers, b"a statement");
-        let holds = |holder, statement: &[u8]| HashSigner::Manager.verify(&holder, statement, &signature);
-        assert!(holds(KeyHolder::Node(one), b"a statement"));
-        assert!(!holds(KeyHolder::Node(other), b"a statement") && !holds(KeyHolder::Managers, b"a statement"));
-        assert!(!holds(KeyHolder::Node(one), b"a statemenu") && !holds(KeyHolder::Node(one), b"a statement\0"));
+        let verifies = |holder, statement: &[u8]| HashSigner::Manager.verify(&holder, statement, &signature);
+
+        assert!(verifies(KeyHolder::Node(one), b"a statement"));
+        assert!(!verifies(KeyHolder::Node(other), b"a statement"));
+        assert!(!verifies(KeyHolder::Managers, b"a statement"));
+        assert!(!verifies(KeyHolder::Node(one), b"a statemenu"));
+        assert!(!verifies(KeyHolder::Node(one), b"a statement\0"));
     }
 }

@@ -1,4 +1,4 @@
-//! Views: the present state of planes and plan, for the edge to read. They are levels, never edges.
+//! Views are a snapshot of the replicated state and the plan, for the rest of the daemon to read.
 
 pub(crate) mod compute;
 mod services;
@@ -33,123 +33,125 @@ use crate::reports::condition::NodeCondition;
 use crate::reports::task::TaskReport;
 use crate::reports::usage::Usage;
 
-/// The present state, as the edge reads it.
+/// The current state of the cluster as this node sees it. Readers reconcile against it, and never get a list of
+/// changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Views {
-    /// Whether this node acts on the plan: it has caught up with the others once, or has given up waiting.
+    /// Whether this node acts on the plan, because it has caught up with the cluster or has stopped waiting.
     pub settled: bool,
-    /// Whether this node sees the majority of the members, without which it runs no task of a fenced service.
+    /// Whether this node sees a majority of the members. Without a majority, it runs no tasks of fenced services.
     pub majority: bool,
-    /// Every known member, this node included, in order of id, each with the role that it has now.
+    /// All known members including this node, in order of id and with their current roles.
     pub members: Vec<Member>,
-    /// Each member's block of the overlay, this node's included.
+    /// The overlay address block of each member, including this node.
     pub blocks: BTreeMap<NodeId, Block>,
-    /// Where their IPv4 addresses come from.
+    /// The network from which the IPv4 blocks are allocated.
     pub pool: crate::address::Pool,
-    /// Every service, in order of name.
+    /// All services, in order of name.
     pub services: Services,
-    /// How far the rollouts of services have come, of those that ever had one.
+    /// The rollout progress of each service that has had a rollout.
     pub rollouts: BTreeMap<ServiceId, RolloutView>,
-    /// Who is out of the shoal for good, each with who removed it: itself, if it has left. Nothing may come from
-    /// these, or go to them, but what the core sends.
+    /// The nodes that were removed, each with the node that removed it. A node that has left permanently maps to
+    /// itself.
+    ///
+    /// Only the core's own messages may be exchanged with these nodes.
     pub removed: BTreeMap<NodeId, NodeId>,
     /// The specs of nodes.
     pub nodes: BTreeMap<NodeId, NodeIntent>,
-    /// When each node came and was last changed.
+    /// The times at which each node joined and was last updated.
     pub node_times: Arc<BTreeMap<NodeId, NodeTimes>>,
-    /// What operators wrote on the shoal as a whole.
+    /// The cluster-wide settings.
     pub settings: Settings,
-    /// Which node runs each slot, by the plan; the slots of global services have numbers that stand for nodes.
+    /// The node that the plan assigns to each slot. The slot numbers of a global service represent nodes.
     pub assignments: Assignments,
     /// The completed slots of each job.
     pub completed: BTreeMap<ServiceId, SlotSet>,
-    /// Which node each named volume lives on.
+    /// The node that stores each named volume.
     pub volumes: BTreeMap<VolumeName, NodeId>,
-    /// The volumes that were created with options, and are on no node.
+    /// The volumes that were created with driver options and are not tied to a node.
     pub shares: BTreeMap<VolumeName, VolumeOptions>,
-    /// To which nodes volumes bind services; services that are not bound are left out.
+    /// The nodes to which volumes tie each service. Services without such a tie are omitted.
     pub volume_affinities: BTreeMap<ServiceId, VolumeAffinity>,
-    /// The networks that operators made.
+    /// The networks that operators have created.
     pub networks: Objects<NetworkSpec>,
-    /// The secrets.
     pub secrets: Objects<DataSpec>,
-    /// The configs.
     pub configs: Objects<DataSpec>,
-    /// The encrypted bytes of secrets and configs.
+    /// The encrypted contents of secrets and configs.
     pub encrypted: Encrypted,
     /// The inputs of placement, from which forecasts are computed.
     pub inputs: Arc<Inputs>,
-    /// Every task that any node reports or the plan wants, in order of service, slot, newest first.
+    /// All tasks that a node reports or the plan wants, in order of service and slot, with the newest first.
     pub tasks: Vec<TaskView>,
-    /// The attempts of slots, for the revision that each is to run.
+    /// The restart history of each slot, for the revision that the slot should run.
     pub attempts: BTreeMap<(ServiceId, u32), Attempts>,
-    /// Which nodes have which image, as given by [`crate::Input::Images`]; only nodes that are up.
+    /// The nodes that are up and have each image, in the notation of [`crate::Input::Images`].
     pub images: BTreeMap<String, BTreeSet<NodeId>>,
-    /// The same of nodes that are not up and may come back, by their last reports.
+    /// Like `images`, but for nodes that are down and may return, according to their last reports.
     pub images_away: BTreeMap<String, BTreeSet<NodeId>>,
-    /// What tasks use, by the last report of their node, whether it is up or not.
+    /// The last reported resource usage of each task, even if its node is down.
     pub usage: BTreeMap<TaskId, Usage>,
-    /// What is wrong with the hosts of nodes that are up; those that are well are left out.
+    /// The conditions of the nodes that are up. Nodes without conditions are omitted.
     pub conditions: BTreeMap<NodeId, Vec<NodeCondition>>,
-    /// What DNS answers with.
+    /// The records that the DNS server serves.
     pub names: Names,
-    /// Who wants each published port; the first has it.
+    /// The services that claim each published port. The first claim holds the port.
     pub ports: Ports,
     /// The routes of the overlay.
     pub routes: Routes,
-    /// Whether the nodes agree.
+    /// The comparison of this node's state with the state of its peers.
     pub agreement: Agreement,
-    /// Objects that were written concurrently, until somebody writes them again.
+    /// The objects that were written concurrently. An object is listed until it is written again.
     pub conflicts: Vec<Conflict>,
-    /// What operators wrote on managers after others had revoked these, in the last three days. It does not count.
+    /// The revoked writes of the last three days. Operators made them on managers that had already been revoked.
     pub set_aside: Vec<Conflict>,
-    /// The root, the certificates of nodes, and the tokens.
+    /// The root CA, the node certificates and the join tokens.
     pub trust: Arc<Trust>,
-    /// Who was a manager and is none, or is one anew.
+    /// The manager terms that have been revoked. A node may have been promoted again since.
     pub revoked: BTreeSet<Signatory>,
-    /// How far an upgrade has come.
+    /// The progress of a cluster upgrade.
     pub upgrade: Upgrade,
 }
 
-/// How far the rollout of a service has come.
+/// The progress of a service's rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RolloutView {
-    /// Whether it goes on, or how it ended.
+    /// Whether the rollout is still running, or how it ended.
     pub verdict: Verdict,
-    /// One of the tasks whose failures ended it.
+    /// One of the tasks whose failure ended the rollout.
     pub task: Option<TaskId>,
-    /// When the verdict was written, in milliseconds since the Unix epoch by its author's clock.
+    /// The time of the verdict, in milliseconds since the Unix epoch on its author's clock.
     pub ruled_ms: Option<u64>,
-    /// Whether the service was written after the verdict without beginning another rollout: the verdict does not
-    /// concern that write.
+    /// Whether the service was updated after the verdict without starting a new rollout. The verdict does not apply to
+    /// that update.
     pub written_since: bool,
-    /// How many slots are assigned.
+    /// The number of assigned slots.
     pub slots: u32,
-    /// How many of these run the new revision and are stable.
+    /// The number of slots that run the new revision and are stable.
     pub arrived: u32,
-    /// How many slots failed.
+    /// The number of slots that have failed.
     pub failed: u32,
 }
 
-/// One task, as it is known everywhere.
+/// A task on any node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaskView {
-    /// Where it runs or ran.
+    /// The node on which the task runs or ran.
     pub node: NodeId,
-    /// The last report of its node.
+    /// The node's last report of the task.
     pub report: TaskReport,
-    /// Whether its node is up: otherwise its report does not count.
+    /// Whether the node is up. If it is not, the report may be out of date.
     pub reachable: bool,
-    /// Whether the plan wants it to run: it has not ended, and its slot is assigned to this node.
+    /// Whether the plan wants the task to run, because it has not exited and its slot is assigned to its node.
     pub desired: bool,
 }
 
-/// What this node knows, compared with what its peers do.
+/// The digests of this node and its peers, which show whether they have converged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Agreement {
-    /// Digest of the intent plane here.
+    /// The digest of this node's intent.
     pub intent: [u8; 32],
-    /// Digest of the plan here: assignments, names and routes, alike on all nodes with the same planes.
+    /// The digest of this node's assignments, names and routes. Nodes with the same replicated state have the same
+    /// digest.
     pub plan: [u8; 32],
     /// The last summary of each other member that is up.
     pub peers: BTreeMap<NodeId, PeerAgreement>,
@@ -158,13 +160,13 @@ pub struct Agreement {
 /// The last summary of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAgreement {
-    /// Digest of its intent plane.
+    /// The digest of the peer's intent.
     pub intent: [u8; 32],
-    /// Digest of its plan.
+    /// The digest of the peer's plan.
     pub plan: [u8; 32],
-    /// How many intent writes that are known here it lacked then.
+    /// The number of intent writes that this node had and the peer lacked.
     pub behind: u64,
-    /// How long ago that was, in milliseconds.
+    /// The age of the summary, in milliseconds.
     pub age_ms: u64,
 }
 
@@ -179,8 +181,9 @@ impl Views {
         )
     }
 
-    /// Returns the members to list: all but those that were removed. One that has left for good is listed until it is
-    /// removed, or another has its name.
+    /// Returns the members to show in a node list, which excludes removed nodes.
+    ///
+    /// A node that has left permanently is listed until it is removed or another node takes its name.
     pub fn listed(&self) -> impl Iterator<Item = &Member> + Clone {
         self.members.iter().filter(|member| {
             let has_left = self.removed.get(&member.id) == Some(&member.id);
@@ -188,35 +191,35 @@ impl Views {
         })
     }
 
-    /// Returns `true` if a node other than `node` has this name, and may come back with it.
+    /// Returns `true` if another node has this name and is still a member or may return.
     pub fn is_name_taken(&self, name: &Name, node: &NodeId) -> bool {
-        let has = |member: &&Member| member.id != *node && member.meta.name == *name;
-        self.members.iter().filter(has).any(|member| !self.is_gone(member))
+        let has_name = |member: &&Member| member.id != *node && member.meta.name == *name;
+        self.members.iter().filter(has_name).any(|member| !self.is_gone(member))
     }
 
-    /// Returns `true` if a member was removed or has left for good. Older releases let it come back.
+    /// Returns `true` if a member was removed or has left permanently. In older formats, such a member can still
+    /// return.
     fn is_gone(&self, member: &Member) -> bool {
         let marked = || self.nodes.get(&member.id).is_some_and(|intent| intent.removed);
         self.removed.contains_key(&member.id) || member.state == MemberState::Left && marked()
     }
 
-    /// Returns the member with this id.
     pub fn member(&self, id: &NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == *id)
     }
 
-    /// Returns `true` if a node is a manager that was not removed. The role of a member is proven, whoever told of it.
+    /// Returns `true` if a node is a manager and has not been removed. Roles are verified, so they can be trusted.
     pub fn is_manager(&self, id: &NodeId) -> bool {
         let manages = |member: &Member| member.meta.role == Role::Manager;
         !self.removed.contains_key(id) && self.member(id).is_some_and(manages)
     }
 
-    /// Returns how far the rollout of a service has come; `Completed` if it never had one.
+    /// Returns the verdict on a service's rollout, or `Completed` if the service has never had one.
     pub fn verdict(&self, service: &ServiceId) -> Verdict {
         self.rollouts.get(service).map_or(Verdict::Completed, |rollout| rollout.verdict)
     }
 
-    /// Returns the secrets, or the configs.
+    /// Returns the secrets or the configs.
     pub fn data(&self, kind: DataKind) -> &Objects<DataSpec> {
         match kind {
             DataKind::Secret => &self.secrets,
@@ -224,16 +227,18 @@ impl Views {
         }
     }
 
-    /// Returns `true` if a slot waits for room on its assigned node: none of its tasks runs there, but tasks of
-    /// unassigned slots do, which run on as long as nothing better can be done for them.
+    /// Returns `true` if a slot is waiting for room on its assigned node.
+    ///
+    /// That is the case if the node runs no task of the slot but does run tasks of unassigned slots. Such tasks keep
+    /// running for as long as there is no better place for them.
     pub fn waits(&self, assignments: &Assignments, slot: &(ServiceId, u32)) -> bool {
         let Some(at) = assignments.get(slot) else { return false };
+
         let live = self.tasks.iter().filter(|task| task.node == *at && task.reachable && !task.report.state.is_final());
         let slots: BTreeSet<(ServiceId, u32)> = live.map(|task| (task.report.service, task.report.slot)).collect();
         !slots.contains(slot) && slots.iter().any(|other| assignments.get(other).is_none())
     }
 
-    /// Returns the task with this id.
     pub fn task(&self, id: &TaskId) -> Option<&TaskView> {
         self.tasks.iter().find(|task| task.report.id == *id)
     }

@@ -44,7 +44,7 @@ pub(crate) fn receive(ctx: &mut Context, from: NodeId, message: MembershipMessag
     if message.members().all(|member| has_proven_role(ctx, member)) {
         ctx.membership.handle(ctx.now.mono, from, message);
     } else {
-        ctx.outbox.dropped(from, "a member is said to be a manager, and is none");
+        ctx.outbox.dropped(from, "a member is listed as a manager without a valid proof");
     }
 }
 

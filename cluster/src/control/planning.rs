@@ -120,7 +120,7 @@ impl PlanController {
         let needs_placement = !same_specs
             || !same_members
             || touched.blocked
-            || plan::pins_others(current, intent, membership, reports, &touched.pinned);
+            || plan::pins_changed(current, intent, membership, reports, &touched.pinned);
         if !needs_placement && same_blocks && same_running {
             return false;
         }

@@ -1,7 +1,7 @@
 //! The background work of managers that gives every node its role, its certificate and its keys.
 //!
 //! Any manager may do any of this work. To save writes, the first manager that is up does it. See
-//! `docs/internals/protocol.md#the-steward`.
+//! `docs/internals/protocol.md#the-trust-controller`.
 
 pub(super) mod certificates;
 pub(super) mod keys;
@@ -145,7 +145,7 @@ impl TrustController {
     ///
     /// This must run before the agent, which would otherwise find its address block and its volumes missing.
     pub(crate) fn handle_revoked_writes(&mut self, ctx: &mut Context) {
-        for author in ctx.intent.take_overruled() {
+        for author in ctx.intent.take_revoked_authors() {
             ctx.outbox.notify(Event::WritesRevoked(author));
             if author == ctx.own {
                 restore_own_claims(ctx);

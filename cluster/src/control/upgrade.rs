@@ -1,6 +1,6 @@
 //! Activates a newer format once every member can read it, unless an operator holds the current format.
 //!
-//! See `docs/internals/design/0041-formats-that-grow.md`.
+//! See `docs/internals/design/0041-extensible-formats.md`.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! Commands of operators.
+//! The commands that operators send to the core.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -12,27 +12,23 @@ use crate::intent::model::service::container::VolumeName;
 use crate::intent::model::verbatim::Verbatim;
 use crate::signer::vault::Plain;
 
-/// A command of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// Create a service.
     CreateService(ServiceSpec),
     /// Replace a service's spec.
     UpdateService {
-        /// The service.
         id: ServiceId,
-        /// The index of the service that the new spec was made from.
+        /// The index of the service when the caller read it.
         version: u64,
-        /// The new spec; the name must stay.
+        /// The new spec. The name must not change.
         spec: ServiceSpec,
     },
-    /// Write an earlier version of a service again.
+    /// Restore an earlier version of a service.
     RollbackService {
-        /// The service.
         id: ServiceId,
-        /// The index of the service that the caller saw last.
+        /// The index of the service when the caller read it.
         version: u64,
-        /// The version to go back to; the one before the present if absent.
+        /// The version to restore, or `None` for the previous version.
         to: Option<u64>,
     },
     /// Remove a service and its tasks.
@@ -41,149 +37,128 @@ pub enum Command {
     UpdateNode {
         /// The node, which must be a member.
         node: NodeId,
-        /// The index of what the new spec was made from; 0 if the node has no spec yet.
+        /// The index of the node's spec when the caller read it, or 0 if the node has no spec yet.
         version: u64,
-        /// The new spec.
         spec: NodeSpec,
     },
-    /// Remove another node for good.
+    /// Remove another node permanently.
     RemoveNode {
-        /// The node.
         node: NodeId,
-        /// Whether to do so though it is up.
+        /// Whether to remove the node even if it is up.
         force: bool,
     },
-    /// Record that a volume lives on this node, which then creates it.
+    /// Record that a volume is stored on this node, which then creates it.
     ClaimVolume(VolumeName),
-    /// Record that a volume lives on this node, whoever claimed it. Nothing of its contents is moved.
+    /// Record that a volume is stored on `node`, overriding any claim. This does not move the volume's contents.
     PlaceVolume {
-        /// The volume.
         name: VolumeName,
         /// The node, which must be a member.
         node: NodeId,
     },
-    /// Remove the record of where a volume lives: the volume was removed, or its node is given up.
+    /// Delete the record of a volume's location, because the volume was removed or its node will not return.
     ReleaseVolume(VolumeName),
-    /// Create a network.
     CreateNetwork {
-        /// Its id, name and labels.
         new: NewObject,
-        /// The network's spec.
         spec: NetworkSpec,
     },
-    /// Remove a network that no service is on.
+    /// Remove a network that no service uses.
     RemoveNetwork(ObjectId),
     /// Create a secret or config.
     CreateData {
-        /// Whether it is a secret or a config.
         kind: DataKind,
-        /// Its id, name and labels.
         new: NewObject,
-        /// Its bytes.
         plain: Plain,
     },
-    /// Give a secret or config other bytes, and replace the tasks that have it, unless they take a signal.
+    /// Replace the contents of a secret or config. Tasks that use it are replaced, unless they reload on a signal.
     UpdateData {
-        /// Whether it is a secret or a config.
         kind: DataKind,
-        /// The secret or config.
         id: ObjectId,
-        /// The new bytes.
         plain: Plain,
     },
-    /// Change who is trusted.
     Trust(TrustCommand),
-    /// Replace the labels of a secret or config; nothing else of it can be changed.
+    /// Replace the labels of a secret or config.
     LabelData {
-        /// Whether it is a secret or a config.
         kind: DataKind,
-        /// The secret or config.
         id: ObjectId,
-        /// The index of the object that the caller saw last.
+        /// The index of the object when the caller read it.
         version: u64,
-        /// The new labels.
         labels: BTreeMap<String, String>,
     },
     /// Remove a secret or config that no service uses.
     RemoveData {
-        /// Whether it is a secret or a config.
         kind: DataKind,
-        /// The secret or config.
         id: ObjectId,
     },
-    /// Say how a volume is mounted that is on no node, or forget it.
+    /// Set or delete the mount options of a volume that is not tied to a node.
     WriteShare {
-        /// The volume.
         name: VolumeName,
-        /// Its options; none to forget it.
+        /// `None` deletes the volume's record.
         options: Option<crate::intent::model::service::container::VolumeOptions>,
     },
-    /// Replace what operators wrote on the shoal as a whole.
+    /// Replace the cluster-wide settings.
     UpdateSettings {
-        /// The index of the settings that the caller saw last.
+        /// The index of the settings when the caller read them.
         version: u64,
-        /// The new fields.
         verbatim: Verbatim,
     },
-    /// Keep the format in force where it is, so that nodes can go back to the release before, or let it rise again.
+    /// Hold the cluster at the active format so that nodes can still be downgraded, or release the hold.
     HoldFormat(bool),
-    /// Announce that this node will leave: its tasks move to other nodes, which start the new ones first.
-    /// [`Command::Leave`] follows once none is left, or when that takes too long.
+    /// Announce that this node is about to leave. Its tasks move to other nodes, which start the replacements first.
+    ///
+    /// The caller sends [`Command::Leave`] when no task is left or after a timeout.
     HandOver,
-    /// Leave the shoal: this node's tasks no longer count, and other nodes start replacements at once. The caller
-    /// stops this node afterwards, and may start it again.
+    /// Leave the cluster. Other nodes replace this node's tasks immediately.
+    ///
+    /// The caller then stops this node, and may start it again later.
     Leave,
-    /// Leave as by [`Self::Leave`], for good: this node is never let in again, and another may take its name.
+    /// Like [`Self::Leave`], but permanent. This node cannot rejoin, and another node may use its name.
     Retire,
-    /// Ask members that last said otherwise than this node, or nothing, what they know now: whether all agree is seen
-    /// in the views once they have answered.
+    /// Request a new summary from the members whose last summary is missing or differs from this node's state.
+    ///
+    /// Once they have responded, the views show whether all nodes agree.
     Compare {
-        /// So many of them at most, and never more than a hundred.
+        /// The maximum number of members to ask. At most 100 are asked in any case.
         most: usize,
     },
-    /// Tell all that this node's host has another address.
+    /// Announce that the IP address of this node's host has changed.
     Move {
-        /// The one that it has no more.
         from: core::net::IpAddr,
-        /// The one in its place.
         to: core::net::IpAddr,
     },
 }
 
 impl Command {
-    /// Returns `true` if workers accept it, too: it concerns that node alone.
+    /// Returns `true` if the command affects only the node that runs it, so workers accept it too.
     pub(crate) fn is_allowed_on_workers(&self) -> bool {
         matches!(self, Self::ClaimVolume(_) | Self::ReleaseVolume(_) | Self::Compare { .. } | Self::Move { .. })
             || self.is_leave()
     }
 
-    /// Returns `true` if a node that was removed accepts it, too.
+    /// Returns `true` if the command is a step in leaving the cluster. A removed node accepts only these commands.
     pub(crate) fn is_leave(&self) -> bool {
         matches!(self, Self::HandOver | Self::Leave | Self::Retire)
     }
 }
 
-/// What every new network, secret and config has.
+/// The fields that all new networks, secrets and configs have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewObject {
-    /// Its id, a random one that the caller draws.
+    /// A random id, which the caller generates.
     pub id: ObjectId,
-    /// Its name, which no other object of its kind may have.
+    /// The name, which must be unique among the objects of its kind.
     pub name: ObjectName,
-    /// Labels of the operator.
     pub labels: BTreeMap<String, String>,
 }
 
-/// The operator's command was accepted; it is durable once the actions that came with it are carried out.
+/// The result of an accepted command. The change is durable once the resulting actions have been carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Receipt {
     /// A service was created or updated.
     Service {
-        /// The service.
         id: ServiceId,
         /// The new version.
         version: u64,
     },
-    /// Done, with nothing to return.
+    /// The command has no result.
     Done,
 }

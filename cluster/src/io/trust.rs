@@ -1,79 +1,81 @@
-//! Commands on who is trusted, and why one is refused.
+//! The commands for roles, join tokens, the root CA and autolock, and their errors.
 
 use alloc::vec::Vec;
 
 use crate::id::NodeId;
-use crate::limits::{MARKS_MAX, TOKENS_MAX};
+use crate::limits::{WRITE_HASHES_MAX, TOKENS_MAX};
 use crate::signer::vault::Plain;
 
-/// A command on who is trusted. All of them take format 5.
+/// A command that changes roles or credentials. All of these commands require format 5.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TrustCommand {
-    /// Give a machine that has shown the secret of a token its certificate and, by a manager's token, a seat.
+    /// Issue a certificate to a machine that has presented a join token. A manager token also makes it a manager.
     Admit {
-        /// Its key.
         node: NodeId,
-        /// The secret.
+        /// The secret of the join token.
         secret: Plain,
     },
     /// Make a member a manager.
     Promote(NodeId),
     /// Make a manager a worker.
     Demote(NodeId),
-    /// Replace all tokens of a role by a new one.
+    /// Replace all join tokens of a role with one new token.
     RotateToken {
-        /// Whether those for managers.
+        /// `true` for the manager tokens, `false` for the worker tokens.
         manager: bool,
     },
-    /// Add a token with bounds.
+    /// Add a join token with a time or use limit.
     AddToken {
-        /// Whether it admits managers.
+        /// Whether the token admits managers.
         manager: bool,
-        /// Its secret, which the caller draws.
+        /// A random secret, which the caller generates.
         secret: Plain,
-        /// For how long, in milliseconds.
+        /// How long the token is valid, in milliseconds.
         valid_ms: Option<u64>,
-        /// How many machines it admits.
+        /// The number of machines that the token admits.
         uses: Option<u32>,
     },
-    /// Have the certificates of all nodes issued by another root.
+    /// Switch to a new root CA, which then issues new certificates to all nodes.
     RotateRoot {
-        /// Its certificate, in DER.
+        /// The certificate of the new root, in DER.
         certificate: Vec<u8>,
-        /// Its key, PKCS#8 in DER.
+        /// The private key of the new root, as PKCS#8 in DER.
         key: Plain,
-        /// Whether all that earlier roots, tokens and revoked managers could open ends at once.
+        /// Whether to immediately invalidate the earlier roots, the join tokens and the credentials of revoked
+        /// managers.
         distrust: bool,
     },
-    /// Keep the key of a request for a root, until a CA outside has signed it.
+    /// Store the private key of a certificate signing request for a new root until an external CA has signed it.
     KeepRequest(Plain),
-    /// Say how long the certificates of nodes are valid, in milliseconds.
+    /// Set the lifetime of node certificates, in milliseconds.
     Lifetime(u64),
-    /// Lock the keys of managers on their disks, by a new key if they are locked already.
+    /// Enable autolock, which encrypts the keys on the managers' disks. If it is already enabled, rotate the unlock
+    /// key.
     Lock,
-    /// Lock them no longer.
+    /// Disable autolock.
     Unlock,
 }
 
-/// A command on who is trusted was refused. Nothing was changed.
+/// The reason why a [`TrustCommand`] was rejected. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TrustError {
-    /// No token has this secret, or it has run out.
-    #[error("the token is wrong, was rotated or has run out")]
+    #[error("the token is wrong, was rotated or has expired")]
     WrongToken,
-    /// Nobody could change anything afterwards. Docker's words come first.
+    /// No node could change the cluster after the demotion. The message starts with Docker's wording.
     #[error(
-        "attempting to demote the last manager of the swarm that is up: start another manager, or make one with `shoal \
-         node promote`"
+        "attempting to demote the last manager of the swarm that is up: start another manager, or promote a node with \
+         `shoal node promote`"
     )]
     LastManager,
-    /// The keys are on their way, or no manager that has them is up.
-    #[error("this manager has not been handed the shoal's keys yet: try again, or start a manager that has them")]
+    /// The keys have not arrived yet, or no manager that has them is up.
+    #[error("this manager has not received the cluster's keys yet: try again, or start a manager that has them")]
     NoKeys,
-    /// The revocation would not fit into a write.
-    #[error("that node has made more than {MARKS_MAX} managers, which no revocation can list: move to a new shoal")]
+    /// The revocation would not fit in one write.
+    #[error("cannot revoke a node that has promoted more than {WRITE_HASHES_MAX} managers: move to a new cluster")]
     TooManyActs,
-    /// There is no room for another token.
-    #[error("{TOKENS_MAX} tokens with bounds are valid, as many as may be: `shoal join-token --rotate` ends them")]
+    #[error(
+        "the cluster already has the maximum of {TOKENS_MAX} limited join tokens: run `shoal join-token --rotate` to \
+         invalidate them"
+    )]
     TooManyTokens,
 }

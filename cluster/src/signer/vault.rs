@@ -1,6 +1,7 @@
-//! Vault: keys that are sealed for one node, bytes that are encrypted under a key, and certificates.
+//! The interface for sealing keys, encrypting data and issuing certificates.
 //!
-//! The core decides who gets which key and certificate; its caller computes them. See `docs/protocol.md#encryption`.
+//! The core decides which node gets which key and certificate, and the caller does the cryptography. See
+//! `docs/internals/protocol.md#encryption`.
 
 use alloc::vec::Vec;
 use core::fmt::{self, Debug};
@@ -10,72 +11,71 @@ use crate::hash;
 use crate::id::{NodeId, ObjectId};
 use crate::wire;
 
-/// A key of a cipher. `Debug` does not show it.
+/// A symmetric key. `Debug` does not print it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SecretKey(pub [u8; 32]);
 
-/// Bytes that are secret, and not encrypted. `Debug` shows how many.
+/// Unencrypted secret bytes. `Debug` prints only their length.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Plain(pub Vec<u8>);
 
-/// What the managers of a shoal were given before format 5, and what its founder makes.
+/// The credentials with which a cluster is created. Before format 5, every manager received a copy.
 #[derive(Clone, Debug)]
 pub struct Founding {
     /// The certificate of the first root, in DER.
     pub root: Vec<u8>,
-    /// Its key, PKCS#8 in DER.
+    /// The private key of the root, as PKCS#8 in DER.
     pub root_key: Plain,
-    /// The secret of the token for managers.
+    /// The secret of the join token for managers.
     pub manager: Plain,
-    /// That for workers.
+    /// The secret of the join token for workers.
     pub worker: Plain,
 }
 
-/// What a node's certificate is to say.
+/// The contents of a node certificate.
 #[derive(Clone, Copy, Debug)]
 pub struct Subject {
-    /// The node, and so its key.
+    /// The node, whose id is also the public key.
     pub node: NodeId,
-    /// Whether it is a manager.
     pub manager: bool,
-    /// When it ends, in milliseconds since the Unix epoch.
+    /// The expiry time, in milliseconds since the Unix epoch.
     pub until_ms: u64,
 }
 
-/// Computes what takes a cipher, for one node.
+/// The cryptographic operations of one node.
 pub trait Vault: Debug + Send + Sync {
-    /// Returns a key that nobody can guess. No `occasion` comes twice.
+    /// Generates an unpredictable key. The core never passes the same `occasion` twice.
     fn draw(&self, occasion: &[u8]) -> SecretKey;
 
-    /// Seals a key so that only `node` can open it; none if its id is no key.
+    /// Encrypts a key so that only `node` can read it. Returns `None` if the node's id is not a valid public key.
     fn seal(&self, node: &NodeId, key: &SecretKey) -> Option<Vec<u8>>;
 
-    /// Opens what was sealed for this node.
+    /// Decrypts a key that was sealed for this node.
     fn unseal(&self, sealed: &[u8]) -> Option<SecretKey>;
 
-    /// Encrypts bytes so that they cannot be passed off as those of another `id`.
+    /// Encrypts bytes and binds them to `id`, so that they cannot be passed off as the contents of another object.
     fn encrypt(&self, key: &SecretKey, id: &ObjectId, plain: &[u8]) -> Vec<u8>;
 
-    /// Returns what was encrypted; none if these are other bytes, another id or another key.
+    /// Decrypts bytes. Returns `None` if they were modified, or if the id or the key is wrong.
     fn decrypt(&self, key: &SecretKey, id: &ObjectId, encrypted: &[u8]) -> Option<Plain>;
 
-    /// Returns a certificate in DER, issued by a root with its key.
+    /// Issues a certificate that is signed by the root, and returns it in DER.
     fn issue(&self, root: &[u8], root_key: &Plain, subject: Subject) -> Option<Vec<u8>>;
 
-    /// Returns the key that all nodes share before format 5, if this one has it.
+    /// Returns the key that all nodes shared before format 5, if this node has it.
     fn data_key(&self) -> Option<SecretKey>;
 
-    /// Returns what the shoal was founded with, if this node has it.
+    /// Returns the credentials with which the cluster was created, if this node has them.
     fn founding(&self) -> Option<Founding>;
 }
 
 impl SecretKey {
-    /// Returns what names it, and tells nothing of it.
+    /// Returns an id for the key that reveals nothing about it.
     pub fn id(&self) -> ObjectId {
         ObjectId(hash::id128("key-id", &[&self.0]))
     }
 
-    /// Returns a key for one purpose, from which this one cannot be had.
+    /// Derives a key for one purpose. This key cannot be recovered from the result.
     pub fn derive(&self, purpose: &[u8]) -> Self {
         Self(hash::digest("key", &[&self.0, purpose]))
     }
@@ -93,10 +93,10 @@ impl Debug for Plain {
     }
 }
 
-/// The data key of simulations, which leaves bytes as they are.
+/// The data key in simulations. Encrypting with it leaves bytes unchanged.
 const NO_KEY: SecretKey = SecretKey([0; 32]);
 
-/// Hides nothing, and opens nothing with another key than the right one.
+/// This implementation hides nothing, but decryption still fails with the wrong key.
 impl Vault for HashSigner {
     fn draw(&self, occasion: &[u8]) -> SecretKey {
         NO_KEY.derive(occasion)
@@ -127,11 +127,14 @@ impl Vault for HashSigner {
     }
 
     fn founding(&self) -> Option<Founding> {
+        if *self != Self::Manager {
+            return None;
+        }
+
         let plain = |text: &str| Plain(text.into());
-        let (root, root_key) = (b"first root".to_vec(), plain("its key"));
-        (*self == Self::Manager).then(|| Founding {
-            root,
-            root_key,
+        Some(Founding {
+            root: b"first root".to_vec(),
+            root_key: plain("its key"),
             manager: plain("manager"),
             worker: plain("worker"),
         })

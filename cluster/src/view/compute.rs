@@ -1,4 +1,4 @@
-//! Computing the views from the planes and the plan.
+//! Computes the views from the replicated state and the plan.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -9,12 +9,13 @@ use core::cmp::Reverse;
 use super::{Agreement, PeerAgreement, RolloutView, TaskView, Views};
 use crate::clock::{Instant, Now, Stamp};
 use crate::control::upgrade;
-use crate::crdt::{Dot, Version};
+use crate::crdt::Dot;
 use crate::gossip::rounds::{Rounds, Settling};
 use crate::id::{NodeId, RolloutId, ServiceId, TaskId};
 use crate::intent::conflict::Conflict;
 use crate::intent::key::Key;
 use crate::intent::model::object::DataKind;
+use crate::intent::model::service::Service;
 use crate::limits::TOMBSTONE_HORIZON;
 use crate::membership::member::{Member, Role};
 use crate::plan::rollout::{Goal, Progress};
@@ -23,13 +24,12 @@ use crate::reports::attempts::{Attempts, AttemptsKey};
 use crate::reports::condition::NodeCondition;
 use crate::reports::usage::Usage;
 
-/// Returns the present views.
 pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Now, conflicts: Vec<Conflict>) -> Views {
     Views {
         pool: planes.plan.pool,
         settled: rounds.settling() == Settling::Settled,
         majority: planes.membership.has_majority(),
-        members: planes.membership.members().values().map(|member| in_its_role(planes, member)).collect(),
+        members: planes.membership.members().values().map(|member| with_current_role(planes, member)).collect(),
         blocks: planes.plan.blocks.clone(),
         services: planes.intent.shared_services().cloned().collect(),
         rollouts: rollouts(planes),
@@ -65,8 +65,10 @@ pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Now, conflicts: Ve
     }
 }
 
-fn in_its_role(planes: Planes<'_>, member: &Member) -> Member {
-    let (mut member, manages) = (member.clone(), plan::manages(planes.intent, member));
+/// Returns a member with the role that the role log gives it, which may differ from the role in its metadata.
+fn with_current_role(planes: Planes<'_>, member: &Member) -> Member {
+    let manages = plan::manages(planes.intent, member);
+    let mut member = member.clone();
     if manages != (member.meta.role == Role::Manager) {
         Arc::make_mut(&mut member.meta).role = if manages { Role::Manager } else { Role::Worker };
     }
@@ -82,6 +84,7 @@ fn tasks(planes: Planes<'_>) -> Vec<TaskView> {
             TaskView { node: *node, report: report.clone(), reachable, desired: assigned && !report.state.is_final() }
         }));
     }
+
     tasks.sort_by_cached_key(|task| {
         let report = &task.report;
         (report.service, report.slot, report.state.is_final(), Reverse(report.since_ms), task.node, report.id)
@@ -90,51 +93,67 @@ fn tasks(planes: Planes<'_>) -> Vec<TaskView> {
 }
 
 fn attempts(planes: Planes<'_>) -> BTreeMap<(ServiceId, u32), Attempts> {
-    let told: BTreeSet<&AttemptsKey> = planes.reports.iter().flat_map(|(_, report)| report.attempts.keys()).collect();
-    let known = told.into_iter().filter_map(|&(id, slot, revision)| {
-        let service = planes.intent.service(&id).filter(|service| service.spec.has_slot(slot))?;
-        let runs = service.effective(planes.intent.verdict(service)).0 == revision;
-        let known = plan::attempts::known(planes.reports, service, slot, revision).filter(|_| runs)?;
-        Some(((id, slot), known.clone()))
-    });
-    known.collect()
+    let keys: BTreeSet<&AttemptsKey> = planes.reports.iter().flat_map(|(_, report)| report.attempts.keys()).collect();
+
+    let mut attempts = BTreeMap::new();
+    for &(id, slot, revision) in keys {
+        let Some(service) = planes.intent.service(&id).filter(|service| service.spec.has_slot(slot)) else { continue };
+        let (effective_revision, _) = service.effective(planes.intent.verdict(service));
+
+        if effective_revision == revision
+            && let Some(known) = plan::attempts::known(planes.reports, service, slot, revision)
+        {
+            attempts.insert((id, slot), known.clone());
+        }
+    }
+    attempts
 }
 
 fn rollouts(planes: Planes<'_>) -> BTreeMap<ServiceId, RolloutView> {
-    let rolled = planes.intent.services().filter(|service| service.rollout.is_some() && !service.spec.mode.is_job());
-    let rollouts = rolled.map(|service| {
-        let (verdict, ruling) = (planes.intent.verdict(service), planes.intent.ruling(service));
-        let written = planes.intent.versions(&Key::service(&service.spec.name)).first();
-        // Service and verdict have clocks of their own: of two writes with one time, the service's is the later,
-        // unless it began the rollout.
-        let is_since = |written: &Version, ruled: Stamp| {
-            let Dot { actor, counter } = written.dot;
-            let begins = Some(RolloutId::derive(&actor.node, actor.epoch, counter));
-            written.stamp.wall_ms >= ruled.wall_ms && service.rollout.map(|rollout| rollout.id) != begins
-        };
-        // The progress of a rollout that has ended is not computed.
-        let open = verdict.is_open();
-        let progress =
-            if open { Progress::of(service, &Goal::of(service, verdict), planes) } else { Progress::default() };
-        let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        let rollout = RolloutView {
-            verdict,
-            task: ruling.and_then(|(ruling, _)| ruling.task),
-            ruled_ms: ruling.map(|(_, stamp)| stamp.wall_ms),
-            written_since: ruling.is_some_and(|(_, stamp)| written.is_some_and(|written| is_since(written, stamp))),
-            slots: count(progress.slots.len()),
-            arrived: count(progress.arrived.len()),
-            failed: count(progress.failed.len()),
-        };
-        (service.id, rollout)
-    });
-    rollouts.collect()
+    let services = planes.intent.services().filter(|service| service.rollout.is_some() && !service.spec.mode.is_job());
+    services.map(|service| (service.id, rollout(planes, service))).collect()
+}
+
+fn rollout(planes: Planes<'_>, service: &Service) -> RolloutView {
+    let verdict = planes.intent.verdict(service);
+    let ruling = planes.intent.ruling(service);
+
+    // Progress is computed only while the rollout is running.
+    let progress = if verdict.is_open() {
+        Progress::of(service, &Goal::of(service, verdict), planes)
+    } else {
+        Progress::default()
+    };
+    let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+
+    RolloutView {
+        verdict,
+        task: ruling.and_then(|(ruling, _)| ruling.task),
+        ruled_ms: ruling.map(|(_, stamp)| stamp.wall_ms),
+        written_since: ruling.is_some_and(|(_, stamp)| updated_since(planes, service, stamp)),
+        slots: count(progress.slots.len()),
+        arrived: count(progress.arrived.len()),
+        failed: count(progress.failed.len()),
+    }
+}
+
+/// Returns `true` if a service was updated after a verdict, by a write that did not start the rollout.
+///
+/// Services and verdicts have separate hybrid clocks. If both have the same wall time, the service counts as later.
+fn updated_since(planes: Planes<'_>, service: &Service, verdict: Stamp) -> bool {
+    let Some(written) = planes.intent.versions(&Key::service(&service.spec.name)).first() else { return false };
+    let Dot { actor, counter } = written.dot;
+    let started_rollout =
+        service.rollout.is_some_and(|rollout| rollout.id == RolloutId::derive(&actor.node, actor.epoch, counter));
+
+    written.stamp.wall_ms >= verdict.wall_ms && !started_rollout
 }
 
 fn images(planes: Planes<'_>, up: bool) -> BTreeMap<String, BTreeSet<NodeId>> {
     let mut images: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
-    let is_asked = |node: &NodeId| planes.membership.is_up(node) == up && !planes.intent.out().contains_key(node);
-    for (node, report) in planes.reports.iter().filter(|(node, _)| is_asked(node)) {
+    let is_included = |node: &NodeId| planes.membership.is_up(node) == up && !planes.intent.out().contains_key(node);
+
+    for (node, report) in planes.reports.iter().filter(|(node, _)| is_included(node)) {
         for image in &report.images {
             images.entry(image.clone()).or_default().insert(*node);
         }
@@ -143,17 +162,19 @@ fn images(planes: Planes<'_>, up: bool) -> BTreeMap<String, BTreeSet<NodeId>> {
 }
 
 fn usage(planes: Planes<'_>) -> BTreeMap<TaskId, Usage> {
-    let told = planes.reports.iter().flat_map(|(_, report)| &report.usage);
-    told.map(|(task, usage)| (*task, *usage)).collect()
+    let reported = planes.reports.iter().flat_map(|(_, report)| &report.usage);
+    reported.map(|(task, usage)| (*task, *usage)).collect()
 }
 
 fn conditions(planes: Planes<'_>) -> BTreeMap<NodeId, Vec<NodeCondition>> {
-    let told = planes.reports.iter().filter(|(node, it)| !it.conditions.is_empty() && planes.membership.is_up(node));
-    told.map(|(node, report)| (*node, report.conditions.clone())).collect()
+    let reports =
+        planes.reports.iter().filter(|(node, report)| !report.conditions.is_empty() && planes.membership.is_up(node));
+    reports.map(|(node, report)| (*node, report.conditions.clone())).collect()
 }
 
 fn agreement(planes: Planes<'_>, rounds: &Rounds, now: Instant) -> Agreement {
     let peers = rounds.peers().filter(|(peer, _)| planes.membership.is_up(peer));
+
     let peers = peers.map(|(peer, peer_state)| {
         let age_ms = u64::try_from(now.since(peer_state.at).as_millis()).unwrap_or(u64::MAX);
         let peer_agreement = PeerAgreement {
@@ -164,5 +185,6 @@ fn agreement(planes: Planes<'_>, rounds: &Rounds, now: Instant) -> Agreement {
         };
         (*peer, peer_agreement)
     });
+
     Agreement { intent: planes.intent.digest(), plan: planes.plan.digest, peers: peers.collect() }
 }

@@ -1,8 +1,9 @@
-//! Values that grow: how a release adds fields to what earlier ones wrote, stored, and still read.
+//! Lets a release add fields to values that earlier releases have stored and still need to read.
 //!
-//! The base of a value is what format 1 encodes, field by field; it never changes. Fields that came later stand behind
-//! it, each under its number, and only where they say something: a value that uses none of them is one of format 1,
-//! byte for byte, and every release reads it. See `docs/protocol.md#values-that-grow`.
+//! The *base* of a value is its encoding in format 1, and it never changes. Extension fields follow the base, each
+//! with its own number, and only if they differ from their defaults. A value that uses no extension field is therefore
+//! identical to its format 1 encoding, and every release can read it. See
+//! `docs/internals/protocol.md#extensible-values`.
 
 use alloc::vec::Vec;
 
@@ -11,55 +12,61 @@ use serde::{Deserialize, Serialize};
 
 use super::WireError;
 
-/// The newest format that this code reads and writes. The release that adds a field, a kind or a rule raises it.
+/// The newest format that this release reads and writes. Increase it when you add a field, a kind or a rule.
 pub const FORMAT: u16 = 6;
 
-/// The format of the first release: that of a value without later fields.
+/// The format of the first release, and of any value without extension fields.
 pub const FORMAT_FIRST: u16 = 1;
 
 /// A value that releases may add fields to.
 pub trait Extensible: Serialize + DeserializeOwned + 'static {
-    /// The fields that came after format 1, in order of number. None ever goes, or comes to mean something else.
+    /// The fields added after format 1, in order of number. A field must never be removed or change its meaning.
     const LATER: &'static [Field<Self>] = &[];
 
-    /// Returns the least format that has all fields which this value uses.
+    /// Returns the lowest format that has all the fields which this value uses.
     fn format(&self) -> u16 {
         Later::of(self).needs
     }
 }
 
-/// A field that came after format 1. The base leaves it out (`#[serde(with = "crate::wire::extension::apart", default)]`);
-/// its default stands for what was so before there was the field.
+/// A field that was added after format 1.
+///
+/// Exclude the field from the base with `#[serde(with = "crate::wire::extension::apart", default)]`. Its default must
+/// describe the behaviour from before the field existed.
 pub struct Field<T> {
-    /// Names it within its type.
+    /// Identifies the field within its type.
     pub number: u16,
-    /// Returns what it says; nothing if it has its default.
+    /// Encodes the field, or returns `None` if it has its default.
     pub write: fn(&T) -> Option<EncodedField>,
-    /// Takes in what it says. Returns the format that it takes to understand all of it, if that is newer than this
-    /// code's.
+    /// Decodes the field into the value. Returns the format that the field needs if that is newer than [`FORMAT`].
     pub read: fn(&mut T, &[u8]) -> Result<Option<u16>, WireError>,
 }
 
-/// What a field says: the least format that has all of it, and its encoding.
+/// The lowest format that can read all of a field, and the field's encoding.
 pub type EncodedField = (u16, Vec<u8>);
 
-/// Returns the [`Field`] of a Rust field, `later!(3, since 2, init)`, or of all later fields of one that grows itself,
-/// `later!(1, within task)`.
+/// Builds a [`Field`].
+///
+/// `extension_field!(3, since 2, init)` declares the field `init`, which was added in format 2.
+/// `extension_field!(1, within task)` declares all extension fields of the nested value `task`.
 macro_rules! extension_field {
     ($number:literal, within $($path:tt)+) => {
         $crate::wire::extension::Field {
             number: $number,
             write: |value| {
-                let later = $crate::wire::extension::Later::of(&value.$($path)+);
-                (!later.is_empty()).then(|| (later.needs, $crate::wire::encode(&later)))
+                let fields = $crate::wire::extension::Later::of(&value.$($path)+);
+                (!fields.is_empty()).then(|| (fields.needs, $crate::wire::encode(&fields)))
             },
-            read: |value, bytes| $crate::wire::decode::<$crate::wire::extension::Later>(bytes)?.fill(&mut value.$($path)+),
+            read: |value, bytes| {
+                let fields: $crate::wire::extension::Later = $crate::wire::decode(bytes)?;
+                fields.fill(&mut value.$($path)+)
+            },
         }
     };
     ($number:literal, since $since:literal, $($path:tt)+) => {
         $crate::wire::extension::Field {
             number: $number,
-            write: |value| $crate::wire::extension::said($since, &value.$($path)+),
+            write: |value| $crate::wire::extension::encode_field($since, &value.$($path)+),
             read: |value, bytes| {
                 value.$($path)+ = $crate::wire::decode(bytes)?;
                 Ok(None)
@@ -70,21 +77,21 @@ macro_rules! extension_field {
 
 pub(crate) use extension_field;
 
-/// Returns what a field says, encoded, with the format that brought it; nothing if it has its default.
-pub fn said<F: Serialize + Default + PartialEq>(since: u16, field: &F) -> Option<EncodedField> {
+/// Encodes a field that was added in format `since`, or returns `None` if it has its default.
+pub fn encode_field<F: Serialize + Default + PartialEq>(since: u16, field: &F) -> Option<EncodedField> {
     (*field != F::default()).then(|| (since, super::encode(field)))
 }
 
-/// Leaves a later field out of the base. In texts, such as JSON, fields have names and it stands among the others.
+/// Serde helpers that exclude an extension field from the base.
+///
+/// Human-readable formats such as JSON have named fields, so they include the field as usual.
 pub mod apart {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-    /// Encodes the field in a text, and nothing in a base.
     pub fn serialize<F: Serialize, S: Serializer>(field: &F, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() { field.serialize(serializer) } else { serializer.serialize_unit() }
     }
 
-    /// Decodes the field from a text; from a base, which does not have it, its default.
     pub fn deserialize<'de, F, D>(deserializer: D) -> Result<F, D::Error>
     where
         F: Deserialize<'de> + Default,
@@ -94,70 +101,76 @@ pub mod apart {
     }
 }
 
-/// What stands behind the base of a value.
+/// The encoded extension fields that follow the base of a value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Later {
-    /// The least format that has all of these fields.
+    /// The lowest format that has all of these fields.
     pub needs: u16,
-    /// What each says, by number, ascending.
+    /// The number and encoding of each field, in ascending order of number.
     fields: Vec<(u16, Vec<u8>)>,
 }
 
 impl Later {
-    /// Returns the later fields of a value that say something.
+    /// Encodes the extension fields of a value that differ from their defaults.
     pub fn of<T: Extensible>(value: &T) -> Self {
-        let written = T::LATER.iter().filter_map(|field| Some((field.number, (field.write)(value)?)));
-        let mut later = Self { needs: FORMAT_FIRST, fields: Vec::new() };
-        for (number, (needs, said)) in written {
-            later.needs = later.needs.max(needs);
-            later.fields.push((number, said));
+        let mut extensions = Self { needs: FORMAT_FIRST, fields: Vec::new() };
+        for field in T::LATER {
+            if let Some((needs, bytes)) = (field.write)(value) {
+                extensions.needs = extensions.needs.max(needs);
+                extensions.fields.push((field.number, bytes));
+            }
         }
-        later
+        extensions
     }
 
-    /// Returns the bytes that they take, about.
+    /// Returns the approximate encoded size in bytes.
     pub fn bytes(&self) -> usize {
-        self.fields.iter().map(|(_, said)| said.len() + 8).sum()
+        self.fields.iter().map(|(_, bytes)| bytes.len() + 8).sum()
     }
 
-    /// Returns `true` if none says anything.
     pub fn is_empty(&self) -> bool {
         self.fields.is_empty()
     }
 
-    /// Puts them into a value that was made of its base. Returns the format that it takes to understand all of them,
-    /// if that is newer than this code's.
+    /// Decodes the fields into a value that was decoded from its base.
+    ///
+    /// Returns the format that the fields need if that is newer than [`FORMAT`].
     pub fn fill<T: Extensible>(&self, value: &mut T) -> Result<Option<u16>, WireError> {
         if !self.fields.is_sorted_by(|(one, _), (next, _)| one < next) {
             return Err(WireError::Malformed);
         }
+
         let mut needs = None;
-        for (number, said) in &self.fields {
-            needs = needs.max(match T::LATER.iter().find(|field| field.number == *number) {
-                Some(field) => (field.read)(value, said)?,
+        for (number, bytes) in &self.fields {
+            let field_needs = match T::LATER.iter().find(|field| field.number == *number) {
+                Some(field) => (field.read)(value, bytes)?,
                 None => Some(self.needs.max(FORMAT + 1)),
-            });
+            };
+            needs = needs.max(field_needs);
         }
         Ok(needs)
     }
 }
 
-/// Returns the encoded value.
+/// Encodes a value with its extension fields.
 pub fn encode<T: Extensible>(value: &T) -> Vec<u8> {
-    let (mut bytes, later) = (super::encode(value), Later::of(value));
-    if !later.is_empty() {
-        bytes.extend(super::encode(&later));
+    let mut bytes = super::encode(value);
+    let extensions = Later::of(value);
+    if !extensions.is_empty() {
+        bytes.extend(super::encode(&extensions));
     }
     bytes
 }
 
-/// Decodes a value: as much of it as this code understands, and the format that it takes to understand all, if that is
-/// newer.
+/// Decodes as much of a value as this release understands.
+///
+/// Also returns the format that the whole value needs if that is newer than [`FORMAT`].
 pub fn decode<T: Extensible>(bytes: &[u8]) -> Result<(T, Option<u16>), WireError> {
     let (mut value, used) = super::decode_prefix::<T>(bytes)?;
     if used == bytes.len() {
         return Ok((value, None));
     }
+
     let needs = super::decode::<Later>(&bytes[used..])?.fill(&mut value)?;
     Ok((value, needs))
 }
@@ -172,7 +185,7 @@ mod tests {
     use super::*;
     use crate::wire;
 
-    /// As the first release had it.
+    /// The type as it was in the first release.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Before {
         name: String,
@@ -196,12 +209,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_value_comes_back_and_without_later_fields_it_is_what_the_first_release_wrote(
+        fn extension_fields_are_backward_compatible(
             (name, colour) in ("[a-z]{0,9}", "[a-z]{0,3}"), size in any::<u32>(), depth in 0_u64..3,
         ) {
             let today = Today { name: name.clone(), colour, size, depth };
             let bytes = encode(&today);
             prop_assert_eq!(decode(&bytes), Ok((today.clone(), None)));
+
             let before = wire::encode(&Before { name, size });
             let plain = today.colour.is_empty() && today.depth == 0;
             prop_assert_eq!(bytes == before, plain);
@@ -210,18 +224,20 @@ mod tests {
         }
 
         #[test]
-        fn bytes_of_strangers_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let _ = decode::<Today>(&bytes);
         }
     }
 
     #[test]
-    fn of_a_newer_value_the_known_part_is_read_and_the_format_told_that_it_takes() {
+    fn newer_value_is_read_in_part() {
         let base = wire::encode(&Before { name: "web".into(), size: 3 });
         let newer = |fields: Vec<(u16, Vec<u8>)>| [base.clone(), wire::encode(&Later { needs: 9, fields })].concat();
         let known = Today { name: "web".into(), size: 3, colour: "red".into(), depth: 0 };
-        let (red, strange) = ((1, wire::encode(&"red")), (7, vec![1, 2, 3]));
-        assert_eq!(decode(&newer(vec![red.clone(), strange.clone()])), Ok((known, Some(9))));
-        assert_eq!(decode::<Today>(&newer(vec![strange, red])), Err(WireError::Malformed), "out of order");
+        let red = (1, wire::encode(&"red"));
+        let unknown = (7, vec![1, 2, 3]);
+
+        assert_eq!(decode(&newer(vec![red.clone(), unknown.clone()])), Ok((known, Some(9))));
+        assert_eq!(decode::<Today>(&newer(vec![unknown, red])), Err(WireError::Malformed), "out of order");
     }
 }

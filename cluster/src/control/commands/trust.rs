@@ -12,7 +12,7 @@ use crate::intent::key::{Key, Kind};
 use crate::intent::trust::credentials::{Item, REQUEST, Root, Token, UNLOCK};
 use crate::intent::trust::role_log::{ROLE_LOG_FORMAT, RoleChange, Signatory};
 use crate::io::{CommandError, TrustCommand, TrustError};
-use crate::limits::{MARKS_MAX, TOKENS_MAX};
+use crate::limits::{WRITE_HASHES_MAX, TOKENS_MAX};
 use crate::signer::vault::Plain;
 
 /// The length of a join token's secret, in bytes.
@@ -151,7 +151,7 @@ fn rotate_root(ctx: &mut Context, certificate: Vec<u8>, key: &Plain, distrust: b
 /// The current members stay in the cluster, because they get certificates from the new root.
 fn invalidate_old_credentials(ctx: &mut Context) {
     let revoked: Vec<Signatory> = ctx.intent.role_log().revoked().collect();
-    for terms in revoked.chunks(MARKS_MAX / 4) {
+    for terms in revoked.chunks(WRITE_HASHES_MAX / 4) {
         roles::record(ctx, &RoleChange::Close(terms.to_vec()));
     }
 

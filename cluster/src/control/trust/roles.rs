@@ -17,7 +17,7 @@ pub(crate) fn has_term(ctx: &Context, node: NodeId) -> bool {
 
 /// Appends a change to the role log and publishes it.
 pub(crate) fn record(ctx: &mut Context, change: &RoleChange) {
-    let entry = ctx.intent.write_act(ctx.now.wall_ms, change);
+    let entry = ctx.intent.write_role_change(ctx.now.wall_ms, change);
     ctx.publish(entry);
 }
 
