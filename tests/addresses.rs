@@ -104,7 +104,7 @@ fn nodes_check_custom_address_pool((): &mut ()) -> Result<()> {
     last.shell("ip route add 172.20.0.0/16 via 198.18.106.254")?;
     until("the node removes its routes and warns", || {
         let status = last.get("/shoal/status")?.to_string();
-        ensure!(status.contains("are not reached by IPv4, since this host has 172.20.0.0/16 on eth0"), "{status}");
+        ensure!(status.contains("are unreachable over IPv4, because this host has 172.20.0.0/16 on eth0"), "{status}");
         ensure!(last.shell("ip -4 route show dev shoal0")?.is_empty());
         Ok(())
     })

@@ -313,7 +313,7 @@ fn flushed_rules_are_restored(network: &mut Network) -> Result<()> {
     until("the rules are back", || first.shell("nft list table inet shoal"))?;
     println!("     after {:.1} s", started.elapsed().as_secs_f64());
     ensure!(network.who("client.1", &network.outsider.node.address)? == first.node.address);
-    ensure!(first.log().contains("somebody has removed the packet rules"), "{}", first.log());
+    ensure!(first.log().contains("another program removed the firewall rules"), "{}", first.log());
     Ok(())
 }
 
@@ -521,14 +521,18 @@ fn ip_forwarding_is_restored(network: &mut Network) -> Result<()> {
     let first = &network.nodes.hosts[0];
     first.shell("echo 0 > /proc/sys/net/ipv4/ip_forward")?;
     until("tasks have outbound access", || network.who("client.1", &network.outsider.node.address))?;
-    ensure!(first.log().contains("switched net.ipv4.ip_forward off"), "{}", first.log());
+    ensure!(first.log().contains("disabled net.ipv4.ip_forward"), "{}", first.log());
     Ok(())
 }
 
 fn rules_stay_until_node_leaves(network: &mut Network) -> Result<()> {
     // The daemon rebuilds the rules when nft rejects a change, so only the log shows such an error.
     for printed in network.nodes.hosts.iter().map(|host| host.log()) {
-        ensure!(!printed.contains("nft refuses"), "{}", &printed[printed.find("nft refuses").unwrap_or_default()..]);
+        ensure!(
+            !printed.contains("nft rejected the rules"),
+            "{}",
+            &printed[printed.find("nft rejected the rules").unwrap_or_default()..]
+        );
     }
 
     let last = &mut network.nodes.hosts[2];

@@ -147,12 +147,12 @@ pub struct MemberStatus {
     /// The member's IPv6 overlay block in CIDR notation.
     pub block_v6: Option<String>,
     /// The digests that the member last reported. Absent for this node and for members that have not reported yet.
-    pub said: Option<PlaneReport>,
+    pub said: Option<DigestReport>,
 }
 
 /// The digests that a member last reported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlaneReport {
+pub struct DigestReport {
     /// Digest of the member's intent.
     pub intent: String,
     /// Digest of the member's plan.

@@ -9,13 +9,13 @@ use time::format_description::well_known::Rfc3339;
 const MS_MAX: u64 = 253_402_300_799_999;
 
 /// Returns the wall-clock time since the Unix epoch, or zero if the clock is set to an earlier time.
-pub fn since_1970() -> Duration {
+pub fn since_epoch() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 /// Returns the wall-clock time in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
-    u64::try_from(since_1970().as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Formats a time as RFC 3339 in UTC, such as `2026-02-28T12:00:00.250Z`.

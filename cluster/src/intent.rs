@@ -73,7 +73,7 @@ pub struct Intent {
     superseded: BTreeMap<Key, Register>,
     /// Services whose only write was revoked. They are still served until repair has restored the previous version.
     held_over: BTreeSet<Key>,
-    /// The nodes whose writes were revoked since the last call of [`Self::take_overruled`].
+    /// The nodes whose writes were revoked since the last call of [`Self::take_revoked_authors`].
     overruled: BTreeSet<NodeId>,
     /// The key of each surviving write, by actor and counter.
     dots: BTreeMap<(Actor, u64), Key>,

@@ -329,7 +329,7 @@ impl Cluster {
     }
 
     /// Returns the manager that is responsible for the verdict on a rollout.
-    pub fn judge_of(&self, rollout: RolloutId) -> Option<NodeId> {
+    pub fn rollout_owner(&self, rollout: RolloutId) -> Option<NodeId> {
         rollouts::owner(&self.ctx, rollout)
     }
 

@@ -202,7 +202,7 @@ fn nodes_dropped_by_mutation(intent: &Intent) -> usize {
     usize::from(mutation::on(Mutation::PlanByOwner) && intent.actor().node.0[0] % 2 == 1)
 }
 
-/// Updates an earlier plan when only reports have changed and [`pins_others`] is `false`, so that only DNS names are
+/// Updates an earlier plan when only reports have changed and [`pins_changed`] is `false`, so that only DNS names are
 /// affected. `touched` lists the services whose tasks have started or stopped running.
 pub fn follow_reports(
     mut earlier: Plan,
@@ -218,7 +218,7 @@ pub fn follow_reports(
 
 /// Returns `true` if new reports about the `touched` services change which slots are pinned. This can happen only if a
 /// node is paused or one of the services has rebalancing turned off.
-pub fn pins_others(
+pub fn pins_changed(
     plan: &Plan,
     intent: &Intent,
     membership: &Membership,

@@ -1,4 +1,4 @@
-//! Defines which cluster names exist and which records they have. See `docs/guides/services.md#names`.
+//! Defines which cluster names exist and which records they have. See `docs/guides/services.md#service-discovery`.
 //!
 //! A task cannot resolve a service unless they share a network.
 

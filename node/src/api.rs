@@ -44,8 +44,8 @@ pub use engine::exec::Instances as Execs;
 pub use http::server::Server;
 pub use http::socket::{ApiSocket, SocketError};
 pub use swarm::lock::Unlock;
-pub use swarm::membership::{Endpoints, Enter, Standing};
-pub use swarm::spec::{accept_outline, check_alone, of_models};
+pub use swarm::membership::{Endpoints, Enter, MembershipState};
+pub use swarm::spec::{accept_outline, to_model_spelling, validate_offline};
 
 /// The parts of the node that the API uses. Cheap to clone.
 #[derive(Clone)]
@@ -71,7 +71,7 @@ pub struct NodeHandle {
     /// Recent events, for `docker events`.
     pub events: Arc<Events>,
     /// Whether the node is a cluster member, is locked, or waits to create or join a cluster.
-    pub standing: Standing,
+    pub standing: MembershipState,
     /// Node identities that are in use on two machines.
     pub copies: Arc<DuplicateNodes>,
     /// The published ports of this node.
@@ -125,12 +125,12 @@ impl NodeHandle {
 
     /// Returns `true` if this node has not joined a cluster yet or is locked.
     fn is_waiting(&self) -> bool {
-        !matches!(self.standing, Standing::Member(_))
+        !matches!(self.standing, MembershipState::Member(_))
     }
 
     /// Returns `true` if this node is waiting for its unlock key.
     fn is_locked(&self) -> bool {
-        matches!(self.standing, Standing::Locked(_))
+        matches!(self.standing, MembershipState::Locked(_))
     }
 
     /// Returns this node's current role. A node that is not an active member counts as a worker.

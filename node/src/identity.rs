@@ -181,7 +181,7 @@ impl Identity {
     }
 
     /// Returns `true` if the node's certificate has the manager role. The node's actual role is defined by intent.
-    pub fn is_called_manager(&self) -> bool {
+    pub fn has_manager_certificate(&self) -> bool {
         authority::role_of(&self.leaf()) == Some(Role::Manager)
     }
 

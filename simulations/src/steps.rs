@@ -250,7 +250,7 @@ pub(crate) fn running(world: &World, id: ServiceId) -> BTreeSet<u32> {
 /// Returns the node that writes the rollout's verdicts, according to node `at`.
 fn controller(world: &World, at: usize, id: ServiceId) -> Option<usize> {
     let core = world.nodes[at].core()?;
-    let controller: NodeId = core.judge_of(core.intent().service(&id)?.rollout?.id)?;
+    let controller: NodeId = core.rollout_owner(core.intent().service(&id)?.rollout?.id)?;
     world.nodes.iter().position(|node| node.id == controller)
 }
 

@@ -11,7 +11,7 @@ use http_body_util::BodyExt;
 use hyper::header;
 use serde_json::Value;
 use shoal_api::services::NOTE_LABEL;
-use shoal_api::timestamp::{parse_rfc3339, rfc3339, since_1970};
+use shoal_api::timestamp::{parse_rfc3339, rfc3339, since_epoch};
 use shoal_api::units::parse_duration;
 
 use super::output::Output;
@@ -71,7 +71,7 @@ pub(super) fn time(text: &str) -> Result<String, String> {
     let invalid = || format!("{text:?} is neither a time such as 2026-01-31T12:00:00Z nor a duration such as 10m");
     // Docker reads a plain 0 as the Unix epoch, so it must not mean "now" here.
     let ago = parse_duration(text).ok().filter(|_| text != "0").ok_or_else(invalid)?;
-    let then = since_1970().checked_sub(ago).ok_or_else(invalid)?;
+    let then = since_epoch().checked_sub(ago).ok_or_else(invalid)?;
     Ok(rfc3339(u64::try_from(then.as_millis()).unwrap_or(u64::MAX)))
 }
 

@@ -26,7 +26,7 @@ use serde_json::Value;
 use shoal_api::lenient::read_model;
 use shoal_api::status::Stored;
 use shoal_api::units::parse_duration;
-use shoal_node::of_models;
+use shoal_node::to_model_spelling;
 
 use super::examples;
 use super::format::InspectArgs;
@@ -170,7 +170,7 @@ async fn find(client: &Client, name: &str) -> anyhow::Result<Service> {
 /// Fetches services or tasks. Docker and bollard spell some fields of a spec differently, so the JSON is adapted.
 pub(super) async fn ask<T: DeserializeOwned>(client: &Client, path: &str) -> anyhow::Result<T> {
     let mut value: Value = client.ask(path).await?;
-    of_models(&mut value);
+    to_model_spelling(&mut value);
     read_model(value).context("invalid response from the node (compare the versions with `shoal version`)")
 }
 

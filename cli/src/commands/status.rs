@@ -132,11 +132,11 @@ fn short(digest: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use shoal_api::status::{NodeStatus, PlaneReport, Reserved, TrafficTotals};
+    use shoal_api::status::{DigestReport, NodeStatus, Reserved, TrafficTotals};
 
     use super::*;
 
-    fn member(name: &str, state: &str, said: Option<PlaneReport>) -> MemberStatus {
+    fn member(name: &str, state: &str, said: Option<DigestReport>) -> MemberStatus {
         MemberStatus {
             id: format!("id-{name}"),
             name: name.to_owned(),
@@ -155,7 +155,7 @@ mod tests {
         let said = |plan: &str, behind| {
             let intent = "aaaaaaaaaaaaaaaa".to_owned();
             let plan = plan.to_owned();
-            Some(PlaneReport { intent, plan, agrees: false, behind, age_ms: 1_200 })
+            Some(DigestReport { intent, plan, agrees: false, behind, age_ms: 1_200 })
         };
         let status = Status {
             shoal: "cccccccccccccccc".to_owned(),

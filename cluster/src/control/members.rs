@@ -53,7 +53,7 @@ fn has_proven_role(ctx: &Context, member: &Member) -> bool {
     let already_verified =
         known.is_some_and(|known| known.meta.role == member.meta.role && known.meta.proof == member.meta.proof);
 
-    already_verified || member.has_its_role(&*ctx.config.signer)
+    already_verified || member.has_valid_role(&*ctx.config.signer)
 }
 
 /// Runs the actions that the membership protocol has queued.

@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use crate::id::NodeId;
-use crate::limits::{WRITE_HASHES_MAX, TOKENS_MAX};
+use crate::limits::{TOKENS_MAX, WRITE_HASHES_MAX};
 use crate::signer::vault::Plain;
 
 /// A command that changes roles or credentials. All of these commands require format 5.
@@ -72,7 +72,7 @@ pub enum TrustError {
     NoKeys,
     /// The revocation would not fit in one write.
     #[error("cannot revoke a node that has promoted more than {WRITE_HASHES_MAX} managers: move to a new cluster")]
-    TooManyActs,
+    TooManyRoleChanges,
     #[error(
         "the cluster already has the maximum of {TOKENS_MAX} limited join tokens: run `shoal join-token --rotate` to \
          invalidate them"

@@ -52,7 +52,7 @@ impl Member {
     }
 
     /// Returns `true` if the member's role is valid. A manager must prove that it holds the shared manager key.
-    pub fn has_its_role(&self, signer: &dyn Signer) -> bool {
+    pub fn has_valid_role(&self, signer: &dyn Signer) -> bool {
         match (self.meta.role, &self.meta.proof) {
             (Role::Worker, None) => true,
             (Role::Manager, Some(proof)) => signer.verify(&KeyHolder::Managers, &role_statement(&self.id), proof),

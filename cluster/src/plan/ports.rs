@@ -2,7 +2,7 @@
 //!
 //! The claims on a port are sorted, and the first claim wins. A port has several claims only if it was published on
 //! both sides of a partition, or by an older release that did not open ports. See
-//! `docs/internals/design/0046-published-ports.md`.
+//! `docs/internals/design/0048-published-ports.md`.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

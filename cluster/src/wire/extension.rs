@@ -21,17 +21,17 @@ pub const FORMAT_FIRST: u16 = 1;
 /// A value that releases may add fields to.
 pub trait Extensible: Serialize + DeserializeOwned + 'static {
     /// The fields added after format 1, in order of number. A field must never be removed or change its meaning.
-    const LATER: &'static [Field<Self>] = &[];
+    const EXTENSIONS: &'static [Field<Self>] = &[];
 
     /// Returns the lowest format that has all the fields which this value uses.
     fn format(&self) -> u16 {
-        Later::of(self).needs
+        ExtensionFields::of(self).needs
     }
 }
 
 /// A field that was added after format 1.
 ///
-/// Exclude the field from the base with `#[serde(with = "crate::wire::extension::apart", default)]`. Its default must
+/// Exclude the field from the base with `#[serde(with = "crate::wire::extension::outside_base", default)]`. Its default must
 /// describe the behaviour from before the field existed.
 pub struct Field<T> {
     /// Identifies the field within its type.
@@ -54,11 +54,11 @@ macro_rules! extension_field {
         $crate::wire::extension::Field {
             number: $number,
             write: |value| {
-                let fields = $crate::wire::extension::Later::of(&value.$($path)+);
+                let fields = $crate::wire::extension::ExtensionFields::of(&value.$($path)+);
                 (!fields.is_empty()).then(|| (fields.needs, $crate::wire::encode(&fields)))
             },
             read: |value, bytes| {
-                let fields: $crate::wire::extension::Later = $crate::wire::decode(bytes)?;
+                let fields: $crate::wire::extension::ExtensionFields = $crate::wire::decode(bytes)?;
                 fields.fill(&mut value.$($path)+)
             },
         }
@@ -85,7 +85,7 @@ pub fn encode_field<F: Serialize + Default + PartialEq>(since: u16, field: &F) -
 /// Serde helpers that exclude an extension field from the base.
 ///
 /// Human-readable formats such as JSON have named fields, so they include the field as usual.
-pub mod apart {
+pub mod outside_base {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     pub fn serialize<F: Serialize, S: Serializer>(field: &F, serializer: S) -> Result<S::Ok, S::Error> {
@@ -103,18 +103,18 @@ pub mod apart {
 
 /// The encoded extension fields that follow the base of a value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Later {
+pub struct ExtensionFields {
     /// The lowest format that has all of these fields.
     pub needs: u16,
     /// The number and encoding of each field, in ascending order of number.
     fields: Vec<(u16, Vec<u8>)>,
 }
 
-impl Later {
+impl ExtensionFields {
     /// Encodes the extension fields of a value that differ from their defaults.
     pub fn of<T: Extensible>(value: &T) -> Self {
         let mut extensions = Self { needs: FORMAT_FIRST, fields: Vec::new() };
-        for field in T::LATER {
+        for field in T::EXTENSIONS {
             if let Some((needs, bytes)) = (field.write)(value) {
                 extensions.needs = extensions.needs.max(needs);
                 extensions.fields.push((field.number, bytes));
@@ -142,7 +142,7 @@ impl Later {
 
         let mut needs = None;
         for (number, bytes) in &self.fields {
-            let field_needs = match T::LATER.iter().find(|field| field.number == *number) {
+            let field_needs = match T::EXTENSIONS.iter().find(|field| field.number == *number) {
                 Some(field) => (field.read)(value, bytes)?,
                 None => Some(self.needs.max(FORMAT + 1)),
             };
@@ -155,7 +155,7 @@ impl Later {
 /// Encodes a value with its extension fields.
 pub fn encode<T: Extensible>(value: &T) -> Vec<u8> {
     let mut bytes = super::encode(value);
-    let extensions = Later::of(value);
+    let extensions = ExtensionFields::of(value);
     if !extensions.is_empty() {
         bytes.extend(super::encode(&extensions));
     }
@@ -171,7 +171,7 @@ pub fn decode<T: Extensible>(bytes: &[u8]) -> Result<(T, Option<u16>), WireError
         return Ok((value, None));
     }
 
-    let needs = super::decode::<Later>(&bytes[used..])?.fill(&mut value)?;
+    let needs = super::decode::<ExtensionFields>(&bytes[used..])?.fill(&mut value)?;
     Ok((value, needs))
 }
 
@@ -195,15 +195,15 @@ mod tests {
     #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
     struct Today {
         name: String,
-        #[serde(with = "apart", default)]
+        #[serde(with = "outside_base", default)]
         colour: String,
         size: u32,
-        #[serde(with = "apart", default)]
+        #[serde(with = "outside_base", default)]
         depth: u64,
     }
 
     impl Extensible for Today {
-        const LATER: &'static [Field<Self>] =
+        const EXTENSIONS: &'static [Field<Self>] =
             &[extension_field!(1, since 2, colour), extension_field!(4, since 2, depth)];
     }
 
@@ -232,7 +232,8 @@ mod tests {
     #[test]
     fn newer_value_is_read_in_part() {
         let base = wire::encode(&Before { name: "web".into(), size: 3 });
-        let newer = |fields: Vec<(u16, Vec<u8>)>| [base.clone(), wire::encode(&Later { needs: 9, fields })].concat();
+        let newer =
+            |fields: Vec<(u16, Vec<u8>)>| [base.clone(), wire::encode(&ExtensionFields { needs: 9, fields })].concat();
         let known = Today { name: "web".into(), size: 3, colour: "red".into(), depth: 0 };
         let red = (1, wire::encode(&"red"));
         let unknown = (7, vec![1, 2, 3]);

@@ -92,7 +92,8 @@ fn initial_trust_commands(args: &UpArgs) -> anyhow::Result<Vec<TrustCommand>> {
 /// Waits briefly until a newly joined manager has received its role and keys, which the next command may need.
 pub(super) async fn await_keys(node: &NodeHandle, identity: &Identity) {
     let mut views = node.views.clone();
-    let is_new = identity.is_called_manager() && node.role() == Role::Worker && views.borrow().trust.root().is_none();
+    let is_new =
+        identity.has_manager_certificate() && node.role() == Role::Worker && views.borrow().trust.root().is_none();
     if !is_new {
         return;
     }

@@ -14,7 +14,7 @@ use super::{UpArgs, stop};
 use crate::api;
 use crate::identity::Identity;
 use crate::transport::Transport;
-use crate::transport::duplicates::{ANNOUNCE_INTERVAL, DuplicateNodes, WHAT_TO_TYPE};
+use crate::transport::duplicates::{ANNOUNCE_INTERVAL, DUPLICATE_ADVICE, DuplicateNodes};
 use crate::transport::hello::{Hello, ask};
 
 /// The marker file. Its first line is the original machine's address, and the other lines are members' addresses.
@@ -24,7 +24,7 @@ const FILE: &str = "runs-elsewhere";
 #[derive(Debug, thiserror::Error)]
 #[error(
 "this node's identity already runs at {address} in a daemon that started earlier, so this machine stays inactive: \
-     {WHAT_TO_TYPE}. If this is the right machine, stop the other machine, remove {}, and restart shoal here",
+     {DUPLICATE_ADVICE}. If this is the right machine, stop the other machine, remove {}, and restart shoal here",
     file.display()
 )]
 pub(super) struct RunsElsewhere {

@@ -1,7 +1,7 @@
 //! Implements `shoal up --engine`, which runs a node that is not in a cluster yet.
 //!
 //! Such a node serves images and volumes through the API but does not listen for peers. It waits until a client asks
-//! it to create or join a cluster. See `docs/internals/design/0050-a-node-without-a-shoal.md`.
+//! it to create or join a cluster. See `docs/internals/design/0050-a-node-without-a-cluster.md`.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::components::Stores;
 use super::node::HandleParts;
 use super::{UpArgs, bootstrap, node, restart, stop};
-use crate::api::{ApiSocket, Endpoints, Enter, NodeHandle, NodeInfo, Server, Standing};
+use crate::api::{ApiSocket, Endpoints, Enter, MembershipState, NodeHandle, NodeInfo, Server};
 use crate::driver::Clock;
 use crate::driver::commands;
 use crate::driver::view_throttle::ViewThrottle;
@@ -45,7 +45,7 @@ pub(super) async fn wait(
     server: &Server,
 ) -> anyhow::Result<Option<(Identity, Enter)>> {
     let (request_sender, mut requests) = mpsc::channel(1);
-    server.answer_for(handle(args, stores, Standing::Waits(request_sender))?);
+    server.answer_for(handle(args, stores, MembershipState::Waits(request_sender))?);
     tracing::info!(
         "this machine is not in a cluster yet: create one with `shoal up` or `docker swarm init`, or run \
          `shoal join-token` on a manager to see how to join"
@@ -180,7 +180,7 @@ pub(super) fn re_execute(socket: &ApiSocket) -> anyhow::Error {
 
 /// Builds the API's handle for a node that is locked or not in a cluster. The views come from an empty core that never
 /// runs.
-pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: Standing) -> anyhow::Result<NodeHandle> {
+pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: MembershipState) -> anyhow::Result<NodeHandle> {
     let id = NodeId(random());
     let name = args.name.clone().unwrap_or_else(host::name);
     let data = &args.data_dir;

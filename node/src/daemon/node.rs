@@ -20,7 +20,7 @@ use super::duplicate::RunsElsewhere;
 use super::members::ViewsDirectory;
 use super::seeds::Seeds;
 use super::{UpArgs, address, components, node_info, restart, stop};
-use crate::api::{self, NodeHandle, NodeInfo, Standing};
+use crate::api::{self, MembershipState, NodeHandle, NodeInfo};
 use crate::diagnostics::conditions;
 use crate::diagnostics::doctor::Doctor;
 use crate::driver::commands::CommandRequest;
@@ -160,7 +160,7 @@ impl Node {
         // Build the handle through which the API uses the node.
         let about = node_info::about(args, &identity, advertised, dns_addresses, &transport, vault)?;
         let (leave_sender, leaves) = mpsc::channel(1);
-        let standing = Standing::Member(leave_sender);
+        let standing = MembershipState::Member(leave_sender);
         let handle = HandleParts {
             views,
             view_refresh,
@@ -219,7 +219,7 @@ impl PeerListeners {
 
         let (transport, events) = Transport::start(identity, addresses.listen, joiner_sender, Arc::clone(&duplicates))?;
         if let Some(address) = args.endpoints.listen
-            && identity.is_called_manager()
+            && identity.has_manager_certificate()
         {
             transport.listen(address);
         }
@@ -339,7 +339,7 @@ pub(super) struct HandleParts {
     pub(super) views: watch::Receiver<Arc<Views>>,
     pub(super) view_refresh: ViewRefresh,
     pub(super) commands: mpsc::Sender<CommandRequest>,
-    pub(super) standing: Standing,
+    pub(super) standing: MembershipState,
     pub(super) about: NodeInfo,
     pub(super) images: Arc<Images>,
     pub(super) health: Arc<HealthStates>,

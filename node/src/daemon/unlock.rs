@@ -5,7 +5,7 @@ use tokio::sync::mpsc;
 
 use super::components::Stores;
 use super::{UpArgs, engine, restart, stop};
-use crate::api::{Server, Standing, Unlock};
+use crate::api::{MembershipState, Server, Unlock};
 use crate::identity::locked::Locked;
 use crate::identity::{Identity, admission};
 
@@ -27,7 +27,7 @@ pub(super) async fn wait(args: &UpArgs, stores: &Stores, server: &Server) -> any
     let data = &args.data_dir;
     let locked = Locked::read(data)?;
     let (request_sender, mut requests) = mpsc::channel(1);
-    server.answer_for(engine::handle(args, stores, Standing::Locked(request_sender))?);
+    server.answer_for(engine::handle(args, stores, MembershipState::Locked(request_sender))?);
     tracing::warn!("this manager is locked: run `shoal unlock`, or wait until another manager unlocks it");
 
     // Sending a response fails only if the client has disconnected.

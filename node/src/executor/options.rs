@@ -183,7 +183,7 @@ mod tests {
         };
         assert!(error_of(labelled(labels::USERNS, "mine")).contains("neither private nor host"));
         assert!(error_of(labelled(labels::DEVICES, "/dev/fuse:/etc/fuse")).contains("below /dev"));
-        assert!(error_of(labelled(labels::DEVICES, "/dev/fuse:x")).contains("not any of r, w and m"));
+        assert!(error_of(labelled(labels::DEVICES, "/dev/fuse:x")).contains("must be a combination of r, w and m"));
     }
 
     #[test]

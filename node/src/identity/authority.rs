@@ -22,7 +22,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::IdentityError;
 use crate::sys::random::random;
-use shoal_api::timestamp::since_1970;
+use shoal_api::timestamp::since_epoch;
 
 /// The DNS name in every leaf, and the server name that every client requests.
 pub const SERVER_NAME: &str = "node.shoal.internal";
@@ -64,7 +64,7 @@ pub(super) fn generate_root(pool: Pool) -> Result<(CertificateDer<'static>, KeyP
         params.distinguished_name.push(DnType::LocalityName, pool.to_string());
     }
 
-    let now = date_time_ymd(1970, 1, 1) + Duration::from_secs(since_1970().as_secs());
+    let now = date_time_ymd(1970, 1, 1) + Duration::from_secs(since_epoch().as_secs());
     params.not_before = now - BACKDATED;
     params.not_after = now + ROOT_VALID;
     params.serial_number = Some(serial());
@@ -92,7 +92,7 @@ pub(super) fn requester(request: &[u8]) -> Result<NodeId, IdentityError> {
 pub(super) fn long_lived_subject(node: NodeId, role: Role) -> Subject {
     // A fixed minimum protects against an issuer whose clock is far behind and is corrected later.
     const YEAR_2036_MS: u64 = 2_082_758_400_000;
-    let until_ms = ((since_1970() + LEAF_VALID).as_millis() as u64).max(YEAR_2036_MS);
+    let until_ms = ((since_epoch() + LEAF_VALID).as_millis() as u64).max(YEAR_2036_MS);
     Subject { node, manager: role == Role::Manager, until_ms }
 }
 

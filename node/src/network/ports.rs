@@ -2,7 +2,7 @@
 //!
 //! The ports in the views are compared with the open ports, so it is safe to skip a view or to apply it twice. During
 //! a restart, the daemon hands its sockets to its successor, and new clients wait in the socket's queue. See
-//! `docs/internals/design/0046-published-ports.md`.
+//! `docs/internals/design/0048-published-ports.md`.
 
 mod datagrams;
 mod holder;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use shoal_cluster::NodeId;
 use tokio::sync::watch;
 
-use shoal_api::timestamp::since_1970;
+use shoal_api::timestamp::since_epoch;
 
 /// How often an inactive duplicate announces itself to the members.
 pub const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(60);
@@ -20,7 +20,7 @@ pub const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(60);
 const REPORT_DURATION: Duration = Duration::from_secs(3 * ANNOUNCE_INTERVAL.as_secs());
 
 /// Tells the operator how to resolve a duplicate.
-pub const WHAT_TO_TYPE: &str = "if that machine was cloned from the other machine's disk, stop shoal on it, \
+pub const DUPLICATE_ADVICE: &str = "if that machine was cloned from the other machine's disk, stop shoal on it, \
                                 delete its data directory, and join it with a token (`shoal join-token`)";
 
 /// The duplicates that this process knows about.
@@ -40,7 +40,7 @@ pub struct DuplicateNodes {
 
 impl Default for DuplicateNodes {
     fn default() -> Self {
-        let started_us = u64::try_from(since_1970().as_micros()).unwrap_or(u64::MAX);
+        let started_us = u64::try_from(since_epoch().as_micros()).unwrap_or(u64::MAX);
         Self {
             started_us,
             listed: Mutex::default(),
@@ -81,7 +81,7 @@ impl DuplicateNodes {
     pub fn record_duplicate(&self, node: NodeId, address: SocketAddr) {
         let before = self.seen.lock().insert(node, (address, Instant::now()));
         if before.is_none_or(|(_, at)| at.elapsed() > REPORT_DURATION) {
-            tracing::warn!(%node, %address, "a second machine is running with this node's identity: {WHAT_TO_TYPE}");
+            tracing::warn!(%node, %address, "a second machine is running with this node's identity: {DUPLICATE_ADVICE}");
         }
     }
 

@@ -1,7 +1,7 @@
 //! Generates the nftables rules that balance virtual addresses and published ports across tasks.
 //!
 //! There is one table per IP version. When a service changes, only the map elements of that service are rewritten.
-//! See `docs/internals/design/0048-client-addresses.md`.
+//! See `docs/internals/design/0048-published-ports.md`.
 
 mod buckets;
 

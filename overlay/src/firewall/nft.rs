@@ -28,7 +28,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// CPU. The delay drops no traffic, because the rules accept packets from tasks that they do not know yet.
 const PAUSE: u32 = 4;
 
-const REMOVED: &str = "somebody has removed the packet rules of this node: restoring them";
+const REMOVED: &str = "another program removed the firewall rules of this node: restoring them";
 /// Lists all tables without the elements of sets.
 const LIST: [&str; 3] = ["--terse", "list", "ruleset"];
 
@@ -37,7 +37,7 @@ const LIST: [&str; 3] = ["--terse", "list", "ruleset"];
 pub(crate) enum NftError {
     #[error("the program nft is missing: install the package nftables")]
     Missing,
-    #[error("nft refuses: {0}")]
+    #[error("nft rejected the rules: {0}")]
     Refused(String),
     #[error("cannot run nft: {0}")]
     Io(String),

@@ -99,7 +99,7 @@ impl HostNetworks {
         let unreached = left.iter().filter(|network| network.prefix_len() == BLOCK_PREFIX_V4).filter_map(|block| {
             let (network, interface) = self.hidden_network(block)?;
             Some(format!(
-                "tasks in {block} are not reached by IPv4, since this host has {network} on {interface}: run \
+                "tasks in {block} are unreachable over IPv4, because this host has {network} on {interface}: run \
                  `shoal leave` on their node and join it again to give it other addresses"
             ))
         });

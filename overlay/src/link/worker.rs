@@ -166,7 +166,7 @@ impl Worker {
         if self.own.take().is_none() {
             self.netlink.check_first(self.interface).await?;
         } else if !sysctl::forwards() {
-            tracing::warn!("somebody has switched net.ipv4.ip_forward off, but tasks need it: enabling it again");
+            tracing::warn!("another program disabled net.ipv4.ip_forward, but tasks need it: enabling it again");
         }
 
         sysctl::enable_forwarding()?;

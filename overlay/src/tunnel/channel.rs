@@ -2,7 +2,7 @@
 //!
 //! The channel runs next to the QUIC connection that its keys are derived from. Datagrams are never acknowledged or
 //! retransmitted. Each shard has its own sequence numbers, so threads do not share a counter. See
-//! `docs/internals/protocol.md#the-channel`.
+//! `docs/internals/protocol.md#the-data-channel`.
 
 mod cipher;
 mod fragments;

@@ -8,7 +8,7 @@ use anyhow::Context;
 use bollard::models::ServiceSpec;
 use clap::Args;
 use serde_json::json;
-use shoal_node::check_alone;
+use shoal_node::validate_offline;
 
 use super::name::StackName;
 use crate::commands::input;
@@ -38,7 +38,7 @@ pub(super) fn config(args: &ConfigArgs) -> anyhow::Result<ExitCode> {
 /// Reads Compose files using this process's environment, and validates the services as a node would. Relative paths
 /// are resolved against the directory of the first file.
 pub(super) fn read(files: &[PathBuf], stack: &str) -> anyhow::Result<Stack> {
-    read_with(files, stack, &|spec| check_alone(spec).map_err(|why| why.to_string()))
+    read_with(files, stack, &|spec| validate_offline(spec).map_err(|why| why.to_string()))
 }
 
 /// Like [`read`], but with a custom check for services.

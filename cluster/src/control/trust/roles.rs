@@ -79,7 +79,7 @@ pub(super) fn revoke_removed_managers(ctx: &mut Context) {
 }
 
 fn revoke_signatory(ctx: &mut Context, signatory: Signatory, for_good: bool) -> Result<(), CommandError> {
-    let entries = ctx.intent.revoke(ctx.now.wall_ms, signatory, for_good).ok_or(TrustError::TooManyActs)?;
+    let entries = ctx.intent.revoke(ctx.now.wall_ms, signatory, for_good).ok_or(TrustError::TooManyRoleChanges)?;
     ctx.publish_all(entries);
     Ok(())
 }

@@ -13,7 +13,7 @@ use super::update::{Rollout, Verdict};
 use crate::id::{NodeId, ServiceId};
 use crate::limits::{ATTACHMENTS_MAX, HISTORY_MAX, VALUE_BYTES_MAX};
 use crate::wire;
-use crate::wire::extension::{self, Extensible, Field, Later, extension_field};
+use crate::wire::extension::{self, Extensible, ExtensionFields, Field, extension_field};
 
 /// An earlier revision of a service, with its complete spec.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -118,7 +118,7 @@ impl Service {
         candidates.extend_from_slice(earlier);
 
         // Reserve space for the base revision first.
-        let size = |kept: &Kept| wire::encode(kept).len() + Later::of(&kept.spec).bytes();
+        let size = |kept: &Kept| wire::encode(kept).len() + ExtensionFields::of(&kept.spec).bytes();
         let mut bytes_left = HISTORY_BYTES_MAX.saturating_sub(extension::encode(next).len());
         let base = candidates.iter().position(|kept| kept.ended == Ended::Completed);
         let base_bytes = base.map(|base| size(&candidates[base])).filter(|bytes| *bytes <= bytes_left);
@@ -188,17 +188,17 @@ struct Difference {
 /// Spec fields that were added after format 1 are encoded after the whole service: first the fields of the current
 /// spec, and then the fields of each spec in the history.
 impl Extensible for Service {
-    const LATER: &'static [Field<Self>] = &[
+    const EXTENSIONS: &'static [Field<Self>] = &[
         Field {
             number: 1,
             write: |service| {
                 let specs = core::iter::once(&service.spec).chain(service.history.iter().map(|kept| &kept.spec));
-                let later: Vec<Later> = specs.map(Later::of).collect();
+                let later: Vec<ExtensionFields> = specs.map(ExtensionFields::of).collect();
                 let needs = later.iter().filter(|later| !later.is_empty()).map(|later| later.needs).max()?;
                 Some((needs, wire::encode(&later)))
             },
             read: |service, bytes| {
-                let later: Vec<Later> = wire::decode(bytes)?;
+                let later: Vec<ExtensionFields> = wire::decode(bytes)?;
                 let specs =
                     core::iter::once(&mut service.spec).chain(service.history.iter_mut().map(|kept| &mut kept.spec));
 

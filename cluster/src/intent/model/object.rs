@@ -52,7 +52,7 @@ pub struct Object<T> {
 impl Extensible for Data {}
 
 impl Extensible for Network {
-    const LATER: &'static [Field<Self>] = &[extension_field!(1, since 4, spec.verbatim)];
+    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 4, spec.verbatim)];
 }
 
 pub type Network = Object<NetworkSpec>;
@@ -66,7 +66,7 @@ pub struct NetworkSpec {
     /// Whether outbound access is blocked.
     pub internal: bool,
     /// The subnets and options that the client sent. They have no effect.
-    #[serde(with = "crate::wire::extension::apart", default)]
+    #[serde(with = "crate::wire::extension::outside_base", default)]
     pub verbatim: Verbatim,
 }
 

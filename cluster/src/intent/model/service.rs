@@ -90,12 +90,13 @@ pub struct ServiceSpec {
     pub rollback: UpdateConfig,
     pub task: TaskSpec,
     /// Fields exactly as the client wrote them, so that it can read them back unchanged.
-    #[serde(with = "crate::wire::extension::apart", default)]
+    #[serde(with = "crate::wire::extension::outside_base", default)]
     pub verbatim: Verbatim,
 }
 
 impl Extensible for ServiceSpec {
-    const LATER: &'static [Field<Self>] = &[extension_field!(1, within task), extension_field!(2, since 4, verbatim)];
+    const EXTENSIONS: &'static [Field<Self>] =
+        &[extension_field!(1, within task), extension_field!(2, since 4, verbatim)];
 }
 
 /// Determines how many tasks a service has.

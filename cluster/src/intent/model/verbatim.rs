@@ -1,7 +1,7 @@
 //! Keeps fields that clients expect to read back unchanged, although shoal normalises or ignores them.
 //!
 //! Deployment tools compare what they read with what they would write. This crate stores the original text for them
-//! and never bases a decision on it. See `docs/internals/design/0049-what-clients-read-back.md`.
+//! and never bases a decision on it. See `docs/internals/design/0049-docker-api-compatibility.md`.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

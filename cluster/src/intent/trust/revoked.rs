@@ -17,7 +17,7 @@ use crate::id::NodeId;
 use crate::intent::conflict::{Conflict, Rival};
 use crate::intent::key::{Key, Kind};
 use crate::intent::{Entry, Intent};
-use crate::limits::{MARKS_MAX, VERSIONS_MAX};
+use crate::limits::{VERSIONS_MAX, WRITE_HASHES_MAX};
 use crate::mutation::{self, Mutation};
 use crate::wire::extension;
 
@@ -74,7 +74,7 @@ impl Intent {
     }
 
     /// Appends a change to the role log. Signing replaces the empty key with the hash of the change.
-    pub fn write_act(&mut self, wall_ms: u64, change: &RoleChange) -> Entry {
+    pub fn write_role_change(&mut self, wall_ms: u64, change: &RoleChange) -> Entry {
         self.write(wall_ms, Key::of(Kind::RoleLog, ""), Some(extension::encode(change)))
     }
 
@@ -83,7 +83,7 @@ impl Intent {
     /// Returns `None` and writes nothing if the signatory has made more role changes than a revocation can list.
     pub fn revoke(&mut self, wall_ms: u64, of: Signatory, for_good: bool) -> Option<Vec<Entry>> {
         let role_changes = self.role_log.changes_by(Some(of));
-        if role_changes.len() > MARKS_MAX {
+        if role_changes.len() > WRITE_HASHES_MAX {
             return None;
         }
 
@@ -95,12 +95,12 @@ impl Intent {
 
         // The list may not fit into one entry, so it is written as pages that the revocation refers to.
         let mut entries = Vec::new();
-        for page in kept_writes.chunks(MARKS_MAX) {
-            entries.push(self.write_act(wall_ms, &RoleChange::Page(page.to_vec())));
+        for page in kept_writes.chunks(WRITE_HASHES_MAX) {
+            entries.push(self.write_role_change(wall_ms, &RoleChange::Page(page.to_vec())));
         }
         let pages = entries.iter().map(|page| write_hash(&page.key, &page.version)).collect();
 
-        entries.push(self.write_act(wall_ms, &RoleChange::Revoke { of, for_good, acts: role_changes, pages }));
+        entries.push(self.write_role_change(wall_ms, &RoleChange::Revoke { of, for_good, acts: role_changes, pages }));
         Some(entries)
     }
 
@@ -123,7 +123,7 @@ impl Intent {
     }
 
     /// Returns the nodes whose writes a revocation has affected since the last call.
-    pub(crate) fn take_overruled(&mut self) -> BTreeSet<NodeId> {
+    pub(crate) fn take_revoked_authors(&mut self) -> BTreeSet<NodeId> {
         core::mem::take(&mut self.overruled)
     }
 

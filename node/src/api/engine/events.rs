@@ -28,7 +28,7 @@ use crate::api::http::filters::Filters;
 use crate::api::http::params::Params;
 use crate::tasks::{TaskRequest, TaskResponse, TaskRouter};
 use compare::compare;
-use shoal_api::timestamp::since_1970;
+use shoal_api::timestamp::since_epoch;
 
 /// Number of past events kept for requests with `since`.
 const EVENTS_MAX: usize = 1_024;
@@ -94,7 +94,7 @@ pub(crate) struct Event {
 
 impl Event {
     fn new(kind: Kind, action: &'static str, id: String, attributes: BTreeMap<String, String>) -> Self {
-        Self { kind, action, id, attributes, at: since_1970() }
+        Self { kind, action, id, attributes, at: since_epoch() }
     }
 
     fn show(&self) -> Value {
@@ -239,7 +239,7 @@ async fn send(
         }
     }
 
-    let left = until.map(|until| until.saturating_sub(since_1970()));
+    let left = until.map(|until| until.saturating_sub(since_epoch()));
     let end = async {
         match left {
             Some(left) => tokio::time::sleep(left).await,

@@ -7,7 +7,7 @@ use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::request::Parts;
 
 use super::error::{ApiError, abbreviate};
-use shoal_api::timestamp::{parse_rfc3339, since_1970};
+use shoal_api::timestamp::{parse_rfc3339, since_epoch};
 use shoal_api::units::parse_duration;
 
 /// The end of the year 9999, which is the latest time that RFC 3339 can represent.
@@ -64,7 +64,7 @@ impl Params {
 /// Parses a time as Docker Engine does: a Unix timestamp, a full or partial RFC 3339 time, or a duration before now.
 pub(crate) fn time(name: &str, text: &str) -> Result<Duration, ApiError> {
     let dated = ["", "Z", ":00Z", "T00:00:00Z"].iter().find_map(|rest| parse_rfc3339(&format!("{text}{rest}")));
-    let ago = || Some(since_1970().saturating_sub(parse_duration(text).ok()?));
+    let ago = || Some(since_epoch().saturating_sub(parse_duration(text).ok()?));
     let time = dated.map(Duration::from_millis).or_else(|| seconds(text)).or_else(ago);
     let expected = "expected a Unix timestamp, an RFC 3339 time, or a duration such as 24h";
     let invalid = || ApiError::BadRequest(format!("invalid {name} {:?}: {expected}", abbreviate(text)));

@@ -25,9 +25,9 @@ use crate::api::swarm::services::{running, wanted};
 use crate::api::swarm::{conditions, ports};
 use crate::api::{NodeHandle, NodeInfo, lookup};
 use crate::driver::commands::CommandRequest;
-use crate::transport::duplicates::WHAT_TO_TYPE;
+use crate::transport::duplicates::DUPLICATE_ADVICE;
 use shoal_api::status::{
-    HoldFormat, MemberStatus, NodeBehind, NodeStatus, PlaneReport, Reserved, Status, UpgradeStatus,
+    DigestReport, HoldFormat, MemberStatus, NodeBehind, NodeStatus, Reserved, Status, UpgradeStatus,
 };
 use shoal_api::timestamp::now_ms;
 
@@ -70,7 +70,7 @@ fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
     for (id, duplicate) in node.copies.known() {
         if let Some(Member { meta, .. }) = views.member(&id) {
             warnings.push(format!(
-                "{} runs at {} and was started again at {duplicate}: {WHAT_TO_TYPE}",
+                "{} runs at {} and was started again at {duplicate}: {DUPLICATE_ADVICE}",
                 meta.name, meta.gossip
             ));
         }
@@ -212,7 +212,7 @@ fn member(views: &Views, member: &Member) -> MemberStatus {
     };
 
     let block = views.blocks.get(&member.id);
-    let said = views.agreement.peers.get(&member.id).map(|peer| PlaneReport {
+    let said = views.agreement.peers.get(&member.id).map(|peer| DigestReport {
         intent: hex(&peer.intent),
         plan: hex(&peer.plan),
         agrees: agrees(views, peer),

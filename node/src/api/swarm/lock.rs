@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use crate::api::http::body::Parsed;
 use crate::api::http::error::ApiError;
-use crate::api::{NodeHandle, Standing};
+use crate::api::{MembershipState, NodeHandle};
 use crate::driver::commands::ApplyError;
 use crate::identity::locked::UnlockKey;
 
@@ -47,7 +47,7 @@ pub(crate) async fn unlock(
 /// Sends the unlock key to a locked node. Without a key, the node leaves its cluster.
 pub(crate) async fn ask(node: &NodeHandle, key: Option<UnlockKey>) -> Result<(), ApiError> {
     let is_open = || ApiError::Conflict("swarm is not locked".to_owned());
-    let Standing::Locked(daemon) = &node.standing else { return Err(is_open()) };
+    let MembershipState::Locked(daemon) = &node.standing else { return Err(is_open()) };
     let (answer, answered) = oneshot::channel();
     daemon.send(Unlock { key, answer }).await.map_err(|_| is_open())?;
     answered.await.map_err(|_| is_open())?.map_err(ApiError::BadRequest)

@@ -32,7 +32,7 @@ const SWARM_PORT: u16 = 2377;
 
 /// A node's membership state, with the channel for requests that change it.
 #[derive(Clone, Debug)]
-pub enum Standing {
+pub enum MembershipState {
     /// The node waits for a request to create or join a cluster.
     Waits(mpsc::Sender<Enter>),
     /// The node is a manager that waits for its unlock key.
@@ -123,7 +123,7 @@ pub(crate) async fn join(
 }
 
 async fn enter(node: &NodeHandle, body: EnterBody, join: Option<(Vec<String>, Token)>) -> Result<NodeId, ApiError> {
-    let Standing::Waits(daemon) = &node.standing else { return Err(ApiError::AlreadyInCluster) };
+    let MembershipState::Waits(daemon) = &node.standing else { return Err(ApiError::AlreadyInCluster) };
     let trust = if join.is_none() { settings::changes(node, &body.spec, true)? } else { Vec::new() };
     let reachable = |field, text| match address(field, text)? {
         Some(address) if address.ip().is_unspecified() => Err(no_address(field, text)),
@@ -153,7 +153,7 @@ async fn enter(node: &NodeHandle, body: EnterBody, join: Option<(Vec<String>, To
 
 /// `POST /swarm/leave`: hands over this node's tasks and leaves the cluster permanently. Responds after leaving.
 pub(crate) async fn leave(State(node): State<NodeHandle>, params: Params) -> Result<impl IntoResponse, ApiError> {
-    let Standing::Member(daemon) = &node.standing else {
+    let MembershipState::Member(daemon) = &node.standing else {
         if node.is_locked() {
             if !params.flag("force") {
                 return Err(ApiError::Locked);

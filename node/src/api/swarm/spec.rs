@@ -20,13 +20,13 @@ mod uses;
 mod verbatim;
 
 pub(crate) use accept::{AcceptError, accept};
-pub use accept::{accept_outline, check_alone};
+pub use accept::{accept_outline, validate_offline};
 pub(crate) use answer::{answer, answer_each, reject_redacted};
 pub(crate) use mode::word as mode_word;
 pub(crate) use mount::{share_options, show_share};
 pub(crate) use place::without_effect;
 pub(crate) use show::{image_text, show, show_template_of};
-pub use spelling::of_models;
+pub use spelling::to_model_spelling;
 pub(crate) use uses::{KnownObjects, show_port, with_network_ids};
 
 /// Docker's durations are in nanoseconds and shoal's are in milliseconds.

@@ -59,7 +59,7 @@ impl TestCluster {
             task_router: Arc::new(|on| Arc::new(tasks(on))),
             execs: Arc::default(),
             events: Arc::default(),
-            standing: crate::api::Standing::Member(mpsc::channel(1).0),
+            standing: crate::api::MembershipState::Member(mpsc::channel(1).0),
             copies: Arc::default(),
             ports: Arc::default(),
         };

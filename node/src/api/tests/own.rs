@@ -171,7 +171,7 @@ async fn stack_lifecycle() {
         assert_eq!(cli.get("/services/shop_web").await, web, "an unchanged service is not written again");
 
         cli.write("key.txt", "other");
-        let other = "the secret shop_key is there already with other bytes";
+        let other = "the secret shop_key already exists with different contents";
         cli.fails_with("shoal stack deploy -c DIR/shop.yml -d shop", other).await;
         cli.write("key.txt", "hunter2");
         cli.write("shop.yml", &SHOP.replace("a = 1", "a = 2"));

@@ -1,7 +1,7 @@
 //! Encryption for the data channel: sequence numbers, key epochs and replay protection.
 //!
 //! A datagram consists of a header, which is also the nonce, a body and a tag. See
-//! `docs/internals/protocol.md#the-channel`.
+//! `docs/internals/protocol.md#the-data-channel`.
 
 use std::sync::Arc;
 

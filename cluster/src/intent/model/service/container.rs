@@ -47,7 +47,7 @@ pub struct ContainerOptions {
     pub log: Option<Log>,
     /// The options of named volumes that are mounted from elsewhere, such as NFS, as for Docker's `local` driver. Any
     /// node can mount such a volume, so it does not tie the service to a node.
-    #[serde(with = "crate::wire::extension::apart", default)]
+    #[serde(with = "crate::wire::extension::outside_base", default)]
     pub volume_options: BTreeMap<VolumeName, VolumeOptions>,
 }
 

@@ -50,7 +50,7 @@ pub struct TaskSpec {
 }
 
 impl Extensible for TaskSpec {
-    const LATER: &'static [Field<Self>] = &[extension_field!(1, since 2, container.volume_options)];
+    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 2, container.volume_options)];
 }
 
 /// A reference to an image, by name and, once resolved, by digest.

@@ -104,7 +104,7 @@ pub(crate) fn accept(known: &KnownObjects, spec: DockerSpec) -> Result<ServiceSp
 ///
 /// # Errors
 /// Returns the error that every node would return.
-pub fn check_alone(spec: &DockerSpec) -> Result<(), AcceptError> {
+pub fn validate_offline(spec: &DockerSpec) -> Result<(), AcceptError> {
     accept(&KnownObjects::everything(), spec.clone())?;
     Ok(())
 }

@@ -19,7 +19,7 @@ pub(super) fn of_docker(value: &mut Value) -> bool {
 }
 
 /// Applies the models' spelling to a service, a task, a spec or a list of them. Returns `true` if anything changed.
-pub fn of_models(value: &mut Value) -> bool {
+pub fn to_model_spelling(value: &mut Value) -> bool {
     rename(value, DOCKER, MODELS)
 }
 
@@ -74,7 +74,7 @@ mod tests {
         let mut list = json!([service("HealthCheck"), service("Healthcheck"), {}]);
         assert!(of_docker(&mut list));
         assert_eq!(list, json!([service("Healthcheck"), service("Healthcheck"), {}]));
-        assert!(of_models(&mut list) && !of_models(&mut list));
+        assert!(to_model_spelling(&mut list) && !to_model_spelling(&mut list));
         assert_eq!(list[0], service("HealthCheck"));
     }
 }
