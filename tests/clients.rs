@@ -137,9 +137,11 @@ fn exec_output_follows_headers(cluster: &mut Hosts) -> Result<()> {
     for (terminal, start, expected) in [(false, "", framed), (true, "{}", framed), (false, r#"{"tty":true}"#, b"hi")] {
         let body = json!({ "cmd": ["sh", "-c", "printf hi"], "Tty": terminal, "AttachStdout": true, "Container": "x" });
         let id = post(host, "/containers/web.1/exec", &body)?["Id"].as_str().context("expected an ID")?.to_owned();
+
         let mut stream = UnixStream::connect(host.node.socket())?;
         let head = format!("Host: x\r\nConnection: Upgrade\r\nUpgrade: tcp\r\nContent-Length: {}", start.len());
         write!(stream, "POST /exec/{id}/start HTTP/1.1\r\n{head}\r\n\r\n{start}")?;
+
         // Wait long enough for the command to exit if it had already been started.
         std::thread::sleep(Duration::from_millis(500));
         let mut first_read = [0; 4096];

@@ -138,7 +138,7 @@ pub(crate) fn container_options_take_effect(lab: &mut Lab) -> Result<()> {
     let who = seen("who")?;
     ensure!(who.starts_with("seen.1.") && who.ends_with(" of seen\nnode1-1\n"), "{who}");
 
-    // Of 4 MiB of output, log rotation keeps two files of 8 kB, plus at most one write in each.
+    // The task writes 4 MiB. Log rotation keeps two files of 8 kB, plus at most one write in each.
     let logged = log_bytes(&lab.nodes[0].directory.join("data/containers"), &lab.nodes[0].running("seen")?)?;
     ensure!((1..256 * 1024).contains(&logged), "{logged} bytes of output are kept");
 
@@ -303,6 +303,7 @@ pub(crate) fn user_namespace_keeps_features(lab: &mut Lab) -> Result<()> {
 pub(crate) fn exit_reason_is_reported(lab: &mut Lab) -> Result<()> {
     let out = directory(lab, "ends")?;
     let bind = format!("type=bind,source={},target=/out", out.display());
+
     for (name, script_text, limit, expected) in [
         ("code", "exit 7\n", "", "task: non-zero exit (7)"),
         ("signal", "kill -9 $$\n", "--init", "task: non-zero exit (137)"),
@@ -311,6 +312,7 @@ pub(crate) fn exit_reason_is_reported(lab: &mut Lab) -> Result<()> {
         script(&out, script_text)?;
         let create = format!("service create --detach --name {name} --restart-condition none {limit} --mount {bind}");
         lab.ok(&format!("{create} {TOOLS} /bin/sh /out/run"))?;
+
         until("the exit is reported", || {
             let tasks = tasks(&lab.nodes[1], name)?;
             let failed = in_state(&tasks, "failed");
@@ -318,9 +320,11 @@ pub(crate) fn exit_reason_is_reported(lab: &mut Lab) -> Result<()> {
             ensure!(error.contains(expected), "{name}: {error:?}, {tasks:#?}");
             Ok(())
         })?;
+
         let task = tasks(&lab.nodes[1], name)?[0].clone();
         check_event(lab, &task, "die", true)?;
         check_event(lab, &task, "oom", name == "memory")?;
+
         lab.ok(&format!("service rm {name}"))?;
     }
     Ok(())

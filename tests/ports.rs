@@ -35,7 +35,7 @@ struct Lab {
     outsider: Host,
 }
 
-/// A test starts and ends with three nodes that agree.
+/// A test that starts and ends with three converged nodes.
 type Test = harness::Test<Lab>;
 
 const TESTS: &[(&str, Test)] = named_by_function![

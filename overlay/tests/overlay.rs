@@ -295,11 +295,13 @@ fn begin_handshakes(pair: &Pair, count: usize) {
         let way = UdpSocket::bind("127.0.0.1:0").unwrap();
         way.set_read_timeout(Some(Duration::from_millis(2))).unwrap();
         let out = UdpSocket::bind((UNDERLAY[1], 0)).unwrap();
+
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let _inside = runtime.enter();
         let endpoint = quinn::Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
         let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(client).unwrap();
         let config = quinn::ClientConfig::new(Arc::new(crypto));
+
         let mut begun = Vec::new();
         for _ in 0..count {
             begun.push(endpoint.connect_with(config.clone(), way.local_addr().unwrap(), SERVER_NAME).unwrap());

@@ -70,10 +70,12 @@ pub(crate) fn ansible(cluster: &mut Hosts) -> Result<()> {
             cluster.add(Path::new(PROGRAM))?;
             cluster.hosts[number].up(&["--engine"])?;
         }
+
         let manager = &cluster.hosts[3];
         let worker = &cluster.hosts[4];
         manager.ok(&format!("image load {}", cluster.path("image/web-1/image.tar").display()))?;
         let variables = json!({ "manager": url(manager), "worker": url(worker), "address": manager.node.address });
+
         for (play, changes) in [("make", 9), ("empty", 6), ("part", 2)] {
             for changed in [changes, 0] {
                 let mut playbook = Command::new(tool("python/bin/ansible-playbook"));
@@ -89,6 +91,7 @@ pub(crate) fn ansible(cluster: &mut Hosts) -> Result<()> {
                 ensure!(printed.contains(&format!(" changed={changed} ")), "{printed}");
             }
         }
+
         for mut host in cluster.hosts.drain(3..) {
             host.remove();
         }

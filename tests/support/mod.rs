@@ -163,12 +163,14 @@ impl Lab {
         fs::create_dir_all(&directory)?;
         let log = directory.join("log");
         let socket = directory.join("shoal.sock");
+
         let mut command = Command::new(PROGRAM);
         command.arg("--socket").arg(&socket).args(["up", "--name", name, "--interface", "stranger0"]);
         command.args(["--dns-listen", "127.0.0.1:0"]).arg("--data-dir").arg(directory.join("data")).args(arguments);
         command.envs(environment.iter().copied());
         let file = fs::File::options().create(true).append(true).open(&log)?;
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
+
         let child = inside(&self.nodes[node].namespace, move || command.spawn())??;
         let pid = i32::try_from(child.id())?;
         self.extra.push(child);

@@ -41,6 +41,7 @@ pub(crate) fn archive_with(
         fs::create_dir_all(root.join(inside))?;
     }
     fs::create_dir_all(&image)?;
+
     for tool in tools {
         let found =
             ["/bin", "/usr/bin"].iter().map(|directory| Path::new(directory).join(tool)).find(|path| path.exists());
@@ -52,14 +53,17 @@ pub(crate) fn archive_with(
             fs::copy(&library, target)?;
         }
     }
+
     fs::write(root.join("etc/passwd"), "root:x:0:0:root:/root:/bin/sh\nweb:x:1234:1235:web:/:/bin/sh\n")?;
     fs::write(root.join("etc/group"), "root:x:0:\nweb:x:1235:\nlogs:x:1300:\n")?;
     fs::write(root.join("data/seed"), "from the image\n")?;
     add(&root)?;
+
     let layer = image.join("layer.tar");
     run(Command::new("tar").arg("-C").arg(&root).arg("--numeric-owner").arg("-cf").arg(&layer).arg("."))?;
     let diff = run(Command::new("sha256sum").arg(&layer))?;
     let diff = diff.split_whitespace().next().context("expected a digest")?;
+
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     let document = json!({
         "architecture": architecture, "os": "linux", "config": config,
@@ -68,6 +72,7 @@ pub(crate) fn archive_with(
     fs::write(image.join("config.json"), document.to_string())?;
     let manifest = json!([{ "Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"] }]);
     fs::write(image.join("manifest.json"), manifest.to_string())?;
+
     let archive = top.join("image.tar");
     run(Command::new("tar").arg("-C").arg(&image).arg("-cf").arg(&archive).args([
         "manifest.json",

@@ -20,8 +20,8 @@ use crate::record::Record;
 /// The number of members that a node contacts to catch up after starting.
 const CATCH_UP_PEERS: usize = 3;
 
-/// How often a round with one of those members is repeated because it brought new data. A limit is needed because in a
-/// busy cluster every round does.
+/// The maximum number of times that a round with one of these members is repeated because it brought new data. A limit
+/// is needed because every round brings new data in a busy cluster.
 const CATCH_UP_REPEATS_MAX: u32 = 3;
 
 impl Gossip {
@@ -122,9 +122,9 @@ impl Gossip {
             self.has_same_writes(replica, from);
         }
 
-        // If two nodes know the same writes but hold different versions, they need a repair. Either one of them has a
-        // fault, or it was down for so long that it missed tombstones, or it revoked a write and lacks the previous
-        // one.
+        // If two nodes know the same writes but hold different versions, they need a repair. This happens if a node
+        // has a fault, was down for so long that it missed tombstones, or revoked a write and lacks the previous
+        // version.
         let is_stuck = self.is_stuck(replica, from, hashes.intent, summary.hashes.intent);
         let differs = (hashes.writes == summary.hashes.writes || is_stuck) && hashes.intent != summary.hashes.intent;
         if self.rounds.summary(replica.now.mono, from, summary.hashes, same && !differs) {

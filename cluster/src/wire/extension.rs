@@ -31,8 +31,8 @@ pub trait Extensible: Serialize + DeserializeOwned + 'static {
 
 /// A field that was added after format 1.
 ///
-/// Exclude the field from the base with `#[serde(with = "crate::wire::extension::outside_base", default)]`. Its default must
-/// describe the behaviour from before the field existed.
+/// Exclude the field from the base with `#[serde(with = "crate::wire::extension::outside_base", default)]`. Its
+/// default must describe the behaviour from before the field existed.
 pub struct Field<T> {
     /// Identifies the field within its type.
     pub number: u16,

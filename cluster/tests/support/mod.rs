@@ -20,7 +20,7 @@ use shoal_cluster::{
     TaskEvent, TaskId, TaskOrder, wire,
 };
 
-/// Wall clock at the start of the world.
+/// The wall-clock time at which the test starts.
 const START_MS: u64 = 1_700_000_000_000;
 /// The time it takes to deliver a message or start a container.
 const DELAY: Duration = Duration::from_millis(1);
@@ -53,7 +53,7 @@ pub struct Node {
     pub disk: Vec<Vec<u8>>,
     pub containers: BTreeMap<TaskId, TaskOrder>,
     pub events: Vec<Event>,
-    /// Crash right after this many more records are durable.
+    /// The node crashes as soon as this many more records are durable.
     pub crash_after_persists: Option<usize>,
     epoch: u64,
     contacts: Vec<(NodeId, SocketAddr)>,

@@ -227,6 +227,7 @@ async fn empty_slot_shows_its_restart_state() {
         views.attempts.insert((ServiceId([21; 16]), 3), past.clone());
         // The last task of slot 1 is still listed.
         views.attempts.insert((ServiceId([21; 16]), 1), Attempts { since_ms: views.tasks[0].report.since_ms, ..past });
+
         let (_, tasks) = ask(&TestCluster::with(views), Method::GET, r#"/tasks?filters={"service":["web"]}"#, "").await;
         let waiting = &tasks[4];
         assert_eq!((&waiting["Status"]["State"], &waiting["DesiredState"]), (&json!(state), &json!(desired)));

@@ -159,6 +159,7 @@ mod tests {
         let ours = block(0).host(7);
         let theirs = block(1).host(9);
         let v4 = |a: Option<Ipv4Addr>| a.unwrap();
+
         for (own, far) in [(IpAddr::from(v4(ours.v4)), IpAddr::from(v4(theirs.v4))), (ours.v6.into(), theirs.v6.into())]
         {
             assert_eq!(table.outbound(&addresses(own, far)), Ok(node(1)));
@@ -167,6 +168,7 @@ mod tests {
             assert_eq!(table.inbound(&node(1), &addresses(far, far)), Err(DropReason::ForeignDestination));
             assert_eq!(table.inbound(&node(1), &addresses(own, own)), Err(DropReason::ForeignSource));
             assert_eq!(table.inbound(&node(3), &addresses(far, own)), Err(DropReason::NoRoute));
+
             assert_eq!(table.outbound(&addresses(far, far)), Err(DropReason::ForeignSource));
             assert_eq!(table.outbound(&addresses(own, own)), Err(DropReason::NoTask));
         }

@@ -58,6 +58,7 @@ fn services_of_ten_tasks() {
         let task = |number: u32| (node(1), block(1 + (number / 250) as u8).host(2 + (number % 250) as u8));
         let mut all: Vec<_> =
             (1..count).map(|one| virtual_service(one, (one * 10..one * 10 + 10).map(task).collect())).collect();
+
         std::thread::sleep(Duration::from_secs(3));
         let before = kernel_kibibytes();
         let load = set(pair.node(0), &all);
@@ -66,11 +67,13 @@ fn services_of_ten_tasks() {
         let memory = (kernel_kibibytes() - before) / 1024;
         let change = set(pair.node(0), &all);
         println!("{count} services: load {load:.2?}, one change {change:.0?}, {memory} MiB of the kernel");
+
         let task = at.v4.unwrap();
         let server = Arc::new(server.run(|| TcpListener::bind("0.0.0.0:80").unwrap()));
         let rule = format!("type nat hook prerouting priority -101; tcp dport 81 dnat to {task}:80;");
         let plain = format!("table ip plain {{ chain in {{ {rule} }}; }}");
         assert!(pair.hosts[0].run(move || Command::new("nft").arg(plain).status()).unwrap().success());
+
         let mut direct = None;
         for (way, to) in [
             ("direct", (task, 80)),

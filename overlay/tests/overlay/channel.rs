@@ -60,10 +60,12 @@ impl Open {
         setsockopt(&relay, sockopt::RcvBufForce, &(8 << 20)).unwrap();
         let endpoint = relay.local_addr().unwrap();
         let done = AtomicBool::new(false);
+
         for own in 0..2 {
             block_on(self.pair.node(own).set_routes(routes(own, &[]), &[])).unwrap();
         }
         wait_until("the channels are gone", || (0..2).all(|own| self.pair.node(own).stats().channels == 0));
+
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let mut buffer = [0; 2000];
@@ -79,10 +81,12 @@ impl Open {
                     }
                 }
             });
+
             for own in 0..2 {
                 let peers = [(node(1 - own), PeerRoute { endpoint, ..peer(1 - own) })].into();
                 block_on(self.pair.node(own).set_routes(Routes { own: block(own), peers }, &[])).unwrap();
             }
+
             self.pair.wait_connected();
             work(self);
             done.store(true, Ordering::Relaxed);
@@ -149,12 +153,15 @@ fn follows_an_address_change_of_either_side() {
         let echo = (to, open.far.echo_udp(to)).into();
         let ping = || wait_until("a ping is answered", || open.near.ping_udp(from, echo, bytes(10)));
         ping();
+
         open.drop_where("udp dport 7946 @th,64,2 != 0");
         open.sh(host, "ip -4 address flush dev cable0; ip address add 192.0.2.33/24 dev cable0");
         ping();
+
         for host in 0..2 {
             open.sh(host, "nft delete table ip path");
         }
+
         // Wait until a connection to the old address would have timed out.
         std::thread::sleep(Duration::from_secs(11));
         open.carries();
@@ -180,12 +187,15 @@ fn preserves_ecn_and_decrements_the_ttl() {
         (open.near.run(move || UdpSocket::bind((from, 0))), open.far.run(move || UdpSocket::bind((to, 7))));
     let sender = sender.unwrap();
     let receiver = receiver.unwrap();
+
     receiver.set_read_timeout(Some(support::DEADLINE)).unwrap();
     setsockopt(&receiver, sockopt::IpRecvTos, &true).unwrap();
     setsockopt(&receiver, sockopt::Ipv4RecvTtl, &true).unwrap();
+
     setsockopt(&sender, sockopt::Ipv4Tos, &0x2b).unwrap();
     sender.set_ttl(9).unwrap();
     sender.send_to(b"", (to, 7)).unwrap();
+
     let mut space = nix::cmsg_space!(i32, i32);
     let mut buffers = [IoSliceMut::new(&mut [])];
     let message = recvmsg::<()>(receiver.as_raw_fd(), &mut buffers, Some(&mut space), MsgFlags::empty()).unwrap();

@@ -20,7 +20,7 @@ pub(crate) fn undisturbed<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// A process with a network namespace of its own; killed when dropped.
+/// A process in its own network namespace. Dropping the task kills the process.
 pub(crate) struct Task(Child);
 
 impl Task {
@@ -53,7 +53,7 @@ impl Task {
         self.spawn(work).join().expect("the work in the task panicked")
     }
 
-    /// Serves TCP echo on `address`, for one connection; returns the port.
+    /// Serves TCP echo on `address` for one connection. Returns the port.
     pub(crate) fn echo_tcp(&self, address: IpAddr) -> u16 {
         let listener = self.run(move || TcpListener::bind((address, 0)).unwrap());
         let port = listener.local_addr().unwrap().port();
@@ -102,7 +102,7 @@ impl Drop for Task {
     }
 }
 
-/// As [`Task::exchange_tcp`], in the namespace of the calling thread.
+/// Like [`Task::exchange_tcp`], but runs in the namespace of the calling thread.
 pub(crate) fn exchange_tcp(to: SocketAddr, bytes: Vec<u8>) -> bool {
     let Ok(mut stream) = TcpStream::connect_timeout(&to, Duration::from_secs(20)) else { return false };
     stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
@@ -113,7 +113,7 @@ pub(crate) fn exchange_tcp(to: SocketAddr, bytes: Vec<u8>) -> bool {
     stream.read_exact(&mut back).is_ok() && writing.join().unwrap() && back == bytes
 }
 
-/// As [`Task::ping_udp`], in the namespace of the calling thread.
+/// Like [`Task::ping_udp`], but runs in the namespace of the calling thread.
 pub(crate) fn ping_udp(from: IpAddr, to: SocketAddr, bytes: &[u8]) -> bool {
     let socket = UdpSocket::bind((from, 0)).unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();

@@ -275,9 +275,11 @@ mod tests {
     fn run(program: &[sock_filter], arch: u32, number: u32, argument: u32) -> u32 {
         let mut at = 0_usize;
         let mut accumulator = 0_u32;
+
         loop {
             let step = program[at];
             at += 1;
+
             let code = u32::from(step.code);
             let taken = match code & !(libc::BPF_JMP | libc::BPF_K) {
                 _ if code & 0x07 == libc::BPF_RET => return step.k,

@@ -1,6 +1,6 @@
 //! Parses image references of the form `[domain/]path[:tag][@digest]`.
 //!
-//! The grammar is that of Docker's `distribution/reference` library. References are normalised as in Docker, so that
+//! The grammar follows Docker's `distribution/reference` library. References are normalised as in Docker, so that
 //! equivalent names compare equal: `web` means `docker.io/library/web:latest` and is displayed as `web:latest`.
 
 use std::{fmt, str::FromStr};
