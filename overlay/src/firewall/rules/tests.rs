@@ -141,7 +141,7 @@ fn stacks(services: u32) -> Vec<ServicePolicy> {
 
 #[test]
 #[ignore = "a bench: prints figures that depend on the machine"]
-fn figures_of_large_shoals() {
+fn figures_of_large_clusters() {
     let slab = || {
         let memory = std::fs::read_to_string("/proc/meminfo").unwrap();
         let line = memory.lines().find_map(|line| line.strip_prefix("Slab:")).unwrap();
