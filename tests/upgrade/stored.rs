@@ -21,6 +21,7 @@ pub(crate) fn stored_state_opens_completely(release: &Release) -> Result<()> {
         create_format_5_objects(&hosts)?;
     }
     wait_for_services(&hosts)?;
+    let job_tasks = hosts.hosts[0].ok("service ps --quiet once")?;
 
     for host in &mut hosts.hosts {
         host.die();
@@ -31,6 +32,9 @@ pub(crate) fn stored_state_opens_completely(release: &Release) -> Result<()> {
     }
 
     wait_for_services(&hosts)?;
+    for task in hosts.hosts[0].ok("service ps --quiet once")?.lines() {
+        ensure!(job_tasks.contains(task), "a completed job ran again, as task {task}");
+    }
     check_format_1_objects(&hosts)?;
     if release.format >= 5 {
         check_format_5_objects(&hosts)?;
@@ -100,7 +104,6 @@ fn check_format_1_objects(hosts: &Hosts) -> Result<()> {
     let database_host = &hosts.hosts[2];
 
     prints(manager, "service ls", &["(3/3 completed)"])?;
-    ensure!(manager.ok("service ps --quiet once")?.is_empty(), "a completed job ran again");
 
     let app = ["\"A=b\"", "\"C=d\"", "\"x\": \"y\"", "web-conf", "node.hostname!=node3", "\"PublishedPort\": 8080"];
     prints(manager, "service inspect app", &app)?;

@@ -12,7 +12,7 @@ use crate::intent::key::{Key, Kind};
 use crate::intent::trust::credentials::{Item, REQUEST, Root, Token, UNLOCK};
 use crate::intent::trust::role_log::{ROLE_LOG_FORMAT, RoleChange, Signatory};
 use crate::io::{CommandError, TrustCommand, TrustError};
-use crate::limits::{WRITE_HASHES_MAX, TOKENS_MAX};
+use crate::limits::{TOKENS_MAX, WRITE_HASHES_MAX};
 use crate::signer::vault::Plain;
 
 /// The length of a join token's secret, in bytes.
