@@ -171,7 +171,7 @@ impl Agent {
             // No other node starts a job's slot while the slot runs here.
             Some(_) if job && self.must_go(report, planes) => Decision::Stop,
             Some(node) if !job && single_writer::applies_to(service, &goals.of(service)) => {
-                self.decide_writer(now, task, node, planes, service, &goals.of(service))
+                self.decide_writer(now, task, node, planes, service, goals)
             }
             Some(node)
                 if is_crowded(node, planes) && (self.must_go(report, planes) || self.exceeds(planes, service)) =>

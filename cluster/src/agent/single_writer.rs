@@ -144,15 +144,18 @@ impl Agent {
             let slot = task.slot();
             let departs = planes.plan.assignments.get(&slot).is_some_and(|node| *node != self.own);
             let Some(service) = planes.intent.service(&slot.0).filter(|_| departs) else { continue };
+            let goal = goals.of(service);
             let parallelism = service.spec.update.parallelism;
-            if parallelism == 0 || service.spec.mode.is_job() || !applies_to(service, &goals.of(service)) {
+            if parallelism == 0 || service.spec.mode.is_job() || !applies_to(service, &goal) {
                 continue;
             }
 
-            // A slot never waits for a higher slot that still runs, so the slots cannot wait for each other in a
-            // cycle.
+            // To rule out cycles, a slot waits for a higher slot only if that slot is already down. During a rollout
+            // it never does, because the higher slot may be waiting for the watermark to pass this slot.
             let pending = pending_by_service.entry(service.id).or_insert_with(|| pending_slots(planes, service.id));
-            let is_ahead = |other: &&PendingSlot| other.number < slot.1 || (other.number > slot.1 && other.is_down);
+            let is_ahead = |other: &&PendingSlot| {
+                other.number < slot.1 || (other.number > slot.1 && other.is_down && goal.base.is_none())
+            };
             let ahead = pending.iter().filter(is_ahead).count() as u32;
             if ahead < parallelism {
                 continue;
@@ -166,15 +169,24 @@ impl Agent {
     }
 
     /// Decides whether to stop a running single-writer task whose slot is assigned to `new_node`.
-    pub(super) fn decide_writer(
+    pub(super) fn decide_writer<'a>(
         &self,
         now: Now,
         task: &Task,
         new_node: &NodeId,
-        planes: Planes<'_>,
-        service: &Service,
-        goal: &Goal<'_>,
+        planes: Planes<'a>,
+        service: &'a Service,
+        goals: &mut Goals<'a>,
     ) -> Decision {
+        // While an update switches to a volume on another node, only the slots that the rollout has reached can start
+        // there.
+        let mut volumes = goals.aim(service, task.report.slot, None).task.container.volumes();
+        let lacks_volume =
+            volumes.any(|name| planes.intent.volumes().get(name).is_some_and(|holder| holder != new_node));
+        if lacks_volume && !self.is_evacuating(planes) {
+            return Decision::Keep;
+        }
+
         if let Some(position) = self.single_writer.queued.get(&task.slot()) {
             let batches_ahead = position.ahead / service.spec.update.parallelism.max(1);
             if now.mono.since(position.since) < QUEUE_TIMEOUT.saturating_mul(batches_ahead) {
@@ -183,6 +195,7 @@ impl Agent {
         }
 
         // The new node may have no room for a long time. Keep the task unless something depends on the move.
+        let goal = goals.of(service);
         let is_current = goal.stage == Stage::Settled && task.report.revision == goal.target.revision;
         let may_stay = is_current && !self.must_go(&task.report, planes) && !self.exceeds(planes, service);
         if may_stay && is_crowded(new_node, planes) { Decision::Keep } else { Decision::StopSoon }

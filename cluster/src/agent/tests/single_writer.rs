@@ -4,10 +4,12 @@ use alloc::sync::Arc;
 
 use super::*;
 use crate::address::Block;
+use crate::id::RolloutId;
+use crate::intent::model::history::{Ended, Kept};
 use crate::intent::model::node::{Availability, NodeIntent, NodeSpec};
 use crate::intent::model::service::Mode;
 use crate::intent::model::service::container::{Mount, MountSource, VolumeName, VolumeOptions};
-use crate::intent::model::update::UpdateOrder;
+use crate::intent::model::update::{Rollout, UpdateOrder};
 use crate::io::DRAIN;
 use crate::plan::tests::member;
 
@@ -44,6 +46,10 @@ fn running_here(service: Service) -> World {
 /// Returns `true` if node 0 stops the service's task when the slot moves, although no successor runs.
 fn stops_first(service: Service) -> bool {
     let mut world = running_here(service);
+    for name in world.intent.volumes().clone().keys() {
+        world.intent.place_volume(2, name, &id(1));
+    }
+
     world.assigned = Some(id(1));
     world.hand_over();
     world.running().is_empty()
@@ -249,4 +255,39 @@ fn drained_node_stops_all_writers_at_once() {
 
     world.hand_over();
     assert_eq!(world.running(), []);
+}
+
+#[test]
+fn volume_switch_follows_the_rollout() {
+    let with_volume = |revision, name: &VolumeName| {
+        let mut service = Service { version: revision, revision, ..database(3) };
+        service.spec.task.container.mounts = [Mount::volume(name.clone())].into();
+        service
+    };
+    let old_volume = VolumeName::new("old").expect("the name is valid");
+    let new_volume = VolumeName::new("new").expect("the name is valid");
+    let before = with_volume(1, &old_volume);
+    let mut world = World::new(core::slice::from_ref(&before));
+    world.intent.claim_volume(1, &old_volume);
+    let mut world = world.recovered(Vec::new());
+    world.confirm_arrivals();
+
+    // The update also adds two slots, which cannot start until the rollout reaches them.
+    let mut after = with_volume(2, &new_volume);
+    after.spec.replicas = 5;
+    after.rollout = Some(Rollout { id: RolloutId(7), started_ms: 1, backward: false });
+    after.history =
+        [Kept { version: 1, revision: 1, author: id(0), written_ms: 1, ended: Ended::Completed, spec: before.spec }]
+            .into();
+    let claim = Intent::new(Actor { node: id(1), epoch: 1 }, HashSigner::manager()).claim_volume(1, &new_volume);
+    world.intent.learn(claim);
+    world.intent.write_service(2, &after);
+    world.assigned = Some(id(1));
+
+    world.hand_over();
+    assert_eq!(world.running(), [(2, 1), (3, 1)], "slot 1 does not wait for the new slots");
+
+    world.pass(SECOND * 600);
+    world.hand_over();
+    assert_eq!(world.running(), [(2, 1), (3, 1)], "the old revision cannot start on node 1");
 }
