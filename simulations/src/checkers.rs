@@ -34,6 +34,7 @@ pub(crate) mod upgraded;
 pub(crate) mod virtual_services;
 pub(crate) mod volumes;
 pub(crate) mod watch;
+mod writers;
 
 use crate::world::World;
 

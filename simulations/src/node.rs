@@ -178,8 +178,11 @@ impl Node {
 
         let now = self.now(at_us);
         let records = self.disk.records();
-        let released =
-            if self.is_released { released::restore(self.id, &config, seed, now, records) } else { Ok(None) };
+        let released = if self.is_released {
+            released::restore(options.release, self.id, &config, seed, now, records)
+        } else {
+            Ok(None)
+        };
         let daemon = match released.map_err(StartError::Restore)? {
             Some(core) => Daemon::Released(core),
             None => {

@@ -105,6 +105,35 @@ impl Fault {
     }
 }
 
+/// A past release whose core can run in mixed-version worlds. On the command line and in files it is named by commit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, Serialize, Deserialize)]
+pub enum Release {
+    /// Format 1
+    #[default]
+    #[value(name = "9c62f4a")]
+    #[serde(rename = "9c62f4a")]
+    Format1,
+    /// Format 5
+    #[value(name = "4bc2934")]
+    #[serde(rename = "4bc2934")]
+    Format5,
+}
+
+impl Release {
+    /// Returns the newest format that the release can read.
+    pub(crate) const fn format(self) -> u16 {
+        match self {
+            Self::Format1 => 1,
+            Self::Format5 => 5,
+        }
+    }
+
+    /// Returns the release's name on the command line and in files.
+    pub fn name(self) -> String {
+        clap::ValueEnum::to_possible_value(&self).map_or(String::new(), |value| value.get_name().to_owned())
+    }
+}
+
 /// All parameters of a run except its steps.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
@@ -147,12 +176,18 @@ pub struct Options {
     /// How many nodes start with a released core, if mixed versions are enabled.
     #[serde(default)]
     pub released: usize,
+    /// The release that those nodes run.
+    #[serde(default)]
+    pub release: Release,
     /// Whether the first twelve machines prefer the same IPv4 block.
     #[serde(default)]
     pub same_blocks: bool,
     /// Whether services mount named volumes.
     #[serde(default)]
     pub volumes: bool,
+    /// Whether most services write to a directory that all nodes share.
+    #[serde(default)]
+    pub shares: bool,
     /// A log is compacted once it has this many records more than twice the last snapshot.
     #[serde(default = "default_compact_above")]
     pub compact_above: usize,
@@ -249,8 +284,10 @@ impl Options {
             join,
             workers,
             released,
+            release: Release::default(),
             same_blocks,
             volumes,
+            shares: false,
             compact_above,
             horizon_s,
             sabotage: None,
@@ -336,13 +373,16 @@ impl fmt::Display for Options {
             write!(f, ", {} workers", self.workers)?;
         }
         if self.has(Fault::MixedVersions) && self.released > 0 {
-            write!(f, ", {} nodes start with a released core", self.released)?;
+            write!(f, ", {} nodes start with release {}", self.released, self.release.name())?;
         }
         if self.same_blocks {
             write!(f, ", all nodes prefer one block")?;
         }
         if self.volumes {
             write!(f, ", volumes")?;
+        }
+        if self.shares {
+            write!(f, ", shares")?;
         }
         if self.compact_above != default_compact_above() {
             write!(f, ", logs of {} records", self.compact_above)?;

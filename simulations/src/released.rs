@@ -1,65 +1,85 @@
-//! The core of the last release, beside today's in one world.
+//! Runs the cores of past releases next to the current core.
 //!
-//! Input and output are today's. Without the feature `released` there is no such core: who is to run it runs today's.
+//! The adapters use the current core's input and output types. Without the `released` feature there are no past cores,
+//! and a node that should run one runs the current core instead.
 
 #[cfg(feature = "released")]
 mod bridge;
+#[cfg(feature = "released")]
+mod format_1;
+#[cfg(feature = "released")]
+mod format_5;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::SocketAddr;
 
-#[cfg(not(feature = "released"))]
-use shoal_cluster::RestoreError;
-use shoal_cluster::{Action, Command, CommandError, Input, Instant, NodeId, Now, ObjectId, Receipt};
+use shoal_cluster::{
+    Action, Command, CommandError, Config, Input, Instant, NodeId, Now, ObjectId, Receipt, RestoreError,
+};
 
-#[cfg(feature = "released")]
-pub(crate) use bridge::restore;
+use crate::options::Release;
 
-/// A core of the last release: what drives it, and what checkers read of it.
+/// The methods with which the world drives a released core, and with which the checkers read its state.
 pub(crate) trait Released: Debug {
-    /// Takes in what happened.
     fn handle(&mut self, now: Now, input: Input);
 
-    /// Takes in what an operator wants, or says why not.
+    /// Applies an operator's command.
     fn apply(&mut self, now: Now, command: Command) -> Result<Receipt, CommandError>;
 
-    /// Returns what to do next.
+    /// Returns the next action to carry out.
     fn poll(&mut self) -> Option<Action>;
 
-    /// Returns when it is to be woken at the latest.
+    /// Returns the time of the core's next timeout.
     fn poll_timeout(&self) -> Instant;
 
     /// Returns the records that a restart needs.
     fn snapshot(&self) -> Vec<Vec<u8>>;
 
-    /// Returns its incarnation.
     fn incarnation(&self) -> u64;
 
-    /// Returns the epoch of its writes and reports.
+    /// Returns the epoch of the core's writes and reports.
     fn epoch(&self) -> u64;
 
-    /// Returns `true` if it is about to leave.
+    /// Returns `true` if the node is about to leave the cluster.
     fn is_leaving(&self) -> bool;
 
-    /// Returns where it believes a member to be.
+    /// Returns the address that the core has for a member.
     fn address_of(&self, node: &NodeId) -> Option<SocketAddr>;
 
-    /// Returns the members that it holds to be up, and where.
+    /// Returns the addresses of the members that the core considers to be up.
     fn up(&self) -> BTreeMap<NodeId, SocketAddr>;
 
-    /// Returns the digests of its intent and of its plan.
+    /// Returns the digests of the core's intent and plan.
     fn digests(&self) -> ([u8; 32], [u8; 32]);
 
-    /// Returns `true` if it has all bytes of a secret or config.
+    /// Returns `true` if the core has the complete contents of a secret or config.
     fn has_bytes(&self, object: &ObjectId) -> bool;
 }
 
-/// Makes a released core: there is none.
+/// Restores a released core from a node's records, whichever core wrote them.
+#[cfg(feature = "released")]
+pub(crate) fn restore(
+    release: Release,
+    id: NodeId,
+    config: &Config,
+    seed: [u8; 32],
+    now: Now,
+    records: &[Vec<u8>],
+) -> Result<Option<Box<dyn Released>>, RestoreError> {
+    let core = match release {
+        Release::Format1 => format_1::restore(id, config, seed, now, records),
+        Release::Format5 => format_5::restore(id, config, seed, now, records),
+    };
+    core.map(Some)
+}
+
+/// Returns `None`, because this build has no released cores.
 #[cfg(not(feature = "released"))]
 pub(crate) fn restore(
+    _: Release,
     _: NodeId,
-    _: &shoal_cluster::Config,
+    _: &Config,
     _: [u8; 32],
     _: Now,
     _: &[Vec<u8>],

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::options::Options;
+use crate::options::{Options, Release};
 use crate::script::Script;
 use crate::world::World;
 
@@ -177,11 +177,17 @@ impl Report {
             return format!("{start} replay {}", file.display());
         }
 
-        let Options { seed, nodes, faults, sabotage, .. } = &self.options;
+        let Options { seed, nodes, faults, release, shares, sabotage, .. } = &self.options;
         let mut command = format!("{start} run --seed {seed} --nodes {nodes}");
         if *faults != Options::draw(*seed, *nodes).faults {
             let names: Vec<String> = faults.iter().map(|fault| fault.name()).collect();
             command += &format!(" --faults {}", if names.is_empty() { "none".to_owned() } else { names.join(",") });
+        }
+        if *release != Release::default() {
+            command += &format!(" --release {}", release.name());
+        }
+        if *shares {
+            command += " --shares";
         }
         if let Some(value) = sabotage.as_ref().and_then(clap::ValueEnum::to_possible_value) {
             command += &format!(" --sabotage {}", value.get_name());

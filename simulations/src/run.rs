@@ -171,6 +171,7 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
             let before = *before;
             if world.at_us - since >= steady {
                 world.watch.available = Available::note(world);
+                world.watch.writers.resume();
                 world.watch.over = over.intersection(&over::note(world)).copied().collect();
                 let seconds = (world.at_us - since) as f64 / 1e6;
                 let nodes = world.nodes.iter().filter(|node| node.is_up()).count().max(1) as f64;

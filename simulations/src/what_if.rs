@@ -66,7 +66,8 @@ pub fn parse<T: serde::de::DeserializeOwned>(path: &Path, text: &str) -> Result<
 pub fn what_if(
     specs: &[ServiceSpec],
     nodes: &Nodes,
-    (fault, selector): (Fault, &NodeSelector),
+    fault: Fault,
+    selector: &NodeSelector,
     seed: u64,
 ) -> Result<WhatIf, WhatIfError> {
     let (sets, sampled) = selector::sets(nodes, selector, seed)?;
@@ -258,7 +259,7 @@ pub(super) mod tests {
         let services: Services = toml::from_str(services).expect("the services parse");
         let specs = services.specs().expect("the services are valid");
         let selector = selector.parse().expect("the selector is valid");
-        what_if(&specs, &nodes(count), (fault, &selector), 1).expect("the simulation runs")
+        what_if(&specs, &nodes(count), fault, &selector, 1).expect("the simulation runs")
     }
 
     #[test]

@@ -55,7 +55,7 @@ pub fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
     let services = services(&args.stack)?;
     let nodes = read_toml(&args.nodes)?;
     let (fault, selector) = args.fault();
-    let what_if = what_if::what_if(&services, &nodes, (fault, &selector), args.seed)?;
+    let what_if = what_if::what_if(&services, &nodes, fault, &selector, args.seed)?;
 
     print!("{what_if}");
     let holds = what_if.holds(Duration::from_secs(args.down_max));

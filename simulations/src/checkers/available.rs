@@ -12,13 +12,17 @@
 //! - slots that have no attempts left, or that have a bad image
 //! - slots of fenced services, which stop before they start elsewhere
 //! - slots of jobs and global services
+//!
+//! A single-writer slot ([`super::writers`]) may be empty only while it moves. Unless its node is drained or leaving,
+//! no more slots of the service may be moving than the update parallelism allows.
 
 use std::collections::BTreeSet;
 
+use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::Mode;
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
-use super::replicas;
+use super::{replicas, writers};
 use crate::node::Node;
 use crate::workload;
 use crate::world::World;
@@ -29,6 +33,8 @@ pub(crate) struct Available {
     all: BTreeSet<(ServiceId, u32)>,
     /// The slots whose task was lost with its node or stopped for an allowed reason, and has not been replaced yet.
     missing: BTreeSet<(ServiceId, u32)>,
+    /// The missing single-writer slots that were stopped in their turn to move.
+    moving: BTreeSet<(ServiceId, u32)>,
 }
 
 impl Available {
@@ -43,12 +49,18 @@ impl Available {
         };
 
         let all = running.filter(plain).map(|order| (order.service, order.slot)).collect();
-        Self { all, missing: BTreeSet::new() }
+        Self { all, ..Self::default() }
     }
 
     /// Records that a container has started running.
     pub(crate) fn runs(&mut self, order: &TaskOrder) {
         self.missing.remove(&(order.service, order.slot));
+        self.moving.remove(&(order.service, order.slot));
+    }
+
+    /// Records that a container has exited by itself or failed to start. That ends the move of its slot.
+    pub(crate) fn exited(&mut self, order: &TaskOrder) {
+        self.moving.remove(&(order.service, order.slot));
     }
 
     /// Records a container that was lost with its machine.
@@ -57,13 +69,39 @@ impl Available {
     }
 
     /// Records that a node stops a container. Some stops are allowed although no successor runs.
-    pub(crate) fn stops(&mut self, nodes: &[Node], node: usize, order: &TaskOrder) {
+    pub(crate) fn stops(&mut self, nodes: &[Node], node: usize, order: &TaskOrder) -> Result<(), String> {
         let slot = (order.service, order.slot);
         // The state of a released core cannot be read, so use another node's state in that case.
         let core = nodes[node].core().or_else(|| nodes.iter().find_map(Node::core));
         if core.is_some_and(|core| is_excused(core, nodes, slot)) {
             self.missing.insert(slot);
+            return Ok(());
         }
+
+        let own = nodes[node].id;
+        let departs = |core: &&Cluster| {
+            core.plan().assignments.get(&slot) != Some(&own) && writers::stops_first(core, &order.service)
+        };
+        let Some(core) = nodes[node].core().filter(departs) else { return Ok(()) };
+        self.missing.insert(slot);
+
+        let is_drained =
+            core.intent().nodes().get(&own).is_some_and(|node| node.spec.availability == Availability::Drain);
+        let has_successor = nodes
+            .iter()
+            .flat_map(|node| node.containers.running())
+            .any(|other| (other.service, other.slot) == slot && other.id != order.id);
+        if !self.all.contains(&slot) || has_successor || is_drained || core.membership().own().meta.leaving {
+            return Ok(());
+        }
+
+        self.moving.insert(slot);
+        let moving = self.moving.range((order.service, 0)..=(order.service, u32::MAX)).count();
+        let limit = core.intent().service(&order.service).map_or(0, |service| service.spec.update.parallelism as usize);
+        if limit > 0 && moving > limit {
+            return Err(format!("moves {moving} slots of {} at once, but the limit is {limit}", order.service_name));
+        }
+        Ok(())
     }
 
     /// Checks that another container runs in the slot after a stopped container has exited.

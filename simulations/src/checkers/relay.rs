@@ -6,7 +6,7 @@ use crate::world::World;
 pub(super) fn check(world: &mut World) -> Result<(), String> {
     let (least, most) = world.ledger.future_entries;
     if least == 0
-        || ["disks lost", "removed machines that joined anew"].iter().any(|gone| world.counts.contains_key(gone))
+        || ["disks lost", "removed machines that joined again"].iter().any(|gone| world.counts.contains_key(gone))
     {
         return Ok(());
     }

@@ -19,6 +19,7 @@ use super::over::{self, Over};
 use super::removed::Removed;
 use super::rollouts::{self, Moves};
 use super::volumes::Claims;
+use super::writers::{self, Writers};
 use crate::containers::{Container, Phase};
 use crate::daemon::Daemon;
 use crate::disk::Disk;
@@ -49,6 +50,7 @@ pub(crate) struct Watch {
     pub(crate) removed: Removed,
     /// The volume claims that are known to be durable.
     pub(crate) claims: Claims,
+    pub(crate) writers: Writers,
 }
 
 impl Watch {
@@ -140,6 +142,11 @@ impl Watch {
         }
         if !wanted || !elsewhere || !at_home {
             return self.moves.stops(at_us, nodes, node, order);
+        }
+
+        // The slot is assigned to another node, which waits for this task to exit.
+        if writers::stops_first(core, &order.service) {
+            return Ok(());
         }
 
         let others = nodes.iter().enumerate().filter(|(other, _)| *other != node);

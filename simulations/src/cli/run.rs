@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use shoal_simulations::options::{Fault, Options, Sabotage};
+use shoal_simulations::options::{Fault, Options, Release, Sabotage};
 use shoal_simulations::report::Report;
 use shoal_simulations::script::Script;
 use shoal_simulations::workers;
@@ -36,6 +36,12 @@ pub(crate) struct RunArgs {
     /// Disable these faults
     #[arg(long, value_enum, value_delimiter = ',')]
     without: Vec<Fault>,
+    /// The past release that some nodes run under the mixed-versions fault
+    #[arg(long, value_enum, default_value_t)]
+    release: Release,
+    /// Make most services write to a shared directory, so that they must stop before they move
+    #[arg(long)]
+    shares: bool,
     /// Run every n-th seed twice and compare the trace hashes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     twice_every: Option<u64>,
@@ -96,6 +102,8 @@ fn scripts(args: &RunArgs) -> anyhow::Result<Vec<Script>> {
                 options.faults = faults.iter().copied().flatten().collect();
             }
             options.faults.retain(|fault| !args.without.contains(fault));
+            options.release = args.release;
+            options.shares = args.shares;
             options.sabotage = args.sabotage;
             Script::drawn(options)
         })
@@ -150,6 +158,7 @@ mod tests {
             "run --seeds 2 --nodes 4 --faults loss,crash".to_owned(),
             "run --seed 9 --nodes 4 --faults none --sabotage keep-tasks".to_owned(),
             "run --seeds 3 --nodes 5 --without jump,loss,crash".to_owned(),
+            "run --seeds 2 --nodes 4 --shares --release 4bc2934".to_owned(),
             "run --plan plans/clock-jump.toml".to_owned(),
         ] {
             for script in read(&format!("shoal-simulations {line}")) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::service::ServiceSpec;
-use shoal_cluster::intent::model::service::container::{Mount, VolumeName, VolumeOptions};
+use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName, VolumeOptions};
 use shoal_cluster::seed::Stream;
 use shoal_cluster::{Command, CommandError};
 
@@ -59,6 +59,24 @@ pub(super) fn draw_nfs(command: &mut Command, roll: u64) {
     // `draw` may have replaced the list of mounts.
     if !container.volume_options.is_empty() && !container.mounts.contains(&volume) {
         container.mounts.push(volume);
+    }
+}
+
+/// Makes two thirds of the services write to a directory that all nodes share. Some updates add or remove the mount.
+pub(super) fn draw_share(command: &mut Command, roll: u64) {
+    let mut random = Stream::new(&seed_bytes(roll), "shares");
+    let spec = match command {
+        Command::CreateService(spec) => spec,
+        Command::UpdateService { spec, .. } if random.below(CHANGES_OF) == 0 => spec,
+        _ => return,
+    };
+
+    let share =
+        Mount { target: "/share".to_owned(), read_only: false, source: MountSource::Bind("/srv/share".to_owned()) };
+    let mounts = &mut spec.task.container.mounts;
+    mounts.retain(|mount| *mount != share);
+    if random.below(3) > 0 {
+        mounts.push(share);
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use shoal_cluster::intent::Entry;
 use shoal_cluster::limits::RECORD_BYTES_MAX;
 use shoal_cluster::wire;
 
@@ -43,10 +44,15 @@ impl World {
 
     /// Returns `true` if a downgrade is still allowed, because the released core can read the format in force.
     pub(super) fn may_downgrade(&self) -> bool {
-        let raises = |record: &Vec<u8>| match wire::open_envelope(record, RECORD_BYTES_MAX) {
-            Ok(envelope) => envelope.kind == FORMAT_RAISED,
-            Err(_) => false,
-        };
-        !self.nodes.iter().flat_map(|node| node.disk.records()).any(raises)
+        let mut records = self.nodes.iter().flat_map(|node| node.disk.records());
+        !records.any(|record| raised_format(record).is_some_and(|format| format > self.options.release.format()))
     }
+}
+
+/// Returns the format that a record puts in force, if it is such a record.
+fn raised_format(record: &[u8]) -> Option<u16> {
+    let envelope =
+        wire::open_envelope(record, RECORD_BYTES_MAX).ok().filter(|envelope| envelope.kind == FORMAT_RAISED)?;
+    let entry: Entry = envelope.read().ok()?;
+    wire::decode(entry.version.value.as_ref()?).ok()
 }

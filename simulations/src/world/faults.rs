@@ -35,6 +35,7 @@ impl World {
     pub(crate) fn step(&mut self, step: &Step) {
         let nodes = self.options.nodes;
         let wrap = |node: usize| node % nodes;
+        self.watch.writers.note(step);
         if step.may_hide_reports() {
             self.hidden_until_us = u64::MAX;
         }
@@ -172,7 +173,7 @@ impl World {
         // The cluster does not admit a release that cannot read the format in force.
         self.nodes[node].is_released &= self.may_downgrade();
         self.index.insert(self.nodes[node].id, node);
-        self.count("removed machines that joined anew");
+        self.count("removed machines that joined again");
         self.queue_at(Duration::ZERO, Event::Restart { node });
     }
 

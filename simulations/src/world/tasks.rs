@@ -42,6 +42,11 @@ impl World {
                 if let Err(what) = self.watch.starts(self.at_us, &self.nodes, node, &order) {
                     self.ledger.violations.push(format!("moves: node {node} {what}"));
                 }
+                match self.watch.writers.starts(&self.nodes, node, &order) {
+                    Ok(true) => self.count("single-writer starts checked"),
+                    Ok(false) => {}
+                    Err(what) => self.ledger.violations.push(format!("writers: {what}")),
+                }
                 if let Err(what) = self.watch.claims.starts(&self.nodes[node], &order) {
                     self.ledger.violations.push(format!("volumes: node {node} {what}"));
                 }
@@ -55,7 +60,9 @@ impl World {
                     return;
                 }
                 let Some(container) = self.nodes[node].containers.stop(&id) else { return };
-                self.watch.available.stops(&self.nodes, node, &container.order);
+                if let Err(what) = self.watch.available.stops(&self.nodes, node, &container.order) {
+                    self.ledger.violations.push(format!("available: node {node} {what}"));
+                }
                 self.note(node, container.order.service);
                 if container.phase == Phase::Running
                     && let Err(what) = self.watch.stops(self.at_us, &self.nodes, node, &container.order)
@@ -150,7 +157,9 @@ impl World {
 
             let by_itself = container.phase != Phase::Stopping;
             self.watch.ended(self.at_us, &self.nodes, node, &container, by_itself);
-            if !by_itself && let Err(what) = self.watch.available.ended(&self.nodes, &container.order) {
+            if by_itself {
+                self.watch.available.exited(&container.order);
+            } else if let Err(what) = self.watch.available.ended(&self.nodes, &container.order) {
                 self.ledger.violations.push(format!("available: {what}"));
             }
             if by_itself && exit_code == Some(0) && workload::is_of_job(&container.order) {
