@@ -75,6 +75,7 @@ pub enum ImageCommand {
     Tag {
         /// Name or ID of the existing image.
         image: String,
+        #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are part of the help text")]
         /// New name, as NAME[:TAG].
         name: String,
     },
