@@ -255,7 +255,7 @@ impl Node {
 
     /// Sets whether the node announces an older plan version from its next start on. Returns `true` if that changed.
     pub(crate) fn install(&mut self, older: bool) -> bool {
-        let version = plan::VERSION - u16::from(older);
+        let version = if older { plan::VERSION - 1 } else { shoal_cluster::membership::member::SINGLE_WRITER_VERSION };
         std::mem::replace(&mut self.meta.plan_version, version) != version
     }
 

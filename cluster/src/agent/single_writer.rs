@@ -20,15 +20,11 @@ use crate::intent::model::service::container::{Mount, MountSource};
 use crate::intent::model::service::{Service, TaskSpec};
 use crate::intent::model::update::UpdateOrder;
 use crate::io::DRAIN;
-use crate::membership::member::{Member, MemberState};
+use crate::membership::member::{Member, MemberState, SINGLE_WRITER_VERSION};
 use crate::mutation::{self, Mutation};
 use crate::plan::Planes;
 use crate::plan::rollout::{Goal, Stage};
-use crate::reports::task::TaskState;
-
-/// The first format whose nodes follow this rule. An older node keeps its task until a successor runs, so waiting for
-/// an older node would deadlock.
-const SINGLE_WRITER_FORMAT: u16 = 6;
+use crate::reports::task::{TaskReport, TaskState};
 
 /// How long a slot must be assigned to this node before the node asks the others to confirm their reports. The delay
 /// lets the new plan reach every node, so that no node starts a task in the slot after it has confirmed.
@@ -92,7 +88,7 @@ pub(super) fn applies_to(service: &Service, goal: &Goal<'_>) -> bool {
     }
 
     spec.update.order == UpdateOrder::StopFirst
-        && startable_specs(goal).any(|task| task.container.mounts.iter().any(holds_data))
+        && startable_specs(goal).any(|task| task.container.mounts.iter().any(|mount| holds_data(task, mount)))
 }
 
 /// Returns the specs that a node may start: the target, and the previous spec until the rollout has completed.
@@ -100,14 +96,17 @@ fn startable_specs<'a>(goal: &Goal<'a>) -> impl Iterator<Item = &'a TaskSpec> + 
     [Some(goal.target), goal.base].into_iter().flatten().map(|aim| aim.task)
 }
 
-/// Returns `true` if a task can write data to the mount that a task on another node might also see.
-fn holds_data(mount: &Mount) -> bool {
-    let outlives_task = match &mount.source {
+/// Returns `true` if a task can write data to the mount that a task on another node might also see. A local volume
+/// exists on one node only, so tasks on two nodes never share it.
+fn holds_data(task: &TaskSpec, mount: &Mount) -> bool {
+    let is_shared = match &mount.source {
         MountSource::Bind(path) | MountSource::BindSlave(path) => !path.ends_with(".sock"),
-        MountSource::Volume { name, .. } => name.is_some(),
+        MountSource::Volume { name, .. } => {
+            name.as_ref().is_some_and(|name| task.container.volume_options.contains_key(name))
+        }
         MountSource::Tmpfs { .. } => false,
     };
-    outlives_task && !mount.read_only
+    is_shared && !mount.read_only
 }
 
 impl Agent {
@@ -265,35 +264,48 @@ impl Agent {
     }
 }
 
-/// Returns the other members that follow the single-writer rule, in any state.
+/// Returns the other members that follow the single-writer rule, in any state. An older node keeps its task until a
+/// successor runs, so waiting for an older node would deadlock.
 fn peers<'a>(planes: Planes<'a>) -> impl Iterator<Item = &'a Member> + use<'a> {
     let own = planes.membership.own().id;
     let members = planes.membership.members().values();
-    members.filter(move |member| member.id != own && member.meta.wire_version >= SINGLE_WRITER_FORMAT)
+    members.filter(move |member| member.id != own && member.meta.plan_version >= SINGLE_WRITER_VERSION)
 }
 
 /// Returns the assigned slots of a service that have not finished moving or starting.
 ///
-/// A slot has finished once its latest task on the assigned node runs or has exited by itself, or once the slot has no
-/// attempts left. A slot that keeps failing therefore does not block the queue. Neither does a slot that keeps running
-/// on its old node because its new node is full.
+/// A slot has finished once it runs on its assigned node, has been tried there, or has no attempts left. A slot that
+/// keeps failing therefore does not block the queue. Neither does a slot that keeps running on its old node because
+/// its new node is full.
 fn pending_slots(planes: Planes<'_>, service: ServiceId) -> Vec<PendingSlot> {
-    let live_reports = planes.reports.iter().filter(|(node, _)| planes.membership.is_up(node));
-    let tasks = live_reports.flat_map(|(_, report)| report.tasks_in(service, 0..=u32::MAX));
-    let running: BTreeSet<u32> = tasks.filter(|task| task.state == TaskState::Running).map(|task| task.slot).collect();
+    let mut tasks_by_slot: BTreeMap<u32, Vec<(NodeId, &TaskReport)>> = BTreeMap::new();
+    for (node, report) in planes.reports.iter().filter(|(node, _)| planes.membership.is_up(node)) {
+        for task in report.tasks_in(service, 0..=u32::MAX) {
+            tasks_by_slot.entry(task.slot).or_default().push((*node, task));
+        }
+    }
 
-    let has_finished = |number: u32, node: &NodeId| {
-        let Some(report) = planes.reports.of(node) else { return false };
-        let latest =
-            report.tasks_in(service, number..=number).max_by_key(|task| (!task.state.is_final(), task.since_ms));
-        let state = latest.map(|task| task.state);
+    let mut pending = Vec::new();
+    for (number, assigned) in planes.plan.assignments.slots(&service) {
+        let tasks = tasks_by_slot.remove(&number).unwrap_or_default();
+        let on_assigned = || tasks.iter().filter(|(node, _)| *node == assigned).map(|(_, task)| task);
+        let elsewhere = || tasks.iter().filter(|(node, _)| *node != assigned).map(|(_, task)| task);
 
-        matches!(state, Some(TaskState::Running | TaskState::Complete | TaskState::Failed))
-            || report.attempts_in(service, number..=number).any(|(_, attempts)| attempts.is_over())
-    };
+        // Ignore exits from an earlier stay on the assigned node. Clock skew can only affect the pace of the queue.
+        let was_tried = on_assigned()
+            .filter(|task| matches!(task.state, TaskState::Complete | TaskState::Failed))
+            .any(|task| elsewhere().all(|other| other.state.is_final() && other.since_ms <= task.since_ms));
+        let report = planes.reports.of(&assigned);
+        let is_over =
+            report.is_some_and(|report| report.attempts_in(service, number..=number).any(|(_, past)| past.is_over()));
+        if was_tried || is_over || on_assigned().any(|task| task.state == TaskState::Running) {
+            continue;
+        }
 
-    let assigned = planes.plan.assignments.slots(&service);
-    let may_stay = |number: u32, node: &NodeId| running.contains(&number) && is_crowded(node, planes);
-    let pending = assigned.filter(|(number, node)| !has_finished(*number, node) && !may_stay(*number, node));
-    pending.map(|(number, _)| PendingSlot { number, is_down: !running.contains(&number) }).collect()
+        let is_down = !elsewhere().any(|task| task.state == TaskState::Running);
+        if is_down || !is_crowded(&assigned, planes) {
+            pending.push(PendingSlot { number, is_down });
+        }
+    }
+    pending
 }

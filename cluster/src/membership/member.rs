@@ -14,6 +14,9 @@ use crate::signer::{KeyHolder, Signature, Signer};
 use crate::wire;
 use crate::wire::extension::FORMAT;
 
+/// The first [`NodeMeta::plan_version`] whose nodes stop a writing task before its slot moves.
+pub const SINGLE_WRITER_VERSION: u16 = 6;
+
 /// This node's view of one member. Records form a join semilattice over `(incarnation, state)`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
@@ -100,7 +103,7 @@ pub struct NodeMeta {
     pub proof: Option<Signature>,
     /// The newest format that the node supports.
     pub wire_version: u16,
-    /// The newest plan version that the node can compute. The cluster uses the lowest version of all live members.
+    /// The scheduling rules that the node follows. See [`SINGLE_WRITER_VERSION`].
     pub plan_version: u16,
     /// The version of the node's binary, such as `0.1.0`.
     pub software: String,
@@ -133,7 +136,7 @@ impl NodeMeta {
             role,
             proof: None,
             wire_version: FORMAT,
-            plan_version: FORMAT,
+            plan_version: SINGLE_WRITER_VERSION,
             software: String::new(),
             os: String::new(),
             architecture: String::new(),

@@ -68,8 +68,14 @@ pub(super) fn stops_first(core: &Cluster, id: &ServiceId) -> bool {
     writes && spec.update.order == UpdateOrder::StopFirst && !spec.mode.is_global() && !spec.is_fenced()
 }
 
-/// Returns `true` if a task has a writable named volume or bind mount. The workload never mounts sockets.
+/// Returns `true` if a task has a writable share or bind mount. The workload never mounts sockets.
 fn writes_data(task: &TaskSpec) -> bool {
     let mut writable = task.container.mounts.iter().filter(|mount| !mount.read_only);
-    writable.any(|mount| matches!(mount.source, MountSource::Bind(_) | MountSource::Volume { name: Some(_), .. }))
+    writable.any(|mount| match &mount.source {
+        MountSource::Bind(_) | MountSource::BindSlave(_) => true,
+        MountSource::Volume { name, .. } => {
+            name.as_ref().is_some_and(|name| task.container.volume_options.contains_key(name))
+        }
+        MountSource::Tmpfs { .. } => false,
+    })
 }

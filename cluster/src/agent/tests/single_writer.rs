@@ -30,7 +30,11 @@ fn database(replicas: u32) -> Service {
 fn report_remote(world: &mut World, tasks: &[(u32, TaskState)]) {
     let block = Block::derive(&SHOAL, &id(1), Some(77));
     let epoch = world.reports.head(&id(1)).epoch + 1;
-    let tasks = tasks.iter().map(|&(slot, state)| task(50 + slot as u8, 1, slot, state, block.host(2 + slot as u8)));
+    let since_ms = world.now.wall_ms;
+    let tasks = tasks.iter().map(|&(slot, state)| TaskReport {
+        since_ms,
+        ..task(50 + slot as u8, 1, slot, state, block.host(2 + slot as u8))
+    });
     report(&mut world.reports, 1, epoch, tasks);
 }
 
@@ -59,7 +63,7 @@ fn stops_first(service: Service) -> bool {
 fn set_peer(world: &mut World, state: MemberState, format: u16) {
     let mut peer = member(1, state);
     let meta = Arc::make_mut(&mut peer.meta);
-    meta.wire_version = format;
+    meta.plan_version = format;
     meta.leaving = state == MemberState::Left;
 
     world.membership = membership(&[]);
@@ -74,7 +78,7 @@ fn only_writable_data_mounts_stop_first() {
     let cases = [
         (bind("/srv/data"), true),
         (with_source(MountSource::BindSlave("/mnt".into())), true),
-        (Mount::volume(name.clone()), true),
+        (Mount::volume(name.clone()), false),
         (Mount { read_only: true, ..bind("/srv/data") }, false),
         (bind("/var/run/docker.sock"), false),
         (with_source(anonymous), false),
@@ -222,13 +226,24 @@ fn moves_respect_update_parallelism() {
     world.pass(SECOND * 30);
     assert_eq!(world.running(), [(2, 1), (3, 1)]);
 
-    report_remote(&mut world, &[(1, TaskState::Running)]);
+    report_remote(&mut world, &[(1, TaskState::Failed)]);
     world.hand_over();
-    assert_eq!(world.running(), [(3, 1)]);
+    assert_eq!(world.running(), [(3, 1)], "a failing slot does not block the queue");
 
-    report_remote(&mut world, &[(1, TaskState::Running), (2, TaskState::Failed)]);
+    report_remote(&mut world, &[(1, TaskState::Running), (2, TaskState::Running)]);
     world.hand_over();
-    assert_eq!(world.running(), [], "a failing slot does not block the queue");
+    assert_eq!(world.running(), []);
+}
+
+#[test]
+fn old_failure_does_not_advance_the_queue() {
+    let mut world = running_here(database(3));
+    report_remote(&mut world, &[(1, TaskState::Failed)]);
+    world.assigned = Some(id(1));
+
+    world.hand_over();
+    world.hand_over();
+    assert_eq!(world.running(), [(2, 1), (3, 1)]);
 }
 
 #[test]
@@ -261,7 +276,8 @@ fn drained_node_stops_all_writers_at_once() {
 fn volume_switch_follows_the_rollout() {
     let with_volume = |revision, name: &VolumeName| {
         let mut service = Service { version: revision, revision, ..database(3) };
-        service.spec.task.container.mounts = [Mount::volume(name.clone())].into();
+        let shared = Mount { target: "/shared".into(), ..bind("/srv/data") };
+        service.spec.task.container.mounts = [Mount::volume(name.clone()), shared].into();
         service
     };
     let old_volume = VolumeName::new("old").expect("the name is valid");
