@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use shoal_cluster::address::Pool;
 use shoal_cluster::config::Config;
+use shoal_cluster::membership::member::SINGLE_WRITER_VERSION;
 use shoal_cluster::membership::member::{Contacts, NodeMeta, Role};
 use shoal_cluster::name::Name;
 use shoal_cluster::plan::placement::NodeInput;
 use shoal_cluster::seed::Stream;
 use shoal_cluster::signer::HashSigner;
-use shoal_cluster::{Cluster, NodeId, Now, RestoreError, hash, plan};
+use shoal_cluster::{Cluster, NodeId, Now, RestoreError, hash};
 
 use crate::clock::Clock;
 use crate::containers::Containers;
@@ -253,9 +254,9 @@ impl Node {
         self.meta.memory_bytes = memory_mib << 20;
     }
 
-    /// Sets whether the node announces an older plan version from its next start on. Returns `true` if that changed.
-    pub(crate) fn install(&mut self, older: bool) -> bool {
-        let version = if older { plan::VERSION - 1 } else { shoal_cluster::membership::member::SINGLE_WRITER_VERSION };
+    /// Sets whether the node announces a later plan version from its next start on. Returns `true` if that changed.
+    pub(crate) fn install(&mut self, different: bool) -> bool {
+        let version = SINGLE_WRITER_VERSION + u16::from(different);
         std::mem::replace(&mut self.meta.plan_version, version) != version
     }
 
