@@ -133,10 +133,7 @@ pub(crate) fn prometheus(cluster: &mut Hosts) -> Result<()> {
 
 pub(crate) fn traefik(cluster: &mut Hosts) -> Result<()> {
     if !tool("traefik/bin/traefik").exists() {
-        println!(
-            "     (its calls were replayed; scripts/install-test-tools gets Traefik itself where there is micromamba)"
-        );
-        return Ok(());
+        return skip("Traefik is not installed: install micromamba, then run scripts/install-test-tools");
     }
 
     let host = &cluster.hosts[0];
