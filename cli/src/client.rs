@@ -130,14 +130,14 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError::Rejected`] with the node's message if the node responds with an error status. The other
     /// variants report a failed connection or an invalid response. All request methods below fail in the same ways.
-    pub async fn ask<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+    pub async fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         let bytes = self.call(Method::GET, path, Bytes::new()).await?;
         serde_json::from_slice(&bytes).map_err(|error| self.invalid_response(error.into()))
     }
 
     /// Returns `true` if the node is not in a cluster and is waiting to create or join one.
     pub async fn is_waiting(&self) -> Result<bool, ClientError> {
-        Ok(self.ask::<serde_json::Value>("/info").await?["Swarm"]["LocalNodeState"] == "inactive")
+        Ok(self.get_json::<serde_json::Value>("/info").await?["Swarm"]["LocalNodeState"] == "inactive")
     }
 
     /// Sends a POST request with a JSON body and parses the JSON response.

@@ -26,7 +26,7 @@ use crate::clock::{Instant, Now};
 use crate::id::{NodeId, RolloutDirection, ServiceId, TaskId};
 use crate::intent::model::service::container::VolumeName;
 use crate::io::{Event, TaskCommand, TaskEvent, TaskOrder};
-use crate::plan::Planes;
+use crate::plan::StateRef;
 use crate::reports::attempts::{Attempts, AttemptsKey};
 use crate::reports::item::Failures;
 use crate::reports::task::{TaskReport, TaskState};
@@ -105,8 +105,8 @@ pub struct Agent {
     hosts: HostNumbers,
     /// This node's IPv4 block at the last reconciliation.
     claimed: Option<u16>,
-    /// See [`crate::Config::shunned_blocks`].
-    pub(crate) shunned_blocks: BTreeSet<u16>,
+    /// See [`crate::Config::avoided_blocks`].
+    pub(crate) avoided_blocks: BTreeSet<u16>,
     /// When the most recently claimed block may be used.
     block_due: Instant,
     /// The nodes whose confirmation this node is waiting for.
@@ -131,7 +131,7 @@ impl Agent {
             wake_at: None,
             hosts: HostNumbers::default(),
             claimed: None,
-            shunned_blocks: BTreeSet::new(),
+            avoided_blocks: BTreeSet::new(),
             block_due: Instant::default(),
             awaited: BTreeSet::new(),
             fence: Fence::default(),
@@ -157,29 +157,29 @@ impl Agent {
     }
 
     /// Compares the local tasks with the plan and queues the actions that bring them closer to it.
-    pub fn reconcile(&mut self, now: Now, planes: Planes<'_>) {
+    pub fn reconcile(&mut self, now: Now, cluster: StateRef<'_>) {
         if !self.recovered {
             return;
         }
 
         self.wake_at = None;
-        let block = self.settle_block(now, planes);
-        self.record_completions(planes);
-        self.update_pinned(planes);
-        let mut goals = Goals::new(planes);
-        self.count_early(planes, &mut goals);
-        self.watch_moved(now, planes, &mut goals);
-        self.watch_fence(now, planes);
-        self.watch_writers(now, planes, &mut goals);
+        let block = self.settle_block(now, cluster);
+        self.record_completions(cluster);
+        self.update_pinned(cluster);
+        let mut goals = Goals::new(cluster);
+        self.count_early(cluster, &mut goals);
+        self.watch_moved(now, cluster, &mut goals);
+        self.watch_fence(now, cluster);
+        self.watch_writers(now, cluster, &mut goals);
 
-        self.stop_unwanted(now, planes, block, &mut goals);
-        self.replace_outdated(now, planes, &mut goals);
-        self.start_missing(now, planes, block, &mut goals);
+        self.stop_unwanted(now, cluster, block, &mut goals);
+        self.replace_outdated(now, cluster, &mut goals);
+        self.start_missing(now, cluster, block, &mut goals);
 
-        self.await_successors(planes);
-        self.report_attempts(planes);
-        self.forget(planes);
-        self.forget_failures(planes);
+        self.await_successors(cluster);
+        self.report_attempts(cluster);
+        self.forget(cluster);
+        self.forget_failures(cluster);
     }
 
     /// Clears the expired restart delays. The next call to [`Self::reconcile`] starts the waiting slots.

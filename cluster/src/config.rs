@@ -57,7 +57,7 @@ pub struct Config {
     /// The network from which IPv4 addresses are allocated. It must be the same on all nodes.
     pub pool: Pool,
     /// The blocks that overlap this host's own networks. The node claims another block if it can. The default is none.
-    pub shunned_blocks: BTreeSet<u16>,
+    pub avoided_blocks: BTreeSet<u16>,
 }
 
 /// The timers of the membership protocol, named as in SWIM (Das et al., 2002) and Lifeguard (Dadgar et al., 2018).
@@ -154,7 +154,7 @@ impl Config {
             tombstone_horizon: TOMBSTONE_HORIZON,
             plans: true,
             pool: Pool::default(),
-            shunned_blocks: BTreeSet::new(),
+            avoided_blocks: BTreeSet::new(),
         }
     }
 }

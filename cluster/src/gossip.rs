@@ -24,7 +24,7 @@ use core::time::Duration;
 use self::acknowledged::Acknowledged;
 use self::eager_push::EagerPush;
 use self::lazy_push::LazyPush;
-use self::message::PlaneHashes;
+use self::message::StateHashes;
 use self::requests::Requests;
 use self::rounds::{Rounds, Settling};
 use self::write_acks::WriteAcks;
@@ -35,7 +35,7 @@ use crate::intent::range::Range;
 use crate::intent::{Entry, Intent};
 use crate::membership::Membership;
 use crate::outbox::Outbox;
-use crate::plan::{self, Plan, Planes};
+use crate::plan::{self, Plan, StateRef};
 use crate::reports::item::Item;
 use crate::reports::{Head, ReportRange, Reports};
 use crate::seed::Stream;
@@ -70,7 +70,7 @@ pub(crate) struct Gossip {
 struct Hashed {
     intent_changes: u64,
     report_changes: u64,
-    hashes: PlaneHashes,
+    hashes: StateHashes,
 }
 
 /// The replicated state and the outbox, borrowed for one gossip operation.
@@ -87,8 +87,8 @@ pub(crate) struct Replica<'a> {
 }
 
 impl Replica<'_> {
-    fn planes(&self) -> Planes<'_> {
-        Planes { intent: self.intent, membership: self.membership, reports: self.reports, plan: self.plan }
+    fn state(&self) -> StateRef<'_> {
+        StateRef { intent: self.intent, membership: self.membership, reports: self.reports, plan: self.plan }
     }
 
     fn is_manager(&self, node: &NodeId) -> bool {

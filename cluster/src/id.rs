@@ -93,12 +93,12 @@ impl RolloutId {
     }
 
     /// Returns the direction of the update to the new revision.
-    pub fn there(self) -> RolloutDirection {
+    pub fn forward(self) -> RolloutDirection {
         RolloutDirection(self.0)
     }
 
     /// Returns the direction of the rollback.
-    pub fn back(self) -> RolloutDirection {
+    pub fn rollback(self) -> RolloutDirection {
         RolloutDirection(hash::rank64("rollout-back", &[&self.0.to_be_bytes()]))
     }
 }

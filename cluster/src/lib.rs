@@ -56,7 +56,7 @@ use crate::intent::conflict::Conflict;
 use crate::membership::Membership;
 use crate::mutation::Mutation;
 use crate::outbox::Outbox;
-use crate::plan::{Plan, Planes};
+use crate::plan::{Plan, StateRef};
 use crate::record::{Record, Restored};
 use crate::reports::Reports;
 use crate::seed::Stream;
@@ -170,7 +170,7 @@ impl Cluster {
         }
 
         let mut agent = Agent::new(own, epoch);
-        agent.shunned_blocks.clone_from(&config.shunned_blocks);
+        agent.avoided_blocks.clone_from(&config.avoided_blocks);
 
         let mut ctx =
             Context { own, config, now, intent, membership, reports, plan, gossip, outbox: Outbox::default() };
@@ -296,8 +296,8 @@ impl Cluster {
     }
 
     /// Returns intent, membership, reports and the plan together.
-    pub fn planes(&self) -> Planes<'_> {
-        self.ctx.planes()
+    pub fn state(&self) -> StateRef<'_> {
+        self.ctx.state()
     }
 
     /// Returns all records that a restart needs. The store may replace its contents with them.
@@ -411,7 +411,7 @@ impl Cluster {
     fn current_views(&mut self) -> &Arc<Views> {
         let views = self.views.take().unwrap_or_else(|| {
             self.views_computed_at = self.ctx.now.mono;
-            Arc::new(view::compute::views(self.planes(), self.ctx.gossip.rounds(), self.ctx.now, self.conflicts()))
+            Arc::new(view::compute::views(self.state(), self.ctx.gossip.rounds(), self.ctx.now, self.conflicts()))
         });
         self.views.insert(views)
     }

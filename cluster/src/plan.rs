@@ -41,7 +41,7 @@ use crate::wire::extension::FORMAT;
 
 /// A read-only view of the replicated state and the plan that was derived from it.
 #[derive(Clone, Copy, Debug)]
-pub struct Planes<'a> {
+pub struct StateRef<'a> {
     pub intent: &'a Intent,
     pub membership: &'a Membership,
     pub reports: &'a Reports,

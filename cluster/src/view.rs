@@ -103,7 +103,7 @@ pub struct Views {
     /// The objects that were written concurrently. An object is listed until it is written again.
     pub conflicts: Vec<Conflict>,
     /// The revoked writes of the last three days. Operators made them on managers that had already been revoked.
-    pub set_aside: Vec<Conflict>,
+    pub revoked_writes: Vec<Conflict>,
     /// The root CA, the node certificates and the join tokens.
     pub trust: Arc<Trust>,
     /// The manager terms that have been revoked. A node may have been promoted again since.

@@ -263,9 +263,9 @@ fn conflicts_last_until_the_next_write() {
     let conflicts = world.views(0).conflicts.clone();
     assert_eq!(conflicts.len(), 1);
     assert_eq!(conflicts[0].key.name, "web");
-    let authors: Vec<NodeId> = conflicts[0].versions.iter().map(|rival| rival.author).collect();
+    let authors: Vec<NodeId> = conflicts[0].versions.iter().map(|write| write.author).collect();
     assert!(authors.contains(&node_id(0)) && authors.contains(&node_id(2)) && authors.len() == 2);
-    let ranks: Vec<_> = conflicts[0].versions.iter().map(|rival| (rival.stamp, rival.dot.actor)).collect();
+    let ranks: Vec<_> = conflicts[0].versions.iter().map(|write| (write.stamp, write.dot.actor)).collect();
     assert!(ranks[0] > ranks[1], "the later write wins");
     for number in 1..3 {
         assert_eq!(world.views(number).conflicts, conflicts);

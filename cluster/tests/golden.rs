@@ -13,8 +13,8 @@ use shoal_cluster::clock::Stamp;
 use shoal_cluster::crdt::{Actor, Context, Dot, Version};
 use shoal_cluster::gossip::digest::{Digest, NodePrefix, Request};
 use shoal_cluster::gossip::message::{
-    ActorKnown, BucketHashes, Buckets, Cursor, Delta, Gone, Known, Message, PlaneHashes, Push, Ranges, Repair,
-    RepairAsk, Span, Summary,
+    ActorKnown, BucketHashes, Buckets, Cursor, Delta, Gone, Known, Message, Push, Ranges, Repair, RepairAsk, Span,
+    StateHashes, Summary,
 };
 use shoal_cluster::id::{RolloutDirection, RolloutId};
 use shoal_cluster::intent::Entry;
@@ -312,7 +312,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 fn messages() -> Vec<(&'static str, Vec<u8>)> {
-    let hashes = PlaneHashes { intent: [1; 32], plan: [2; 32], known: [3; 32], writes: [4; 32] };
+    let hashes = StateHashes { intent: [1; 32], plan: [2; 32], known: [3; 32], writes: [4; 32] };
     let node = NodeId([0x11; 32]);
     let update = Update { member: member(), accuser: NodeId([0x12; 32]) };
     let known = Known {

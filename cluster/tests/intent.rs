@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-#[path = "support/plane.rs"]
-mod plane;
+#[path = "support/replica.rs"]
+mod replica;
 
-use plane::Node;
 use proptest::prelude::*;
+use replica::Node;
 use shoal_cluster::NodeId;
 use shoal_cluster::crdt::{Actor, Dot, Version};
 use shoal_cluster::intent::key::Key;
@@ -253,11 +253,11 @@ fn old_tombstone_is_not_a_conflict() {
     settle(&mut nodes);
     nodes[0].intent.collect(u64::MAX, 0, 20);
 
-    for (later_ms, rivals) in [(horizon_ms - 1, [0, 1]), (horizon_ms, [0, 0])] {
+    for (later_ms, conflicts) in [(horizon_ms - 1, [0, 1]), (horizon_ms, [0, 0])] {
         let mut nodes = [nodes[0].clone(), nodes[1].clone()];
         nodes[0].intent.write(20 + later_ms, key(0), Some(vec![2]));
         settle(&mut nodes);
-        assert_eq!(nodes.map(|node| node.intent.conflicts(HORIZON).len()), rivals);
+        assert_eq!(nodes.map(|node| node.intent.conflicts(HORIZON).len()), conflicts);
     }
 }
 

@@ -98,8 +98,8 @@ proptest! {
 
     #[test]
     fn all_nodes_converge_on_the_author(steps in steps()) {
-        let mut planes: Vec<Reports> = (1..=3).map(|number| Reports::new(NodeId([number; 32]), 1)).collect();
-        planes[0].begin();
+        let mut replicas: Vec<Reports> = (1..=3).map(|number| Reports::new(NodeId([number; 32]), 1)).collect();
+        replicas[0].begin();
         let mut epoch = 1;
         let mut oracle = Oracle::default();
         let mut answers: Vec<ReportRange> = Vec::new();
@@ -108,44 +108,44 @@ proptest! {
         for step in steps {
             match step {
                 Step::Task { number, state } => {
-                    planes[0].report_task(task(number, state));
+                    replicas[0].report_task(task(number, state));
                     oracle.report(task(number, state));
                 }
                 Step::Retract { number } => {
-                    planes[0].retract_task(&TaskId([number; 16]));
+                    replicas[0].retract_task(&TaskId([number; 16]));
                     oracle.tasks.remove(&TaskId([number; 16]));
                 }
                 Step::Images { names } => {
-                    planes[0].report_images(&names);
+                    replicas[0].report_images(&names);
                     oracle.images = names;
                 }
                 Step::Restart => {
                     // A claim may have raised the epoch. The node's durable start counter does not depend on it.
-                    epoch = planes[0].head(&AUTHOR).epoch.max(epoch) + 1;
-                    planes[0] = Reports::new(AUTHOR, epoch);
-                    planes[0].begin();
+                    epoch = replicas[0].head(&AUTHOR).epoch.max(epoch) + 1;
+                    replicas[0] = Reports::new(AUTHOR, epoch);
+                    replicas[0].begin();
                     oracle = Oracle::default();
                 }
                 Step::Claim { epochs, seq } => {
-                    let head = planes[0].head(&AUTHOR);
-                    planes[0].advance_past(Head { epoch: head.epoch + epochs, seq: head.seq + seq, ..head });
+                    let head = replicas[0].head(&AUTHOR);
+                    replicas[0].advance_past(Head { epoch: head.epoch + epochs, seq: head.seq + seq, ..head });
                 }
                 Step::Ask { from, to, bytes } => {
-                    let head = planes[to].head(&AUTHOR);
-                    if let Some(range) = planes[from].range(&AUTHOR, head, bytes) {
-                        planes[to].follow(&range);
+                    let head = replicas[to].head(&AUTHOR);
+                    if let Some(range) = replicas[from].range(&AUTHOR, head, bytes) {
+                        replicas[to].follow(&range);
                         answers.push(range);
                     }
                 }
                 Step::Replay { answer, to } if !answers.is_empty() => {
-                    planes[to].follow(&answers[answer.index(answers.len())]);
+                    replicas[to].follow(&answers[answer.index(answers.len())]);
                 }
                 Step::Replay { .. } => {}
             }
 
-            for plane in &mut planes {
-                let heads: Vec<(NodeId, Head)> = plane.within(NodeId([0; 32]), NodeId([255; 32])).collect();
-                let digest = plane.digest();
+            for replica in &mut replicas {
+                let heads: Vec<(NodeId, Head)> = replica.within(NodeId([0; 32]), NodeId([255; 32])).collect();
+                let digest = replica.digest();
                 let same = digests.iter().all(|(known, of)| (*known == digest) == (*of == heads));
                 prop_assert!(same, "the digest of {heads:?} does not depend on the heads alone");
                 digests.insert(digest, heads);
@@ -155,14 +155,14 @@ proptest! {
         // The third node learns only from the second node, because a relay is as good as the author.
         for (from, to) in [(0, 1), (1, 2)] {
             for _ in 0..200 {
-                let head = planes[to].head(&AUTHOR);
-                let Some(range) = planes[from].range(&AUTHOR, head, 300) else { break };
-                prop_assert_eq!(planes[to].follow(&range), Followed::New);
+                let head = replicas[to].head(&AUTHOR);
+                let Some(range) = replicas[from].range(&AUTHOR, head, 300) else { break };
+                prop_assert_eq!(replicas[to].follow(&range), Followed::New);
             }
-            let report = planes[to].of(&AUTHOR).unwrap();
+            let report = replicas[to].of(&AUTHOR).unwrap();
             prop_assert!(report.tasks.iter().eq(&oracle.tasks), "{:?} instead of {:?}", report.tasks, oracle.tasks);
             prop_assert_eq!(&report.images, &oracle.images);
-            prop_assert_eq!(planes[to].head(&AUTHOR), planes[0].head(&AUTHOR));
+            prop_assert_eq!(replicas[to].head(&AUTHOR), replicas[0].head(&AUTHOR));
         }
     }
 }

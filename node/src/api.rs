@@ -44,7 +44,7 @@ pub use engine::exec::Instances as Execs;
 pub use http::server::Server;
 pub use http::socket::{ApiSocket, SocketError};
 pub use swarm::lock::Unlock;
-pub use swarm::membership::{Endpoints, Enter, MembershipState};
+pub use swarm::membership::{Endpoints, JoinRequest, MembershipState};
 pub use swarm::spec::{accept_outline, to_model_spelling, validate_offline};
 
 /// The parts of the node that the API uses. Cheap to clone.

@@ -126,7 +126,7 @@ impl fmt::Debug for Identity {
 impl Identity {
     /// Creates a new cluster. Generates the node key, the CA and the join tokens, and saves them in
     /// `<data>/identity/`.
-    pub fn found(data: &Path, name: &str, pool: Pool) -> Result<Self, IdentityError> {
+    pub fn create_cluster(data: &Path, name: &str, pool: Pool) -> Result<Self, IdentityError> {
         let key = NodeKey::generate();
         let (ca, ca_key) = authority::generate_root(pool)?;
         let leaf = authority::issue_leaf(&ca, &ca_key, authority::long_lived_subject(key.node_id(), Role::Manager))?;

@@ -100,14 +100,15 @@ pub(crate) enum StartError {
 impl Node {
     /// Creates machine number `index`. Every machine except the first has the first machine as its contact.
     pub(crate) fn new(index: usize, options: &Options, disk: Disk) -> Self {
-        let rival = index.checked_sub(1).and_then(|place| colliding_ids().get(place)).filter(|_| options.same_blocks);
+        let colliding =
+            index.checked_sub(1).and_then(|place| colliding_ids().get(place)).filter(|_| options.same_blocks);
         let contacts = if index == 0 { Vec::new() } else { vec![(node_id(0), meta(0).gossip)] };
         // A node that joins with a token does not get the shared manager key.
         let managers = if options.changes_trust() { 1 } else { options.managers() };
         let role = if index < managers { Role::Manager } else { Role::Worker };
         let meta = NodeMeta { role, ..meta(index) };
 
-        let mut node = Self::with(rival.copied().unwrap_or_else(|| node_id(index)), meta, contacts, disk);
+        let mut node = Self::with(colliding.copied().unwrap_or_else(|| node_id(index)), meta, contacts, disk);
         node.is_released = options.is_released(index);
         node
     }

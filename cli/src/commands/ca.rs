@@ -60,8 +60,8 @@ pub struct RotateArgs {
 
 pub(super) async fn run(command: CaCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     match command {
-        CaCommand::Show { pem: true } => output.line(client.ask::<Ca>("/shoal/ca").await?.pem.trim_end())?,
-        CaCommand::Show { pem: false } => output.lines(&lines(&client.ask("/shoal/ca").await?))?,
+        CaCommand::Show { pem: true } => output.line(client.get_json::<Ca>("/shoal/ca").await?.pem.trim_end())?,
+        CaCommand::Show { pem: false } => output.lines(&lines(&client.get_json("/shoal/ca").await?))?,
         CaCommand::Request => output.line(client.post::<String>("/shoal/ca/request", &()).await?.trim_end())?,
         CaCommand::Rotate(args) => rotate(&args, client, output).await?,
     }
@@ -75,14 +75,14 @@ async fn rotate(args: &RotateArgs, client: &Client, output: &mut Output) -> anyh
     output.stored(&client.post("/shoal/ca", &rotation).await?);
 
     // Print the new unlock key before waiting. The wait may fail, and the old key no longer works.
-    if args.distrust_old && client.ask::<Ca>("/shoal/ca").await?.autolock {
+    if args.distrust_old && client.get_json::<Ca>("/shoal/ca").await?.autolock {
         output.line("The unlock key has changed.")?;
         lock::key(&UnlockKeyArgs::default(), client, output).await?;
     }
 
     let deadline = Instant::now() + args.timeout;
     loop {
-        let ca: Ca = client.ask("/shoal/ca").await?;
+        let ca: Ca = client.get_json("/shoal/ca").await?;
         let has_pending_nodes = ca.nodes.iter().any(|node| node.up && !node.present);
         let is_retiring_old_root = ca.earlier > 0 && ca.nodes.iter().all(|node| node.present);
         if args.detach || !(has_pending_nodes || is_retiring_old_root) {

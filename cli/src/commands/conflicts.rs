@@ -19,7 +19,7 @@ pub struct ConflictsArgs {
 }
 
 pub(super) async fn run(args: &ConflictsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let conflicts: Vec<Conflict> = client.ask("/shoal/conflicts").await?;
+    let conflicts: Vec<Conflict> = client.get_json("/shoal/conflicts").await?;
     if args.json {
         output.json(&conflicts)?;
         return Ok(ExitCode::SUCCESS);

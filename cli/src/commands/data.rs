@@ -98,7 +98,7 @@ pub(super) async fn run(
         }
         DataCommand::Inspect { pretty: true, names, .. } => {
             for name in names {
-                let shown = pretty(kind, &client.ask(&kind.path(&name)).await?)?;
+                let shown = pretty(kind, &client.get_json(&kind.path(&name)).await?)?;
                 output.line(&shown)?;
             }
             Ok(ExitCode::SUCCESS)
@@ -132,7 +132,7 @@ pub(super) async fn create(kind: ObjectKind, spec: &SecretSpec, client: &Client)
 }
 
 async fn list(kind: ObjectKind, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let mut found: Vec<Secret> = client.ask(&args.filter.path(kind)).await?;
+    let mut found: Vec<Secret> = client.get_json(&args.filter.path(kind)).await?;
     found.sort_by_cached_key(|data| data.spec.as_ref().and_then(|spec| spec.name.clone()));
 
     let id = |data: &Secret| data.id.clone().unwrap_or_default();

@@ -48,7 +48,7 @@ pub(super) async fn run(client: &Client, output: &mut Output) -> anyhow::Result<
         return before_up(output);
     }
 
-    let nodes: BTreeMap<String, Vec<String>> = client.ask("/shoal/doctor").await?;
+    let nodes: BTreeMap<String, Vec<String>> = client.get_json("/shoal/doctor").await?;
     for (node, findings) in &nodes {
         if findings.is_empty() {
             output.line(&format!("{node}: ok, small and large packets reach every running node and return"))?;

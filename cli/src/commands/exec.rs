@@ -76,7 +76,7 @@ pub(super) async fn run(args: ExecArgs, client: &Client) -> anyhow::Result<ExitC
     drop(raw);
     forwarded?;
 
-    let inspected: Value = client.ask(&format!("/exec/{id}/json")).await?;
+    let inspected: Value = client.get_json(&format!("/exec/{id}/json")).await?;
     let code = inspected["ExitCode"].as_i64().context("the command's exit code is unknown: its node may be down")?;
     Ok(ExitCode::from(u8::try_from(code & 0xff).unwrap_or(u8::MAX)))
 }

@@ -200,7 +200,7 @@ fn show_removed(item: ImageDeleteResponseItem, output: &mut Output) -> std::io::
 }
 
 async fn list(no_trunc: bool, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let images: Vec<ImageSummary> = client.ask(&format!("/images/json{}", args.filter.query())).await?;
+    let images: Vec<ImageSummary> = client.get_json(&format!("/images/json{}", args.filter.query())).await?;
     let rows: Vec<_> = images.iter().flat_map(|image| rows(image, no_trunc)).collect();
     let columns = [
         ("REPOSITORY", "Repository"),
@@ -239,7 +239,7 @@ async fn inspect(
 ) -> anyhow::Result<ExitCode> {
     let mut images = Vec::new();
     for name in names {
-        images.push(client.ask::<serde_json::Value>(&format!("/images/{}/json", encoded(name))).await?);
+        images.push(client.get_json::<serde_json::Value>(&format!("/images/{}/json", encoded(name))).await?);
     }
     how.print(&images, output)?;
     Ok(ExitCode::SUCCESS)

@@ -44,7 +44,7 @@ pub(super) async fn run(args: &JoinTokenArgs, client: &Client, output: &mut Outp
         let request = NewToken { manager: args.role == Role::Manager, rotate: args.rotate, valid_ms, uses: args.uses };
         client.post("/shoal/join", &request).await?
     } else {
-        client.ask("/shoal/join").await?
+        client.get_json("/shoal/join").await?
     };
 
     let (token, word) = match args.role {

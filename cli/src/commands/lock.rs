@@ -56,7 +56,7 @@ pub(super) async fn key(args: &UnlockKeyArgs, client: &Client, output: &mut Outp
         write(client, "&rotateManagerUnlockKey=true", |_| {}).await?;
     }
 
-    let key = client.ask::<UnlockKeyResponse>("/swarm/unlockkey").await?.unlock_key.unwrap_or_default();
+    let key = client.get_json::<UnlockKeyResponse>("/swarm/unlockkey").await?.unlock_key.unwrap_or_default();
     ensure!(!key.is_empty(), "managers are not locked: run `shoal update --autolock` to enable autolock");
 
     let instructions = format!(
@@ -76,7 +76,7 @@ pub(super) async fn unlock(client: &Client) -> anyhow::Result<ExitCode> {
 
 /// Reads the cluster's spec, applies `change` and writes the spec back.
 async fn write(client: &Client, query: &str, change: impl FnOnce(&mut Value)) -> anyhow::Result<()> {
-    let mut swarm: Value = client.ask("/swarm").await?;
+    let mut swarm: Value = client.get_json("/swarm").await?;
     change(&mut swarm["Spec"]);
     Ok(client
         .post_without_response(&format!("/swarm/update?version={}{query}", swarm["Version"]["Index"]), &swarm["Spec"])

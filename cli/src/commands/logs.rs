@@ -100,12 +100,12 @@ pub(super) async fn task(task: &str, args: &LogsArgs, client: &Client) -> anyhow
 /// Runs `shoal service logs`.
 pub(super) async fn service(args: &ServiceLogsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let name = encoded(&args.target);
-    let is_service = match client.ask::<Value>(&format!("/services/{name}")).await {
+    let is_service = match client.get_json::<Value>(&format!("/services/{name}")).await {
         Ok(_) => true,
         Err(error) if error.is_status(404) => false,
         Err(error) => return Err(error.into()),
     };
-    if !is_service && client.ask::<Value>(&format!("/tasks/{name}")).await.is_err() {
+    if !is_service && client.get_json::<Value>(&format!("/tasks/{name}")).await.is_err() {
         bail!("there is no service and no task {}: run `shoal service ls` to list the services", args.target);
     }
 
@@ -158,7 +158,7 @@ impl TaskNames<'_> {
         let service_id = label("com.docker.swarm.service.id").unwrap_or_default();
         let node = self.look_up("/nodes", node_id, "/Description/Hostname").await;
         let service = self.look_up("/services", service_id, "/Spec/Name").await;
-        let slot = self.client.ask::<Value>(&format!("/tasks/{task}")).await.ok();
+        let slot = self.client.get_json::<Value>(&format!("/tasks/{task}")).await.ok();
         let slot = slot.and_then(|task| task["Slot"].as_i64()).map_or_else(|| node.clone(), |slot| slot.to_string());
 
         let id = if self.args.no_trunc { task.as_str() } else { task.get(..ID_CHARS).unwrap_or(&task) };
@@ -170,7 +170,7 @@ impl TaskNames<'_> {
 
     /// Returns the name at a JSON pointer in an object, or the object's ID if the lookup fails.
     async fn look_up(&self, collection: &str, id: String, pointer: &str) -> String {
-        let object = self.client.ask::<Value>(&format!("{collection}/{id}")).await.ok();
+        let object = self.client.get_json::<Value>(&format!("{collection}/{id}")).await.ok();
         let name = object.and_then(|object| object.pointer(pointer).and_then(Value::as_str).map(str::to_owned));
         name.unwrap_or(id)
     }

@@ -121,7 +121,7 @@ pub(super) async fn create(
 }
 
 async fn list(no_trunc: bool, args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let mut networks: Vec<Network> = client.ask(&args.filter.path(ObjectKind::Network)).await?;
+    let mut networks: Vec<Network> = client.get_json(&args.filter.path(ObjectKind::Network)).await?;
     networks.sort_by(|one, other| one.name.cmp(&other.name));
 
     let id = |network: &Network| {

@@ -169,8 +169,8 @@ async fn ps(args: &NodePsArgs, client: &Client, output: &mut Output) -> anyhow::
 }
 
 async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let mut nodes: Vec<Node> = client.ask(&format!("/nodes{}", args.filter.query())).await?;
-    let info: serde_json::Value = client.ask("/info").await?;
+    let mut nodes: Vec<Node> = client.get_json(&format!("/nodes{}", args.filter.query())).await?;
+    let info: serde_json::Value = client.get_json("/info").await?;
     nodes.sort_by_key(|node| (hostname(node), node.id.clone()));
     let rows: Vec<_> = nodes.iter().map(|node| row(node, info["Swarm"]["NodeID"].as_str(), args.is_plain())).collect();
 
@@ -185,7 +185,7 @@ async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::
     ];
     args.print(columns, 0, &rows, output)?;
 
-    let status: Status = client.ask("/shoal/status").await?;
+    let status: Status = client.get_json("/shoal/status").await?;
     for warning in &status.warnings {
         output.warning(warning);
     }
@@ -209,7 +209,7 @@ pub(super) async fn leave(force: bool, client: &Client, output: &mut Output) -> 
 
 /// Returns a warning about the data that would stay behind on a node. Earlier releases do not have this route.
 async fn data_warning(node: &str, client: &Client) -> Option<String> {
-    client.ask(&format!("/shoal/nodes/{}/data", encoded(node))).await.ok()?
+    client.get_json(&format!("/shoal/nodes/{}/data", encoded(node))).await.ok()?
 }
 
 pub(super) async fn all(client: &Client) -> anyhow::Result<Vec<Node>> {

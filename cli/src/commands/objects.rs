@@ -165,7 +165,7 @@ impl Failures {
 pub(super) async fn details(collection: &str, names: &[String], client: &Client) -> anyhow::Result<Vec<Value>> {
     let mut found = Vec::new();
     for name in names {
-        found.push(client.ask(&format!("{collection}/{}", encoded(name))).await?);
+        found.push(client.get_json(&format!("{collection}/{}", encoded(name))).await?);
     }
     Ok(found)
 }

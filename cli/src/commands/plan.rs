@@ -49,7 +49,7 @@ pub(super) async fn plan(args: PlanArgs, client: &Client, output: &mut Output) -
     for (kind, values) in [("fail", &args.fail), ("drain", &args.drain), ("join", &args.join)] {
         changes.extend(values.iter().map(|value| format!("{kind}:{value}")));
     }
-    let answer: PlanAnswer = client.ask(&format!("/shoal/plan?change={}", encoded(&changes.join(",")))).await?;
+    let answer: PlanAnswer = client.get_json(&format!("/shoal/plan?change={}", encoded(&changes.join(",")))).await?;
 
     if args.json {
         output.json(&answer)?;
@@ -62,7 +62,7 @@ pub(super) async fn plan(args: PlanArgs, client: &Client, output: &mut Output) -
 pub(super) async fn why(args: WhyArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let (service, slot) = args.slot;
     let answer: WhyAnswer =
-        client.ask(&format!("/shoal/why?service={}&slot={}", encoded(&service), encoded(&slot))).await?;
+        client.get_json(&format!("/shoal/why?service={}&slot={}", encoded(&service), encoded(&slot))).await?;
 
     let node = answer.node.as_deref().unwrap_or("no node");
     output.line(&format!("{}.{slot} on {node}: {}", answer.service, answer.why))?;

@@ -164,12 +164,12 @@ fn scale(text: &str) -> Result<(String, u32), String> {
 
 /// Fetches a service by name or ID.
 async fn find(client: &Client, name: &str) -> anyhow::Result<Service> {
-    ask(client, &format!("/services/{}", encoded(name))).await
+    get_json(client, &format!("/services/{}", encoded(name))).await
 }
 
 /// Fetches services or tasks. Docker and bollard spell some fields of a spec differently, so the JSON is adapted.
-pub(super) async fn ask<T: DeserializeOwned>(client: &Client, path: &str) -> anyhow::Result<T> {
-    let mut value: Value = client.ask(path).await?;
+pub(super) async fn get_json<T: DeserializeOwned>(client: &Client, path: &str) -> anyhow::Result<T> {
+    let mut value: Value = client.get_json(path).await?;
     to_model_spelling(&mut value);
     read_model(value).context("invalid response from the node (compare the versions with `shoal version`)")
 }

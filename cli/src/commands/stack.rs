@@ -154,7 +154,7 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
     }
 
     // A worker does not return the full specs of services, so every service would appear to have changed.
-    let info: Value = client.ask("/info").await?;
+    let info: Value = client.get_json("/info").await?;
     ensure!(info.pointer("/Swarm/ControlAvailable") != Some(&Value::Bool(false)), CommandError::NotManager);
 
     let mut existing = query::existing(&args.stack, &stack, client).await?;
@@ -194,7 +194,7 @@ async fn remove(stacks: &[StackName], client: &Client, output: &mut Output) -> a
 }
 
 async fn list(format: &FormatArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let services: Vec<bollard::models::Service> = service::ask(client, ObjectKind::Service.collection()).await?;
+    let services: Vec<bollard::models::Service> = service::get_json(client, ObjectKind::Service.collection()).await?;
     let mut stacks: BTreeMap<String, usize> = BTreeMap::new();
     for labels in services.iter().filter_map(|service| service.spec.as_ref()?.labels.as_ref()) {
         if let Some(stack) = labels.get(NAMESPACE_LABEL) {

@@ -45,7 +45,7 @@ struct Row {
 pub(super) async fn run(args: &StatsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let rows = tasks(args, client).await?;
     output.progress(&format!("measuring {} tasks for a second…", rows.len()));
-    let reported: BTreeMap<String, Usage> = client.ask("/shoal/usage").await?;
+    let reported: BTreeMap<String, Usage> = client.get_json("/shoal/usage").await?;
     let first = samples(&rows, client).await;
     tokio::time::sleep(INTERVAL).await;
     let second = samples(&rows, client).await;
@@ -81,7 +81,7 @@ pub(super) async fn run(args: &StatsArgs, client: &Client, output: &mut Output) 
 /// Fetches the current counters of each task.
 async fn samples(rows: &[Row], client: &Client) -> Vec<Result<Value, ClientError>> {
     let requests = rows.iter().map(|row| async move {
-        client.ask::<Value>(&format!("/containers/{}/stats?stream=0&one-shot=1", encoded(&row.id))).await
+        client.get_json::<Value>(&format!("/containers/{}/stats?stream=0&one-shot=1", encoded(&row.id))).await
     });
     futures::stream::iter(requests).buffered(CONCURRENT_REQUESTS_MAX).collect().await
 }
@@ -94,10 +94,10 @@ async fn tasks(args: &StatsArgs, client: &Client) -> anyhow::Result<Vec<Row>> {
         filters.insert("node", vec!["self".to_owned()]);
     }
     let filters = encoded(&serde_json::to_string(&filters)?);
-    let tasks: Vec<Value> = client.ask(&format!("/tasks?filters={filters}")).await?;
+    let tasks: Vec<Value> = client.get_json(&format!("/tasks?filters={filters}")).await?;
 
     let named = async |path: &str, pointer: &'static str| -> anyhow::Result<BTreeMap<String, String>> {
-        let all: Vec<Value> = client.ask(path).await?;
+        let all: Vec<Value> = client.get_json(path).await?;
         let text = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().to_owned();
         Ok(all.iter().map(|item| (text(item.get("ID")), text(item.pointer(pointer)))).collect())
     };

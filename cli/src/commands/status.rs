@@ -30,7 +30,7 @@ pub struct StatusArgs {
 pub(super) async fn run(args: StatusArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let deadline = args.wait.map(|seconds| tokio::time::Instant::now() + Duration::from_secs(seconds));
     let status = loop {
-        let status: Status = client.ask("/shoal/status").await?;
+        let status: Status = client.get_json("/shoal/status").await?;
         match deadline {
             Some(deadline) if !status.agreed && tokio::time::Instant::now() < deadline => {
                 output.progress("waiting for agreement…");

@@ -24,7 +24,7 @@ pub(super) async fn run(args: &UpgradeArgs, client: &Client, output: &mut Output
         client.post_without_response("/shoal/upgrade", &HoldFormat { hold: args.hold }).await?;
     }
 
-    let status: Status = client.ask("/shoal/status").await?;
+    let status: Status = client.get_json("/shoal/status").await?;
     output.lines(&lines(&status.upgrade))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -75,7 +75,7 @@ pub(super) fn warnings(upgrade: &UpgradeStatus) -> Vec<String> {
 /// Prints the upgrade [`warnings`] after a list of services or tasks.
 pub(super) async fn warn(client: &Client, output: &mut Output) {
     // The list has already been printed, so the command succeeds even if the node stops now.
-    if let Ok(status) = client.ask::<Status>("/shoal/status").await {
+    if let Ok(status) = client.get_json::<Status>("/shoal/status").await {
         for warning in warnings(&status.upgrade) {
             output.note(&warning);
         }

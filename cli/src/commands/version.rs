@@ -10,7 +10,7 @@ use crate::client::{Client, ClientError};
 
 pub(super) async fn run(format: Option<&str>, socket: &Path, output: &mut Output) -> anyhow::Result<ExitCode> {
     if let Some(template) = format {
-        let server: Option<Value> = async { Client::connect(socket).await?.ask("/version").await }.await.ok();
+        let server: Option<Value> = async { Client::connect(socket).await?.get_json("/version").await }.await.ok();
         let both = json!({ "Client": { "Version": env!("CARGO_PKG_VERSION") }, "Server": server });
         return super::format::each(template, &[both], output).map(|()| ExitCode::SUCCESS);
     }

@@ -143,7 +143,7 @@ pub(super) async fn run(command: VolumeCommand, client: &Client, output: &mut Ou
 }
 
 async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let VolumeList { volumes, .. } = client.ask(&format!("/volumes{}", args.filter.query())).await?;
+    let VolumeList { volumes, .. } = client.get_json(&format!("/volumes{}", args.filter.query())).await?;
     let row = |ShownVolume { driver, name, status, mountpoint, scope, labels, .. }| {
         // The status has a `Node` entry only if the volume is on another node or is not tied to a node.
         let lives = status.get("Node").cloned().unwrap_or_else(|| "here".to_owned());

@@ -47,13 +47,13 @@ pub(super) async fn until<T>(
 
 /// Returns the ID of a host's node.
 pub(super) async fn id(host: &Host) -> anyhow::Result<String> {
-    let status: Value = Client::connect(&host.socket).await?.ask("/shoal/status").await?;
+    let status: Value = Client::connect(&host.socket).await?.get_json("/shoal/status").await?;
     status["node"]["id"].as_str().map(str::to_owned).context("the status has no node ID")
 }
 
 /// Checks that a host's node sees exactly `count` ready nodes.
 pub(super) async fn check_ready(host: &Host, count: usize) -> anyhow::Result<()> {
-    let nodes: Vec<Value> = Client::connect(&host.socket).await?.ask("/nodes").await?;
+    let nodes: Vec<Value> = Client::connect(&host.socket).await?.get_json("/nodes").await?;
     let ready = nodes.iter().filter(|node| node["Status"]["State"] == "ready").count();
     anyhow::ensure!(ready == count, "{} sees {ready} nodes ready, not {count}", host.name);
     Ok(())
@@ -61,7 +61,7 @@ pub(super) async fn check_ready(host: &Host, count: usize) -> anyhow::Result<()>
 
 /// Returns the tasks that should be running and are running according to a host's node, sorted by slot.
 pub(super) async fn running(host: &Host) -> anyhow::Result<Vec<Task>> {
-    let tasks: Vec<Value> = Client::connect(&host.socket).await?.ask("/tasks").await?;
+    let tasks: Vec<Value> = Client::connect(&host.socket).await?.get_json("/tasks").await?;
     let runs = |task: &&Value| task["DesiredState"] == "running" && task["Status"]["State"] == "running";
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let task = |task: &Value| Task {

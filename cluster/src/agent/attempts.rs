@@ -12,7 +12,7 @@ use crate::clock::Now;
 use crate::intent::model::service::Service;
 use crate::io::Event;
 use crate::mutation::{self, Mutation};
-use crate::plan::Planes;
+use crate::plan::StateRef;
 use crate::plan::attempts;
 use crate::plan::rollout::Aim;
 use crate::reports::task::TaskState;
@@ -28,8 +28,8 @@ impl Agent {
     }
 
     /// Merges the restart history that any node has reported into the slot's state.
-    pub(super) fn learn(&mut self, now: Now, planes: Planes<'_>, slot: Slot, service: &Service, aim: Aim<'_>) {
-        let known = attempts::known(planes.reports, service, slot.1, aim.revision);
+    pub(super) fn learn(&mut self, now: Now, cluster: StateRef<'_>, slot: Slot, service: &Service, aim: Aim<'_>) {
+        let known = attempts::known(cluster.reports, service, slot.1, aim.revision);
         if let Some(known) = known.filter(|_| !mutation::on(Mutation::AttemptsForgotten)) {
             self.follow(slot, service, aim.revision).learn(now, known, &aim.task.restart);
         }
@@ -37,17 +37,17 @@ impl Agent {
 
     /// Counts the exits that happened before the first reconciliation, such as exits while the daemon was down.
     /// Ignores revisions that no slot should run.
-    pub(super) fn count_early<'a>(&mut self, planes: Planes<'a>, goals: &mut Goals<'a>) {
+    pub(super) fn count_early<'a>(&mut self, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
         for (at, mut task) in self.early.take().into_iter().flatten() {
             let slot = task.slot();
             let revision = task.report.revision;
-            let Some(service) = planes.intent.service(&slot.0) else { continue };
+            let Some(service) = cluster.intent.service(&slot.0) else { continue };
             let goal = goals.of(service);
             let mut aims = [Some(goal.target), goal.base].into_iter().flatten();
             let Some(aim) = aims.find(|aim| aim.revision == revision) else { continue };
 
             self.follow(slot, service, revision);
-            self.learn(at, planes, slot, service, aim);
+            self.learn(at, cluster, slot, service, aim);
             task.trial = goals.trial(service, revision);
             self.count(at, &task);
         }
@@ -73,13 +73,13 @@ impl Agent {
     }
 
     /// Reports the restart history of local slots, and retracts history that is no longer relevant.
-    pub(super) fn report_attempts(&mut self, planes: Planes<'_>) {
-        self.advance_past_others(planes);
+    pub(super) fn report_attempts(&mut self, cluster: StateRef<'_>) {
+        self.advance_past_others(cluster);
 
-        let Some(own) = planes.reports.of(&self.own) else { return };
+        let Some(own) = cluster.reports.of(&self.own) else { return };
         let is_relevant = |(id, slot, revision), past| {
-            let service = planes.intent.service(&id);
-            service.is_some_and(|service| attempts::matter(planes.intent, service, slot, revision, past))
+            let service = cluster.intent.service(&id);
+            service.is_some_and(|service| attempts::matter(cluster.intent, service, slot, revision, past))
         };
 
         for ((service, slot), restart) in &self.slots {
@@ -100,12 +100,12 @@ impl Agent {
 
     /// Keeps a slot going that runs here although another node reports it as finished. The local task was started
     /// before that report arrived, or on the other side of a partition.
-    fn advance_past_others(&mut self, planes: Planes<'_>) {
-        let others = planes.reports.iter().filter(|(node, _)| **node != self.own);
+    fn advance_past_others(&mut self, cluster: StateRef<'_>) {
+        let others = cluster.reports.iter().filter(|(node, _)| **node != self.own);
         let over = others.flat_map(|(_, report)| &report.attempts).filter(|(_, attempts)| attempts.is_over());
         for (&(id, slot, revision), known) in over {
             let slot = (id, slot);
-            let here = planes.plan.assignments.get(&slot) == Some(&self.own);
+            let here = cluster.plan.assignments.get(&slot) == Some(&self.own);
             let Some(restart) = self.slots.get_mut(&slot).filter(|restart| here && restart.past() <= known) else {
                 continue;
             };

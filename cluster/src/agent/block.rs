@@ -9,12 +9,12 @@ use crate::id::NodeId;
 /// Returns the number of the block that `node` should claim, or `None` if all blocks are taken.
 ///
 /// The search starts at a hash of the node's id and takes the first free block. The blocks for virtual addresses and
-/// the `shunned` blocks are used only as a last resort.
-pub(super) fn choose(node: &NodeId, pool: Pool, taken: &BTreeSet<u16>, shunned: &BTreeSet<u16>) -> Option<u16> {
+/// the `avoided` blocks are used only as a last resort.
+pub(super) fn choose(node: &NodeId, pool: Pool, taken: &BTreeSet<u16>, avoided: &BTreeSet<u16>) -> Option<u16> {
     let last = pool.virtual_blocks();
     let first = (hash::rank64("block", &[&node.0]) % u64::from(last.start)) as u16;
     let mut free = (first..last.start).chain(0..first).chain(last).filter(|number| !taken.contains(number));
-    free.clone().find(|number| !shunned.contains(number)).or_else(|| free.next())
+    free.clone().find(|number| !avoided.contains(number)).or_else(|| free.next())
 }
 
 /// Allocates host numbers round-robin. A freed number is reused as late as possible, because other nodes may still

@@ -8,16 +8,16 @@ use super::{Agent, AgentAction, fence};
 use crate::clock::Now;
 use crate::id::TaskId;
 use crate::io::TaskCommand;
-use crate::plan::Planes;
+use crate::plan::StateRef;
 use crate::reports::task::TaskState;
 
 impl Agent {
     /// Stops a task. If other tasks serve the same name, drains the task first so that clients can switch to them.
-    pub(super) fn stop(&mut self, now: Now, id: TaskId, planes: Planes<'_>) {
+    pub(super) fn stop(&mut self, now: Now, id: TaskId, cluster: StateRef<'_>) {
         let running = self.tasks.get(&id).filter(|task| task.report.state == TaskState::Running);
         // A fenced task must exit before the majority starts a replacement, so it has no time to drain.
-        let may_drain = |task: &&Task| !(fence::is_fenced(planes, &task.report) && self.fence.is_lost(now.mono));
-        let drains = running.filter(may_drain).is_some_and(|task| others_answer(planes, task));
+        let may_drain = |task: &&Task| !(fence::is_fenced(cluster, &task.report) && self.fence.is_lost(now.mono));
+        let drains = running.filter(may_drain).is_some_and(|task| others_answer(cluster, task));
 
         self.advance(now, id, TaskState::Stopping);
         let command = if drains { TaskCommand::Drain(id) } else { TaskCommand::Stop(id) };
@@ -26,8 +26,8 @@ impl Agent {
 }
 
 /// Returns `true` if the name of the task's service also resolves to other tasks.
-fn others_answer(planes: Planes<'_>, task: &Task) -> bool {
-    let service = planes.intent.service(&task.report.service);
-    let names = service.and_then(|service| planes.plan.names.services.get(service.spec.name.folded()));
+fn others_answer(cluster: StateRef<'_>, task: &Task) -> bool {
+    let service = cluster.intent.service(&task.report.service);
+    let names = service.and_then(|service| cluster.plan.names.services.get(service.spec.name.folded()));
     names.is_some_and(|names| names.iter().any(|addresses| *addresses != task.report.addresses))
 }

@@ -14,7 +14,7 @@ use crate::intent::model::service::Service;
 use crate::limits::FENCE;
 use crate::membership::member::{Member, MemberState};
 use crate::mutation::{self, Mutation};
-use crate::plan::Planes;
+use crate::plan::StateRef;
 use crate::reports::task::TaskReport;
 
 /// How long a slot must be assigned here before it starts. Another node may have started it under an older plan, and
@@ -73,73 +73,73 @@ impl Fence {
     }
 
     /// Returns `true` if every absent member has had enough time to stop a task with this grace period.
-    fn is_over(&self, now: Instant, planes: Planes<'_>, grace: Duration) -> bool {
+    fn is_over(&self, now: Instant, cluster: StateRef<'_>, grace: Duration) -> bool {
         self.away.iter().all(|(node, since)| {
             let handed_over = |member: &Member| member.state == MemberState::Left && member.meta.leaving;
             // A node that left on purpose stops its tasks at once. A removed node may not know about its removal.
-            let left = planes.membership.members().get(node).is_some_and(handed_over);
+            let left = cluster.membership.members().get(node).is_some_and(handed_over);
             now.since(*since) >= if left { grace } else { FENCE + grace }
         })
     }
 
     /// Returns `true` if every other live member has confirmed its report after confirmation number `asked`, and none
     /// of them has a live task in the slot.
-    fn is_free(&mut self, planes: Planes<'_>, slot: &Slot, asked: u64) -> bool {
-        let all_confirmed = planes.membership.others_up().iter().all(|node| has_confirmed(planes, node, asked));
-        all_confirmed && !self.elsewhere.get_or_insert_with(|| elsewhere(planes)).contains(slot)
+    fn is_free(&mut self, cluster: StateRef<'_>, slot: &Slot, asked: u64) -> bool {
+        let all_confirmed = cluster.membership.others_up().iter().all(|node| has_confirmed(cluster, node, asked));
+        all_confirmed && !self.elsewhere.get_or_insert_with(|| elsewhere(cluster)).contains(slot)
     }
 }
 
 impl Agent {
     /// Records the absent members, the local fenced slots, and whether this node has the majority.
-    pub(super) fn watch_fence(&mut self, now: Now, planes: Planes<'_>) {
+    pub(super) fn watch_fence(&mut self, now: Now, cluster: StateRef<'_>) {
         let fence = &mut self.fence;
-        let membership_changes = planes.membership.plan_changes();
+        let membership_changes = cluster.membership.plan_changes();
         if fence.membership_changes != membership_changes {
-            let members = planes.membership.members().values();
+            let members = cluster.membership.members().values();
             let away = members.filter(|member| member.id != self.own && !member.state.is_up());
             let since = |id| fence.away.get(&id).copied().unwrap_or(now.mono);
             fence.away = away.map(|member| (member.id, since(member.id))).collect();
             fence.membership_changes = membership_changes;
         }
 
-        let assigned = |slot: &Slot| planes.plan.assignments.get(slot) == Some(&self.own);
+        let assigned = |slot: &Slot| cluster.plan.assignments.get(slot) == Some(&self.own);
         fence.assigned.retain(|slot, _| assigned(slot));
-        for service in planes.intent.services().filter(|service| service.spec.is_fenced()) {
-            let slots = planes.plan.assignments.slots(&service.id).filter(|(_, node)| *node == self.own);
+        for service in cluster.intent.services().filter(|service| service.spec.is_fenced()) {
+            let slots = cluster.plan.assignments.slots(&service.id).filter(|(_, node)| *node == self.own);
             for (slot, _) in slots {
                 fence.assigned.entry((service.id, slot)).or_insert(Hold { since: now.mono, asked: None, free: None });
             }
         }
 
         fence.began.get_or_insert(now.mono);
-        fence.majority = planes.membership.has_majority();
+        fence.majority = cluster.membership.has_majority();
         fence.had_majority |= fence.majority;
         fence.waits = None;
         fence.elsewhere = None;
 
         let mut live = self.tasks.values().filter(|task| !task.report.state.is_final());
-        if !fence.assigned.is_empty() || live.any(|task| is_fenced(planes, &task.report)) {
+        if !fence.assigned.is_empty() || live.any(|task| is_fenced(cluster, &task.report)) {
             let at = now.mono + POLL_INTERVAL;
             self.wake_at = Some(self.wake_at.map_or(at, |wake| wake.min(at)));
         }
     }
 
     /// Returns `true` if the fence allows a slot to start. A slot that must wait is checked again soon.
-    pub(super) fn passes_fence(&mut self, now: Now, planes: Planes<'_>, service: &Service, slot: u32) -> bool {
+    pub(super) fn passes_fence(&mut self, now: Now, cluster: StateRef<'_>, service: &Service, slot: u32) -> bool {
         if !service.spec.is_fenced() || mutation::on(Mutation::FenceIgnored) {
             return true;
         }
 
         let slot = (service.id, slot);
         let grace = Duration::from_millis(service.spec.task.stop_grace_ms);
-        let is_over = self.fence.is_over(now.mono, planes, grace);
+        let is_over = self.fence.is_over(now.mono, cluster, grace);
         let Some(hold) = self.fence.assigned.get_mut(&slot) else { return false };
         let ready = self.fence.majority && now.mono.since(hold.since) >= SETTLE_DELAY && is_over;
-        hold.asked = ready.then(|| hold.asked.unwrap_or(planes.reports.confirmations()));
+        hold.asked = ready.then(|| hold.asked.unwrap_or(cluster.reports.confirmations()));
         let asked = hold.asked;
 
-        let is_free = asked.is_some_and(|asked| self.fence.is_free(planes, &slot, asked));
+        let is_free = asked.is_some_and(|asked| self.fence.is_free(cluster, &slot, asked));
         if !is_free {
             self.fence.waits = self.fence.waits.max(Some(asked.unwrap_or(0)));
         }
@@ -150,28 +150,28 @@ impl Agent {
     }
 
     /// Returns the members whose confirmation a fenced slot is waiting for.
-    pub(super) fn awaited_by_fence<'a>(&self, planes: Planes<'a>) -> impl Iterator<Item = &'a NodeId> + use<'a> {
+    pub(super) fn awaited_by_fence<'a>(&self, cluster: StateRef<'a>) -> impl Iterator<Item = &'a NodeId> + use<'a> {
         let waits = self.fence.waits;
-        let others = planes.membership.others_up().iter();
-        others.filter(move |node| waits.is_some_and(|asked| !has_confirmed(planes, node, asked)))
+        let others = cluster.membership.others_up().iter();
+        others.filter(move |node| waits.is_some_and(|asked| !has_confirmed(cluster, node, asked)))
     }
 }
 
 /// Returns `true` if a member has confirmed its own report since it came up, and after confirmation number `asked`. A
 /// relayed report is not enough, because it may be out of date.
-pub(super) fn has_confirmed(planes: Planes<'_>, node: &NodeId, asked: u64) -> bool {
-    planes.reports.has_confirmed_since(node, asked) && planes.reports.of(node).is_some()
+pub(super) fn has_confirmed(cluster: StateRef<'_>, node: &NodeId, asked: u64) -> bool {
+    cluster.reports.has_confirmed_since(node, asked) && cluster.reports.of(node).is_some()
 }
 
 /// Returns the fenced slots that have a live task on another member that is up.
-fn elsewhere(planes: Planes<'_>) -> BTreeSet<Slot> {
-    let reports = planes.membership.others_up().iter().filter_map(|node| planes.reports.of(node));
+fn elsewhere(cluster: StateRef<'_>) -> BTreeSet<Slot> {
+    let reports = cluster.membership.others_up().iter().filter_map(|node| cluster.reports.of(node));
     let tasks = reports.flat_map(|report| report.tasks.values());
-    let live = tasks.filter(|task| !task.state.is_final() && is_fenced(planes, task));
+    let live = tasks.filter(|task| !task.state.is_final() && is_fenced(cluster, task));
     live.map(|task| (task.service, task.slot)).collect()
 }
 
 /// Returns `true` if a task belongs to a fenced service.
-pub(super) fn is_fenced(planes: Planes<'_>, task: &TaskReport) -> bool {
-    planes.intent.service(&task.service).is_some_and(|service| service.spec.is_fenced())
+pub(super) fn is_fenced(cluster: StateRef<'_>, task: &TaskReport) -> bool {
+    cluster.intent.service(&task.service).is_some_and(|service| service.spec.is_fenced())
 }

@@ -9,7 +9,7 @@ use crate::clock::Now;
 use crate::id::{NodeId, TaskId};
 use crate::intent::model::service::Service;
 use crate::mutation::{self, Mutation};
-use crate::plan::Planes;
+use crate::plan::StateRef;
 use crate::reports::attempts::Next;
 use crate::reports::task::TaskState;
 
@@ -48,10 +48,10 @@ impl Agent {
 
     /// Returns `true` if this node is leaving and still has tasks that are moving to other nodes. Tasks that cannot
     /// move are stopped after those, which keeps their downtime short.
-    pub(super) fn hands_over(&self, planes: Planes<'_>) -> bool {
-        let moves = |task: &Task| planes.plan.assignments.get(&task.slot()).is_some_and(|node| *node != self.own);
+    pub(super) fn hands_over(&self, cluster: StateRef<'_>) -> bool {
+        let moves = |task: &Task| cluster.plan.assignments.get(&task.slot()).is_some_and(|node| *node != self.own);
         let mut live = self.tasks.values().filter(|task| !task.report.state.is_final());
-        planes.membership.own().meta.leaving && live.any(moves)
+        cluster.membership.own().meta.leaving && live.any(moves)
     }
 
     /// Returns `true` if `node` is up and its confirmed report shows a successor of `task`.
@@ -63,19 +63,19 @@ impl Agent {
         &self,
         node: &NodeId,
         task: &Task,
-        planes: Planes<'a>,
+        cluster: StateRef<'a>,
         service: &'a Service,
         goals: &mut Goals<'a>,
     ) -> bool {
-        let known = planes.membership.is_up(node) && planes.reports.is_confirmed(node);
-        let Some(report) = planes.reports.of(node).filter(|_| known) else { return false };
+        let known = cluster.membership.is_up(node) && cluster.reports.is_confirmed(node);
+        let Some(report) = cluster.reports.of(node).filter(|_| known) else { return false };
 
         let (id, slot) = task.slot();
         let there = report.tasks_in(id, slot..=slot);
         let running = there.filter(|other| other.state == TaskState::Running).map(|other| other.revision);
         let over = report.attempts_in(id, slot..=slot).filter(|(_, past)| match past.next {
             Next::Another => false,
-            Next::GivenUp => self.must_go(&task.report, planes),
+            Next::GivenUp => self.must_go(&task.report, cluster),
             Next::Done => true,
         });
 

@@ -18,7 +18,7 @@ use crate::intent::model::service::{Service, TaskSpec};
 use crate::io::{Event, TaskCommand, TaskOrder};
 use crate::limits::{TASK_HISTORY_PER_SLOT, TASKS_PER_NODE_MAX};
 use crate::mutation::{self, Mutation};
-use crate::plan::Planes;
+use crate::plan::StateRef;
 use crate::plan::rollout::Aim;
 use crate::reports::task::{TaskReport, TaskState};
 
@@ -27,34 +27,35 @@ const CLAIM: Duration = Duration::from_secs(1);
 
 impl Agent {
     /// Returns this node's block if it has an IPv4 range. Claims a block if the node has none or has lost its block.
-    pub(super) fn settle_block(&mut self, now: Now, planes: Planes<'_>) -> Option<Block> {
-        let own = planes.intent.block_of(&self.own);
+    pub(super) fn settle_block(&mut self, now: Now, cluster: StateRef<'_>) -> Option<Block> {
+        let own = cluster.intent.block_of(&self.own);
         if let Some(lost) = self.claimed.filter(|_| self.claimed != own)
-            && let Some((_, to)) = planes.intent.blocks().find(|(number, node)| *number == lost && *node != self.own)
+            && let Some((_, to)) = cluster.intent.blocks().find(|(number, node)| *number == lost && *node != self.own)
         {
             self.actions.push_back(AgentAction::Notify(Event::BlockLost { to }));
         }
         self.claimed = own;
 
-        let taken = || planes.intent.blocks().map(|(number, _)| number).collect();
+        let taken = || cluster.intent.blocks().map(|(number, _)| number).collect();
         if own.is_none()
-            && let Some(number) = block::choose(&self.own, planes.plan.pool, &taken(), &self.shunned_blocks)
+            && let Some(number) = block::choose(&self.own, cluster.plan.pool, &taken(), &self.avoided_blocks)
         {
             self.actions.push_back(AgentAction::ClaimBlock(number));
             self.block_due = now.mono + CLAIM;
         }
 
-        planes.plan.blocks.get(&self.own).copied().filter(|block| block.v4.is_some())
+        cluster.plan.blocks.get(&self.own).copied().filter(|block| block.v4.is_some())
     }
 
     /// Asks for the confirmations that local slots are waiting for. A task that moves away waits until its new node
     /// has confirmed its report, because that node may have restarted since it sent the report.
-    pub(super) fn await_successors(&mut self, planes: Planes<'_>) {
+    pub(super) fn await_successors(&mut self, cluster: StateRef<'_>) {
         let live = self.tasks.values().filter(|task| task.report.state == TaskState::Running);
-        let nodes = live.filter_map(|task| planes.plan.assignments.get(&task.slot())).filter(|node| **node != self.own);
-        let unconfirmed = |node: &&NodeId| planes.membership.is_up(node) && !planes.reports.is_confirmed(node);
+        let nodes =
+            live.filter_map(|task| cluster.plan.assignments.get(&task.slot())).filter(|node| **node != self.own);
+        let unconfirmed = |node: &&NodeId| cluster.membership.is_up(node) && !cluster.reports.is_confirmed(node);
         let mut awaited: BTreeSet<NodeId> =
-            nodes.filter(unconfirmed).chain(self.awaited_by_fence(planes)).copied().collect();
+            nodes.filter(unconfirmed).chain(self.awaited_by_fence(cluster)).copied().collect();
         awaited.extend(&self.single_writer.unconfirmed);
 
         let fresh = awaited.difference(&self.awaited).copied();
@@ -63,11 +64,11 @@ impl Agent {
     }
 
     /// Marks the live tasks whose slot is pinned to this node, so that the slot stays here after the task exits.
-    pub(super) fn update_pinned(&mut self, planes: Planes<'_>) {
+    pub(super) fn update_pinned(&mut self, cluster: StateRef<'_>) {
         for task in self.tasks.values_mut().filter(|task| !task.report.state.is_final()) {
-            let service = planes.intent.service(&task.report.service);
+            let service = cluster.intent.service(&task.report.service);
             task.pinned = service.is_some_and(|service| service.spec.is_pinned())
-                && planes.plan.assignments.get(&task.slot()) == Some(&self.own);
+                && cluster.plan.assignments.get(&task.slot()) == Some(&self.own);
         }
     }
 
@@ -76,14 +77,14 @@ impl Agent {
     pub(super) fn stop_unwanted<'a>(
         &mut self,
         now: Now,
-        planes: Planes<'a>,
+        cluster: StateRef<'a>,
         block: Option<Block>,
         goals: &mut Goals<'a>,
     ) {
         for (slot, ids) in self.live() {
-            let service = planes.intent.service(&slot.0);
+            let service = cluster.intent.service(&slot.0);
             let fenced_off = service.is_some_and(|one| one.spec.is_fenced()) && self.fence.is_lost(now.mono);
-            if planes.intent.is_frozen(&slot.0) && !fenced_off && planes.membership.is_up(&self.own) {
+            if cluster.intent.is_frozen(&slot.0) && !fenced_off && cluster.membership.is_up(&self.own) {
                 continue;
             }
 
@@ -99,7 +100,7 @@ impl Agent {
                 if self.tasks[&id].report.state == TaskState::Stopping {
                     continue;
                 }
-                let decision = self.decide(now, &self.tasks[&id], planes, block, goals);
+                let decision = self.decide(now, &self.tasks[&id], cluster, block, goals);
                 if self.is_due_to_stop(now, &id, decision) {
                     unwanted.push(id);
                 } else {
@@ -124,14 +125,14 @@ impl Agent {
 
             unwanted.extend(kept.iter().skip(1).map(|(id, ..)| *id).filter(|id| Some(*id) != predecessor));
             for id in unwanted {
-                self.stop(now, id, planes);
+                self.stop(now, id, cluster);
             }
 
             // Claim the task's volumes again, in case an operator who did not know about the task has released them.
             if let Some((service, aim)) =
                 target.filter(|(_, aim)| kept.first().is_some_and(|best| best.1 == aim.revision))
             {
-                self.claim_volumes(planes, service, aim.task);
+                self.claim_volumes(cluster, service, aim.task);
             }
         }
     }
@@ -141,19 +142,19 @@ impl Agent {
         &self,
         now: Now,
         task: &Task,
-        planes: Planes<'a>,
+        cluster: StateRef<'a>,
         block: Option<Block>,
         goals: &mut Goals<'a>,
     ) -> Decision {
         let report = &task.report;
-        let service = planes.intent.service(&report.service).filter(|service| service.spec.has_slot(report.slot));
+        let service = cluster.intent.service(&report.service).filter(|service| service.spec.has_slot(report.slot));
         let at_home = block.is_some_and(|block| holds(&block, &report.addresses));
         let Some(service) = service.filter(|_| at_home || mutation::on(Mutation::LostBlockKept)) else {
             return Decision::Stop;
         };
 
         let job = service.spec.mode.is_job();
-        if job && (report.revision != service.revision || planes.intent.is_completed(service, report.slot)) {
+        if job && (report.revision != service.revision || cluster.intent.is_completed(service, report.slot)) {
             return Decision::Stop;
         }
 
@@ -162,26 +163,26 @@ impl Agent {
             return Decision::Stop;
         }
 
-        match planes.plan.assignments.get(&task.slot()) {
+        match cluster.plan.assignments.get(&task.slot()) {
             Some(node) if *node == self.own || mutation::on(Mutation::DoublePlacement) => Decision::Keep,
             Some(_) if fenced && !mutation::on(Mutation::FenceIgnored) => Decision::Stop,
             Some(_) if mutation::on(Mutation::BreakBeforeMake) => Decision::Stop,
             Some(_) if report.state < TaskState::Running => Decision::Stop,
-            Some(node) if self.is_succeeded(node, task, planes, service, goals) => Decision::StopSoon,
+            Some(node) if self.is_succeeded(node, task, cluster, service, goals) => Decision::StopSoon,
             // No other node starts a job's slot while the slot runs here.
-            Some(_) if job && self.must_go(report, planes) => Decision::Stop,
+            Some(_) if job && self.must_go(report, cluster) => Decision::Stop,
             Some(node) if !job && single_writer::applies_to(service, &goals.of(service)) => {
-                self.decide_writer(now, task, node, planes, service, goals)
+                self.decide_writer(now, task, node, cluster, service, goals)
             }
             Some(node)
-                if is_crowded(node, planes) && (self.must_go(report, planes) || self.exceeds(planes, service)) =>
+                if is_crowded(node, cluster) && (self.must_go(report, cluster) || self.exceeds(cluster, service)) =>
             {
                 Decision::Stop
             }
             // The new node does not run the slot yet.
             Some(_) => Decision::Keep,
             None if report.state < TaskState::Running => Decision::Stop,
-            None if self.must_go(report, planes) && !self.hands_over(planes) => Decision::StopSoon,
+            None if self.must_go(report, cluster) && !self.hands_over(cluster) => Decision::StopSoon,
             // No node has room for the slot, or this node is leaving and stops such tasks last.
             None => Decision::Keep,
         }
@@ -189,24 +190,24 @@ impl Agent {
 
     /// Returns `true` if a task whose slot is not assigned here must stop even without a successor. That is the case
     /// if this node is drained or leaving, no longer meets the constraints, or should not run this global service.
-    pub(super) fn must_go(&self, report: &TaskReport, planes: Planes<'_>) -> bool {
-        let global = planes.intent.service(&report.service).is_some_and(|service| service.spec.mode.is_global());
-        self.is_evacuating(planes) || global || !planes.plan.may_run(&self.own, &report.service)
+    pub(super) fn must_go(&self, report: &TaskReport, cluster: StateRef<'_>) -> bool {
+        let global = cluster.intent.service(&report.service).is_some_and(|service| service.spec.mode.is_global());
+        self.is_evacuating(cluster) || global || !cluster.plan.may_run(&self.own, &report.service)
     }
 
     /// Returns `true` if this node is drained or is leaving the cluster.
-    pub(super) fn is_evacuating(&self, planes: Planes<'_>) -> bool {
-        let availability = planes.intent.nodes().get(&self.own).map(|node| node.spec.availability);
-        availability == Some(Availability::Drain) || planes.membership.own().meta.leaving
+    pub(super) fn is_evacuating(&self, cluster: StateRef<'_>) -> bool {
+        let availability = cluster.intent.nodes().get(&self.own).map(|node| node.spec.availability);
+        availability == Some(Availability::Drain) || cluster.membership.own().meta.leaving
     }
 
     /// Stops outdated tasks in the slots that are assigned here.
     ///
     /// A task that does not run yet stops immediately. A running task stops once the rollout's watermark has reached
     /// its slot. With start-first it keeps running, unless its successor has already completed.
-    pub(super) fn replace_outdated<'a>(&mut self, now: Now, planes: Planes<'a>, goals: &mut Goals<'a>) {
+    pub(super) fn replace_outdated<'a>(&mut self, now: Now, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
         let live = self.live();
-        for (slot, service) in self.assigned(planes) {
+        for (slot, service) in self.assigned(cluster) {
             let before = self.revision_of(&slot, goals.of(service).target.revision);
             let aim = goals.aim(service, slot.1, before);
             let tasks = live.get(&slot).into_iter().flatten().map(|id| &self.tasks[id].report);
@@ -224,7 +225,7 @@ impl Agent {
                 if stops {
                     // The slot stays on the new revision from now on, whatever happens to lower slots.
                     self.follow(slot, service, aim.revision);
-                    self.stop(now, id, planes);
+                    self.stop(now, id, cluster);
                 }
             }
         }
@@ -235,23 +236,23 @@ impl Agent {
     pub(super) fn start_missing<'a>(
         &mut self,
         now: Now,
-        planes: Planes<'a>,
+        cluster: StateRef<'a>,
         block: Option<Block>,
         goals: &mut Goals<'a>,
     ) {
         // Another node may have claimed the same block, and its claim may still be in transit.
-        if self.block_due > now.mono && !planes.membership.others_up().is_empty() {
+        if self.block_due > now.mono && !cluster.membership.others_up().is_empty() {
             return wake(&mut self.wake_at, self.block_due);
         }
 
         let live = self.live();
-        let mut room = self.room(planes);
-        for (slot, service) in self.assigned(planes) {
+        let mut room = self.room(cluster);
+        for (slot, service) in self.assigned(cluster) {
             let before = self.revision_of(&slot, goals.of(service).target.revision);
             let aim = goals.aim(service, slot.1, before);
             if !self.slots.contains_key(&slot) {
                 self.follow(slot, service, aim.revision);
-                self.learn(now, planes, slot, service, aim);
+                self.learn(now, cluster, slot, service, aim);
             }
 
             let mut tasks = live.get(&slot).into_iter().flatten().map(|id| &self.tasks[id].report);
@@ -259,57 +260,57 @@ impl Agent {
                 let predecessor = task.state == TaskState::Running && task.revision != aim.revision;
                 !predecessor || !goals.starts_beside(service, slot.1, before)
             });
-            let held = service.spec.mode.is_job() && self.holds_job(service, slot, planes);
-            let away = !service.spec.mode.is_global() && self.is_away(planes, aim.task);
+            let held = service.spec.mode.is_job() && self.holds_job(service, slot, cluster);
+            let away = !service.spec.mode.is_global() && self.is_away(cluster, aim.task);
             if waits || held || away || (mutation::on(Mutation::LostSlot) && slot.1 == 3) {
                 continue;
             }
-            if !self.passes_fence(now, planes, service, slot.1) {
+            if !self.passes_fence(now, cluster, service, slot.1) {
                 continue;
             }
 
             let restart = self.follow(slot, service, aim.revision);
             restart.wake(now.mono);
             if restart.deadline().is_none() {
-                self.learn(now, planes, slot, service, aim);
+                self.learn(now, cluster, slot, service, aim);
             }
 
             let ready = self.slots.get(&slot).is_some_and(Restart::is_ready);
             // A start-first task needs no room of its own, because it takes over the room of its predecessor.
             let beside = live.contains_key(&slot);
             let Some(block) = block.filter(|_| ready) else { continue };
-            if !self.is_only_writer(now, planes, slot, service, &goals.of(service)) {
+            if !self.is_only_writer(now, cluster, slot, service, &goals.of(service)) {
                 continue;
             }
 
             let mut started = false;
             if beside || room.take(service) {
-                self.claim_volumes(planes, service, aim.task);
+                self.claim_volumes(cluster, service, aim.task);
                 let trial = goals.trial(service, aim.revision);
                 started = self.start(now, block, service, slot.1, aim, trial);
             }
             if !started && aim.revision == goals.of(service).target.revision {
-                self.make_room(now, planes, service, aim.revision);
+                self.make_room(now, cluster, service, aim.revision);
             }
         }
     }
 
     /// Returns `true` if another node holds one of the task's volumes. The slot then waits until it gets another
     /// revision or moves to that node.
-    fn is_away(&self, planes: Planes<'_>, task: &TaskSpec) -> bool {
-        let volumes = planes.intent.volumes();
+    fn is_away(&self, cluster: StateRef<'_>, task: &TaskSpec) -> bool {
+        let volumes = cluster.intent.volumes();
         let is_away = |name| volumes.get(name).is_some_and(|holder| *holder != self.own);
         task.container.volumes().any(is_away) && !mutation::on(Mutation::VolumesElsewhere)
     }
 
     /// Claims the task's unclaimed volumes for this node. Global services use each node's own volumes and claim
     /// nothing.
-    fn claim_volumes(&mut self, planes: Planes<'_>, service: &Service, task: &TaskSpec) {
+    fn claim_volumes(&mut self, cluster: StateRef<'_>, service: &Service, task: &TaskSpec) {
         if service.spec.mode.is_global() || mutation::on(Mutation::VolumesUnclaimed) {
             return;
         }
 
-        let known = planes.intent.volumes();
+        let known = cluster.intent.volumes();
         for name in task.container.volumes().filter(|name| !known.contains_key(*name)) {
             let claim = AgentAction::ClaimVolume(name.clone());
             if !self.actions.contains(&claim) {
@@ -359,15 +360,15 @@ impl Agent {
 
     /// Forgets the finished tasks of removed slots and those beyond the history limit. Also forgets slots that are
     /// assigned elsewhere and have no task here.
-    pub(super) fn forget(&mut self, planes: Planes<'_>) {
+    pub(super) fn forget(&mut self, cluster: StateRef<'_>) {
         let mut history: BTreeMap<Slot, Vec<(u64, TaskId)>> = BTreeMap::new();
         for (id, task) in self.tasks.iter().filter(|(_, task)| task.report.state.is_final()) {
             history.entry(task.slot()).or_default().push((task.number, *id));
         }
 
         for (slot, mut tasks) in history {
-            let wanted = planes.intent.service(&slot.0).is_some_and(|service| service.spec.has_slot(slot.1))
-                || planes.intent.is_frozen(&slot.0);
+            let wanted = cluster.intent.service(&slot.0).is_some_and(|service| service.spec.has_slot(slot.1))
+                || cluster.intent.is_frozen(&slot.0);
             tasks.sort_unstable();
             let surplus = if wanted { tasks.len().saturating_sub(TASK_HISTORY_PER_SLOT) } else { tasks.len() };
             let spared = usize::from(wanted && surplus > 0 && self.first_must_hold(&tasks));
@@ -376,7 +377,7 @@ impl Agent {
             }
         }
 
-        let is_here = |slot: &Slot| planes.plan.assignments.get(slot) == Some(&self.own);
+        let is_here = |slot: &Slot| cluster.plan.assignments.get(slot) == Some(&self.own);
         let lives = |task: &&Task| task.report.state < TaskState::Stopping;
         let live: BTreeSet<Slot> = self.tasks.values().filter(lives).map(Task::slot).collect();
         self.slots.retain(|slot, _| is_here(slot) || live.contains(slot));
@@ -417,9 +418,9 @@ impl Agent {
 
     /// Returns the slots that are assigned here, in order, with their services. Skips services whose spec is too new
     /// for this node.
-    fn assigned<'a>(&self, planes: Planes<'a>) -> Vec<(Slot, &'a Service)> {
-        let own = planes.plan.assignments.of(&self.own).filter(|slot| !planes.intent.is_frozen(&slot.0));
-        own.filter_map(|slot| Some((slot, planes.intent.service(&slot.0)?))).collect()
+    fn assigned<'a>(&self, cluster: StateRef<'a>) -> Vec<(Slot, &'a Service)> {
+        let own = cluster.plan.assignments.of(&self.own).filter(|slot| !cluster.intent.is_frozen(&slot.0));
+        own.filter_map(|slot| Some((slot, cluster.intent.service(&slot.0)?))).collect()
     }
 }
 

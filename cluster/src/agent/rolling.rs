@@ -16,34 +16,35 @@ use crate::intent::model::service::Service;
 use crate::intent::model::update::UpdateOrder;
 use crate::limits::FAILED_SLOTS_MAX;
 use crate::mutation::{self, Mutation};
-use crate::plan::Planes;
+use crate::plan::StateRef;
 use crate::plan::rollout::{self, Aim, Goal, Stage, Watermark};
 use crate::reports::item::Failures;
 use crate::reports::task::TaskState;
 
 /// Caches the rollout state of each service for one reconciliation.
 pub(super) struct Goals<'a> {
-    planes: Planes<'a>,
+    cluster: StateRef<'a>,
     goals: BTreeMap<ServiceId, Goal<'a>>,
     watermarks: BTreeMap<ServiceId, Watermark>,
     proven: BTreeMap<ServiceId, bool>,
 }
 
 impl<'a> Goals<'a> {
-    pub(super) fn new(planes: Planes<'a>) -> Self {
-        Self { planes, goals: BTreeMap::new(), watermarks: BTreeMap::new(), proven: BTreeMap::new() }
+    pub(super) fn new(cluster: StateRef<'a>) -> Self {
+        Self { cluster, goals: BTreeMap::new(), watermarks: BTreeMap::new(), proven: BTreeMap::new() }
     }
 
     /// Returns the service's goal.
     pub(super) fn of(&mut self, service: &'a Service) -> Goal<'a> {
-        *self.goals.entry(service.id).or_insert_with(|| Goal::of(service, self.planes.intent.verdict(service)))
+        *self.goals.entry(service.id).or_insert_with(|| Goal::of(service, self.cluster.intent.verdict(service)))
     }
 
     /// Returns `true` if the rollout's watermark has reached a slot, so that the slot's task may be replaced.
     pub(super) fn reaches(&mut self, service: &'a Service, slot: u32) -> bool {
         let goal = self.of(service);
-        let planes = self.planes;
-        let watermark = self.watermarks.entry(service.id).or_insert_with(|| rollout::watermark(service, &goal, planes));
+        let cluster = self.cluster;
+        let watermark =
+            self.watermarks.entry(service.id).or_insert_with(|| rollout::watermark(service, &goal, cluster));
         watermark.includes(slot)
     }
 
@@ -53,10 +54,10 @@ impl<'a> Goals<'a> {
     pub(super) fn aim(&mut self, service: &'a Service, slot: u32, before: Option<u64>) -> Aim<'a> {
         let goal = self.of(service);
         match (goal.stage, goal.base) {
-            (Stage::There(_) | Stage::Frozen, Some(base)) if before != Some(goal.target.revision) => {
+            (Stage::Forward(_) | Stage::Frozen, Some(base)) if before != Some(goal.target.revision) => {
                 if self.reaches(service, slot) { goal.target } else { base }
             }
-            (Stage::Settled | Stage::There(_) | Stage::Back(_) | Stage::Frozen, _) => goal.target,
+            (Stage::Settled | Stage::Forward(_) | Stage::Rollback(_) | Stage::Frozen, _) => goal.target,
         }
     }
 
@@ -73,7 +74,7 @@ impl<'a> Goals<'a> {
     /// node must not take a slot from the target back to the base.
     pub(super) fn succeeds(&mut self, service: &'a Service, other: u64, own: u64) -> bool {
         let goal = self.of(service);
-        let moves = matches!(goal.stage, Stage::There(_));
+        let moves = matches!(goal.stage, Stage::Forward(_));
         let back = own == goal.target.revision && moves;
         other == own || other == goal.target.revision || (goal.base.is_some_and(|base| base.revision == other) && !back)
     }
@@ -91,8 +92,8 @@ impl<'a> Goals<'a> {
     /// tasks are monitored while the rollout continues.
     pub(super) fn probation(&mut self, service: &'a Service) -> Duration {
         let goal = self.of(service);
-        let planes = self.planes;
-        let proven = self.proven.entry(service.id).or_insert_with(|| rollout::is_proven(service, &goal, planes));
+        let cluster = self.cluster;
+        let proven = self.proven.entry(service.id).or_insert_with(|| rollout::is_proven(service, &goal, cluster));
         if *proven { Duration::ZERO } else { Duration::from_millis(goal.config.monitor_ms) }
     }
 }
@@ -114,10 +115,10 @@ impl Agent {
 
     /// Updates which tasks are monitored, and reports those that have run long enough. A stable task lets the next
     /// slot proceed, and a proven task counts towards the rollout's verdict.
-    pub(super) fn watch_moved<'a>(&mut self, now: Now, planes: Planes<'a>, goals: &mut Goals<'a>) {
+    pub(super) fn watch_moved<'a>(&mut self, now: Now, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
         for task in self.tasks.values_mut().filter(|task| task.report.state < TaskState::Stopping) {
             task.trial = None;
-            let Some(service) = planes.intent.service(&task.report.service) else { continue };
+            let Some(service) = cluster.intent.service(&task.report.service) else { continue };
             let trial = goals.trial(service, task.report.revision);
             let Some(trial) = trial.filter(|trial| task.report.proven != Some(trial.direction)) else { continue };
             task.trial = Some(trial);
@@ -175,10 +176,10 @@ impl Agent {
     }
 
     /// Retracts the failures of rollouts that have been replaced or removed.
-    pub(super) fn forget_failures(&mut self, planes: Planes<'_>) {
+    pub(super) fn forget_failures(&mut self, cluster: StateRef<'_>) {
         let gone = |(service, direction): &&(ServiceId, RolloutDirection)| {
-            let rollout = planes.intent.service(service).and_then(|service| service.rollout);
-            rollout.is_none_or(|rollout| *direction != rollout.id.there() && *direction != rollout.id.back())
+            let rollout = cluster.intent.service(service).and_then(|service| service.rollout);
+            rollout.is_none_or(|rollout| *direction != rollout.id.forward() && *direction != rollout.id.rollback())
         };
         let gone: alloc::vec::Vec<(ServiceId, RolloutDirection)> = self.failures.keys().filter(gone).copied().collect();
 

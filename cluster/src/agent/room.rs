@@ -12,7 +12,7 @@ use super::task::Task;
 use crate::clock::Now;
 use crate::id::{NodeId, ServiceId};
 use crate::intent::model::service::Service;
-use crate::plan::Planes;
+use crate::plan::StateRef;
 use crate::plan::placement::{Amounts, Room};
 use crate::plan::{capacity, reserved};
 use crate::reports::task::TaskState;
@@ -27,18 +27,18 @@ pub(super) struct FreeRoom {
 
 impl Agent {
     /// Returns the room next to the tasks that stay, which are the tasks that are assigned here or unassigned.
-    pub(super) fn room(&self, planes: Planes<'_>) -> FreeRoom {
+    pub(super) fn room(&self, cluster: StateRef<'_>) -> FreeRoom {
         let mut room = FreeRoom { left: None, tasks_per_service: BTreeMap::new() };
         let live = self.tasks.values().filter(|task| task.report.state < TaskState::Stopping);
         let remains = |node: Option<&NodeId>| node.is_none_or(|node| *node == self.own);
-        let remaining = live.filter(|task| remains(planes.plan.assignments.get(&task.slot())));
+        let remaining = live.filter(|task| remains(cluster.plan.assignments.get(&task.slot())));
 
-        let mut left = planes.plan.inputs().room(capacity(&planes.membership.own().meta));
+        let mut left = cluster.plan.inputs().room(capacity(&cluster.membership.own().meta));
         let mut has_unassigned = false;
         for task in remaining {
-            has_unassigned |= planes.plan.assignments.get(&task.slot()).is_none();
+            has_unassigned |= cluster.plan.assignments.get(&task.slot()).is_none();
             *room.tasks_per_service.entry(task.report.service).or_default() += 1;
-            let service = planes.intent.service(&task.report.service);
+            let service = cluster.intent.service(&task.report.service);
             let reserved = service.map(|service| reserved(&service.spec)).unwrap_or_default();
             left = left.minus(Room::default().with(reserved));
         }
@@ -49,33 +49,33 @@ impl Agent {
 
     /// Stops an unassigned, outdated task of the service to make room for a task of the target revision. The rollout
     /// would otherwise wait forever.
-    pub(super) fn make_room(&mut self, now: Now, planes: Planes<'_>, service: &Service, target: u64) {
+    pub(super) fn make_room(&mut self, now: Now, cluster: StateRef<'_>, service: &Service, target: u64) {
         let spare = |task: &&Task| {
             let report = &task.report;
             report.service == service.id
                 && report.state == TaskState::Running
                 && report.revision != target
-                && planes.plan.assignments.get(&task.slot()).is_none()
+                && cluster.plan.assignments.get(&task.slot()).is_none()
         };
 
         // Stop the highest slot, because lower slots are the first to be assigned again.
         let last = self.tasks.values().filter(spare).max_by_key(|task| task.report.slot);
         if let Some(id) = last.map(|task| task.report.id) {
-            self.stop(now, id, planes);
+            self.stop(now, id, cluster);
         }
     }
 
     /// Returns `true` if this node is over a limit that stopping a task of this service would help with: the service's
     /// replicas per node, or the node's resources. That can happen while moving tasks wait for their successors.
-    pub(super) fn exceeds(&self, planes: Planes<'_>, service: &Service) -> bool {
+    pub(super) fn exceeds(&self, cluster: StateRef<'_>, service: &Service) -> bool {
         let runs = || self.tasks.values().filter(|task| task.report.state == TaskState::Running);
         let most = service.spec.placement.replicas_per_node_max as usize;
         let replicas = runs().filter(|task| task.report.service == service.id).count();
         let too_many = most > 0 && replicas > most;
 
-        let of = |task: &Task| planes.intent.service(&task.report.service).map(|service| reserved(&service.spec));
+        let of = |task: &Task| cluster.intent.service(&task.report.service).map(|service| reserved(&service.spec));
         let all = runs().filter_map(of).fold(Amounts::default(), Amounts::plus);
-        let overfull = !all.fits(&capacity(&planes.membership.own().meta));
+        let overfull = !all.fits(&capacity(&cluster.membership.own().meta));
 
         too_many || (overfull && reserved(&service.spec) != Amounts::default())
     }
@@ -83,11 +83,11 @@ impl Agent {
 
 /// Returns `true` if a node reports a running task of an unassigned slot. Such a node may have no room for its
 /// assigned slots, so waiting for it to start one could take forever.
-pub(super) fn is_crowded(node: &NodeId, planes: Planes<'_>) -> bool {
-    let tasks = planes.reports.of(node).into_iter().flat_map(|report| report.tasks.values());
+pub(super) fn is_crowded(node: &NodeId, cluster: StateRef<'_>) -> bool {
+    let tasks = cluster.reports.of(node).into_iter().flat_map(|report| report.tasks.values());
     tasks.filter(|task| task.state == TaskState::Running).any(|task| {
-        let wanted = planes.intent.service(&task.service).is_some_and(|service| service.spec.has_slot(task.slot));
-        wanted && planes.plan.assignments.get(&(task.service, task.slot)).is_none()
+        let wanted = cluster.intent.service(&task.service).is_some_and(|service| service.spec.has_slot(task.slot));
+        wanted && cluster.plan.assignments.get(&(task.service, task.slot)).is_none()
     })
 }
 

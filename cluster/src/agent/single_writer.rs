@@ -22,7 +22,7 @@ use crate::intent::model::update::UpdateOrder;
 use crate::io::DRAIN;
 use crate::membership::member::{Member, MemberState, SINGLE_WRITER_VERSION};
 use crate::mutation::{self, Mutation};
-use crate::plan::Planes;
+use crate::plan::StateRef;
 use crate::plan::rollout::{Goal, Stage};
 use crate::reports::task::{TaskReport, TaskState};
 
@@ -111,8 +111,8 @@ fn holds_data(task: &TaskSpec, mount: &Mount) -> bool {
 
 impl Agent {
     /// Records which slots are assigned to this node, and which departing slots must wait for their turn.
-    pub(super) fn watch_writers<'a>(&mut self, now: Now, planes: Planes<'a>, goals: &mut Goals<'a>) {
-        let assignments = &planes.plan.assignments;
+    pub(super) fn watch_writers<'a>(&mut self, now: Now, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
+        let assignments = &cluster.plan.assignments;
         let state = &mut self.single_writer;
         state.unconfirmed.clear();
 
@@ -128,21 +128,21 @@ impl Agent {
             }
         }
 
-        self.queue_departures(now, planes, goals);
+        self.queue_departures(now, cluster, goals);
     }
 
     /// Queues the departing slots that would take more replicas down than the update parallelism allows.
-    fn queue_departures<'a>(&mut self, now: Now, planes: Planes<'a>, goals: &mut Goals<'a>) {
+    fn queue_departures<'a>(&mut self, now: Now, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
         let previous = core::mem::take(&mut self.single_writer.queued);
-        if self.is_evacuating(planes) {
+        if self.is_evacuating(cluster) {
             return;
         }
 
         let mut pending_by_service: BTreeMap<ServiceId, Vec<PendingSlot>> = BTreeMap::new();
         for task in self.tasks.values().filter(|task| task.report.state == TaskState::Running) {
             let slot = task.slot();
-            let departs = planes.plan.assignments.get(&slot).is_some_and(|node| *node != self.own);
-            let Some(service) = planes.intent.service(&slot.0).filter(|_| departs) else { continue };
+            let departs = cluster.plan.assignments.get(&slot).is_some_and(|node| *node != self.own);
+            let Some(service) = cluster.intent.service(&slot.0).filter(|_| departs) else { continue };
             let goal = goals.of(service);
             let parallelism = service.spec.update.parallelism;
             if parallelism == 0 || service.spec.mode.is_job() || !applies_to(service, &goal) {
@@ -151,7 +151,7 @@ impl Agent {
 
             // To rule out cycles, a slot waits for a higher slot only if that slot is already down. During a rollout
             // it never does, because the higher slot may be waiting for the watermark to pass this slot.
-            let pending = pending_by_service.entry(service.id).or_insert_with(|| pending_slots(planes, service.id));
+            let pending = pending_by_service.entry(service.id).or_insert_with(|| pending_slots(cluster, service.id));
             let is_ahead = |other: &&PendingSlot| {
                 other.number < slot.1 || (other.number > slot.1 && other.is_down && goal.base.is_none())
             };
@@ -173,7 +173,7 @@ impl Agent {
         now: Now,
         task: &Task,
         new_node: &NodeId,
-        planes: Planes<'a>,
+        cluster: StateRef<'a>,
         service: &'a Service,
         goals: &mut Goals<'a>,
     ) -> Decision {
@@ -181,8 +181,8 @@ impl Agent {
         // there.
         let mut volumes = goals.aim(service, task.report.slot, None).task.container.volumes();
         let lacks_volume =
-            volumes.any(|name| planes.intent.volumes().get(name).is_some_and(|holder| holder != new_node));
-        if lacks_volume && !self.is_evacuating(planes) {
+            volumes.any(|name| cluster.intent.volumes().get(name).is_some_and(|holder| holder != new_node));
+        if lacks_volume && !self.is_evacuating(cluster) {
             return Decision::Keep;
         }
 
@@ -196,24 +196,24 @@ impl Agent {
         // The new node may have no room for a long time. Keep the task unless something depends on the move.
         let goal = goals.of(service);
         let is_current = goal.stage == Stage::Settled && task.report.revision == goal.target.revision;
-        let may_stay = is_current && !self.must_go(&task.report, planes) && !self.exceeds(planes, service);
-        if may_stay && is_crowded(new_node, planes) { Decision::Keep } else { Decision::StopSoon }
+        let may_stay = is_current && !self.must_go(&task.report, cluster) && !self.exceeds(cluster, service);
+        if may_stay && is_crowded(new_node, cluster) { Decision::Keep } else { Decision::StopSoon }
     }
 
     /// Returns `true` if no other node can still be writing to the slot's data. Otherwise schedules another check.
     pub(super) fn is_only_writer(
         &mut self,
         now: Now,
-        planes: Planes<'_>,
+        cluster: StateRef<'_>,
         slot: Slot,
         service: &Service,
         goal: &Goal<'_>,
     ) -> bool {
-        if !applies_to(service, goal) || planes.membership.members().len() == 1 {
+        if !applies_to(service, goal) || cluster.membership.members().len() == 1 {
             return true;
         }
 
-        let is_free = self.has_recent_reports(now, planes, slot) && !self.has_remote_writer(now, planes, slot, goal);
+        let is_free = self.has_recent_reports(now, cluster, slot) && !self.has_remote_writer(now, cluster, slot, goal);
         if !is_free {
             wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
         }
@@ -221,20 +221,20 @@ impl Agent {
     }
 
     /// Advances the slot's [`Arrival`]. Returns `true` once it is confirmed.
-    fn has_recent_reports(&mut self, now: Now, planes: Planes<'_>, slot: Slot) -> bool {
+    fn has_recent_reports(&mut self, now: Now, cluster: StateRef<'_>, slot: Slot) -> bool {
         let state = &mut self.single_writer;
         let Some(arrival) = state.arrivals.get_mut(&slot) else { return false };
 
         if let Arrival::Settling { until } = *arrival
             && now.mono >= until
         {
-            let after = planes.reports.confirmations();
+            let after = cluster.reports.confirmations();
             *arrival = Arrival::Confirming { after, until: now.mono + CONFIRMATION_TIMEOUT };
         }
 
         if let Arrival::Confirming { after, until } = *arrival {
-            let is_unconfirmed = |peer: &&Member| peer.state.is_up() && !fence::has_confirmed(planes, &peer.id, after);
-            let unconfirmed: Vec<NodeId> = peers(planes).filter(is_unconfirmed).map(|peer| peer.id).collect();
+            let is_unconfirmed = |peer: &&Member| peer.state.is_up() && !fence::has_confirmed(cluster, &peer.id, after);
+            let unconfirmed: Vec<NodeId> = peers(cluster).filter(is_unconfirmed).map(|peer| peer.id).collect();
             if unconfirmed.is_empty() || now.mono >= until {
                 *arrival = Arrival::Confirmed;
             } else {
@@ -246,7 +246,7 @@ impl Agent {
     }
 
     /// Returns `true` if a task in the slot has not exited on a node that is up, or on a node that has just left.
-    fn has_remote_writer(&self, now: Now, planes: Planes<'_>, slot: Slot, goal: &Goal<'_>) -> bool {
+    fn has_remote_writer(&self, now: Now, cluster: StateRef<'_>, slot: Slot, goal: &Goal<'_>) -> bool {
         let grace_ms = startable_specs(goal).map(|task| task.stop_grace_ms).max().unwrap_or_default();
         let stop_time = DRAIN + Duration::from_millis(grace_ms);
 
@@ -256,9 +256,9 @@ impl Agent {
             left && self.fence.away_since(&peer.id).is_some_and(|since| now.mono.since(since) < stop_time)
         };
 
-        peers(planes)
+        peers(cluster)
             .filter(|peer| peer.state.is_up() || is_still_stopping(peer))
-            .filter_map(|peer| planes.reports.of(&peer.id))
+            .filter_map(|peer| cluster.reports.of(&peer.id))
             .flat_map(|report| report.tasks_in(slot.0, slot.1..=slot.1))
             .any(|task| !task.state.is_final())
     }
@@ -266,9 +266,9 @@ impl Agent {
 
 /// Returns the other members that follow the single-writer rule, in any state. An older node keeps its task until a
 /// successor runs, so waiting for an older node would deadlock.
-fn peers<'a>(planes: Planes<'a>) -> impl Iterator<Item = &'a Member> + use<'a> {
-    let own = planes.membership.own().id;
-    let members = planes.membership.members().values();
+fn peers<'a>(cluster: StateRef<'a>) -> impl Iterator<Item = &'a Member> + use<'a> {
+    let own = cluster.membership.own().id;
+    let members = cluster.membership.members().values();
     members.filter(move |member| member.id != own && member.meta.plan_version >= SINGLE_WRITER_VERSION)
 }
 
@@ -277,16 +277,16 @@ fn peers<'a>(planes: Planes<'a>) -> impl Iterator<Item = &'a Member> + use<'a> {
 /// A slot has finished once it runs on its assigned node, has been tried there, or has no attempts left. A slot that
 /// keeps failing therefore does not block the queue. Neither does a slot that keeps running on its old node because
 /// its new node is full.
-fn pending_slots(planes: Planes<'_>, service: ServiceId) -> Vec<PendingSlot> {
+fn pending_slots(cluster: StateRef<'_>, service: ServiceId) -> Vec<PendingSlot> {
     let mut tasks_by_slot: BTreeMap<u32, Vec<(NodeId, &TaskReport)>> = BTreeMap::new();
-    for (node, report) in planes.reports.iter().filter(|(node, _)| planes.membership.is_up(node)) {
+    for (node, report) in cluster.reports.iter().filter(|(node, _)| cluster.membership.is_up(node)) {
         for task in report.tasks_in(service, 0..=u32::MAX) {
             tasks_by_slot.entry(task.slot).or_default().push((*node, task));
         }
     }
 
     let mut pending = Vec::new();
-    for (number, assigned) in planes.plan.assignments.slots(&service) {
+    for (number, assigned) in cluster.plan.assignments.slots(&service) {
         let tasks = tasks_by_slot.remove(&number).unwrap_or_default();
         let on_assigned = || tasks.iter().filter(|(node, _)| *node == assigned).map(|(_, task)| task);
         let elsewhere = || tasks.iter().filter(|(node, _)| *node != assigned).map(|(_, task)| task);
@@ -295,7 +295,7 @@ fn pending_slots(planes: Planes<'_>, service: ServiceId) -> Vec<PendingSlot> {
         let was_tried = on_assigned()
             .filter(|task| matches!(task.state, TaskState::Complete | TaskState::Failed))
             .any(|task| elsewhere().all(|other| other.state.is_final() && other.since_ms <= task.since_ms));
-        let report = planes.reports.of(&assigned);
+        let report = cluster.reports.of(&assigned);
         let is_over =
             report.is_some_and(|report| report.attempts_in(service, number..=number).any(|(_, past)| past.is_over()));
         if was_tried || is_over || on_assigned().any(|task| task.state == TaskState::Running) {
@@ -303,7 +303,7 @@ fn pending_slots(planes: Planes<'_>, service: ServiceId) -> Vec<PendingSlot> {
         }
 
         let is_down = !elsewhere().any(|task| task.state == TaskState::Running);
-        if is_down || !is_crowded(&assigned, planes) {
+        if is_down || !is_crowded(&assigned, cluster) {
             pending.push(PendingSlot { number, is_down });
         }
     }

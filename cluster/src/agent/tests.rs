@@ -98,8 +98,8 @@ impl World {
         plan
     }
 
-    fn planes<'a>(&'a self, plan: &'a Plan) -> Planes<'a> {
-        Planes { intent: &self.intent, membership: &self.membership, reports: &self.reports, plan }
+    fn cluster<'a>(&'a self, plan: &'a Plan) -> StateRef<'a> {
+        StateRef { intent: &self.intent, membership: &self.membership, reports: &self.reports, plan }
     }
 
     fn event(&mut self, event: TaskEvent) {
@@ -111,9 +111,9 @@ impl World {
     fn settle(&mut self) {
         for _ in 0..1_000 {
             let plan = self.plan();
-            let planes =
-                Planes { intent: &self.intent, membership: &self.membership, reports: &self.reports, plan: &plan };
-            self.agent.reconcile(self.now, planes);
+            let cluster =
+                StateRef { intent: &self.intent, membership: &self.membership, reports: &self.reports, plan: &plan };
+            self.agent.reconcile(self.now, cluster);
 
             let mut quiet = true;
             while let Some(action) = self.agent.poll() {

@@ -10,7 +10,7 @@ use crate::intent::{Entry, Intent};
 use crate::membership::Membership;
 use crate::membership::member::{Member, MemberState};
 use crate::outbox::Outbox;
-use crate::plan::{self, Plan, Planes};
+use crate::plan::{self, Plan, StateRef};
 use crate::reports::Reports;
 
 /// This node's replicated state, the plan derived from it, and the means to publish changes.
@@ -30,8 +30,8 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    pub(crate) fn planes(&self) -> Planes<'_> {
-        Planes { intent: &self.intent, membership: &self.membership, reports: &self.reports, plan: &self.plan }
+    pub(crate) fn state(&self) -> StateRef<'_> {
+        StateRef { intent: &self.intent, membership: &self.membership, reports: &self.reports, plan: &self.plan }
     }
 
     /// Runs a gossip operation on this node's replicated state.

@@ -92,7 +92,7 @@ impl RolloutController {
         }
 
         debug_assert_eq!(owner(ctx, id), Some(ctx.own), "the cached owner must match the current members");
-        rollout::ruling(service, ctx.intent.verdict(service), ctx.planes())
+        rollout::ruling(service, ctx.intent.verdict(service), ctx.state())
     }
 }
 

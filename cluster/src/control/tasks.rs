@@ -47,7 +47,7 @@ impl TaskController {
         }
 
         self.reconcile_due = false;
-        self.agent.reconcile(ctx.now, ctx.planes());
+        self.agent.reconcile(ctx.now, ctx.state());
         true
     }
 

@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use super::message::{
-    ActorKnown, BUCKETS_MAX, BucketHashes, Buckets, Cursor, Known, PlaneHashes, Ranges, Repair, Span,
+    ActorKnown, BUCKETS_MAX, BucketHashes, Buckets, Cursor, Known, Ranges, Repair, Span, StateHashes,
 };
 use super::{report_range_weight, write_range_weight};
 use crate::crdt::{Actor, Dot};
@@ -13,15 +13,15 @@ use crate::hash;
 use crate::id::NodeId;
 use crate::intent::key::Key;
 use crate::limits::BATCH_BYTES_MAX;
-use crate::plan::Planes;
+use crate::plan::StateRef;
 use crate::reports::Head;
 use crate::wire;
 
-impl Planes<'_> {
+impl StateRef<'_> {
     /// Returns the hashes of the replicated state.
     ///
     /// Pass the previous hashes as `same` if intent has not changed since. `reports` is the hash of the report heads.
-    pub fn hashes(&self, same: Option<PlaneHashes>, reports: &[u8; 32]) -> PlaneHashes {
+    pub fn hashes(&self, same: Option<StateHashes>, reports: &[u8; 32]) -> StateHashes {
         let (intent, writes) = match same {
             Some(same) => (same.intent, same.writes),
             None => {
@@ -32,7 +32,7 @@ impl Planes<'_> {
         };
 
         let known = hash::digest("known", &[&writes, reports]);
-        PlaneHashes { intent, plan: self.plan.digest, known, writes }
+        StateHashes { intent, plan: self.plan.digest, known, writes }
     }
 
     /// Returns one hash per bucket, or `None` if the state is small enough to be listed in full.
@@ -64,7 +64,7 @@ impl Planes<'_> {
     /// Lists this node's version vectors and report heads for `span` and `buckets`, in as many messages as necessary.
     ///
     /// `hashes` are this node's own hashes.
-    pub fn known(&self, hashes: PlaneHashes, span: Span, buckets: &Buckets, asks: bool) -> Vec<Known> {
+    pub fn known(&self, hashes: StateHashes, span: Span, buckets: &Buckets, asks: bool) -> Vec<Known> {
         let actors: Vec<ActorKnown> = self.actors(span, buckets).map(ActorKnown::from).collect();
         let heads: Vec<(NodeId, Head)> = self.heads(span, buckets).collect();
         let mut weights: BTreeMap<NodeId, usize> = heads.iter().map(|(node, _)| (*node, HEAD_BYTES_MAX)).collect();

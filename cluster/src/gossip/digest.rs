@@ -13,7 +13,7 @@ use super::{report_range_weight, write_range_weight};
 use crate::crdt::{Actor, Dot};
 use crate::id::NodeId;
 use crate::limits::MESSAGE_BYTES_MAX;
-use crate::plan::Planes;
+use crate::plan::StateRef;
 use crate::reports::Head;
 
 /// The maximum number of digests or requests in one message.
@@ -136,7 +136,7 @@ impl Request {
     }
 }
 
-impl Planes<'_> {
+impl StateRef<'_> {
     /// Returns this node's digest of a subject, or `None` if it has no data for the subject.
     pub fn digest(&self, subject: &Subject) -> Option<Digest> {
         match *subject {
@@ -272,13 +272,13 @@ mod tests {
         intent
     }
 
-    fn with<T>(writes: &[(Actor, u64)], question: impl FnOnce(&Planes<'_>) -> T) -> T {
+    fn with<T>(writes: &[(Actor, u64)], question: impl FnOnce(&StateRef<'_>) -> T) -> T {
         let intent = intent(writes);
         let reports = Reports::new(OWN, 1);
         let membership = plan::tests::membership(&[]);
         let plan = Plan::default();
 
-        question(&Planes { intent: &intent, membership: &membership, reports: &reports, plan: &plan })
+        question(&StateRef { intent: &intent, membership: &membership, reports: &reports, plan: &plan })
     }
 
     fn digest(upto: u64, beyond: u64) -> Digest {
@@ -289,20 +289,21 @@ mod tests {
     fn gap_is_announced_and_filled() {
         let subject = Subject::writes(&OTHER);
         let all: Vec<_> = (1..=4).map(|counter| (OTHER, counter)).collect();
-        assert_eq!(with(&[], |planes| planes.digest(&subject)), None);
-        assert_eq!(with(&all, |planes| planes.digest(&subject)), Some(digest(4, 0)));
+        assert_eq!(with(&[], |cluster| cluster.digest(&subject)), None);
+        assert_eq!(with(&all, |cluster| cluster.digest(&subject)), Some(digest(4, 0)));
 
         let with_gap = [(OTHER, 1), (OTHER, 3)];
-        assert_eq!(with(&with_gap, |planes| planes.digest(&subject)), Some(digest(1, 2)));
+        assert_eq!(with(&with_gap, |cluster| cluster.digest(&subject)), Some(digest(1, 2)));
         for (theirs, lacks) in
             [(digest(0, 0), false), (digest(1, 2), false), (digest(2, 0), true), (digest(1, 3), true)]
         {
-            assert_eq!(with(&with_gap, |planes| planes.lacks(&theirs)), lacks, "{theirs:?}");
-            assert_eq!(with(&[], |planes| planes.lacks(&theirs)), theirs != digest(0, 0), "{theirs:?}");
+            assert_eq!(with(&with_gap, |cluster| cluster.lacks(&theirs)), lacks, "{theirs:?}");
+            assert_eq!(with(&[], |cluster| cluster.lacks(&theirs)), theirs != digest(0, 0), "{theirs:?}");
         }
 
-        let request = with(&with_gap, |planes| planes.request(&subject));
-        let delta = with(&all, |planes| planes.delta(&[request], BATCH_BYTES_MAX)).expect("there is something to send");
+        let request = with(&with_gap, |cluster| cluster.request(&subject));
+        let delta =
+            with(&all, |cluster| cluster.delta(&[request], BATCH_BYTES_MAX)).expect("there is something to send");
         let counters: Vec<u64> = delta.intent[0].entries.iter().map(|entry| entry.version.dot.counter).collect();
         assert_eq!((counters, delta.intent[0].after, delta.intent[0].upto), (alloc::vec![2, 4], 1, 4));
     }
@@ -321,13 +322,13 @@ mod tests {
     #[test]
     fn node_never_lacks_own_current_writes() {
         let writes = Digest::Writes { of: NodePrefix::of(&OWN), epoch: 1, upto: 9, beyond: 0 };
-        assert!(!with(&[], |planes| planes.lacks(&writes)));
+        assert!(!with(&[], |cluster| cluster.lacks(&writes)));
 
         let report = Digest::Report { of: NodePrefix::of(&OWN), head: Head { epoch: 9, ..Head::default() } };
-        assert!(!with(&[], |planes| planes.lacks(&report)));
+        assert!(!with(&[], |cluster| cluster.lacks(&report)));
 
         let earlier = Digest::Writes { of: NodePrefix::of(&OWN), epoch: 0, upto: 9, beyond: 0 };
-        assert!(with(&[], |planes| planes.lacks(&earlier)), "a node can lack its writes from a lost epoch");
+        assert!(with(&[], |cluster| cluster.lacks(&earlier)), "a node can lack its writes from a lost epoch");
     }
 
     #[test]
@@ -336,12 +337,12 @@ mod tests {
         assert_eq!(subject, Subject::writes(&SAME_PREFIX));
 
         let both = [(OTHER, 1), (OTHER, 2), (SAME_PREFIX, 1)];
-        assert_eq!(with(&both, |planes| planes.digest(&subject)), Some(digest(1, 0)));
-        assert!(with(&[(OTHER, 1), (OTHER, 2)], |planes| !planes.lacks(&digest(2, 0))));
-        assert!(with(&both, |planes| planes.lacks(&digest(2, 0))));
+        assert_eq!(with(&both, |cluster| cluster.digest(&subject)), Some(digest(1, 0)));
+        assert!(with(&[(OTHER, 1), (OTHER, 2)], |cluster| !cluster.lacks(&digest(2, 0))));
+        assert!(with(&both, |cluster| cluster.lacks(&digest(2, 0))));
 
         let request = Request::Writes { of: NodePrefix([7; 8]), epoch: 5, upto: 0, ahead: BTreeSet::new() };
-        let delta = with(&both, |planes| planes.delta(&[request], BATCH_BYTES_MAX));
+        let delta = with(&both, |cluster| cluster.delta(&[request], BATCH_BYTES_MAX));
         assert_eq!(delta.map(|delta| delta.intent.len()), Some(2), "the response covers both nodes");
     }
 
@@ -352,6 +353,6 @@ mod tests {
             Request::Writes { of: NodePrefix([8; 8]), epoch: 5, upto: 0, ahead: BTreeSet::new() },
             Request::Report { of: NodePrefix([8; 8]), head: Head::default() },
         ];
-        assert_eq!(with(&[(OTHER, 1)], |planes| planes.delta(&requests, BATCH_BYTES_MAX)), None);
+        assert_eq!(with(&[(OTHER, 1)], |cluster| cluster.delta(&requests, BATCH_BYTES_MAX)), None);
     }
 }

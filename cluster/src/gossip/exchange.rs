@@ -5,7 +5,7 @@
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
-use super::message::{Buckets, Gone, Known, Message, PlaneHashes, Ranges, Repair, RepairAsk, Span, Summary};
+use super::message::{Buckets, Gone, Known, Message, Ranges, Repair, RepairAsk, Span, StateHashes, Summary};
 use super::rounds::PeerState;
 use super::{Gossip, Hashed, Replica};
 use crate::crdt::Version;
@@ -34,14 +34,14 @@ impl Gossip {
             Message::Ranges(ranges) => self.receive_ranges(replica, from, ranges),
             Message::Push(push) => self.receive_push(replica, from, push),
             Message::RepairAsk(ask) => {
-                let repair = replica.planes().repair(ask.from.as_ref(), replica.config.batch_bytes);
+                let repair = replica.state().repair(ask.from.as_ref(), replica.config.batch_bytes);
                 replica.outbox.send(from, &Message::Repair(repair));
             }
             Message::Repair(repair) => self.receive_repair(replica, from, repair),
             Message::Stored(known) => self.stored(replica, from, &known),
             Message::Gone(gone) => self.receive_gone(replica, from, gone),
             Message::BucketHashes(theirs) => {
-                if let Some(buckets) = replica.planes().differing(&theirs) {
+                if let Some(buckets) = replica.state().differing(&theirs) {
                     self.send_known(replica, from, Span::ALL, &buckets, true);
                 }
             }
@@ -140,7 +140,7 @@ impl Gossip {
         }
         if same {
             replica.outbox.send(from, &Message::Summary(Summary { hashes, asks: false }));
-        } else if let Some(hashes) = replica.planes().bucket_hashes() {
+        } else if let Some(hashes) = replica.state().bucket_hashes() {
             replica.outbox.send(from, &Message::BucketHashes(hashes));
         } else {
             self.send_known(replica, from, Span::ALL, &Buckets::default(), true);
@@ -168,10 +168,10 @@ impl Gossip {
             replica.reports.confirm(&from, *head);
         }
 
-        let planes = replica.planes();
-        let behind = planes.behind(known);
-        let lacking = planes.lacks_of(known);
-        let ranges = planes.lacking(known, replica.config.batch_bytes);
+        let cluster = replica.state();
+        let behind = cluster.behind(known);
+        let lacking = cluster.lacks_of(known);
+        let ranges = cluster.lacking(known, replica.config.batch_bytes);
         if self.rounds.known(replica.now.mono, from, known.hashes, known.span, behind, lacking) {
             replica.outbox.notify(Event::Settled);
         }
@@ -192,7 +192,7 @@ impl Gossip {
         }
 
         let hashes = self.hashes(replica);
-        for known in replica.planes().known(hashes, span, buckets, asks) {
+        for known in replica.state().known(hashes, span, buckets, asks) {
             replica.outbox.send(to, &Message::Known(known));
         }
     }
@@ -244,18 +244,18 @@ impl Gossip {
     }
 
     /// Returns the hashes of the replicated state. They are recomputed only after a change.
-    fn hashes(&mut self, replica: &mut Replica<'_>) -> PlaneHashes {
+    fn hashes(&mut self, replica: &mut Replica<'_>) -> StateHashes {
         let intent_changes = replica.intent.changes();
         let report_changes = replica.reports.changes();
 
         let known = self.hashed.filter(|known| known.intent_changes == intent_changes);
         let hashes = match known {
             Some(known) if known.report_changes == report_changes => {
-                PlaneHashes { plan: replica.plan.digest, ..known.hashes }
+                StateHashes { plan: replica.plan.digest, ..known.hashes }
             }
             Some(_) | None => {
                 let reports = replica.reports.digest();
-                replica.planes().hashes(known.map(|known| known.hashes), &reports)
+                replica.state().hashes(known.map(|known| known.hashes), &reports)
             }
         };
 

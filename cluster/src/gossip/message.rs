@@ -48,7 +48,7 @@ pub enum Message {
 
 /// Hashes of a node's state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlaneHashes {
+pub struct StateHashes {
     /// The hash of the contents of intent.
     #[serde(with = "crate::bytes::array")]
     pub intent: [u8; 32],
@@ -66,7 +66,7 @@ pub struct PlaneHashes {
 /// Starts an anti-entropy round, or ends it if both nodes have the same state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    pub hashes: PlaneHashes,
+    pub hashes: StateHashes,
     /// Whether the sender expects a response.
     pub asks: bool,
 }
@@ -101,7 +101,7 @@ pub const BUCKETS_MAX: usize = 1_024;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Known {
     /// The hashes of the sender's whole state.
-    pub hashes: PlaneHashes,
+    pub hashes: StateHashes,
     pub span: Span,
     pub buckets: Buckets,
     /// Whether the receiver should respond with its own `Known` if it lacks something.

@@ -59,7 +59,7 @@ impl Gossip {
 
     /// Requests the missing part of a member's report. If nothing is missing, the response confirms the report.
     pub(crate) fn ask_confirmation(&self, replica: &mut Replica<'_>, member: NodeId) {
-        let request = replica.planes().request(&Subject::report(&member));
+        let request = replica.state().request(&Subject::report(&member));
         send_requests(replica, member, &[request]);
     }
 
@@ -112,7 +112,7 @@ impl Gossip {
 
     pub(super) fn receive_requests(&mut self, replica: &mut Replica<'_>, from: NodeId, requests: &[Request]) {
         let own = Subject::report(&replica.own);
-        let delta = replica.planes().delta(requests, replica.config.batch_bytes);
+        let delta = replica.state().delta(requests, replica.config.batch_bytes);
         let has_own = delta.iter().flat_map(|delta| &delta.reports).any(|range| range.node == replica.own);
         if let Some(delta) = delta {
             replica.outbox.send(from, &Message::Delta(delta));
@@ -120,7 +120,7 @@ impl Gossip {
 
         if !has_own
             && requests.iter().any(|request| request.subject() == own)
-            && let Some(digest) = replica.planes().digest(&own)
+            && let Some(digest) = replica.state().digest(&own)
         {
             replica.outbox.send(from, &Message::IHave(alloc::vec![digest]));
         }
@@ -136,10 +136,10 @@ impl Gossip {
         self.confirm_stored(replica, from, &actors);
 
         for subject in subjects {
-            let planes = replica.planes();
-            let next = self.requests.answered(replica.now.mono, from, subject, |digest| planes.lacks(digest));
+            let cluster = replica.state();
+            let next = self.requests.answered(replica.now.mono, from, subject, |digest| cluster.lacks(digest));
             if let Some(next) = next {
-                let request = planes.request(&subject);
+                let request = cluster.request(&subject);
                 send_requests(replica, next, &[request]);
             }
         }
@@ -260,12 +260,12 @@ impl Gossip {
             replica.reports.confirm(&from, head);
         }
 
-        let planes = replica.planes();
-        if planes.lacks(&digest) {
-            return self.requests.offered(replica.now.mono, from, digest).then(|| planes.request(&subject));
+        let cluster = replica.state();
+        if cluster.lacks(&digest) {
+            return self.requests.offered(replica.now.mono, from, digest).then(|| cluster.request(&subject));
         }
 
-        if self.lazy.is_pending(&subject) && planes.digest(&subject).is_some_and(|own| digest.covers(&own)) {
+        if self.lazy.is_pending(&subject) && cluster.digest(&subject).is_some_and(|own| digest.covers(&own)) {
             self.lazy.has(&subject, from);
         }
         None
@@ -281,7 +281,7 @@ impl Gossip {
 
         for to in self.lazy.neighbours(replica.own, replica.membership.plan_changes(), others) {
             let lacking = pending.iter().filter(|(_, have)| !have.contains(to));
-            let digests: Vec<Digest> = lacking.filter_map(|(subject, _)| replica.planes().digest(subject)).collect();
+            let digests: Vec<Digest> = lacking.filter_map(|(subject, _)| replica.state().digest(subject)).collect();
             for digests in digests.chunks(DIGESTS_MAX) {
                 replica.outbox.send(*to, &Message::IHave(digests.to_vec()));
             }
@@ -294,13 +294,13 @@ impl Gossip {
             return;
         }
 
-        let planes = replica.planes();
-        let lacks = |digest: &Digest| planes.lacks(digest);
-        let again = self.requests.overdue(replica.now.mono, lacks, |member| planes.membership.is_up(member));
+        let cluster = replica.state();
+        let lacks = |digest: &Digest| cluster.lacks(digest);
+        let again = self.requests.overdue(replica.now.mono, lacks, |member| cluster.membership.is_up(member));
 
         let mut requests: BTreeMap<NodeId, Vec<Request>> = BTreeMap::new();
         for (member, subject) in again {
-            requests.entry(member).or_default().push(planes.request(&subject));
+            requests.entry(member).or_default().push(cluster.request(&subject));
         }
         for (member, requests) in requests {
             send_requests(replica, member, &requests);

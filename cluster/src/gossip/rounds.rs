@@ -4,7 +4,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::message::{PlaneHashes, Span};
+use super::message::{Span, StateHashes};
 use crate::clock::Instant;
 use crate::id::NodeId;
 use crate::seed::Stream;
@@ -25,7 +25,7 @@ pub enum Settling {
 /// The last known state of a peer.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerState {
-    pub hashes: PlaneHashes,
+    pub hashes: StateHashes,
     /// The number of intent writes that this node has and the peer lacked.
     pub behind: u64,
     /// The time at which this state was received.
@@ -128,7 +128,7 @@ impl Rounds {
     /// Records a peer's summary. `same` is `true` if the peer has the same data as this node.
     ///
     /// Returns `true` if this node has just settled.
-    pub fn summary(&mut self, now: Instant, peer: NodeId, hashes: PlaneHashes, same: bool) -> bool {
+    pub fn summary(&mut self, now: Instant, peer: NodeId, hashes: StateHashes, same: bool) -> bool {
         let behind = if same { 0 } else { self.peers.get(&peer).map_or(0, |state| state.behind) };
         self.peers.insert(peer, PeerState { hashes, behind, at: now, gathered: None });
         same && self.settle()
@@ -142,7 +142,7 @@ impl Rounds {
         &mut self,
         now: Instant,
         peer: NodeId,
-        hashes: PlaneHashes,
+        hashes: StateHashes,
         span: Span,
         behind: u64,
         lacking: bool,

@@ -26,12 +26,12 @@ use crate::wire::{self, extension};
 pub struct Conflict {
     pub key: Key,
     /// All versions, starting with the winner.
-    pub versions: Vec<Rival>,
+    pub versions: Vec<ConflictingWrite>,
 }
 
 /// One of several concurrent writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rival {
+pub struct ConflictingWrite {
     pub dot: Dot,
     pub author: NodeId,
     /// The time of the write on the author's hybrid clock.
@@ -56,7 +56,7 @@ pub enum Written {
     Unknown,
 }
 
-impl Rival {
+impl ConflictingWrite {
     /// Decodes the value according to the kind of `key`.
     pub fn written(&self, key: &Key) -> Written {
         let Some(value) = &self.value else { return Written::Nothing };
@@ -130,14 +130,15 @@ impl Intent {
     /// does not understand. Tombstones that are older than the winner by `horizon` or more are ignored.
     pub fn conflicts(&self, horizon: Duration) -> Vec<Conflict> {
         let conflict = |key: &Key| {
-            let versions: Vec<Rival> = shown(self.versions(key), horizon).into_iter().map(Rival::from).collect();
+            let versions: Vec<ConflictingWrite> =
+                shown(self.versions(key), horizon).into_iter().map(ConflictingWrite::from).collect();
             (versions.len() > 1).then(|| Conflict { key: key.clone(), versions })
         };
         self.conflicted.0.iter().filter_map(conflict).collect()
     }
 }
 
-impl From<&Version> for Rival {
+impl From<&Version> for ConflictingWrite {
     fn from(version: &Version) -> Self {
         Self { dot: version.dot, author: version.dot.actor.node, stamp: version.stamp, value: version.value.clone() }
     }

@@ -37,7 +37,7 @@ impl Intent {
             return false;
         }
         let Entry { key, version } = entry;
-        if !self.counts(&key, &version) {
+        if !self.is_accepted(&key, &version) {
             return self.revoke_write(key, version);
         }
 

@@ -14,7 +14,7 @@ impl Intent {
     pub(crate) fn superseded(&self) -> impl Iterator<Item = Entry> {
         let all =
             self.superseded.iter().flat_map(|(key, held)| held.versions().iter().map(move |version| (key, version)));
-        let accepted = all.filter(|(key, version)| self.counts(key, version));
+        let accepted = all.filter(|(key, version)| self.is_accepted(key, version));
         accepted.map(|(key, version)| Entry { key: key.clone(), version: version.clone() })
     }
 
@@ -36,7 +36,7 @@ impl Intent {
             return None;
         }
 
-        superseded.iter().find(|tombstone| tombstone.overwrites(version) && self.counts(key, tombstone)).cloned()
+        superseded.iter().find(|tombstone| tombstone.overwrites(version) && self.is_accepted(key, tombstone)).cloned()
     }
 
     /// Drops the superseded tombstones of a key if its register is empty.

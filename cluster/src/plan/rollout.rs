@@ -7,7 +7,7 @@
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
-use super::Planes;
+use super::StateRef;
 use crate::id::{NodeId, RolloutDirection, TaskId};
 use crate::intent::model::service::{Mode, Service, TaskSpec};
 use crate::intent::model::update::{FailureAction, Ruling, UpdateConfig, Verdict};
@@ -42,9 +42,9 @@ pub enum Stage {
     /// the update settings.
     Settled,
     /// Slots are being updated to the requested revision.
-    There(RolloutDirection),
+    Forward(RolloutDirection),
     /// Slots are being rolled back to the base revision.
-    Back(RolloutDirection),
+    Rollback(RolloutDirection),
     /// The rollout is paused because too many slots have failed.
     Frozen,
 }
@@ -84,10 +84,12 @@ impl<'a> Goal<'a> {
 
         let back = base.unwrap_or(target);
         match verdict {
-            Verdict::Progressing => Self { target, base, config, stage: Stage::There(rollout.id.there()) },
+            Verdict::Progressing => Self { target, base, config, stage: Stage::Forward(rollout.id.forward()) },
             Verdict::Completed => Self { target, base: None, config, stage: Stage::Settled },
             Verdict::Paused => Self { target, base, config, stage: Stage::Frozen },
-            Verdict::RolledBack => Self { target: back, base: None, config, stage: Stage::Back(rollout.id.back()) },
+            Verdict::RolledBack => {
+                Self { target: back, base: None, config, stage: Stage::Rollback(rollout.id.rollback()) }
+            }
             Verdict::RollbackCompleted => Self { target: back, base: None, config, stage: Stage::Settled },
             Verdict::RollbackPaused => Self { target: back, base: None, config, stage: Stage::Frozen },
         }
@@ -96,7 +98,7 @@ impl<'a> Goal<'a> {
     /// Returns the direction of the rollout, or `None` if no slots are being updated.
     pub fn direction(&self) -> Option<RolloutDirection> {
         match self.stage {
-            Stage::There(direction) | Stage::Back(direction) => Some(direction),
+            Stage::Forward(direction) | Stage::Rollback(direction) => Some(direction),
             Stage::Settled | Stage::Frozen => None,
         }
     }
@@ -142,15 +144,15 @@ pub struct Progress {
 
 impl Progress {
     /// Computes the progress from the reports of the nodes that run the service.
-    pub fn of(service: &Service, goal: &Goal<'_>, planes: Planes<'_>) -> Self {
-        let assigned = planes.plan.assignments.slots(&service.id).filter(|(slot, _)| service.spec.has_slot(*slot));
+    pub fn of(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>) -> Self {
+        let assigned = cluster.plan.assignments.slots(&service.id).filter(|(slot, _)| service.spec.has_slot(*slot));
         let slots: BTreeMap<u32, NodeId> = assigned.collect();
         let nodes: BTreeSet<&NodeId> = slots.values().collect();
 
         let mut arrived = BTreeSet::new();
         let mut proven = BTreeSet::new();
         for node in nodes {
-            let Some(report) = confirmed_report(planes, node) else { continue };
+            let Some(report) = confirmed_report(cluster, node) else { continue };
             let is_here = |slot: &u32| slots.get(slot) == Some(node);
 
             for task in report.tasks_in(service.id, 0..=u32::MAX).filter(|task| is_here(&task.slot)) {
@@ -172,7 +174,7 @@ impl Progress {
             }
         }
 
-        let (failed, failed_task) = failures(service, goal, planes);
+        let (failed, failed_task) = failures(service, goal, cluster);
         Self { slots, arrived, proven, failed, failed_task }
     }
 
@@ -193,25 +195,25 @@ impl Progress {
 }
 
 /// Returns a node's report, if the node is up and the report has been confirmed since the node came up.
-fn confirmed_report<'a>(planes: Planes<'a>, node: &NodeId) -> Option<&'a NodeReport> {
-    if !planes.membership.is_up(node) || !planes.reports.is_confirmed(node) {
+fn confirmed_report<'a>(cluster: StateRef<'a>, node: &NodeId) -> Option<&'a NodeReport> {
+    if !cluster.membership.is_up(node) || !cluster.reports.is_confirmed(node) {
         return None;
     }
 
-    planes.reports.of(node)
+    cluster.reports.of(node)
 }
 
 /// Returns the slots that failed to reach the goal, and one of the failed tasks.
 ///
 /// Each node reports its first failed task, and the lowest id among these is returned. A node's report applies only to
 /// the slots that are still assigned to it, so a slot that has moved is tried again.
-fn failures(service: &Service, goal: &Goal<'_>, planes: Planes<'_>) -> (BTreeSet<u32>, Option<TaskId>) {
+fn failures(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>) -> (BTreeSet<u32>, Option<TaskId>) {
     let mut slots = BTreeSet::new();
     let mut task = None;
     let Some(direction) = goal.direction() else { return (slots, task) };
 
-    for (node, failures) in planes.reports.failures(&service.id, direction) {
-        let assigned_node = |slot: &u32| planes.plan.assignments.get(&(service.id, *slot));
+    for (node, failures) in cluster.reports.failures(&service.id, direction) {
+        let assigned_node = |slot: &u32| cluster.plan.assignments.get(&(service.id, *slot));
         let is_own = |slot: &&u32| service.spec.has_slot(**slot) && assigned_node(slot) == Some(node);
         let mut failed = failures.slots.iter().filter(is_own).peekable();
         if failed.peek().is_some() {
@@ -238,8 +240,8 @@ fn exceeds_failure_ratio(
 }
 
 /// Returns `true` if a slot would be in [`Progress::arrived`], without computing the progress of the other slots.
-fn has_arrived(service: &Service, goal: &Goal<'_>, planes: Planes<'_>, slot: u32, node: &NodeId) -> bool {
-    let Some(report) = confirmed_report(planes, node) else { return false };
+fn has_arrived(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>, slot: u32, node: &NodeId) -> bool {
+    let Some(report) = confirmed_report(cluster, node) else { return false };
     let is_stable = report.tasks_in(service.id, slot..=slot).any(|task| goal.has_reached(task, task.stable));
     is_stable || report.attempts.get(&(service.id, slot, goal.target.revision)).is_some_and(Attempts::is_over)
 }
@@ -249,7 +251,7 @@ fn has_arrived(service: &Service, goal: &Goal<'_>, planes: Planes<'_>, slot: u32
 /// Slots are updated in order of number. With a parallelism of `n`, the watermark is the `n`-th slot that has neither
 /// arrived nor failed, whatever the reason. This limits the parallelism without a coordinator: the highest slot in
 /// progress was started when its node saw fewer than `n` unfinished slots below it, and an arrival is never undone.
-pub fn watermark(service: &Service, goal: &Goal<'_>, planes: Planes<'_>) -> Watermark {
+pub fn watermark(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>) -> Watermark {
     if goal.stage == Stage::Frozen {
         return Watermark::Closed;
     }
@@ -257,16 +259,16 @@ pub fn watermark(service: &Service, goal: &Goal<'_>, planes: Planes<'_>) -> Wate
         return Watermark::All;
     }
 
-    let slots = || planes.plan.assignments.slots(&service.id).filter(|(slot, _)| service.spec.has_slot(*slot));
-    let (failed, _) = failures(service, goal, planes);
+    let slots = || cluster.plan.assignments.slots(&service.id).filter(|(slot, _)| service.spec.has_slot(*slot));
+    let (failed, _) = failures(service, goal, cluster);
     let stops_on_failure = goal.direction().is_some() && goal.config.failure_action != FailureAction::Continue;
     if stops_on_failure && exceeds_failure_ratio(service, goal.config, failed.len(), || slots().count()) {
         return Watermark::Closed;
     }
 
     let ignored = match goal.stage {
-        Stage::There(_) => mutation::on(Mutation::ParallelismIgnored),
-        Stage::Back(_) => mutation::on(Mutation::RollbackParallelismIgnored),
+        Stage::Forward(_) => mutation::on(Mutation::ParallelismIgnored),
+        Stage::Rollback(_) => mutation::on(Mutation::RollbackParallelismIgnored),
         Stage::Settled | Stage::Frozen => false,
     };
     let Some(last) = (goal.config.parallelism as usize).checked_sub(1).filter(|_| !ignored) else {
@@ -275,7 +277,7 @@ pub fn watermark(service: &Service, goal: &Goal<'_>, planes: Planes<'_>) -> Wate
 
     // The search stops at the watermark. Early in a rollout, that skips most slots.
     let mut unfinished =
-        slots().filter(|(slot, node)| !failed.contains(slot) && !has_arrived(service, goal, planes, *slot, node));
+        slots().filter(|(slot, node)| !failed.contains(slot) && !has_arrived(service, goal, cluster, *slot, node));
     unfinished.nth(last).map_or(Watermark::All, |(slot, _)| Watermark::Upto(slot))
 }
 
@@ -283,9 +285,9 @@ pub fn watermark(service: &Service, goal: &Goal<'_>, planes: Planes<'_>) -> Wate
 ///
 /// Until then, the rollout waits for its first slots to pass the monitor time. Later slots are monitored while the
 /// next slots are already being updated.
-pub fn is_proven(service: &Service, goal: &Goal<'_>, planes: Planes<'_>) -> bool {
-    let nodes: BTreeSet<NodeId> = planes.plan.assignments.slots(&service.id).map(|(_, node)| node).collect();
-    let mut tasks = nodes.iter().filter_map(|node| planes.reports.of(node)).flat_map(|report| report.tasks.values());
+pub fn is_proven(service: &Service, goal: &Goal<'_>, cluster: StateRef<'_>) -> bool {
+    let nodes: BTreeSet<NodeId> = cluster.plan.assignments.slots(&service.id).map(|(_, node)| node).collect();
+    let mut tasks = nodes.iter().filter_map(|node| cluster.reports.of(node)).flat_map(|report| report.tasks.values());
 
     let target = (service.id, goal.target.revision);
     goal.direction().is_some_and(|direction| {
@@ -294,10 +296,10 @@ pub fn is_proven(service: &Service, goal: &Goal<'_>, planes: Planes<'_>) -> bool
 }
 
 /// Returns the next verdict, if the reports show that the rollout has advanced beyond `verdict`.
-pub fn ruling(service: &Service, verdict: Verdict, planes: Planes<'_>) -> Option<Ruling> {
+pub fn ruling(service: &Service, verdict: Verdict, cluster: StateRef<'_>) -> Option<Ruling> {
     let rollout = service.rollout.filter(|_| verdict.is_open())?;
     let goal = Goal::of(service, verdict);
-    let progress = Progress::of(service, &goal, planes);
+    let progress = Progress::of(service, &goal, cluster);
     let has_failed = progress.has_failed(service, goal.config);
 
     let back = match verdict {

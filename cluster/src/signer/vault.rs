@@ -21,7 +21,7 @@ pub struct Plain(pub Vec<u8>);
 
 /// The credentials with which a cluster is created. Before format 5, every manager received a copy.
 #[derive(Clone, Debug)]
-pub struct Founding {
+pub struct InitialCredentials {
     /// The certificate of the first root, in DER.
     pub root: Vec<u8>,
     /// The private key of the root, as PKCS#8 in DER.
@@ -66,7 +66,7 @@ pub trait Vault: Debug + Send + Sync {
     fn data_key(&self) -> Option<SecretKey>;
 
     /// Returns the credentials with which the cluster was created, if this node has them.
-    fn founding(&self) -> Option<Founding>;
+    fn initial_credentials(&self) -> Option<InitialCredentials>;
 }
 
 impl SecretKey {
@@ -126,13 +126,13 @@ impl Vault for HashSigner {
         Some(NO_KEY)
     }
 
-    fn founding(&self) -> Option<Founding> {
+    fn initial_credentials(&self) -> Option<InitialCredentials> {
         if *self != Self::Manager {
             return None;
         }
 
         let plain = |text: &str| Plain(text.into());
-        Some(Founding {
+        Some(InitialCredentials {
             root: b"first root".to_vec(),
             root_key: plain("its key"),
             manager: plain("manager"),

@@ -19,55 +19,55 @@ use crate::intent::model::service::Service;
 use crate::limits::TOMBSTONE_HORIZON;
 use crate::membership::member::{Member, Role};
 use crate::plan::rollout::{Goal, Progress};
-use crate::plan::{self, Planes};
+use crate::plan::{self, StateRef};
 use crate::reports::attempts::{Attempts, AttemptsKey};
 use crate::reports::condition::NodeCondition;
 use crate::reports::usage::Usage;
 
-pub(crate) fn views(planes: Planes<'_>, rounds: &Rounds, now: Now, conflicts: Vec<Conflict>) -> Views {
+pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts: Vec<Conflict>) -> Views {
     Views {
-        pool: planes.plan.pool,
+        pool: cluster.plan.pool,
         settled: rounds.settling() == Settling::Settled,
-        majority: planes.membership.has_majority(),
-        members: planes.membership.members().values().map(|member| with_current_role(planes, member)).collect(),
-        blocks: planes.plan.blocks.clone(),
-        services: planes.intent.shared_services().cloned().collect(),
-        rollouts: rollouts(planes),
-        removed: planes.intent.out().clone(),
-        nodes: planes.intent.nodes().clone(),
-        node_times: Arc::clone(planes.intent.node_times()),
-        settings: planes.intent.settings(),
-        assignments: planes.plan.assignments.clone(),
-        completed: planes.intent.jobs().map(|job| (job.id, planes.intent.completed(job))).collect(),
-        volumes: planes.intent.volumes().clone(),
-        shares: planes.intent.shares(),
-        volume_affinities: plan::volumes::affinities(planes.intent),
-        networks: Arc::clone(planes.intent.networks()),
-        secrets: Arc::clone(planes.intent.data(DataKind::Secret)),
-        configs: Arc::clone(planes.intent.data(DataKind::Config)),
-        encrypted: planes.intent.encrypted().clone(),
-        inputs: Arc::clone(planes.plan.inputs()),
-        tasks: tasks(planes),
-        attempts: attempts(planes),
-        images: images(planes, true),
-        images_away: images(planes, false),
-        usage: usage(planes),
-        conditions: conditions(planes),
-        names: planes.plan.names.clone(),
-        ports: plan::ports::ports(planes.intent),
-        routes: plan::routes(&planes.intent.actor().node, planes.plan, planes.membership),
-        agreement: agreement(planes, rounds, now.mono),
-        upgrade: upgrade::status(planes.intent, planes.membership),
+        majority: cluster.membership.has_majority(),
+        members: cluster.membership.members().values().map(|member| with_current_role(cluster, member)).collect(),
+        blocks: cluster.plan.blocks.clone(),
+        services: cluster.intent.shared_services().cloned().collect(),
+        rollouts: rollouts(cluster),
+        removed: cluster.intent.out().clone(),
+        nodes: cluster.intent.nodes().clone(),
+        node_times: Arc::clone(cluster.intent.node_times()),
+        settings: cluster.intent.settings(),
+        assignments: cluster.plan.assignments.clone(),
+        completed: cluster.intent.jobs().map(|job| (job.id, cluster.intent.completed(job))).collect(),
+        volumes: cluster.intent.volumes().clone(),
+        shares: cluster.intent.shares(),
+        volume_affinities: plan::volumes::affinities(cluster.intent),
+        networks: Arc::clone(cluster.intent.networks()),
+        secrets: Arc::clone(cluster.intent.data(DataKind::Secret)),
+        configs: Arc::clone(cluster.intent.data(DataKind::Config)),
+        encrypted: cluster.intent.encrypted().clone(),
+        inputs: Arc::clone(cluster.plan.inputs()),
+        tasks: tasks(cluster),
+        attempts: attempts(cluster),
+        images: images(cluster, true),
+        images_away: images(cluster, false),
+        usage: usage(cluster),
+        conditions: conditions(cluster),
+        names: cluster.plan.names.clone(),
+        ports: plan::ports::ports(cluster.intent),
+        routes: plan::routes(&cluster.intent.actor().node, cluster.plan, cluster.membership),
+        agreement: agreement(cluster, rounds, now.mono),
+        upgrade: upgrade::status(cluster.intent, cluster.membership),
         conflicts,
-        set_aside: planes.intent.set_aside(now.wall_ms.saturating_sub(TOMBSTONE_HORIZON.as_millis() as u64)),
-        trust: Arc::clone(planes.intent.trust()),
-        revoked: planes.intent.role_log().revoked().collect(),
+        revoked_writes: cluster.intent.revoked_writes(now.wall_ms.saturating_sub(TOMBSTONE_HORIZON.as_millis() as u64)),
+        trust: Arc::clone(cluster.intent.trust()),
+        revoked: cluster.intent.role_log().revoked().collect(),
     }
 }
 
 /// Returns a member with the role that the role log gives it, which may differ from the role in its metadata.
-fn with_current_role(planes: Planes<'_>, member: &Member) -> Member {
-    let manages = plan::manages(planes.intent, member);
+fn with_current_role(cluster: StateRef<'_>, member: &Member) -> Member {
+    let manages = plan::manages(cluster.intent, member);
     let mut member = member.clone();
     if manages != (member.meta.role == Role::Manager) {
         Arc::make_mut(&mut member.meta).role = if manages { Role::Manager } else { Role::Worker };
@@ -75,12 +75,12 @@ fn with_current_role(planes: Planes<'_>, member: &Member) -> Member {
     member
 }
 
-fn tasks(planes: Planes<'_>) -> Vec<TaskView> {
+fn tasks(cluster: StateRef<'_>) -> Vec<TaskView> {
     let mut tasks = Vec::new();
-    for (node, reported) in planes.reports.iter() {
-        let reachable = planes.membership.is_up(node);
+    for (node, reported) in cluster.reports.iter() {
+        let reachable = cluster.membership.is_up(node);
         tasks.extend(reported.tasks.values().map(|report| {
-            let assigned = planes.plan.assignments.get(&(report.service, report.slot)) == Some(node);
+            let assigned = cluster.plan.assignments.get(&(report.service, report.slot)) == Some(node);
             TaskView { node: *node, report: report.clone(), reachable, desired: assigned && !report.state.is_final() }
         }));
     }
@@ -92,16 +92,16 @@ fn tasks(planes: Planes<'_>) -> Vec<TaskView> {
     tasks
 }
 
-fn attempts(planes: Planes<'_>) -> BTreeMap<(ServiceId, u32), Attempts> {
-    let keys: BTreeSet<&AttemptsKey> = planes.reports.iter().flat_map(|(_, report)| report.attempts.keys()).collect();
+fn attempts(cluster: StateRef<'_>) -> BTreeMap<(ServiceId, u32), Attempts> {
+    let keys: BTreeSet<&AttemptsKey> = cluster.reports.iter().flat_map(|(_, report)| report.attempts.keys()).collect();
 
     let mut attempts = BTreeMap::new();
     for &(id, slot, revision) in keys {
-        let Some(service) = planes.intent.service(&id).filter(|service| service.spec.has_slot(slot)) else { continue };
-        let (effective_revision, _) = service.effective(planes.intent.verdict(service));
+        let Some(service) = cluster.intent.service(&id).filter(|service| service.spec.has_slot(slot)) else { continue };
+        let (effective_revision, _) = service.effective(cluster.intent.verdict(service));
 
         if effective_revision == revision
-            && let Some(known) = plan::attempts::known(planes.reports, service, slot, revision)
+            && let Some(known) = plan::attempts::known(cluster.reports, service, slot, revision)
         {
             attempts.insert((id, slot), known.clone());
         }
@@ -109,18 +109,18 @@ fn attempts(planes: Planes<'_>) -> BTreeMap<(ServiceId, u32), Attempts> {
     attempts
 }
 
-fn rollouts(planes: Planes<'_>) -> BTreeMap<ServiceId, RolloutView> {
-    let services = planes.intent.services().filter(|service| service.rollout.is_some() && !service.spec.mode.is_job());
-    services.map(|service| (service.id, rollout(planes, service))).collect()
+fn rollouts(cluster: StateRef<'_>) -> BTreeMap<ServiceId, RolloutView> {
+    let services = cluster.intent.services().filter(|service| service.rollout.is_some() && !service.spec.mode.is_job());
+    services.map(|service| (service.id, rollout(cluster, service))).collect()
 }
 
-fn rollout(planes: Planes<'_>, service: &Service) -> RolloutView {
-    let verdict = planes.intent.verdict(service);
-    let ruling = planes.intent.ruling(service);
+fn rollout(cluster: StateRef<'_>, service: &Service) -> RolloutView {
+    let verdict = cluster.intent.verdict(service);
+    let ruling = cluster.intent.ruling(service);
 
     // Progress is computed only while the rollout is running.
     let progress = if verdict.is_open() {
-        Progress::of(service, &Goal::of(service, verdict), planes)
+        Progress::of(service, &Goal::of(service, verdict), cluster)
     } else {
         Progress::default()
     };
@@ -130,7 +130,7 @@ fn rollout(planes: Planes<'_>, service: &Service) -> RolloutView {
         verdict,
         task: ruling.and_then(|(ruling, _)| ruling.task),
         ruled_ms: ruling.map(|(_, stamp)| stamp.wall_ms),
-        written_since: ruling.is_some_and(|(_, stamp)| updated_since(planes, service, stamp)),
+        written_since: ruling.is_some_and(|(_, stamp)| updated_since(cluster, service, stamp)),
         slots: count(progress.slots.len()),
         arrived: count(progress.arrived.len()),
         failed: count(progress.failed.len()),
@@ -140,8 +140,8 @@ fn rollout(planes: Planes<'_>, service: &Service) -> RolloutView {
 /// Returns `true` if a service was updated after a verdict, by a write that did not start the rollout.
 ///
 /// Services and verdicts have separate hybrid clocks. If both have the same wall time, the service counts as later.
-fn updated_since(planes: Planes<'_>, service: &Service, verdict: Stamp) -> bool {
-    let Some(written) = planes.intent.versions(&Key::service(&service.spec.name)).first() else { return false };
+fn updated_since(cluster: StateRef<'_>, service: &Service, verdict: Stamp) -> bool {
+    let Some(written) = cluster.intent.versions(&Key::service(&service.spec.name)).first() else { return false };
     let Dot { actor, counter } = written.dot;
     let started_rollout =
         service.rollout.is_some_and(|rollout| rollout.id == RolloutId::derive(&actor.node, actor.epoch, counter));
@@ -149,11 +149,11 @@ fn updated_since(planes: Planes<'_>, service: &Service, verdict: Stamp) -> bool 
     written.stamp.wall_ms >= verdict.wall_ms && !started_rollout
 }
 
-fn images(planes: Planes<'_>, up: bool) -> BTreeMap<String, BTreeSet<NodeId>> {
+fn images(cluster: StateRef<'_>, up: bool) -> BTreeMap<String, BTreeSet<NodeId>> {
     let mut images: BTreeMap<String, BTreeSet<NodeId>> = BTreeMap::new();
-    let is_included = |node: &NodeId| planes.membership.is_up(node) == up && !planes.intent.out().contains_key(node);
+    let is_included = |node: &NodeId| cluster.membership.is_up(node) == up && !cluster.intent.out().contains_key(node);
 
-    for (node, report) in planes.reports.iter().filter(|(node, _)| is_included(node)) {
+    for (node, report) in cluster.reports.iter().filter(|(node, _)| is_included(node)) {
         for image in &report.images {
             images.entry(image.clone()).or_default().insert(*node);
         }
@@ -161,19 +161,19 @@ fn images(planes: Planes<'_>, up: bool) -> BTreeMap<String, BTreeSet<NodeId>> {
     images
 }
 
-fn usage(planes: Planes<'_>) -> BTreeMap<TaskId, Usage> {
-    let reported = planes.reports.iter().flat_map(|(_, report)| &report.usage);
+fn usage(cluster: StateRef<'_>) -> BTreeMap<TaskId, Usage> {
+    let reported = cluster.reports.iter().flat_map(|(_, report)| &report.usage);
     reported.map(|(task, usage)| (*task, *usage)).collect()
 }
 
-fn conditions(planes: Planes<'_>) -> BTreeMap<NodeId, Vec<NodeCondition>> {
+fn conditions(cluster: StateRef<'_>) -> BTreeMap<NodeId, Vec<NodeCondition>> {
     let reports =
-        planes.reports.iter().filter(|(node, report)| !report.conditions.is_empty() && planes.membership.is_up(node));
+        cluster.reports.iter().filter(|(node, report)| !report.conditions.is_empty() && cluster.membership.is_up(node));
     reports.map(|(node, report)| (*node, report.conditions.clone())).collect()
 }
 
-fn agreement(planes: Planes<'_>, rounds: &Rounds, now: Instant) -> Agreement {
-    let peers = rounds.peers().filter(|(peer, _)| planes.membership.is_up(peer));
+fn agreement(cluster: StateRef<'_>, rounds: &Rounds, now: Instant) -> Agreement {
+    let peers = rounds.peers().filter(|(peer, _)| cluster.membership.is_up(peer));
 
     let peers = peers.map(|(peer, peer_state)| {
         let age_ms = u64::try_from(now.since(peer_state.at).as_millis()).unwrap_or(u64::MAX);
@@ -186,5 +186,5 @@ fn agreement(planes: Planes<'_>, rounds: &Rounds, now: Instant) -> Agreement {
         (*peer, peer_agreement)
     });
 
-    Agreement { intent: planes.intent.digest(), plan: planes.plan.digest, peers: peers.collect() }
+    Agreement { intent: cluster.intent.digest(), plan: cluster.plan.digest, peers: peers.collect() }
 }

@@ -219,7 +219,7 @@ async fn empty_slot_shows_its_restart_state() {
     for (next, state, desired, said) in [
         (Next::Another, "ready", "running", "failed 4 times, next try in 8 s"),
         (Next::GivenUp, "failed", "shutdown", "given up after 4 attempts"),
-        (Next::Done, "complete", "shutdown", "has done its work"),
+        (Next::Done, "complete", "shutdown", "has completed"),
     ] {
         let mut views = views();
         let since_ms = shoal_api::timestamp::now_ms();

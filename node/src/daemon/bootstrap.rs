@@ -13,7 +13,7 @@ use shoal_cluster::membership::member::Role;
 use shoal_overlay::HostNetworks;
 
 use super::{UpArgs, stop, token};
-use crate::api::{self, Enter, NodeHandle, Unlock};
+use crate::api::{self, JoinRequest, NodeHandle, Unlock};
 use crate::identity::root::NewRoot;
 use crate::identity::{Identity, IdentityError, NodeKey, admission};
 use crate::sys::error_chain::chain;
@@ -29,7 +29,7 @@ pub(super) enum Entered {
     /// The node created a cluster from its flags. The commands apply the flags for the CA, certificates and autolock.
     Created(Vec<TrustCommand>),
     /// An API client asked the node to create or join a cluster, and is waiting for the response.
-    ByRequest(Box<Enter>),
+    ByRequest(Box<JoinRequest>),
     /// The node was unlocked. If an API client supplied the key, it is waiting for the response.
     Unlocked(Option<Unlock>),
 }
@@ -108,7 +108,7 @@ pub(super) fn create_cluster(args: &UpArgs, name: &str, pool: Option<Pool>) -> a
     if let Some(overlap) = pool.and_then(|pool| HostNetworks::read(pool, &args.interface).overlap()) {
         anyhow::bail!("{overlap}: choose a pool that none of your machines uses");
     }
-    Ok(Identity::found(&args.data_dir, name, pool.unwrap_or_default())?)
+    Ok(Identity::create_cluster(&args.data_dir, name, pool.unwrap_or_default())?)
 }
 
 /// Checks that the node's TCP and UDP port is available.

@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::components::Stores;
 use super::node::HandleParts;
 use super::{UpArgs, bootstrap, node, restart, stop};
-use crate::api::{ApiSocket, Endpoints, Enter, MembershipState, NodeHandle, NodeInfo, Server};
+use crate::api::{ApiSocket, Endpoints, JoinRequest, MembershipState, NodeHandle, NodeInfo, Server};
 use crate::driver::Clock;
 use crate::driver::commands;
 use crate::driver::view_throttle::ViewThrottle;
@@ -43,7 +43,7 @@ pub(super) async fn wait(
     args: &mut UpArgs,
     stores: &Stores,
     server: &Server,
-) -> anyhow::Result<Option<(Identity, Enter)>> {
+) -> anyhow::Result<Option<(Identity, JoinRequest)>> {
     let (request_sender, mut requests) = mpsc::channel(1);
     server.answer_for(handle(args, stores, MembershipState::Waits(request_sender))?);
     tracing::info!(
@@ -73,7 +73,7 @@ pub(super) async fn wait(
 }
 
 /// Creates or joins a cluster, and saves the requested addresses for later starts.
-async fn create_or_join(args: &UpArgs, request: &Enter) -> anyhow::Result<Identity> {
+async fn create_or_join(args: &UpArgs, request: &JoinRequest) -> anyhow::Result<Identity> {
     let mut args = args.clone();
     apply_endpoints(&mut args, request.endpoints);
     bootstrap::check_port(&args)?;
@@ -135,7 +135,7 @@ fn apply_endpoints(args: &mut UpArgs, mut endpoints: Endpoints) {
 
 /// Applies the remaining options of a request. Responds only once the node has settled, because the client's next
 /// command may depend on that.
-pub(super) async fn answer(request: Enter, node: Result<&NodeHandle, &anyhow::Error>) {
+pub(super) async fn answer(request: JoinRequest, node: Result<&NodeHandle, &anyhow::Error>) {
     let done = async {
         let node = node.map_err(|error| anyhow!("{error:#}"))?;
         let id = node.about.id;

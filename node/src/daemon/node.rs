@@ -251,7 +251,7 @@ fn configure(args: &UpArgs, identity: &Identity, epoch: u64, address: SocketAddr
     }
 
     let config = Config::new(identity.ca_fingerprint(), epoch, meta, contacts_of(identity), identity.signer()?);
-    Ok(Config { pool, shunned_blocks: HostNetworks::read(pool, &args.interface).blocks(pool), ..config })
+    Ok(Config { pool, avoided_blocks: HostNetworks::read(pool, &args.interface).blocks(pool), ..config })
 }
 
 /// Returns the metadata that this node advertises to the other members.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, UnparsedPublicKey};
 use rcgen::KeyPair;
-use shoal_cluster::signer::vault::{Founding, Plain, SecretKey, Subject, Vault};
+use shoal_cluster::signer::vault::{InitialCredentials, Plain, SecretKey, Subject, Vault};
 use shoal_cluster::signer::{KeyHolder, Signature, Signer};
 use shoal_cluster::{NodeId, ObjectId};
 
@@ -28,7 +28,7 @@ struct Keys {
     node_key: NodeKey,
     node_pair: Ed25519KeyPair,
     data_key: Option<SecretKey>,
-    founding: Option<Founding>,
+    initial_credentials: Option<InitialCredentials>,
 }
 
 impl Identity {
@@ -38,7 +38,7 @@ impl Identity {
     /// Fails if a key is not an ed25519 key.
     pub fn signer(&self) -> Result<Arc<dyn Signer>, IdentityError> {
         let pair = |der: &[u8]| Ed25519KeyPair::from_pkcs8(der).map_err(|_| IdentityError::NotEd25519);
-        let founding = self.authority().map(|authority| Founding {
+        let initial_credentials = self.authority().map(|authority| InitialCredentials {
             root: self.ca.to_vec(),
             root_key: Plain(authority.ca_key),
             manager: Plain(authority.secrets.manager.bytes().into()),
@@ -52,7 +52,7 @@ impl Identity {
             node_key: self.key.clone(),
             node_pair: pair(self.key.pkcs8().secret_pkcs8_der())?,
             data_key: self.data_key,
-            founding,
+            initial_credentials,
         }))
     }
 }
@@ -113,8 +113,8 @@ impl Vault for Keys {
         self.data_key
     }
 
-    fn founding(&self) -> Option<Founding> {
-        self.founding.clone()
+    fn initial_credentials(&self) -> Option<InitialCredentials> {
+        self.initial_credentials.clone()
     }
 }
 

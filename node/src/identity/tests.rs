@@ -15,7 +15,7 @@ use super::*;
 
 fn new_cluster() -> (tempfile::TempDir, Identity) {
     let data = tempfile::tempdir().expect("tempdir");
-    let identity = Identity::found(data.path(), "one", Default::default()).expect("creates a cluster");
+    let identity = Identity::create_cluster(data.path(), "one", Default::default()).expect("creates a cluster");
     (data, identity)
 }
 
@@ -200,12 +200,18 @@ fn missing_file_differs_from_no_identity() {
 #[test]
 fn existing_data_is_not_overwritten() {
     let (data, _) = new_cluster();
-    assert!(matches!(Identity::found(data.path(), "again", Default::default()), Err(IdentityError::Exists { .. })));
+    assert!(matches!(
+        Identity::create_cluster(data.path(), "again", Default::default()),
+        Err(IdentityError::Exists { .. })
+    ));
 
     let orphan = tempfile::tempdir().expect("tempdir");
     fs::create_dir(orphan.path().join("state")).expect("mkdir");
     fs::write(orphan.path().join("state/log"), b"old").expect("write");
-    assert!(matches!(Identity::found(orphan.path(), "x", Default::default()), Err(IdentityError::Orphaned { .. })));
+    assert!(matches!(
+        Identity::create_cluster(orphan.path(), "x", Default::default()),
+        Err(IdentityError::Orphaned { .. })
+    ));
 }
 
 #[test]
@@ -215,7 +221,7 @@ fn partial_identity_is_ignored() {
     fs::write(data.path().join("identity.new/node.key"), b"half").expect("write");
 
     assert!(matches!(Identity::load(data.path()), Err(IdentityError::Missing { .. })));
-    Identity::found(data.path(), "one", Default::default()).expect("replaces the partial identity");
+    Identity::create_cluster(data.path(), "one", Default::default()).expect("replaces the partial identity");
     Identity::load(data.path()).expect("loads");
 }
 

@@ -134,7 +134,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         routes: Routes { own: Block::derive(&[9; 32], &node(1), None), peers: BTreeMap::new() },
         agreement: Agreement { intent: [0; 32], plan: [0; 32], peers: BTreeMap::new() },
         conflicts: Vec::new(),
-        set_aside: Vec::new(),
+        revoked_writes: Vec::new(),
         trust: Default::default(),
         revoked: Default::default(),
     }

@@ -22,8 +22,12 @@ use super::{
 use crate::transport::{Transport, serve_streams};
 use shoal_api::timestamp::now_ms;
 
-/// The limits on concurrent requests, in total and per node. They are high because logs and commands are long-lived.
-const SERVES_MAX: (usize, usize) = (320, 256);
+/// The maximum number of concurrent requests. It is high because logs and commands are long-lived.
+const SERVES_MAX: usize = 320;
+
+/// The maximum number of concurrent requests from one peer.
+const SERVES_EACH_MAX: usize = 256;
+
 /// The number of requests over the limit that still get a [`TaskError::Busy`] response.
 const REFUSALS_MAX: usize = 64;
 /// The timeout for receiving a request, sending a rejection or closing the stream.
@@ -35,7 +39,7 @@ type Writing = WriteHalf<Stream>;
 /// Serves the tasks of this node (`own`) to managers until the transport shuts down.
 pub fn serve(own: NodeId, transport: &Transport, tasks: Arc<dyn Tasks>, views: watch::Receiver<Arc<Views>>) {
     let streams = transport.accept_task_streams(REFUSALS_MAX);
-    tokio::spawn(serve_streams(streams, SERVES_MAX, REFUSALS_MAX, move |asker, stream, has_slot| {
+    tokio::spawn(serve_streams(streams, SERVES_MAX, SERVES_EACH_MAX, REFUSALS_MAX, move |asker, stream, has_slot| {
         let tasks = Arc::clone(&tasks);
         let mut views = views.clone();
         async move {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::clock::Stamp;
 use shoal_cluster::crdt::{Actor, Dot};
-use shoal_cluster::intent::conflict::{Conflict, Rival};
+use shoal_cluster::intent::conflict::{Conflict, ConflictingWrite};
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::object::Encrypted;
 use shoal_cluster::intent::model::service::{ImageRef, Service, ServiceSpec, TaskSpec};
@@ -93,7 +93,7 @@ fn task(number: u8, slot: u32, revision: u64, on: u8, state: TaskState) -> TaskV
 /// Returns a conflict in which one node removed `web` while another node updated it.
 fn conflict() -> Conflict {
     let stamp = |wall_ms| Stamp { wall_ms, logical: 0 };
-    let rival = |number, value: Option<Vec<u8>>| Rival {
+    let concurrent_write = |number, value: Option<Vec<u8>>| ConflictingWrite {
         dot: Dot { actor: Actor { node: node(number), epoch: 1 }, counter: 1 },
         author: node(number),
         stamp: stamp(NOW_MS + u64::from(number)),
@@ -101,7 +101,7 @@ fn conflict() -> Conflict {
     };
 
     let key = Key::service(&Name::new("web").unwrap());
-    Conflict { key, versions: vec![rival(2, Some(b"not a service".to_vec())), rival(9, None)] }
+    Conflict { key, versions: vec![concurrent_write(2, Some(b"not a service".to_vec())), concurrent_write(9, None)] }
 }
 
 /// Returns the views of `node-a`. `node-b` is suspect and `node-c` is down. The services are `db` and `web`.
@@ -155,7 +155,7 @@ pub(crate) fn views() -> Views {
         encrypted: Encrypted::default(),
         agreement: Agreement { intent: [1; 32], plan: [1; 32], peers: BTreeMap::from([(node(2), peer)]) },
         conflicts: vec![conflict()],
-        set_aside: Vec::new(),
+        revoked_writes: Vec::new(),
         trust: Default::default(),
         revoked: Default::default(),
     }

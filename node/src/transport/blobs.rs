@@ -172,7 +172,7 @@ impl Transport {
     /// Serves blobs to peers until the transport stops.
     pub fn serve_blobs(&self, source: Arc<dyn BlobSource>) {
         let streams = self.accept_blob_streams(WAITING_MAX);
-        tokio::spawn(serve_streams(streams, (SERVES_MAX, SERVES_EACH_MAX), WAITING_MAX, move |_, stream, has_slot| {
+        tokio::spawn(serve_streams(streams, SERVES_MAX, SERVES_EACH_MAX, WAITING_MAX, move |_, stream, has_slot| {
             serve(stream, Arc::clone(&source), has_slot)
         }));
     }

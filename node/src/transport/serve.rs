@@ -18,7 +18,8 @@ use super::limit_log::LimitLog;
 /// busy. Any streams beyond that are closed.
 pub(crate) async fn serve_streams<F>(
     mut streams: mpsc::Receiver<(NodeId, Stream)>,
-    (serves_max, each_max): (usize, usize),
+    serves_max: usize,
+    each_max: usize,
     refusals_max: usize,
     serve: impl Fn(NodeId, Stream, bool) -> F,
 ) where

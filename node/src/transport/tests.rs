@@ -81,7 +81,10 @@ impl Node {
 
     pub(crate) fn founder() -> Self {
         let data = tempfile::tempdir().expect("tempdir");
-        Self::start(Identity::found(data.path(), "founder", Default::default()).expect("creates a cluster"), data)
+        Self::start(
+            Identity::create_cluster(data.path(), "founder", Default::default()).expect("creates a cluster"),
+            data,
+        )
     }
 
     /// Joins through the admission protocol and starts the node.

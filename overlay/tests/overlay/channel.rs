@@ -183,10 +183,8 @@ fn idle_channel_follows_the_dialling_side() {
 fn preserves_ecn_and_decrements_the_ttl() {
     let Some(open) = Open::new(1500) else { return };
     let (from, to) = open.ways[0];
-    let (sender, receiver) =
-        (open.near.run(move || UdpSocket::bind((from, 0))), open.far.run(move || UdpSocket::bind((to, 7))));
-    let sender = sender.unwrap();
-    let receiver = receiver.unwrap();
+    let sender = open.near.run(move || UdpSocket::bind((from, 0))).unwrap();
+    let receiver = open.far.run(move || UdpSocket::bind((to, 7))).unwrap();
 
     receiver.set_read_timeout(Some(support::DEADLINE)).unwrap();
     setsockopt(&receiver, sockopt::IpRecvTos, &true).unwrap();

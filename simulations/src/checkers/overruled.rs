@@ -29,7 +29,7 @@ pub(crate) type Value = Option<Vec<u8>>;
 /// Returns the values that a client sees when it reads a register: the single value, or all conflicting values.
 pub(crate) fn shown(core: &Cluster, key: &Key) -> BTreeSet<Value> {
     match core.conflicts().into_iter().find(|conflict| conflict.key == *key) {
-        Some(conflict) => conflict.versions.into_iter().map(|rival| rival.value).collect(),
+        Some(conflict) => conflict.versions.into_iter().map(|write| write.value).collect(),
         None => {
             core.intent().versions(key).iter().map(|version| version.value.clone()).filter(Value::is_some).collect()
         }
@@ -74,7 +74,7 @@ fn is_shown(core: &Cluster, conflicts: &[Conflict], key: &Key) -> bool {
     let values: Vec<_> = core.intent().versions(key).iter().filter(|version| version.value.is_some()).collect();
     let differ = values.iter().any(|version| version.value != values[0].value);
     let shown = conflicts.iter().filter(|conflict| conflict.key == *key).flat_map(|conflict| &conflict.versions);
-    let shown: BTreeSet<NodeId> = shown.map(|rival| rival.author).collect();
+    let shown: BTreeSet<NodeId> = shown.map(|write| write.author).collect();
 
     let removes = |value: &Vec<u8>| wire::decode::<NodeIntent>(value).is_ok_and(|node| node.removed);
     let removed = key.kind() == Some(Kind::Node) && values.iter().flat_map(|version| &version.value).any(removes);

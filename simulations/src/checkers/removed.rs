@@ -77,7 +77,7 @@ impl Removed {
             let held = core.intent().versions(&key).iter().any(|held| held.dot == version.dot);
             let removes = |removal: &&Removal| {
                 let young = at_us - removal.at_us < horizon_us;
-                let counts = core.intent().counts(&key, &removal.tombstone);
+                let counts = core.intent().is_accepted(&key, &removal.tombstone);
                 young && counts && removal.stored_by.contains(&node) && removal.tombstone.context.covers(&version.dot)
             };
             if let Some(removal) = self.0.get(&key).into_iter().flatten().find(removes).filter(|_| held) {

@@ -48,8 +48,8 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
 fn state(core: &Cluster, service: &Service) -> String {
     let verdict = core.intent().verdict(service);
     let goal = Goal::of(service, verdict);
-    let progress = Progress::of(service, &goal, core.planes());
-    let watermark = rollout::watermark(service, &goal, core.planes());
+    let progress = Progress::of(service, &goal, core.state());
+    let watermark = rollout::watermark(service, &goal, core.state());
     let open = progress.slots.keys().filter(|slot| !progress.arrived.contains(slot) && !progress.failed.contains(slot));
     let tasks = core.reports().iter().flat_map(|(_, report)| report.tasks.values());
     let tasks = tasks.filter(|task| task.service == service.id && !task.state.is_final());

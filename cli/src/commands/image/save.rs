@@ -28,7 +28,7 @@ pub(super) async fn save(
     // The node does not report the size of the archive, but it is only slightly larger than the images.
     let mut total_bytes = 0;
     for name in images {
-        let image: serde_json::Value = client.ask(&format!("/images/{}/json", encoded(name))).await?;
+        let image: serde_json::Value = client.get_json(&format!("/images/{}/json", encoded(name))).await?;
         total_bytes += image["Size"].as_u64().unwrap_or_default();
     }
 

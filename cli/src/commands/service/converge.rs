@@ -10,7 +10,7 @@ use bollard::models::{Service, ServiceUpdateStatusStateEnum as UpdateState, Task
 use serde_json::json;
 use shoal_api::timestamp::{now_ms, parse_rfc3339};
 
-use super::{WaitArgs, ask, find, mode};
+use super::{WaitArgs, find, get_json, mode};
 use crate::client::{Client, encoded};
 use crate::commands::output::Output;
 
@@ -111,7 +111,7 @@ pub(super) async fn converge(
 async fn fetch(id: &str, client: &Client) -> anyhow::Result<(Service, Vec<Task>)> {
     let service = find(client, id).await?;
     let filters = json!({ "service": [id] }).to_string();
-    let tasks = ask(client, &format!("/tasks?filters={}", encoded(&filters))).await?;
+    let tasks = get_json(client, &format!("/tasks?filters={}", encoded(&filters))).await?;
     Ok((service, tasks))
 }
 

@@ -7,7 +7,7 @@ use bollard::models::{EndpointPortConfig, EndpointPortConfigPublishModeEnum as P
 use clap::Args;
 use serde_json::json;
 
-use super::{ask, find, mode};
+use super::{find, get_json, mode};
 use crate::client::{Client, encoded};
 use crate::commands::node;
 use crate::commands::objects::ListArgs;
@@ -52,7 +52,7 @@ pub(in crate::commands) async fn services(
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
     let filters = encoded(&json!(args.filter.map()).to_string());
-    let mut services: Vec<Service> = ask(client, &format!("/services?status=true&filters={filters}")).await?;
+    let mut services: Vec<Service> = get_json(client, &format!("/services?status=true&filters={filters}")).await?;
     services.sort_by_key(name);
 
     let rows: Vec<_> = services.iter().map(service_row).collect();
@@ -67,7 +67,7 @@ pub(in crate::commands) async fn services(
     args.print(columns, 0, &rows, output)?;
 
     // Earlier releases do not publish ports and do not have this route.
-    let warnings: Vec<String> = client.ask("/shoal/ports").await.unwrap_or_default();
+    let warnings: Vec<String> = client.get_json("/shoal/ports").await.unwrap_or_default();
     for warning in warnings {
         output.warning(warning);
     }
@@ -129,7 +129,7 @@ pub(in crate::commands) async fn tasks_of(
 
 /// Returns the names of all services by ID.
 pub(in crate::commands) async fn all_services(client: &Client) -> anyhow::Result<HashMap<String, String>> {
-    let services: Vec<Service> = ask(client, "/services").await?;
+    let services: Vec<Service> = get_json(client, "/services").await?;
     Ok(services.iter().map(|service| (service.id.clone().unwrap_or_default(), name(service))).collect())
 }
 
@@ -144,7 +144,8 @@ pub(in crate::commands) async fn tasks_where(
 ) -> anyhow::Result<ExitCode> {
     let mut filters = how.list.filter.map();
     filters.insert(filter.to_owned(), values);
-    let tasks: Vec<Task> = ask(client, &format!("/tasks?filters={}", encoded(&json!(filters).to_string()))).await?;
+    let tasks: Vec<Task> =
+        get_json(client, &format!("/tasks?filters={}", encoded(&json!(filters).to_string()))).await?;
 
     let nodes = node::all(client).await?;
     let nodes = nodes.iter().map(|node| (node.id.clone().unwrap_or_default(), node::hostname(node))).collect();

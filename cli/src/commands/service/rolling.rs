@@ -164,7 +164,7 @@ pub(super) async fn rollback(args: &RollbackArgs, client: &Client, output: &mut 
 }
 
 pub(super) async fn history(name: &str, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let past: Vec<ServiceVersion> = client.ask(&format!("/shoal/services/{}/history", encoded(name))).await?;
+    let past: Vec<ServiceVersion> = client.get_json(&format!("/shoal/services/{}/history", encoded(name))).await?;
     let row = |(index, past): (usize, ServiceVersion)| {
         [
             format!("{}{}", past.version, if index == 0 { " *" } else { "" }),

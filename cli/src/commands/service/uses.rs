@@ -130,12 +130,12 @@ impl UseEditArgs {
         for text in &self.network_add {
             let mut attachment = references::network(text)?;
             let name = attachment.target.as_deref().unwrap_or_default();
-            attachment.target = client.ask::<Network>(&ObjectKind::Network.path(name)).await?.id;
+            attachment.target = client.get_json::<Network>(&ObjectKind::Network.path(name)).await?.id;
             uses.networks.push(attachment);
         }
         for name in &self.network_rm {
             uses.removed_networks.push(name.clone());
-            match client.ask::<Network>(&ObjectKind::Network.path(name)).await {
+            match client.get_json::<Network>(&ObjectKind::Network.path(name)).await {
                 Ok(network) => uses.removed_networks.extend([network.id, network.name].into_iter().flatten()),
                 Err(error) if error.is_status(404) => {}
                 Err(error) => return Err(error.into()),
@@ -156,7 +156,7 @@ impl UseEditArgs {
 
 /// Fills in the ID and full name of a secret or config.
 async fn look_up(kind: ObjectKind, file: FileReference, client: &Client) -> anyhow::Result<FileReference> {
-    let Secret { id, spec, .. } = client.ask(&kind.path(&file.name)).await?;
+    let Secret { id, spec, .. } = client.get_json(&kind.path(&file.name)).await?;
     let name = spec.and_then(|spec| spec.name).unwrap_or(file.name);
     Ok(FileReference { id, name, ..file })
 }

@@ -32,8 +32,8 @@ pub(super) async fn objects_of(name: &StackName, client: &Client) -> anyhow::Res
 }
 
 async fn all(secrets: Vec<Secret>, configs: Vec<Secret>, client: &Client) -> anyhow::Result<Existing> {
-    let networks: Vec<Network> = client.ask(ObjectKind::Network.collection()).await?;
-    let services: Vec<Service> = service::ask(client, ObjectKind::Service.collection()).await?;
+    let networks: Vec<Network> = client.get_json(ObjectKind::Network.collection()).await?;
+    let services: Vec<Service> = service::get_json(client, ObjectKind::Service.collection()).await?;
     Ok(Existing::new(networks, secrets, configs, services))
 }
 
@@ -41,9 +41,9 @@ async fn all(secrets: Vec<Secret>, configs: Vec<Secret>, client: &Client) -> any
 /// because a list of configs includes their contents.
 async fn data(kind: ObjectKind, name: &StackName, names: &FilterArgs, client: &Client) -> anyhow::Result<Vec<Secret>> {
     let own = FilterArgs::label(NAMESPACE_LABEL, name.as_str());
-    let mut found: Vec<Secret> = client.ask(&own.path(kind)).await?;
+    let mut found: Vec<Secret> = client.get_json(&own.path(kind)).await?;
     if !names.is_empty() {
-        found.extend(client.ask::<Vec<Secret>>(&names.path(kind)).await?);
+        found.extend(client.get_json::<Vec<Secret>>(&names.path(kind)).await?);
     }
     Ok(found)
 }
@@ -54,7 +54,7 @@ pub(super) async fn images(stack: &Stack, client: &Client) -> BTreeMap<String, R
         stack.services.iter().filter_map(|spec| spec.labels.as_ref()?.get(IMAGE_LABEL)).collect();
     let lookups = names.into_iter().map(async |name| {
         let client = client.logged_in(Some(name)).await;
-        let found = client.ask::<DistributionInspect>(&format!("/distribution/{}/json", encoded(name))).await;
+        let found = client.get_json::<DistributionInspect>(&format!("/distribution/{}/json", encoded(name))).await;
         (name.clone(), found.map(|found| found.descriptor.digest.unwrap_or_default()).map_err(|why| why.to_string()))
     });
     futures::stream::iter(lookups).buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await
@@ -63,7 +63,7 @@ pub(super) async fn images(stack: &Stack, client: &Client) -> BTreeMap<String, R
 /// Returns the names of a stack's services by ID.
 pub(super) async fn services(name: &StackName, client: &Client) -> anyhow::Result<HashMap<String, String>> {
     let filter = FilterArgs::label(NAMESPACE_LABEL, name.as_str());
-    let services: Vec<Service> = service::ask(client, &filter.path(ObjectKind::Service)).await?;
+    let services: Vec<Service> = service::get_json(client, &filter.path(ObjectKind::Service)).await?;
     let names = services.into_iter().filter_map(|service| Some((service.id?, service.spec?.name?)));
     Ok(names.collect())
 }

@@ -111,8 +111,8 @@ pub(super) async fn import(args: &ImportArgs, client: &Client, output: &mut Outp
 /// Stops the services that mount a volume, moves it, and restores their replica counts even if the move failed.
 pub(super) async fn relocate(args: &MoveArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     // Look up the node first, so that a mistyped name does not stop any service.
-    client.ask::<serde_json::Value>(&format!("/nodes/{}", encoded(&args.node))).await?;
-    let services: Vec<Service> = service::ask(client, "/services").await?;
+    client.get_json::<serde_json::Value>(&format!("/nodes/{}", encoded(&args.node))).await?;
+    let services: Vec<Service> = service::get_json(client, "/services").await?;
     let users: Vec<(String, u32)> = services.into_iter().filter_map(|service| user(service, &args.name)).collect();
 
     let moved = stop_and_move(args, &users, client, output).await;

@@ -48,7 +48,7 @@ fn newest(world: &World, revision: u64) -> TaskId {
 
 /// Returns the failures that nodes report for the rollout.
 fn failures(world: &World) -> Vec<Failures> {
-    world.reports.failures(&ServiceId([1; 16]), ROLLOUT.there()).map(|(_, reported)| reported.clone()).collect()
+    world.reports.failures(&ServiceId([1; 16]), ROLLOUT.forward()).map(|(_, reported)| reported.clone()).collect()
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn next_slots_wait_for_monitor_and_delay() {
     assert_eq!(world.running(), [(1, 2), (2, 2), (3, 1), (4, 1)], "the delay is not over");
     world.pass(Duration::from_millis(600));
     assert_eq!(world.running(), [(1, 2), (2, 2), (3, 2), (4, 2)]);
-    assert!(world.own().iter().filter(|task| task.stable == Some(ROLLOUT.there())).count() == 2);
+    assert!(world.own().iter().filter(|task| task.stable == Some(ROLLOUT.forward())).count() == 2);
 }
 
 #[test]
@@ -110,10 +110,10 @@ fn only_first_slots_wait_for_the_monitor() {
     world.pass(Duration::from_millis(100));
 
     let web = world.intent.service(&ServiceId([1; 16])).expect("the service exists").clone();
-    assert!(world.own().iter().all(|task| task.state.is_final() || task.stable == Some(ROLLOUT.there())));
+    assert!(world.own().iter().all(|task| task.state.is_final() || task.stable == Some(ROLLOUT.forward())));
     let ruling = |world: &World| {
         let plan = world.plan();
-        rollout::ruling(&web, Verdict::Progressing, world.planes(&plan)).map(|ruling| ruling.verdict)
+        rollout::ruling(&web, Verdict::Progressing, world.cluster(&plan)).map(|ruling| ruling.verdict)
     };
     assert_eq!(ruling(&world), None, "the last slot is still monitored");
 
@@ -144,7 +144,7 @@ fn failures_of_foreign_slots_are_ignored() {
     let mut liar = Reports::new(id(7), 1);
     liar.begin();
     let lie = Failures { slots: (1..=3).collect(), task: TaskId([7; 16]) };
-    liar.report_failures(ServiceId([1; 16]), ROLLOUT.there(), Some(&lie));
+    liar.report_failures(ServiceId([1; 16]), ROLLOUT.forward(), Some(&lie));
     world.reports.follow(&liar.range(&id(7), Head::default(), usize::MAX).expect("the report is not empty"));
     assert_eq!(failures(&world), [lie]);
 
@@ -340,7 +340,7 @@ fn rollback_needs_its_own_stability_marks() {
     let arrived = |world: &World| {
         let plan = world.plan();
         let goal = rollout::Goal::of(&service, Verdict::RolledBack);
-        rollout::Progress::of(&service, &goal, world.planes(&plan)).arrived
+        rollout::Progress::of(&service, &goal, world.cluster(&plan)).arrived
     };
     assert_eq!(arrived(&world), BTreeSet::from([3, 4]), "the slots that were never updated have run long enough");
 
@@ -348,7 +348,7 @@ fn rollback_needs_its_own_stability_marks() {
     assert_eq!(arrived(&world), BTreeSet::from([1, 3, 4]));
 
     let mut early = world.own().into_iter().find(|task| task.slot == 3).expect("the task runs").clone();
-    early.stable = Some(ROLLOUT.there());
+    early.stable = Some(ROLLOUT.forward());
     world.reports.report_task(early);
     assert_eq!(arrived(&world), BTreeSet::from([1, 4]));
 }
@@ -380,7 +380,7 @@ fn finished_slot_counts_as_arrived() {
     let arrived = |world: &World, service: &Service| {
         let plan = world.plan();
         let goal = rollout::Goal::of(service, Verdict::Progressing);
-        rollout::Progress::of(service, &goal, world.planes(&plan)).arrived
+        rollout::Progress::of(service, &goal, world.cluster(&plan)).arrived
     };
     world.pass(MONITOR);
     assert_eq!(arrived(&world, &after), BTreeSet::from([1, 2]));

@@ -67,7 +67,7 @@ pub(super) fn import_initial_credentials(ctx: &mut Context) {
     if trust.root().is_some() && trust.token(true).is_some() && trust.token(false).is_some() {
         return;
     }
-    let Some(initial) = ctx.config.signer.founding() else { return };
+    let Some(initial) = ctx.config.signer.initial_credentials() else { return };
 
     if trust.root().is_none() {
         let key = keys::wrap(ctx, &initial.root_key);

@@ -14,7 +14,7 @@ use super::authority::{signatory, write_hash};
 use super::role_log::{Effect, RoleChange, RoleLog, Signatory, WriteHash};
 use crate::crdt::{Dot, Version};
 use crate::id::NodeId;
-use crate::intent::conflict::{Conflict, Rival};
+use crate::intent::conflict::{Conflict, ConflictingWrite};
 use crate::intent::key::{Key, Kind};
 use crate::intent::{Entry, Intent};
 use crate::limits::{VERSIONS_MAX, WRITE_HASHES_MAX};
@@ -51,7 +51,7 @@ impl Intent {
 
     /// Returns the operators' changes that were lost because their manager was revoked after `since_ms`. Only the
     /// newest revoked write of each object is listed.
-    pub fn set_aside(&self, since_ms: u64) -> Vec<Conflict> {
+    pub fn revoked_writes(&self, since_ms: u64) -> Vec<Conflict> {
         let is_recent = |version: &Version| {
             signatory(version).and_then(|by| self.role_log.revoked_at(&by)).is_some_and(|at| at.wall_ms > since_ms)
         };
@@ -66,7 +66,7 @@ impl Intent {
             // Nothing was lost if the revoked write removed an object that does not exist.
             let exists = self.versions(key).iter().any(|version| version.value.is_some());
             if exists || newest.value.is_some() {
-                conflicts.push(Conflict { key: key.clone(), versions: [Rival::from(newest)].into() });
+                conflicts.push(Conflict { key: key.clone(), versions: [ConflictingWrite::from(newest)].into() });
             }
         }
 
@@ -128,7 +128,7 @@ impl Intent {
     }
 
     /// Returns `true` if the role log accepts a write. An accepted write can still be overwritten.
-    pub fn counts(&self, key: &Key, version: &Version) -> bool {
+    pub fn is_accepted(&self, key: &Key, version: &Version) -> bool {
         // Role changes are validated by the role log itself, and workers' writes do not depend on it.
         if key.kind() == Some(Kind::RoleLog) {
             return true;
@@ -155,7 +155,7 @@ impl Intent {
         let Entry { key, version } = entry;
         match decode_role_change(key, version) {
             Some((by, change)) => self.role_log.bars(&by, &write_hash(key, version), &change),
-            None => key.kind() == Some(Kind::Format) && !self.counts(key, version),
+            None => key.kind() == Some(Kind::Format) && !self.is_accepted(key, version),
         }
     }
 
@@ -218,7 +218,7 @@ impl Intent {
 
         // Restore the revoked writes that the role log accepts now.
         for key in self.revoked.keys().cloned().collect::<Vec<_>>() {
-            for version in self.take_revoked(&key, |intent, version| intent.counts(&key, version)) {
+            for version in self.take_revoked(&key, |intent, version| intent.is_accepted(&key, version)) {
                 self.join(Entry { key: key.clone(), version });
             }
         }
@@ -226,7 +226,8 @@ impl Intent {
 
     /// Moves all writes that the role log no longer accepts from the registers to the revoked writes.
     fn revoke_unaccepted_writes(&mut self) {
-        let unaccepted: Vec<Entry> = self.entries().filter(|entry| !self.counts(&entry.key, &entry.version)).collect();
+        let unaccepted: Vec<Entry> =
+            self.entries().filter(|entry| !self.is_accepted(&entry.key, &entry.version)).collect();
 
         for Entry { key, version } in unaccepted {
             if key.kind() == Some(Kind::Service) && version.value.is_some() && self.versions(&key).len() == 1 {

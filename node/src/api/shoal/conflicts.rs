@@ -8,7 +8,7 @@ use axum::Json;
 use axum::extract::State;
 use serde_json::{Value, json};
 use shoal_cluster::Views;
-use shoal_cluster::intent::conflict::{Conflict as Found, Rival as Version, Written};
+use shoal_cluster::intent::conflict::{Conflict as Found, ConflictingWrite as Version, Written};
 use shoal_cluster::intent::key::{Key, Kind};
 use shoal_cluster::name::Name;
 
@@ -23,7 +23,7 @@ use shoal_api::status::{ConcurrentWrite, Conflict, Stored};
 pub(crate) async fn list(State(node): State<NodeHandle>) -> Result<Json<Value>, ApiError> {
     let views = node.views();
     let written = views.conflicts.iter().map(|found| conflict(&views, found));
-    let revoked = views.set_aside.iter().map(|found| Conflict { set_aside: true, ..conflict(&views, found) });
+    let revoked = views.revoked_writes.iter().map(|found| Conflict { set_aside: true, ..conflict(&views, found) });
     answer(&node, &written.chain(revoked).chain(ports::conflicts(&views)).collect::<Vec<_>>())
 }
 
@@ -59,11 +59,11 @@ fn conflict(views: &Views, found: &Found) -> Conflict {
         _ => found.key.kind.to_string(),
     };
 
-    let versions = found.versions.iter().map(|version| rival(views, found, version)).collect();
+    let versions = found.versions.iter().map(|version| concurrent_write(views, found, version)).collect();
     Conflict { kind, name: found.key.name.clone(), versions, set_aside: false }
 }
 
-fn rival(views: &Views, found: &Found, version: &Version) -> ConcurrentWrite {
+fn concurrent_write(views: &Views, found: &Found, version: &Version) -> ConcurrentWrite {
     let author = views.members.iter().find(|member| member.id == version.author);
     ConcurrentWrite {
         author: version.author.to_string(),

@@ -21,7 +21,7 @@ pub(crate) fn words(views: &Views, service: &Service, slot: u32, now_ms: u64) ->
             format!("{did} {times}, next try in {} s", left.as_millis().div_ceil(1_000))
         }
         Next::GivenUp => given_up(past),
-        Next::Done => "has done its work".to_owned(),
+        Next::Done => "has completed".to_owned(),
     })
 }
 

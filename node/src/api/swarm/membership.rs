@@ -34,7 +34,7 @@ const SWARM_PORT: u16 = 2377;
 #[derive(Clone, Debug)]
 pub enum MembershipState {
     /// The node waits for a request to create or join a cluster.
-    Waits(mpsc::Sender<Enter>),
+    Waits(mpsc::Sender<JoinRequest>),
     /// The node is a manager that waits for its unlock key.
     Locked(mpsc::Sender<Unlock>),
     /// The node is a member. A message asks it to leave permanently, and the reply arrives once it has left.
@@ -43,7 +43,7 @@ pub enum MembershipState {
 
 /// A request to create or join a cluster.
 #[derive(Debug)]
-pub struct Enter {
+pub struct JoinRequest {
     /// The seed addresses and the join token, or `None` to create a cluster.
     pub join: Option<(Vec<String>, Token)>,
     /// Overrides the node name that the daemon was started with.
@@ -75,7 +75,7 @@ pub struct Endpoints {
 /// The request body of both `init` and `join`. `NodeName` is a shoal extension.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(crate) struct EnterBody {
+pub(crate) struct JoinBody {
     listen_addr: String,
     advertise_addr: String,
     data_path_addr: String,
@@ -92,7 +92,7 @@ pub(crate) struct EnterBody {
 /// `POST /swarm/init`
 pub(crate) async fn init(
     State(node): State<NodeHandle>,
-    Parsed(mut body): Parsed<EnterBody>,
+    Parsed(mut body): Parsed<JoinBody>,
 ) -> Result<Json<String>, ApiError> {
     // Swarm users pass this flag to recover a lost quorum. shoal has no quorum, so there is nothing to do.
     if body.force_new_cluster && !node.is_waiting() && !node.is_removed() {
@@ -107,7 +107,7 @@ pub(crate) async fn init(
 /// `POST /swarm/join`
 pub(crate) async fn join(
     State(node): State<NodeHandle>,
-    Parsed(body): Parsed<EnterBody>,
+    Parsed(body): Parsed<JoinBody>,
 ) -> Result<StatusCode, ApiError> {
     if !node.is_waiting() {
         return Err(ApiError::AlreadyInCluster);
@@ -122,7 +122,7 @@ pub(crate) async fn join(
     enter(&node, body, Some((seeds, token))).await.map(|_| StatusCode::OK)
 }
 
-async fn enter(node: &NodeHandle, body: EnterBody, join: Option<(Vec<String>, Token)>) -> Result<NodeId, ApiError> {
+async fn enter(node: &NodeHandle, body: JoinBody, join: Option<(Vec<String>, Token)>) -> Result<NodeId, ApiError> {
     let MembershipState::Waits(daemon) = &node.standing else { return Err(ApiError::AlreadyInCluster) };
     let trust = if join.is_none() { settings::changes(node, &body.spec, true)? } else { Vec::new() };
     let reachable = |field, text| match address(field, text)? {
@@ -146,7 +146,7 @@ async fn enter(node: &NodeHandle, body: EnterBody, join: Option<(Vec<String>, To
 
     let (answer, entered) = oneshot::channel();
     // The daemon closes the channel once another request has made it a member.
-    let request = Enter { join, name: body.node_name, endpoints, availability, pool, settings, trust, answer };
+    let request = JoinRequest { join, name: body.node_name, endpoints, availability, pool, settings, trust, answer };
     daemon.send(request).await.map_err(|_| ApiError::AlreadyInCluster)?;
     entered.await.map_err(|_| ApiError::AlreadyInCluster)?.map_err(ApiError::Unavailable)
 }
