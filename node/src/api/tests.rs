@@ -438,7 +438,7 @@ async fn serves_clients_until_stopped() {
 
     let client = Client::connect(&path).await.unwrap();
     assert_eq!(client.docker().list_services(None).await.unwrap().len(), 2);
-    let status: shoal_api::status::Status = client.ask("/shoal/status").await.unwrap();
+    let status: shoal_api::status::Status = client.get_json("/shoal/status").await.unwrap();
     assert_eq!(status.node.name, "node-a");
 
     let missing = client.docker().inspect_service("nope", None).await.map_err(|error| client.error(error));
@@ -447,7 +447,7 @@ async fn serves_clients_until_stopped() {
     assert_eq!(missing.to_string(), "service nope not found");
 
     // An open event stream does not prevent the node from stopping.
-    let _events = tokio::spawn(async move { client.ask::<Value>("/events").await });
+    let _events = tokio::spawn(async move { client.get_json::<Value>("/events").await });
     stop.send(()).unwrap();
     tokio::time::timeout(std::time::Duration::from_secs(30), serving).await.unwrap().unwrap();
     assert!(!path.exists());
