@@ -97,6 +97,7 @@ const IN_LAB: &[(&str, InLab)] = named_by_function![
     jobs::job_result_survives_daemon_restart,
     stacks::stack_deploys_updates_and_removes,
     stacks::docker_cli_deploys_stack,
+    stacks::names_lead_to_own_stack_and_listening_family,
     bad_days::conflict_lasts_until_next_write,
     bad_days::fenced_service_runs_on_majority_only,
     bad_days::rejoined_node_gets_new_id,

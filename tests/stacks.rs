@@ -1,6 +1,8 @@
 //! Deploys a typical Compose file with real containers, using both shoal and the Docker CLI.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -236,4 +238,64 @@ pub(crate) fn docker_cli_deploys_stack(lab: &mut Lab) -> Result<()> {
 
     docker(&lab.nodes[0], &["stack", "rm", "poll"])?;
     until("the stack is removed from all nodes", || lab.nodes.iter().try_for_each(|node| check_removed(node, "poll")))
+}
+
+/// A stack whose servers listen on different families. `late` starts listening when the test creates a file.
+const MART: &str = r#"
+x-box: &box { image: "names:1", stop_signal: SIGKILL }
+services:
+  app: { <<: *box, command: sleep 1000, networks: [default, proxy] }
+  db: { <<: *box, command: "busybox httpd -f -p 0.0.0.0:80" }
+  late: { <<: *box, command: [sh, -c, "until [ -e /tmp/go ]; do sleep 0.1; done; busybox httpd -f -p [::]:80"] }
+networks: { proxy: { external: true } }
+"#;
+
+/// Another stack with a `db`, on the network that it shares with [`MART`].
+const BLOG: &str = r#"
+services:
+  db: { image: "names:1", stop_signal: SIGKILL, command: "busybox httpd -f -p [::]:80", networks: [proxy] }
+networks: { proxy: { external: true } }
+"#;
+
+pub(crate) fn names_lead_to_own_stack_and_listening_family(lab: &mut Lab) -> Result<()> {
+    let directory = lab.nodes[0].directory.with_file_name("stack-names");
+    let programs = ["sh", "sleep", "touch", "getent", "busybox"];
+    let archive = tools::archive_with(&directory, "names:1", &serde_json::json!({}), &programs, |_| Ok(()))?;
+    lab.ok(&format!("image load {}", archive.display()))?;
+    lab.ok("network create proxy")?;
+    for (stack, compose) in [("blog", BLOG), ("mart", MART)] {
+        let file = directory.join(format!("{stack}.yml"));
+        fs::write(&file, compose)?;
+        lab.ok(&format!("stack deploy --detach -c {} {stack}", file.display()))?;
+    }
+    for service in ["blog_db", "mart_app", "mart_db", "mart_late"] {
+        lab.settle(service, 1)?;
+    }
+
+    let resolve = |name: &str| -> Result<BTreeSet<IpAddr>> {
+        let printed = exec(lab, "mart_app", &format!("getent ahosts {name}"))?;
+        Ok(printed.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect())
+    };
+    let wait_for_families = |service: &str, expected: &[&str]| {
+        until(&format!("the names of {service} have {expected:?}"), || {
+            for name in [service.to_owned(), format!("tasks.{service}"), format!("1.{service}")] {
+                let addresses = resolve(&name)?;
+                let types = addresses.iter().map(|address| if address.is_ipv4() { "A" } else { "AAAA" });
+                ensure!(types.eq(expected.iter().copied()), "{name}: {addresses:?}");
+            }
+            Ok(())
+        })
+    };
+
+    wait_for_families("blog_db", &["A", "AAAA"])?;
+    wait_for_families("db", &["A"])?;
+    ensure!(resolve("tasks.db")? == resolve("tasks.mart_db")?);
+
+    wait_for_families("late", &["A"])?;
+    exec(lab, "mart_late", "touch /tmp/go")?;
+    wait_for_families("late", &["A", "AAAA"])?;
+
+    lab.ok("stack rm mart blog")?;
+    lab.ok("network rm proxy")?;
+    Ok(())
 }

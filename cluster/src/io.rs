@@ -7,6 +7,7 @@ mod trust;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::net::IpAddr;
 use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,7 @@ use crate::id::{NodeId, ServiceId, TaskId};
 use crate::intent::model::service::TaskSpec;
 use crate::name::Name;
 use crate::reports::condition::NodeCondition;
+use crate::reports::listening::Listeners;
 use crate::reports::task::TaskState;
 use crate::reports::usage::Usage;
 
@@ -40,6 +42,10 @@ pub enum Input {
     Usage(BTreeMap<TaskId, Usage>),
     /// All current problems with this node's host. Each change is sent to all nodes.
     Conditions(Vec<NodeCondition>),
+    /// The ports on which the tasks of this node listen. Each change is sent to all nodes.
+    Listening(BTreeMap<TaskId, Listeners>),
+    /// The global addresses of this node's host. Each change is sent to all nodes.
+    HostAddresses(Vec<IpAddr>),
     /// The deadline from [`crate::Cluster::poll_timeout`] has passed. An early or repeated timeout is harmless.
     Timeout,
 }

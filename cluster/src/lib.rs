@@ -217,6 +217,8 @@ impl Cluster {
             Input::Images(images) => ctx.reports.report_images(&images),
             Input::Usage(usage) => ctx.reports.report_usage(usage),
             Input::Conditions(conditions) => ctx.reports.report_conditions(conditions),
+            Input::Listening(listening) => ctx.reports.report_listening(&listening),
+            Input::HostAddresses(addresses) => ctx.reports.report_host_addresses(addresses),
             Input::Timeout => {
                 ctx.membership.timeout(ctx.now.mono);
                 self.task_controller.handle_timeout(ctx.now);

@@ -105,6 +105,12 @@ pub const INTENT_BYTES_MAX: usize = 256 * 1024 * 1024;
 pub const ITEM_BYTES_MAX: usize = 4 * 1024;
 /// The maximum number of tasks whose usage one node reports. This many fit in one item.
 pub const USAGES_PER_NODE_MAX: usize = 150;
+/// The maximum number of ports that are reported for one task.
+pub const LISTENERS_PER_TASK_MAX: usize = 256;
+/// The maximum number of tasks whose ports one node reports. A node has no addresses for more running tasks.
+pub const LISTENING_TASKS_MAX: usize = 256;
+/// The maximum number of host addresses that one node reports.
+pub const HOST_ADDRESSES_MAX: usize = 16;
 /// The maximum number of items in one node's report, including withdrawn items.
 pub const ITEMS_PER_NODE_MAX: usize = 2 * (TASKS_PER_NODE_MAX + ATTEMPTS_PER_NODE_MAX + IMAGES_PER_NODE_MAX);
 /// The target size of the entries and items in one message. It leaves room for the largest single entry.
@@ -133,5 +139,7 @@ const _: () = assert!(
 );
 const _: () = assert!(ITEM_BYTES_MAX > 12 * ATTEMPTS_COUNTED_MAX, "a restart history must fit in one item");
 const _: () = assert!(ITEM_BYTES_MAX > 26 * USAGES_PER_NODE_MAX + 1, "the usage of tasks must fit in one item");
+const _: () = assert!(ITEM_BYTES_MAX > 6 * LISTENERS_PER_TASK_MAX + 32, "the ports of a task must fit in one item");
+const _: () = assert!(LISTENING_TASKS_MAX >= TASK_HOSTS_COUNT, "the ports of every running task must be reported");
 const _: () = assert!(VALUE_BYTES_MAX * 2 < MESSAGE_BYTES_MAX, "at least one entry must fit in a message");
 const _: () = assert!(MESSAGE_BYTES_MAX <= RECORD_BYTES_MAX, "anything that is received must fit in a record");

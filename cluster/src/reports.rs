@@ -10,6 +10,7 @@ pub mod condition;
 pub mod effect;
 mod heads;
 pub mod item;
+pub mod listening;
 pub mod node;
 pub mod task;
 pub mod usage;

@@ -7,6 +7,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::net::IpAddr;
 
 pub use self::services::Services;
 use crate::address::Block;
@@ -30,6 +31,7 @@ use crate::plan::routes::Routes;
 use crate::plan::volumes::VolumeAffinity;
 use crate::reports::attempts::Attempts;
 use crate::reports::condition::NodeCondition;
+use crate::reports::listening::Listeners;
 use crate::reports::task::TaskReport;
 use crate::reports::usage::Usage;
 
@@ -92,6 +94,10 @@ pub struct Views {
     pub usage: BTreeMap<TaskId, Usage>,
     /// The conditions of the nodes that are up. Nodes without conditions are omitted.
     pub conditions: BTreeMap<NodeId, Vec<NodeCondition>>,
+    /// The ports on which each live task listens. Nothing is known about a task without an entry.
+    pub listening: BTreeMap<TaskId, Listeners>,
+    /// The last reported global addresses of each node's host. Nodes with older releases have no entry.
+    pub host_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
     /// The records that the DNS server serves.
     pub names: Names,
     /// The services that claim each published port. The first claim holds the port.

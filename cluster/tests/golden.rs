@@ -45,6 +45,7 @@ use shoal_cluster::record::Record;
 use shoal_cluster::reports::attempts::{Attempts, AttemptsKey, Next};
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::reports::item::{Failures, Item};
+use shoal_cluster::reports::listening::{Families, Listener, Listeners};
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::reports::{Head, ReportRange};
@@ -308,7 +309,7 @@ fn ruling() -> Ruling {
 }
 
 fn vectors() -> Vec<(&'static str, Vec<u8>)> {
-    [messages(), records_and_values(), format_5_vectors()].concat()
+    [messages(), records_and_values(), format_5_vectors(), listening_vectors()].concat()
 }
 
 fn messages() -> Vec<(&'static str, Vec<u8>)> {
@@ -434,6 +435,16 @@ fn format_5_vectors() -> Vec<(&'static str, Vec<u8>)> {
         ("value content", extension::encode(&Content { revision: 1, parts: mark, ring: id, was_shared: true })),
         ("value service of format 5", extension::encode(&Service { contents: [(id, 2)].into(), ..service() })),
     ]
+}
+
+fn listening_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    let listeners = Listeners::from_iter([
+        Listener { protocol: Protocol::Udp, port: 53, families: Families::BOTH },
+        Listener { protocol: Protocol::Tcp, port: 300, families: Families::V4 },
+    ]);
+    let addresses: Vec<std::net::IpAddr> = vec![[192, 0, 2, 1].into(), [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into()];
+
+    vec![("listeners", wire::encode(&listeners)), ("host addresses", wire::encode(&addresses))]
 }
 
 #[test]

@@ -7,7 +7,10 @@ use std::net::Ipv6Addr;
 
 use proptest::prelude::*;
 use shoal_cluster::address::Addresses;
+use shoal_cluster::intent::model::service::network::Protocol;
+use shoal_cluster::limits::{HOST_ADDRESSES_MAX, LISTENERS_PER_TASK_MAX};
 use shoal_cluster::limits::{ITEMS_PER_NODE_MAX, USAGES_PER_NODE_MAX};
+use shoal_cluster::reports::listening::{Families, Listener, Listeners};
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::reports::{Followed, Head, ReportRange, Reports};
@@ -245,6 +248,43 @@ fn usage_is_limited_and_affects_no_plan() {
         assert_eq!(other.follow(&author.range(&AUTHOR, other.head(&AUTHOR), 10_000).unwrap()), Followed::New);
         assert_eq!(other.of(&AUTHOR).unwrap().usage, usage(received as u128));
     }
+    assert_eq!((other.running_changes(), other.rollout_changes()), before);
+}
+
+#[test]
+fn listeners_and_host_addresses_are_limited_and_affect_no_plan() {
+    let mut author = Reports::new(AUTHOR, 1);
+    author.begin();
+    let mut other = Reports::new(NodeId([2; 32]), 1);
+    let send = |author: &Reports, other: &mut Reports| {
+        let range = author.range(&AUTHOR, other.head(&AUTHOR), 10_000)?;
+        assert_eq!(other.follow(&range), Followed::New);
+        Some(range.items.iter().map(|item| item.kind).collect::<Vec<_>>())
+    };
+    author.report_host_addresses(Vec::new());
+    assert_eq!(send(&author, &mut other), Some(vec![8]));
+    assert_eq!(other.of(&AUTHOR).unwrap().host_addresses, Some(Vec::new()), "an empty list is still reported");
+    let before = (other.running_changes(), other.rollout_changes());
+
+    let many = (1_000..2_000).rev().map(|port| Listener { protocol: Protocol::Udp, port, families: Families::V6 });
+    let [server, worker] = [1, 2].map(|number| TaskId([number; 16]));
+    let listening = [(server, many.collect()), (worker, Listeners::default())].into();
+    author.report_listening(&listening);
+    author.report_host_addresses((0..99).map(|host| [192, 0, 2, host].into()).collect());
+    assert_eq!(send(&author, &mut other), Some(vec![7, 7, 8]));
+
+    let report = other.of(&AUTHOR).unwrap();
+    let listeners = report.listening.get(&server).unwrap();
+    assert_eq!(listeners.len(), LISTENERS_PER_TASK_MAX);
+    assert_eq!(listeners.families(Protocol::Udp, 1_000), Families::V6);
+    assert_eq!(listeners.families(Protocol::Tcp, 1_000), Families::NONE);
+    assert_eq!(report.host_addresses.as_ref().unwrap().len(), HOST_ADDRESSES_MAX);
+
+    author.report_listening(&listening);
+    assert_eq!(send(&author, &mut other), None, "nothing has changed");
+    author.report_listening(&[(worker, Listeners::default())].into());
+    assert_eq!(send(&author, &mut other), Some(vec![7]));
+    assert!(other.of(&AUTHOR).unwrap().listening.keys().eq([&worker]));
     assert_eq!((other.running_changes(), other.rollout_changes()), before);
 }
 

@@ -23,7 +23,7 @@ pub(crate) const TTL_SECONDS: u32 = 1;
 /// A larger service returns a different subset each time, because its addresses rotate.
 pub(crate) const ANSWER_ADDRESSES_MAX: usize = 1_000;
 /// The refresh, retry and expire times of the SOA record. They have no effect, because there are no secondaries.
-const SOA_TIMES_SECONDS: [i32; 3] = [60, 10, 3600];
+pub(crate) const SOA_TIMES_SECONDS: [i32; 3] = [60, 10, 3600];
 
 /// How a query is handled.
 #[derive(Debug, PartialEq)]
@@ -141,7 +141,7 @@ mod tests {
     use shoal_cluster::plan::names::Names;
 
     use super::*;
-    use crate::{Details, ServiceDetails};
+    use crate::{Details, Filters, ServiceDetails};
 
     const HOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
@@ -218,6 +218,30 @@ mod tests {
         assert_eq!(answers(HOST, "web.", RecordType::A).len(), 2, "other clients may not route through this host");
         assert_eq!(answers(client, "idle.", RecordType::A), [""; 0], "a service without tasks has no address");
         assert_eq!(answers(client, "new.", RecordType::AAAA), ["fd00::9"], "this service has no virtual address");
+    }
+
+    #[test]
+    fn withheld_addresses_are_left_out_of_every_name() {
+        let table = table();
+        let client = IpAddr::V4(Ipv4Addr::new(10, 64, 3, 9));
+        table.scopes.set_client(client, Some("idle"));
+        let withheld = [task(2).v6.into(), task(200).v6.into(), [10, 64, 3, 3].into()].into();
+        table.scopes.set_filters(Filters { withheld, ..Filters::default() });
+
+        for (name, kind, data) in [
+            ("web.", RecordType::A, "10.64.3.200"),
+            ("web.", RecordType::AAAA, ""),
+            ("web.shoal.internal.", RecordType::AAAA, ""),
+            ("tasks.web.", RecordType::ANY, "10.64.3.2,fd00::3"),
+            ("1.web.", RecordType::AAAA, ""),
+            (&format!("web.7.{}.", TaskId([7; 16])), RecordType::A, ""),
+        ] {
+            let Decision::Answer(answer) = Zone::default().answer(&table, client, &query(name, kind)) else {
+                panic!("{name} was forwarded")
+            };
+            let records: Vec<String> = answer.records.iter().map(|record| record.data.to_string()).collect();
+            assert_eq!((answer.code, records.join(",").as_str()), (NoError, data), "{name} {kind}");
+        }
     }
 
     #[test]

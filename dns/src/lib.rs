@@ -7,6 +7,7 @@
 mod answer;
 mod clients;
 mod details;
+mod filters;
 mod forward;
 mod handler;
 mod lookup;
@@ -36,6 +37,7 @@ use crate::server::Shared;
 
 pub use crate::clients::Network;
 pub use crate::details::{Details, ServiceDetails};
+pub use crate::filters::Filters;
 
 /// The size of the UDP socket buffers. With the kernel's default, half of a burst of 1,000 queries is lost.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -213,6 +215,16 @@ impl DnsServer {
     pub fn set_details(&self, details: Details) {
         // Free the old details after the lock is released, so that queries do not wait for that.
         let _old = std::mem::replace(&mut *self.shared.handler.table.details.write(), details);
+    }
+
+    /// Replaces the filters. The change applies to the next query.
+    pub fn set_filters(&self, filters: Filters) {
+        self.shared.handler.table.scopes.set_filters(filters);
+    }
+
+    /// Returns the filters that are in effect.
+    pub fn filters(&self) -> Arc<Filters> {
+        self.shared.handler.table.scopes.filters()
     }
 
     /// Makes the next forwarded query read the host's resolvers again.

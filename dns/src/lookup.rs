@@ -76,10 +76,11 @@ impl Lookup<'_> {
     }
 
     fn tasks(&self, service: &str, is_selected: impl Fn(u32, &TaskId) -> bool) -> Option<Vec<RData>> {
+        let filters = self.table.scopes.filters();
         self.for_each_service(service, |_, details| {
             let selected = details.tasks.iter().filter(|(slot, id, _)| is_selected(*slot, id));
             selected
-                .flat_map(|(.., task)| self.families().iter().filter_map(|family| family.of(task)))
+                .flat_map(|(.., task)| self.families().iter().filter_map(|family| filters.address(*family, task)))
                 .map(RData::from)
                 .collect()
         })

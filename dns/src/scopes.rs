@@ -1,7 +1,8 @@
 //! Limits name resolution to the networks of the task that sends the query.
 //!
 //! A task sees the services that share a network with it, by name or by their aliases on that network. Clients that
-//! are not tasks of this node see all services, but only by name.
+//! are not tasks of this node see all services, but only by name. If a name matches several services, the
+//! services of the task's own stack hide the others.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -12,12 +13,15 @@ use shoal_cluster::intent::model::object::BUILT_IN;
 use shoal_cluster::plan::names::Names;
 use smallvec::SmallVec;
 
+use crate::filters::Filters;
+
 /// Tracks which services each client can see.
 #[derive(Debug, Default)]
 pub(crate) struct Scopes {
     /// Maps the address of each local task to the lowercase name of its service.
     clients: RwLock<HashMap<IpAddr, String>>,
     index: RwLock<Arc<Index>>,
+    filters: RwLock<Arc<Filters>>,
 }
 
 /// An index of services by network and name. An unlisted service is on the built-in network and has no aliases.
@@ -55,6 +59,15 @@ impl Scopes {
         differ
     }
 
+    pub(crate) fn set_filters(&self, filters: Filters) {
+        // Free the old filters after the lock is released, so that queries do not wait for that.
+        let _old = std::mem::replace(&mut *self.filters.write(), Arc::new(filters));
+    }
+
+    pub(crate) fn filters(&self) -> Arc<Filters> {
+        Arc::clone(&self.filters.read())
+    }
+
     /// Returns the services that the lowercase `name` matches for `client`. Some of them may not exist.
     pub(crate) fn services(&self, client: IpAddr, name: &str) -> Vec<String> {
         self.matching(client, name, |names, _| names.iter().map(|name| (*name).to_owned()).collect())
@@ -63,7 +76,14 @@ impl Scopes {
     /// Like [`Self::services`], but avoids copying. `visit` receives the names and whether `client` is a task.
     pub(crate) fn matching<T>(&self, client: IpAddr, name: &str, visit: impl FnOnce(&[&str], bool) -> T) -> T {
         match self.clients.read().get(&client) {
-            Some(client_service) => visit(&self.index.read().services(client_service, name), true),
+            Some(client_service) => {
+                let index = self.index.read();
+                let mut services = index.services(client_service, name);
+                if services.len() > 1 {
+                    self.filters.read().prefer_own_stack(client_service, &mut services);
+                }
+                visit(&services, true)
+            }
             None => visit(&[name], false),
         }
     }
@@ -156,6 +176,25 @@ mod tests {
 
         assert_eq!(resolve(&scopes, None, "a_db"), ["a_db"]);
         assert_eq!(resolve(&scopes, None, "db"), ["db"], "aliases do not apply to the host");
+    }
+
+    #[test]
+    fn own_stack_hides_other_matches() {
+        let scopes = Scopes::default();
+        scopes.replace(&names(&[
+            "shop_app: shop_default proxy shoal",
+            "shop_db: shop_default/db",
+            "blog_db: proxy/db,store",
+            "wiki_app: proxy shoal",
+        ]));
+        let stack = |service: &str| (service.to_owned(), service[..4].to_owned());
+        let stacks = ["shop_app", "shop_db", "blog_db", "wiki_app"].map(stack).into();
+        scopes.set_filters(Filters { stacks, ..Filters::default() });
+
+        assert_eq!(resolve(&scopes, Some("shop_app"), "db"), ["shop_db"]);
+        assert_eq!(resolve(&scopes, Some("shop_app"), "store"), ["blog_db"]);
+        assert_eq!(resolve(&scopes, Some("shop_app"), "blog_db"), ["blog_db"]);
+        assert_eq!(resolve(&scopes, Some("wiki_app"), "db"), ["blog_db", "db"], "this stack has no db");
     }
 
     #[test]

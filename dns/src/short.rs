@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use crate::answer::TTL_SECONDS;
+use crate::answer::{SOA_TIMES_SECONDS, TTL_SECONDS};
 use crate::handler::{UDP_BYTES_MAX, UDP_BYTES_PLAIN};
 use crate::server::HEADER_BYTES;
 use crate::table::{Family, Table};
@@ -20,6 +20,7 @@ const OPT_BYTES: usize = 11;
 struct Question<'a> {
     service: &'a [u8],
     tasks: bool,
+    in_zone: bool,
     family: Family,
     /// The offset of the end of the question section.
     end: usize,
@@ -40,7 +41,8 @@ impl<'a> Question<'a> {
         let after_tasks = after(name, TASKS);
         let (length, rest) = after_tasks.unwrap_or(name).split_first()?;
         let (service, rest) = rest.split_at_checked((*length).into())?;
-        let (family, rest) = match after(rest, ZONE).or_else(|| after(rest, &[0]))? {
+        let after_zone = after(rest, ZONE);
+        let (family, rest) = match after_zone.or_else(|| after(rest, &[0]))? {
             [0, 1, 0, 1, rest @ ..] => (Family::V4, rest),
             [0, 28, 0, 1, rest @ ..] => (Family::V6, rest),
             _ => return None,
@@ -52,13 +54,20 @@ impl<'a> Question<'a> {
             _ => return None,
         };
 
-        Some(Self { service, tasks: after_tasks.is_some(), family, end: bytes.len() - rest.len(), edns })
+        Some(Self {
+            service,
+            tasks: after_tasks.is_some(),
+            in_zone: after_zone.is_some(),
+            family,
+            end: bytes.len() - rest.len(),
+            edns,
+        })
     }
 }
 
 /// Appends the response to `out`. Returns `None` and leaves `out` unchanged if the fast path does not apply.
 pub(crate) fn answer(table: &Table, client: IpAddr, bytes: &[u8], over_tcp: bool, out: &mut Vec<u8>) -> Option<()> {
-    let Question { service, tasks, family, end, edns } = Question::read(bytes)?;
+    let Question { service, tasks, in_zone, family, end, edns } = Question::read(bytes)?;
     let mut name = [0; LABEL_BYTES_MAX];
     let name = name.get_mut(..service.len())?;
     name.copy_from_slice(service);
@@ -87,9 +96,16 @@ pub(crate) fn answer(table: &Table, client: IpAddr, bytes: &[u8], over_tcp: bool
         }
     });
 
-    if count == 0 {
-        out.truncate(start);
-        return None;
+    // Every lookup of a service that listens only on IPv4 includes an AAAA query without an answer.
+    let name_end = end - 4;
+    if count == 0 && in_zone {
+        // The record points to the zone's name in the question, which is exact only if that is in lower case.
+        if !bytes[..name_end].ends_with(ZONE) {
+            out.truncate(start);
+            return None;
+        }
+        out[start + 9] = 1;
+        append_soa(out, name_end - ZONE.len(), table.serial());
     }
 
     // Set QR, AA and RA, and TC if records were left out. Keep the query's RD and CD flags (RFC 1035 §4.1.1).
@@ -104,6 +120,23 @@ pub(crate) fn answer(table: &Table, client: IpAddr, bytes: &[u8], over_tcp: bool
     Some(())
 }
 
+/// Appends the zone's SOA record. The name of the zone starts at offset `zone` of the message.
+fn append_soa(out: &mut Vec<u8>, zone: usize, serial: u32) {
+    const DATA_BYTES: u8 = 38;
+    let pointer = (0xc000 | zone as u16).to_be_bytes();
+
+    out.extend_from_slice(&pointer);
+    out.extend_from_slice(&[0, 6, 0, 1, 0, 0, 0, TTL_SECONDS as u8, 0, DATA_BYTES]);
+    for label in [&b"\x02ns"[..], b"\x0ahostmaster"] {
+        out.extend_from_slice(label);
+        out.extend_from_slice(&pointer);
+    }
+
+    out.extend_from_slice(&serial.to_be_bytes());
+    out.extend(SOA_TIMES_SECONDS.iter().flat_map(|seconds| seconds.to_be_bytes()));
+    out.extend_from_slice(&TTL_SECONDS.to_be_bytes());
+}
+
 #[cfg(test)]
 mod tests {
     use hickory_proto::op::{Edns, Message, Query};
@@ -116,6 +149,7 @@ mod tests {
     use shoal_cluster::plan::names::Names;
 
     use super::*;
+    use crate::Filters;
     use crate::answer::Decision;
     use crate::handler::{ZoneHandler, encode};
 
@@ -127,6 +161,7 @@ mod tests {
         fn fast_path_matches_general_path(
             name in "(tas[kK]s\\.)?[wW]eb\\.(sh[oO]al\\.internal\\.)?", tasks in 1..110u8, v6: bool, over_tcp: bool,
             edns in prop::option::of((0..2000u16, any::<bool>())), corruption: Option<(prop::sample::Index, u8)>,
+            withheld in prop_oneof![Just(0), 0..110u8, Just(110)],
         ) {
             let task = |host: u8| Addresses { v4: Some([10, 64, 0, host].into()), v6: u128::from(host).into() };
             let services = [("web".to_owned(), (0..tasks).map(task).collect())].into();
@@ -134,6 +169,11 @@ mod tests {
             let [short, long] = [(); 2].map(|()| ZoneHandler::default());
             short.table.replace(&names);
             long.table.replace(&names);
+            let withheld = (0..withheld).flat_map(|host| task(host).iter().collect::<Vec<_>>()).collect();
+            let filters = Filters { withheld, ..Filters::default() };
+            let may_fall_back = name.contains('O') && filters.withheld.len() >= 2 * usize::from(tasks);
+            short.table.scopes.set_filters(filters.clone());
+            long.table.scopes.set_filters(filters);
 
             let mut message = Message::query();
             message.add_query(Query::query(Name::from_ascii(name)?, if v6 { RecordType::AAAA } else { RecordType::A }));
@@ -147,7 +187,7 @@ mod tests {
             for _turn in 0..2 {
                 let mut out = Vec::new();
                 if answer(&short.table, client, &bytes, over_tcp, &mut out).is_none() {
-                    prop_assert!(corruption.is_some() && out.is_empty());
+                    prop_assert!((corruption.is_some() || may_fall_back) && out.is_empty());
                     break;
                 }
 

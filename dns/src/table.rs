@@ -16,6 +16,7 @@ use smallvec::SmallVec;
 
 use crate::answer::ANSWER_ADDRESSES_MAX;
 use crate::details::Details;
+use crate::filters::Filters;
 use crate::scopes::Scopes;
 
 /// The addresses of one service. An update replaces the whole value.
@@ -42,6 +43,7 @@ pub(crate) struct MatchedServices {
     services: SmallVec<[Arc<Service>; 1]>,
     /// The virtual address, if the client gets it instead of the task addresses.
     virtual_address: Option<Addresses>,
+    filters: Arc<Filters>,
 }
 
 /// All services, keyed by lowercase name.
@@ -71,23 +73,27 @@ impl Family {
 }
 
 impl MatchedServices {
-    /// Returns the addresses of all matched services. Each call starts one address later, which spreads out clients
-    /// that always use the first address.
-    fn rotated(&self, family: Family) -> impl Iterator<Item = &Addresses> {
-        let all = self.services.iter().flat_map(|service| &service.addresses);
-        let count = self.services.iter().map(|service| service.addresses.len()).sum::<usize>().max(1);
-        let turn = self.services[0].turns[family as usize].fetch_add(1, Ordering::Relaxed) % count;
-        all.clone().skip(turn).chain(all.take(turn))
+    /// Returns the task addresses of all matched services. Each call starts one address later, which spreads out
+    /// clients that always use the first address.
+    fn rotated(&self, family: Family) -> SmallVec<[IpAddr; 16]> {
+        let tasks = self.services.iter().flat_map(|service| &service.addresses);
+        let mut all: SmallVec<_> = tasks.filter_map(|task| self.filters.address(family, task)).collect();
+
+        let turn = self.services[0].turns[family as usize].fetch_add(1, Ordering::Relaxed) % all.len().max(1);
+        all.rotate_left(turn);
+        all
     }
 
     /// Calls `visit` with each address of the answer.
     pub(crate) fn for_each_address(&self, family: Family, mut visit: impl FnMut(IpAddr)) {
-        if let Some(address) = self.virtual_address.and_then(|addresses| family.of(&addresses)) {
-            visit(address);
+        if let Some(addresses) = self.virtual_address.filter(|addresses| family.of(addresses).is_some()) {
+            if let Some(address) = self.filters.address(family, &addresses) {
+                visit(address);
+            }
             return;
         }
 
-        for address in self.rotated(family).take(ANSWER_ADDRESSES_MAX).filter_map(|task| family.of(task)) {
+        for address in self.rotated(family).into_iter().take(ANSWER_ADDRESSES_MAX) {
             visit(address);
         }
     }
@@ -138,6 +144,7 @@ impl Table {
             Some(MatchedServices {
                 services: found.iter().map(|(_, service)| Arc::clone(service)).collect(),
                 virtual_address,
+                filters: self.scopes.filters(),
             })
         })
     }
@@ -214,17 +221,21 @@ mod tests {
     fn answers_rotate_round_robin() {
         let found = |hosts: &[&[u16]]| {
             let service = |hosts: &&[u16]| Arc::new(Service::new(hosts.iter().copied().map(address).collect()));
-            MatchedServices { services: hosts.iter().map(service).collect(), virtual_address: None }
+            MatchedServices {
+                services: hosts.iter().map(service).collect(),
+                virtual_address: None,
+                filters: Arc::default(),
+            }
         };
 
         for service in [found(&[&[1, 2, 3]]), found(&[&[1], &[], &[2, 3]])] {
-            let first = |family| service.rotated(family).next().copied().expect("three");
+            let first = |family| service.rotated(family).first().copied();
+            let v6 = |host| IpAddr::V6(address(host).v6);
             // Programs query both families at once but use only one.
-            let both = [(); 4].map(|()| (first(Family::V4), first(Family::V6)).0);
-            assert_eq!(both, [1, 2, 3, 1].map(address));
-            let all: Vec<Addresses> = service.rotated(Family::V4).copied().collect();
-            assert_eq!(all, [2, 3, 1].map(address));
+            let both = [(); 4].map(|()| (first(Family::V4), first(Family::V6)).1);
+            assert_eq!(both, [1, 2, 3, 1].map(v6).map(Some));
+            assert_eq!(service.rotated(Family::V6)[..], [2, 3, 1].map(v6));
         }
-        assert_eq!(found(&[&[]]).rotated(Family::V4).count(), 0);
+        assert_eq!(found(&[&[]]).rotated(Family::V6).len(), 0);
     }
 }

@@ -9,11 +9,13 @@ pub(crate) mod lease;
 pub(crate) mod view_throttle;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_cluster::reports::condition::NodeCondition;
+use shoal_cluster::reports::listening::Listeners;
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::{
     Action, Cluster, CommandError, Input, Instant, Now, Receipt, TaskCommand, TaskEvent, TaskId, Views,
@@ -84,6 +86,10 @@ pub struct Inputs {
     pub usage: watch::Receiver<BTreeMap<TaskId, Usage>>,
     /// All current node conditions.
     pub conditions: watch::Receiver<Vec<NodeCondition>>,
+    /// The ports on which the tasks of this node listen.
+    pub listening: watch::Receiver<BTreeMap<TaskId, Listeners>>,
+    /// The global addresses of the host.
+    pub host_addresses: watch::Receiver<Vec<IpAddr>>,
     /// Operator commands from the API.
     pub commands: mpsc::Receiver<CommandRequest>,
 }
@@ -127,6 +133,7 @@ impl Driver {
         // The core has not seen the initial values of these channels yet.
         inputs.images.mark_changed();
         inputs.conditions.mark_changed();
+        self.report_host_addresses(&mut inputs.host_addresses);
         self.turn(Vec::new())?;
 
         loop {
@@ -135,53 +142,80 @@ impl Driver {
             let deadline = self.waiting.iter().map(|waiting| waiting.until).fold(core_deadline, std::cmp::Ord::min);
 
             let answers = tokio::select! {
-                            event = inputs.transport.recv() => {
-                                let Some(event) = event else { return Ok(()) };
-                                self.handle_transport_event(event);
-                                self.drain_events(&mut inputs.transport);
-                                Vec::new()
-                            }
-                            Some(event) = inputs.tasks.recv() => {
-                                self.core.handle(self.clock.now(), Input::Task(event));
-            // Events arrive in bursts when many tasks start at once.
-                                for _ in 1..INPUTS_PER_TURN {
-                                    let Ok(event) = inputs.tasks.try_recv() else { break };
-                                    self.core.handle(self.clock.now(), Input::Task(event));
-                                }
-                                Vec::new()
-                            }
-                            Ok(()) = inputs.images.changed() => {
-                                let images = inputs.images.borrow_and_update().clone();
-                                self.core.handle(self.clock.now(), Input::Images(images));
-                                Vec::new()
-                            }
-                            Ok(()) = inputs.usage.changed() => {
-                                let usage = inputs.usage.borrow_and_update().clone();
-                                self.core.handle(self.clock.now(), Input::Usage(usage));
-                                Vec::new()
-                            }
-                            Ok(()) = inputs.conditions.changed() => {
-                                let conditions = inputs.conditions.borrow_and_update().clone();
-                                self.core.handle(self.clock.now(), Input::Conditions(conditions));
-                                Vec::new()
-                            }
-                            request = inputs.commands.recv() => {
-                                let Some(CommandRequest { command, answer }) = request else { return Ok(()) };
-            let previous_write = self.core.written();
-                                let result = self.core.apply(self.clock.now(), command);
-                                vec![PendingAnswer { sender: answer, result, previous_write }]
-                            }
-                            () = self.throttle.due() => {
-                                self.publish();
-                                continue;
-                            }
-                            () = tokio::time::sleep_until(deadline) => {
-                                self.core.handle(self.clock.now(), Input::Timeout);
-                                Vec::new()
-                            }
-                        };
+                event = inputs.transport.recv() => {
+                    let Some(event) = event else { return Ok(()) };
+                    self.handle_transport_event(event);
+                    self.drain_events(&mut inputs.transport);
+                    Vec::new()
+                }
+                Some(event) = inputs.tasks.recv() => {
+                    self.handle_task_event(event, &mut inputs.listening);
+                    // Events arrive in bursts when many tasks start at once.
+                    for _ in 1..INPUTS_PER_TURN {
+                        let Ok(event) = inputs.tasks.try_recv() else { break };
+                        self.handle_task_event(event, &mut inputs.listening);
+                    }
+                    Vec::new()
+                }
+                Ok(()) = inputs.images.changed() => {
+                    let images = inputs.images.borrow_and_update().clone();
+                    self.core.handle(self.clock.now(), Input::Images(images));
+                    Vec::new()
+                }
+                Ok(()) = inputs.usage.changed() => {
+                    let usage = inputs.usage.borrow_and_update().clone();
+                    self.core.handle(self.clock.now(), Input::Usage(usage));
+                    Vec::new()
+                }
+                Ok(()) = inputs.conditions.changed() => {
+                    let conditions = inputs.conditions.borrow_and_update().clone();
+                    self.core.handle(self.clock.now(), Input::Conditions(conditions));
+                    Vec::new()
+                }
+                Ok(()) = inputs.listening.changed() => {
+                    self.report_listening(&mut inputs.listening);
+                    Vec::new()
+                }
+                Ok(()) = inputs.host_addresses.changed() => {
+                    self.report_host_addresses(&mut inputs.host_addresses);
+                    Vec::new()
+                }
+                request = inputs.commands.recv() => {
+                    let Some(CommandRequest { command, answer }) = request else { return Ok(()) };
+                    let previous_write = self.core.written();
+                    let result = self.core.apply(self.clock.now(), command);
+                    vec![PendingAnswer { sender: answer, result, previous_write }]
+                }
+                () = self.throttle.due() => {
+                    self.publish();
+                    continue;
+                }
+                () = tokio::time::sleep_until(deadline) => {
+                    self.core.handle(self.clock.now(), Input::Timeout);
+                    Vec::new()
+                }
+            };
             self.turn(answers)?;
         }
+    }
+
+    /// Handles a task event after any pending change of listeners, so that other nodes learn the listeners of a task
+    /// before they learn that it runs.
+    fn handle_task_event(&mut self, event: TaskEvent, listening: &mut watch::Receiver<BTreeMap<TaskId, Listeners>>) {
+        if listening.has_changed().unwrap_or(false) {
+            self.report_listening(listening);
+        }
+        self.core.handle(self.clock.now(), Input::Task(event));
+    }
+
+    fn report_listening(&mut self, listening: &mut watch::Receiver<BTreeMap<TaskId, Listeners>>) {
+        let listening = listening.borrow_and_update().clone();
+        self.core.handle(self.clock.now(), Input::Listening(listening));
+    }
+
+    fn report_host_addresses(&mut self, addresses: &mut watch::Receiver<Vec<IpAddr>>) {
+        let addresses = addresses.borrow_and_update().clone();
+        self.core.handle(self.clock.now(), Input::HostAddresses(addresses));
     }
 
     fn drain_events(&mut self, events: &mut mpsc::Receiver<TransportEvent>) {

@@ -6,6 +6,7 @@ mod end;
 mod files;
 pub mod health;
 mod labels;
+mod listening;
 mod options;
 mod retry;
 mod spec;
@@ -13,13 +14,14 @@ pub mod template;
 pub(crate) mod usage;
 mod volumes;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use oci_spec::image::ImageConfiguration;
 use shoal_cluster::io::DRAIN;
+use shoal_cluster::reports::listening::Listeners;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::signer::Signer;
 use shoal_cluster::{NodeId, TaskCommand, TaskEvent, TaskId, TaskOrder, Views};
@@ -34,6 +36,7 @@ use self::end::{is_exit_known, supervise};
 use self::files::TaskFiles;
 use self::health::HealthStates;
 pub use self::labels::{DEVICES, USERNS};
+use self::listening::Observer;
 pub use self::options::{check, host_paths, is_docker_socket};
 use self::retry::retry;
 use crate::images::Images;
@@ -71,6 +74,8 @@ pub struct Executor {
     pub socket: PathBuf,
     pub views: watch::Receiver<Arc<Views>>,
     pub events: mpsc::UnboundedSender<TaskEvent>,
+    /// The ports on which each task listens.
+    pub listening: watch::Sender<BTreeMap<TaskId, Listeners>>,
     /// Cancelled when the node shuts down. This stops all tasks and prevents new tasks from starting.
     pub stopping: CancellationToken,
     pub supervisors: TaskTracker,
@@ -183,6 +188,7 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
     }
 
     let orders: Vec<TaskOrder> = orders.into_iter().map(|(order, _)| order).collect();
+    let observers = futures::future::join_all(orders.iter().map(|order| Observer::start(executor, order))).await;
     let state = |order: &TaskOrder| {
         if already_stopping.contains(&order.id) {
             TaskState::Stopping
@@ -196,7 +202,7 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
     executor.emit(TaskEvent::Recovered(orders.iter().map(|order| (order.clone(), state(order))).collect()));
 
     let mut stops = HashMap::new();
-    for order in orders {
+    for (order, observer) in orders.into_iter().zip(observers) {
         let stop = executor.stopping.child_token();
         if already_stopping.contains(&order.id) {
             stop.cancel();
@@ -206,7 +212,7 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
         let adopting = Arc::clone(executor);
         tokio::spawn(executor.supervisors.track_future(async move {
             let _held = adopting.images.hold(&order.spec.image);
-            supervise(&adopting, &order, &stop).await;
+            supervise(&adopting, &order, observer, &stop).await;
         }));
     }
 
@@ -224,10 +230,11 @@ async fn run_task(executor: Arc<Executor>, mut order: TaskOrder, stop: Cancellat
 
     match started {
         Ok(()) => {
+            let observer = Observer::start(&executor, &order).await;
             if order.spec.health.is_none() {
                 executor.emit(TaskEvent::Running(order.id));
             }
-            supervise(&executor, &order, &stop).await;
+            supervise(&executor, &order, observer, &stop).await;
         }
         Err((exit_code, error)) => {
             forget_dns_clients(&executor, &order);

@@ -3,3 +3,4 @@
 pub(crate) mod error_chain;
 pub(crate) mod host;
 pub(crate) mod random;
+pub(crate) mod sockets;

@@ -3,16 +3,19 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
 use super::attempts::{Attempts, AttemptsKey};
 use super::condition::NodeCondition;
+use super::listening::Listeners;
 use super::task::TaskReport;
 use super::usage::Usage;
 use crate::id::{RolloutDirection, ServiceId, TaskId};
 use crate::limits::{
-    ATTEMPTS_COUNTED_MAX, ERROR_BYTES_MAX, FAILED_SLOTS_MAX, IMAGE_BYTES_MAX, ITEM_BYTES_MAX, USAGES_PER_NODE_MAX,
+    ATTEMPTS_COUNTED_MAX, ERROR_BYTES_MAX, FAILED_SLOTS_MAX, HOST_ADDRESSES_MAX, IMAGE_BYTES_MAX, ITEM_BYTES_MAX,
+    LISTENERS_PER_TASK_MAX, USAGES_PER_NODE_MAX,
 };
 use crate::wire::extension::{self, Extensible};
 use crate::wire::{self, WireError};
@@ -46,6 +49,10 @@ pub enum ItemKey {
     Usage,
     /// Kind 6. The key is empty, and the value is a list of [`NodeCondition`].
     Conditions,
+    /// Kind 7. The value is [`Listeners`].
+    Listeners(TaskId),
+    /// Kind 8. The key is empty, and the value is a list of IP addresses.
+    HostAddresses,
     /// A kind that this release does not know.
     Other(u16, Vec<u8>),
 }
@@ -68,6 +75,8 @@ pub(super) enum ItemBody {
     Attempts(Attempts),
     Usage(BTreeMap<TaskId, Usage>),
     Conditions(Vec<NodeCondition>),
+    Listeners(Listeners),
+    HostAddresses(Vec<IpAddr>),
     Other(Vec<u8>),
     Withdrawn,
 }
@@ -78,6 +87,8 @@ const FAILURES: u16 = 3;
 const ATTEMPTS: u16 = 4;
 const USAGE: u16 = 5;
 const CONDITIONS: u16 = 6;
+const LISTENERS: u16 = 7;
+const HOST_ADDRESSES: u16 = 8;
 
 impl Extensible for TaskReport {}
 impl Extensible for Failures {}
@@ -93,6 +104,8 @@ impl ItemKey {
             Self::Attempts(key) => (ATTEMPTS, wire::encode(key)),
             Self::Usage => (USAGE, Vec::new()),
             Self::Conditions => (CONDITIONS, Vec::new()),
+            Self::Listeners(id) => (LISTENERS, wire::encode(id)),
+            Self::HostAddresses => (HOST_ADDRESSES, Vec::new()),
             Self::Other(kind, key) => (*kind, key.clone()),
         }
     }
@@ -106,6 +119,8 @@ impl ItemKey {
             ATTEMPTS => wire::decode(key).map(Self::Attempts).ok(),
             USAGE if key.is_empty() => Some(Self::Usage),
             CONDITIONS if key.is_empty() => Some(Self::Conditions),
+            LISTENERS => wire::decode(key).map(Self::Listeners).ok(),
+            HOST_ADDRESSES if key.is_empty() => Some(Self::HostAddresses),
             _ => None,
         };
         known.unwrap_or_else(|| Self::Other(kind, key.to_vec()))
@@ -164,6 +179,8 @@ impl ItemBody {
             ItemKey::Attempts(_) => decode_extensible(value, Self::Attempts)?,
             ItemKey::Usage => (Self::Usage(wire::decode(value)?), None),
             ItemKey::Conditions => (Self::Conditions(wire::decode(value)?), None),
+            ItemKey::Listeners(_) => (Self::Listeners(wire::decode(value)?), None),
+            ItemKey::HostAddresses => (Self::HostAddresses(wire::decode(value)?), None),
             ItemKey::Other(..) => (Self::Other(value.to_vec()), None),
         })
     }
@@ -183,6 +200,12 @@ impl ItemBody {
             }
             (_, Self::Usage(usage)) if usage.len() > USAGES_PER_NODE_MAX => {
                 Err("the report lists the usage of too many tasks")
+            }
+            (_, Self::Listeners(listeners)) if listeners.len() > LISTENERS_PER_TASK_MAX => {
+                Err("the report lists too many ports for a task")
+            }
+            (_, Self::HostAddresses(addresses)) if addresses.len() > HOST_ADDRESSES_MAX => {
+                Err("the report lists too many host addresses")
             }
             _ => Ok(()),
         }

@@ -3,6 +3,7 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::net::IpAddr;
 use core::ops::RangeInclusive;
 
 use itertools::Itertools;
@@ -12,12 +13,14 @@ use super::attempts::{Attempts, AttemptsKey};
 use super::condition::NodeCondition;
 use super::effect::{Effect, RolloutSignal, Touched, rollout_signal};
 use super::item::{DecodedItem, Failures, Item, ItemBody, ItemKey};
+use super::listening::Listeners;
 use super::task::{PinnedTask, TaskReport, pinned_task, running};
 use super::usage::Usage;
 use super::{Followed, Head, ReportRange, Running};
 use crate::id::{NodeId, RolloutDirection, ServiceId, TaskId};
 use crate::limits::{
-    ATTEMPTS_PER_NODE_MAX, CLAIM_JUMP_MAX, IMAGE_BYTES_MAX, IMAGES_PER_NODE_MAX, ITEMS_PER_NODE_MAX, TASKS_PER_NODE_MAX,
+    ATTEMPTS_PER_NODE_MAX, CLAIM_JUMP_MAX, IMAGE_BYTES_MAX, IMAGES_PER_NODE_MAX, ITEMS_PER_NODE_MAX,
+    LISTENING_TASKS_MAX, TASKS_PER_NODE_MAX,
 };
 use crate::wire::{self, extension};
 
@@ -36,6 +39,10 @@ pub struct NodeReport {
     pub attempts: LiteMap<AttemptsKey, Attempts>,
     pub usage: BTreeMap<TaskId, Usage>,
     pub conditions: Vec<NodeCondition>,
+    /// The ports on which the node's tasks listen.
+    pub listening: LiteMap<TaskId, Listeners>,
+    /// The addresses of the node's host, or `None` if its release does not report them.
+    pub host_addresses: Option<Vec<IpAddr>>,
     /// Items of kinds that this release does not know.
     others: BTreeMap<(u16, Vec<u8>), Vec<u8>>,
     /// The original values of items that this release understands only in part, kept for relaying.
@@ -60,6 +67,8 @@ impl NodeReport {
             attempts: LiteMap::new(),
             usage: BTreeMap::new(),
             conditions: Vec::new(),
+            listening: LiteMap::new(),
+            host_addresses: None,
             others: BTreeMap::new(),
             raw: BTreeMap::new(),
             by_slot: LiteMap::new(),
@@ -212,6 +221,8 @@ impl NodeReport {
             ItemKey::Attempts(key) => self.attempts.contains_key(key),
             ItemKey::Usage => !self.usage.is_empty(),
             ItemKey::Conditions => !self.conditions.is_empty(),
+            ItemKey::Listeners(id) => self.listening.contains_key(id),
+            ItemKey::HostAddresses => self.host_addresses.is_some(),
             ItemKey::Other(kind, key) => self.others.contains_key(&(*kind, key.clone())),
         }
     }
@@ -229,7 +240,8 @@ impl NodeReport {
                 ItemBody::Failures(_) => self.failures.len() < IMAGES_PER_NODE_MAX,
                 ItemBody::Attempts(_) => self.attempts.len() < ATTEMPTS_PER_NODE_MAX,
                 ItemBody::Other(_) => self.others.len() < IMAGES_PER_NODE_MAX,
-                ItemBody::Usage(_) | ItemBody::Conditions(_) | ItemBody::Withdrawn => true,
+                ItemBody::Listeners(_) => self.listening.len() < LISTENING_TASKS_MAX,
+                ItemBody::Usage(_) | ItemBody::Conditions(_) | ItemBody::HostAddresses(_) | ItemBody::Withdrawn => true,
             }
     }
 
@@ -246,6 +258,8 @@ impl NodeReport {
             ItemKey::Attempts(key) => self.attempts.get(key).map(extension::encode),
             ItemKey::Usage => (!self.usage.is_empty()).then(|| wire::encode(&self.usage)),
             ItemKey::Conditions => (!self.conditions.is_empty()).then(|| wire::encode(&self.conditions)),
+            ItemKey::Listeners(id) => self.listening.get(id).map(wire::encode),
+            ItemKey::HostAddresses => self.host_addresses.as_ref().map(wire::encode),
             ItemKey::Other(kind, key) => self.others.get(&(*kind, key.clone())).cloned(),
         }
     }
@@ -321,6 +335,14 @@ impl NodeReport {
             (ItemKey::Usage, ItemBody::Withdrawn) => self.usage.clear(),
             (ItemKey::Conditions, ItemBody::Conditions(conditions)) => self.conditions = conditions,
             (ItemKey::Conditions, ItemBody::Withdrawn) => self.conditions.clear(),
+            (ItemKey::Listeners(id), ItemBody::Listeners(listeners)) => {
+                self.listening.insert(*id, listeners);
+            }
+            (ItemKey::Listeners(id), ItemBody::Withdrawn) => {
+                self.listening.remove(id);
+            }
+            (ItemKey::HostAddresses, ItemBody::HostAddresses(addresses)) => self.host_addresses = Some(addresses),
+            (ItemKey::HostAddresses, ItemBody::Withdrawn) => self.host_addresses = None,
             (ItemKey::Other(kind, name), ItemBody::Other(value)) => {
                 self.others.insert((*kind, name.clone()), value);
             }
@@ -334,6 +356,8 @@ impl NodeReport {
                 | ItemKey::Attempts(_)
                 | ItemKey::Usage
                 | ItemKey::Conditions
+                | ItemKey::Listeners(_)
+                | ItemKey::HostAddresses
                 | ItemKey::Other(..),
                 _,
             ) => {
@@ -387,7 +411,12 @@ impl NodeReport {
             ItemKey::Attempts(key) => {
                 self.attempts.get(key).filter(|attempts| attempts.is_over()).map(|_| RolloutSignal::Over)
             }
-            ItemKey::Image(_) | ItemKey::Usage | ItemKey::Conditions | ItemKey::Other(..) => None,
+            ItemKey::Image(_)
+            | ItemKey::Usage
+            | ItemKey::Conditions
+            | ItemKey::Listeners(_)
+            | ItemKey::HostAddresses
+            | ItemKey::Other(..) => None,
         }
     }
 

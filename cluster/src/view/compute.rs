@@ -5,6 +5,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
+use core::net::IpAddr;
 
 use super::{Agreement, PeerAgreement, RolloutView, TaskView, Views};
 use crate::clock::{Instant, Now, Stamp};
@@ -22,6 +23,7 @@ use crate::plan::rollout::{Goal, Progress};
 use crate::plan::{self, StateRef};
 use crate::reports::attempts::{Attempts, AttemptsKey};
 use crate::reports::condition::NodeCondition;
+use crate::reports::listening::Listeners;
 use crate::reports::usage::Usage;
 
 pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts: Vec<Conflict>) -> Views {
@@ -53,6 +55,8 @@ pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts:
         images_away: images(cluster, false),
         usage: usage(cluster),
         conditions: conditions(cluster),
+        listening: listening(cluster),
+        host_addresses: host_addresses(cluster),
         names: cluster.plan.names.clone(),
         ports: plan::ports::ports(cluster.intent),
         routes: plan::routes(&cluster.intent.actor().node, cluster.plan, cluster.membership),
@@ -170,6 +174,20 @@ fn conditions(cluster: StateRef<'_>) -> BTreeMap<NodeId, Vec<NodeCondition>> {
     let reports =
         cluster.reports.iter().filter(|(node, report)| !report.conditions.is_empty() && cluster.membership.is_up(node));
     reports.map(|(node, report)| (*node, report.conditions.clone())).collect()
+}
+
+/// Returns the listeners of live tasks. A node can only describe the tasks that it reports itself.
+fn listening(cluster: StateRef<'_>) -> BTreeMap<TaskId, Listeners> {
+    let reported = cluster.reports.iter().flat_map(|(_, report)| {
+        let is_live = |task: &TaskId| report.tasks.get(task).is_some_and(|task| !task.state.is_final());
+        report.listening.iter().filter(move |(task, _)| is_live(task))
+    });
+    reported.map(|(task, listeners)| (*task, listeners.clone())).collect()
+}
+
+fn host_addresses(cluster: StateRef<'_>) -> BTreeMap<NodeId, Vec<IpAddr>> {
+    let reports = cluster.reports.iter().filter(|(node, _)| !cluster.intent.out().contains_key(node));
+    reports.filter_map(|(node, report)| Some((*node, report.host_addresses.clone()?))).collect()
 }
 
 fn agreement(cluster: StateRef<'_>, rounds: &Rounds, now: Instant) -> Agreement {

@@ -4,7 +4,7 @@
 //! (`docs/internals/protocol.md#reports`). Until then it answers with the previous daemon's records. Otherwise lookups
 //! of running services would briefly fail after every restart.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use shoal_cluster::Views;
 use shoal_cluster::address::Addresses;
 use shoal_cluster::plan::names::Names;
-use shoal_dns::DnsServer;
+use shoal_dns::{DnsServer, Filters};
 use socket2::SockRef;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -43,6 +43,12 @@ pub(super) struct LastNames {
     /// This node's tasks as DNS clients. The server needs them to resolve network aliases.
     #[serde(default)]
     clients: Vec<(IpAddr, String, Vec<IpAddr>)>,
+    /// See [`Filters::stacks`].
+    #[serde(default)]
+    stacks: HashMap<String, String>,
+    /// See [`Filters::withheld`].
+    #[serde(default)]
+    withheld: HashSet<IpAddr>,
     /// The pid of the socket holder, if there is one.
     #[serde(default, rename = "keeper")]
     socket_holder: Option<i32>,
@@ -53,12 +59,15 @@ impl LastNames {
     pub(super) fn write(data: &Path, node: &NodeHandle, dns: &DnsServer, socket_holder: Option<i32>) {
         let names = &node.views.borrow().names;
         let addresses = |all: &Vec<Addresses>| all.iter().map(|addresses| (addresses.v4, addresses.v6)).collect();
+        let Filters { stacks, withheld } = Filters::clone(&dns.filters());
         let last = Self {
             services: names.services.iter().map(|(name, all)| (name.clone(), addresses(all))).collect(),
             networks: names.networks.clone(),
             listening: dns.listening(),
             asked_for: node.about.dns.iter().filter_map(|address| address.parse().ok()).collect(),
             clients: dns.clients(),
+            stacks,
+            withheld,
             socket_holder,
         };
 
@@ -99,6 +108,7 @@ impl LastNames {
 
     /// Starts answering the host and its containers from the cached records, beginning with queued queries.
     pub(super) async fn answer(&self, dns: &DnsServer, sockets: Vec<OwnedFd>) {
+        dns.set_filters(Filters { stacks: self.stacks.clone(), withheld: self.withheld.clone() });
         dns.set_names(&self.names());
         for (address, service, resolvers) in &self.clients {
             dns.set_client(*address, service, resolvers);

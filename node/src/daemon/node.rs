@@ -33,6 +33,7 @@ use crate::executor::{self, Executor};
 use crate::identity::follow::Follower;
 use crate::identity::{Identity, admission, authority};
 use crate::images::{self, ImageSources, Images};
+use crate::network::host_addresses;
 use crate::network::ports::Ports;
 use crate::network::reconcile::{self, Targets};
 use crate::store::{DataDirectory, Store};
@@ -111,6 +112,7 @@ impl Node {
         run_images(&images, args.image_high_water);
         let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the health check state")?);
         let volumes = Arc::new(Volumes::open(data.join("volumes")).context("cannot open the volumes")?);
+        let (listening_sender, listening) = watch::channel(Default::default());
         let executor = Arc::new(Executor {
             node: own,
             node_name: identity.name().to_owned(),
@@ -128,6 +130,7 @@ impl Node {
             socket: std::path::absolute(&args.socket)?,
             views: views.clone(),
             events: task_event_sender,
+            listening: listening_sender,
             stopping: CancellationToken::new(),
             supervisors: TaskTracker::new(),
         });
@@ -152,6 +155,8 @@ impl Node {
             images: image_list,
             usage: usage::watch(&executor),
             conditions: conditions::watch(&executor, data, &transport, &ports),
+            listening,
+            host_addresses: host_addresses::watch(args.interface.clone()),
             commands: command_requests,
         };
         let view_refresh = driver.view_refresh();

@@ -11,6 +11,7 @@ use shoal_cluster::{TaskEvent, TaskId, TaskOrder, Views};
 use shoal_containers::Exit;
 use tokio_util::sync::CancellationToken;
 
+use super::listening::Observer;
 use super::{Executor, files, forget_dns_clients, health, retry, spec};
 use crate::sys::error_chain::chain;
 
@@ -24,7 +25,7 @@ pub(super) fn is_exit_known(exit: &Exit) -> bool {
 }
 
 /// Waits until a task exits and reports the exit. Stops the task if `stop` is cancelled or the task is unhealthy.
-pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, stop: &CancellationToken) {
+pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: Observer, stop: &CancellationToken) {
     let key = order.id.to_string();
     let grace = Duration::from_millis(order.spec.stop_grace_ms);
     let stop_container = || executor.runtime.stop(&key, spec::stop_signal(order), grace);
@@ -35,7 +36,10 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, stop: &Can
                     exit = executor.runtime.wait(&key) => exit,
                 }
     };
-    let on_healthy = || executor.emit(TaskEvent::Running(order.id));
+    let on_healthy = || {
+        observer.refresh();
+        executor.emit(TaskEvent::Running(order.id));
+    };
 
     let mut unhealthy = false;
     let mut acknowledged = false;
@@ -47,6 +51,7 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, stop: &Can
                 end().await
             }
             never = files::reload(executor, order) => match never {},
+            never = observer.watch() => match never {},
     () = health::watch(&executor.health, &executor.runtime, order, on_healthy) => {
                 unhealthy = true;
                 executor.emit(TaskEvent::Unhealthy(order.id));
@@ -67,6 +72,7 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, stop: &Can
         Err(error) => (None, chain(&error)),
     };
     executor.emit(TaskEvent::Ended { id: order.id, exit_code, error });
+    drop(observer);
 
     // A completed task is never acknowledged. Every later daemon reports it again, so that it stays visible.
     if !is_kept && !acknowledged && is_reported(executor, &order.id).await {

@@ -10,7 +10,6 @@ use std::net::Ipv6Addr;
 use shoal_cluster::address::{Addresses, BLOCK_PREFIX_V6};
 use shoal_cluster::intent::model::service::network::{Outside, Protocol, PublishMode};
 use shoal_cluster::{NodeId, ServiceId, Views};
-use shoal_dns::{Details, ServiceDetails};
 use shoal_overlay::{PublishedPort, VirtualService, VirtualServices, packet};
 
 pub use self::ipv6::Ipv6Listeners;
@@ -65,25 +64,6 @@ pub fn of(views: &Views, open: &[Outside]) -> (Vec<String>, VirtualServices) {
         uses_spare_dns_port: false,
     };
     (names, virtual_services)
-}
-
-/// Returns the DNS data that is not part of the plan. Virtual addresses are included only if they are in `in_force`.
-pub fn details(views: &Views, in_force: &BTreeSet<Addresses>) -> Details {
-    let virtual_addresses = views.virtual_addresses();
-    let services = views.services.iter().filter_map(|service| {
-        let name = service.spec.name.folded();
-        let healthy: BTreeSet<_> = views.names.services.get(name).filter(|tasks| !tasks.is_empty())?.iter().collect();
-        let tasks = ports::tasks_of(views, service.id).iter().map(|task| &task.report);
-        let tasks = tasks.filter(|task| !task.state.is_final() && healthy.contains(&task.addresses));
-        let details = ServiceDetails {
-            virtual_address: virtual_addresses.get(&service.id).filter(|one| in_force.contains(one)).copied(),
-            tasks: tasks.map(|task| (task.slot, task.id, task.addresses)).collect(),
-            ports: service.spec.endpoint.ports.clone(),
-        };
-        Some((name.to_owned(), details))
-    });
-
-    Details::new(services.collect(), views.blocks.values().copied().collect())
 }
 
 /// Converts a port to its IP protocol number and port number.

@@ -15,6 +15,7 @@ use shoal_overlay::{Overlay, Policy, SPARE_DNS_PORT, has_ipv6};
 use tokio::sync::watch;
 
 use crate::network::load_balancer::{self, Ipv6Listeners};
+use crate::network::names;
 use crate::network::policy::Policies;
 use crate::network::ports::Ports;
 use crate::sys::error_chain::chain;
@@ -51,9 +52,8 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
 
     loop {
         let current = views.borrow_and_update().clone();
-        targets.dns.set_names(&current.names);
         let known = in_force.borrow_and_update().clone();
-        targets.dns.set_details(load_balancer::details(&current, &known));
+        names::apply(&targets.dns, &current, &known);
 
         follow_members(&targets.transport, &targets.own, &current);
         for node in distrusted(&trusted, &current, &targets) {

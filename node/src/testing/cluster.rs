@@ -144,6 +144,8 @@ pub(crate) fn views() -> Views {
         attempts: BTreeMap::new(),
         images: BTreeMap::from([(format!("far:1@{FAR_DIGEST}"), BTreeSet::from([node(2)]))]),
         images_away: Default::default(),
+        listening: Default::default(),
+        host_addresses: Default::default(),
         conditions: BTreeMap::new(),
         shares: BTreeMap::new(),
         usage: BTreeMap::new(),

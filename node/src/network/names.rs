@@ -1,0 +1,221 @@
+//! Derives the DNS server's data from the views.
+//!
+//! The plan provides the names and their tasks. This module adds the details of each service, its stack, and the
+//! addresses that answers must leave out. See `docs/internals/design/0059-names-that-answer.md`.
+
+use std::collections::{BTreeSet, HashSet};
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use shoal_cluster::Views;
+use shoal_cluster::address::Addresses;
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::service::network::Port;
+use shoal_cluster::reports::listening::{Families, Listener, Listeners};
+use shoal_dns::{Details, DnsServer, Filters, ServiceDetails};
+
+use crate::network::ports;
+
+/// The ports that the kernel assigns to sockets that ask for none, by default.
+pub const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
+/// The label that `stack deploy` sets on every service.
+const STACK_LABEL: &str = "com.docker.stack.namespace";
+
+/// Updates the DNS server. Virtual addresses are served only if they are in `in_force`.
+pub fn apply(dns: &DnsServer, views: &Views, in_force: &BTreeSet<Addresses>) {
+    // The filters come first, so that no answer contains a new address that they exclude.
+    dns.set_filters(filters(views, &dns.filters()));
+    dns.set_names(&views.names);
+    dns.set_details(details(views, in_force));
+}
+
+/// Returns the DNS data that is not part of the plan.
+fn details(views: &Views, in_force: &BTreeSet<Addresses>) -> Details {
+    let virtual_addresses = views.virtual_addresses();
+    let services = views.services.iter().filter_map(|service| {
+        let name = service.spec.name.folded();
+        let healthy: BTreeSet<_> = views.names.services.get(name).filter(|tasks| !tasks.is_empty())?.iter().collect();
+        let tasks = ports::tasks_of(views, service.id).iter().map(|task| &task.report);
+        let tasks = tasks.filter(|task| !task.state.is_final() && healthy.contains(&task.addresses));
+        let details = ServiceDetails {
+            virtual_address: virtual_addresses.get(&service.id).filter(|one| in_force.contains(one)).copied(),
+            tasks: tasks.map(|task| (task.slot, task.id, task.addresses)).collect(),
+            ports: service.spec.endpoint.ports.clone(),
+        };
+        Some((name.to_owned(), details))
+    });
+
+    Details::new(services.collect(), views.blocks.values().copied().collect())
+}
+
+fn filters(views: &Views, previous: &Filters) -> Filters {
+    let virtual_addresses = views.virtual_addresses();
+    let mut filters = Filters::default();
+
+    for service in views.services.iter() {
+        if let Some(stack) = service.spec.labels.get(STACK_LABEL) {
+            filters.stacks.insert(service.spec.name.folded().to_owned(), stack.clone());
+        }
+
+        let virtual_address = virtual_addresses.get(&service.id).copied();
+        filters.withheld.extend(withheld(views, service, virtual_address, &previous.withheld));
+    }
+    filters
+}
+
+/// Returns the addresses of a service and its tasks on which clients would be refused.
+fn withheld(
+    views: &Views,
+    service: &Service,
+    virtual_address: Option<Addresses>,
+    previous: &HashSet<IpAddr>,
+) -> Vec<IpAddr> {
+    let mut named: BTreeSet<Addresses> =
+        views.names.services.get(service.spec.name.folded()).into_iter().flatten().copied().collect();
+
+    let mut tasks = Vec::new();
+    let mut serving = Vec::new();
+    for task in ports::tasks_of(views, service.id).iter().filter(|task| !task.report.state.is_final()) {
+        let listeners = views.listening.get(&task.report.id);
+        let accepted = listeners.map(|listeners| accepted_families(listeners, &service.spec.endpoint.ports));
+        tasks.push((task.report.addresses, accepted));
+
+        if task.reachable && named.remove(&task.report.addresses) {
+            serving.push(accepted);
+        }
+    }
+
+    let of_service = service_families(&serving);
+    let mut withheld = Vec::new();
+    for (addresses, accepted) in tasks {
+        let families = task_families(accepted, of_service);
+        // A task without an IPv4 address keeps its only address.
+        withheld.extend(addresses.iter().filter(|address| addresses.v4.is_some() && !families.contains(*address)));
+    }
+
+    // After a restart, the names briefly contain tasks whose reports have not arrived yet.
+    let unreported = named.iter().flat_map(|addresses| addresses.iter());
+    withheld.extend(unreported.filter(|address| previous.contains(address)));
+
+    let is_withheld = |address: &IpAddr| {
+        if serving.is_empty() { previous.contains(address) } else { !of_service.contains(*address) }
+    };
+    withheld.extend(virtual_address.iter().flat_map(|addresses| addresses.iter()).filter(is_withheld));
+    withheld
+}
+
+/// Returns the families on which a task accepts clients, whichever of its ports they use.
+///
+/// Unpublished ephemeral ports count only if the task has no others, because clients rarely know them.
+fn accepted_families(listeners: &Listeners, published: &[Port]) -> Families {
+    let is_well_known = |listener: &Listener| {
+        let is_target = |port: &Port| port.protocol == listener.protocol && port.target == listener.port;
+        !EPHEMERAL_PORTS.contains(&listener.port) || published.iter().any(is_target)
+    };
+
+    let well_known = listeners.iter().filter(is_well_known).map(|listener| listener.families);
+    let all = listeners.iter().map(|listener| listener.families);
+    common(well_known).or_else(|| common(all)).unwrap_or(Families::NONE)
+}
+
+/// Returns the families of a service's virtual address, given the result of [`accepted_families`] for each task.
+///
+/// `None` is a task that cannot be observed, for example on a node with an older release.
+fn service_families(tasks: &[Option<Families>]) -> Families {
+    let listening = tasks.iter().flatten().copied().filter(|families| *families != Families::NONE);
+    let is_unobserved = tasks.is_empty() || tasks.contains(&None);
+    common(listening).unwrap_or(if is_unobserved { Families::BOTH } else { Families::V4 })
+}
+
+fn task_families(accepted: Option<Families>, of_service: Families) -> Families {
+    match accepted {
+        // The server may still be starting, and clients such as nginx keep the first answer for ever. Nearly all
+        // servers accept IPv4, so that is the safe guess unless the other tasks contradict it.
+        Some(Families::NONE) if of_service.v4 => Families::V4,
+        Some(Families::NONE) | None => of_service,
+        Some(families) => families,
+    }
+}
+
+/// Returns the families that all sets contain, or `None` if there are no sets. If the sets have no family in common,
+/// returns both, because clients need each of them.
+fn common(sets: impl Iterator<Item = Families>) -> Option<Families> {
+    let common = sets.reduce(Families::intersection)?;
+    Some(if common == Families::NONE { Families::BOTH } else { common })
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_cluster::intent::model::service::network::{Protocol, PublishMode};
+    use shoal_cluster::reports::task::TaskState;
+
+    use super::*;
+
+    const NONE: Families = Families::NONE;
+    const V4: Families = Families::V4;
+    const V6: Families = Families::V6;
+    const BOTH: Families = Families::BOTH;
+
+    fn listeners(ports: &[(u16, Families)]) -> Listeners {
+        ports.iter().map(|&(port, families)| Listener { protocol: Protocol::Tcp, port, families }).collect()
+    }
+
+    #[test]
+    fn task_needs_a_family_on_all_its_ports() {
+        let published = [Port {
+            name: String::new(),
+            protocol: Protocol::Tcp,
+            target: 50_051,
+            published: 1,
+            mode: PublishMode::Ingress,
+        }];
+        for (ports, families) in [
+            (&[][..], NONE),
+            (&[(80, V4), (80, V6)], BOTH),
+            (&[(80, V4), (9090, BOTH)], V4),
+            (&[(80, V6), (9090, BOTH)], V6),
+            (&[(80, V4), (81, V6)], BOTH),
+            (&[(80, BOTH), (40_000, V4)], BOTH),
+            (&[(80, BOTH), (50_051, V4)], V4),
+            (&[(40_000, V6)], V6),
+        ] {
+            assert_eq!(accepted_families(&listeners(ports), &published), families, "{ports:?}");
+        }
+    }
+
+    #[test]
+    fn starting_and_unobserved_tasks_follow_the_others() {
+        for (tasks, of_service, of_last_task) in [
+            (&[Some(NONE)][..], V4, V4),
+            (&[None], BOTH, BOTH),
+            (&[Some(V4), None], V4, V4),
+            (&[Some(BOTH), Some(NONE)], BOTH, V4),
+            (&[Some(V6), Some(NONE)], V6, V6),
+            (&[Some(V4), Some(BOTH)], V4, BOTH),
+            (&[Some(V4), Some(V6)], BOTH, V6),
+        ] {
+            assert_eq!(service_families(tasks), of_service, "{tasks:?}");
+            assert_eq!(task_families(tasks[tasks.len() - 1], of_service), of_last_task, "{tasks:?}");
+        }
+    }
+
+    #[test]
+    fn addresses_stay_withheld_until_reports_return() {
+        let mut views = crate::testing::views();
+        let service = views.services[0].clone();
+        let addresses = views.blocks[&views.members[0].id].host(7);
+        let virtual_address = views.blocks[&views.members[0].id].host(200);
+        views.tasks.retain(|task| task.report.state == TaskState::Running && task.reachable);
+        views.tasks.truncate(1);
+        views.tasks[0].report.service = service.id;
+        views.tasks[0].report.addresses = addresses;
+        views.names.services.insert(service.spec.name.folded().to_owned(), vec![addresses]);
+        views.listening.insert(views.tasks[0].report.id, listeners(&[(80, V4)]));
+
+        let before = withheld(&views, &service, Some(virtual_address), &HashSet::new());
+        assert_eq!(before, [addresses.v6, virtual_address.v6].map(IpAddr::V6));
+
+        views.tasks.clear();
+        assert_eq!(withheld(&views, &service, Some(virtual_address), &before.iter().copied().collect()), before);
+    }
+}

@@ -1,0 +1,185 @@
+//! Lists the sockets that wait for clients in another network namespace, through the kernel's `sock_diag(7)`.
+//!
+//! `/proc/PID/net` would not do: it does not show `IPV6_V6ONLY`, and reading it walks every connection of the host.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use nix::libc;
+use nix::sched::{CloneFlags, setns};
+use shoal_cluster::intent::model::service::network::Protocol;
+use socket2::{Domain, Socket, Type};
+use tokio::sync::oneshot;
+
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const INET_DIAG_SKV6ONLY: u16 = 11;
+/// The state of a UDP socket that is not connected.
+const TCP_CLOSE: u32 = 7;
+const TCP_LISTEN: u32 = 10;
+/// The sizes of `nlmsghdr`, `inet_diag_req_v2` and `inet_diag_msg`.
+const HEADER_BYTES: usize = 16;
+const REQUEST_BYTES: usize = 56;
+const RESPONSE_BYTES: usize = 72;
+/// The kernel never puts more than this into one datagram of a dump.
+const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
+/// The maximum number of sockets that are returned for each protocol and family.
+const SOCKETS_MAX: usize = 4_096;
+
+/// A listening TCP socket, or a bound UDP socket that is not connected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BoundSocket {
+    pub protocol: Protocol,
+    pub address: IpAddr,
+    pub port: u16,
+    /// Whether `IPV6_V6ONLY` is set.
+    pub is_v6_only: bool,
+}
+
+/// The socket table of one network namespace. The namespace exists at least until this value is dropped.
+#[derive(Debug)]
+pub struct SocketTable(Socket);
+
+impl SocketTable {
+    /// Opens the table of the network namespace of a process.
+    pub async fn of_process(pid: i32) -> io::Result<Self> {
+        let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
+        let (sender, receiver) = oneshot::channel();
+
+        // A socket stays in the namespace in which it was created, so only a short-lived thread has to enter it.
+        std::thread::Builder::new().name("shoal-netns".to_owned()).spawn(move || {
+            let entered = setns(namespace, CloneFlags::CLONE_NEWNET).map_err(io::Error::from);
+            // The receiver is gone only if the caller was cancelled.
+            let _ = sender.send(entered.and_then(|()| Self::open()));
+        })?;
+        receiver.await.map_err(io::Error::other)?
+    }
+
+    fn open() -> io::Result<Self> {
+        let socket = Socket::new(Domain::from(libc::AF_NETLINK), Type::DGRAM, Some(libc::NETLINK_SOCK_DIAG.into()))?;
+        // The kernel produces each part of a dump during the call before, so a read never has to wait.
+        socket.set_nonblocking(true)?;
+        Ok(Self(socket))
+    }
+
+    /// Returns the sockets that wait for clients.
+    pub fn bound(&self) -> io::Result<Vec<BoundSocket>> {
+        let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+        let mut sockets = Vec::new();
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            for family in [libc::AF_INET, libc::AF_INET6] {
+                sockets.extend(self.dump(protocol, family, &mut buffer)?);
+            }
+        }
+        Ok(sockets)
+    }
+
+    fn dump(&self, protocol: Protocol, family: i32, buffer: &mut [u8]) -> io::Result<Vec<BoundSocket>> {
+        self.0.send(&request(protocol, family))?;
+
+        let mut sockets = Vec::new();
+        loop {
+            let length = (&self.0).read(buffer)?;
+            let mut rest = &buffer[..length];
+            while !rest.is_empty() {
+                let (kind, body) = next_message(&mut rest).ok_or(io::ErrorKind::InvalidData)?;
+                if kind != SOCK_DIAG_BY_FAMILY {
+                    // NLMSG_DONE and NLMSG_ERROR both start with zero or a negative error number.
+                    let code = body.first_chunk().copied().map_or(0, i32::from_ne_bytes);
+                    return if code < 0 { Err(io::Error::from_raw_os_error(-code)) } else { Ok(sockets) };
+                }
+                if sockets.len() < SOCKETS_MAX {
+                    sockets.extend(parse_socket(protocol, body));
+                }
+            }
+        }
+    }
+}
+
+fn request(protocol: Protocol, family: i32) -> Vec<u8> {
+    let (number, state) =
+        if protocol == Protocol::Tcp { (libc::IPPROTO_TCP, TCP_LISTEN) } else { (libc::IPPROTO_UDP, TCP_CLOSE) };
+    let length = HEADER_BYTES + REQUEST_BYTES;
+
+    let mut bytes = Vec::with_capacity(length);
+    bytes.extend((length as u32).to_ne_bytes());
+    bytes.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    bytes.extend(((libc::NLM_F_REQUEST | libc::NLM_F_DUMP) as u16).to_ne_bytes());
+    bytes.resize(HEADER_BYTES, 0);
+
+    bytes.extend([family as u8, number as u8, 0, 0]);
+    bytes.extend((1_u32 << state).to_ne_bytes());
+    bytes.resize(length, 0);
+    bytes
+}
+
+/// Removes the first netlink message from `bytes`, and returns its type and body.
+fn next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
+    let length = u32::from_ne_bytes(*bytes.first_chunk()?) as usize;
+    let kind = u16::from_ne_bytes(*bytes.get(4..)?.first_chunk()?);
+    let body = bytes.get(HEADER_BYTES..length)?;
+
+    *bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
+    Some((kind, body))
+}
+
+/// Parses an `inet_diag_msg` and the attributes that follow it.
+fn parse_socket(protocol: Protocol, body: &[u8]) -> Option<BoundSocket> {
+    let (message, attributes) = body.split_at_checked(RESPONSE_BYTES)?;
+    let port = u16::from_be_bytes([message[4], message[5]]);
+    let address = if i32::from(message[0]) == libc::AF_INET {
+        IpAddr::V4(Ipv4Addr::from(*message[8..].first_chunk::<4>()?))
+    } else {
+        IpAddr::V6(Ipv6Addr::from(*message[8..].first_chunk::<16>()?))
+    };
+
+    let is_v6_only = attribute(attributes, INET_DIAG_SKV6ONLY) == Some(&[1]);
+    Some(BoundSocket { protocol, address, port, is_v6_only })
+}
+
+fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {
+    loop {
+        let [length_0, length_1, kind_0, kind_1] = *attributes.first_chunk()?;
+        let length = usize::from(u16::from_ne_bytes([length_0, length_1]));
+        let value = attributes.get(4..length)?;
+        if u16::from_ne_bytes([kind_0, kind_1]) == wanted {
+            return Some(value);
+        }
+        attributes = attributes.get(length.next_multiple_of(4)..)?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{SocketAddr, TcpListener, UdpSocket};
+
+    use super::*;
+
+    #[test]
+    fn kernel_lists_servers_but_not_clients() {
+        let v4 = TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let client = UdpSocket::bind("127.0.0.1:0").unwrap();
+        client.connect(server.local_addr().unwrap()).unwrap();
+        let v6 = |is_v6_only| {
+            let socket = Socket::new(Domain::IPV6, Type::STREAM, None).unwrap();
+            socket.set_only_v6(is_v6_only).unwrap();
+            socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)).into()).unwrap();
+            socket.listen(1).unwrap();
+            TcpListener::from(socket)
+        };
+        let only = v6(true);
+        let dual = v6(false);
+
+        let bound = SocketTable::open().unwrap().bound().unwrap();
+        let lists = |protocol, at: io::Result<SocketAddr>, is_v6_only| {
+            let at = at.unwrap();
+            bound.contains(&BoundSocket { protocol, address: at.ip(), port: at.port(), is_v6_only })
+        };
+        assert!(lists(Protocol::Tcp, v4.local_addr(), false));
+        assert!(lists(Protocol::Tcp, only.local_addr(), true));
+        assert!(lists(Protocol::Tcp, dual.local_addr(), false));
+        assert!(lists(Protocol::Udp, server.local_addr(), false));
+        assert!(!lists(Protocol::Udp, client.local_addr(), false));
+    }
+}
