@@ -13,6 +13,8 @@ mod load;
 mod stored;
 #[allow(dead_code, reason = "other suites use the remaining helpers")]
 mod support;
+#[path = "upgrade/tunnel.rs"]
+mod tunnel;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -43,6 +45,7 @@ type Test = fn(&Release) -> Result<()>;
 
 const TESTS: &[(&str, Test)] = named_by_function![
     stored::stored_state_opens_completely,
+    tunnel::quic_only_node_works_with_every_release,
     upgrade_and_downgrade_in_every_order,
     node_failure_during_upgrade,
     upgrade_during_rollout_and_drain,

@@ -148,6 +148,9 @@ pub struct MemberStatus {
     pub block_v6: Option<String>,
     /// The digests that the member last reported. Absent for this node and for members that have not reported yet.
     pub said: Option<DigestReport>,
+    /// How this node sends packets to the member: `channel` or `quic`. Absent if there is no tunnel.
+    #[serde(default)]
+    pub tunnel: Option<String>,
 }
 
 /// The digests that a member last reported.

@@ -103,6 +103,8 @@ pub struct NodeInfo {
     pub throttled: Box<dyn Fn() -> Vec<NodeId> + Send + Sync>,
     /// Returns the node's traffic counters.
     pub traffic: Box<dyn Fn() -> shoal_api::status::TrafficTotals + Send + Sync>,
+    /// Returns the members that this node has a tunnel to, and how each tunnel carries packets.
+    pub tunnels: Box<dyn Fn() -> std::collections::BTreeMap<NodeId, &'static str> + Send + Sync>,
 }
 
 /// Join tokens. A token is `None` if this node does not have it.

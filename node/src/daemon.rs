@@ -17,6 +17,7 @@ mod restart;
 mod seeds;
 mod stop;
 mod token;
+mod tunnel_cache;
 mod unlock;
 
 use std::sync::Arc;
@@ -31,6 +32,7 @@ use self::dns_cache::LastNames;
 use self::duplicate::RunsElsewhere;
 use self::node::{End, Node};
 pub use self::token::to_join as token_to_join;
+use self::tunnel_cache::LastTunnels;
 use self::unlock::UnlockOutcome;
 use crate::api::{self, ApiSocket, Server};
 use crate::identity::{Identity, IdentityError};
@@ -82,11 +84,13 @@ async fn run_node(args: &mut UpArgs) -> anyhow::Result<()> {
     let last_names = LastNames::take(&args.data_dir, &args.dns_listen);
     let (dns_sockets, port_sockets) = last_names.sockets();
     let ports = Arc::new(Ports::new(port_sockets));
+    let last_tunnels = LastTunnels::take(&args.data_dir);
     let directory = DataDirectory::open(&args.data_dir)?;
+    let (identity, overlay) = last_tunnels.and_then(|last| last.resume(args)).unzip();
 
     let dns = components::new_dns(args);
     last_names.answer(&dns, dns_sockets).await;
-    let early = EarlyServices { dns, ports, last_names };
+    let early = EarlyServices { dns, ports, last_names, overlay };
 
     let socket = match ApiSocket::inherited(&args.socket) {
         Some(socket) => {
@@ -99,7 +103,7 @@ async fn run_node(args: &mut UpArgs) -> anyhow::Result<()> {
     };
     let server = Server::start(socket.clone());
 
-    let has_left = enter_and_run(args, &directory, early, &server).await;
+    let has_left = enter_and_run(args, &directory, identity, early, &server).await;
     server.finish().await;
 
     if has_left? && args.engine { Err(engine::re_execute(&socket)) } else { Ok(()) }
@@ -109,12 +113,13 @@ async fn run_node(args: &mut UpArgs) -> anyhow::Result<()> {
 async fn enter_and_run(
     args: &mut UpArgs,
     directory: &DataDirectory,
+    loaded: Option<Identity>,
     early: EarlyServices,
     server: &Server,
 ) -> anyhow::Result<bool> {
     let stores = Stores::open(args, directory.path()).await?;
 
-    let (identity, entered) = match bootstrap::from_flags(args).await {
+    let (identity, entered) = match bootstrap::from_flags(args, loaded).await {
         Ok(Some(found)) => found,
         Ok(None) => match engine::wait(args, &stores, server).await? {
             Some((identity, request)) => (identity, Entered::ByRequest(request.into())),
@@ -192,6 +197,8 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
             let dns = &node.executor.dns;
             let socket_holder = restart::hand_over(dns, &node.handle.ports).await;
             LastNames::write(directory.path(), &node.handle, dns, socket_holder);
+            LastTunnels::write(directory.path(), &node.handle, socket_holder);
+            node.executor.overlay.suspend().await;
             // Exit without running destructors, so that neither peers nor containers notice a shutdown.
             std::process::exit(0)
         }

@@ -1,6 +1,7 @@
 //! Configuration of the overlay, and its defaults.
 
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
@@ -18,7 +19,6 @@ pub const INTERFACE: &str = "shoal0";
 /// 1426 bytes, which clouds and PPPoE provide. On paths with a smaller MTU, packets are fragmented.
 pub const MTU: u16 = 1350;
 
-#[derive(Clone)]
 pub struct OverlayConfig {
     pub node: NodeId,
     /// The tunnel's listen address. Port 0 selects a free port. The default is 0.0.0.0, port [`PORT`].
@@ -27,6 +27,10 @@ pub struct OverlayConfig {
     pub pool: Pool,
     /// The name of the TUN: 1 to 15 characters, unique in the network namespace. The default is [`INTERFACE`].
     pub interface: String,
+    /// The previous daemon's open TUN, with the packets that are queued in it. It is ignored if it has another name.
+    pub inherited_interface: Option<OwnedFd>,
+    /// Whether all packets to and from this node travel in QUIC datagrams instead of the data channel.
+    pub quic_only: bool,
     /// The inner MTU, from [`crate::MTU_MIN`] to [`crate::MTU_MAX`], equal on all nodes. The default is [`MTU`].
     pub mtu: u16,
     /// The number of forwarding threads per direction, clamped to between one and four.

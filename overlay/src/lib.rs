@@ -29,7 +29,7 @@ use crate::ingress::Published;
 use crate::link::tun::Tun;
 use crate::link::worker::Links;
 use crate::thread::JoinOnDrop;
-use crate::tunnel::data::{Forwarding, Resources};
+use crate::tunnel::data::{Forwarding, Resources, Suspension};
 use crate::tunnel::endpoint::Configs;
 use crate::tunnel::peers::Identity;
 use crate::tunnel::stats::Counters;
@@ -58,6 +58,7 @@ pub struct Overlay {
     links: Links,
     table: Table,
     data: DataThread,
+    suspension: Arc<Suspension>,
 }
 
 impl Overlay {
@@ -74,7 +75,7 @@ impl Overlay {
         let listen =
             sockets[0].udp.local_addr().map_err(|source| TunnelError::Io { address: config.listen, source })?;
 
-        let tun = Tun::open(&config.interface)?;
+        let tun = Tun::inherit_or_open(config.inherited_interface, &config.interface)?;
         let links = Links::start(config.interface.clone(), config.mtu, config.pool)?;
 
         let counters = Arc::new(Counters::default());
@@ -84,11 +85,21 @@ impl Overlay {
             server_name: config.server_name,
             identify: config.identify,
             mtu: config.mtu,
+            quic_only: config.quic_only,
         };
-        let data = DataThread::start(Resources { identity, configs, sockets, tun, counters: Arc::clone(&counters) })?;
+        let suspension = Arc::new(Suspension::default());
+        let resources = Resources {
+            identity,
+            configs,
+            sockets,
+            tun,
+            counters: Arc::clone(&counters),
+            suspension: Arc::clone(&suspension),
+        };
+        let data = DataThread::start(resources)?;
         let table = Table::start(config.interface, config.pool)?;
 
-        Ok(Self { listen, counters, links, table, data })
+        Ok(Self { listen, counters, links, table, data, suspension })
     }
 
     /// Returns the tunnel's listen address, with the actual port if port 0 was configured.
@@ -107,6 +118,17 @@ impl Overlay {
 
         self.data.set_routes(routes);
         self.links.set_own(own).await
+    }
+
+    /// Connects to the peers that the previous daemon had, without changing the addresses and routes that it left.
+    pub fn resume(&self, routes: Routes) {
+        self.data.set_routes(routes);
+    }
+
+    /// Stops forwarding before the process exits for a restart. Outgoing packets then wait in the TUN, and the peers
+    /// hold their packets for this node until the next daemon connects.
+    pub async fn suspend(&self) {
+        self.suspension.request().await;
     }
 
     /// Connects the task with process `pid` to the overlay by giving it an `eth0` with `addresses` and default routes.

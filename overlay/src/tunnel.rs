@@ -2,7 +2,9 @@
 
 pub(crate) mod channel;
 pub(crate) mod data;
+pub(crate) mod datagrams;
 pub(crate) mod endpoint;
+pub(crate) mod fragments;
 pub(crate) mod hello;
 pub(crate) mod peers;
 pub mod ping;

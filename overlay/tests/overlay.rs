@@ -52,6 +52,8 @@ fn config(number: u8, tls: &Tls) -> OverlayConfig {
         node: node(number),
         listen: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), PORT),
         interface: INTERFACE.to_owned(),
+        inherited_interface: None,
+        quic_only: false,
         mtu: MTU,
         pool: Default::default(),
         threads: 2 + usize::from(number),
@@ -86,7 +88,10 @@ impl Pair {
     }
 
     fn start(&mut self, number: u8) {
-        let config = config(number, &self.tls[usize::from(number)]);
+        self.start_with(number, config(number, &self.tls[usize::from(number)]));
+    }
+
+    fn start_with(&mut self, number: u8, config: OverlayConfig) {
         let node = self.hosts[usize::from(number)].run(move || Overlay::start(config)).unwrap();
         block_on(node.set_routes(routes(number, &[1 - number]), &[])).unwrap();
         self.nodes[usize::from(number)] = Some(node);

@@ -81,7 +81,7 @@ fn lines(status: &Status, now_ms: u64) -> Vec<String> {
 
     lines.push(String::new());
     let rows: Vec<_> = status.members.iter().map(|member| row(status, member)).collect();
-    lines.extend(table(["MEMBER", "STATE", "ADDRESS", "BLOCK", "INTENT", "PLAN", "BEHIND", "HEARD"], &rows));
+    lines.extend(table(["MEMBER", "STATE", "ADDRESS", "BLOCK", "INTENT", "PLAN", "BEHIND", "HEARD", "TUNNEL"], &rows));
     lines
 }
 
@@ -97,7 +97,7 @@ fn is_up(member: &MemberStatus) -> bool {
     matches!(member.state.as_str(), "alive" | "suspect")
 }
 
-fn row(status: &Status, member: &MemberStatus) -> [String; 8] {
+fn row(status: &Status, member: &MemberStatus) -> [String; 9] {
     let own = member.id == status.node.id;
     let marked = |digest: &str, same: &str| {
         let mark = if digest == same { "" } else { " ≠" };
@@ -123,6 +123,7 @@ fn row(status: &Status, member: &MemberStatus) -> [String; 8] {
         plan,
         behind,
         heard,
+        member.tunnel.clone().unwrap_or_else(|| "-".to_owned()),
     ]
 }
 
@@ -147,6 +148,7 @@ mod tests {
             block_v4: Some("10.64.3.0/24".to_owned()),
             block_v6: None,
             said,
+            tunnel: (name == "b").then(|| "quic".to_owned()),
         }
     }
 
@@ -194,8 +196,8 @@ mod tests {
         let cells = |line: usize| {
             lines[line].split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect::<Vec<_>>().join("|")
         };
-        assert_eq!(cells(9), "a|Alive|192.0.2.1:7946|10.64.3.0/24|aaaaaaaaaaaa|bbbbbbbbbbbb|-|this node");
-        assert_eq!(cells(10), "b|Alive|192.0.2.1:7946|10.64.3.0/24|aaaaaaaaaaaa|dddddddddddd ≠|4|1 second ago");
-        assert_eq!(cells(11), "c|Down|192.0.2.1:7946|10.64.3.0/24|-|-|-|-");
+        assert_eq!(cells(9), "a|Alive|192.0.2.1:7946|10.64.3.0/24|aaaaaaaaaaaa|bbbbbbbbbbbb|-|this node|-");
+        assert_eq!(cells(10), "b|Alive|192.0.2.1:7946|10.64.3.0/24|aaaaaaaaaaaa|dddddddddddd ≠|4|1 second ago|quic");
+        assert_eq!(cells(11), "c|Down|192.0.2.1:7946|10.64.3.0/24|-|-|-|-|-");
     }
 }

@@ -100,6 +100,10 @@ pub struct UpArgs {
     /// Name of the overlay's network interface.
     #[arg(long, env = "SHOAL_INTERFACE", value_name = "NAME", default_value = "shoal0", value_parser = interface)]
     pub interface: String,
+    /// Carry all task traffic to and from this node in standard QUIC datagrams. Other nodes do not need the flag
+    /// [default: the faster data channel, with keys from QUIC].
+    #[arg(long, env = "SHOAL_QUIC_ONLY")]
+    pub quic_only: bool,
     /// Path of an external OCI runtime: `runc` or a compatible program [default: the built-in runtime].
     #[arg(long, env = "SHOAL_RUNTIME", value_name = "PATH")]
     pub runtime: Option<PathBuf>,

@@ -34,10 +34,10 @@ pub(super) enum Entered {
     Unlocked(Option<Unlock>),
 }
 
-/// Loads the identity, or creates or joins a cluster as the flags specify. Returns `None` if the node must wait for
-/// `docker swarm init` or `docker swarm join`.
-pub(super) async fn from_flags(args: &UpArgs) -> anyhow::Result<Option<(Identity, Entered)>> {
-    match Identity::load(&args.data_dir) {
+/// Loads the identity unless it is already `loaded`, or creates or joins a cluster as the flags specify. Returns `None`
+/// if the node must wait for `docker swarm init` or `docker swarm join`.
+pub(super) async fn from_flags(args: &UpArgs, loaded: Option<Identity>) -> anyhow::Result<Option<(Identity, Entered)>> {
+    match loaded.map_or_else(|| Identity::load(&args.data_dir), Ok) {
         Ok(identity) => {
             // The operator may delete the token file once the node has joined.
             let is_gone = args.token_file.as_ref().is_some_and(|file| file.as_os_str() != "-" && !file.exists());

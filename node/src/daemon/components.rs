@@ -1,6 +1,7 @@
 //! Creates the components that work on the host: the image store, the container runtime, DNS and the overlay.
 
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use anyhow::Context;
@@ -9,8 +10,8 @@ use shoal_dns::{DnsConfig, DnsServer, Upstreams};
 use shoal_images::ImageStore;
 use shoal_overlay::{Overlay, OverlayConfig};
 
-use super::UpArgs;
 use super::dns_cache::LastNames;
+use super::{UpArgs, restart};
 use crate::executor;
 use crate::identity::authority::{node_id_of, pool_of};
 use crate::identity::{self, Identity};
@@ -27,6 +28,8 @@ pub(super) struct EarlyServices {
     pub(super) dns: Arc<DnsServer>,
     pub(super) ports: Arc<Ports>,
     pub(super) last_names: LastNames,
+    /// The overlay, if it has resumed the previous daemon's tunnels.
+    pub(super) overlay: Option<Overlay>,
 }
 
 impl Stores {
@@ -57,12 +60,19 @@ async fn open_runtime(args: &UpArgs, data: &std::path::Path) -> anyhow::Result<R
     Ok(Runtime::open(data.join(executor::CONTAINERS), shim).await?)
 }
 
-pub(super) fn start_overlay(args: &UpArgs, identity: &Identity, listen: SocketAddr) -> anyhow::Result<Overlay> {
-    Ok(Overlay::start(OverlayConfig {
+pub(super) fn start_overlay(
+    args: &UpArgs,
+    identity: &Identity,
+    listen: SocketAddr,
+    inherited_interface: Option<OwnedFd>,
+) -> anyhow::Result<Overlay> {
+    let overlay = Overlay::start(OverlayConfig {
         node: identity.node_id(),
         listen,
         pool: pool_of(identity.ca()),
         interface: args.interface.clone(),
+        inherited_interface,
+        quic_only: args.quic_only,
         mtu: shoal_overlay::MTU,
         // Leave half of the CPUs for the tasks that send and receive the traffic.
         threads: std::thread::available_parallelism().map_or(1, |processors| processors.get() / 2),
@@ -70,7 +80,10 @@ pub(super) fn start_overlay(args: &UpArgs, identity: &Identity, listen: SocketAd
         client: identity.tunnel_client()?,
         server_name: identity::SERVER_NAME.to_owned(),
         identify: Arc::new(node_id_of),
-    })?)
+    })?;
+
+    restart::take_interface();
+    Ok(overlay)
 }
 
 pub(super) fn new_dns(args: &UpArgs) -> Arc<DnsServer> {

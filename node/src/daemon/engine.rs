@@ -212,6 +212,7 @@ pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: MembershipState) 
         vault: HashSigner::manager(),
         throttled: Box::new(Vec::new),
         traffic: Box::new(Default::default),
+        tunnels: Box::new(Default::default),
     };
     let parts = HandleParts {
         views,

@@ -76,14 +76,14 @@ impl Node {
         stores: Stores,
         early: EarlyServices,
     ) -> anyhow::Result<Self> {
-        let EarlyServices { dns, ports, last_names } = early;
+        let EarlyServices { dns, ports, last_names, overlay } = early;
         let data = directory.path();
         let own = identity.node_id();
 
         // Open the stored state and start listening.
         let (mut store, records) = open_store(directory, &identity)?;
         let epoch = store.bump_epoch()?;
-        let listeners = PeerListeners::start(args, &identity)?;
+        let listeners = PeerListeners::start(args, &identity, overlay)?;
         let PeerListeners { transport, overlay, duplicates, advertised, .. } = listeners;
         let dns_addresses = listen_for_dns(&dns, &args.dns_listen).await?;
 
@@ -163,7 +163,7 @@ impl Node {
         let driver = tokio::spawn(driver.run(inputs));
 
         // Build the handle through which the API uses the node.
-        let about = node_info::about(args, &identity, advertised, dns_addresses, &transport, vault)?;
+        let about = node_info::about(args, &identity, advertised, dns_addresses, &transport, &executor.overlay, vault)?;
         let (leave_sender, leaves) = mpsc::channel(1);
         let standing = MembershipState::Member(leave_sender);
         let handle = HandleParts {
@@ -217,7 +217,7 @@ struct PeerListeners {
 }
 
 impl PeerListeners {
-    fn start(args: &UpArgs, identity: &Identity) -> anyhow::Result<Self> {
+    fn start(args: &UpArgs, identity: &Identity, resumed: Option<Overlay>) -> anyhow::Result<Self> {
         let addresses = address::choose(args, identity);
         let duplicates = Arc::new(DuplicateNodes::default());
         let (joiner_sender, joiners) = admission::channel();
@@ -229,8 +229,11 @@ impl PeerListeners {
             transport.listen(address);
         }
 
-        let overlay = Arc::new(components::start_overlay(args, identity, transport.listen_address())?);
-        restart::take_interface();
+        let listen = transport.listen_address();
+        let overlay = match resumed.filter(|overlay| overlay.listen_address() == listen) {
+            Some(overlay) => Arc::new(overlay),
+            None => Arc::new(components::start_overlay(args, identity, listen, None)?),
+        };
 
         let advertised = SocketAddr::new(addresses.advertise, transport.listen_address().port());
         Ok(Self { transport, events, joiners, duplicates, overlay, advertised })

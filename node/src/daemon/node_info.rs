@@ -1,11 +1,14 @@
 //! Describes the node to the API, and prints a summary at startup.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use shoal_cluster::NodeId;
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::Signer;
+use shoal_overlay::Overlay;
 
 use super::UpArgs;
 use crate::api::{NodeHandle, NodeInfo, Tokens};
@@ -21,10 +24,12 @@ pub(super) fn about(
     advertised: SocketAddr,
     dns: Vec<SocketAddr>,
     transport: &Transport,
+    overlay: &Arc<Overlay>,
     vault: Arc<dyn Signer>,
 ) -> anyhow::Result<NodeInfo> {
     let throttle_source = transport.clone();
     let traffic_source = transport.clone();
+    let overlay = Arc::downgrade(overlay);
     let token = |role| identity.token(role).map(|token| token.to_string());
 
     Ok(NodeInfo {
@@ -41,7 +46,14 @@ pub(super) fn about(
         vault,
         throttled: Box::new(move || throttle_source.throttled()),
         traffic: Box::new(move || traffic(&traffic_source)),
+        tunnels: Box::new(move || overlay.upgrade().map(|overlay| tunnels(&overlay)).unwrap_or_default()),
     })
+}
+
+fn tunnels(overlay: &Overlay) -> BTreeMap<NodeId, &'static str> {
+    let stats = overlay.stats();
+    let transport = |peer| if stats.channels.contains(peer) { "channel" } else { "quic" };
+    stats.connected.iter().map(|peer| (*peer, transport(peer))).collect()
 }
 
 fn traffic(transport: &Transport) -> shoal_api::status::TrafficTotals {

@@ -3,12 +3,12 @@
 //! Peers treat a broken connection as evidence of a failure, and reschedule the node's tasks within a second
 //! (`docs/internals/protocol.md#suspicion`). The exiting daemon therefore starts a helper process, the socket holder,
 //! which keeps the connections open until the next daemon responds on the API socket. The overlay interface also
-//! persists, so that senders retransmit their packets instead of receiving errors.
+//! persists, with its addresses and routes.
 //!
-//! The socket holder also keeps the DNS sockets and the sockets of published ports, where queries and new clients
-//! queue up. The next daemon takes these sockets over before it opens the data directory. An older release does not do
-//! that and needs the ports to be free. For that case the socket holder also holds the lock of the data directory, and
-//! closes the sockets as soon as another process opens the lock file.
+//! The socket holder also keeps the DNS sockets, the sockets of published ports and the overlay interface open, where
+//! queries, new clients and packets queue up. The next daemon takes them over before it opens the data directory. An
+//! older release does not do that and needs them to be free. For that case the socket holder also holds the lock of the
+//! data directory, and closes them as soon as another process opens the lock file.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -36,6 +36,8 @@ use crate::store::LOCK;
 const HOLDER_OF: &str = "SHOAL_KEEPER_OF";
 /// The comma-separated addresses of the daemon's DNS sockets and published ports.
 const LISTENS_AT: &str = "SHOAL_KEEPER_LISTENS_AT";
+/// The link target of an overlay interface's descriptor.
+const TUN_DEVICE: &str = "/dev/net/tun";
 /// How long the socket holder waits for the next daemon. Peers detect the absence after a few seconds in any case.
 const KEEP_MAX: Duration = Duration::from_secs(30);
 /// How long the exiting daemon waits to finish the DNS queries that it has already read.
@@ -114,6 +116,11 @@ pub(super) fn held_sockets(socket_holder: i32) -> Vec<OwnedFd> {
     Process::open(socket_holder).map(|holder| holder.files("socket:")).unwrap_or_default()
 }
 
+/// Duplicates the socket holder's overlay interface. Call this before opening the data directory.
+pub(super) fn held_interface(socket_holder: i32) -> Option<OwnedFd> {
+    Process::open(socket_holder).ok()?.files(TUN_DEVICE).pop()
+}
+
 /// Runs the socket holder if this process was started as one. Otherwise returns `None`.
 pub(super) fn run_if_socket_holder(socket: &Path, data: &Path) -> Option<anyhow::Result<()>> {
     let daemon = std::env::var(HOLDER_OF).ok()?;
@@ -182,9 +189,9 @@ fn wait_for(file: Option<&OwnedFd>) -> bool {
     poll(&mut files, POLL_INTERVAL_MS).is_ok_and(|ready| ready > 0)
 }
 
-/// A daemon's DNS sockets and the listening sockets of its published ports.
+/// A daemon's DNS sockets, the listening sockets of its published ports and its overlay interface.
 struct Listeners {
-    /// The sockets, followed by the lock of the data directory. They are closed in this order.
+    /// The sockets and the interface, followed by the lock of the data directory. They are closed in this order.
     _files: Vec<OwnedFd>,
     /// An inotify descriptor that becomes readable when another process opens the lock file.
     lock_opened: OwnedFd,
@@ -199,6 +206,7 @@ impl Listeners {
         let is_at = |address: SocketAddr| addresses.split(',').any(|wanted| wanted == address.to_string());
         let mut files = daemon.files("socket:");
         files.retain(|file| !is_connection(file) && local(file).is_some_and(is_at));
+        files.extend(daemon.files(TUN_DEVICE));
         files.extend(daemon.files(&lock.to_string_lossy()));
         Ok(Self { _files: files, lock_opened })
     }
@@ -235,7 +243,7 @@ impl Process {
 
     /// Sets whether the overlay interface, with its addresses and routes, persists after the process exits.
     fn keep_interface(&self, keep: bool) {
-        for interface in self.files("/dev/net/tun") {
+        for interface in self.files(TUN_DEVICE) {
             #[expect(unsafe_code, reason = "TUNSETPERSIST has no safe wrapper")]
             // SAFETY: the descriptor is open, and TUNSETPERSIST takes an integer argument.
             let set = unsafe { set_persistent(interface.as_raw_fd(), keep.into()) };

@@ -55,7 +55,7 @@ impl DataDirectory {
                 Err((held, Errno::EWOULDBLOCK)) => file = held,
                 Err((_, errno)) => return Err(failed(errno.into())),
             }
-            std::thread::sleep(Duration::from_millis(20));
+            std::thread::sleep(Duration::from_millis(2));
         }
 
         Err(StoreError::Locked { path })

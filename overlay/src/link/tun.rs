@@ -4,7 +4,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSlice, Read, Write};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 
 use crate::packet::forward::DropReason;
@@ -41,8 +41,19 @@ pub enum TunError {
 pub(crate) struct Tun(pub(crate) File);
 
 impl Tun {
+    /// Uses `inherited` if it is attached to the interface `name`, which keeps its queued packets. Otherwise opens it.
+    pub(crate) fn inherit_or_open(inherited: Option<OwnedFd>, name: &str) -> Result<Self, TunError> {
+        match inherited.map(File::from).filter(|file| is_attached_to(file, name)) {
+            Some(file) => {
+                enable_offloads(&file);
+                Ok(Self(file))
+            }
+            None => Self::open(name),
+        }
+    }
+
     /// Creates the layer 3 interface `name` with segmentation offload.
-    pub(crate) fn open(name: &str) -> Result<Self, TunError> {
+    fn open(name: &str) -> Result<Self, TunError> {
         if !name_is_valid(name) {
             return Err(TunError::Name { name: name.to_owned() });
         }
@@ -50,6 +61,7 @@ impl Tun {
         let file = OpenOptions::new().read(true).write(true).custom_flags(libc::O_NONBLOCK).open(DEVICE);
         let file = file.map_err(|error| open_error(name, error))?;
         set_interface(&file, name).map_err(|error| attach_error(name, error))?;
+        enable_offloads(&file);
         Ok(Self(file))
     }
 
@@ -89,8 +101,8 @@ fn attach_error(name: &str, error: io::Error) -> TunError {
     }
 }
 
-/// Creates the interface `name` and attaches the open device to it.
-fn set_interface(file: &File, name: &str) -> io::Result<()> {
+/// Returns the request for a layer 3 interface `name` whose packets have a virtio header.
+fn request(name: &str) -> libc::ifreq {
     let mut request = libc::ifreq {
         ifr_name: [0; libc::IFNAMSIZ],
         ifr_ifru: libc::__c_anonymous_ifr_ifru {
@@ -101,19 +113,34 @@ fn set_interface(file: &File, name: &str) -> io::Result<()> {
     for (slot, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *slot = byte as libc::c_char;
     }
+    request
+}
 
+/// Creates the interface `name` and attaches the open device to it.
+fn set_interface(file: &File, name: &str) -> io::Result<()> {
+    let mut request = request(name);
     #[expect(unsafe_code, reason = "TUNSETIFF has no safe wrapper")]
     // SAFETY: the descriptor is open. TUNSETIFF reads and writes one `ifreq`, and `request` outlives the call.
     let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF as _, &raw mut request) };
     nix::errno::Errno::result(result)?;
+    Ok(())
+}
 
+fn is_attached_to(file: &File, name: &str) -> bool {
+    let mut found = request("");
+    #[expect(unsafe_code, reason = "TUNGETIFF has no safe wrapper")]
+    // SAFETY: the descriptor is open. TUNGETIFF writes one `ifreq`, and `found` outlives the call.
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNGETIFF as _, &raw mut found) };
+    result == 0 && found.ifr_name == request(name).ifr_name
+}
+
+fn enable_offloads(file: &File) {
     let offloads = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
     #[expect(unsafe_code, reason = "TUNSETOFFLOAD has no safe wrapper")]
     // SAFETY: the descriptor is open, and the argument is an integer. On failure, the kernel does the segmentation.
     unsafe {
         libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD as _, libc::c_ulong::from(offloads))
     };
-    Ok(())
 }
 
 #[cfg(test)]

@@ -103,18 +103,23 @@ fn error_message_v6(packet: &[u8], error: IcmpError) -> Option<Vec<u8>> {
 
 /// Returns the Internet checksum (RFC 1071) of `bytes`, starting from the partial sum `initial`.
 pub(crate) fn checksum(bytes: &[u8], initial: u64) -> u16 {
-    let mut sum = initial + sum_words(bytes);
+    !fold(initial + sum_words(bytes))
+}
+
+/// Returns the ones' complement sum of all 16-bit words.
+pub(crate) fn sum_words(bytes: &[u8]) -> u64 {
+    // The sum does not depend on the byte order (RFC 1071 §2), and a loop without byte swaps is vectorised.
+    let (words, rest) = bytes.as_chunks();
+    let rest = rest.iter().zip([0, 8, 16]).map(|(byte, shift)| u64::from(*byte) << shift);
+    let sum = words.iter().map(|word| u64::from(u32::from_le_bytes(*word))).sum::<u64>() + rest.sum::<u64>();
+    fold(sum).swap_bytes().into()
+}
+
+fn fold(mut sum: u64) -> u16 {
     while sum > 0xffff {
         sum = (sum >> 16) + (sum & 0xffff);
     }
-    !(sum as u16)
-}
-
-/// Returns a partial sum that folds to the ones' complement sum of all 16-bit words.
-pub(crate) fn sum_words(bytes: &[u8]) -> u64 {
-    let (words, rest) = bytes.as_chunks();
-    let rest = rest.iter().zip([24, 16, 8]).map(|(byte, shift)| u64::from(*byte) << shift);
-    words.iter().map(|word| u64::from(u32::from_be_bytes(*word))).sum::<u64>() + rest.sum::<u64>()
+    sum as u16
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@
 //! `docs/internals/protocol.md#the-data-channel`.
 
 mod cipher;
-mod fragments;
 mod key;
 mod path;
 
@@ -19,12 +18,12 @@ use quinn::Connection;
 use shoal_cluster::id::NodeId;
 
 use self::cipher::{OVERHEAD, Opener, Sealer};
-use self::fragments::Reassembler;
 use self::key::Secret;
 use self::path::Path;
 use crate::packet::forward::DropReason;
 use crate::packet::offload::{Checksum, Offload};
 use crate::tunnel::endpoint::DATAGRAM_BYTES_MIN;
+use crate::tunnel::fragments::{self, Reassembler};
 use crate::tunnel::socket::{Batch, Target};
 
 /// The maximum number of shards in a channel, and therefore of forwarding threads per direction.
@@ -51,7 +50,7 @@ pub(crate) type ChannelId = [u8; 3];
 pub(crate) type Packet<'a> = (Cow<'a, [u8]>, Checksum);
 
 /// The channel parameters that one side sends in its hello.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Offer {
     pub(crate) id: ChannelId,
     /// Whether the sender's CPU has AES instructions.
@@ -175,6 +174,10 @@ impl DataChannel {
             FRAGMENT => reassembler.add(opened.number, opened.body)?.map(|packet| (packet.into(), Checksum::Complete)),
             PROBE => {
                 self.signal(ANSWER, opened.body.len().min(1), route.0, batch);
+                if route.1.probed() {
+                    self.signal(PROBE, 0, route.0, batch);
+                    self.signal(PROBE, self.mtu, route.0, batch);
+                }
                 None
             }
             ANSWER => {

@@ -3,6 +3,7 @@
 //! The first thread reads the TUN, runs QUIC and handles the first shard in both directions. Each additional shard has
 //! one thread per direction. All threads exit when the sender of the routes is dropped.
 
+mod backlog;
 mod inbound;
 mod outbound;
 mod senders;
@@ -14,8 +15,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quinn::Endpoint;
 use shoal_cluster::plan::routes::Routes;
-use tokio::sync::{mpsc, watch};
-use tokio::time::timeout;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{sleep, timeout};
 
 use self::inbound::Inbound;
 use self::outbound::Outbound;
@@ -32,6 +33,9 @@ use crate::tunnel::stats::Counters;
 
 /// How long a stopping node waits for its peers to learn that the connections are closed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(300);
+/// The range of the time for which a suspended node still receives packets that its peers have already sent.
+const LINGER_MIN: Duration = Duration::from_millis(5);
+const LINGER_MAX: Duration = Duration::from_millis(100);
 
 /// The resources that the data threads take over.
 pub(crate) struct Resources {
@@ -41,6 +45,23 @@ pub(crate) struct Resources {
     pub(crate) sockets: Vec<Socket>,
     pub(crate) tun: Tun,
     pub(crate) counters: Arc<Counters>,
+    pub(crate) suspension: Arc<Suspension>,
+}
+
+/// Asks the data threads to stop without losing packets.
+#[derive(Debug, Default)]
+pub(crate) struct Suspension {
+    requested: Notify,
+    done: Notify,
+}
+
+impl Suspension {
+    /// Requests the suspension, and waits until the process can exit.
+    pub(crate) async fn request(&self) {
+        self.requested.notify_one();
+        // If the data thread is stuck, the peers' packets are lost, but the restart must continue.
+        let _ = timeout(SHUTDOWN_TIMEOUT, self.done.notified()).await;
+    }
 }
 
 /// The information needed to forward packets.
@@ -73,45 +94,68 @@ impl Shard {
     }
 }
 
-/// Forwards packets until the sender of `forwarding` is dropped. Accepts peers only after the first routes arrive.
+/// Forwards packets until the sender of `forwarding` is dropped or a suspension is requested. Reads the TUN and accepts
+/// peers only after the first routes arrive.
 pub(crate) async fn run(parts: Resources, mut forwarding: watch::Receiver<Forwarding>, ready: Ready) {
     let mut threads = Vec::new();
     let running = watch::Sender::new(());
-    let (endpoint, peers) = match start(parts, &running, &mut threads) {
+    let suspension = Arc::clone(&parts.suspension);
+    let (endpoint, peers, outbound) = match start(parts, &running, &mut threads) {
         Ok(started) => started,
         Err(error) => return ready.report(Err(error)),
     };
     ready.report(Ok(()));
 
-    let mut accepting = None;
-    while forwarding.changed().await.is_ok() {
+    let mut outbound = Some(outbound);
+    let mut sending = None;
+    let is_suspended = loop {
+        tokio::select! {
+            changed = forwarding.changed() => if changed.is_err() { break false },
+            () = suspension.requested.notified() => break true,
+        }
+
         let wanted = forwarding.borrow_and_update().clone();
         if let Some(routes) = wanted.routes {
             peers.set_routes(&routes);
             peers.set_published(wanted.published);
-            if accepting.is_none() {
-                accepting = Some(tokio::spawn(Arc::clone(&peers).accept()));
+            if let Some(outbound) = outbound.take() {
+                sending = Some(tokio::spawn(outbound));
+                tokio::spawn(Arc::clone(&peers).accept());
             }
         }
+    };
+
+    // From now on, outgoing packets stay in the TUN's queue. QUIC sends its queued datagrams before it closes.
+    if let Some(sending) = sending {
+        sending.abort();
+        let _ = sending.await;
+        tokio::task::yield_now().await;
     }
 
     peers.stop();
+    let linger = (peers.longest_round_trip() * 2).clamp(LINGER_MIN, LINGER_MAX);
     endpoint.close(Close::Shutdown.code(), Close::Shutdown.text().as_bytes());
+    if is_suspended {
+        sleep(linger).await;
+        suspension.done.notify_one();
+    }
+
     // Peers that miss the close rely on their idle timeout.
     let _ = timeout(SHUTDOWN_TIMEOUT, endpoint.wait_idle()).await;
 }
 
-/// Starts this thread's loops and the other threads, which exit when `running` is dropped.
+/// Starts this thread's loops and the other threads, which exit when `running` is dropped. The send loop is returned
+/// instead of started.
 fn start(
-    Resources { identity, configs, sockets, tun, counters }: Resources,
+    Resources { identity, configs, sockets, tun, counters, .. }: Resources,
     running: &watch::Sender<()>,
     threads: &mut Vec<JoinOnDrop>,
-) -> Result<(Endpoint, Arc<Peers>), OverlayError> {
+) -> Result<(Endpoint, Arc<Peers>, impl Future<Output = ()> + use<>), OverlayError> {
     let sockets: Vec<_> = sockets.into_iter().map(Arc::new).collect();
     let senders = Senders::start(&sockets, &counters)?;
     let socket = Arc::clone(&sockets[0]);
     let tun = Arc::new(tun);
-    let (shared, quic) = QuicSocket::new(&socket);
+    let (shared, quic) = QuicSocket::new(&socket, &counters);
     let endpoint = endpoint::endpoint(configs, shared).map_err(OverlayError::Thread)?;
 
     let clients = Arc::new(Clients::open());
@@ -131,12 +175,12 @@ fn start(
 
     first.clone().spawn().map_err(OverlayError::Thread)?;
     let readable = thread::watch(&first.tun.0).map_err(OverlayError::Thread)?;
-    tokio::spawn(Outbound::new(first.clone(), senders).read_tun(readable));
+    let outbound = Outbound::new(first.clone(), senders).read_tun(readable);
     tokio::spawn(Arc::clone(&peers).maintain_channels());
     tokio::spawn(async move {
         while let Some((peer, connection)) = connections.recv().await {
             tokio::spawn(Inbound::new(first.clone()).read_connection(peer, connection));
         }
     });
-    Ok((endpoint, peers))
+    Ok((endpoint, peers, outbound))
 }

@@ -1,6 +1,6 @@
 //! The hello, which is the first message that each side of a tunnel sends.
 //!
-//! It contains the node's epoch and its data channel offer. Trailing bytes are reserved for later releases.
+//! It contains the node's epoch, its capabilities and its data channel offer. Trailing bytes are reserved for later releases.
 
 use quinn::Connection;
 
@@ -9,6 +9,20 @@ use crate::tunnel::channel::Offer;
 const BYTES_MAX: usize = 1024;
 /// The first release rejects any other version, so this must not change.
 const VERSION: u8 = 1;
+
+// The bits of the flags byte.
+const HAS_AES: u8 = 1;
+const REASSEMBLES: u8 = 2;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Hello {
+    /// Changes when the sender restarts.
+    pub(crate) epoch: u64,
+    /// Whether the sender accepts fragments in QUIC datagrams.
+    pub(crate) reassembles: bool,
+    /// `None` if the sender uses only QUIC, or if its release has no data channels.
+    pub(crate) channel: Option<Offer>,
+}
 
 /// The hello exchange failed, and the connection cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -23,18 +37,13 @@ pub(crate) enum HelloError {
     Short,
 }
 
-/// Sends our hello and waits for the peer's hello. Returns the peer's epoch, which changes when it restarts, and its
-/// channel offer, if its release supports data channels.
+/// Sends our hello and waits for the peer's hello.
 ///
 /// The connection is usable only after this, because a TLS 1.3 client learns of a rejection only after its handshake.
-pub(crate) async fn exchange(
-    connection: &Connection,
-    epoch: u64,
-    channel: Offer,
-) -> Result<(u64, Option<Offer>), HelloError> {
+pub(crate) async fn exchange(connection: &Connection, own: Hello) -> Result<Hello, HelloError> {
     let send = async {
         let mut stream = connection.open_uni().await?;
-        stream.write_all(&encode(epoch, channel)).await?;
+        stream.write_all(&encode(own)).await?;
         // This fails only if the stream was already finished.
         let _ = stream.finish();
         Ok::<_, HelloError>(())
@@ -44,14 +53,24 @@ pub(crate) async fn exchange(
     Ok(futures::try_join!(send, receive)?.1)
 }
 
-fn encode(epoch: u64, channel: Offer) -> Vec<u8> {
-    [&[VERSION][..], &epoch.to_be_bytes(), &[channel.has_aes.into()], &channel.id].concat()
+fn encode(hello: Hello) -> Vec<u8> {
+    let mut flags = 0;
+    if hello.channel.is_some_and(|channel| channel.has_aes) {
+        flags |= HAS_AES;
+    }
+    if hello.reassembles {
+        flags |= REASSEMBLES;
+    }
+
+    let id = hello.channel.as_ref().map_or(&[][..], |channel| &channel.id);
+    [&[VERSION][..], &hello.epoch.to_be_bytes(), &[flags], id].concat()
 }
 
-fn decode(bytes: &[u8]) -> Result<(u64, Option<Offer>), HelloError> {
+fn decode(bytes: &[u8]) -> Result<Hello, HelloError> {
     let (&[_, epoch @ ..], rest) = bytes.split_first_chunk::<9>().ok_or(HelloError::Short)?;
-    let channel = rest.first_chunk::<4>().map(|&[flags, id @ ..]| Offer { id, has_aes: flags & 1 != 0 });
-    Ok((u64::from_be_bytes(epoch), channel))
+    let flags = rest.first().copied().unwrap_or(0);
+    let channel = rest.first_chunk::<4>().map(|&[_, id @ ..]| Offer { id, has_aes: flags & HAS_AES != 0 });
+    Ok(Hello { epoch: u64::from_be_bytes(epoch), reassembles: flags & REASSEMBLES != 0, channel })
 }
 
 #[cfg(test)]
@@ -62,18 +81,27 @@ mod tests {
 
     use super::*;
 
+    /// Release 0.2.0 reads any hello of 13 or more bytes as an offer.
+    #[test]
+    fn hello_without_an_offer_has_ten_bytes() {
+        let hello = Hello { epoch: 5, reassembles: true, channel: None };
+        assert_eq!(encode(hello), [1, 0, 0, 0, 0, 0, 0, 0, 5, 2]);
+        assert_eq!(decode(&encode(hello)).unwrap(), hello);
+        assert!(!decode(&encode(hello)[..9]).unwrap().reassembles);
+    }
+
     #[test]
     fn decodes_arbitrary_bytes() {
         let check = |bytes: Vec<u8>| {
-            let Ok((epoch, channel)) = decode(&bytes) else {
+            let Ok(hello) = decode(&bytes) else {
                 prop_assert!(bytes.len() < 9);
                 return Ok(());
             };
-            prop_assert_eq!(&epoch.to_be_bytes(), &bytes[1..9]);
-            prop_assert_eq!(channel.is_some(), bytes.len() >= 13);
-            if let Some(channel) = channel {
-                let known = [&[VERSION], &bytes[1..9], &[bytes[9] & 1], &bytes[10..13]].concat();
-                prop_assert_eq!(encode(epoch, channel), known);
+            prop_assert_eq!(&hello.epoch.to_be_bytes(), &bytes[1..9]);
+            prop_assert_eq!(hello.channel.is_some(), bytes.len() >= 13);
+            if hello.channel.is_some() {
+                let known = [&[VERSION], &bytes[1..9], &[bytes[9] & 3], &bytes[10..13]].concat();
+                prop_assert_eq!(encode(hello), known);
             }
             Ok(())
         };

@@ -1,8 +1,8 @@
 //! Maintains at most one connection to each peer.
 //!
-//! The node with the lower ID dials immediately, and the other node dials after a grace period, so either node can
-//! reconnect after a restart. If two connections have the same peer epoch, the connection dialled by the lower ID
-//! wins. A connection with a new epoch always replaces the old connection. See `docs/internals/protocol.md#tunnel`.
+//! The node with the lower ID dials immediately. The other node dials after a grace period, unless it has just started.
+//! If two connections have the same peer epoch, the connection dialled by the lower ID wins. A connection with a new
+//! epoch always replaces the old connection. See `docs/internals/protocol.md#tunnel`.
 
 mod dial;
 
@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use quinn::{Connection, Endpoint};
@@ -23,6 +24,7 @@ use crate::Identify;
 use crate::ingress::Published;
 use crate::packet::forward::{DropReason, Table};
 use crate::tunnel::channel::{self, ChannelId, DataChannel};
+use crate::tunnel::datagrams::DatagramSender;
 use crate::tunnel::endpoint::Close;
 use crate::tunnel::socket::{Batch, Socket};
 use crate::tunnel::stats::Counters;
@@ -41,6 +43,8 @@ pub(crate) struct Identity {
     pub(crate) identify: Arc<Identify>,
     /// The inner MTU in bytes.
     pub(crate) mtu: u16,
+    /// Whether this node offers no data channels.
+    pub(crate) quic_only: bool,
 }
 
 /// All connections of this node.
@@ -49,6 +53,8 @@ pub(crate) struct Peers {
     endpoint: Endpoint,
     counters: Arc<Counters>,
     connected: Connected,
+    /// Wakes the send loop when a tunnel is established.
+    pub(crate) installed: Notify,
     probes: Mutex<Batch>,
     channels_created: AtomicU32,
     state: Mutex<State>,
@@ -75,7 +81,8 @@ struct Peer {
 /// A connection that has completed the hello exchange.
 pub(crate) struct Tunnel {
     pub(crate) connection: Connection,
-    /// `None` if the peer's release does not support data channels.
+    pub(crate) datagrams: DatagramSender,
+    /// `None` unless both nodes offered a data channel.
     pub(crate) channel: Option<Arc<DataChannel>>,
     origin: ConnectionOrigin,
     since: Instant,
@@ -119,7 +126,16 @@ impl Peers {
     ) -> Arc<Self> {
         let probes = Mutex::new(Batch::new(socket, &counters));
         let channels_created = AtomicU32::new(identity.epoch as u32);
-        Arc::new(Self { identity, endpoint, counters, connected, probes, channels_created, state: Mutex::default() })
+        Arc::new(Self {
+            identity,
+            endpoint,
+            counters,
+            connected,
+            installed: Notify::new(),
+            probes,
+            channels_created,
+            state: Mutex::default(),
+        })
     }
 
     /// Returns the current forwarding table.
@@ -153,6 +169,18 @@ impl Peers {
         self.state().peers.get(peer)?.up.clone()
     }
 
+    /// Returns the tunnel to `peer`, unless there is none or it was just closed.
+    pub(crate) fn open_tunnel(&self, peer: &NodeId) -> Option<Arc<Tunnel>> {
+        self.tunnel(peer).filter(|tunnel| tunnel.connection.close_reason().is_none())
+    }
+
+    /// Returns the longest round-trip time of all tunnels.
+    pub(crate) fn longest_round_trip(&self) -> Duration {
+        let state = self.state();
+        let tunnels = state.peers.values().filter_map(|peer| peer.up.as_ref());
+        tunnels.map(|tunnel| tunnel.connection.rtt()).max().unwrap_or_default()
+    }
+
     pub(crate) fn channel(&self, id: ChannelId) -> Option<Arc<DataChannel>> {
         self.state().channels.get(&id).cloned()
     }
@@ -174,7 +202,8 @@ impl Peers {
                     channel.end_epoch();
                 }
             }
-            self.counters.set_channels(channels.iter().filter(|channel| channel.is_open()).count());
+            let open = channels.iter().filter(|channel| channel.is_open());
+            self.counters.set_channels(open.map(|channel| channel.peer).collect());
 
             let mut state = self.state();
             state.channels = channels.into_iter().map(|channel| (channel.id, channel)).collect();
@@ -188,7 +217,7 @@ impl Peers {
     /// Opens and closes connections to match `routes`. This is idempotent.
     pub(crate) fn set_routes(self: &Arc<Self>, routes: &Routes) {
         let mut state = self.state();
-        state.table = Some(Arc::new(Table::new(routes)));
+        let is_starting = state.table.replace(Arc::new(Table::new(routes))).is_none();
 
         let gone: Vec<NodeId> = state.peers.keys().filter(|peer| !routes.peers.contains_key(peer)).copied().collect();
         for id in gone {
@@ -210,7 +239,7 @@ impl Peers {
                 }
                 None => {
                     let changed = Arc::new(Notify::new());
-                    let dialler = tokio::spawn(Arc::clone(self).keep_connected(id, Arc::clone(&changed)));
+                    let dialler = tokio::spawn(Arc::clone(self).keep_connected(id, Arc::clone(&changed), is_starting));
                     state.peers.insert(id, Peer { endpoint: route.endpoint, changed, dialler, up: None });
                     self.counters.set_connected(id, false);
                 }
@@ -245,6 +274,7 @@ impl Peers {
         tracing::info!(peer = %id, from = %connection.remote_address(), "the tunnel to a peer is up");
         peer.up = Some(Arc::new(new));
         peer.changed.notify_one();
+        self.installed.notify_one();
         self.counters.set_connected(id, true);
 
         if let Some(channel) = channel {

@@ -1,7 +1,7 @@
 //! Counters that the data threads update and any thread can read.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -24,8 +24,8 @@ pub struct Stats {
     pub drops: [(DropReason, u64); DropReason::ALL.len()],
     /// The peers that are currently connected.
     pub connected: BTreeSet<NodeId>,
-    /// The number of connected peers with an open data channel.
-    pub channels: usize,
+    /// The peers with an open data channel. Packets to the other connected peers travel in QUIC datagrams.
+    pub channels: BTreeSet<NodeId>,
     /// The other peers, and how long each has been disconnected.
     pub unconnected: BTreeMap<NodeId, Duration>,
 }
@@ -47,7 +47,7 @@ pub(crate) struct Counters {
     drops: [AtomicU64; DropReason::ALL.len()],
     /// The time at which each peer became disconnected, or `None` while it is connected.
     peers: Mutex<BTreeMap<NodeId, Option<Instant>>>,
-    channels: AtomicUsize,
+    channels: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Counters {
@@ -73,8 +73,8 @@ impl Counters {
         self.peers.lock().remove(peer);
     }
 
-    pub(crate) fn set_channels(&self, open: usize) {
-        self.channels.store(open, Ordering::Relaxed);
+    pub(crate) fn set_channels(&self, open: BTreeSet<NodeId>) {
+        *self.channels.lock() = open;
     }
 
     pub(crate) fn read(&self) -> Stats {
@@ -86,7 +86,7 @@ impl Counters {
             bytes_in: self.bytes_in.load(Ordering::Relaxed),
             drops: DropReason::ALL.map(|reason| (reason, self.drops[reason as usize].load(Ordering::Relaxed))),
             connected: peers.iter().filter(|(_, since)| since.is_none()).map(|(peer, _)| *peer).collect(),
-            channels: self.channels.load(Ordering::Relaxed),
+            channels: self.channels.lock().clone(),
             unconnected: peers.iter().filter_map(|(peer, since)| Some((*peer, (*since)?.elapsed()))).collect(),
         }
     }

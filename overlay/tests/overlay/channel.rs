@@ -1,14 +1,16 @@
-//! Tests the data channel with small and shrinking MTUs, packet loss, forged datagrams and address changes.
+//! Tests the data channel and QUIC datagrams with small and shrinking MTUs, packet loss, forged datagrams and address
+//! changes.
 
 use std::io::IoSliceMut;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt};
+use shoal_overlay::Stats;
 
 use super::*;
 
-/// Two nodes with open data channels and one task each.
+/// Two nodes with an open tunnel and one task each.
 struct Open {
     pair: Pair,
     near: Task,
@@ -18,11 +20,28 @@ struct Open {
 
 impl Open {
     fn new(mtu: u32) -> Option<Self> {
+        Self::with(mtu, [false; 2])
+    }
+
+    fn with(mtu: u32, quic_only: [bool; 2]) -> Option<Self> {
         let ca = privileged().then(Ca::new)?;
-        let pair = Pair::with([ca.issue(node(0)), ca.issue(node(1))], mtu);
+        let mut pair = Pair::with([ca.issue(node(0)), ca.issue(node(1))], mtu);
+        for number in (0..2).filter(|number| quic_only[usize::from(*number)]) {
+            pair.stop(number);
+            pair.start_with(
+                number,
+                OverlayConfig { quic_only: true, ..config(number, &pair.tls[usize::from(number)]) },
+            );
+        }
+
         let (near, from) = pair.task(0, 2);
         let (far, to) = pair.task(1, 2);
-        wait_until("both channels are open", || [0, 1].map(|number| pair.node(number).stats().channels) == [1, 1]);
+        pair.wait_connected();
+
+        let channels = usize::from(quic_only == [false; 2]);
+        wait_until("the channels are open", || {
+            (0..2).all(|number| pair.node(number).stats().channels.len() == channels)
+        });
         Some(Self { pair, near, far, ways: pairs(from, to) })
     }
 
@@ -53,8 +72,17 @@ impl Open {
         }
     }
 
-    /// Runs `work` with a relay between the nodes. The relay replaces each channel datagram with the output of `pass`.
+    /// Runs `work` with a relay between the nodes. The relay replaces each channel datagram to the second node with
+    /// the output of `pass`.
     fn relayed(&mut self, mut pass: impl FnMut(Vec<u8>) -> Vec<Vec<u8>> + Send, work: impl FnOnce(&Self)) {
+        let pass = |to, datagram: Vec<u8>| {
+            if datagram[0] < 0x40 && to == UNDERLAY[1] { pass(datagram) } else { vec![datagram] }
+        };
+        self.relay_all(pass, work);
+    }
+
+    /// Connects the nodes again through a relay, which passes every datagram and its destination to `pass`.
+    fn relay_all(&mut self, mut pass: impl FnMut(Ipv4Addr, Vec<u8>) -> Vec<Vec<u8>> + Send, work: impl FnOnce(&Self)) {
         let relay = self.pair.hosts[0].run(|| UdpSocket::bind((UNDERLAY[0], 0)).unwrap());
         relay.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
         setsockopt(&relay, sockopt::RcvBufForce, &(8 << 20)).unwrap();
@@ -64,7 +92,8 @@ impl Open {
         for own in 0..2 {
             block_on(self.pair.node(own).set_routes(routes(own, &[]), &[])).unwrap();
         }
-        wait_until("the channels are gone", || (0..2).all(|own| self.pair.node(own).stats().channels == 0));
+        let is_gone = |stats: Stats| stats.channels.is_empty() && stats.connected.is_empty();
+        wait_until("the tunnels are gone", || (0..2).all(|own| is_gone(self.pair.node(own).stats())));
 
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -73,10 +102,7 @@ impl Open {
                 while !done.load(Ordering::Relaxed) && begun.elapsed() < 2 * support::DEADLINE {
                     let Ok((length, from)) = relay.recv_from(&mut buffer) else { continue };
                     let to = UNDERLAY[usize::from(from.ip() == UNDERLAY[0])];
-                    let datagram = buffer[..length].to_vec();
-                    for datagram in
-                        if datagram[0] < 0x40 && to == UNDERLAY[1] { pass(datagram) } else { vec![datagram] }
-                    {
+                    for datagram in pass(to, buffer[..length].to_vec()) {
                         relay.send_to(&datagram, (to, PORT)).unwrap();
                     }
                 }
@@ -99,6 +125,63 @@ fn works_with_1200_byte_datagrams() {
     Open::new(1228).inspect(Open::carries);
 }
 
+/// Checks the header of a QUIC version 1 packet (RFC 9000 §17).
+fn is_quic(datagram: &[u8]) -> bool {
+    match datagram[0] >> 6 {
+        0b01 => true,
+        0b11 => datagram[1..5] == [0, 0, 0, 1],
+        _ => false,
+    }
+}
+
+#[test]
+fn only_quic_travels_if_either_node_requires_it() {
+    for quic_only in [[false, false], [true, false], [false, true], [true, true]] {
+        let Some(mut open) = Open::with(1500, quic_only) else { return };
+        let has_channel = quic_only == [false; 2];
+
+        let mut others = BTreeSet::new();
+        let watch = |to, datagram: Vec<u8>| {
+            if !is_quic(&datagram) {
+                others.insert(to);
+            }
+            vec![datagram]
+        };
+        open.relay_all(watch, Open::carries);
+
+        assert_eq!(others.len(), if has_channel { 2 } else { 0 }, "{quic_only:?}");
+    }
+}
+
+#[test]
+fn quic_datagrams_work_with_1200_bytes() {
+    Open::with(1228, [true, false]).inspect(Open::carries);
+}
+
+#[test]
+fn packets_wait_for_a_missing_tunnel() {
+    let Some(open) = Open::new(1500) else { return };
+    let (from, to) = open.ways[0];
+    let sender = open.near.run(move || UdpSocket::bind((from, 0))).unwrap();
+    let receiver = open.far.run(move || UdpSocket::bind((to, 7))).unwrap();
+    receiver.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
+
+    // The second node keeps its route to the first node's tasks while it refuses the tunnel.
+    let in_use = ["10.64.5.0/24".parse().unwrap()];
+    let set_peers = |peers: &[u8]| block_on(open.pair.node(1).set_routes(routes(1, peers), &in_use)).unwrap();
+
+    // On a busy machine, the packet can expire before the tunnel is up again.
+    wait_until("a packet arrives that was sent without a tunnel", || {
+        set_peers(&[]);
+        wait_until("the tunnel is closed", || !open.pair.connected(0));
+        sender.send_to(b"early", (to, 7)).unwrap();
+
+        set_peers(&[0]);
+        open.pair.wait_connected();
+        receiver.recv(&mut [0; 5]).is_ok()
+    });
+}
+
 #[test]
 fn survives_a_silent_mtu_reduction() {
     let Some(mut open) = Open::new(1500) else { return };
@@ -108,7 +191,7 @@ fn survives_a_silent_mtu_reduction() {
         if long > 500 && datagram.len() > 1200 { Vec::new() } else { vec![datagram] }
     };
     open.relayed(shrinks, |open| {
-        wait_until("the channel is open", || open.pair.node(0).stats().channels == 1);
+        wait_until("the channel is open", || open.pair.node(0).stats().channels.len() == 1);
         for _ in 0..2 {
             open.carries();
         }
@@ -131,7 +214,7 @@ fn survives_loss_replay_and_forgery() {
         }
     };
     open.relayed(meddles, |open| {
-        wait_until("the channel is open", || open.pair.node(0).stats().channels == 1);
+        wait_until("the channel is open", || open.pair.node(0).stats().channels.len() == 1);
         open.carries();
     });
     let stats = open.pair.node(1).stats();
@@ -142,7 +225,7 @@ fn survives_loss_replay_and_forgery() {
 fn falls_back_to_quic_datagrams() {
     let Some(mut open) = Open::new(1500) else { return };
     open.relayed(|_| Vec::new(), Open::carries);
-    assert_eq!(open.pair.node(0).stats().channels, 0);
+    assert_eq!(open.pair.node(0).stats().channels.len(), 0);
 }
 
 #[test]

@@ -42,7 +42,9 @@ const SEARCH: Duration = Duration::from_secs(20);
 pub(crate) async fn status(State(node): State<NodeHandle>) -> Json<Status> {
     let views = compared(&node).await;
     let about = &node.about;
-    let mut members: Vec<MemberStatus> = views.members.iter().map(|found| member(&views, found)).collect();
+    let tunnels = (about.tunnels)();
+    let mut members: Vec<MemberStatus> =
+        views.members.iter().map(|found| member(&views, found, tunnels.get(&found.id).copied())).collect();
     members.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
 
     Json(Status {
@@ -203,7 +205,7 @@ fn own(views: &Views, node: &NodeHandle) -> NodeStatus {
     }
 }
 
-fn member(views: &Views, member: &Member) -> MemberStatus {
+fn member(views: &Views, member: &Member, tunnel: Option<&str>) -> MemberStatus {
     let state = match member.state {
         MemberState::Alive => "alive",
         MemberState::Suspect => "suspect",
@@ -230,6 +232,7 @@ fn member(views: &Views, member: &Member) -> MemberStatus {
         block_v4: block.and_then(|block| block.v4).map(|v4| format!("{v4}/{BLOCK_PREFIX_V4}")),
         block_v6: block.map(|block| format!("{}/{BLOCK_PREFIX_V6}", block.v6)),
         said,
+        tunnel: tunnel.map(str::to_owned),
     }
 }
 

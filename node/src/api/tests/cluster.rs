@@ -284,5 +284,6 @@ fn about() -> NodeInfo {
         vault: HashSigner::manager(),
         throttled: Box::new(Vec::new),
         traffic: Box::new(|| TrafficTotals { sent_bytes: 1, received_bytes: 2 }),
+        tunnels: Box::new(Default::default),
     }
 }

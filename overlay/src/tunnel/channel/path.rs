@@ -13,6 +13,7 @@ const UNANSWERED_MAX: u8 = 2;
 pub(super) struct Path {
     /// Whether the peer has ever answered.
     pub(super) is_open: bool,
+    was_probed: bool,
     unanswered: u8,
     wants_long: bool,
     busy: u8,
@@ -20,7 +21,7 @@ pub(super) struct Path {
 
 impl Default for Path {
     fn default() -> Self {
-        Self { is_open: false, unanswered: UNANSWERED_MAX + 1, wants_long: true, busy: BUSY_TICKS }
+        Self { is_open: false, was_probed: false, unanswered: UNANSWERED_MAX + 1, wants_long: true, busy: BUSY_TICKS }
     }
 }
 
@@ -34,6 +35,12 @@ impl Path {
     pub(super) fn record_traffic(&mut self, is_long: bool) {
         self.busy = BUSY_TICKS;
         self.wants_long |= is_long;
+    }
+
+    /// Records a probe from the peer. Returns `true` if our probes should be repeated now, because the first probes may
+    /// have arrived before the peer had set up its end of the channel.
+    pub(super) fn probed(&mut self) -> bool {
+        !std::mem::replace(&mut self.was_probed, true) && !self.is_open
     }
 
     pub(super) fn answered(&mut self, is_long: bool) {
@@ -58,6 +65,12 @@ impl Path {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_first_probe_triggers_probes() {
+        let mut path = Path::default();
+        assert_eq!([(); 2].map(|()| path.probed()), [true, false]);
+    }
 
     #[test]
     fn detects_mtu_changes_and_goes_idle() {

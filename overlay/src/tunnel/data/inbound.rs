@@ -16,7 +16,9 @@ use crate::packet::forward::DropReason;
 use crate::packet::offload::{Checksum, Joiner, Offload};
 use crate::packet::{self, AddressPair, Flow};
 use crate::tunnel::channel::{self, DataChannel};
+use crate::tunnel::datagrams;
 use crate::tunnel::endpoint::{MTU_MAX, OVERHEAD};
+use crate::tunnel::fragments::Reassembler;
 use crate::tunnel::socket::Batch;
 
 /// The maximum number of messages received per system call.
@@ -61,10 +63,11 @@ impl Inbound {
 
     /// Handles packets that arrive as QUIC datagrams, until the connection is lost.
     pub(super) async fn read_connection(mut self, peer: NodeId, connection: Connection) {
+        let mut reassembler = Reassembler::default();
         while let Ok(first) = connection.read_datagram().await {
             let waiting = std::iter::from_fn(|| connection.read_datagram().now_or_never()?.ok());
-            for packet in [first].into_iter().chain(waiting) {
-                if let Err(why) = self.packet(peer, &packet, Checksum::Complete) {
+            for datagram in [first].into_iter().chain(waiting) {
+                if let Err(why) = self.quic_datagram(peer, &datagram, &mut reassembler) {
                     self.shard.counters.dropped(why);
                 }
             }
@@ -81,13 +84,8 @@ impl Inbound {
         while taken < TURN_DATAGRAMS {
             let count = self.shard.socket.receive(&mut buffers[..asked], &mut meta).unwrap_or(0);
             for (buffer, meta) in buffers.iter_mut().zip(&meta[..count]) {
-                let datagrams = buffer[..meta.len].chunks_mut(meta.stride.max(1));
-                taken += datagrams.len().max(1);
-                for datagram in datagrams {
-                    if let Err(why) = self.datagram(datagram, meta) {
-                        self.shard.counters.dropped(why);
-                    }
-                }
+                taken += meta.len.div_ceil(meta.stride.max(1)).max(1);
+                self.message(&mut buffer[..meta.len], meta);
             }
 
             if count < asked {
@@ -98,13 +96,42 @@ impl Inbound {
         false
     }
 
-    fn datagram(&mut self, datagram: &mut [u8], meta: &RecvMeta) -> Result<(), DropReason> {
-        if datagram.len() > usize::from(MTU_MAX + OVERHEAD) {
-            return Err(DropReason::Stranger);
+    /// Handles the datagrams that the kernel has coalesced into one message.
+    fn message(&mut self, message: &mut [u8], meta: &RecvMeta) {
+        let stride = meta.stride.max(1);
+        if stride > usize::from(MTU_MAX + OVERHEAD) {
+            return self.shard.counters.dropped(DropReason::Stranger);
         }
 
+        if message.chunks(stride).all(|datagram| channel::id_of(datagram).is_none()) {
+            if let Err(why) = self.shard.quic.push(meta, message) {
+                self.shard.counters.dropped(why);
+            }
+            return;
+        }
+
+        for datagram in message.chunks_mut(stride) {
+            if let Err(why) = self.datagram(datagram, meta) {
+                self.shard.counters.dropped(why);
+            }
+        }
+    }
+
+    fn quic_datagram(
+        &mut self,
+        peer: NodeId,
+        datagram: &[u8],
+        reassembler: &mut Reassembler,
+    ) -> Result<(), DropReason> {
+        match datagrams::receive(datagram, reassembler)? {
+            Some(packet) => self.packet(peer, &packet, Checksum::Complete),
+            None => Ok(()),
+        }
+    }
+
+    fn datagram(&mut self, datagram: &mut [u8], meta: &RecvMeta) -> Result<(), DropReason> {
         let Some(id) = channel::id_of(datagram) else {
-            return self.shard.quic.try_send((*meta, datagram.to_vec())).map_err(|_| DropReason::QueueFull);
+            return self.shard.quic.push(meta, datagram);
         };
 
         if self.channel.as_ref().is_none_or(|channel| channel.id != id) {

@@ -4,11 +4,12 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use quinn::{Connection, SendDatagramError};
 use shoal_cluster::id::NodeId;
 use tokio::io::unix::AsyncFd;
+use tokio::time::timeout;
 
 use super::Shard;
+use super::backlog::{self, Backlog};
 use super::senders::Senders;
 use crate::ingress::Next;
 use crate::packet::forward::DropReason;
@@ -16,6 +17,7 @@ use crate::packet::icmp::{self, IcmpError};
 use crate::packet::offload::{self, Offload};
 use crate::packet::{self, AddressPair, Flow};
 use crate::tunnel::endpoint::MTU_MIN;
+use crate::tunnel::peers::Tunnel;
 
 /// The send loop yields to the receive loop after this many packets or bytes.
 const TURN_PACKETS: usize = 64;
@@ -32,18 +34,32 @@ const TUN_RETRY: Duration = Duration::from_millis(100);
 pub(super) struct Outbound {
     shard: Shard,
     senders: Senders,
+    backlog: Backlog,
     /// The start of the current rate limit interval, and the number of ICMP errors in it.
     errors: (Instant, u32),
 }
 
 impl Outbound {
     pub(super) fn new(shard: Shard, senders: Senders) -> Self {
-        Self { shard, senders, errors: (Instant::now(), 0) }
+        Self { shard, senders, backlog: Backlog::default(), errors: (Instant::now(), 0) }
     }
 
     pub(super) async fn read_tun(mut self, tun: AsyncFd<OwnedFd>) {
         let mut buffer = vec![0; offload::HEADER_BYTES + PACKET_BYTES_MAX];
-        while let Ok(mut ready) = tun.readable().await {
+        loop {
+            let ready = if self.backlog.is_empty() {
+                tun.readable().await
+            } else {
+                let ready = tokio::select! {
+                    ready = tun.readable() => Some(ready),
+                    _ = timeout(backlog::WAIT_MAX, self.shard.peers.installed.notified()) => None,
+                };
+                self.send_backlog().await;
+                let Some(ready) = ready else { continue };
+                ready
+            };
+            let Ok(mut ready) = ready else { return };
+
             let read = self.turn(&mut buffer);
             self.senders.flush();
             match read {
@@ -57,15 +73,45 @@ impl Outbound {
         }
     }
 
+    /// Drops the waiting packets that have expired, and sends those whose peer has a tunnel again.
+    async fn send_backlog(&mut self) {
+        let now = Instant::now();
+        let mut bytes = 0;
+
+        for peer in self.backlog.peers() {
+            while self.backlog.pop_expired(&peer, now).is_some() {
+                self.shard.counters.dropped(DropReason::NotConnected);
+            }
+
+            while let Some(tunnel) = self.shard.peers.open_tunnel(&peer)
+                && let Some(waiting) = self.backlog.pop(&peer)
+            {
+                let addresses = packet::parse(&waiting.packet).map_err(DropReason::from);
+                let sent =
+                    addresses.and_then(|addresses| self.send(&tunnel, waiting.offload, &waiting.packet, &addresses));
+                if let Err(why) = sent {
+                    self.shard.counters.dropped(why);
+                }
+
+                bytes += waiting.packet.len();
+                if bytes >= TURN_BYTES {
+                    bytes = 0;
+                    self.senders.flush();
+                    tokio::task::yield_now().await;
+                }
+            }
+        }
+        self.senders.flush();
+    }
+
     fn turn(&mut self, buffer: &mut [u8]) -> io::Result<()> {
         let mut packets = 0;
         let mut bytes = 0;
 
         while packets < TURN_PACKETS && bytes < TURN_BYTES {
             let (offload, packet) = self.shard.tun.read(buffer)?;
-            match self.packet(offload, packet) {
-                Ok(()) => self.shard.counters.sent(packet.len()),
-                Err(why) => self.shard.counters.dropped(why),
+            if let Err(why) = self.packet(offload, packet) {
+                self.shard.counters.dropped(why);
             }
             packets += 1;
             bytes += packet.len();
@@ -87,18 +133,31 @@ impl Outbound {
             }
         };
 
-        let tunnel = self.shard.peers.tunnel(&peer).ok_or(DropReason::NotConnected)?;
+        match self.shard.peers.open_tunnel(&peer) {
+            Some(tunnel) => self.send(&tunnel, offload, packet, &addresses),
+            None => self.backlog.push(peer, offload, packet, Instant::now()),
+        }
+    }
+
+    fn send(
+        &mut self,
+        tunnel: &Tunnel,
+        offload: Offload,
+        packet: &[u8],
+        addresses: &AddressPair,
+    ) -> Result<(), DropReason> {
         if let Some(channel) = tunnel.channel.as_ref().filter(|channel| channel.accepts(packet)) {
-            self.senders.send(channel, offload, packet, &addresses);
-            return Ok(());
+            self.senders.send(channel, offload, packet, addresses);
+        } else if let Err(why) = tunnel.datagrams.send(offload, packet) {
+            if why == DropReason::TooBig {
+                let fits = tunnel.connection.max_datagram_size().unwrap_or(0);
+                self.refuse(packet, addresses, IcmpError::PacketTooBig { mtu: MTU_MIN.max(fits as u16) });
+            }
+            return Err(why);
         }
 
-        let fits = tunnel.connection.max_datagram_size().ok_or(DropReason::NotConnected)?;
-        let sent = offload.cut(packet, fits).try_for_each(|one| by_quic(&tunnel.connection, one.completed(offload)));
-        if sent == Err(DropReason::TooBig) {
-            self.refuse(packet, &addresses, IcmpError::PacketTooBig { mtu: MTU_MIN.max(fits as u16) });
-        }
-        sent
+        self.shard.counters.sent(packet.len());
+        Ok(())
     }
 
     /// Routes a packet that is not task-to-task traffic, if it belongs to a published port.
@@ -125,12 +184,4 @@ impl Outbound {
             let _ = self.shard.tun.write(Offload::default(), &answer);
         }
     }
-}
-
-fn by_quic(connection: &Connection, packet: Vec<u8>) -> Result<(), DropReason> {
-    if connection.datagram_send_buffer_space() < packet.len() {
-        return Err(DropReason::QueueFull);
-    }
-    let why = |error| if error == SendDatagramError::TooLarge { DropReason::TooBig } else { DropReason::NotConnected };
-    connection.send_datagram(packet.into()).map_err(why)
 }

@@ -15,8 +15,9 @@ use tokio::time::{Instant, timeout};
 
 use super::{ConnectionOrigin, Peers, Tunnel};
 use crate::tunnel::channel::{DataChannel, Offer};
+use crate::tunnel::datagrams::DatagramSender;
 use crate::tunnel::endpoint::{Close, HANDSHAKES_MAX};
-use crate::tunnel::hello::{self, HelloError};
+use crate::tunnel::hello::{self, Hello, HelloError};
 
 /// The delay after the first failed dial. It doubles with each failure, up to [`REDIAL_MAX`].
 const REDIAL_MIN: Duration = Duration::from_millis(200);
@@ -90,9 +91,11 @@ impl Peers {
     }
 
     /// Dials `peer` whenever there is no connection to it. Runs until the peer is removed from the routes.
-    pub(super) async fn keep_connected(self: Arc<Self>, peer: NodeId, changed: Arc<Notify>) {
+    ///
+    /// A node that `is_starting` dials without a grace period, because the peer cannot know when it is back.
+    pub(super) async fn keep_connected(self: Arc<Self>, peer: NodeId, changed: Arc<Notify>, is_starting: bool) {
         let mut pause = REDIAL_MIN;
-        let mut has_failed = false;
+        let mut skips_grace = is_starting;
         let mut warned = false;
         let grace = if self.identity.node > peer { GRACE } else { Duration::ZERO };
 
@@ -108,14 +111,14 @@ impl Peers {
                 if self.remove_connection(&peer, &tunnel.connection) {
                     tracing::info!(%peer, %reason, "lost the tunnel to a peer");
                 }
-                has_failed = false;
+                skips_grace = false;
                 warned = false;
                 pause = if tunnel.since.elapsed() >= STABLE_AFTER { REDIAL_MIN } else { (pause * 2).min(REDIAL_MAX) };
                 self.wait(&peer, endpoint, pause + grace, &changed).await;
                 continue;
             }
 
-            if !has_failed {
+            if !skips_grace {
                 self.wait(&peer, endpoint, grace, &changed).await;
             }
             if self.tunnel(&peer).is_some() || self.endpoint_of(&peer) != Some(endpoint) {
@@ -130,7 +133,7 @@ impl Peers {
                     tracing::warn!(%peer, %endpoint, %error, "no tunnel to a peer; retrying");
                     warned = true;
                 }
-                has_failed = true;
+                skips_grace = true;
                 self.wait(&peer, endpoint, pause, &changed).await;
                 pause = (pause * 2).min(REDIAL_MAX);
             }
@@ -178,14 +181,22 @@ impl Peers {
         connection: Connection,
         dialled_by_lower: bool,
     ) -> Result<(), DialError> {
-        let own = Offer::new(self.channels_created.fetch_add(1, Ordering::Relaxed));
-        let hello = hello::exchange(&connection, self.identity.epoch, own).await;
-        let (epoch, other) = hello.inspect_err(|_| Close::Hello.close(&connection))?;
+        let offer =
+            (!self.identity.quic_only).then(|| Offer::new(self.channels_created.fetch_add(1, Ordering::Relaxed)));
+        let own = Hello { epoch: self.identity.epoch, reassembles: true, channel: offer };
+        let other = hello::exchange(&connection, own).await.inspect_err(|_| Close::Hello.close(&connection))?;
 
+        let offers = own.channel.zip(other.channel);
         let channel =
-            other.and_then(|other| DataChannel::new(peer, &connection, own, other, self.identity.mtu)).map(Arc::new);
-        let origin = ConnectionOrigin { epoch, dialled_by_lower };
-        self.install(peer, Tunnel { connection, channel, origin, since: Instant::now() });
+            offers.and_then(|(own, other)| DataChannel::new(peer, &connection, own, other, self.identity.mtu));
+        let tunnel = Tunnel {
+            datagrams: DatagramSender::new(connection.clone(), other.reassembles),
+            connection,
+            channel: channel.map(Arc::new),
+            origin: ConnectionOrigin { epoch: other.epoch, dialled_by_lower },
+            since: Instant::now(),
+        };
+        self.install(peer, tunnel);
         Ok(())
     }
 

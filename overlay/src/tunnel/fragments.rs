@@ -21,7 +21,7 @@ pub(super) fn split(packet: &[u8], fits: usize) -> impl Iterator<Item = Vec<u8>>
 
 /// Partly reassembled packets, keyed by the sequence number of their first fragment.
 #[derive(Debug, Default)]
-pub(super) struct Reassembler(VecDeque<(u64, Vec<Vec<u8>>)>);
+pub(crate) struct Reassembler(VecDeque<(u64, Vec<Vec<u8>>)>);
 
 impl Reassembler {
     /// Adds the fragment with sequence number `number`. Returns the packet once it is complete.

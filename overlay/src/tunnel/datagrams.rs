@@ -1,0 +1,112 @@
+//! Carries packets in QUIC datagrams (RFC 9221), for peers without an open data channel.
+//!
+//! A datagram contains one complete IP packet. A packet that exceeds the path MTU and cannot be segmented like TCP is
+//! split over several datagrams. See `docs/internals/protocol.md#quic-datagrams`.
+
+use std::borrow::Cow;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use quinn::{Connection, SendDatagramError};
+
+use crate::packet::Malformed;
+use crate::packet::forward::DropReason;
+use crate::packet::offload::Offload;
+use crate::tunnel::fragments::{self, Reassembler};
+
+/// The first byte of a fragment. An IP packet starts with its version, so it never starts with this byte.
+const FRAGMENT: u8 = 0;
+/// The size of the marker and the fragment number.
+const FRAGMENT_HEADER_BYTES: usize = 9;
+
+/// Sends the packets of one connection.
+pub(crate) struct DatagramSender {
+    connection: Connection,
+    /// The next fragment number, or `None` if the peer's release cannot reassemble fragments.
+    next_fragment: Option<AtomicU64>,
+}
+
+impl DatagramSender {
+    pub(crate) fn new(connection: Connection, peer_reassembles: bool) -> Self {
+        Self { connection, next_fragment: peer_reassembles.then(AtomicU64::default) }
+    }
+
+    /// Queues a packet from this host, segmenting or fragmenting it to fit the path.
+    pub(crate) fn send(&self, offload: Offload, packet: &[u8]) -> Result<(), DropReason> {
+        let fits = self.connection.max_datagram_size().ok_or(DropReason::NotConnected)?;
+        let length = offload.cut(packet, fits).map(|segment| segment.len()).sum();
+        if self.connection.datagram_send_buffer_space() < length {
+            return Err(DropReason::QueueFull);
+        }
+
+        // All segments share one allocation.
+        let mut buffer = vec![0; length];
+        let mut rest = &mut buffer[..];
+        for segment in offload.cut(packet, fits) {
+            let (bytes, after) = rest.split_at_mut(segment.len());
+            segment.write(bytes);
+            offload.complete(bytes);
+            rest = after;
+        }
+
+        let mut buffer = Bytes::from(buffer);
+        for segment in offload.cut(packet, fits) {
+            let segment = buffer.split_to(segment.len());
+            match &self.next_fragment {
+                Some(next) if segment.len() > fits => {
+                    for fragment in split(&segment, fits, next) {
+                        self.queue(fragment.into())?;
+                    }
+                }
+                Some(_) | None => self.queue(segment)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn queue(&self, datagram: Bytes) -> Result<(), DropReason> {
+        self.connection.send_datagram(datagram).map_err(|error| match error {
+            SendDatagramError::TooLarge => DropReason::TooBig,
+            _ => DropReason::NotConnected,
+        })
+    }
+}
+
+/// Splits a packet into datagrams of at most `fits` bytes, and numbers them from `next`.
+fn split(packet: &[u8], fits: usize, next: &AtomicU64) -> impl Iterator<Item = Vec<u8>> {
+    fragments::split(packet, fits - FRAGMENT_HEADER_BYTES).map(|fragment| {
+        let number = next.fetch_add(1, Ordering::Relaxed);
+        [&[FRAGMENT][..], &number.to_be_bytes(), &fragment].concat()
+    })
+}
+
+/// Returns the packet that a received datagram contains or completes. The packet has not been validated yet.
+pub(crate) fn receive<'a>(
+    datagram: &'a [u8],
+    reassembler: &mut Reassembler,
+) -> Result<Option<Cow<'a, [u8]>>, Malformed> {
+    match datagram.split_first_chunk::<FRAGMENT_HEADER_BYTES>() {
+        Some((&[FRAGMENT, number @ ..], fragment)) => {
+            Ok(reassembler.add(u64::from_be_bytes(number), fragment)?.map(Cow::Owned))
+        }
+        Some(_) | None => Ok(Some(Cow::Borrowed(datagram))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fragment_format_is_stable() {
+        let packet = [0x45, 1, 2, 3, 4];
+        let datagrams: Vec<_> = split(&packet, 14, &AtomicU64::new(7)).collect();
+        assert_eq!(datagrams[0], [0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 2, 0x45, 1, 2]);
+        assert_eq!(datagrams[1], [0, 0, 0, 0, 0, 0, 0, 0, 8, 1, 2, 3, 4]);
+
+        let mut reassembler = Reassembler::default();
+        assert_eq!(receive(&datagrams[1], &mut reassembler), Ok(None));
+        assert_eq!(receive(&datagrams[0], &mut reassembler), Ok(Some(packet[..].into())));
+        assert_eq!(receive(&datagrams[0][..10], &mut reassembler), Err(Malformed));
+    }
+}
