@@ -1,5 +1,28 @@
 # shellcheck shell=bash
-# Functions that install Debian packages. The other scripts in this folder source this file.
+# Functions that check for Rust and install Debian packages. The other scripts in this folder source this file.
+
+# After a plain `su`, these directories are not on the path, and dpkg and shoal would not find their helper programs.
+export PATH="$PATH:/usr/sbin:/sbin"
+
+# Exits with advice unless the installed Rust can build shoal.
+require_rust() {
+    local needed found
+    needed=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+
+    if ! found=$(cargo --version 2>/dev/null | cut -d ' ' -f 2); then
+        echo "shoal needs Rust $needed or newer, but cargo is missing. Install Rust from https://rustup.rs." >&2
+        if [ -n "${SUDO_USER:-}" ]; then
+            echo "If $SUDO_USER has Rust, run this script without sudo. It calls sudo for the steps that need root." >&2
+        fi
+        exit 1
+    fi
+
+    if ! printf '%s\n' "$needed" "$found" | sort --version-sort --check=quiet; then
+        echo "shoal needs Rust $needed or newer, but this machine has $found. Run \`rustup update\`, or install Rust" \
+            "from https://rustup.rs." >&2
+        exit 1
+    fi
+}
 
 # Runs a command as root, through sudo if necessary.
 as_root() {
