@@ -1,4 +1,4 @@
-// dockerode against the node at DOCKER_HOST, on which a task of `web` runs.
+// Tests dockerode against the node at DOCKER_HOST. That node must run a task of the service `web`.
 const assert = require("node:assert/strict");
 const { buffer } = require("node:stream/consumers");
 const docker = new (require("dockerode"))();

@@ -1,4 +1,5 @@
-# The modules of community.docker for swarms. `manager` and `worker` are sockets, `address` is the manager's.
+# Tests the Swarm modules of community.docker. `manager` and `worker` are socket paths, and `address` is the address of
+# the manager.
 - hosts: localhost
   gather_facts: false
   collections: [community.docker]

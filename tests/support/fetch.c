@@ -1,4 +1,4 @@
-/* Prints /hostname of the first address that the C library gives for a name. */
+/* Resolves a name with the C library, requests /hostname from the first address, and prints the response. */
 #include <netdb.h>
 #include <stdio.h>
 #include <unistd.h>

@@ -1,41 +1,41 @@
-# A voting app in one file, for the tests of stacks: each service runs one of its roles.
+# A voting application for the stack tests. The first argument selects the role that a service runs.
 use strict;
 use warnings;
 use IO::Socket::INET;
 
 $| = 1;
-# A guest may leave before it has its answer.
+# A client may disconnect before it has read the response.
 $SIG{PIPE} = "IGNORE";
 
-# Answers each guest's line, whose headers are left out if it speaks HTTP.
+# Responds to the first line from each client. HTTP headers are read and ignored.
 sub serve {
     my ($port, $answer) = @_;
-    my $door = IO::Socket::INET->new(LocalPort => $port, Listen => 16, ReuseAddr => 1) or die "port $port: $!";
-    while (my $guest = $door->accept) {
-        my $line = <$guest> // next;
-        if ($line =~ / HTTP/) { while (my $header = <$guest>) { last unless $header =~ /\S/ } }
+    my $listener = IO::Socket::INET->new(LocalPort => $port, Listen => 16, ReuseAddr => 1) or die "port $port: $!";
+    while (my $client = $listener->accept) {
+        my $line = <$client> // next;
+        if ($line =~ / HTTP/) { while (my $header = <$client>) { last unless $header =~ /\S/ } }
         chomp $line;
-        print $guest $answer->($line), "\n";
+        print $client $answer->($line), "\n";
     }
 }
 
-# Asks a server one line; the answer is empty if nobody gives one.
+# Sends one line to a server. Returns the response, or an empty string if there is none.
 sub ask {
     my ($server, $line) = @_;
-    my $there = IO::Socket::INET->new(PeerAddr => $server, Timeout => 5) or return "";
-    print $there "$line\n";
-    my $said = <$there> // "";
-    chomp $said;
-    return $said;
+    my $connection = IO::Socket::INET->new(PeerAddr => $server, Timeout => 5) or return "";
+    print $connection "$line\n";
+    my $response = <$connection> // "";
+    chomp $response;
+    return $response;
 }
 
 my @waiting;
 my %roles = (
     vote => sub {
         serve(80, sub {
-            my $whom = $_[0] =~ m{^GET /vote/(\w+) } ? $1 : "";
-            my $status = !$whom || ask("cache:6379", "push $whom") eq "ok" ? "200 OK" : "503 Service Unavailable";
-            return "HTTP/1.0 $status\r\n\r\nvoted: $whom";
+            my $choice = $_[0] =~ m{^GET /vote/(\w+) } ? $1 : "";
+            my $status = !$choice || ask("cache:6379", "push $choice") eq "ok" ? "200 OK" : "503 Service Unavailable";
+            return "HTTP/1.0 $status\r\n\r\nvoted: $choice";
         });
     },
     cache => sub {
@@ -47,9 +47,9 @@ my %roles = (
     },
     worker => sub {
         while (1) {
-            my $whom = ask("cache:6379", "pop");
-            select undef, undef, undef, 0.2 while $whom && ask("db:5432", $whom) ne "kept";
-            select undef, undef, undef, 0.2 unless $whom;
+            my $choice = ask("cache:6379", "pop");
+            select undef, undef, undef, 0.2 while $choice && ask("db:5432", $choice) ne "kept";
+            select undef, undef, undef, 0.2 unless $choice;
         }
     },
     db => sub {
