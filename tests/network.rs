@@ -33,6 +33,7 @@ const TESTS: &[(&str, Test)] = named_by_function![
     networks_isolate_tasks,
     spoofed_source_address_is_dropped,
     internal_networks_block_egress,
+    tasks_wait_for_isolation_only,
     metadata_access_is_opt_in,
     flushed_rules_are_restored,
     firewall_blocking_tasks_is_reported,
@@ -287,6 +288,50 @@ fn internal_networks_block_egress(network: &mut Network) -> Result<()> {
     Ok(())
 }
 
+/// Runs a node whose `nft` is slow at first, and which rejects the load balancing rules.
+fn tasks_wait_for_isolation_only(network: &mut Network) -> Result<()> {
+    let directory = network.nodes.path("broken-nft");
+    let shown = directory.display();
+    let nft = format!(
+        r#"PATH=${{PATH#*:}}
+[ "$1" = --file ] || exec nft "$@"
+until [ -e {shown}/continue ]; do sleep 0.1; done
+rules=$(cat)
+case $rules in *"dup to"*) echo "Error: no such statement" >&2; exit 1;; esac
+printf '%s\n' "$rules" | nft "$@""#
+    );
+    fs::create_dir(&directory)?;
+    for (name, script) in [("nft", nft), ("shoal", format!(r#"PATH={shown}:$PATH exec {PROGRAM} "$@""#))] {
+        fs::write(directory.join(name), format!("#!/bin/sh\n{script}\n"))?;
+        fs::set_permissions(directory.join(name), Permissions::from_mode(0o755))?;
+    }
+    network.nodes.hosts[1].restart(&directory.join("shoal"))?;
+
+    let [first, second, _] = &network.nodes.hosts[..] else { unreachable!("the cluster has three hosts") };
+    first.ok("network create --internal cellar")?;
+    first
+        .ok("service create --detach --name late --constraint node.hostname==node2 --network cellar web:1 sleep 600")?;
+    until("the task waits", || {
+        ensure!(second.log().contains("a task is waiting for its firewall rules"));
+        Ok(())
+    })?;
+    ensure!(first.node.running("late")?.is_empty(), "the task runs without its rules");
+
+    fs::write(directory.join("continue"), "")?;
+    network.nodes.settle("late", 1)?;
+    let printed = network.who("late.1", &network.outsider.node.address);
+    ensure!(printed.as_ref().is_err_and(|error| format!("{error:#}").contains("curl: (7)")), "{printed:?}");
+    until("the status says what is disabled", || {
+        let warnings = second.get("/shoal/status")?["warnings"].to_string();
+        ensure!(warnings.contains("virtual addresses are disabled") && !warnings.contains("isolation"), "{warnings}");
+        Ok(())
+    })?;
+
+    first.ok("service rm late")?;
+    network.nodes.hosts[1].restart(Path::new(PROGRAM))?;
+    network.nodes.agree()
+}
+
 /// The test only inspects the packet rules, and sends nothing to a metadata address.
 fn metadata_access_is_opt_in(network: &mut Network) -> Result<()> {
     let first = &network.nodes.hosts[0];
@@ -526,13 +571,17 @@ fn ip_forwarding_is_restored(network: &mut Network) -> Result<()> {
 }
 
 fn rules_stay_until_node_leaves(network: &mut Network) -> Result<()> {
-    // The daemon rebuilds the rules when nft rejects a change, so only the log shows such an error.
-    for printed in network.nodes.hosts.iter().map(|host| host.log()) {
-        ensure!(
-            !printed.contains("nft rejected the rules"),
-            "{}",
-            &printed[printed.find("nft rejected the rules").unwrap_or_default()..]
-        );
+    // The daemon rebuilds the rules when the kernel rejects a change, so only the log shows such an error.
+    for (number, printed) in network.nodes.hosts.iter().map(Host::log).enumerate() {
+        for line in printed.lines() {
+            let is_injected = line.contains("no such statement");
+            ensure!(
+                is_injected || !line.contains("rejected the rules") && !line.contains("rejected a change"),
+                "{line}"
+            );
+            // The tests flush the rules of the first node only.
+            ensure!(number == 0 || !line.contains("removed the firewall rules"), "{line}");
+        }
     }
 
     let last = &mut network.nodes.hosts[2];
@@ -546,5 +595,6 @@ fn rules_stay_until_node_leaves(network: &mut Network) -> Result<()> {
     last.ok("leave")?;
     ensure!(last.ended()?, "{}", last.log());
     ensure!(last.shell("nft list ruleset")?.is_empty());
+    ensure!(!last.shell("ip link")?.contains("shoal-in"));
     Ok(())
 }

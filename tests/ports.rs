@@ -44,6 +44,9 @@ const TESTS: &[(&str, Test)] = named_by_function![
     host_port_opens_only_with_task,
     allow_label_filters_clients,
     busy_port_opens_once_free,
+    port_53_can_be_published,
+    udp_without_replies_keeps_arriving,
+    task_needs_no_route_to_its_client,
     daemon_restart_drops_no_request,
     connections_survive_floating_ip_move,
     udp_clients_move_when_task_stops,
@@ -257,6 +260,14 @@ fn allow_label_filters_clients(lab: &mut Lab) -> Result<()> {
     }
     ensure!(last.log().contains("shoal.allow"), "{}", last.log());
 
+    let client = &lab.outsider.node;
+    last.ok(&format!("service update --detach --label-add shoal.allow={} web", client.address))?;
+    until("the task sees the external client", || {
+        let answer = curl(client, &last.node.address, 8080)?;
+        ensure!(answer.contains(&format!("client {},", client.address)), "{answer}");
+        Ok(())
+    })?;
+
     lab.remove("web")
 }
 
@@ -283,6 +294,66 @@ fn busy_port_opens_once_free(lab: &mut Lab) -> Result<()> {
     until("the port is open", || curl(from, &second.node.address, 8080))?;
     ensure!(!second.ok("status")?.contains("not open"));
 
+    lab.remove("web")
+}
+
+fn port_53_can_be_published(lab: &mut Lab) -> Result<()> {
+    lab.serve("web", 1, "-p 53:80 -p 53:81/udp")?;
+    lab.hosts.hosts[1].restart(Path::new(PROGRAM))?;
+    let [first, second, _] = &lab.hosts.hosts[..] else { unreachable!("the cluster has three hosts") };
+
+    for (from, address) in
+        [(&lab.outsider, second.node.address.as_str()), (first, &second.node.address), (second, "127.0.0.1")]
+    {
+        until("the service responds", || curl(&from.node, address, 53))?;
+        ensure!(datagram(&from.node, address, 53, 9)?.starts_with("slot 1, 9 bytes"));
+    }
+
+    // The nodes still answer on their overlay addresses.
+    for member in first.get("/shoal/status")?["members"].as_array().context("expected a list of members")? {
+        let address = member["block_v4"].as_str().context("expected a block")?.replace(".0/24", ".1");
+        for transport in ["+notcp", "+tcp"] {
+            let printed = first.shell(&format!("dig {transport} @{address} web.shoal.internal"))?;
+            ensure!(printed.contains("->>HEADER<<-"), "{printed}");
+        }
+    }
+    lab.remove("web")
+}
+
+/// The kernel treats a UDP flow as new until it has seen a reply.
+fn udp_without_replies_keeps_arriving(lab: &mut Lab) -> Result<()> {
+    lab.serve("web", 1, "--constraint node.hostname==node2 -p 8080:81/udp")?;
+    let address = &lab.hosts.hosts[1].node.address;
+    until("the service responds", || datagram(&lab.outsider.node, address, 8080, 9))?;
+
+    let to: SocketAddr = format!("{address}:8080").parse()?;
+    let socket = inside(&lab.outsider.node.namespace, || UdpSocket::bind("0.0.0.0:0"))??;
+    socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    for _ in 0..5 {
+        socket.send_to(b"quiet", to)?;
+        thread::sleep(Duration::from_millis(100));
+    }
+
+    socket.send_to(b"speak", to)?;
+    socket.recv(&mut [0; 512]).context("the task did not get the last datagram")?;
+    lab.remove("web")
+}
+
+/// Only the ingress node has a route to the client's network, and no node has a default route.
+fn task_needs_no_route_to_its_client(lab: &mut Lab) -> Result<()> {
+    lab.serve("web", 1, "--constraint node.hostname==node2 -p 8080:80")?;
+    let first = &lab.hosts.hosts[0];
+    lab.outsider.shell("ip addr add 198.19.106.9/24 dev eth0")?;
+    first.shell("ip route add 198.19.106.0/24 dev eth0")?;
+
+    until("the task sees the client", || {
+        let curl = "curl -sS --max-time 2 --noproxy '*' --interface 198.19.106.9";
+        let answer = lab.outsider.shell(&format!("{curl} http://{}:8080/", first.node.address))?;
+        ensure!(answer.contains("client 198.19.106.9,"), "{answer}");
+        Ok(())
+    })?;
+
+    lab.outsider.shell("ip addr del 198.19.106.9/24 dev eth0")?;
     lab.remove("web")
 }
 

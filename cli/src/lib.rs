@@ -28,6 +28,9 @@ pub fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|word| word == SHIM) {
         return shoal_containers::shim_main(std::env::args_os().skip(2));
     }
+    if std::env::args_os().nth(1).is_some_and(|word| word == shoal_node::FINISHER) {
+        return shoal_node::finisher_main();
+    }
     if let Some(arguments) = whoami::arguments(std::env::args_os()) {
         return whoami::run(&arguments);
     }

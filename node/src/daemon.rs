@@ -10,6 +10,7 @@ mod components;
 mod dns_cache;
 mod duplicate;
 mod engine;
+mod ingress_cache;
 mod members;
 mod node;
 mod node_info;
@@ -199,6 +200,7 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
             LastNames::write(directory.path(), &node.handle, dns, socket_holder);
             LastTunnels::write(directory.path(), &node.handle, socket_holder);
             node.executor.overlay.suspend().await;
+            ingress_cache::write(directory.path(), &node.executor.overlay);
             // Exit without running destructors, so that neither peers nor containers notice a shutdown.
             std::process::exit(0)
         }

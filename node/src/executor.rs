@@ -49,6 +49,9 @@ pub(crate) const ORDER_LABEL: &str = "shoal.order";
 /// The runtime's state directory, relative to the node's data directory.
 pub(crate) const CONTAINERS: &str = "containers";
 
+/// A task that waits this long for its firewall rules is logged.
+const RULES_DUE: Duration = Duration::from_secs(3);
+
 /// The configuration and components that all task supervisors share.
 pub struct Executor {
     pub node: NodeId,
@@ -284,7 +287,16 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
     let failed = |error: StartError| (Some(error.exit_code()), chain(&error) + &platform_hint(&error, &image.config));
     let created = executor.runtime.create(&spec).await.map_err(failed)?;
     executor.overlay.attach(&key, created.pid, order.addresses).await.map_err(|error| without_code(&error))?;
+    wait_for_rules(executor, order).await;
     executor.runtime.start(&key).await.map_err(failed)
+}
+
+/// Waits until the firewall rules isolate a task. They are usually in force before its container has been created.
+async fn wait_for_rules(executor: &Executor, order: &TaskOrder) {
+    if tokio::time::timeout(RULES_DUE, executor.overlay.covers(&order.id)).await.is_err() {
+        tracing::warn!(task = %order.id, service = %order.service_name, "a task is waiting for its firewall rules");
+        executor.overlay.covers(&order.id).await;
+    }
 }
 
 /// Expands the templates of a task, using the current version of its service.

@@ -29,4 +29,5 @@ mod volumes;
 pub use api::{accept_outline, to_model_spelling, validate_offline};
 pub use daemon::{UpArgs, check_port, prepare, run, token_to_join};
 pub use executor::{DEVICES, USERNS};
+pub use network::ports::{FINISHER, finisher_main};
 pub use sys::host::{apparmor_advice, selinux_advice};

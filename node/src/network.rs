@@ -1,7 +1,10 @@
 //! Applies the views to the network: routes, firewall policy, load balancing and published ports.
 
+mod backends;
 pub(crate) mod host_addresses;
-pub(crate) mod load_balancer;
+mod labels;
+mod linger;
+mod load_balancer;
 pub(crate) mod names;
 pub(crate) mod policy;
 pub(crate) mod ports;

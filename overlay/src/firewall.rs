@@ -1,7 +1,16 @@
 //! The nftables tables for outbound access, network isolation and load balancing.
 
-pub(crate) mod foreign;
+mod batch;
+mod changes;
+mod cleanup;
+mod conntrack;
+mod foreign;
 pub(crate) mod load_balancer;
-pub(crate) mod netfilter;
+mod monitor;
+mod netlink;
 pub(crate) mod nft;
+pub(crate) mod requirements;
 pub(crate) mod rules;
+#[cfg(test)]
+mod testing;
+pub(crate) mod worker;

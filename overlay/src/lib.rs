@@ -13,6 +13,7 @@ mod link;
 pub mod packet;
 mod thread;
 pub mod tunnel;
+mod warnings;
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -20,25 +21,30 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
+use shoal_cluster::TaskId;
 use shoal_cluster::address::{Addresses, BLOCK_PREFIX_V4};
 use shoal_cluster::plan::routes::Routes;
 use tokio::sync::watch;
 
-use crate::firewall::nft::Table;
-use crate::ingress::Published;
+use crate::firewall::worker::{Firewall, FirewallConfig};
+use crate::ingress::Ingress;
 use crate::link::tun::Tun;
 use crate::link::worker::Links;
 use crate::thread::JoinOnDrop;
-use crate::tunnel::data::{Forwarding, Resources, Suspension};
+use crate::tunnel::data::{Resources, Suspension};
 use crate::tunnel::endpoint::Configs;
 use crate::tunnel::peers::Identity;
 use crate::tunnel::stats::Counters;
 
 pub use crate::config::{INTERFACE, Identify, MTU, OverlayConfig, PORT};
 pub use crate::error::OverlayError;
-pub use crate::firewall::load_balancer::{SPARE_DNS_PORT, VirtualService, VirtualServices};
+pub use crate::firewall::load_balancer::{
+    Backend, ForwardedPort, PublishedPort, SPARE_DNS_PORT, VirtualService, VirtualServices,
+};
+pub use crate::firewall::requirements::{has_nft, outdated_software};
 pub use crate::firewall::rules::{Policy, ServicePolicy};
-pub use crate::ingress::{PublishedPort, session_rank};
+pub use crate::ingress::shortcut::RECEIVER as SHORTCUT_INTERFACE;
+pub use crate::ingress::{IngressState, session_rank};
 pub use crate::link::netlink::LinkError;
 pub use crate::link::routing::HostNetworks;
 pub use crate::link::sysctl::has_ipv6;
@@ -56,7 +62,8 @@ pub struct Overlay {
     listen: SocketAddr,
     counters: Arc<Counters>,
     links: Links,
-    table: Table,
+    firewall: Firewall,
+    ingress: Arc<Ingress>,
     data: DataThread,
     suspension: Arc<Suspension>,
 }
@@ -88,7 +95,9 @@ impl Overlay {
             quic_only: config.quic_only,
         };
         let suspension = Arc::new(Suspension::default());
+        let ingress = Arc::new(Ingress::new(config.node, config.mtu));
         let resources = Resources {
+            ingress: Arc::clone(&ingress),
             identity,
             configs,
             sockets,
@@ -97,9 +106,14 @@ impl Overlay {
             suspension: Arc::clone(&suspension),
         };
         let data = DataThread::start(resources)?;
-        let table = Table::start(config.interface, config.pool)?;
+        let firewall = Firewall::start(FirewallConfig {
+            tun: config.interface,
+            mtu: config.mtu,
+            pool: config.pool,
+            clients: Arc::clone(&ingress.clients),
+        })?;
 
-        Ok(Self { listen, counters, links, table, data, suspension })
+        Ok(Self { listen, counters, links, firewall, ingress, data, suspension })
     }
 
     /// Returns the tunnel's listen address, with the actual port if port 0 was configured.
@@ -151,23 +165,46 @@ impl Overlay {
 
     /// Applies `policy` to the firewall rules in the background. Rules that other programs remove are restored.
     pub fn set_policy(&self, policy: Policy) {
-        self.data.set_published(ingress::published(&policy.virtual_services, &policy.own));
-        self.table.set(policy);
+        self.ingress.set(&policy.virtual_services, &policy.own);
+        self.firewall.set(policy);
+    }
+
+    /// Waits until the last policy is in force or has been rejected.
+    pub async fn policy_applied(&self) {
+        self.firewall.caught_up().await;
+    }
+
+    /// Waits until a policy that lists `task` is in force, or until it is clear that this host has no rules at all.
+    pub async fn covers(&self, task: &TaskId) {
+        self.firewall.covers(task).await;
+    }
+
+    /// Returns the connections of external clients, for the next daemon.
+    pub fn ingress_state(&self) -> IngressState {
+        self.ingress.state()
+    }
+
+    /// Continues the connections of the previous daemon's external clients. Call this before setting any routes.
+    pub fn restore_ingress(&self, state: IngressState) {
+        self.ingress.restore(state);
     }
 
     /// Removes the firewall rules permanently and waits until they are gone.
     pub async fn remove_rules(&self) {
-        self.table.remove().await;
+        self.firewall.remove().await;
+        if let Err(error) = self.links.remove_shortcut().await {
+            tracing::warn!(%error, "cannot remove the interfaces for published ports");
+        }
     }
 
     /// Returns the virtual addresses that this host currently serves.
     pub fn virtual_addresses(&self) -> watch::Receiver<BTreeSet<Addresses>> {
-        self.table.virtual_addresses()
+        self.firewall.virtual_addresses()
     }
 
     /// Returns the problems that block task traffic, each with advice on how to fix it.
     pub fn warnings(&self) -> Vec<String> {
-        [self.table.warnings(), self.links.warnings.get()].concat()
+        [self.firewall.warnings(), self.links.warnings.get()].concat()
     }
 
     /// Returns the packet counters and the connection state of each peer.
@@ -179,36 +216,24 @@ impl Overlay {
 /// A handle to the data thread. Dropping it stops the thread and waits for up to about 300 ms.
 #[derive(Debug)]
 struct DataThread {
-    forwarding: Option<watch::Sender<Forwarding>>,
+    routes: Option<watch::Sender<Option<Arc<Routes>>>>,
     /// Joined after the sender is dropped.
     _thread: JoinOnDrop,
 }
 
 impl DataThread {
     fn start(parts: Resources) -> Result<Self, OverlayError> {
-        let (forwarding, wanted) = watch::channel(Forwarding::default());
+        let (routes, wanted) = watch::channel(None);
         let thread = thread::start("shoal-overlay", move |ready| tunnel::data::run(parts, wanted, ready))?;
-        Ok(Self { forwarding: Some(forwarding), _thread: thread })
+        Ok(Self { routes: Some(routes), _thread: thread })
     }
 
     fn set_routes(&self, routes: Routes) {
-        if let Some(sender) = &self.forwarding {
+        if let Some(sender) = &self.routes {
             sender.send_if_modified(|current| {
-                let differ = current.routes.as_deref() != Some(&routes);
+                let differ = current.as_deref() != Some(&routes);
                 if differ {
-                    current.routes = Some(Arc::new(routes));
-                }
-                differ
-            });
-        }
-    }
-
-    fn set_published(&self, published: Published) {
-        if let Some(sender) = &self.forwarding {
-            sender.send_if_modified(|current| {
-                let differ = *current.published != published;
-                if differ {
-                    current.published = Arc::new(published);
+                    *current = Some(Arc::new(routes));
                 }
                 differ
             });
@@ -218,7 +243,7 @@ impl DataThread {
 
 impl Drop for DataThread {
     fn drop(&mut self) {
-        self.forwarding = None;
+        self.routes = None;
     }
 }
 

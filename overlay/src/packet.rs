@@ -5,10 +5,14 @@
 
 pub mod forward;
 pub mod icmp;
+pub(crate) mod ip_fragments;
 pub(crate) mod offload;
+pub(crate) mod segment;
+pub(crate) mod transport;
 
-use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+pub(crate) use self::transport::Flow;
 
 /// Length in bytes of an IPv4 header without options (RFC 791 §3.1).
 pub(crate) const HEADER_V4: usize = 20;
@@ -26,19 +30,6 @@ pub struct AddressPair {
     /// The claimed source, which is untrusted until [`forward`] has checked it.
     pub source: IpAddr,
     pub destination: IpAddr,
-}
-
-/// The TCP or UDP connection that a packet belongs to. Equality and hashing ignore `is_continuation`.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Flow {
-    pub(crate) source: IpAddr,
-    pub(crate) destination: IpAddr,
-    /// The IP protocol number.
-    pub(crate) protocol: u8,
-    pub(crate) source_port: u16,
-    pub(crate) destination_port: u16,
-    /// Whether the packet can belong to an existing connection, which is true for everything except an initial SYN.
-    pub(crate) is_continuation: bool,
 }
 
 /// The bytes are not exactly one IPv4 or IPv6 packet. They should be dropped.
@@ -80,87 +71,6 @@ fn parse_v6(packet: &[u8]) -> Result<AddressPair, Malformed> {
     source.copy_from_slice(&header[8..24]);
     destination.copy_from_slice(&header[24..40]);
     Ok(AddressPair { source: Ipv6Addr::from(source).into(), destination: Ipv6Addr::from(destination).into() })
-}
-
-impl Flow {
-    /// The TCP flags of an initial SYN: SYN without ACK.
-    const INITIAL_SYN: u8 = 0x02;
-
-    /// Reads the flow of `packet`. Both ports are 0 for a non-initial IPv4 fragment. Returns `None` for other
-    /// protocols and for packets with IPv6 extension headers.
-    pub(crate) fn read(packet: &[u8], addresses: &AddressPair) -> Option<Self> {
-        let AddressPair { source, destination } = addresses;
-        let (protocol, segment) = match source {
-            IpAddr::V4(_) => {
-                let header: &[u8; HEADER_V4] = packet.first_chunk()?;
-                let is_first = u16::from_be_bytes([header[6], header[7]]) & 0x1fff == 0;
-                (header[9], is_first.then(|| packet.get(header_length_v4(header)..)))
-            }
-            IpAddr::V6(_) => (*packet.get(6)?, Some(packet.get(HEADER_V6..))),
-        };
-
-        let (source_port, destination_port, is_continuation) = match (protocol, segment) {
-            (TCP | UDP, None) => (0, 0, true),
-            (TCP | UDP, Some(segment)) => {
-                let [a, b, c, d] = *segment?.first_chunk()?;
-                let is_continuation = protocol == UDP || segment?.get(13)? & 0x12 != Self::INITIAL_SYN;
-                (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]), is_continuation)
-            }
-            _ => return None,
-        };
-
-        Some(Self {
-            source: *source,
-            destination: *destination,
-            protocol,
-            source_port,
-            destination_port,
-            is_continuation,
-        })
-    }
-
-    /// Returns `true` for a non-initial fragment, which has no ports.
-    pub(crate) fn is_fragment(&self) -> bool {
-        (self.source_port, self.destination_port) == (0, 0)
-    }
-
-    /// Returns the protocol and the destination port.
-    pub(crate) fn port(&self) -> (u8, u16) {
-        (self.protocol, self.destination_port)
-    }
-
-    pub(crate) fn is_tcp(&self) -> bool {
-        self.protocol == TCP
-    }
-
-    /// Returns the flow in the opposite direction.
-    pub(crate) fn reversed(&self) -> Self {
-        Self {
-            source: self.destination,
-            destination: self.source,
-            source_port: self.destination_port,
-            destination_port: self.source_port,
-            ..*self
-        }
-    }
-
-    fn key(&self) -> (IpAddr, IpAddr, u8, u16, u16) {
-        (self.source, self.destination, self.protocol, self.source_port, self.destination_port)
-    }
-}
-
-impl PartialEq for Flow {
-    fn eq(&self, other: &Self) -> bool {
-        self.key() == other.key()
-    }
-}
-
-impl Eq for Flow {}
-
-impl Hash for Flow {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.key().hash(state);
-    }
 }
 
 /// Returns the header length in bytes that an IPv4 header claims. The value is not validated.

@@ -12,6 +12,7 @@ if (!fork) {
     my $socket = IO::Socket::INET->new(LocalPort => 81, Proto => "udp") or die "port 81: $!";
     while (1) {
         defined $socket->recv(my $datagram, 65535) or next;
+        next if $datagram eq "quiet";
         $socket->send("slot $slot, " . length($datagram) . " bytes\n");
     }
 }

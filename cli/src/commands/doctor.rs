@@ -6,7 +6,7 @@ use std::process::{Command, ExitCode};
 
 use clap::Parser;
 use shoal_node::{UpArgs, apparmor_advice, check_port, selinux_advice};
-use shoal_overlay::HostNetworks;
+use shoal_overlay::{HostNetworks, has_nft, outdated_software};
 
 use super::output::Output;
 use crate::client::Client;
@@ -19,14 +19,16 @@ pub(super) fn before_up(output: &mut Output) -> anyhow::Result<ExitCode> {
     let existing_directory = args.data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     let mut problems = preflight::missing(existing_directory);
 
-    for (program, package, consequence) in [
-        ("nft", "nftables", "outbound access and network isolation are disabled"),
-        ("tar", "tar", "volumes cannot be exported or moved"),
+    let has_tar = Command::new("tar").arg("--version").output().is_ok();
+    for (program, is_installed, package, consequence) in [
+        ("nft", has_nft(), "nftables", "outbound access and network isolation are disabled"),
+        ("tar", has_tar, "tar", "volumes cannot be exported or moved"),
     ] {
-        if Command::new(program).arg("--version").output().is_err() {
+        if !is_installed {
             problems.push(format!("{program}: not found, so {consequence}; install the package {package}"));
         }
     }
+    problems.extend(outdated_software());
     problems.extend([selinux_advice, apparmor_advice].iter().filter_map(|advice| advice(Path::new("/"))));
     if let Err(error) = check_port(&args) {
         problems.push(format!("{error:#}"));

@@ -11,7 +11,7 @@ use shoal_images::ImageStore;
 use shoal_overlay::{Overlay, OverlayConfig};
 
 use super::dns_cache::LastNames;
-use super::{UpArgs, restart};
+use super::{UpArgs, ingress_cache, restart};
 use crate::executor;
 use crate::identity::authority::{node_id_of, pool_of};
 use crate::identity::{self, Identity};
@@ -83,6 +83,9 @@ pub(super) fn start_overlay(
     })?;
 
     restart::take_interface();
+    if let Some(state) = ingress_cache::take(&args.data_dir) {
+        overlay.restore_ingress(state);
+    }
     Ok(overlay)
 }
 

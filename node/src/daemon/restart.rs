@@ -42,7 +42,7 @@ const TUN_DEVICE: &str = "/dev/net/tun";
 const KEEP_MAX: Duration = Duration::from_secs(30);
 /// How long the exiting daemon waits to finish the DNS queries that it has already read.
 const FINISH_MAX: Duration = Duration::from_millis(300);
-/// How long the exiting daemon waits for clients of published ports. New clients queue for the next daemon.
+/// How long the exiting daemon waits for accepted clients to get a task. New clients queue for the next daemon.
 const CLIENTS_MAX: Duration = Duration::from_millis(500);
 /// How often the socket holder checks for the next daemon.
 const POLL_INTERVAL_MS: u8 = 20;
@@ -78,6 +78,7 @@ pub(super) async fn hand_over(dns: &DnsServer, ports: &Ports) -> Option<i32> {
             tracing::info!("exiting for a restart; this node's tasks keep running");
             // The next daemon cannot finish requests that this process has already accepted.
             let _ = tokio::join!(timeout(FINISH_MAX, dns.finish()), timeout(CLIENTS_MAX, ports.finish()));
+            ports.pass_on_connections();
             Some(socket_holder)
         }
         Err(error) => {

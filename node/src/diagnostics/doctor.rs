@@ -66,6 +66,7 @@ impl Doctor {
                 "only short packets get to {nodes} and back: the network path must carry UDP payloads of 1200 bytes"
             ));
         }
+        findings.extend(shoal_overlay::outdated_software());
         for advice in [host::selinux_advice, host::apparmor_advice] {
             if let Some(finding) = advice(Path::new("/")) {
                 findings.push(finding);

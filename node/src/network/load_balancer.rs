@@ -1,69 +1,165 @@
-//! Derives the load balancer's configuration from the views: the addresses, ports and healthy tasks of each service.
+//! Derives the configuration of the kernel's load balancer from the views.
 //!
 //! The overlay turns the resulting [`VirtualServices`] into kernel rules. See `docs/guides/networking.md`.
 
-mod ipv6;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::{Duration, Instant};
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv6Addr;
-
-use shoal_cluster::address::{Addresses, BLOCK_PREFIX_V6};
-use shoal_cluster::intent::model::service::network::{Outside, Protocol, PublishMode};
+use shoal_cluster::address::{Addresses, Block};
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::service::network::{Outside, Protocol};
+use shoal_cluster::reports::listening::Families;
 use shoal_cluster::{NodeId, ServiceId, Views};
-use shoal_overlay::{PublishedPort, VirtualService, VirtualServices, packet};
+use shoal_overlay::{ForwardedPort, PublishedPort, VirtualService, VirtualServices, packet};
 
-pub use self::ipv6::Ipv6Listeners;
-use crate::network::ports;
+use super::backends::{ServedPort, WAIT_FOR_TASK, tasks_of};
+use super::labels;
+use super::linger::Linger;
 
 /// Nodes with an older format drop client packets that another node forwards to them.
 const FORMAT_MIN: u16 = 3;
+/// How long open connections are still forwarded after their port has been unpublished.
+const FINISH_CONNECTIONS: Duration = Duration::from_secs(60);
+/// A daemon that has just started may have outdated information, so it waits this long before it resets connections to
+/// a node that it has never seen up.
+const TRUST_FAILURES_AFTER: Duration = Duration::from_secs(10);
 
-/// Returns the lowercase names of all services with healthy tasks, and their virtual services in the same order.
-///
-/// `open` lists the published ports that this node has open to all clients.
-pub fn of(views: &Views, open: &[Outside]) -> (Vec<String>, VirtualServices) {
-    let owners: BTreeMap<u128, NodeId> = views.blocks.iter().map(|(node, block)| (network(block.v6), *node)).collect();
-    let mut published: BTreeMap<ServiceId, BTreeMap<PublishedPort, u16>> = BTreeMap::new();
-    for (outside, claims) in &views.ports {
-        let claim = claims.first().filter(|claim| claim.mode == PublishMode::Ingress);
-        if let Some((claim, port)) = claim.zip(port_numbers(outside)) {
-            published.entry(claim.service).or_default().insert(port, claim.target);
+/// Computes the load balancer's configuration, and remembers the recent past that it depends on.
+#[derive(Debug)]
+pub(super) struct LoadBalancer {
+    /// The services that have a ready task or have just lost their last one.
+    with_tasks: Linger<ServiceId>,
+    /// The ports that this node serves, and the ones among them that it could open.
+    published: Linger<PublishedPort>,
+    held: Linger<PublishedPort>,
+    /// The nodes that this daemon has seen up, until it trusts all failures.
+    seen_up: BTreeSet<NodeId>,
+    started: Instant,
+}
+
+impl LoadBalancer {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            with_tasks: Linger::new(WAIT_FOR_TASK),
+            published: Linger::new(FINISH_CONNECTIONS),
+            held: Linger::new(FINISH_CONNECTIONS),
+            seen_up: BTreeSet::new(),
+            started: now,
         }
     }
 
-    let older = views.members.iter().filter(|member| member.meta.wire_version < FORMAT_MIN);
-    let older: BTreeSet<NodeId> = older.map(|member| member.id).collect();
+    /// Returns the configuration. `open` lists the ports in `served` whose sockets this node has.
+    pub(super) fn follow(
+        &mut self,
+        views: &Views,
+        served: &BTreeMap<Outside, ServedPort>,
+        open: &BTreeSet<Outside>,
+        now: Instant,
+    ) -> VirtualServices {
+        let endpoints = views.members.iter().flat_map(|member| [member.meta.gossip.ip(), member.meta.tunnel.ip()]);
+        VirtualServices {
+            services: self.services(views, now),
+            ports: self.ports(views, served, open, now),
+            nodes: endpoints.chain(views.host_addresses.values().flatten().copied()).collect(),
+            down: self.down(views, now),
+            uses_spare_dns_port: false,
+        }
+    }
 
-    let virtual_addresses = views.virtual_addresses();
-    let virtual_services = views.services.iter().filter_map(|service| {
-        let name = service.spec.name.folded();
-        let tasks = views.names.services.get(name).filter(|tasks| !tasks.is_empty())?;
-        let with_node = |task: &Addresses| Some((*owners.get(&network(task.v6))?, *task));
-        let virtual_service = VirtualService {
-            virtual_address: virtual_addresses.get(&service.id).copied(),
-            ports: published.remove(&service.id).unwrap_or_default(),
-            prefers_local: ports::prefers_local(&service.spec.labels),
-            has_sessions: ports::has_sessions(&service.spec.labels),
-            tasks: tasks.iter().filter_map(with_node).collect(),
+    /// Returns the time at which the configuration changes even if the views do not.
+    pub(super) fn next_change(&self) -> Option<Instant> {
+        [self.with_tasks.next_expiry(), self.published.next_expiry(), self.held.next_expiry()]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    fn services(&mut self, views: &Views, now: Instant) -> Vec<VirtualService> {
+        let with_tasks = views.services.iter().filter(|service| !ready_tasks(views, service).is_empty());
+        self.with_tasks.update(with_tasks.map(|service| service.id), now);
+
+        let addresses = views.virtual_addresses();
+        let virtual_service = |service: &Service| {
+            Some(VirtualService {
+                address: *addresses.get(&service.id)?,
+                tasks: with_families(views, service),
+                has_sessions: labels::has_sessions(&service.spec.labels),
+                waits: self.with_tasks.contains(&service.id),
+            })
         };
-        Some((name.to_owned(), virtual_service))
-    });
-    let (names, services): (_, Vec<VirtualService>) = virtual_services.unzip();
+        views.services.iter().filter_map(virtual_service).collect()
+    }
 
-    // The daemon keeps proxying a port as long as one of its tasks is on an older node.
-    let has_older = |service: &&VirtualService| service.tasks.iter().any(|(node, _)| older.contains(node));
-    let proxied: BTreeSet<PublishedPort> =
-        services.iter().filter(has_older).flat_map(|service| service.ports.keys()).copied().collect();
+    fn ports(
+        &mut self,
+        views: &Views,
+        served: &BTreeMap<Outside, ServedPort>,
+        open: &BTreeSet<Outside>,
+        now: Instant,
+    ) -> BTreeMap<PublishedPort, ForwardedPort> {
+        self.published.update(served.keys().filter_map(port_numbers), now);
+        self.held.update(open.iter().filter_map(port_numbers), now);
+        let closing =
+            |number: &PublishedPort| ForwardedPort { is_held: self.held.contains(number), ..Default::default() };
+        let mut ports: BTreeMap<_, _> = self.published.iter().map(|number| (*number, closing(number))).collect();
 
-    let nodes = views.members.iter().flat_map(|member| [member.meta.gossip.ip(), member.meta.tunnel.ip()]);
-    let virtual_services = VirtualServices {
-        services,
-        open: open.iter().filter_map(port_numbers).filter(|port| !proxied.contains(port)).collect(),
-        open_v6: BTreeSet::new(),
-        nodes: nodes.collect(),
-        uses_spare_dns_port: false,
-    };
-    (names, virtual_services)
+        let older = views.members.iter().filter(|member| member.meta.wire_version < FORMAT_MIN);
+        let older: BTreeSet<NodeId> = older.map(|member| member.id).collect();
+
+        for (outside, port) in served {
+            let Some(number) = port_numbers(outside) else { continue };
+            let mut forwarded = ForwardedPort { is_held: self.held.contains(&number), ..port.forwarded.clone() };
+
+            // The daemon keeps proxying a port as long as one of its tasks is on an older node.
+            if !open.contains(outside) || forwarded.backends.iter().any(|backend| older.contains(&backend.node)) {
+                forwarded.open = Families::NONE;
+            }
+            ports.insert(number, forwarded);
+        }
+        ports
+    }
+
+    /// Returns the nodes that are down, with the addresses that no live node has.
+    fn down(&mut self, views: &Views, now: Instant) -> BTreeMap<NodeId, Block> {
+        let is_early = now < self.started + TRUST_FAILURES_AFTER;
+        if is_early {
+            self.seen_up.extend(views.routes.peers.keys());
+        }
+
+        let live: Vec<Block> = views.routes.peers.values().map(|route| route.block).chain([views.routes.own]).collect();
+        let mut down = BTreeMap::new();
+        for (node, block) in &views.blocks {
+            if live.iter().all(|live| live.v6 != block.v6) && (!is_early || self.seen_up.contains(node)) {
+                let v4 = block.v4.filter(|_| live.iter().all(|live| live.v4 != block.v4));
+                down.insert(*node, Block { v4, v6: block.v6 });
+            }
+        }
+        down
+    }
+}
+
+fn ready_tasks<'a>(views: &'a Views, service: &Service) -> &'a [Addresses] {
+    views.names.services.get(service.spec.name.folded()).map(Vec::as_slice).unwrap_or_default()
+}
+
+/// Returns the ready tasks of a service, each with the address families of the connections that it should get.
+///
+/// During an update, only some tasks may listen in a family. The others then get no connections in that family.
+fn with_families(views: &Views, service: &Service) -> Vec<(Addresses, Families)> {
+    let mut listening = HashMap::new();
+    for task in tasks_of(views, service.id).iter().filter(|task| !task.report.state.is_final()) {
+        let listeners = views.listening.get(&task.report.id).into_iter().flat_map(|listeners| listeners.iter());
+        if let Some(families) = listeners.map(|listener| listener.families).reduce(Families::union) {
+            listening.insert(task.report.addresses, families);
+        }
+    }
+
+    let families = |task| listening.get(task).copied().unwrap_or(Families::BOTH);
+    let ready = ready_tasks(views, service);
+    // If no task listens in a family, the tasks themselves refuse its connections and answer its pings.
+    let covered = ready.iter().map(families).fold(Families::NONE, Families::union);
+    let uncovered = Families { v4: !covered.v4, v6: !covered.v6 };
+    ready.iter().map(|task| (*task, families(task).union(uncovered))).collect()
 }
 
 /// Converts a port to its IP protocol number and port number.
@@ -75,36 +171,79 @@ fn port_numbers((protocol, port): &Outside) -> Option<PublishedPort> {
     }
 }
 
-/// Returns the prefix that all addresses in a node's block share.
-fn network(address: Ipv6Addr) -> u128 {
-    u128::from(address) >> (128 - BLOCK_PREFIX_V6)
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use shoal_cluster::plan::ports::Claim;
+    use shoal_cluster::plan::routes::PeerRoute;
 
     use super::*;
+    use crate::network::backends::PortTracker;
+    use crate::network::backends::tests::{NEW_REVISION, PORT, add_task, remove_tasks, views};
+
+    const NUMBER: PublishedPort = (packet::TCP, PORT.1);
+
+    fn follow(balancer: &mut LoadBalancer, views: &Views, now: Instant) -> VirtualServices {
+        let served = PortTracker::default().follow(&views.members[0].id, views, now);
+        balancer.follow(views, &served, &served.keys().copied().collect(), now)
+    }
 
     #[test]
     fn ports_with_old_nodes_stay_proxied() {
-        let mut views = crate::testing::views();
-        let service = views.services[0].clone();
-        let node = views.members[0].id;
-        let outside = (Protocol::Tcp, 8080);
-        let claim = Claim { service: service.id, target: 80, mode: PublishMode::Ingress, since_ms: 0 };
-        views.ports = BTreeMap::from([(outside, vec![claim])]);
-        views.names.services =
-            BTreeMap::from([(service.spec.name.folded().to_owned(), vec![views.blocks[&node].host(7)])]);
-
-        let (names, virtual_services) = of(&views, &[outside, (Protocol::Udp, 9)]);
-        assert_eq!(names, [service.spec.name.folded()]);
-        assert_eq!(virtual_services.services[0].tasks, [(node, views.blocks[&node].host(7))]);
-        assert!(virtual_services.open.contains(&(packet::TCP, 8080)));
+        let now = Instant::now();
+        let mut views = views();
+        add_task(&mut views, NEW_REVISION, 8000, Families::V4);
+        assert_eq!(follow(&mut LoadBalancer::new(now), &views, now).ports[&NUMBER].open, Families::V4);
 
         Arc::make_mut(&mut views.members[0].meta).wire_version = FORMAT_MIN - 1;
-        assert!(!of(&views, &[outside]).1.open.contains(&(packet::TCP, 8080)));
+        assert_eq!(follow(&mut LoadBalancer::new(now), &views, now).ports[&NUMBER].open, Families::NONE);
+    }
+
+    #[test]
+    fn connections_outlast_their_port_and_clients_wait_for_a_task() {
+        let now = Instant::now();
+        let mut balancer = LoadBalancer::new(now);
+        let mut views = views();
+        add_task(&mut views, NEW_REVISION, 8000, Families::V4);
+        follow(&mut balancer, &views, now);
+
+        remove_tasks(&mut views);
+        views.ports.clear();
+        let at_first = follow(&mut balancer, &views, now);
+        assert!(at_first.services[0].waits);
+        assert_eq!(at_first.ports[&NUMBER], ForwardedPort { is_held: true, ..ForwardedPort::default() });
+
+        let later = follow(&mut balancer, &views, now + FINISH_CONNECTIONS);
+        assert!(!later.services[0].waits && later.ports.is_empty());
+    }
+
+    #[test]
+    fn virtual_address_avoids_tasks_that_would_refuse() {
+        let mut views = views();
+        let families =
+            |views: &Views| with_families(views, &views.services[0]).iter().map(|task| task.1).collect::<Vec<_>>();
+
+        add_task(&mut views, NEW_REVISION, 8000, Families::V4);
+        assert_eq!(families(&views), [Families::BOTH]);
+        add_task(&mut views, NEW_REVISION, 8000, Families::BOTH);
+        assert_eq!(families(&views), [Families::V4, Families::BOTH]);
+    }
+
+    #[test]
+    fn new_daemon_doubts_failures_that_it_has_not_seen() {
+        let now = Instant::now();
+        let mut balancer = LoadBalancer::new(now);
+        let mut views = views();
+        let [own, seen, unseen] = [0, 1, 2].map(|number| views.members[number].id);
+        let route = PeerRoute { endpoint: views.members[1].meta.tunnel, block: views.blocks[&seen] };
+        views.routes.own = views.blocks[&own];
+        views.routes.peers = [(seen, route)].into();
+        assert_eq!(balancer.down(&views, now), BTreeMap::new());
+
+        // All three nodes have the same IPv4 block, which stays in use.
+        let without_v4 = |node| (node, Block { v4: None, ..views.blocks[&node] });
+        views.routes.peers.clear();
+        assert_eq!(balancer.down(&views, now), [without_v4(seen)].into());
+        assert_eq!(balancer.down(&views, now + TRUST_FAILURES_AFTER), [without_v4(seen), without_v4(unseen)].into());
     }
 }

@@ -55,8 +55,10 @@ impl Policies {
         }
 
         self.known.retain(|id, _| services.contains_key(id));
+        let local = views.tasks.iter().filter(|task| task.node == *own && !task.report.state.is_final());
         Policy {
             own: views.routes.own,
+            tasks: local.map(|task| task.report.id).collect(),
             services: services.into_values().collect(),
             virtual_services: VirtualServices::default(),
         }

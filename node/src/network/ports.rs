@@ -1,17 +1,19 @@
 //! Listens on published ports and proxies each client to a task of the service, on whichever node the task runs.
 //!
 //! The ports in the views are compared with the open ports, so it is safe to skip a view or to apply it twice. During
-//! a restart, the daemon hands its sockets to its successor, and new clients wait in the socket's queue. See
-//! `docs/internals/design/0048-published-ports.md`.
+//! a restart, the daemon hands its listening sockets to its successor, and new clients wait in the socket's queue. A
+//! separate process finishes the open connections. See `docs/internals/design/0048-published-ports.md`.
 
+mod choice;
 mod datagrams;
+mod finisher;
 mod holder;
 mod permits;
+mod splice;
 mod tcp;
 #[cfg(test)]
 mod tests;
 mod udp;
-mod wanted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,25 +22,31 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use shoal_cluster::NodeId;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::network::{Outside, Port, Protocol, PublishMode};
-use shoal_cluster::{NodeId, Views};
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tokio_util::task::AbortOnDropHandle;
 
+use self::choice::Backends;
 use self::datagrams::Datagrams;
 use self::permits::Permits;
-use self::wanted::{Backends, wanted};
+use self::tcp::Connections;
+use super::backends::ServedPort;
 use crate::sys::error_chain::chain;
 
-pub use self::wanted::{check_labels, has_sessions, listens_on_ipv6, prefers_local, tasks_of};
+pub use self::finisher::{FINISHER, finisher_main};
+pub use super::backends::tasks_of;
+pub use super::labels::check_labels;
 
 /// The listen backlog. This is the kernel's default limit (`somaxconn`).
 const BACKLOG: i32 = 4_096;
-/// This port cannot be published, because the node serves DNS on it at its overlay address.
+/// The node's DNS server uses this port at its overlay addresses, and shares it with a published port.
 const DNS_PORT: u16 = 53;
+/// A loopback address on which no DNS server listens unless it listens on all addresses.
+const UNUSED_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 53, 53, 53);
 
 /// The published ports of this node.
 #[derive(Debug, Default)]
@@ -49,8 +57,7 @@ pub struct Ports {
     /// The ports that could not be opened, each with its service and the error.
     closed: Mutex<BTreeMap<Outside, (String, io::ErrorKind)>>,
     permits: Permits,
-    /// The proxied TCP connections. The tracker is closed when the node stops accepting clients.
-    connections: TaskTracker,
+    connections: Connections,
 }
 
 /// An open port. Dropping it closes the listener, but established connections continue.
@@ -58,7 +65,7 @@ pub struct Ports {
 struct Open {
     address: SocketAddr,
     backends: watch::Sender<Arc<Backends>>,
-    _listener: AbortOnDropHandle<()>,
+    listener: AbortOnDropHandle<()>,
 }
 
 impl Ports {
@@ -72,25 +79,39 @@ impl Ports {
         self.open.lock().values().map(|open| open.address).collect()
     }
 
-    /// Stops accepting clients and waits for the open connections to finish. New clients wait in the socket's queue if
-    /// another process holds the socket.
+    /// Stops accepting clients and suspends the open connections. New clients wait in the socket's queue if another
+    /// process holds the socket. The ports still count as open, so that the kernel keeps forwarding external clients.
     pub async fn finish(&self) {
-        self.connections.close();
-        self.open.lock().clear();
+        self.connections.exiting.cancel();
+        for port in self.open.lock().values() {
+            port.listener.abort();
+        }
         self.connections.wait().await;
     }
 
-    /// Opens and closes ports to match the views. Returns `true` if all required ports are open.
-    pub fn follow(&self, own: &NodeId, views: &Views) -> bool {
-        let is_out = views.removed.contains_key(own) || self.connections.is_closed();
-        let wanted = if is_out { BTreeMap::new() } else { wanted(views) };
+    /// Passes the connections that [`Self::finish`] has suspended to a process that outlives this one.
+    pub fn pass_on_connections(&self) {
+        let suspended = std::mem::take(&mut *self.connections.suspended.lock());
+        if !suspended.is_empty()
+            && let Err(error) = finisher::start(&suspended)
+        {
+            tracing::warn!(%error, connections = suspended.len(), "cannot keep the proxied connections open");
+        }
+    }
 
+    /// Opens and closes ports to match `wanted`. Returns the ports that are open.
+    pub fn follow(&self, own: &NodeId, wanted: &BTreeMap<Outside, ServedPort>) -> BTreeSet<Outside> {
         let mut open = self.open.lock();
+        if self.connections.exiting.is_cancelled() {
+            return open.keys().copied().collect();
+        }
+
         let mut closed = self.closed.lock();
         open.retain(|outside, _| wanted.contains_key(outside));
         closed.retain(|outside, _| wanted.contains_key(outside));
 
-        for (outside, backends) in wanted {
+        for (&outside, port) in wanted {
+            let backends = Backends::new(own, port);
             if let Some(known) = open.get(&outside) {
                 known.backends.send_if_modified(|current| {
                     let differs = **current != backends;
@@ -124,14 +145,7 @@ impl Ports {
         }
 
         self.inherited.lock().clear();
-        closed.is_empty()
-    }
-
-    /// Returns the open ports that have no `shoal.allow` restriction.
-    pub fn open_to_all(&self) -> Vec<Outside> {
-        let open = self.open.lock();
-        let to_all = open.iter().filter(|(_, port)| port.backends.borrow().is_for_all());
-        to_all.map(|(outside, _)| *outside).collect()
+        open.keys().copied().collect()
     }
 
     fn open(&self, outside: Outside, backends: Backends) -> io::Result<Open> {
@@ -150,7 +164,7 @@ impl Ports {
                 self.connections.clone(),
             )),
         };
-        Ok(Open { address, backends: sender, _listener: AbortOnDropHandle::new(listener) })
+        Ok(Open { address, backends: sender, listener: AbortOnDropHandle::new(listener) })
     }
 
     /// Returns the ports that should be open on this node but are not.
@@ -176,7 +190,6 @@ impl Ports {
         let mut warnings = Vec::new();
         for (outside, (service, kind)) in closed {
             let reason = match kind {
-                io::ErrorKind::AddrInUse if outside.1 == DNS_PORT => "shoal uses this port for DNS".to_owned(),
                 io::ErrorKind::AddrInUse => holder::of(outside),
                 io::ErrorKind::QuotaExceeded => "the daemon's limit of open files allows no more ports".to_owned(),
                 kind => kind.to_string(),
@@ -211,10 +224,6 @@ fn is_for(socket: &Socket, (protocol, port): Outside) -> bool {
 
 /// Binds a port on all addresses of the host, including IPv6 addresses if the kernel supports IPv6.
 fn bind((protocol, port): Outside) -> io::Result<Socket> {
-    if port == DNS_PORT {
-        return Err(io::ErrorKind::AddrInUse.into());
-    }
-
     let kind = if protocol == Protocol::Udp { Type::DGRAM } else { Type::STREAM };
     let (socket, address): (Socket, SocketAddr) = match Socket::new(Domain::IPV6, kind, None) {
         Ok(socket) => {
@@ -227,6 +236,13 @@ fn bind((protocol, port): Outside) -> io::Result<Socket> {
     socket.set_nonblocking(true)?;
     if kind == Type::STREAM {
         socket.set_reuse_address(true)?;
+    }
+
+    if port == DNS_PORT {
+        // Share the port only with sockets for single addresses, which take precedence. Another socket for all
+        // addresses would get half of the clients.
+        Socket::new(Domain::IPV4, kind, None)?.bind(&SocketAddr::from((UNUSED_ADDRESS, port)).into())?;
+        socket.set_reuse_port(true)?;
     }
 
     socket.bind(&address.into())?;

@@ -13,8 +13,10 @@ use shoal_cluster::{NodeId, Views};
 use shoal_dns::DnsServer;
 use shoal_overlay::{Overlay, Policy, SPARE_DNS_PORT, has_ipv6};
 use tokio::sync::watch;
+use tokio::time::{sleep_until, timeout};
 
-use crate::network::load_balancer::{self, Ipv6Listeners};
+use crate::network::backends::PortTracker;
+use crate::network::load_balancer::LoadBalancer;
 use crate::network::names;
 use crate::network::policy::Policies;
 use crate::network::ports::Ports;
@@ -27,6 +29,8 @@ const DNS_PORT: u16 = 53;
 const RETRY: Duration = Duration::from_secs(2);
 /// Everything is applied again at this interval, because other programs may change interfaces and routes.
 const REAPPLY: Duration = Duration::from_secs(10);
+/// How long changes to the names wait for the corresponding changes to the rules.
+const RULES_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// The components that are configured from the views.
 pub struct Targets {
@@ -45,15 +49,15 @@ pub struct Targets {
 pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
     let mut listening = Vec::new();
     let mut policies = Policies::default();
-    let mut ipv6 = Ipv6Listeners::default();
+    let mut port_tracker = PortTracker::default();
+    let mut load_balancer = LoadBalancer::new(Instant::now());
     let mut trusted = Arc::clone(&views.borrow());
     let mut applied: Option<(Routing, Instant)> = None;
     let mut in_force = targets.overlay.virtual_addresses();
 
     loop {
         let current = views.borrow_and_update().clone();
-        let known = in_force.borrow_and_update().clone();
-        names::apply(&targets.dns, &current, &known);
+        let now = Instant::now();
 
         follow_members(&targets.transport, &targets.own, &current);
         for node in distrusted(&trusted, &current, &targets) {
@@ -63,7 +67,10 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
         let addresses = current.members.iter().filter(|member| member.id != targets.own);
         targets.transport.set_addresses(addresses.map(|member| (member.id, vec![member.meta.gossip])).collect());
 
-        let open = targets.ports.follow(&targets.own, &current);
+        let is_removed = current.removed.contains_key(&targets.own);
+        let mut served = port_tracker.follow(&targets.own, &current, now);
+        served.retain(|_, _| !is_removed);
+        let open = targets.ports.follow(&targets.own, &served);
 
         // Setting routes queues behind the links of starting tasks. Skip it if possible, to apply the policy sooner.
         let wanted = routing(&current);
@@ -71,22 +78,29 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
             let succeeded = apply(&targets, &wanted, &mut listening).await;
             applied = succeeded.then(|| (wanted, Instant::now()));
         }
-        let done = applied.is_some() && open;
+        let done = applied.is_some() && open.len() == served.len();
 
         // Until the views have settled, the rules left by the previous daemon are more complete than ours would be.
         if current.settled {
-            let (names, mut virtual_services) = load_balancer::of(&current, &targets.ports.open_to_all());
-            virtual_services.open_v6 = ipv6.follow(&current, &names, &virtual_services);
+            let mut virtual_services = load_balancer.follow(&current, &served, &open, now);
             virtual_services.uses_spare_dns_port =
                 listening.iter().any(|at| at.is_ipv4() && at.port() == SPARE_DNS_PORT);
             targets.overlay.set_policy(Policy { virtual_services, ..policies.follow(&targets.own, &current) });
+            let _ = timeout(RULES_WAIT_MAX, targets.overlay.policy_applied()).await;
         }
 
+        // The names follow the rules, so that a client finds an address working as soon as it has resolved it.
+        let known = in_force.borrow_and_update().clone();
+        names::apply(&targets.dns, &current, &known);
+
+        let periodic = Instant::now() + if done { REAPPLY } else { RETRY };
+        // The load balancer follows only settled views.
+        let timers = [port_tracker.next_change(), load_balancer.next_change().filter(|_| current.settled)];
+        let wake_up = timers.into_iter().flatten().fold(periodic, Instant::min);
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
             Ok(()) = in_force.changed() => {}
-            () = ipv6.found.notified() => {}
-            () = tokio::time::sleep(if done { REAPPLY } else { RETRY }) => {}
+            () = sleep_until(wake_up.into()) => {}
         }
     }
 }

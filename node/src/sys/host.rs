@@ -100,13 +100,6 @@ pub fn address_of(name: &str) -> Option<IpAddr> {
     assigned().filter(|entry| entry.interface == name).map(|entry| entry.address).min_by_key(IpAddr::is_ipv6)
 }
 
-/// Returns `true` if the host has a global IPv6 address other than `own`.
-pub fn has_ipv6_besides(own: std::net::Ipv6Addr) -> bool {
-    let addresses = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
-    let own = format!("{:032x}", own.to_bits());
-    addresses.lines().any(|line| line.split_whitespace().nth(3) == Some("00") && !line.starts_with(&own))
-}
-
 /// An address that is assigned to an interface of this host.
 #[derive(Debug)]
 pub struct Assigned {
@@ -115,12 +108,14 @@ pub struct Assigned {
     is_running: bool,
 }
 
-/// Returns the addresses of all interfaces that are up, except link-local IPv6 addresses.
+/// Returns the addresses of all interfaces that are up, except link-local IPv6 addresses and the overlay's shortcut.
 pub fn assigned() -> impl Iterator<Item = Assigned> {
     use nix::net::if_::InterfaceFlags;
 
     nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|entry| {
-        let address = entry.address.filter(|_| entry.flags.contains(InterfaceFlags::IFF_UP))?;
+        let is_listed =
+            entry.flags.contains(InterfaceFlags::IFF_UP) && entry.interface_name != shoal_overlay::SHORTCUT_INTERFACE;
+        let address = entry.address.filter(|_| is_listed)?;
         let v6 = || Some(address.as_sockaddr_in6()?.ip()).filter(|v6| !v6.is_unicast_link_local()).map(IpAddr::V6);
         let address = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip())).or_else(v6)?;
 

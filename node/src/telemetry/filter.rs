@@ -20,6 +20,8 @@ const RENAMED: &[(&str, &str)] = &[
     ("shoal::up::enter", "shoal_node::daemon::bootstrap"),
     ("shoal::up::names", "shoal_node::daemon::dns_cache"),
     ("shoal_overlay::clients", "shoal_overlay::ingress::raw_sockets"),
+    ("shoal_overlay::firewall::nft", "shoal_overlay::firewall::worker"),
+    ("shoal_overlay::nft", "shoal_overlay::firewall::worker"),
     ("shoal_overlay::links", "shoal_overlay::link::worker"),
 ];
 
@@ -31,7 +33,6 @@ const MOVED: &[(&str, &str, &[&str])] = &[
     ("shoal::api", "shoal_node::api::engine", &["containers", "distribution", "images", "networks", "volumes"]),
     ("shoal::api", "shoal_node::api::http", &["connections", "error", "server"]),
     ("shoal::api", "shoal_node::api::swarm", &["nodes", "services", "tasks"]),
-    ("shoal_overlay", "shoal_overlay::firewall", &["nft"]),
     ("shoal_overlay", "shoal_overlay::tunnel", &["data", "peers"]),
 ];
 

@@ -20,8 +20,6 @@ const COUNTERS: [[&str; 2]; 2] = [["forward_before", "forward_after"], ["names_b
 /// A summary of the host's nftables ruleset.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Listing {
-    /// Whether our own table exists.
-    pub(crate) has_table: bool,
     /// The values of [`COUNTERS`].
     counts: [[u64; 2]; 2],
     /// For each hook, the chains that drop by default, each with a command that allows task traffic.
@@ -39,10 +37,7 @@ impl Listing {
 
         for line in text.lines() {
             match line.split_whitespace().collect::<Vec<_>>()[..] {
-                ["table", ..] => {
-                    table = line.trim_start_matches("table ").trim_end_matches(" {");
-                    listing.has_table |= table == OURS;
-                }
+                ["table", ..] => table = line.trim_start_matches("table ").trim_end_matches(" {"),
                 ["chain" | "counter", name, "{"] => block = name,
                 ["packets", packets, "bytes", _] if table == OURS => {
                     for (hook, counters) in COUNTERS.iter().enumerate() {
@@ -267,11 +262,5 @@ mod tests {
             let begins = "another firewall of this host drops DNS queries from tasks (chain INPUT of table ip filter)";
             assert!(warnings.len() == 1 && warnings[0].starts_with(begins) && warnings[0].ends_with(command));
         }
-    }
-
-    #[test]
-    fn detects_a_missing_table() {
-        assert!(listing(0, 0, DOCKER).has_table);
-        assert!(!Listing::read(DOCKER, &Default::default()).has_table);
     }
 }

@@ -1,363 +1,248 @@
-//! Generates the nftables rules that balance virtual addresses and published ports across tasks.
+//! Generates the nftables elements that balance virtual addresses and published ports across tasks.
 //!
 //! There is one table per IP version. When a service changes, only the map elements of that service are rewritten.
 //! See `docs/internals/design/0048-published-ports.md`.
 
 mod buckets;
+mod layout;
+mod services;
+#[cfg(test)]
+pub(super) mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use shoal_cluster::address::{Addresses, BLOCK_PREFIX_V4, BLOCK_PREFIX_V6, Block, Pool};
-use shoal_cluster::id::NodeId;
-use shoal_cluster::plan::virtual_addresses;
+use shoal_cluster::address::{Addresses, Block};
 
-use self::buckets::{Buckets, Selector};
-use crate::firewall::rules::{TASK_GROUP, TUN_GROUP};
-use crate::ingress::PublishedPort;
-use crate::link::veth::RESOLVER;
+use self::buckets::{Buckets, Target};
+pub(super) use self::layout::Layout;
+use self::layout::{NETMASK_V4, NETMASK_V6};
+pub use self::services::{Backend, ForwardedPort, PublishedPort, VirtualService, VirtualServices};
+use super::changes::{Chain, Changes, Family, Field, RoundRobin, Value, map_difference, set_difference};
+use crate::packet::{TCP, UDP};
 
 /// The packet and connection mark for external clients that arrived through the tunnel. It is a high bit because
 /// other software rarely uses those.
 pub(crate) const CLIENT_MARK: u32 = 0x0100_0000;
-/// The mark for replies that this node relays to its clients on behalf of another node.
+/// The mark for packets that the daemon sends through its raw sockets.
 pub(crate) const REPLY_MARK: u32 = 0x0200_0000;
 /// The DNS port that a node falls back to if port 53 is in use. Queries from its tasks are redirected there.
 pub const SPARE_DNS_PORT: u16 = 7954;
-/// The table template. Placeholders are replaced in its comments too, and the result is passed to `nft`.
-const TABLE: &str = include_str!("load_balancer.nft");
 /// Deletes both tables, and succeeds even if they do not exist.
-pub(crate) const REMOVE: &str =
+pub(super) const REMOVE: &str =
     "add table ip shoal\ndelete table ip shoal\nadd table ip6 shoal\ndelete table ip6 shoal\n";
-/// The two bucket maps, each with the rest of the lookup expression that follows the bucket number.
-const TASKS: (&str, &str) = ("tasks", "FAMILY daddr map @tasks");
-const HERE: (&str, &str) = ("here", "meta l4proto . th dport map @here : meta l4proto . th dport map @targets");
 
-/// The addresses and ports through which services are reached.
+/// A published port in one of the two tables.
+type Port = (Family, PublishedPort);
+
+/// The elements of both tables. `load_balancer.nft` describes each set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct VirtualServices {
-    /// The services that have tasks ready for traffic.
-    pub services: Vec<VirtualService>,
-    /// The published ports on which this node accepts external traffic.
-    pub open: BTreeSet<PublishedPort>,
-    /// The subset of `open` that also accepts IPv6. Many programs listen only on IPv4.
-    pub open_v6: BTreeSet<PublishedPort>,
-    /// The addresses at which nodes reach each other.
-    pub nodes: BTreeSet<IpAddr>,
-    /// Whether this node serves DNS on [`SPARE_DNS_PORT`] because a process on the host uses port 53.
-    pub uses_spare_dns_port: bool,
-}
-
-/// The load balancing settings and backends of one service.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct VirtualService {
-    pub virtual_address: Option<Addresses>,
-    /// The target port for each published port.
-    pub ports: BTreeMap<PublishedPort, u16>,
-    /// Whether clients are sent to tasks on the ingress node, if it has any.
-    pub prefers_local: bool,
-    /// Whether all connections from one address go to one task.
-    pub has_sessions: bool,
-    /// The tasks that are ready for traffic, each with its node.
-    pub tasks: Vec<(NodeId, Addresses)>,
-}
-
-/// The backends of each virtual address or port.
-type Backends<Key> = BTreeMap<Key, Buckets>;
-
-/// The elements of both tables.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Elements {
-    /// The tasks behind each virtual address.
-    backends: Backends<Addresses>,
-    /// The local tasks behind each pair of published port and target port.
-    here: Backends<(PublishedPort, u16)>,
-    /// Published ports that have tasks on any node.
-    published: BTreeSet<PublishedPort>,
-    /// The published ports on which this node accepts external traffic, by address family.
-    open: BTreeSet<(&'static str, PublishedPort)>,
-    /// The tasks of this node.
-    same: BTreeSet<Addresses>,
+pub(super) struct Elements {
+    virtual_addresses: BTreeSet<Addresses>,
+    tasks: BTreeMap<IpAddr, Buckets>,
+    no_task: BTreeMap<IpAddr, Value>,
+    same: BTreeSet<IpAddr>,
+    down: BTreeSet<IpAddr>,
+    here: BTreeMap<Port, Buckets>,
+    /// The ports in `here` whose tasks are ready.
+    ready_here: BTreeSet<Port>,
+    /// The members of the sets of ports, each with the name of its set.
+    ports: BTreeSet<(&'static str, Port)>,
     nodes: BTreeSet<IpAddr>,
-    /// Contains port 53 if DNS queries are redirected to the spare port.
     taken: BTreeSet<u16>,
 }
 
 impl Elements {
-    pub(crate) fn new(virtual_services: &VirtualServices, own: &Block) -> Self {
-        let VirtualServices { services, open, open_v6, nodes, uses_spare_dns_port } = virtual_services;
-        let taken = uses_spare_dns_port.then_some(53).into_iter().collect();
-        let mut elements = Self { nodes: nodes.clone(), taken, ..Self::default() };
+    pub(super) fn new(virtual_services: &VirtualServices, own: &Block) -> Self {
+        let VirtualServices { services, ports, nodes, down, uses_spare_dns_port } = virtual_services;
+        let mut elements = Self {
+            down: down.values().flat_map(|block| block.host(0).iter().collect::<Vec<_>>()).collect(),
+            nodes: nodes.clone(),
+            taken: uses_spare_dns_port.then_some(53).into_iter().collect(),
+            ..Self::default()
+        };
 
-        for service in services.iter().filter(|service| !service.tasks.is_empty()) {
-            let tasks: Vec<Addresses> = service.tasks.iter().map(|(_, task)| *task).collect();
-            let here: Vec<Addresses> = tasks.iter().filter(|task| own.contains(task.v6.into())).copied().collect();
-            elements.published.extend(service.ports.keys());
-            elements.same.extend(&here);
-
-            if !here.is_empty() {
-                for (port, target) in &service.ports {
-                    let buckets = Buckets::new(HERE, here.clone(), service.has_sessions, port.1.into());
-                    elements.here.insert((*port, *target), buckets);
-                }
-            }
-
-            if let Some(address) = service.virtual_address {
-                let buckets = Buckets::new(TASKS, tasks, service.has_sessions, address.v6.to_bits() as u64);
-                elements.backends.insert(address, buckets);
-            }
+        for service in services {
+            elements.add_service(service, own);
         }
-
-        for (family, open) in [("ip", open), ("ip6", open_v6)] {
-            elements.open.extend(open.intersection(&elements.published).map(|port| (family, *port)));
+        for (number, port) in ports {
+            for family in [Family::V4, Family::V6] {
+                elements.add_port((family, *number), port, own);
+                elements.add_local_tasks((family, *number), port, own);
+            }
         }
         elements
     }
 
-    pub(crate) fn virtual_addresses(&self) -> BTreeSet<Addresses> {
-        self.backends.keys().copied().collect()
-    }
+    fn add_service(&mut self, service: &VirtualService, own: &Block) {
+        self.virtual_addresses.insert(service.address);
 
-    /// Returns the tasks that are backends in `self` but no longer in `next`.
-    pub(crate) fn gone(&self, next: &Self) -> BTreeSet<Addresses> {
-        let mut gone = missing(&self.backends, &next.backends);
-        gone.append(&mut missing(&self.here, &next.here));
-        gone
-    }
+        for address in service.address.iter() {
+            let accepting = service.tasks.iter().filter(|(_, families)| families.contains(address));
+            let tasks: Vec<Target> = accepting.filter_map(|(task, _)| target(task, Family::of(address), 0)).collect();
+            self.same.extend(tasks.iter().map(|task| task.address.ip()).filter(|task| own.contains(*task)));
 
-    /// Returns the script that recreates both tables from scratch. `tun` is the name of the tunnel interface.
-    pub(crate) fn load(&self, own: &Block, pool: Pool, tun: &str) -> String {
-        let block = own.v4.unwrap_or(pool.network());
-        let v4 = [
-            ("FAMILY", "ip".to_owned()),
-            ("BLOCK", format!("{block}/{BLOCK_PREFIX_V4}")),
-            ("GATEWAY", block.to_string()),
-        ];
-        let v6 = [
-            ("FAMILY", "ip6".to_owned()),
-            ("BLOCK", format!("{}/{BLOCK_PREFIX_V6}", own.v6)),
-            ("GATEWAY", virtual_addresses::network_v6(own).0.to_string()),
-        ];
+            // With tasks, a packet gets none only if the rules change while it passes them.
+            let waits = !tasks.is_empty() || service.waits && service.tasks.is_empty();
+            self.no_task.insert(address, if waits { Value::Drop } else { Value::Jump(Chain::Fixed("refuse")) });
 
-        let names = own.node().v4.map(|node| {
-            let rule =
-                format!("add rule ip shoal translate iifgroup {TASK_GROUP} meta l4proto {{ tcp, udp }} ip daddr");
-            format!(
-                "{rule} {{ {RESOLVER}, {node} }} th dport @taken dnat to {node}:{SPARE_DNS_PORT}\n\
-                 {rule} {RESOLVER} th dport 53 dnat to {node}\n"
-            )
-        });
-
-        let same = [
-            ("LINKS", format!("{{ {TASK_GROUP}, {TUN_GROUP} }}")),
-            ("TUN", format!("{tun:?}")),
-            ("REPLY", REPLY_MARK.to_string()),
-            ("UNMARK", (!CLIENT_MARK).to_string()),
-            ("MARK", CLIENT_MARK.to_string()),
-        ];
-
-        let table = |words: &[(&str, String)]| {
-            words.iter().chain(&same).fold(TABLE.to_owned(), |text, (word, is)| text.replace(word, is))
-        };
-        REMOVE.to_owned() + &table(&v4) + &table(&v6) + &names.unwrap_or_default() + &Self::default().change(self)
-    }
-
-    /// Returns the script that changes the tables from `self` to `next`. It is empty if nothing differs.
-    pub(crate) fn change(&self, next: &Self) -> String {
-        let mut changes = Changes::default();
-        changes.diff_maps(&self.backends, &next.backends, |changes, address, tasks, verb| {
-            for address in address.iter() {
-                changes.add(
-                    verb,
-                    family(address),
-                    "draw_tasks",
-                    &address.to_string(),
-                    &format!("goto {}", tasks.selector),
-                );
+            if let Some(buckets) = Buckets::new(tasks, service.has_sessions, service.address.v6.to_bits() as u64) {
+                self.tasks.insert(address, buckets);
             }
-            for (turn, task) in tasks.iter() {
-                if let (Some(address), Some(task)) = (address.v4, task.v4) {
-                    changes.add(verb, "ip", "tasks", &format!("{turn} . {address}"), &task.to_string());
-                }
-                changes.add(verb, "ip6", "tasks", &format!("{turn} . {}", address.v6), &task.v6.to_string());
-            }
-        });
-
-        changes.diff_maps(&self.here, &next.here, |changes, ((protocol, port), target), tasks, verb| {
-            for family in ["ip", "ip6"] {
-                changes.add(verb, family, "targets", &format!("{protocol} . {port}"), &target.to_string());
-                changes.add(
-                    verb,
-                    family,
-                    "draw_here",
-                    &format!("{protocol} . {port}"),
-                    &format!("goto {}", tasks.selector),
-                );
-            }
-            for (turn, task) in tasks.iter() {
-                let key = format!("{turn} . {protocol} . {port}");
-                if let Some(task) = task.v4 {
-                    changes.add(verb, "ip", "here", &key, &task.to_string());
-                }
-                changes.add(verb, "ip6", "here", &key, &task.v6.to_string());
-            }
-        });
-
-        changes.diff_sets(&self.published, &next.published, |changes, (protocol, port), verb| {
-            for family in ["ip", "ip6"] {
-                changes.add(verb, family, "published", &format!("{protocol} . {port}"), "");
-            }
-        });
-        changes.diff_sets(&self.open, &next.open, |changes, (family, (protocol, port)), verb| {
-            changes.add(verb, family, "open", &format!("{protocol} . {port}"), "");
-        });
-        changes.diff_sets(&self.same, &next.same, |changes, task, verb| {
-            for address in task.iter() {
-                changes.add(verb, family(address), "same", &format!("{address} . {address}"), "");
-            }
-        });
-        changes.diff_sets(&self.nodes, &next.nodes, |changes, address, verb| {
-            changes.add(verb, family(*address), "nodes", &address.to_string(), "");
-        });
-        changes.diff_sets(&self.taken, &next.taken, |changes, port, verb| {
-            changes.add(verb, "ip", "taken", &port.to_string(), "");
-        });
-
-        let current = self.selectors();
-        let wanted = next.selectors();
-        let new = wanted.difference(&current).map(Selector::add);
-        let old = current.difference(&wanted).map(Selector::delete);
-        new.chain([changes.text()]).chain(old).collect()
-    }
-
-    fn selectors(&self) -> BTreeSet<Selector> {
-        self.backends.values().chain(self.here.values()).map(|buckets| buckets.selector).collect()
-    }
-}
-
-/// Returns the tasks that were removed from any key.
-fn missing<Key: Ord>(current: &Backends<Key>, next: &Backends<Key>) -> BTreeSet<Addresses> {
-    let changed = current.iter().filter(|(key, tasks)| next.get(key) != Some(tasks));
-    let left = changed.flat_map(|(key, tasks)| {
-        let stay: BTreeSet<_> = next.get(key).into_iter().flat_map(|buckets| &buckets.tasks).collect();
-        tasks.tasks.iter().filter(move |task| !stay.contains(task))
-    });
-    left.copied().collect()
-}
-
-fn family(address: IpAddr) -> &'static str {
-    if address.is_ipv4() { "ip" } else { "ip6" }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Verb {
-    // Deletions sort first, so that an element can be replaced.
-    Delete,
-    Add,
-}
-
-/// Pending element changes, grouped by verb, address family and set.
-#[derive(Debug, Default)]
-struct Changes(BTreeMap<(Verb, &'static str, &'static str), String>);
-
-impl Changes {
-    fn add(&mut self, verb: Verb, family: &'static str, set: &'static str, key: &str, value: &str) {
-        let text = self.0.entry((verb, family, set)).or_default();
-        // Writing to a String cannot fail.
-        let _ = match verb {
-            Verb::Add if !value.is_empty() => write!(text, "{key} : {value}, "),
-            Verb::Add | Verb::Delete => write!(text, "{key}, "),
-        };
-    }
-
-    fn diff_maps<Key: Ord>(
-        &mut self,
-        current: &Backends<Key>,
-        next: &Backends<Key>,
-        write: impl Fn(&mut Self, &Key, &Buckets, Verb),
-    ) {
-        for (key, tasks) in current.iter().filter(|(key, tasks)| next.get(key) != Some(tasks)) {
-            write(self, key, tasks, Verb::Delete);
-        }
-        for (key, tasks) in next.iter().filter(|(key, tasks)| current.get(key) != Some(tasks)) {
-            write(self, key, tasks, Verb::Add);
         }
     }
 
-    fn diff_sets<Key: Ord>(
-        &mut self,
-        current: &BTreeSet<Key>,
-        next: &BTreeSet<Key>,
-        write: impl Fn(&mut Self, &Key, Verb),
-    ) {
-        for key in current.difference(next) {
-            write(self, key, Verb::Delete);
-        }
-        for key in next.difference(current) {
-            write(self, key, Verb::Add);
+    fn add_port(&mut self, key: Port, port: &ForwardedPort, own: &Block) {
+        let (family, (protocol, _)) = key;
+        let is_open = port.is_held && if family == Family::V4 { port.open.v4 } else { port.open.v6 };
+        let candidates = port.candidates(own, family == Family::V4);
+        let is_local = !candidates.is_empty() && candidates.iter().all(|task| own.contains(task.addresses.v6.into()));
+
+        for (set, is_member) in [
+            ("published", true),
+            ("held", port.is_held),
+            ("open", is_open),
+            // The daemon checks the client's address against the allowed networks.
+            ("direct", is_open && is_local && protocol == TCP && port.allowed.is_none()),
+            ("no_fragments", is_open && protocol == UDP && port.drops_fragments),
+        ] {
+            if is_member {
+                self.ports.insert((set, key));
+            }
         }
     }
 
-    fn text(self) -> String {
-        let line = |((verb, family, set), elements): ((Verb, &str, &str), String)| {
-            let verb = if verb == Verb::Add { "add" } else { "delete" };
-            format!("{verb} element {family} shoal {set} {{ {elements}}}\n")
+    fn add_local_tasks(&mut self, key: Port, port: &ForwardedPort, own: &Block) {
+        let (family, (_, number)) = key;
+        let tasks = |is_ready: bool| {
+            let backends = port.backends.iter().filter(|backend| backend.is_ready == is_ready);
+            let listening = backends.filter(|backend| backend.listening().any(|at| Family::of(at) == family));
+            let targets = listening.filter_map(|backend| target(&backend.addresses, family, backend.port));
+            let local = targets.filter(|task| own.contains(task.address.ip()));
+            Buckets::new(local.collect(), port.has_sessions, number.into())
         };
-        self.0.into_iter().map(line).collect()
+
+        let ready = tasks(true);
+        if ready.is_some() {
+            self.ready_here.insert(key);
+        }
+        if let Some(buckets) = ready.or_else(|| tasks(false)) {
+            self.here.insert(key, buckets);
+        }
+    }
+
+    pub(super) fn virtual_addresses(&self) -> BTreeSet<Addresses> {
+        self.virtual_addresses.clone()
+    }
+
+    /// Returns the tasks behind an address, or `None` if it is not a virtual address.
+    pub(super) fn tasks_behind(&self, address: IpAddr) -> Option<impl Iterator<Item = IpAddr>> {
+        let tasks = self.tasks.get(&address).into_iter().flat_map(|buckets| &buckets.tasks);
+        self.no_task.contains_key(&address).then(|| tasks.map(|task| task.address.ip()))
+    }
+
+    /// Returns `true` if `task` is a local task behind `port` and is ready for traffic.
+    pub(super) fn is_ready_behind(&self, port: PublishedPort, task: SocketAddr) -> bool {
+        let key = (Family::of(task.ip()), port);
+        let ready = self.here.get(&key).filter(|_| self.ready_here.contains(&key));
+        ready.is_some_and(|buckets| buckets.tasks.iter().any(|target| target.address == task))
+    }
+
+    /// Returns `true` if the rules forward a client with this address, instead of leaving it to the daemon's proxy.
+    pub(super) fn is_open(&self, client: IpAddr, port: PublishedPort) -> bool {
+        self.ports.contains(&("open", (Family::of(client), port))) && !self.nodes.contains(&client)
+    }
+
+    /// Returns `true` if an address belongs to the block of a node that is down.
+    pub(super) fn is_down(&self, address: IpAddr) -> bool {
+        self.down.contains(&match address {
+            IpAddr::V4(address) => IpAddr::V4(address & NETMASK_V4),
+            IpAddr::V6(address) => IpAddr::V6(address & NETMASK_V6),
+        })
+    }
+
+    pub(super) fn has_more_nodes_down_than(&self, earlier: &Self) -> bool {
+        !self.down.is_subset(&earlier.down)
+    }
+
+    /// Returns the script that creates both tables, replacing any existing ones.
+    pub(super) fn script(&self, layout: &Layout) -> String {
+        REMOVE.to_owned() + &layout.tables() + &Self::default().changes(self).script()
+    }
+
+    /// Returns the changes that turn the tables from `self` into `next`.
+    pub(super) fn changes(&self, next: &Self) -> Changes {
+        let current_chains = self.chains();
+        let next_chains = next.chains();
+        let mut changes = Changes {
+            new_chains: next_chains.difference(&current_chains).copied().collect(),
+            old_chains: current_chains.difference(&next_chains).copied().collect(),
+            ..Changes::default()
+        };
+
+        self.change_services(next, &mut changes);
+        self.change_ports(next, &mut changes);
+
+        for (set, current, next) in [("down", &self.down, &next.down), ("nodes", &self.nodes, &next.nodes)] {
+            for (verb, address) in set_difference(current, next) {
+                changes.push(verb, Family::of(*address), set, &[Field::Address(*address)], Value::None);
+            }
+        }
+        for (verb, port) in set_difference(&self.taken, &next.taken) {
+            changes.push(verb, Family::V4, "taken", &[Field::Port(*port)], Value::None);
+        }
+        changes
+    }
+
+    fn change_services(&self, next: &Self, changes: &mut Changes) {
+        for (verb, address, buckets) in map_difference(&self.tasks, &next.tasks) {
+            let family = Family::of(*address);
+            let address = Field::Address(*address);
+            changes.push(verb, family, "pick_task", &[address], Value::Jump(buckets.chain));
+
+            for (bucket, task) in buckets.iter() {
+                let task = Value::Field(Field::Address(task.ip()));
+                changes.push(verb, family, "tasks", &[Field::Number(bucket), address], task);
+            }
+        }
+
+        for (verb, address, verdict) in map_difference(&self.no_task, &next.no_task) {
+            changes.push(verb, Family::of(*address), "no_task", &[Field::Address(*address)], *verdict);
+        }
+        for (verb, task) in set_difference(&self.same, &next.same) {
+            changes.push(verb, Family::of(*task), "same", &[Field::Address(*task); 2], Value::None);
+        }
+    }
+
+    fn change_ports(&self, next: &Self, changes: &mut Changes) {
+        for (verb, &(family, (protocol, port)), buckets) in map_difference(&self.here, &next.here) {
+            let protocol = Field::Protocol(protocol);
+            let port = Field::Port(port);
+            changes.push(verb, family, "pick_here", &[protocol, port], Value::Jump(buckets.chain));
+
+            for (bucket, task) in buckets.iter() {
+                let key = [Field::Number(bucket), protocol, port];
+                changes.push(verb, family, "here", &key, Value::Field(Field::Address(task.ip())));
+                changes.push(verb, family, "targets", &key, Value::Field(Field::Port(task.port())));
+            }
+        }
+
+        for (verb, &(set, (family, (protocol, port)))) in set_difference(&self.ports, &next.ports) {
+            changes.push(verb, family, set, &[Field::Protocol(protocol), Field::Port(port)], Value::None);
+        }
+    }
+
+    fn chains(&self) -> BTreeSet<RoundRobin> {
+        let round_robin = |buckets: &Buckets| match buckets.chain {
+            Chain::RoundRobin(chain) => Some(chain),
+            Chain::Fixed(_) => None,
+        };
+        self.tasks.values().chain(self.here.values()).filter_map(round_robin).collect()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn task(host: u8) -> Addresses {
-        Addresses { v4: Some([10, 64, 0, host].into()), v6: [0xfd00, 0, 0, 0, 0, 0, 0, host.into()].into() }
-    }
-
-    fn elements(tasks: &[u8]) -> Elements {
-        let virtual_service = VirtualService {
-            virtual_address: Some(task(200)),
-            ports: [((6, 8080), 80)].into(),
-            prefers_local: false,
-            has_sessions: false,
-            tasks: tasks.iter().map(|host| (NodeId([1; 32]), task(*host))).collect(),
-        };
-        let other = VirtualService {
-            virtual_address: Some(task(201)),
-            tasks: virtual_service.tasks.clone(),
-            ..VirtualService::default()
-        };
-        let services = vec![virtual_service, other];
-        let virtual_services =
-            VirtualServices { services, open: [(6, 8080), (6, 9)].into(), ..VirtualServices::default() };
-        Elements::new(&virtual_services, &Block { v4: task(0).v4, v6: task(0).v6 })
-    }
-
-    #[test]
-    fn balances_evenly_and_deletes_first() {
-        let text = Elements::default().change(&elements(&[2, 3]));
-        let turns = |task: &str| text.matches(&format!("10.64.0.200 : {task}")).count();
-        assert_eq!([turns("10.64.0.2,"), turns("10.64.0.3,")], [1, 1], "{text}");
-        assert!(text.contains("add element ip shoal open { 6 . 8080, }"), "a port without tasks is not taken: {text}");
-        assert_eq!(elements(&[2]).change(&elements(&[2])), "");
-
-        let change = elements(&[2]).change(&elements(&[2, 3]));
-        let deleted = change.rfind("delete element").expect("turns");
-        assert!(deleted < change.find("add element").expect("turns"), "{change}");
-        assert_eq!(elements(&[2, 3]).gone(&elements(&[2, 4])), [task(3)].into());
-
-        let many: Vec<u8> = (2..199).collect();
-        assert_eq!(elements(&[2]).change(&elements(&many)).matches("10.64.0.200 : 10.").count(), many.len());
-    }
-
-    #[test]
-    fn all_placeholders_are_replaced() {
-        let text = elements(&[2]).load(&Block { v4: task(0).v4, v6: task(0).v6 }, Pool::default(), "shoal0");
-        for word in ["FAMILY", "BLOCK", "GATEWAY", "LINKS", "TUN", "MARK", "REPLY"] {
-            assert!(!text.contains(word), "{word}");
-        }
-        assert!(text.contains("ip6 daddr != fd00::/80"), "{text}");
-    }
+/// Returns a task as a target in one address family, if it has an address in that family.
+fn target(task: &Addresses, family: Family, port: u16) -> Option<Target> {
+    let address = task.iter().find(|address| Family::of(*address) == family)?;
+    Some(Target { address: SocketAddr::new(address, port), identity: task.v6 })
 }

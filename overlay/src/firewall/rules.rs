@@ -1,48 +1,36 @@
 //! Generates the nftables table for outbound access and network isolation from a [`Policy`].
 //!
-//! The base rules are fixed, and a policy change mostly updates set elements. The rules match our interfaces by group
+//! The base rules are fixed, and a policy change only updates set elements. The rules match our interfaces by group
 //! instead of by name or address. See `docs/internals/design/0047-packet-rules.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
 use std::net::IpAddr;
 
+use shoal_cluster::TaskId;
 use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::hash::rank64;
 
-use crate::firewall::load_balancer::VirtualServices;
+use super::changes::{Changes, Family, Field, Value, map_difference, set_difference};
+use super::load_balancer::VirtualServices;
 
 /// The interface group of the host side of task links. The number is random, because groups have no registry.
 pub(crate) const TASK_GROUP: u32 = 0x5ea1_9d3d;
 /// The group of the node's TUN.
 pub(crate) const TUN_GROUP: u32 = TASK_GROUP + 1;
+/// The group of the interfaces that return new connections to the host. See [`crate::ingress::shortcut`].
+pub(crate) const SHORTCUT_GROUP: u32 = TASK_GROUP + 2;
 /// The table template. The kernel applies a script atomically, so the table can be replaced without a gap.
 const TABLE: &str = include_str!("rules.nft");
 /// Deletes the table, and succeeds even if it does not exist.
 pub(crate) const REMOVE: &str = "add table inet shoal\ndelete table inet shoal\n";
-
-/// Creates the chain for tasks that may reach only some of the local tasks.
-const CHAIN: &str = "\
-add set inet shoal reach_NUMBER_4 { type ipv4_addr; }
-add set inet shoal reach_NUMBER_6 { type ipv6_addr; }
-add chain inet shoal reach_NUMBER
-add rule inet shoal reach_NUMBER ip daddr @reach_NUMBER_4 return
-add rule inet shoal reach_NUMBER ip6 daddr @reach_NUMBER_6 return
-add rule inet shoal reach_NUMBER drop
-";
-/// Deletes that chain. No element may refer to it any more.
-const NO_CHAIN: &str = "\
-flush chain inet shoal reach_NUMBER
-delete chain inet shoal reach_NUMBER
-delete set inet shoal reach_NUMBER_4
-delete set inet shoal reach_NUMBER_6
-";
 
 /// The traffic policy that a node's firewall rules enforce.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// The node's block of the overlay.
     pub own: Block,
+    /// The local tasks that the policy accounts for. A task may start once a policy that lists it is in force.
+    pub tasks: BTreeSet<TaskId>,
     /// The services with tasks.
     pub services: Vec<ServicePolicy>,
     pub virtual_services: VirtualServices,
@@ -65,35 +53,26 @@ pub struct ServicePolicy {
 
 /// The variable contents of the table. In the kernel, each set exists once per IP version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Rules {
-    sets: BTreeMap<&'static str, Elements>,
-    /// For each `reach_` chain, the local tasks that it allows as destinations.
-    reach: BTreeMap<u64, Elements>,
-}
-
-type Elements = BTreeMap<IpAddr, Verdict>;
-
-/// The value of an address in a set or map.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
-    /// The address is a plain set member.
-    Member,
-    /// Packets from the address are dropped.
-    Drop,
-    /// The `reach_` chain with this number decides.
-    Ask(u64),
+pub(super) struct Rules {
+    gateway: BTreeSet<IpAddr>,
+    metadata: BTreeSet<IpAddr>,
+    internal: BTreeSet<IpAddr>,
+    local: BTreeSet<IpAddr>,
+    class: BTreeMap<IpAddr, u32>,
+    reach: BTreeSet<(u32, IpAddr)>,
 }
 
 impl Rules {
-    pub(crate) fn new(policy: &Policy) -> Self {
+    pub(super) fn new(policy: &Policy) -> Self {
         let here = |is_in: fn(&ServicePolicy) -> bool| {
             members(policy.services.iter().filter(|service| is_in(service)).flat_map(|service| &service.here))
         };
-        let mut rules = Self::isolation(&policy.services);
-        rules.sets.insert("gateway", members([&policy.own.node()]));
-        rules.sets.insert("metadata", here(|service| service.metadata));
-        rules.sets.insert("internal", here(|service| service.internal));
-        rules
+        Self {
+            gateway: members([&policy.own.node()]),
+            metadata: here(|service| service.metadata),
+            internal: here(|service| service.internal),
+            ..Self::isolation(&policy.services)
+        }
     }
 
     /// Returns the rules that isolate tasks with no network in common. Tasks that may reach all local tasks are
@@ -116,86 +95,76 @@ impl Rules {
             members(services.flat_map(|service| &service.here))
         };
 
-        let mut reach = BTreeMap::new();
-        let mut apart = Elements::new();
+        let mut rules = Self::default();
+        let mut classes = BTreeSet::new();
         for (networks, services) in &alike {
             let reached: BTreeSet<usize> = networks.iter().filter_map(|name| on.get(name)).flatten().copied().collect();
-            let verdict = match reached.len() {
-                all if all == here.len() => continue,
-                0 => Verdict::Drop,
-                _ => {
-                    let chain = rank64("packet-rules", &networks.iter().map(String::as_bytes).collect::<Vec<_>>());
-                    reach.insert(chain, tasks_here(&reached));
-                    Verdict::Ask(chain)
-                }
-            };
-            let tasks = services.iter().flat_map(|service| service.here.iter().chain(&service.elsewhere));
-            apart.extend(tasks.flat_map(Addresses::iter).map(|address| (address, verdict)));
-        }
-
-        let parted = if apart.is_empty() { Elements::new() } else { tasks_here(&(0..here.len()).collect()) };
-        Self { sets: [("parted", parted), ("apart", apart)].into(), reach }
-    }
-
-    /// Returns the script that recreates the table from scratch.
-    pub(crate) fn load(&self) -> String {
-        let links = format!("{{ {TASK_GROUP}, {TUN_GROUP} }}");
-        let table = TABLE.replace("LINKS", &links).replace("TASKS", &TASK_GROUP.to_string());
-        REMOVE.to_owned() + &table + &Self::default().change(self)
-    }
-
-    /// Returns the script that changes the table from `self` to `next`. It is empty if nothing differs.
-    pub(crate) fn change(&self, next: &Self) -> String {
-        let mut text = String::new();
-        let none = Elements::new();
-
-        for (chain, wanted) in &next.reach {
-            if !self.reach.contains_key(chain) {
-                text += &CHAIN.replace("NUMBER", &chain.to_string());
+            if reached.len() == here.len() {
+                continue;
             }
-            write_change(&mut text, &format!("reach_{chain}_"), self.reach.get(chain).unwrap_or(&none), wanted);
+
+            let class = new_class(networks, &mut classes);
+            let tasks = members(services.iter().flat_map(|service| service.here.iter().chain(&service.elsewhere)));
+            rules.class.extend(tasks.into_iter().map(|task| (task, class)));
+            rules.reach.extend(tasks_here(&reached).into_iter().map(|task| (class, task)));
         }
 
-        for (set, wanted) in &next.sets {
-            write_change(&mut text, set, self.sets.get(set).unwrap_or(&none), wanted);
+        if !rules.class.is_empty() {
+            rules.local = tasks_here(&(0..here.len()).collect());
+        }
+        rules
+    }
+
+    /// Returns the script that creates the table, replacing any existing one.
+    pub(super) fn script(&self) -> String {
+        let table = TABLE.replace("LINKS", &link_groups()).replace("TASKS", &TASK_GROUP.to_string());
+        REMOVE.to_owned() + &table + &Self::default().changes(self).script()
+    }
+
+    /// Returns the changes that turn the table from `self` into `next`.
+    pub(super) fn changes(&self, next: &Self) -> Changes {
+        let mut changes = Changes::default();
+        let name = |[v4, v6]: [&'static str; 2], address: &IpAddr| if address.is_ipv4() { v4 } else { v6 };
+
+        for (names, current, next) in [
+            (["gateway4", "gateway6"], &self.gateway, &next.gateway),
+            (["metadata4", "metadata6"], &self.metadata, &next.metadata),
+            (["internal4", "internal6"], &self.internal, &next.internal),
+            (["local4", "local6"], &self.local, &next.local),
+        ] {
+            for (verb, address) in set_difference(current, next) {
+                changes.push(verb, Family::Inet, name(names, address), &[Field::Address(*address)], Value::None);
+            }
         }
 
-        for chain in self.reach.keys().filter(|chain| !next.reach.contains_key(chain)) {
-            text += &NO_CHAIN.replace("NUMBER", &chain.to_string());
+        for (verb, task, class) in map_difference(&self.class, &next.class) {
+            let class = Value::Field(Field::Number(*class));
+            changes.push(verb, Family::Inet, name(["class4", "class6"], task), &[Field::Address(*task)], class);
         }
-        text
+        for (verb, (class, task)) in set_difference(&self.reach, &next.reach) {
+            let key = [Field::Number(*class), Field::Address(*task)];
+            changes.push(verb, Family::Inet, name(["reach4", "reach6"], task), &key, Value::None);
+        }
+        changes
     }
 }
 
-fn members<'a>(tasks: impl IntoIterator<Item = &'a Addresses>) -> Elements {
-    tasks.into_iter().flat_map(Addresses::iter).map(|address| (address, Verdict::Member)).collect()
+/// Returns the groups of all our interfaces, as an `nft` set.
+pub(super) fn link_groups() -> String {
+    format!("{{ {TASK_GROUP}, {TUN_GROUP}, {SHORTCUT_GROUP} }}")
 }
 
-/// Appends the commands that change the IPv4 and IPv6 variants of `set` from `current` to `wanted`.
-fn write_change(text: &mut String, set: &str, current: &Elements, wanted: &Elements) {
-    let gone = current.iter().filter(|(address, verdict)| wanted.get(address) != Some(verdict));
-    write_elements(text, "delete", set, gone.map(|(address, _)| (address, &Verdict::Member)));
-    let new = wanted.iter().filter(|(address, verdict)| current.get(address) != Some(verdict));
-    write_elements(text, "add", set, new);
-}
-
-fn write_elements<'a>(
-    text: &mut String,
-    verb: &str,
-    set: &str,
-    elements: impl Iterator<Item = (&'a IpAddr, &'a Verdict)>,
-) {
-    let (v4, v6): (Vec<_>, Vec<_>) = elements.partition(|(address, _)| address.is_ipv4());
-    for (version, elements) in [(4, v4), (6, v6)].into_iter().filter(|(_, elements)| !elements.is_empty()) {
-        let element = |(address, verdict): (&IpAddr, &Verdict)| match verdict {
-            Verdict::Member => address.to_string(),
-            Verdict::Drop => format!("{address} : drop"),
-            Verdict::Ask(chain) => format!("{address} : goto reach_{chain}"),
-        };
-        let elements: Vec<String> = elements.into_iter().map(element).collect();
-        // Writing to a String cannot fail.
-        let _ = writeln!(text, "{verb} element inet shoal {set}{version} {{ {} }}", elements.join(", "));
+/// Returns an unused class number. It depends on the networks, so that it rarely changes when other services do.
+fn new_class(networks: &BTreeSet<String>, used: &mut BTreeSet<u32>) -> u32 {
+    let mut class = rank64("packet-rules", &networks.iter().map(String::as_bytes).collect::<Vec<_>>()) as u32;
+    while !used.insert(class) {
+        class = class.wrapping_add(1);
     }
+    class
+}
+
+fn members<'a>(tasks: impl IntoIterator<Item = &'a Addresses>) -> BTreeSet<IpAddr> {
+    tasks.into_iter().flat_map(Addresses::iter).collect()
 }
 
 #[cfg(test)]

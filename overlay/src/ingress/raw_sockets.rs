@@ -1,4 +1,4 @@
-//! Raw sockets for replies to external clients.
+//! Raw sockets for replies to external clients, and for packets that end connections.
 //!
 //! Replies are sent as locally generated packets. They bypass the forward chains, where other firewalls often drop
 //! traffic, and create no conntrack entries, because the task's node tracks the connection.
@@ -55,7 +55,7 @@ impl Clients {
         let mut own = self.own.lock();
         let good_for = if own.1.contains(&address) { ADDRESSES_GOOD_FOR } else { READ_AGAIN_AFTER };
         if own.0.is_none_or(|read| read.elapsed() >= good_for) {
-            *own = (Some(Instant::now()), addresses());
+            *own = (Some(Instant::now()), host_addresses());
         }
         own.1.contains(&address)
     }
@@ -69,7 +69,8 @@ fn raw(domain: Domain) -> io::Result<Socket> {
     Ok(socket)
 }
 
-fn addresses() -> HashSet<IpAddr> {
+/// Returns the addresses of all interfaces in the caller's network namespace.
+pub(crate) fn host_addresses() -> HashSet<IpAddr> {
     let ip = |address: SockaddrStorage| {
         let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
         v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))

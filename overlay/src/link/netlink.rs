@@ -12,7 +12,7 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, Add
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::route::RouteMessage;
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
-use shoal_cluster::address::{Addresses, Block};
+use shoal_cluster::address::Block;
 use tokio::task::JoinHandle;
 
 use crate::firewall::rules::TUN_GROUP;
@@ -95,8 +95,13 @@ impl Netlink {
         match found.try_next().await {
             Ok(link) => Ok(link),
             Err(error) if errno(&error) == Some(libc::ENODEV) => Ok(None),
-            Err(error) => Err(netlink_error(format!("check up the network interface {name}"), error)),
+            Err(error) => Err(netlink_error(format!("look up the network interface {name}"), error)),
         }
+    }
+
+    /// Returns the index of an interface that must exist.
+    pub(crate) async fn index(&self, name: &str) -> Result<u32, LinkError> {
+        Ok(self.find(name).await?.ok_or_else(|| interface_missing(name))?.header.index)
     }
 
     /// Applies a change to an existing interface.
@@ -106,8 +111,12 @@ impl Netlink {
     }
 
     /// Sets the addresses of interface `index` to exactly `wanted`, each as a /32 or /128.
-    pub(crate) async fn set_addresses(&self, index: u32, wanted: &Addresses) -> Result<(), LinkError> {
-        let mut missing: BTreeSet<IpAddr> = wanted.iter().filter(|a| a.is_ipv4() || sysctl::has_ipv6()).collect();
+    pub(crate) async fn set_addresses(
+        &self,
+        index: u32,
+        wanted: impl IntoIterator<Item = IpAddr>,
+    ) -> Result<(), LinkError> {
+        let mut missing: BTreeSet<IpAddr> = wanted.into_iter().filter(|a| a.is_ipv4() || sysctl::has_ipv6()).collect();
         let current: Vec<AddressMessage> = self
             .handle
             .address()
@@ -156,9 +165,7 @@ impl Netlink {
         sysctl::enable_forwarding()?;
         sysctl::prepare_tun(interface)?;
 
-        let link = self.find(interface).await?.ok_or_else(|| interface_missing(interface))?;
-        let index = link.header.index;
-
+        let index = self.index(interface).await?;
         let message = LinkUnspec::new_with_index(index)
             .mtu(u32::from(mtu))
             .append_extra_attribute(LinkAttribute::TxQueueLen(TUN_QUEUE_PACKETS))
@@ -184,7 +191,7 @@ impl Netlink {
     /// Assigns the node's addresses in `own` to the TUN and routes the cluster's IPv6 pool to it.
     pub(crate) async fn set_own(&self, tun: u32, own: &Block) -> Result<(), LinkError> {
         let addresses = own.node();
-        self.set_addresses(tun, &addresses).await?;
+        self.set_addresses(tun, addresses.iter()).await?;
         if sysctl::has_ipv6() {
             let pool = pool_v6(own);
             let route = RouteMessageBuilder::<Ipv6Addr>::new()

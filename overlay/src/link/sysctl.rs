@@ -42,7 +42,7 @@ pub(crate) fn prepare_task_link(interface: &str) -> Result<(), LinkError> {
     prepare_ipv6(interface)
 }
 
-/// Configures the node's TUN, which gets no automatic addresses.
+/// Configures the node's TUN or its shortcut, which get no automatic addresses.
 pub(crate) fn prepare_tun(interface: &str) -> Result<(), LinkError> {
     set(&format!("ipv4/conf/{interface}/send_redirects"), "0")?;
     // Clients of other nodes can have any source address, including this host's. The kernel uses the higher of this

@@ -211,7 +211,7 @@ async fn set_inside(addresses: Addresses, gateway_mac: Mac) -> Result<(), LinkEr
     sysctl::prepare_inside(INSIDE)?;
     let index = netlink.find(INSIDE).await?.map(|link| link.header.index).unwrap_or_default();
     netlink.change(INSIDE, LinkUnspec::new_with_index(index).up().build()).await?;
-    netlink.set_addresses(index, &addresses).await?;
+    netlink.set_addresses(index, addresses.iter()).await?;
 
     if let Some(source) = addresses.v4 {
         set_neighbour(&netlink, index, GATEWAY_V4.into(), gateway_mac).await?;

@@ -11,12 +11,12 @@ use shoal_cluster::address::{Addresses, Block, Pool};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::OverlayError;
-use crate::firewall::nft::Warnings;
-use crate::ingress::return_path;
+use crate::ingress::{routes, shortcut};
 use crate::link::netlink::{LinkError, Netlink};
 use crate::link::routing::HostNetworks;
 use crate::link::{sysctl, veth};
 use crate::thread::{self, JoinOnDrop, Ready};
+use crate::warnings::Warnings;
 
 /// The length of the request queue. Callers wait when it is full.
 const QUEUE: usize = 256;
@@ -37,6 +37,7 @@ enum Request {
     Attach { key: String, pid: i32, addresses: Addresses },
     Detach { key: String },
     Retain { keys: BTreeSet<String> },
+    RemoveShortcut,
 }
 
 /// A handle to the links thread. Dropping it waits for the queued requests to finish.
@@ -56,6 +57,7 @@ struct Worker {
     own: Option<(Own, Instant)>,
     name: String,
     pool: Pool,
+    has_shortcut: bool,
     warnings: Warnings,
 }
 
@@ -89,6 +91,11 @@ impl Links {
     /// Removes the links of all tasks except `keys`.
     pub(crate) async fn retain(&self, keys: BTreeSet<String>) -> Result<(), LinkError> {
         self.send(Request::Retain { keys }).await
+    }
+
+    /// Removes the shortcut permanently.
+    pub(crate) async fn remove_shortcut(&self) -> Result<(), LinkError> {
+        self.send(Request::RemoveShortcut).await
     }
 
     async fn send(&self, request: Request) -> Result<(), LinkError> {
@@ -154,7 +161,7 @@ impl Worker {
     async fn start(name: String, mtu: u16, pool: Pool, warnings: Warnings) -> Result<Self, LinkError> {
         let netlink = Netlink::open()?;
         let interface = netlink.prepare_tun(&name, mtu).await?;
-        Ok(Self { netlink, interface, mtu, own: None, name, pool, warnings })
+        Ok(Self { netlink, interface, mtu, own: None, name, pool, has_shortcut: true, warnings })
     }
 
     async fn set_own(&mut self, own: Own) -> Result<(), LinkError> {
@@ -174,7 +181,10 @@ impl Worker {
         let host_networks = HostNetworks::read(self.pool, &self.name);
         let warnings = host_networks.route(&self.netlink, self.interface, &own.1).await?;
         self.warnings.set(warnings);
-        return_path::set(&self.netlink, self.interface).await?;
+        routes::set(&self.netlink, self.interface, self.pool).await?;
+        if self.has_shortcut {
+            shortcut::set(&self.netlink, &own.0).await?;
+        }
         self.own = Some((own, Instant::now()));
         Ok(())
     }
@@ -187,6 +197,10 @@ impl Worker {
             }
             Request::Detach { key } => veth::detach(&self.netlink, &[key]).await.pop().unwrap_or(Ok(())),
             Request::Retain { keys } => veth::retain(&self.netlink, &keys).await,
+            Request::RemoveShortcut => {
+                self.has_shortcut = false;
+                shortcut::remove(&self.netlink).await
+            }
         }
     }
 }

@@ -12,7 +12,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quinn::Endpoint;
 use shoal_cluster::plan::routes::Routes;
 use tokio::sync::{Notify, mpsc, watch};
@@ -22,8 +21,7 @@ use self::inbound::Inbound;
 use self::outbound::Outbound;
 use self::senders::Senders;
 use crate::OverlayError;
-use crate::ingress::raw_sockets::Clients;
-use crate::ingress::{Ingress, Published};
+use crate::ingress::Ingress;
 use crate::link::tun::Tun;
 use crate::thread::{self, JoinOnDrop, Ready};
 use crate::tunnel::endpoint::{self, Close, Configs};
@@ -46,6 +44,7 @@ pub(crate) struct Resources {
     pub(crate) tun: Tun,
     pub(crate) counters: Arc<Counters>,
     pub(crate) suspension: Arc<Suspension>,
+    pub(crate) ingress: Arc<Ingress>,
 }
 
 /// Asks the data threads to stop without losing packets.
@@ -64,15 +63,6 @@ impl Suspension {
     }
 }
 
-/// The information needed to forward packets.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Forwarding {
-    /// Routes between tasks. No packets are forwarded until they are known.
-    pub(crate) routes: Option<Arc<Routes>>,
-    /// Routes for external clients.
-    pub(crate) published: Arc<Published>,
-}
-
 /// The state of one forwarding thread. Everything except the socket is shared with the other threads.
 #[derive(Clone)]
 struct Shard {
@@ -81,8 +71,7 @@ struct Shard {
     peers: Arc<Peers>,
     quic: ForQuic,
     counters: Arc<Counters>,
-    clients: Arc<Clients>,
-    ingress: Arc<Mutex<Ingress>>,
+    ingress: Arc<Ingress>,
 }
 
 impl Shard {
@@ -94,9 +83,9 @@ impl Shard {
     }
 }
 
-/// Forwards packets until the sender of `forwarding` is dropped or a suspension is requested. Reads the TUN and accepts
+/// Forwards packets until the sender of `routes` is dropped or a suspension is requested. Reads the TUN and accepts
 /// peers only after the first routes arrive.
-pub(crate) async fn run(parts: Resources, mut forwarding: watch::Receiver<Forwarding>, ready: Ready) {
+pub(crate) async fn run(parts: Resources, mut routes: watch::Receiver<Option<Arc<Routes>>>, ready: Ready) {
     let mut threads = Vec::new();
     let running = watch::Sender::new(());
     let suspension = Arc::clone(&parts.suspension);
@@ -110,14 +99,13 @@ pub(crate) async fn run(parts: Resources, mut forwarding: watch::Receiver<Forwar
     let mut sending = None;
     let is_suspended = loop {
         tokio::select! {
-            changed = forwarding.changed() => if changed.is_err() { break false },
+            changed = routes.changed() => if changed.is_err() { break false },
             () = suspension.requested.notified() => break true,
         }
 
-        let wanted = forwarding.borrow_and_update().clone();
-        if let Some(routes) = wanted.routes {
+        let wanted = routes.borrow_and_update().clone();
+        if let Some(routes) = wanted {
             peers.set_routes(&routes);
-            peers.set_published(wanted.published);
             if let Some(outbound) = outbound.take() {
                 sending = Some(tokio::spawn(outbound));
                 tokio::spawn(Arc::clone(&peers).accept());
@@ -147,7 +135,7 @@ pub(crate) async fn run(parts: Resources, mut forwarding: watch::Receiver<Forwar
 /// Starts this thread's loops and the other threads, which exit when `running` is dropped. The send loop is returned
 /// instead of started.
 fn start(
-    Resources { identity, configs, sockets, tun, counters, .. }: Resources,
+    Resources { identity, configs, sockets, tun, counters, ingress, .. }: Resources,
     running: &watch::Sender<()>,
     threads: &mut Vec<JoinOnDrop>,
 ) -> Result<(Endpoint, Arc<Peers>, impl Future<Output = ()> + use<>), OverlayError> {
@@ -158,11 +146,9 @@ fn start(
     let (shared, quic) = QuicSocket::new(&socket, &counters);
     let endpoint = endpoint::endpoint(configs, shared).map_err(OverlayError::Thread)?;
 
-    let clients = Arc::new(Clients::open());
-    let ingress = Arc::new(Mutex::new(Ingress::new(identity.node)));
     let (connected, mut connections) = mpsc::unbounded_channel();
     let peers = Peers::new(identity, endpoint.clone(), &socket, Arc::clone(&counters), connected);
-    let first = Shard { socket, tun, peers: Arc::clone(&peers), quic, counters, clients, ingress };
+    let first = Shard { socket, tun, peers: Arc::clone(&peers), quic, counters, ingress };
 
     for socket in sockets.into_iter().skip(1) {
         let shard = Shard { socket, ..first.clone() };

@@ -21,7 +21,6 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use crate::Identify;
-use crate::ingress::Published;
 use crate::packet::forward::{DropReason, Table};
 use crate::tunnel::channel::{self, ChannelId, DataChannel};
 use crate::tunnel::datagrams::DatagramSender;
@@ -65,7 +64,6 @@ struct State {
     table: Option<Arc<Table>>,
     /// The channels of all tunnels. A closed tunnel's channel remains until the next tick, for packets in flight.
     channels: BTreeMap<ChannelId, Arc<DataChannel>>,
-    published: Arc<Published>,
     peers: BTreeMap<NodeId, Peer>,
 }
 
@@ -143,25 +141,11 @@ impl Peers {
         self.state().table.clone().ok_or(DropReason::NotConnected)
     }
 
-    /// Returns which nodes have tasks behind published ports.
-    pub(crate) fn published(&self) -> Arc<Published> {
-        Arc::clone(&self.state().published)
-    }
-
-    pub(crate) fn set_published(&self, published: Arc<Published>) {
-        self.state().published = published;
-    }
-
     /// Returns the node whose tunnel is at this address.
     pub(crate) fn at(&self, address: IpAddr) -> Option<NodeId> {
         let state = self.state();
         let mut peers = state.peers.iter().filter(|(_, peer)| peer.endpoint.ip().to_canonical() == address);
         peers.next().map(|(id, _)| *id)
-    }
-
-    /// Returns `true` if `node` is this node or is in the routes.
-    pub(crate) fn is_own_or_up(&self, node: &NodeId) -> bool {
-        *node == self.identity.node || self.state().peers.contains_key(node)
     }
 
     /// Returns the tunnel to `peer`, if there is one.

@@ -3,30 +3,42 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
-use shoal_overlay::{Policy, VirtualService, VirtualServices};
+use shoal_cluster::reports::listening::Families;
+use shoal_overlay::{Backend, ForwardedPort, Policy, VirtualService, VirtualServices};
 
 use super::*;
 
 const TIMES: u32 = 3000;
 
-fn virtual_service(number: u32, tasks: Vec<(NodeId, Addresses)>) -> VirtualService {
-    let stands = Addresses { v4: Some((0x0a70_0000 + number).into()), v6: (0xfd << 120 | u128::from(number)).into() };
-    VirtualService {
-        virtual_address: Some(stands),
-        ports: [((6, 10_000 + number as u16), 80)].into(),
-        tasks,
-        ..VirtualService::default()
-    }
-}
+/// The number of a service, and the node and addresses of each of its tasks.
+type Service = (u32, Vec<(NodeId, Addresses)>);
 
-/// Applies `services` and returns how long it took to load the rules.
-fn set(overlay: &Overlay, services: &[VirtualService]) -> Duration {
-    let open = services.iter().flat_map(|virtual_service| virtual_service.ports.keys().copied()).collect();
-    let (virtual_services, begun) =
-        (VirtualServices { services: services.to_vec(), open, ..VirtualServices::default() }, Instant::now());
-    overlay.set_policy(Policy { own: block(0), services: Vec::new(), virtual_services });
-    block_on(overlay.virtual_addresses().wait_for(|all| all.len() == services.len())).unwrap();
-    begun.elapsed()
+/// Applies `services`, each with a virtual address and a published port. Returns how long it took to load the rules.
+fn set(overlay: &Overlay, services: &[Service]) -> Duration {
+    let mut virtual_services = VirtualServices::default();
+    for (number, tasks) in services {
+        virtual_services.services.push(VirtualService {
+            address: Addresses {
+                v4: Some((0x0a70_0000 + number).into()),
+                v6: (0xfd << 120 | u128::from(*number)).into(),
+            },
+            tasks: tasks.iter().map(|(_, task)| (*task, Families::BOTH)).collect(),
+            has_sessions: false,
+            waits: false,
+        });
+
+        let backend =
+            |&(node, addresses)| Backend { node, addresses, port: 80, families: Families::BOTH, is_ready: true };
+        let backends = tasks.iter().map(backend).collect();
+        let port = ForwardedPort { backends, is_held: true, open: Families::BOTH, ..ForwardedPort::default() };
+        virtual_services.ports.insert((6, 10_000 + *number as u16), port);
+    }
+
+    let started = Instant::now();
+    overlay.set_policy(Policy { own: block(0), tasks: Default::default(), services: Vec::new(), virtual_services });
+    block_on(overlay.policy_applied());
+    assert_eq!(overlay.warnings(), [""; 0]);
+    started.elapsed()
 }
 
 fn kernel_kibibytes() -> i64 {
@@ -56,14 +68,13 @@ fn services_of_ten_tasks() {
         let (client, _) = pair.task(0, 2);
         let (server, at) = pair.task(0, 3);
         let task = |number: u32| (node(1), block(1 + (number / 250) as u8).host(2 + (number % 250) as u8));
-        let mut all: Vec<_> =
-            (1..count).map(|one| virtual_service(one, (one * 10..one * 10 + 10).map(task).collect())).collect();
+        let mut all: Vec<_> = (1..count).map(|one| (one, (one * 10..one * 10 + 10).map(task).collect())).collect();
 
         std::thread::sleep(Duration::from_secs(3));
         let before = kernel_kibibytes();
         let load = set(pair.node(0), &all);
-        std::thread::sleep(load * 5 + Duration::from_secs(1));
-        all.push(virtual_service(0, vec![(node(0), at)]));
+        std::thread::sleep(Duration::from_secs(2));
+        all.push((0, vec![(node(0), at)]));
         let memory = (kernel_kibibytes() - before) / 1024;
         let change = set(pair.node(0), &all);
         println!("{count} services: load {load:.2?}, one change {change:.0?}, {memory} MiB of the kernel");
@@ -74,19 +85,19 @@ fn services_of_ten_tasks() {
         let plain = format!("table ip plain {{ chain in {{ {rule} }}; }}");
         assert!(pair.hosts[0].run(move || Command::new("nft").arg(plain).status()).unwrap().success());
 
-        let mut direct = None;
+        let mut plain = None;
         for (way, to) in [
-            ("direct", (task, 80)),
             ("plain DNAT", (UNDERLAY[0], 81)),
+            ("direct", (task, 80)),
             ("virtual address", (Ipv4Addr::new(10, 112, 0, 0), 80)),
             ("published port", (UNDERLAY[0], 10_000)),
         ] {
             let server = Arc::clone(&server);
             let work = move || costs(&server, to.into());
             let [new, trip] = if way == "published port" { pair.hosts[1].run(work) } else { client.run(work) };
-            let ratio = *direct.get_or_insert(new) / new;
+            let ratio = new / *plain.get_or_insert(new);
             println!(
-                "  {way:16} {:6.0} connections/s ({ratio:.2}), {new:5.1} us each, round trip {trip:.1} us",
+                "  {way:16} {:6.0} connections/s, {new:5.1} us each ({ratio:.2} x plain DNAT), round trip {trip:.1} us",
                 1e6 / new
             );
         }

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-use super::wanted::Backends;
+use super::choice::Backends;
 use super::*;
 
 const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -97,4 +97,30 @@ async fn udp_client_sticks_to_a_healthy_task() {
     port.backends.send(Arc::new(Backends::to(&addresses[other..=other]))).unwrap();
     client.send(b"moved").await.unwrap();
     assert_eq!(tasks[other].recv_from(&mut buffer).await.unwrap().0, 5);
+}
+
+#[tokio::test]
+async fn suspended_connection_loses_no_data() {
+    let ports = Ports::default();
+    let task = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
+    let (_open, at) = open(&ports, Protocol::Tcp, &[task.local_addr().unwrap()]);
+    let mut client = TcpStream::connect(at).await.unwrap();
+    let mut server = task.accept().await.unwrap().0;
+
+    // This is more than the sockets can hold, so the proxy is interrupted in the middle of the data.
+    let sent: Vec<u8> = (0..32 << 20).map(|at: u32| (at % 251) as u8).collect();
+    let sending = async {
+        client.write_all(&sent).await.unwrap();
+        client.shutdown().await.unwrap();
+    };
+    let receiving = async {
+        let mut received = vec![server.read_u8().await.unwrap()];
+        ports.finish().await;
+        let splice = ports.connections.suspended.lock().pop().unwrap();
+        tokio::spawn(async move { splice.run(std::future::pending()).await });
+
+        server.read_to_end(&mut received).await.unwrap();
+        received
+    };
+    assert!(tokio::join!(sending, receiving).1 == sent);
 }

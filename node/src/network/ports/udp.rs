@@ -12,10 +12,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::choice::Backends;
 use super::datagrams::{Datagrams, FlowKey};
 use super::permits::{FULL, NOT_ALLOWED, Permit, PortPermits};
-use super::wanted::Backends;
-use crate::sys::random::random;
 
 /// A flow is removed after this long without traffic in either direction.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,7 +39,7 @@ struct Flow {
 pub(super) async fn serve(socket: Datagrams, backends: watch::Receiver<Arc<Backends>>, permits: PortPermits) {
     let socket = Arc::new(socket);
     let mut expiry = interval(EXPIRY_INTERVAL);
-    let mut flows = Flows { flows: HashMap::new(), permits, turn: usize::from(random::<1>()[0]) };
+    let mut flows = Flows { flows: HashMap::new(), permits };
 
     loop {
         tokio::select! {
@@ -76,7 +75,6 @@ pub(super) async fn serve(socket: Datagrams, backends: watch::Receiver<Arc<Backe
 struct Flows {
     flows: HashMap<FlowKey, Flow>,
     permits: PortPermits,
-    turn: usize,
 }
 
 impl Flows {
@@ -111,8 +109,7 @@ impl Flows {
             return None;
         };
 
-        self.turn = backends.turn(client, self.turn.wrapping_add(1));
-        let task = backends.offers(self.turn).next()?;
+        let task = backends.task_for(key.client)?;
         let opened = Flow::open(Arc::clone(socket), key, task, permit).await;
         opened.inspect_err(|error| tracing::debug!(%error, %task, "cannot open a UDP socket to a task")).ok()
     }

@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
-use nix::sched::{CloneFlags, unshare};
 use proptest::prelude::*;
 
 use super::*;
-use crate::firewall::load_balancer::VirtualServices;
-use crate::firewall::nft::nft;
+use crate::firewall::netlink::Netfilter;
+use crate::firewall::testing::{in_new_namespace, ruleset};
+use crate::firewall::{batch, nft};
 
 fn task(node: u8, host: u8) -> Addresses {
     Addresses { v4: Some([10, 64, node, host].into()), v6: [0xfd00, 0, 0, 0, 0, 0, node.into(), host.into()].into() }
@@ -23,17 +23,15 @@ fn service(number: u8, networks: &[&str]) -> ServicePolicy {
 
 fn rules(services: &[ServicePolicy]) -> Rules {
     let own = Block { v4: task(0, 0).v4, v6: task(0, 0).v6 };
-    Rules::new(&Policy { own, services: services.to_vec(), virtual_services: VirtualServices::default() })
+    let virtual_services = VirtualServices::default();
+    Rules::new(&Policy { own, tasks: BTreeSet::new(), services: services.to_vec(), virtual_services })
 }
 
 impl Rules {
     /// Models the kernel's verdict for a packet from a task to a local task.
     fn passes(&self, from: IpAddr, to: IpAddr) -> bool {
-        match self.sets["apart"].get(&from).filter(|_| self.sets["parted"].contains_key(&to)) {
-            None | Some(Verdict::Member) => true,
-            Some(Verdict::Drop) => false,
-            Some(Verdict::Ask(chain)) => self.reach[chain].contains_key(&to),
-        }
+        let class = self.class.get(&from).filter(|_| self.local.contains(&to));
+        class.is_none_or(|class| self.reach.contains(&(*class, to)))
     }
 }
 
@@ -41,16 +39,16 @@ impl Rules {
 fn a_change_names_only_what_differs() {
     let asking = |number| rules(&[ServicePolicy { metadata: true, ..service(number, &["a"]) }]);
     assert_eq!(
-        asking(2).change(&asking(3)),
+        asking(2).changes(&asking(3)).script(),
         "delete element inet shoal metadata4 { 10.64.0.2 }\ndelete element inet shoal metadata6 { fd00::2 }\n\
          add element inet shoal metadata4 { 10.64.0.3 }\nadd element inet shoal metadata6 { fd00::3 }\n"
     );
-    assert_eq!(asking(2).change(&asking(2)), "");
+    assert_eq!(asking(2).changes(&asking(2)), Changes::default());
 }
 
 #[test]
 fn shared_network_needs_no_elements() {
-    let text = rules(&[service(2, &["a"]), service(3, &["a", "b"])]).load();
+    let text = rules(&[service(2, &["a"]), service(3, &["a", "b"])]).script();
     assert!(text.starts_with(REMOVE) && !text.contains("LINKS") && !text.contains("10.64.0.2"), "{text}");
 }
 
@@ -79,34 +77,11 @@ proptest! {
     }
 }
 
-/// Runs `work` in a new network namespace. Without root it is skipped, which is a failure in CI.
-fn in_new_namespace(work: impl FnOnce() + Send + 'static) {
-    if !nix::unistd::geteuid().is_root() {
-        assert!(std::env::var_os("CI").is_none(), "this test needs root and must not be skipped in CI");
-        return;
-    }
-
-    let thread = std::thread::spawn(|| {
-        unshare(CloneFlags::CLONE_NEWNET).unwrap();
-        work();
-    });
-    thread.join().unwrap();
-}
-
-/// Runs a script with `nft` and returns the sorted words of the resulting table.
-fn table_after(text: &str) -> Vec<String> {
-    nft(&["--file", "-"], text).unwrap();
-    let table = nft(&["list", "table", "inet", "shoal"], "").unwrap();
-    let mut words: Vec<String> = table.split([' ', '\n', '\t', ',']).map(str::to_owned).collect();
-    words.sort_unstable();
-    words
-}
-
 #[test]
 fn incremental_changes_match_a_full_load() {
     in_new_namespace(|| {
         let mut current = rules(&[]);
-        table_after(&current.load());
+        nft::load(&current.script()).unwrap();
         let policies: [&[(u8, &[&str])]; 6] = [
             &[(2, &["a"])],
             &[(2, &["a"]), (3, &["b"])],
@@ -117,11 +92,20 @@ fn incremental_changes_match_a_full_load() {
         ];
         for policy in policies {
             let next = rules(&policy.iter().map(|(number, networks)| service(*number, networks)).collect::<Vec<_>>());
-            let changed = table_after(&current.change(&next));
-            assert_eq!(changed, table_after(&next.load()), "{policy:?}");
+            batch::apply(&mut Netfilter::open().unwrap(), &current.changes(&next)).unwrap();
+            let changed = ruleset();
+            nft::load(&next.script()).unwrap();
+            assert_eq!(changed, ruleset(), "{policy:?}");
             current = next;
         }
     });
+}
+
+#[test]
+fn colliding_classes_stay_distinct() {
+    let networks = ["a".to_owned()].into();
+    let mut used = BTreeSet::new();
+    assert_ne!(new_class(&networks, &mut used), new_class(&networks, &mut used));
 }
 
 /// Returns stacks of ten services with ten tasks each. A hundred of the tasks are on this node.
@@ -154,18 +138,19 @@ fn figures_of_large_clusters() {
             let begun = Instant::now();
             let current = rules(&services);
             let computed = begun.elapsed();
-            nft(&["--file", "-"], &current.load()).unwrap();
+            nft::load(&current.script()).unwrap();
             println!("{number} services: load {:?}, of that computing {computed:?}", begun.elapsed());
             println!("    kernel memory {:.1} MiB", slab() - before);
 
+            let mut netfilter = Netfilter::open().unwrap();
             services[500].elsewhere.pop();
             let begun = Instant::now();
             let next = rules(&services);
-            nft(&["--file", "-"], &current.change(&next)).unwrap();
+            batch::apply(&mut netfilter, &current.changes(&next)).unwrap();
             println!("    a task ends: {:?}", begun.elapsed());
 
             let begun = Instant::now();
-            nft(&["--terse", "list", "ruleset"], "").unwrap();
+            nft::run(&["--terse", "list", "ruleset"], "").unwrap();
             println!("    a check: {:?}", begun.elapsed());
         }
     });

@@ -14,7 +14,7 @@ use super::Shard;
 use crate::ingress::Next;
 use crate::packet::forward::DropReason;
 use crate::packet::offload::{Checksum, Joiner, Offload};
-use crate::packet::{self, AddressPair, Flow};
+use crate::packet::{self, AddressPair};
 use crate::tunnel::channel::{self, DataChannel};
 use crate::tunnel::datagrams;
 use crate::tunnel::endpoint::{MTU_MAX, OVERHEAD};
@@ -162,7 +162,7 @@ impl Inbound {
         if next == Next::Client {
             let mut packet = packet.to_vec();
             offload.complete(&mut packet);
-            self.shard.clients.send(&packet, addresses.destination)?;
+            self.shard.ingress.clients.send(&packet, addresses.destination)?;
         } else if may_coalesce && self.joiner.begin(packet) {
             self.joining = Some((peer, checksum));
             return Ok(());
@@ -181,9 +181,8 @@ impl Inbound {
         addresses: &AddressPair,
         why: DropReason,
     ) -> Result<Next, DropReason> {
-        let Shard { peers, clients, ingress, .. } = &self.shard;
-        let flow = Flow::read(packet, addresses).filter(|_| why != DropReason::NoRoute).ok_or(why)?;
-        ingress.lock().inbound(&peers.published(), peer, &flow, |address| clients.is_own_address(address)).or(Err(why))
+        let is_member = why != DropReason::NoRoute;
+        is_member.then(|| self.shard.ingress.inbound(peer, packet, addresses)).flatten().ok_or(why)
     }
 
     fn flush(&mut self) {

@@ -4,7 +4,6 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use shoal_cluster::id::NodeId;
 use tokio::io::unix::AsyncFd;
 use tokio::time::timeout;
 
@@ -15,7 +14,7 @@ use crate::ingress::Next;
 use crate::packet::forward::DropReason;
 use crate::packet::icmp::{self, IcmpError};
 use crate::packet::offload::{self, Offload};
-use crate::packet::{self, AddressPair, Flow};
+use crate::packet::{self, AddressPair};
 use crate::tunnel::endpoint::MTU_MIN;
 use crate::tunnel::peers::Tunnel;
 
@@ -121,20 +120,39 @@ impl Outbound {
 
     fn packet(&mut self, offload: Offload, packet: &[u8]) -> Result<(), DropReason> {
         let addresses = packet::parse(packet)?;
-        let next = self.shard.peers.table()?.outbound(&addresses).map(Next::Peer);
-        let peer = match next.or_else(|why| self.route_client_packet(packet, &addresses).ok_or(why)) {
-            Ok(Next::Peer(peer)) => peer,
-            Ok(Next::Tasks | Next::Client) => return self.shard.tun.write(offload, packet),
-            Err(why) => {
-                if matches!(why, DropReason::NoTask | DropReason::NoRoute) {
-                    self.refuse(packet, &addresses, IcmpError::Unreachable);
-                }
-                return Err(why);
-            }
+        let why = match self.shard.peers.table()?.outbound(&addresses) {
+            Ok(peer) => return self.forward(Next::Peer(peer), offload, packet, &addresses),
+            Err(why) => why,
         };
 
+        // The packet is not task-to-task traffic, but it may belong to a published port.
+        let Shard { peers, ingress, .. } = &self.shard;
+        let Some(next) = ingress.outbound(packet, &addresses, |address| peers.at(address)) else {
+            if matches!(why, DropReason::NoTask | DropReason::NoRoute) {
+                self.refuse(packet, &addresses, IcmpError::Unreachable);
+            }
+            return Err(why);
+        };
+
+        let Some(fragments) = ingress.fragments(offload, packet, &addresses) else {
+            return self.forward(next, offload, packet, &addresses);
+        };
+        for fragment in fragments {
+            self.forward(next, Offload::default(), &fragment, &addresses)?;
+        }
+        Ok(())
+    }
+
+    fn forward(
+        &mut self,
+        next: Next,
+        offload: Offload,
+        packet: &[u8],
+        addresses: &AddressPair,
+    ) -> Result<(), DropReason> {
+        let Next::Peer(peer) = next else { return self.shard.tun.write(offload, packet) };
         match self.shard.peers.open_tunnel(&peer) {
-            Some(tunnel) => self.send(&tunnel, offload, packet, &addresses),
+            Some(tunnel) => self.send(&tunnel, offload, packet, addresses),
             None => self.backlog.push(peer, offload, packet, Instant::now()),
         }
     }
@@ -158,16 +176,6 @@ impl Outbound {
 
         self.shard.counters.sent(packet.len());
         Ok(())
-    }
-
-    /// Routes a packet that is not task-to-task traffic, if it belongs to a published port.
-    fn route_client_packet(&self, packet: &[u8], addresses: &AddressPair) -> Option<Next> {
-        let Shard { peers, clients, ingress, .. } = &self.shard;
-        let flow = Flow::read(packet, addresses)?;
-        let is_own = |address| clients.is_own_address(address);
-        let is_up = |node: &NodeId| peers.is_own_or_up(node);
-
-        ingress.lock().outbound(&peers.published(), &flow, is_own, |address| peers.at(address), is_up).ok()
     }
 
     /// Sends an ICMP error about `packet` to its sender, within the rate limit.

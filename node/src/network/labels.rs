@@ -1,0 +1,84 @@
+//! The service labels that configure load balancing and published ports.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+/// A comma-separated list of the networks from which clients may connect.
+const ALLOW: &str = "shoal.allow";
+/// `on` prefers tasks on the node that the client connected to.
+const PREFER_LOCAL: &str = "shoal.prefer-local";
+/// `on` sends all connections from one address to the same task.
+const SESSIONS: &str = "shoal.sticky";
+/// `on` or `off` declares whether the tasks listen on IPv6.
+const IPV6: &str = "shoal.ipv6";
+
+type Labels = BTreeMap<String, String>;
+
+pub(super) fn prefers_local(labels: &Labels) -> bool {
+    switch(labels, PREFER_LOCAL) == Some(true)
+}
+
+pub(super) fn has_sessions(labels: &Labels) -> bool {
+    switch(labels, SESSIONS) == Some(true)
+}
+
+/// Returns `None` if the labels do not declare whether the tasks listen on IPv6.
+pub(super) fn listens_on_ipv6(labels: &Labels) -> Option<bool> {
+    switch(labels, IPV6)
+}
+
+/// Returns the networks from which clients may connect, or `None` if all may. An invalid list allows no clients.
+pub(super) fn allowed(labels: &Labels) -> Option<Vec<IpNet>> {
+    labels.get(ALLOW).map(|list| networks(list).unwrap_or_default())
+}
+
+/// Validates the labels.
+///
+/// # Errors
+/// Returns the name of the invalid label and the reason.
+pub fn check_labels(labels: &Labels) -> Result<(), (&'static str, String)> {
+    labels.get(ALLOW).map(|list| networks(list)).transpose().map_err(|reason| (ALLOW, reason))?;
+
+    for label in [PREFER_LOCAL, SESSIONS, IPV6] {
+        if let Some(value) = labels.get(label)
+            && switch(labels, label).is_none()
+        {
+            return Err((label, format!("{value:?} is neither on nor off")));
+        }
+    }
+    Ok(())
+}
+
+fn switch(labels: &Labels, label: &str) -> Option<bool> {
+    labels.get(label).filter(|value| ["on", "off"].contains(&value.as_str())).map(|value| value == "on")
+}
+
+fn networks(list: &str) -> Result<Vec<IpNet>, String> {
+    let network = |text: &str| {
+        let text = text.trim();
+        let network = text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
+        network
+            .ok_or_else(|| format!("{text:?} is not a network: expected a value such as 192.0.2.0/24 or 2001:db8::/32"))
+    };
+    list.split(',').map(network).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_allow_label_allows_nobody() {
+        let label = |text: &str| Labels::from([(ALLOW.to_owned(), text.to_owned())]);
+        let expected = ["192.0.2.0/24", "2001:db8::/32", "198.51.100.7/32"].map(|network| network.parse().unwrap());
+        assert_eq!(allowed(&label("192.0.2.0/24, 2001:db8::/32,198.51.100.7")), Some(expected.to_vec()));
+        assert_eq!(allowed(&Labels::new()), None);
+
+        for wrong in ["everybody", "", "192.0.2.0/33", "192.0.2.0/24,"] {
+            assert!(check_labels(&label(wrong)).is_err(), "{wrong}");
+            assert_eq!(allowed(&label(wrong)), Some(Vec::new()), "{wrong}");
+        }
+    }
+}

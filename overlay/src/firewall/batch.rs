@@ -1,0 +1,144 @@
+//! Encodes nftables requests for netlink. The constants are those of `linux/netfilter/nf_tables.h`.
+
+use std::io;
+use std::net::IpAddr;
+
+use rtnetlink::packet_core::{NLM_F_APPEND, NLM_F_CREATE};
+
+use super::changes::{Changes, Element, Family, Field, RoundRobin, TABLE, Value, Verb};
+use super::netlink::{Netfilter, Request, attribute, find, nested, number, string};
+
+/// The table's name is attribute 1 of tables, chains, rules, element lists and objects.
+const NFTA_TABLE: u16 = 1;
+const NFTA_LIST_ELEM: u16 = 1;
+const NFTA_CHAIN_NAME: u16 = 3;
+const NFTA_RULE_CHAIN: u16 = 2;
+const NFTA_RULE_EXPRESSIONS: u16 = 4;
+const NFTA_EXPR_NAME: u16 = 1;
+const NFTA_EXPR_DATA: u16 = 2;
+const NFTA_NG_DREG: u16 = 1;
+const NFTA_NG_MODULUS: u16 = 2;
+const NFTA_NG_TYPE: u16 = 3;
+const NFTA_META_KEY: u16 = 2;
+const NFTA_META_SREG: u16 = 3;
+const NFTA_SET_ELEM_LIST_SET: u16 = 2;
+const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
+const NFTA_SET_ELEM_KEY: u16 = 1;
+const NFTA_SET_ELEM_DATA: u16 = 2;
+const NFTA_DATA_VALUE: u16 = 1;
+const NFTA_DATA_VERDICT: u16 = 2;
+const NFTA_VERDICT_CODE: u16 = 1;
+const NFTA_VERDICT_CHAIN: u16 = 2;
+const NFTA_GEN_ID: u16 = 1;
+
+/// The number of elements in one request. Their list is an attribute, which is limited to 64 KiB.
+const ELEMENTS_PER_REQUEST: usize = 500;
+
+/// Applies all changes or none.
+pub(super) fn apply(netfilter: &mut Netfilter, changes: &Changes) -> io::Result<()> {
+    let mut requests: Vec<Request> = changes.new_chains.iter().flat_map(add_chain).collect();
+
+    for (&(verb, family, set), elements) in &changes.elements {
+        let (kind, flags) = match verb {
+            Verb::Add => (libc::NFT_MSG_NEWSETELEM, NLM_F_CREATE),
+            Verb::Delete => (libc::NFT_MSG_DELSETELEM, 0),
+        };
+        for elements in elements.chunks(ELEMENTS_PER_REQUEST) {
+            let list: Vec<Vec<u8>> = elements.iter().map(element).collect();
+            let attributes = [string(NFTA_SET_ELEM_LIST_SET, set), nested(NFTA_SET_ELEM_LIST_ELEMENTS, &list)];
+            requests.push(request(kind, flags, family, &attributes));
+        }
+    }
+
+    for chain in &changes.old_chains {
+        requests.push(request(libc::NFT_MSG_DELCHAIN, 0, chain.family, &[string(NFTA_CHAIN_NAME, &chain.to_string())]));
+    }
+    netfilter.transaction(&requests)
+}
+
+/// Returns `true` if our table of this family exists.
+pub(super) fn has_table(family: Family) -> bool {
+    let request = request(libc::NFT_MSG_GETTABLE, 0, family, &[]);
+    Netfilter::open().and_then(|mut netfilter| netfilter.request(&request)).is_ok()
+}
+
+/// Returns bytes that change whenever our counters or any of the host's rules change.
+pub(super) fn fingerprint() -> io::Result<Vec<u8>> {
+    let mut netfilter = Netfilter::open()?;
+    let mut bytes = Vec::new();
+    netfilter.dump(&request(libc::NFT_MSG_GETOBJ, 0, Family::Inet, &[]), |counter| bytes.extend(counter))?;
+    bytes.extend(generation(&mut netfilter)?);
+    Ok(bytes)
+}
+
+/// Returns the number that the kernel increases with every change to the ruleset.
+fn generation(netfilter: &mut Netfilter) -> io::Result<Vec<u8>> {
+    let mut generation = Vec::new();
+    let request = request(libc::NFT_MSG_GETGEN, 0, Family::Inet, &[]);
+    netfilter.query(&request, |reply| generation.extend(find(reply, NFTA_GEN_ID).unwrap_or_default()))?;
+    Ok(generation)
+}
+
+fn request(kind: libc::c_int, flags: u16, family: Family, attributes: &[Vec<u8>]) -> Request {
+    Request {
+        kind: (libc::NFNL_SUBSYS_NFTABLES << 8 | kind) as u16,
+        flags,
+        family: family.number(),
+        attributes: [string(NFTA_TABLE, TABLE), attributes.concat()].concat(),
+    }
+}
+
+/// Creates a chain with the rule `meta priority set numgen inc mod BUCKETS`.
+fn add_chain(chain: &RoundRobin) -> [Request; 2] {
+    let expression =
+        |name, data: &[Vec<u8>]| nested(NFTA_LIST_ELEM, &[string(NFTA_EXPR_NAME, name), nested(NFTA_EXPR_DATA, data)]);
+    let register = libc::NFT_REG_1 as u32;
+    let next_number = [
+        number(NFTA_NG_DREG, register),
+        number(NFTA_NG_MODULUS, chain.buckets),
+        number(NFTA_NG_TYPE, libc::NFT_NG_INCREMENTAL as u32),
+    ];
+    let set_priority = [number(NFTA_META_KEY, libc::NFT_META_PRIORITY as u32), number(NFTA_META_SREG, register)];
+    let expressions = [expression("numgen", &next_number), expression("meta", &set_priority)];
+
+    let name = chain.to_string();
+    let rule = [string(NFTA_RULE_CHAIN, &name), nested(NFTA_RULE_EXPRESSIONS, &expressions)];
+    [
+        request(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, chain.family, &[string(NFTA_CHAIN_NAME, &name)]),
+        request(libc::NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, chain.family, &rule),
+    ]
+}
+
+fn element(element: &Element) -> Vec<u8> {
+    let code = |code: libc::c_int| number(NFTA_VERDICT_CODE, code as u32);
+    let data = match element.value {
+        Value::None => None,
+        Value::Field(field) => Some(attribute(NFTA_DATA_VALUE, &bytes(&[field]))),
+        Value::Drop => Some(nested(NFTA_DATA_VERDICT, &[code(libc::NF_DROP)])),
+        Value::Jump(chain) => {
+            Some(nested(NFTA_DATA_VERDICT, &[code(libc::NFT_JUMP), string(NFTA_VERDICT_CHAIN, &chain.to_string())]))
+        }
+    };
+
+    let mut parts = vec![nested(NFTA_SET_ELEM_KEY, &[attribute(NFTA_DATA_VALUE, &bytes(&element.key))])];
+    parts.extend(data.map(|data| nested(NFTA_SET_ELEM_DATA, &[data])));
+    nested(NFTA_LIST_ELEM, &parts)
+}
+
+/// Returns fields as the kernel keeps them in its registers. In a concatenation, each field is padded to four bytes.
+fn bytes(fields: &[Field]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for field in fields {
+        match field {
+            Field::Address(IpAddr::V4(address)) => bytes.extend(address.octets()),
+            Field::Address(IpAddr::V6(address)) => bytes.extend(address.octets()),
+            Field::Protocol(protocol) => bytes.push(*protocol),
+            Field::Port(port) => bytes.extend(port.to_be_bytes()),
+            Field::Number(number) => bytes.extend(number.to_ne_bytes()),
+        }
+        if fields.len() > 1 {
+            bytes.resize(bytes.len().next_multiple_of(4), 0);
+        }
+    }
+    bytes
+}

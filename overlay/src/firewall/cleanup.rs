@@ -1,0 +1,181 @@
+//! Ends the tracked connections that a change of the load balancing rules has made obsolete.
+//!
+//! The rules see only the first packet of a connection. Without this cleanup, the kernel would send a UDP flow to a
+//! stopped task for as long as the client sends, and a TCP connection to a dead node would stay open for minutes.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use super::conntrack::{self, Entry, Tuple};
+use super::load_balancer::{Elements, Layout};
+use crate::ingress::raw_sockets::{Clients, host_addresses};
+use crate::packet::{TCP, UDP, segment};
+use crate::warnings::Warnings;
+
+/// The minimum time between two passes, each of which reads the whole conntrack table.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Each change is followed by a second pass after this time, for packets that were in flight during the first.
+const SECOND_PASS: Duration = Duration::from_secs(1);
+
+/// The load balancing tables as they are in the kernel.
+#[derive(Clone, Debug)]
+pub(super) struct Loaded {
+    pub(super) layout: Layout,
+    pub(super) elements: Arc<Elements>,
+}
+
+#[derive(Debug)]
+pub(super) struct Cleaner {
+    pub(super) clients: Arc<Clients>,
+    pub(super) warnings: Warnings,
+}
+
+impl Cleaner {
+    /// Cleans up after each change, until the sender is dropped.
+    pub(super) async fn run(self, mut changes: watch::Receiver<Option<Loaded>>) {
+        let mut reset = Arc::new(Elements::default());
+        let mut is_final_pass = true;
+
+        loop {
+            let changed =
+                if is_final_pass { Ok(changes.changed().await) } else { timeout(SECOND_PASS, changes.changed()).await };
+            if let Ok(Err(_)) = changed {
+                return;
+            }
+            is_final_pass = changed.is_err();
+
+            let Some(loaded) = changes.borrow_and_update().clone() else { continue };
+            let has_new_failures = loaded.elements.has_more_nodes_down_than(&reset);
+            if is_final_pass || !has_new_failures {
+                reset = Arc::clone(&loaded.elements);
+            }
+
+            let clients = Arc::clone(&self.clients);
+            let pass = spawn_blocking(move || {
+                if has_new_failures {
+                    reset_dead_connections(&loaded.elements, &clients)?;
+                }
+                delete_stale_flows(&loaded)
+            });
+            let Ok(result) = pass.await else { return };
+
+            self.warnings.set(result.err().iter().map(warning).collect());
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+fn warning(error: &io::Error) -> String {
+    format!(
+        "cannot clean up the conntrack table ({error}), so UDP clients may keep sending to stopped tasks: run \
+         `modprobe nf_conntrack_netlink`"
+    )
+}
+
+/// Makes the surviving end of each TCP connection to a dead node send a packet, which the rules answer with a reset.
+fn reset_dead_connections(elements: &Elements, clients: &Clients) -> io::Result<()> {
+    conntrack::list(TCP, |entry| {
+        if let Some(Tuple { source, destination }) = surviving_end(entry, |address| elements.is_down(address)) {
+            // If the probe is lost, the connection is reset as soon as it is used.
+            let _ = clients.send(&segment::probe(destination, source), source.ip());
+        }
+    })
+}
+
+/// Returns the addresses of the packets that the live end sends, if the other end is down.
+fn surviving_end(entry: &Entry, is_down: impl Fn(IpAddr) -> bool) -> Option<Tuple> {
+    match (is_down(entry.request.source.ip()), is_down(entry.reply.source.ip())) {
+        (false, true) => Some(entry.request),
+        (true, false) => Some(entry.reply),
+        _ => None,
+    }
+}
+
+fn delete_stale_flows(loaded: &Loaded) -> io::Result<()> {
+    let mut own = None;
+    let mut is_own = |address| own.get_or_insert_with(host_addresses).contains(&address);
+    conntrack::delete(UDP, |entry| is_stale(entry, loaded, &mut is_own))
+}
+
+/// Returns `true` if the current rules would not have created this UDP entry.
+fn is_stale(entry: &Entry, Loaded { layout, elements }: &Loaded, mut is_own: impl FnMut(IpAddr) -> bool) -> bool {
+    let contacted = entry.request.destination;
+    let server = entry.reply.source;
+
+    if let Some(mut tasks) = elements.tasks_behind(contacted.ip()) {
+        return !tasks.any(|task| task == server.ip());
+    }
+
+    if server != contacted {
+        // The flow belongs to a published port or to a removed service, unless it leads to the node's DNS server.
+        return layout.is_task(server.ip()) && !elements.is_ready_behind((UDP, contacted.port()), server);
+    }
+
+    // An external client that began to send before the port was open would bypass the rules. The entry is reversed if
+    // the daemon's proxy sent the first packet.
+    [entry.request, entry.reply].iter().any(|Tuple { source, destination }| {
+        elements.is_open(source.ip(), (UDP, destination.port()))
+            && !layout.is_task(source.ip())
+            && is_own(destination.ip())
+            && !is_own(source.ip())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::firewall::load_balancer::tests::{elements, layout};
+
+    fn entry(client: &str, contacted: &str, server: &str) -> Entry {
+        let [client, contacted, server] = [client, contacted, server].map(|text| text.parse().unwrap());
+        Entry {
+            request: Tuple { source: client, destination: contacted },
+            reply: Tuple { source: server, destination: client },
+        }
+    }
+
+    #[test]
+    fn only_flows_that_contradict_the_rules_are_stale() {
+        let loaded = Loaded { layout: layout(), elements: Arc::new(elements(&[2, 3])) };
+        let is_own = |address| address == IpAddr::from([192, 0, 2, 1]);
+
+        for (client, contacted, server, expected, case) in [
+            ("10.64.0.9:1", "10.112.0.1:81", "10.64.0.2:81", false, "a ready task"),
+            ("10.64.0.9:1", "10.112.0.1:81", "10.64.0.4:81", true, "a replaced task"),
+            ("10.64.0.9:1", "10.112.0.1:81", "10.112.0.1:81", true, "sent before the service had tasks"),
+            ("10.64.0.9:1", "10.112.0.7:81", "10.64.1.2:81", true, "a removed service"),
+            ("10.64.0.9:1", "10.64.1.2:81", "10.64.1.2:81", false, "a task's own address"),
+            ("10.64.0.9:1", "127.0.0.11:53", "10.64.0.1:53", false, "a DNS query"),
+            ("198.51.100.7:1", "192.0.2.1:8080", "10.64.0.3:80", false, "a published port"),
+            ("198.51.100.7:1", "192.0.2.1:8080", "10.64.0.3:81", true, "an old target port"),
+            ("198.51.100.7:1", "192.0.2.1:8081", "10.64.0.3:80", true, "a port that is no longer published"),
+            ("198.51.100.7:1", "192.0.2.1:8080", "192.0.2.1:8080", true, "sent before the port was open"),
+            ("192.0.2.1:8080", "198.51.100.7:1", "198.51.100.7:1", true, "a late reply of the proxy"),
+            ("192.0.2.2:1", "192.0.2.1:8080", "192.0.2.1:8080", false, "another node"),
+            ("192.0.2.1:1", "198.51.100.7:8080", "198.51.100.7:8080", false, "the same port on another machine"),
+            ("198.51.100.7:1", "192.0.2.1:9000", "172.17.0.2:80", false, "another program's translation"),
+        ] {
+            assert_eq!(is_stale(&entry(client, contacted, server), &loaded, is_own), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn the_live_end_of_a_connection_is_probed() {
+        let elements = elements(&[2]);
+        let end = |entry| surviving_end(entry, |address| elements.is_down(address));
+
+        let outgoing = entry("10.64.0.9:1", "10.112.0.1:80", "10.64.9.2:80");
+        let incoming = entry("10.64.9.2:1", "10.64.0.9:80", "10.64.0.9:80");
+        let healthy = entry("10.64.0.9:1", "10.112.0.1:80", "10.64.1.2:80");
+        assert_eq!(
+            [end(&outgoing), end(&incoming), end(&healthy)],
+            [Some(outgoing.request), Some(incoming.reply), None]
+        );
+    }
+}

@@ -1,0 +1,160 @@
+//! Lists and deletes conntrack entries. The constants are those of `linux/netfilter/nfnetlink_conntrack.h`.
+//!
+//! Entries are deleted one by one, because kernels before 6.12 cannot delete entries by filter.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+
+use super::changes::Family;
+use super::netlink::{Netfilter, Request, attribute, find, nested};
+
+const IPCTNL_MSG_CT_GET: u16 = 1;
+const IPCTNL_MSG_CT_DELETE: u16 = 2;
+const CTA_TUPLE_ORIG: u16 = 1;
+const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_ID: u16 = 12;
+const CTA_ZONE: u16 = 18;
+const CTA_FILTER: u16 = 25;
+const CTA_FILTER_ORIG_FLAGS: u16 = 1;
+const CTA_FILTER_FLAG_PROTO_NUM: u32 = 1 << 3;
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_IP_V4_SRC: u16 = 1;
+const CTA_IP_V4_DST: u16 = 2;
+const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
+
+/// A tracked connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Entry {
+    /// The addresses in the client's packets, before any translation.
+    pub(super) request: Tuple,
+    /// The addresses in the server's packets, before any translation.
+    pub(super) reply: Tuple,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Tuple {
+    pub(super) source: SocketAddr,
+    pub(super) destination: SocketAddr,
+}
+
+/// Calls `visit` for each entry of an IP protocol.
+pub(super) fn list(protocol: u8, mut visit: impl FnMut(&Entry)) -> io::Result<()> {
+    dump(&mut Netfilter::open()?, protocol, |entry, _| visit(entry))
+}
+
+/// Deletes the entries of an IP protocol for which `is_stale` returns `true`.
+pub(super) fn delete(protocol: u8, mut is_stale: impl FnMut(&Entry) -> bool) -> io::Result<()> {
+    let mut netfilter = Netfilter::open()?;
+    let mut deletions = Vec::new();
+    dump(&mut netfilter, protocol, |entry, attributes| {
+        if is_stale(entry) {
+            deletions.push(deletion(entry, attributes));
+        }
+    })?;
+
+    for deletion in deletions {
+        match netfilter.request(&deletion) {
+            // The entry has expired or was replaced in the meantime.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => result?,
+        }
+    }
+    Ok(())
+}
+
+fn dump(netfilter: &mut Netfilter, protocol: u8, mut visit: impl FnMut(&Entry, &[u8])) -> io::Result<()> {
+    let filter = [
+        nested(CTA_TUPLE_ORIG, &[nested(CTA_TUPLE_PROTO, &[attribute(CTA_PROTO_NUM, &[protocol])])]),
+        nested(CTA_FILTER, &[attribute(CTA_FILTER_ORIG_FLAGS, &CTA_FILTER_FLAG_PROTO_NUM.to_ne_bytes())]),
+    ];
+
+    for family in [Family::V4, Family::V6] {
+        netfilter.dump(&request(IPCTNL_MSG_CT_GET, family, filter.concat()), |attributes| {
+            if let Some(entry) = entry(attributes, protocol) {
+                visit(&entry, attributes);
+            }
+        })?;
+    }
+    Ok(())
+}
+
+fn deletion(entry: &Entry, attributes: &[u8]) -> Request {
+    // Without a tuple, the request would delete all entries. An entry is only parsed if it has one.
+    let tuple = find(attributes, CTA_TUPLE_ORIG).unwrap_or_default();
+    let mut identity = nested(CTA_TUPLE_ORIG, &[tuple.to_vec()]);
+    for kind in [CTA_ID, CTA_ZONE] {
+        identity.extend(find(attributes, kind).map(|value| attribute(kind, value)).unwrap_or_default());
+    }
+    request(IPCTNL_MSG_CT_DELETE, Family::of(entry.request.source.ip()), identity)
+}
+
+fn request(kind: u16, family: Family, attributes: Vec<u8>) -> Request {
+    Request { kind: (libc::NFNL_SUBSYS_CTNETLINK as u16) << 8 | kind, flags: 0, family: family.number(), attributes }
+}
+
+fn entry(attributes: &[u8], protocol: u8) -> Option<Entry> {
+    let request = tuple(find(attributes, CTA_TUPLE_ORIG)?, protocol)?;
+    let reply = tuple(find(attributes, CTA_TUPLE_REPLY)?, protocol)?;
+    Some(Entry { request, reply })
+}
+
+fn tuple(attributes: &[u8], protocol: u8) -> Option<Tuple> {
+    let addresses = find(attributes, CTA_TUPLE_IP)?;
+    let ports = find(attributes, CTA_TUPLE_PROTO)?;
+    if find(ports, CTA_PROTO_NUM)? != [protocol] {
+        return None;
+    }
+
+    let endpoint = |v4, v6, port| {
+        let address = match find(addresses, v4) {
+            Some(bytes) => IpAddr::from(<[u8; 4]>::try_from(bytes).ok()?),
+            None => IpAddr::from(<[u8; 16]>::try_from(find(addresses, v6)?).ok()?),
+        };
+        Some(SocketAddr::new(address, u16::from_be_bytes(find(ports, port)?.try_into().ok()?)))
+    };
+    Some(Tuple {
+        source: endpoint(CTA_IP_V4_SRC, CTA_IP_V6_SRC, CTA_PROTO_SRC_PORT)?,
+        destination: endpoint(CTA_IP_V4_DST, CTA_IP_V6_DST, CTA_PROTO_DST_PORT)?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+
+    use super::*;
+    use crate::firewall::nft;
+    use crate::firewall::testing::in_new_namespace;
+    use crate::packet::{TCP, UDP};
+
+    fn ports(protocol: u8) -> Vec<u16> {
+        let mut ports = Vec::new();
+        list(protocol, |entry| ports.push(entry.request.destination.port())).unwrap();
+        ports.sort_unstable();
+        ports
+    }
+
+    #[test]
+    fn deletes_only_the_chosen_entries() {
+        in_new_namespace(|| {
+            nft::load("table inet test { chain out { type filter hook output priority 0; ct state new; }; }").unwrap();
+            // This many entries do not fit into one part of a dump.
+            for (address, ports) in [("127.0.0.1", 1..=500), ("::1", 501..=1000)] {
+                let socket = UdpSocket::bind((address, 0)).unwrap();
+                for port in ports {
+                    socket.send_to(b"x", (address, port)).unwrap();
+                }
+            }
+            assert_eq!(ports(UDP), Vec::from_iter(1..=1000));
+            assert_eq!(ports(TCP), []);
+
+            delete(UDP, |entry| entry.reply.source.port() % 2 == 0).unwrap();
+            assert_eq!(ports(UDP), Vec::from_iter((1..=1000).step_by(2)));
+        });
+    }
+}

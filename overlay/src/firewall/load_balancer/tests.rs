@@ -1,0 +1,134 @@
+//! Checks the load balancing elements and, when run as root, their effect on the kernel's tables.
+
+use shoal_cluster::address::Pool;
+use shoal_cluster::id::NodeId;
+use shoal_cluster::reports::listening::Families;
+
+use super::*;
+use crate::firewall::netlink::Netfilter;
+use crate::firewall::testing::{in_new_namespace, ruleset};
+use crate::firewall::{batch, nft};
+
+fn block(number: u8) -> Block {
+    Block { v4: Some([10, 64, number, 0].into()), v6: [0xfd00, 0, 0, 0, number.into(), 0, 0, 0].into() }
+}
+
+pub(in crate::firewall) fn layout() -> Layout {
+    Layout { own: block(0), pool: Pool::default(), mtu: 1350, tun: "lo".to_owned(), shortcut: None }
+}
+
+/// Returns a service with these local tasks, a virtual address, and port 8080 for TCP and UDP. Block 9 is down.
+fn services(tasks: &[u8]) -> VirtualServices {
+    let service = VirtualService {
+        address: Addresses { v4: Some([10, 112, 0, 1].into()), v6: block(255).host(1).v6 },
+        tasks: tasks.iter().map(|host| (block(0).host(*host), Families::BOTH)).collect(),
+        has_sessions: false,
+        waits: false,
+    };
+    let backend = |(addresses, families): &(Addresses, Families)| Backend {
+        node: NodeId([1; 32]),
+        addresses: *addresses,
+        port: 80,
+        families: *families,
+        is_ready: true,
+    };
+    let port = ForwardedPort {
+        backends: service.tasks.iter().map(backend).collect(),
+        is_held: true,
+        open: Families::BOTH,
+        ..ForwardedPort::default()
+    };
+
+    VirtualServices {
+        services: vec![service],
+        ports: [((TCP, 8080), port.clone()), ((UDP, 8080), port)].into(),
+        nodes: [[192, 0, 2, 2].into()].into(),
+        down: [(NodeId([9; 32]), block(9))].into(),
+        uses_spare_dns_port: false,
+    }
+}
+
+pub(in crate::firewall) fn elements(tasks: &[u8]) -> Elements {
+    Elements::new(&services(tasks), &block(0))
+}
+
+/// Returns the elements of a set in the IPv4 table.
+fn set(services: &VirtualServices, name: &str) -> String {
+    let script = Elements::default().changes(&Elements::new(services, &block(0))).script();
+    let prefix = format!("add element ip shoal {name} ");
+    script.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap_or_default().to_owned()
+}
+
+#[test]
+fn each_task_has_one_bucket() {
+    assert_eq!(set(&services(&[2, 3]), "tasks"), "{ 0:0 . 10.112.0.1 : 10.64.0.2, 0:1 . 10.112.0.1 : 10.64.0.3 }");
+    assert_eq!(elements(&[2]).changes(&elements(&[2])), Changes::default());
+}
+
+#[test]
+fn each_task_keeps_its_own_target_port() {
+    let mut services = services(&[2, 3]);
+    services.ports.remove(&(UDP, 8080));
+    services.ports.entry((TCP, 8080)).or_default().backends[1].port = 8000;
+    assert_eq!(set(&services, "targets"), "{ 0:0 . 6 . 8080 : 80, 0:1 . 6 . 8080 : 8000 }");
+}
+
+#[test]
+fn draining_task_is_the_last_resort() {
+    let mut services = services(&[2, 3]);
+    services.ports.remove(&(UDP, 8080));
+
+    services.ports.entry((TCP, 8080)).or_default().backends[0].is_ready = false;
+    assert_eq!(set(&services, "here"), "{ 0:0 . 6 . 8080 : 10.64.0.3 }");
+    assert_eq!(set(&services, "direct"), "{ 6 . 8080 }");
+
+    services.ports.entry((TCP, 8080)).or_default().backends.pop();
+    assert_eq!(set(&services, "here"), "{ 0:0 . 6 . 8080 : 10.64.0.2 }");
+    assert_eq!(set(&services, "direct"), "");
+}
+
+#[test]
+fn service_without_tasks_waits_or_refuses() {
+    let mut services = services(&[]);
+    assert_eq!(set(&services, "no_task"), "{ 10.112.0.1 : jump refuse }");
+    services.services[0].waits = true;
+    assert_eq!(set(&services, "no_task"), "{ 10.112.0.1 : drop }");
+}
+
+#[test]
+fn incremental_changes_match_a_full_load() {
+    in_new_namespace(|| {
+        let mut sticky = services(&[2, 3]);
+        sticky.services[0].has_sessions = true;
+        sticky.uses_spare_dns_port = true;
+        // These buckets need several requests.
+        let mut large = services(&(2..250).collect::<Vec<u8>>());
+        large.ports.entry((TCP, 8080)).or_default().has_sessions = true;
+
+        let mut current = Elements::default();
+        nft::load(&current.script(&layout())).unwrap();
+        for services in [services(&[2]), services(&[2, 3]), services(&[]), sticky, large, VirtualServices::default()] {
+            let next = Elements::new(&services, &block(0));
+            batch::apply(&mut Netfilter::open().unwrap(), &current.changes(&next)).unwrap();
+
+            let changed = ruleset();
+            nft::load(&next.script(&layout())).unwrap();
+            assert_eq!(changed, ruleset());
+            current = next;
+        }
+    });
+}
+
+#[test]
+fn rejected_change_is_reported_and_has_no_effect() {
+    in_new_namespace(|| {
+        assert!(!batch::has_table(Family::V4));
+        nft::load(&elements(&[2]).script(&layout())).unwrap();
+        assert!(batch::has_table(Family::V4));
+
+        let before = ruleset();
+        let changes = elements(&[2, 3]).changes(&elements(&[4]));
+        assert!(batch::apply(&mut Netfilter::open().unwrap(), &changes).is_err());
+        assert_eq!(ruleset(), before);
+    });
+}

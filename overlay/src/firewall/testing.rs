@@ -1,0 +1,32 @@
+//! Helpers for tests that load rules into the kernel.
+
+use std::process::Command;
+
+use nix::sched::{CloneFlags, unshare};
+
+use super::nft;
+
+/// Runs `work` in a new network namespace that has only a loopback interface. Without root it is skipped, which is a
+/// failure in CI.
+pub(super) fn in_new_namespace(work: impl FnOnce() + Send + 'static) {
+    if !nix::unistd::geteuid().is_root() {
+        assert!(std::env::var_os("CI").is_none(), "this test needs root and must not be skipped in CI");
+        return;
+    }
+
+    let thread = std::thread::spawn(|| {
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
+        work();
+    });
+    thread.join().unwrap();
+}
+
+/// Returns the rules and elements of all tables, in an order that does not depend on how they were added.
+pub(super) fn ruleset() -> Vec<String> {
+    let listing = nft::run(&["list", "ruleset"], "").unwrap();
+    let parts = listing.split(['\n', ',', '{', '}']).map(str::trim).filter(|part| !part.is_empty());
+    let mut parts: Vec<String> = parts.map(str::to_owned).collect();
+    parts.sort_unstable();
+    parts
+}

@@ -1,0 +1,358 @@
+//! The rules thread, which keeps the node's tables in line with the latest [`Policy`].
+//!
+//! `nft` creates a table, and all later changes are sent over netlink. Isolation and load balancing are separate
+//! transactions, so a kernel that rejects one still gets the other. Other programs can remove the tables (`nft flush
+//! ruleset`, a restart of `nftables.service`), so the thread checks them periodically. The tables remain after the
+//! thread exits, because the tasks keep running.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use shoal_cluster::TaskId;
+use shoal_cluster::address::{Addresses, Pool};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::changes::{Changes, Family};
+use super::cleanup::{self, Cleaner};
+use super::load_balancer::{self, Elements, Layout};
+use super::netlink::Netfilter;
+use super::nft::{self, NftError};
+use super::rules::{self, Policy, Rules};
+use super::{batch, monitor};
+use crate::OverlayError;
+use crate::ingress::raw_sockets::Clients;
+use crate::thread::{self, JoinOnDrop, Ready};
+use crate::warnings::Warnings;
+
+/// How often the thread checks that the tables exist, and tries again to create tables that were rejected.
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The desired state of the tables.
+#[derive(Clone, Debug)]
+enum Wanted {
+    /// No policy has been set yet, so existing tables are left alone.
+    Unknown,
+    Rules(Arc<Policy>),
+    /// Delete the tables and exit the thread.
+    Removed,
+}
+
+/// The result of the last attempt to apply a policy.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Applied {
+    pub(super) policy: Option<Arc<Policy>>,
+    /// Whether the isolation rules of an older policy are still in force, because they could not be replaced.
+    is_outdated: bool,
+}
+
+/// The settings of the rules thread.
+#[derive(Debug)]
+pub(crate) struct FirewallConfig {
+    /// The name of the tunnel interface.
+    pub(crate) tun: String,
+    pub(crate) mtu: u16,
+    pub(crate) pool: Pool,
+    pub(crate) clients: Arc<Clients>,
+}
+
+/// A handle to the rules thread. Dropping it stops the thread.
+#[derive(Debug)]
+pub(crate) struct Firewall {
+    wanted: Option<watch::Sender<Wanted>>,
+    applied: watch::Receiver<Applied>,
+    /// The warnings about the tables, about other firewalls and about conntrack.
+    warnings: [Warnings; 3],
+    virtual_addresses: watch::Receiver<BTreeSet<Addresses>>,
+    /// Joined after the sender is dropped.
+    _thread: JoinOnDrop,
+}
+
+impl Firewall {
+    /// Starts the thread in the caller's network namespace.
+    pub(crate) fn start(config: FirewallConfig) -> Result<Self, OverlayError> {
+        let (wanted, receive) = watch::channel(Wanted::Unknown);
+        let (publish_applied, applied) = watch::channel(Applied::default());
+        let (in_force, virtual_addresses) = watch::channel(BTreeSet::new());
+        let (loaded, to_clean) = watch::channel(None);
+        let warnings: [Warnings; 3] = Default::default();
+        let [of_tables, of_others, of_conntrack] = warnings.clone();
+
+        let monitor = monitor::run(config.pool, applied.clone(), of_others);
+        let cleaner = Cleaner { clients: Arc::clone(&config.clients), warnings: of_conntrack };
+        let worker = Worker {
+            config,
+            netfilter: None,
+            rules: None,
+            balancing: None,
+            last_check: Instant::now(),
+            applied: publish_applied,
+            in_force,
+            loaded,
+            warnings: of_tables,
+        };
+
+        let thread = thread::start("shoal-rules", move |ready: Ready| async move {
+            ready.report(Ok(()));
+            tokio::spawn(monitor);
+            tokio::spawn(cleaner.run(to_clean));
+            worker.run(receive).await;
+        })?;
+        Ok(Self { wanted: Some(wanted), applied, warnings, virtual_addresses, _thread: thread })
+    }
+
+    /// Applies `policy` in the background, unless the tables are being removed.
+    pub(crate) fn set(&self, policy: Policy) {
+        let Some(wanted) = &self.wanted else { return };
+        wanted.send_if_modified(|current| {
+            let differ = match current {
+                Wanted::Unknown => true,
+                Wanted::Rules(current) => **current != policy,
+                Wanted::Removed => false,
+            };
+            if differ {
+                *current = Wanted::Rules(Arc::new(policy));
+            }
+            differ
+        });
+    }
+
+    /// Waits until the thread has applied the last policy or has failed to.
+    pub(crate) async fn caught_up(&self) {
+        let Some(wanted) = &self.wanted else { return };
+        let is_current = |applied: &Applied| match &*wanted.borrow() {
+            Wanted::Rules(policy) => applied.policy.as_ref().is_some_and(|applied| Arc::ptr_eq(applied, policy)),
+            Wanted::Unknown | Wanted::Removed => true,
+        };
+        // An error means that the tables were removed.
+        let _ = self.applied.clone().wait_for(is_current).await;
+    }
+
+    /// Waits until the isolation rules cover a local task, or until it is clear that this host has no rules at all.
+    pub(crate) async fn covers(&self, task: &TaskId) {
+        let covers = |applied: &Applied| {
+            !applied.is_outdated && applied.policy.as_ref().is_some_and(|policy| policy.tasks.contains(task))
+        };
+        if self.applied.clone().wait_for(covers).await.is_err() {
+            // The node is leaving the cluster, so no task may start.
+            std::future::pending().await
+        }
+    }
+
+    /// Removes the tables and waits until they are gone.
+    pub(crate) async fn remove(&self) {
+        let Some(wanted) = &self.wanted else { return };
+        wanted.send_replace(Wanted::Removed);
+        wanted.closed().await;
+    }
+
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        self.warnings.iter().flat_map(Warnings::get).collect()
+    }
+
+    /// Returns the virtual addresses that are currently loaded.
+    pub(crate) fn virtual_addresses(&self) -> watch::Receiver<BTreeSet<Addresses>> {
+        self.virtual_addresses.clone()
+    }
+}
+
+impl Drop for Firewall {
+    fn drop(&mut self) {
+        self.wanted = None;
+    }
+}
+
+struct Worker {
+    config: FirewallConfig,
+    /// The socket for changes. It stays open, because closing it waits for the kernel to free the deleted elements.
+    netfilter: Option<Netfilter>,
+    /// The contents of the isolation table, if known.
+    rules: Option<Rules>,
+    /// The contents of the load balancing tables, if known.
+    balancing: Option<cleanup::Loaded>,
+    last_check: Instant,
+    applied: watch::Sender<Applied>,
+    /// The virtual addresses that are currently loaded.
+    in_force: watch::Sender<BTreeSet<Addresses>>,
+    /// Passes `balancing` to the [`Cleaner`].
+    loaded: watch::Sender<Option<cleanup::Loaded>>,
+    warnings: Warnings,
+}
+
+impl Worker {
+    async fn run(mut self, mut wanted: watch::Receiver<Wanted>) {
+        loop {
+            let current = wanted.borrow_and_update().clone();
+            match current {
+                Wanted::Unknown => self.prepare(),
+                Wanted::Rules(policy) => self.apply(policy),
+                Wanted::Removed => {
+                    if let Err(error) = nft::load(&(rules::REMOVE.to_owned() + load_balancer::REMOVE)) {
+                        tracing::warn!(%error, "cannot remove the packet rules of this node");
+                    }
+                    return;
+                }
+            }
+
+            // Let the other tasks of this thread run even if the policy changes continuously.
+            tokio::task::yield_now().await;
+            if let Ok(Err(_)) = timeout(CHECK_INTERVAL, wanted.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// Loads the fixed rules if the table is missing. An existing table is kept, because tasks from the previous daemon
+    /// depend on it.
+    fn prepare(&mut self) {
+        let loaded = if batch::has_table(Family::Inet) { Ok(()) } else { self.isolate(Rules::default()) };
+        self.warnings.set(loaded.err().iter().map(without_rules).collect());
+    }
+
+    fn apply(&mut self, policy: Arc<Policy>) {
+        let layout = Layout::read(&policy.own, &self.config);
+        self.forget_lost_tables(&layout);
+
+        let is_applied = self.applied.borrow().policy.as_ref().is_some_and(|applied| Arc::ptr_eq(applied, &policy));
+        if is_applied && self.rules.is_some() && self.balancing.is_some() {
+            return;
+        }
+
+        let isolated = self.isolate(Rules::new(&policy));
+        let balanced = self.balance(layout, Elements::new(&policy.virtual_services, &policy.own));
+        let is_outdated = isolated.is_err() && batch::has_table(Family::Inet);
+        let warning = match (isolated, balanced) {
+            (Err(error), _) if is_outdated => Some(format!("new tasks wait until the firewall rules work: {error}")),
+            (Err(error), _) => Some(without_rules(&error)),
+            (Ok(()), Err(error)) => {
+                Some(format!("virtual addresses are disabled, and tasks do not see the addresses of clients: {error}"))
+            }
+            (Ok(()), Ok(())) => None,
+        };
+        self.warnings.set(warning.into_iter().collect());
+
+        let loaded = self.balancing.as_ref().map(|loaded| loaded.elements.virtual_addresses()).unwrap_or_default();
+        self.in_force.send_if_modified(|current| std::mem::replace(current, loaded.clone()) != loaded);
+        self.applied.send_replace(Applied { policy: Some(policy), is_outdated });
+    }
+
+    /// Forgets the contents of tables that another program has removed or that no longer fit the host.
+    fn forget_lost_tables(&mut self, layout: &Layout) {
+        self.balancing.take_if(|loaded| loaded.layout != *layout);
+        if self.last_check.elapsed() < CHECK_INTERVAL {
+            return;
+        }
+        self.last_check = Instant::now();
+
+        let rules = self.rules.take_if(|_| !batch::has_table(Family::Inet));
+        let balancing = self.balancing.take_if(|_| ![Family::V4, Family::V6].into_iter().all(batch::has_table));
+        if rules.is_some() || balancing.is_some() {
+            log_removal();
+        }
+    }
+
+    fn isolate(&mut self, next: Rules) -> Result<(), NftError> {
+        let is_changed = self.rules.take().is_some_and(|current| self.change(&current.changes(&next)));
+        if !is_changed {
+            nft::load(&next.script())?;
+        }
+        self.rules = Some(next);
+        Ok(())
+    }
+
+    fn balance(&mut self, layout: Layout, next: Elements) -> Result<(), NftError> {
+        let current = self.balancing.take();
+        let is_changed = current.as_ref().is_some_and(|current| self.change(&current.elements.changes(&next)));
+        if !is_changed && let Err(error) = nft::load(&next.script(&layout)) {
+            // Outdated rules would send clients to stopped tasks. Without rules, the daemon proxies them.
+            if batch::has_table(Family::V4) {
+                let _ = nft::load(load_balancer::REMOVE);
+            }
+            return Err(error);
+        }
+
+        let is_same = is_changed && current.is_some_and(|current| *current.elements == next);
+        self.balancing = Some(cleanup::Loaded { layout, elements: Arc::new(next) });
+        if !is_same {
+            self.loaded.send_replace(self.balancing.clone());
+        }
+        Ok(())
+    }
+
+    /// Applies changes over netlink. Returns `false` if that fails, in which case the table must be created again.
+    fn change(&mut self, changes: &Changes) -> bool {
+        let netfilter = self.netfilter.take().map_or_else(Netfilter::open, Ok);
+        let changed = netfilter.and_then(|mut netfilter| batch::apply(&mut netfilter, changes).map(|()| netfilter));
+
+        match changed {
+            Ok(netfilter) => self.netfilter = Some(netfilter),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => log_removal(),
+            Err(error) => tracing::warn!(%error, "the kernel rejected a change to the firewall rules: reloading them"),
+        }
+        self.netfilter.is_some()
+    }
+}
+
+fn log_removal() {
+    tracing::warn!("another program removed the firewall rules of this node: restoring them");
+}
+
+/// Explains the effect of having no rules.
+fn without_rules(error: &NftError) -> String {
+    format!("outbound access and network isolation are disabled: {error}")
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use shoal_cluster::address::Block;
+
+    use super::*;
+
+    const TASK: TaskId = TaskId([1; 16]);
+
+    fn policy(tasks: &[TaskId]) -> Policy {
+        let own = Block { v4: None, v6: 0.into() };
+        Policy {
+            own,
+            tasks: tasks.iter().copied().collect(),
+            services: Vec::new(),
+            virtual_services: Default::default(),
+        }
+    }
+
+    /// Returns a handle whose thread does nothing, with the thread's ends of its channels.
+    fn idle() -> (Firewall, watch::Receiver<Wanted>, watch::Sender<Applied>) {
+        let (wanted, unread) = watch::channel(Wanted::Unknown);
+        let (publish, applied) = watch::channel(Applied::default());
+        let firewall = Firewall {
+            wanted: Some(wanted),
+            applied,
+            warnings: Default::default(),
+            virtual_addresses: watch::channel(BTreeSet::new()).1,
+            _thread: thread::start("idle", async |ready| ready.report(Ok(()))).expect("a thread"),
+        };
+        (firewall, unread, publish)
+    }
+
+    #[test]
+    fn late_policy_does_not_cancel_removal() {
+        let (firewall, unread, _publish) = idle();
+        assert_eq!(firewall.remove().now_or_never(), None);
+        firewall.set(policy(&[]));
+        assert!(matches!(*unread.borrow(), Wanted::Removed));
+    }
+
+    #[test]
+    fn task_waits_until_its_rules_are_applied() {
+        let (firewall, _unread, publish) = idle();
+        firewall.set(policy(&[TASK]));
+
+        for (tasks, is_outdated, may_start) in [(&[][..], false, false), (&[TASK], true, false), (&[TASK], false, true)]
+        {
+            publish.send_replace(Applied { policy: Some(Arc::new(policy(tasks))), is_outdated });
+            assert_eq!(firewall.covers(&TASK).now_or_never().is_some(), may_start);
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! The routes and policy routing rules that the traffic of external clients needs.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteScope};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
+use shoal_cluster::address::Pool;
+
+use crate::firewall::load_balancer::CLIENT_MARK;
+use crate::link::netlink::{LinkError, Netlink, errno, netlink_error};
+use crate::link::sysctl;
+
+/// The routing table for the route to the TUN. The number is random, because tables have no registry.
+const TABLE: u32 = 0x5ea1_9d3e;
+/// Takes precedence over the rule for the main table, which has priority 32766.
+const REPLY_PRIORITY: u32 = 7946;
+/// Follows the rules for the main table and the default table.
+const FALLBACK_PRIORITY: u32 = 32_768;
+
+/// The gateways through which the rules pass datagrams to the daemon that exceed the TUN's MTU. No real traffic has
+/// these destinations: they are the IPv4 dummy address (RFC 7600) and an IPv6 discard address (RFC 6666).
+pub(crate) const JUMBO_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
+pub(crate) const JUMBO_V6: Ipv6Addr = Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0x7946);
+/// The highest MTU that a route can have.
+const JUMBO_MTU: u32 = 65_520;
+
+/// Sets the routes and rules. `tun` is the index of the tunnel interface.
+pub(crate) async fn set(netlink: &Netlink, tun: u32, pool: Pool) -> Result<(), LinkError> {
+    let v4 = || RouteMessageBuilder::<Ipv4Addr>::new().output_interface(tun).scope(RouteScope::Link);
+    netlink.set_route("external clients", v4().table_id(TABLE).build()).await?;
+    netlink.set_route("long datagrams", jumbo(v4().destination_prefix(JUMBO_V4, 32).build())).await?;
+    set_reply_rule(netlink, Ipv4Addr::UNSPECIFIED.into()).await?;
+    set_fallback_rule(netlink, pool).await?;
+
+    if sysctl::has_ipv6() {
+        let v6 = || RouteMessageBuilder::<Ipv6Addr>::new().output_interface(tun);
+        netlink.set_route("external clients", v6().table_id(TABLE).build()).await?;
+        netlink.set_route("long datagrams", jumbo(v6().destination_prefix(JUMBO_V6, 128).build())).await?;
+        set_reply_rule(netlink, Ipv6Addr::UNSPECIFIED.into()).await?;
+    }
+    Ok(())
+}
+
+fn jumbo(mut route: RouteMessage) -> RouteMessage {
+    route.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(JUMBO_MTU)]));
+    route
+}
+
+/// Sends the replies that the firewall has marked back into the tunnel that their requests came through.
+async fn set_reply_rule(netlink: &Netlink, family: IpAddr) -> Result<(), LinkError> {
+    let mut request = netlink.handle.rule().add().table_id(TABLE).action(RuleAction::ToTable).priority(REPLY_PRIORITY);
+    request.message_mut().attributes.extend([RuleAttribute::FwMark(CLIENT_MARK), RuleAttribute::FwMask(CLIENT_MARK)]);
+
+    ignore_existing(match family {
+        IpAddr::V4(_) => request.v4().execute().await,
+        IpAddr::V6(_) => request.v6().execute().await,
+    })
+}
+
+/// Gives tasks a route to every address. On a host without a default route, the kernel's reverse path filter would
+/// otherwise drop the packets of clients that another node forwards.
+async fn set_fallback_rule(netlink: &Netlink, pool: Pool) -> Result<(), LinkError> {
+    let request = netlink.handle.rule().add().table_id(TABLE).action(RuleAction::ToTable).priority(FALLBACK_PRIORITY);
+    ignore_existing(request.v4().source_prefix(pool.network(), pool.prefix()).execute().await)
+}
+
+fn ignore_existing(added: Result<(), rtnetlink::Error>) -> Result<(), LinkError> {
+    match added {
+        Err(error) if errno(&error) != Some(libc::EEXIST) => {
+            Err(netlink_error("set a routing rule for external clients".to_owned(), error))
+        }
+        _ => Ok(()),
+    }
+}
