@@ -94,7 +94,9 @@ fn api_error(error: &RegistryError) -> PullError {
         RegistryError::Setup(_)
         | RegistryError::Credentials(_)
         | RegistryError::Unreachable { .. }
+        | RegistryError::Certificates { .. }
         | RegistryError::TooMany { .. }
+        | RegistryError::Unavailable { .. }
         | RegistryError::Status { .. }
         | RegistryError::Size { .. }
         | RegistryError::Digest { .. }

@@ -4,15 +4,19 @@
 //! size, and every wait has a timeout. See "Pull" in the OCI distribution specification.
 
 mod authorization;
+mod certificates;
 mod credentials;
 mod download;
 mod endpoint;
 mod error;
+mod insecure;
 mod redirect;
+mod retry_after;
 mod session;
+mod tls;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     future::Future,
     path::{Path, PathBuf},
     sync::Arc,
@@ -20,6 +24,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use rustls::pki_types::CertificateDer;
 use tokio::{sync::Semaphore, task::JoinSet, time::timeout_at};
 
 pub use credentials::{CredentialsError, Login, logins_file};
@@ -33,7 +38,10 @@ use super::{
     reference::Reference,
     store::{ImageHold, ImageStore},
 };
+use certificates::Certificates;
 use endpoint::Endpoint;
+use insecure::Unverified;
+use retry_after::Delays;
 use session::Session;
 
 /// The number of an image's layers to download concurrently. Docker's default is three.
@@ -52,7 +60,7 @@ const MIRROR_PENALTY: Duration = Duration::from_secs(60);
 pub struct RegistryConfig {
     /// Mirrors to try before Docker Hub, in order. Each is `host[:port]` or a URL without a path.
     pub mirrors: Vec<String>,
-    /// Registries that may be used without TLS, as `host[:port]`. Loopback registries never require TLS.
+    /// Registries that may use any certificate or no TLS, as `host[:port]` or a CIDR. Loopback registries always may.
     pub insecure: Vec<String>,
     /// The path of Docker's `config.json` (see [`logins_file`]). It is read on each use, so new logins apply at once.
     pub logins: Option<PathBuf>,
@@ -62,7 +70,12 @@ pub struct RegistryConfig {
 #[derive(Clone, Debug)]
 pub struct Registries {
     config: Arc<RegistryConfig>,
+    /// The client for registries without TLS settings of their own.
     http: reqwest::Client,
+    system_certificates: Arc<[CertificateDer<'static>]>,
+    /// Docker's `certs.d` directory. It is read on each use, so new certificates apply at once.
+    certs_d: PathBuf,
+    delays: Arc<Delays>,
     /// Unreachable mirrors, with the time of the last failed attempt.
     unreachable_mirrors: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
@@ -71,7 +84,11 @@ pub struct Registries {
 #[derive(Default)]
 struct Failures {
     origin: Option<RegistryError>,
+    /// Whether `origin` is from an endpoint that responded.
+    has_origin_responded: bool,
     mirrors: BTreeMap<String, String>,
+    /// The hosts that are known to use TLS, so that trying plain HTTP would only hide the real error.
+    tls_hosts: BTreeSet<String>,
 }
 
 /// The document that a reference currently points to in its registry.
@@ -96,9 +113,17 @@ impl Registries {
     /// Creates the client without connecting to any registry.
     ///
     /// # Errors
-    /// Returns [`RegistryError::Setup`] if TLS cannot be initialised.
+    /// Returns [`RegistryError::Setup`] if the HTTP client cannot be initialised.
     pub fn new(config: RegistryConfig) -> Result<Self, RegistryError> {
-        Ok(Self { config: Arc::new(config), http: session::http()?, unreachable_mirrors: Arc::default() })
+        let system_certificates = tls::system_certificates();
+        Ok(Self {
+            config: Arc::new(config),
+            http: session::http(tls::config(&system_certificates, Certificates::default(), None))?,
+            system_certificates: system_certificates.into(),
+            certs_d: certificates::DIRECTORY.into(),
+            delays: Arc::default(),
+            unreachable_mirrors: Arc::default(),
+        })
     }
 
     /// Looks up the current digest of a reference. `login` takes precedence over Docker's `config.json`.
@@ -146,12 +171,20 @@ impl Registries {
 
         while !next.is_empty() {
             for (endpoint, is_last) in next {
+                if failures.rules_out(&endpoint) {
+                    continue;
+                }
+
+                let mut has_responded = false;
                 let attempt = async {
                     let mut session = self.session(&endpoint, reference, login).await?;
                     if !endpoint.is_origin && !is_last {
                         session = session.with_response_timeout(MIRROR_RESPONSE_TIMEOUT);
                     }
-                    request(Arc::new(session)).await
+                    let session = Arc::new(session);
+                    let result = request(Arc::clone(&session)).await;
+                    has_responded = session.has_responded();
+                    result
                 };
                 let Ok(result) = timeout_at(deadline, attempt).await else {
                     return Err(failures.into_slow(reference, &endpoint, time_max));
@@ -163,7 +196,7 @@ impl Registries {
                             self.unreachable_mirrors().insert(endpoint.base(), Instant::now());
                             last.push((endpoint.clone(), true));
                         }
-                        failures.add(&endpoint, error);
+                        failures.add(&endpoint, error, has_responded);
                     }
                     result => return result,
                 }
@@ -190,9 +223,13 @@ impl Registries {
     pub async fn check_login(&self, registry: &str, login: &Login) -> Result<(), RegistryError> {
         let mut failures = Failures::default();
         for endpoint in Endpoint::of_registry(registry, &self.config) {
-            let session = Session::new(self.http.clone(), endpoint.clone(), String::new(), Some(login.clone()));
+            if failures.rules_out(&endpoint) {
+                continue;
+            }
+
+            let session = self.open_session(&endpoint, "", Some(login.clone())).await?;
             match session.check().await {
-                Err(error) if error.may_succeed_elsewhere() => failures.add(&endpoint, error),
+                Err(error) if error.may_succeed_elsewhere() => failures.add(&endpoint, error, session.has_responded()),
                 result => return result,
             }
         }
@@ -211,19 +248,61 @@ impl Registries {
             (_, Some(file)) => credentials::find(file, &endpoint.host).await?,
             (_, None) => None,
         };
-        Ok(Session::new(self.http.clone(), endpoint.clone(), reference.path().to_owned(), login))
+        self.open_session(endpoint, reference.path(), login).await
+    }
+
+    async fn open_session(
+        &self,
+        endpoint: &Endpoint,
+        repository: &str,
+        login: Option<Login>,
+    ) -> Result<Session, RegistryError> {
+        let http = self.http_for(endpoint).await?;
+        Ok(Session::new(http, endpoint.clone(), repository.to_owned(), login, Arc::clone(&self.delays)))
+    }
+
+    /// Returns an HTTP client with the endpoint's TLS settings.
+    async fn http_for(&self, endpoint: &Endpoint) -> Result<reqwest::Client, RegistryError> {
+        let certificates = match certificates::directory_of(&self.certs_d, &endpoint.host) {
+            Some(directory) => download::blocking(move || Certificates::read(&directory)).await,
+            None if endpoint.is_insecure => Ok(Certificates::default()),
+            None => return Ok(self.http.clone()),
+        };
+        let certificates = match certificates {
+            // Docker does not read the directory of an insecure registry, so it may have been invalid all along.
+            Err(error) if endpoint.is_insecure => {
+                tracing::warn!(%error, "ignoring the certificates of an insecure registry");
+                Certificates::default()
+            }
+            result => result?,
+        };
+
+        let unverified = endpoint.is_insecure.then(|| Unverified(self.config.insecure.clone()));
+        session::http(tls::config(&self.system_certificates, certificates, unverified))
     }
 }
 
 impl Failures {
-    fn add(&mut self, endpoint: &Endpoint, error: RegistryError) {
+    fn add(&mut self, endpoint: &Endpoint, error: RegistryError, has_responded: bool) {
+        // Without a port, TLS and plain HTTP use different ports, and an unrelated web server may be on the first.
+        let is_registry = matches!(error, RegistryError::Denied { .. } | RegistryError::TooMany { .. });
+        if endpoint.is_tls && has_responded && (is_registry || insecure::has_port(&endpoint.host)) {
+            self.tls_hosts.insert(endpoint.host.clone());
+        }
+
         if !endpoint.is_origin {
             tracing::warn!(mirror = %endpoint.host, %error, "a registry mirror failed");
             self.mirrors.insert(endpoint.base(), error.to_string());
-        } else if self.origin.is_none() || !matches!(error, RegistryError::Unreachable { .. }) {
+        } else if has_responded || !self.has_origin_responded {
             // A registry may be tried with and without TLS. Any response is more informative than a connection error.
             self.origin = Some(error);
+            self.has_origin_responded = has_responded;
         }
+    }
+
+    /// Returns `true` for the plain HTTP endpoint of a host that has turned out to use TLS.
+    fn rules_out(&self, endpoint: &Endpoint) -> bool {
+        !endpoint.is_tls && self.tls_hosts.contains(&endpoint.host)
     }
 
     /// Returns the error for a timeout at `endpoint`, including the errors from earlier endpoints.
@@ -355,8 +434,8 @@ mod tests {
         let missing = |host: &str| RegistryError::NotFound { host: host.to_owned(), what: "web".to_owned() };
         let error = |origin| {
             let mut failures = Failures::default();
-            failures.add(&endpoint("mirror", false), missing("mirror"));
-            failures.add(&endpoint("hub", true), origin);
+            failures.add(&endpoint("mirror", false), missing("mirror"), true);
+            failures.add(&endpoint("hub", true), origin, false);
             failures.into_error("hub").to_string()
         };
 
@@ -385,5 +464,21 @@ mod tests {
             "timed out fetching web:1 from mirror:5000 after 0 s; cannot reach registry registry-1.docker.io: no route; \
              mirror: cannot reach registry mirror:5000: silence"
         );
+    }
+
+    #[test]
+    fn plain_http_is_not_tried_after_tls_worked() {
+        let is_skipped = |host: &str, error, has_responded| {
+            let mut failures = Failures::default();
+            failures.add(&Endpoint::new(host, true, true), error, has_responded);
+            failures.rules_out(&Endpoint::new(host, false, true))
+        };
+        let missing = || RegistryError::NotFound { host: String::new(), what: String::new() };
+        let denied = RegistryError::Denied { host: String::new(), what: String::new(), detail: String::new() };
+
+        assert!(is_skipped("a.test:5000", missing(), true));
+        assert!(is_skipped("a.test", denied, true));
+        assert!(!is_skipped("a.test", missing(), true));
+        assert!(!is_skipped("a.test:5000", RegistryError::invalid_host(""), false));
     }
 }

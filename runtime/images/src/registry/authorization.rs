@@ -1,8 +1,9 @@
 //! Parses a registry's authentication challenge and requests tokens.
 //!
 //! The challenge comes from the rejected request instead of from `/v2/`, because some registries require a login only
-//! for certain repositories. See RFC 7235, and "Token Authentication" and "OAuth2 Token Authentication" in the
-//! Distribution documentation.
+//! for certain repositories. `/v2/` is asked only if a request is refused without a challenge.
+//!
+//! See RFC 7235, and "Token Authentication" and "OAuth2 Token Authentication" in the Distribution documentation.
 
 use http_auth::ChallengeParser;
 use reqwest::{
@@ -55,7 +56,7 @@ pub(super) struct TokenService {
     scope: Option<String>,
 }
 
-/// The response of a token service, which uses one of the two fields.
+/// The response of a token service, which uses one or both of the fields.
 #[derive(Deserialize)]
 struct TokenDocument {
     token: Option<String>,
@@ -87,6 +88,14 @@ impl Challenge {
             }
         }
         found
+    }
+
+    /// Removes the scope. A challenge from `/v2/` is not about any repository, so its scope can only be an example.
+    pub(super) fn without_scope(self) -> Self {
+        match self {
+            Self::Basic => Self::Basic,
+            Self::Bearer(service) => Self::Bearer(TokenService { scope: None, ..service }),
+        }
     }
 }
 
@@ -124,8 +133,13 @@ impl TokenService {
         login: Option<&Login>,
     ) -> Result<Response, SendError> {
         let mut url = self.url.clone();
-        if !parameters.is_empty() {
-            url.query_pairs_mut().extend_pairs(parameters);
+        for &(name, value) in parameters {
+            if name == "scope" {
+                // A challenge separates scopes with spaces, but a query has one parameter for each scope.
+                url.query_pairs_mut().extend_pairs(value.split_whitespace().map(|scope| (name, scope)));
+            } else {
+                url.query_pairs_mut().append_pair(name, value);
+            }
         }
 
         let prepare = |request: RequestBuilder, _: &Method, url: &Url| match login {
@@ -163,7 +177,7 @@ impl TokenService {
 /// Extracts the token from a token service's response.
 pub(super) fn parse_token(document: &[u8]) -> Option<String> {
     let document: TokenDocument = serde_json::from_slice(document).ok()?;
-    document.token.or(document.access_token).filter(|token| !token.is_empty())
+    [document.token, document.access_token].into_iter().flatten().find(|token| !token.is_empty())
 }
 
 #[cfg(test)]
@@ -192,5 +206,13 @@ mod tests {
         assert_eq!(challenge(&[r#"Negotiate, basic realm="x""#]), Some(Challenge::Basic));
         assert_eq!(challenge(&[r#"Bearer realm="not a URL""#]), None);
         assert_eq!(challenge(&[]), None);
+    }
+
+    #[test]
+    fn empty_token_field_is_skipped() {
+        for document in [r#"{"token":"","access_token":"a"}"#, r#"{"token":"a","access_token":""}"#] {
+            assert_eq!(parse_token(document.as_bytes()).as_deref(), Some("a"), "{document}");
+        }
+        assert_eq!(parse_token(br#"{"token":""}"#), None);
     }
 }

@@ -3,9 +3,7 @@
 //! The rules match Docker's. Mirrors apply only to Docker Hub, and the registry itself comes last. Plain HTTP is
 //! allowed only for loopback registries and for registries that are configured as insecure.
 
-use std::net::Ipv4Addr;
-
-use super::RegistryConfig;
+use super::{RegistryConfig, insecure::is_insecure};
 use crate::reference::Reference;
 
 /// Docker Hub's domain in references, and the host that serves its API.
@@ -23,6 +21,8 @@ pub(super) struct Endpoint {
     user_info: String,
     /// `true` for the registry named in the image reference, and `false` for a mirror.
     pub(super) is_origin: bool,
+    /// `true` if the certificate is not verified.
+    pub(super) is_insecure: bool,
 }
 
 impl Endpoint {
@@ -42,7 +42,7 @@ impl Endpoint {
     fn of_mirror(mirror: &str, config: &RegistryConfig) -> Vec<Self> {
         let mirror = mirror.trim_end_matches('/');
         match mirror.split_once("://") {
-            Some((scheme, authority)) => vec![Self::new(authority, scheme != "http", false)],
+            Some((scheme, authority)) => vec![Self::new(authority, scheme != "http", false).configured(config)],
             None => Self::both(mirror, config, false),
         }
     }
@@ -50,13 +50,17 @@ impl Endpoint {
     pub(super) fn new(authority: &str, is_tls: bool, is_origin: bool) -> Self {
         let host_start = authority.rfind('@').map_or(0, |at| at + 1);
         let (user_info, host) = authority.split_at(host_start);
-        Self { is_tls, host: host.to_owned(), user_info: user_info.to_owned(), is_origin }
+        Self { is_tls, host: host.to_owned(), user_info: user_info.to_owned(), is_origin, is_insecure: false }
+    }
+
+    fn configured(self, config: &RegistryConfig) -> Self {
+        Self { is_insecure: is_insecure(&self.host, &config.insecure), ..self }
     }
 
     fn both(host: &str, config: &RegistryConfig, is_origin: bool) -> Vec<Self> {
-        let at = |is_tls| Self::new(host, is_tls, is_origin);
-        let may_be_plain = is_loopback(host) || config.insecure.iter().any(|insecure| insecure == host);
-        if may_be_plain { vec![at(true), at(false)] } else { vec![at(true)] }
+        let tls = Self::new(host, true, is_origin).configured(config);
+        let plain = Self { is_tls: false, ..tls.clone() };
+        if tls.is_insecure { vec![tls, plain] } else { vec![tls] }
     }
 
     /// Returns `scheme://host[:port]`.
@@ -72,15 +76,6 @@ impl Endpoint {
     fn scheme(&self) -> &'static str {
         if self.is_tls { "https" } else { "http" }
     }
-}
-
-/// Returns `true` if a registry is on this machine: `localhost`, `127.0.0.0/8` or `[::1]`, with or without a port.
-fn is_loopback(host: &str) -> bool {
-    if let Some(rest) = host.strip_prefix("[::1]") {
-        return rest.is_empty() || rest.starts_with(':');
-    }
-    let name = host.split(':').next().unwrap_or_default();
-    name == "localhost" || name.parse::<Ipv4Addr>().is_ok_and(|address| address.is_loopback())
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Defines registry errors, with messages that help the operator fix the problem.
 
-use std::{io, time::Duration};
+use std::{io, path::PathBuf, time::Duration};
 
 use super::credentials::CredentialsError;
 use crate::{
@@ -12,10 +12,13 @@ use crate::{
 /// An error from a registry operation. No image is registered, but completed blobs are kept for a retry.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    #[error("cannot set up TLS for registries; check that the ca-certificates package is installed")]
+    #[error("cannot set up the HTTP client for registries")]
     Setup(#[source] reqwest::Error),
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
+    /// A file in the registry's `certs.d` directory is invalid.
+    #[error("cannot use {} for the registry: {reason}", path.display())]
+    Certificates { path: PathBuf, reason: String },
     /// The registry is unreachable, or the connection failed too often.
     #[error("cannot reach registry {host}: {cause}")]
     Unreachable { host: String, cause: String },
@@ -38,6 +41,9 @@ pub enum RegistryError {
         /// The delay from the `Retry-After` header.
         wait: Option<Duration>,
     },
+    /// Status 503 with a `Retry-After` header.
+    #[error("registry {host} is unavailable (503): try again in {}", shown(Some(*wait)))]
+    Unavailable { host: String, wait: Duration },
     /// Any other unsuccessful status.
     #[error("registry {host} returned status {status} for {what}{detail}")]
     Status {
@@ -90,16 +96,18 @@ pub enum RegistryError {
 }
 
 fn shown(wait: Option<Duration>) -> String {
-    wait.map_or_else(|| "a few minutes".to_owned(), |wait| format!("{} s", wait.as_secs()))
+    wait.map_or_else(|| "a few minutes".to_owned(), |wait| format!("{} s", wait.as_millis().div_ceil(1000)))
 }
 
 impl RegistryError {
     /// Returns `true` if retrying the same request may succeed.
     pub(super) const fn is_transient(&self) -> bool {
         match self {
-            Self::Unreachable { .. } | Self::TooMany { .. } => true,
-            Self::Status { status, .. } => *status >= 500,
+            Self::Unreachable { .. } | Self::TooMany { .. } | Self::Unavailable { .. } => true,
+            // 501 means that the server does not implement the method.
+            Self::Status { status, .. } => *status >= 500 && *status != 501,
             Self::Setup(_)
+            | Self::Certificates { .. }
             | Self::Credentials(_)
             | Self::Denied { .. }
             | Self::NotFound { .. }
@@ -114,13 +122,24 @@ impl RegistryError {
         }
     }
 
+    /// Returns the delay that the registry has asked for.
+    pub(super) const fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::TooMany { wait, .. } => *wait,
+            Self::Unavailable { wait, .. } => Some(*wait),
+            _ => None,
+        }
+    }
+
     /// Returns `true` if another endpoint may succeed. Local errors, such as a full disk, would recur everywhere.
     pub(super) const fn may_succeed_elsewhere(&self) -> bool {
         match self {
             Self::Unreachable { .. }
             | Self::Denied { .. }
             | Self::NotFound { .. }
+            | Self::Certificates { .. }
             | Self::TooMany { .. }
+            | Self::Unavailable { .. }
             | Self::Status { .. }
             | Self::Size { .. }
             | Self::Digest { .. } => true,

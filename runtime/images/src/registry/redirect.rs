@@ -5,6 +5,8 @@
 //! itself. It also repeats request bodies, which can contain an identity token. This module therefore builds a new
 //! request for every hop, and the caller adds only the credentials that belong to the origin of that hop.
 
+use std::{error::Error, io};
+
 use reqwest::{Client, Method, RequestBuilder, Response, StatusCode, Url, header::LOCATION};
 
 /// Maximum number of redirects for one request.
@@ -15,6 +17,9 @@ const REDIRECTS_MAX: usize = 10;
 pub(super) enum SendError {
     #[error("{}", root_cause(.0))]
     Http(reqwest::Error),
+    /// The TLS handshake with this host failed.
+    #[error("TLS with {host} failed: {:.300}", .error.to_string())]
+    Tls { host: String, error: rustls::Error },
     #[error("too many redirects")]
     TooManyRedirects,
     #[error("redirected from TLS to plain HTTP")]
@@ -25,12 +30,31 @@ pub(super) enum SendError {
 
 impl From<reqwest::Error> for SendError {
     fn from(error: reqwest::Error) -> Self {
-        Self::Http(error.without_url())
+        match tls_cause(&error) {
+            Some(cause) => {
+                let host = error.url().and_then(Url::host_str).unwrap_or("the server").to_owned();
+                Self::Tls { host, error: cause.clone() }
+            }
+            None => Self::Http(error.without_url()),
+        }
+    }
+}
+
+fn tls_cause<'a>(mut error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
+    loop {
+        if let Some(found) = error.downcast_ref() {
+            return Some(found);
+        }
+        // The `source` of an I/O error skips the error that it wraps.
+        error = match error.downcast_ref::<io::Error>() {
+            Some(wrapper) => wrapper.get_ref()?,
+            None => error.source()?,
+        };
     }
 }
 
 fn root_cause(error: &reqwest::Error) -> String {
-    let mut cause: &dyn std::error::Error = error;
+    let mut cause: &dyn Error = error;
     while let Some(source) = cause.source() {
         cause = source;
     }

@@ -1,22 +1,31 @@
 //! Sends requests for one repository to one registry, and handles authorization, retries and size limits.
 
-use std::time::Duration;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant, SystemTime},
+};
 
 use reqwest::{
     Method, RequestBuilder, Response, StatusCode, Url,
-    header::{ACCEPT, CONTENT_LENGTH, RANGE, RETRY_AFTER},
+    header::{ACCEPT, CONTENT_LENGTH, RANGE},
     redirect::Policy,
 };
+use rustls::{AlertDescription, CertificateError};
 use serde::Deserialize;
 use tokio::{sync::RwLock, time::timeout};
 
 use super::{
     Resolved,
     authorization::{Authorization, Challenge, TokenService, parse_token},
+    certificates,
     credentials::Login,
     endpoint::Endpoint,
     error::RegistryError,
     redirect::{self, SendError, is_same_origin},
+    retry_after::{self, Delays, Scope},
 };
 use crate::{digest::Digest, document::DocumentError};
 
@@ -45,17 +54,15 @@ const CONTENT_DIGEST: &str = "docker-content-digest";
 const USER_AGENT: &str = concat!("shoal/", env!("CARGO_PKG_VERSION"));
 
 /// Creates the HTTP client. It follows no redirects, because [`redirect::send`] does that.
-pub(super) fn http() -> Result<reqwest::Client, RegistryError> {
-    let builder = || {
-        reqwest::Client::builder()
-            .user_agent(USER_AGENT)
-            .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(READ_TIMEOUT)
-            .redirect(Policy::none())
-    };
-
-    // A machine without root certificates can still use registries over plain HTTP.
-    builder().build().or_else(|_| builder().tls_certs_only([]).build()).map_err(RegistryError::Setup)
+pub(super) fn http(tls: rustls::ClientConfig) -> Result<reqwest::Client, RegistryError> {
+    reqwest::Client::builder()
+        .user_agent(USER_AGENT)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT)
+        .redirect(Policy::none())
+        .tls_backend_preconfigured(tls)
+        .build()
+        .map_err(RegistryError::Setup)
 }
 
 /// The state shared by all requests for one repository at one endpoint.
@@ -64,9 +71,12 @@ pub(super) struct Session {
     endpoint: Endpoint,
     repository: String,
     login: Option<Login>,
-    /// Timeout for the response to a manifest request. If `None`, only [`READ_TIMEOUT`] applies.
+    /// Timeout for the response to any request except for a blob. If `None`, only [`READ_TIMEOUT`] applies.
     response_timeout: Option<Duration>,
     authorization: RwLock<Authorization>,
+    delays: Arc<Delays>,
+    /// Whether the endpoint has responded in the expected protocol, which is TLS or plain HTTP.
+    has_responded: AtomicBool,
 }
 
 #[derive(Deserialize)]
@@ -81,9 +91,24 @@ struct ErrorEntry {
 }
 
 impl Session {
-    pub(super) fn new(http: reqwest::Client, endpoint: Endpoint, repository: String, login: Option<Login>) -> Self {
+    pub(super) fn new(
+        http: reqwest::Client,
+        endpoint: Endpoint,
+        repository: String,
+        login: Option<Login>,
+        delays: Arc<Delays>,
+    ) -> Self {
         let authorization = RwLock::new(Authorization::None);
-        Self { http, endpoint, repository, login, response_timeout: None, authorization }
+        Self {
+            http,
+            endpoint,
+            repository,
+            login,
+            response_timeout: None,
+            authorization,
+            delays,
+            has_responded: AtomicBool::new(false),
+        }
     }
 
     /// Sets a timeout for manifest requests, for use when other endpoints remain to be tried.
@@ -100,16 +125,31 @@ impl Session {
         self.endpoint.is_origin
     }
 
+    /// Returns `true` if the endpoint has responded in the expected protocol, even if only with an error.
+    pub(super) fn has_responded(&self) -> bool {
+        self.has_responded.load(Ordering::Relaxed)
+    }
+
     /// Looks up a manifest's digest with a HEAD request, which registries do not count towards their rate limits.
+    ///
+    /// Registries without HEAD refuse it with various statuses, so GET is tried after any refusal, as in Docker.
     pub(super) async fn resolve(&self, which: &str) -> Result<Resolved, RegistryError> {
-        let response = self.request(&Method::HEAD, &format!("manifests/{which}"), 0).await?;
-        let size_bytes = header(&response, CONTENT_LENGTH.as_str()).and_then(|text| text.parse().ok());
-        match header(&response, CONTENT_DIGEST).and_then(|text| text.parse().ok()) {
-            Some(digest) => Ok(Resolved { digest, size_bytes }),
-            None => {
-                let (digest, document) = self.manifest(which, 4 << 20).await?;
-                Ok(Resolved { digest, size_bytes: Some(document.len() as u64) })
+        let refusal = match self.request(&Method::HEAD, &format!("manifests/{which}"), 0).await {
+            Ok(response) => {
+                let size_bytes = header(&response, CONTENT_LENGTH.as_str()).and_then(|text| text.parse().ok());
+                if let Some(digest) = header(&response, CONTENT_DIGEST).and_then(|text| text.parse().ok()) {
+                    return Ok(Resolved { digest, size_bytes });
+                }
+                None
             }
+            Err(error) if error.is_transient() => return Err(error),
+            Err(refusal) => Some(refusal),
+        };
+
+        match (self.manifest(which, 4 << 20).await, refusal) {
+            (Ok((digest, document)), _) => Ok(Resolved { digest, size_bytes: Some(document.len() as u64) }),
+            (Err(RegistryError::Unreachable { .. }), Some(refusal)) => Err(refusal),
+            (Err(error), _) => Err(error),
         }
     }
 
@@ -146,29 +186,18 @@ impl Session {
         Ok(())
     }
 
-    /// Sends a request, authenticates if challenged, and retries after transient errors.
+    /// Sends a request, and retries after transient errors.
     async fn request(&self, method: &Method, path: &str, from: u64) -> Result<Response, RegistryError> {
         let mut attempts = 0;
-        let mut is_authorized = false;
         loop {
             attempts += 1;
-            let error = match self.send(method, path, from).await {
-                Ok(response) if response.status().is_success() => return Ok(response),
-                Ok(response)
-                    if response.status() == StatusCode::UNAUTHORIZED && self.is_own(&response) && !is_authorized =>
-                {
-                    self.authorize(response, path).await?;
-                    is_authorized = true;
-                    continue;
-                }
-                Ok(response) => self.status_error(response, path).await,
+            self.respect_delay().await?;
+            let error = match self.attempt(method, path, from).await {
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
 
-            let pause = match &error {
-                RegistryError::TooMany { wait: Some(wait), .. } => *wait,
-                _ => PAUSE * 2u32.pow(attempts.min(6) - 1),
-            };
+            let pause = error.retry_after().unwrap_or(PAUSE * 2u32.pow(attempts.min(6) - 1));
             // An unreachable registry is unlikely to recover within seconds, and other endpoints may be waiting.
             let is_unreachable = matches!(&error, RegistryError::Unreachable { .. }) && from == 0;
             let attempts_max = if !is_unreachable {
@@ -185,10 +214,31 @@ impl Session {
         }
     }
 
-    /// Sends a request once, with the response timeout for manifests if the session has one.
+    /// Sends a request. If the registry refuses it, authenticates and sends it again.
+    async fn attempt(&self, method: &Method, path: &str, from: u64) -> Result<Response, RegistryError> {
+        let is_anonymous = matches!(*self.authorization.read().await, Authorization::None);
+        let mut response = self.send(method, path, from).await?;
+
+        let own_status = self.is_own(&response).then(|| response.status());
+        let challenge = Challenge::parse(response.headers());
+        let is_authorized = match own_status {
+            Some(StatusCode::UNAUTHORIZED) => self.authorize(challenge, path).await?,
+            Some(StatusCode::FORBIDDEN | StatusCode::NOT_FOUND) if is_anonymous && !path.is_empty() => {
+                self.authorize_at_root(path).await?
+            }
+            _ => false,
+        };
+        if is_authorized {
+            response = self.send(method, path, from).await?;
+        }
+
+        if response.status().is_success() { Ok(response) } else { Err(self.status_error(response, path).await) }
+    }
+
+    /// Sends a request once, with the response timeout if the session has one.
     async fn send(&self, method: &Method, path: &str, from: u64) -> Result<Response, RegistryError> {
         let sending = self.follow(method, path, from);
-        match self.response_timeout.filter(|_| path.starts_with("manifests/")) {
+        match self.response_timeout.filter(|_| !path.starts_with("blobs/")) {
             Some(time) => timeout(time, sending).await.map_err(|_| self.timed_out())?,
             None => sending.await,
         }
@@ -212,6 +262,12 @@ impl Session {
         };
 
         let sent = redirect::send(&self.http, method.clone(), registry_url.clone(), prepare).await;
+        let has_responded = match &sent {
+            // A plain HTTP server answers a TLS handshake with something that is not a TLS message.
+            Err(SendError::Http(_) | SendError::Tls { error: rustls::Error::InvalidMessage(_), .. }) => false,
+            Ok(_) | Err(_) => true,
+        };
+        self.has_responded.fetch_or(has_responded, Ordering::Relaxed);
         let response = sent.map_err(|error| self.unreachable(error))?;
 
         // An anonymous token would make every login look valid, so a login check never requests one.
@@ -248,18 +304,32 @@ impl Session {
         self.url("").is_ok_and(|url| is_same_origin(&url, response.url()))
     }
 
-    /// Answers a challenge from the registry itself, and stores the authorization for later requests.
-    async fn authorize(&self, refusal: Response, path: &str) -> Result<(), RegistryError> {
-        let authorization = match (Challenge::parse(refusal.headers()), &self.login) {
+    /// Answers a challenge from the registry itself, and stores the authorization for later requests. Returns `false`
+    /// if that needs a login and there is none.
+    async fn authorize(&self, challenge: Option<Challenge>, path: &str) -> Result<bool, RegistryError> {
+        let authorization = match (challenge, &self.login) {
             (Some(Challenge::Bearer(service)), login) => {
-                Authorization::Bearer(self.token(&service, refusal.url(), login.as_ref(), path).await?)
+                Authorization::Bearer(self.token(&service, &self.url("")?, login.as_ref(), path).await?)
             }
             (Some(Challenge::Basic) | None, Some(login)) => Authorization::Basic(login.clone()),
-            (Some(Challenge::Basic) | None, None) => return Err(self.status_error(refusal, path).await),
+            (Some(Challenge::Basic) | None, None) => return Ok(false),
         };
 
         *self.authorization.write().await = authorization;
-        Ok(())
+        Ok(true)
+    }
+
+    /// Answers the challenge of `/v2/`, if it has one. Some registries hide private repositories from anonymous
+    /// clients and ask for a login only there.
+    async fn authorize_at_root(&self, path: &str) -> Result<bool, RegistryError> {
+        let root = self.send(&Method::GET, "", 0).await.ok();
+        let refusal = root.filter(|root| root.status() == StatusCode::UNAUTHORIZED && self.is_own(root));
+        let Some(challenge) = refusal.and_then(|refusal| Challenge::parse(refusal.headers())) else { return Ok(false) };
+
+        match self.authorize(Some(challenge.without_scope()), path).await {
+            Err(RegistryError::Denied { .. }) if self.login.is_none() => Ok(false),
+            result => result,
+        }
     }
 
     /// Fetches a token from the service that the server at `challenger` named in its challenge.
@@ -280,7 +350,11 @@ impl Session {
 
         let fetch = async {
             let sent = service.request(&self.http, &self.repository, login).await;
-            let response = sent.map_err(|error| unreachable(&format!("cannot be reached: {error}")))?;
+            let response =
+                sent.map_err(|error| unreachable(&format!("cannot be reached: {}", self.explain(&error))))?;
+            if let Some(error) = self.note_delay(&response) {
+                return Err(error);
+            }
             Ok((response.status(), read_short_body(response).await))
         };
         let fetched = timeout(TOKEN_TIMEOUT, fetch).await;
@@ -288,6 +362,7 @@ impl Session {
 
         match parse_token(&document) {
             Some(token) if status.is_success() => Ok(token),
+            None if status.is_success() => Err(unreachable("returned no token")),
             _ if status.is_server_error() => Err(unreachable(&format!("returned status {}", status.as_u16()))),
             _ => Err(RegistryError::Denied {
                 host: self.host().to_owned(),
@@ -299,10 +374,13 @@ impl Session {
 
     /// Converts an unsuccessful response into an error.
     async fn status_error(&self, response: Response, path: &str) -> RegistryError {
+        if let Some(error) = self.note_delay(&response) {
+            return error;
+        }
+
         let status = response.status();
         let host = self.host().to_owned();
         let what = self.describe(path);
-        let wait = header(&response, RETRY_AFTER.as_str()).and_then(|text| text.parse().ok()).map(Duration::from_secs);
 
         // Only the origin of another server is shown, because its path, query and error text can contain a signature.
         let is_own = self.is_own(&response);
@@ -318,9 +396,46 @@ impl Session {
         match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if is_own => RegistryError::Denied { host, what, detail },
             StatusCode::NOT_FOUND => RegistryError::NotFound { host, what },
-            StatusCode::TOO_MANY_REQUESTS => RegistryError::TooMany { host, wait },
             _ => RegistryError::Status { host, status: status.as_u16(), what, detail },
         }
+    }
+
+    /// If a response tells the client to come back later, remembers the delay and returns the error for it.
+    fn note_delay(&self, response: &Response) -> Option<RegistryError> {
+        let status = response.status();
+        let wait = retry_after::parse(response.headers(), SystemTime::now());
+        let error = self.delay_error(status, wait)?;
+
+        if let Some(wait) = wait {
+            self.delays.add(self.scope(), status, wait, Instant::now());
+        }
+        Some(error)
+    }
+
+    fn delay_error(&self, status: StatusCode, wait: Option<Duration>) -> Option<RegistryError> {
+        let host = self.host().to_owned();
+        match (status, wait) {
+            (StatusCode::TOO_MANY_REQUESTS, wait) => Some(RegistryError::TooMany { host, wait }),
+            (StatusCode::SERVICE_UNAVAILABLE, Some(wait)) => Some(RegistryError::Unavailable { host, wait }),
+            _ => None,
+        }
+    }
+
+    /// Waits for the rest of a short delay that the registry has asked for. Fails at once if the delay is long.
+    async fn respect_delay(&self) -> Result<(), RegistryError> {
+        let Some((status, wait)) = self.delays.remaining(&self.scope(), Instant::now()) else { return Ok(()) };
+        self.has_responded.store(true, Ordering::Relaxed);
+
+        if let Some(error) = self.delay_error(status, Some(wait)).filter(|_| wait > PAUSE_MAX) {
+            return Err(error);
+        }
+        tokio::time::sleep(wait).await;
+        Ok(())
+    }
+
+    fn scope(&self) -> Scope {
+        let username = self.login.as_ref().map(|login| login.username.clone());
+        Scope { endpoint: self.endpoint.base(), repository: self.repository.clone(), username }
     }
 
     /// Formats the message of an error document as ` (message)`.
@@ -350,7 +465,28 @@ impl Session {
     pub(super) fn unreachable(&self, error: SendError) -> RegistryError {
         match error {
             SendError::Http(error) if error.is_timeout() => self.timed_out(),
-            error => RegistryError::Unreachable { host: self.host().to_owned(), cause: error.to_string() },
+            error => RegistryError::Unreachable { host: self.host().to_owned(), cause: self.explain(&error) },
+        }
+    }
+
+    /// Describes a failed request. For common TLS problems, the description includes the fix.
+    fn explain(&self, error: &SendError) -> String {
+        let SendError::Tls { host, error: cause } = error else { return error.to_string() };
+        let registry = self.host();
+        let directory = format!("{}/{registry}", certificates::DIRECTORY);
+
+        match cause {
+            rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => format!(
+                "the certificate of {host} is from an unknown CA: copy the CA certificate to {directory}/ca.crt on \
+                 each node"
+            ),
+            rustls::Error::AlertReceived(
+                AlertDescription::CertificateRequired | AlertDescription::BadCertificate | AlertDescription::UnknownCA,
+            ) => format!("{host} requires a valid client certificate: put client.cert and client.key in {directory}"),
+            rustls::Error::InvalidMessage(_) if !self.endpoint.is_insecure => format!(
+                "{host} does not use TLS: to allow plain HTTP, start each node with `--insecure-registry {registry}`"
+            ),
+            _ => error.to_string(),
         }
     }
 

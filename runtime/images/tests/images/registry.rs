@@ -1,6 +1,7 @@
 //! Tests pulling from a real `docker-registry` and from a fake registry with scripted failures.
 
 mod redirects;
+mod refusals;
 
 use std::{
     fs,
