@@ -7,6 +7,7 @@ mod fetch;
 mod names;
 mod partial_blobs;
 pub mod prefetch;
+mod pulls;
 mod source_order;
 pub mod sources;
 pub mod space;
@@ -85,6 +86,7 @@ pub struct Images {
     list: watch::Sender<BTreeSet<String>>,
     fetching: Mutex<HashMap<Digest, Arc<tokio::sync::Mutex<()>>>>,
     partial_blobs: partial_blobs::PartialBlobs,
+    pulls: pulls::Pulls,
     registry_answers: Mutex<names::RegistryAnswers>,
 }
 
@@ -107,6 +109,7 @@ impl Images {
             list,
             fetching: Mutex::default(),
             partial_blobs: partial_blobs::PartialBlobs::default(),
+            pulls: pulls::Pulls::default(),
             registry_answers: Mutex::default(),
         }
     }
@@ -166,9 +169,9 @@ impl Images {
         let _one_at_a_time = fetch_lock.lock().await;
         let is_newer = self.store.image(&digest).is_err();
         if is_newer && !self.is_on_peer(&digest) {
-            self.registries.pull(&self.store, &pinned(reference, digest), login, progress).await?;
+            self.pull_or_wait(&pinned(reference, digest), digest, login, progress).await?;
         } else {
-            self.fetch(&digest, &reference.to_string(), progress).await?;
+            self.fetch(&digest, &reference.to_string(), login, progress).await?;
         }
 
         let store = Arc::clone(&self.store);
@@ -190,7 +193,7 @@ impl Images {
 
         let fetch_lock = self.fetch_lock(digest);
         let _one_at_a_time = fetch_lock.lock().await;
-        self.fetch(&digest, reference, &(Arc::new(|_| {}) as Arc<Progress>)).await?;
+        self.fetch(&digest, reference, None, &(Arc::new(|_| {}) as Arc<Progress>)).await?;
 
         let store = Arc::clone(&self.store);
         let image = blocking(move || store.image(&digest)).await?;
@@ -229,6 +232,7 @@ impl Images {
         self: &Arc<Self>,
         digest: &Digest,
         reference: &str,
+        login: Option<&Login>,
         progress: &Arc<Progress>,
     ) -> Result<(), ImageError> {
         // An interrupted fetch may have stored all blobs without registering the image.
@@ -247,7 +251,7 @@ impl Images {
                 Ok(name) => pinned(&name, *digest),
                 Err(error) => return Err(no_source(chain(&error))),
             };
-            let pulled = self.registries.pull(&self.store, &name, None, progress).await;
+            let pulled = self.pull_or_wait(&name, *digest, login, progress).await;
             pulled.map_err(|error| no_source(chain(&error)))?;
         }
 

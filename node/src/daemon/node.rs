@@ -136,7 +136,7 @@ impl Node {
         });
 
         // Serve requests from other nodes.
-        serve_blobs(&transport, &images);
+        transport.serve_blobs(images.blob_source());
         let task_router = serve_tasks(&executor, &transport);
         let members = ViewsDirectory { own, views: views.clone(), commands: commands.clone(), vault: vault.clone() };
         serve_identity(data, &identity, members, listeners.joiners)?;
@@ -330,16 +330,6 @@ fn serve_tasks(executor: &Executor, transport: &Transport) -> TaskRouter {
 
     tasks::serve(executor.node, transport, Arc::clone(&local), executor.views.clone());
     tasks::router(executor.node, local, transport.clone(), executor.views.clone())
-}
-
-/// Serves this node's image blobs to its peers.
-fn serve_blobs(transport: &Transport, images: &Images) {
-    let store = Arc::clone(images.store());
-    transport.serve_blobs(Arc::new(move |digest: &str| {
-        let digest = digest.parse().ok()?;
-        let whole = store.open_blob(&digest).map(Into::into);
-        whole.or_else(|| store.open_unfinished(&digest).map(Into::into))
-    }));
 }
 
 /// The components from which a [`NodeHandle`] is built.

@@ -7,6 +7,9 @@
 //! Each transfer uses one stream. The request is the digest's length (u16), the digest and the offset (u64). The
 //! response is a status (u8), the blob's total length (u64) and the bytes from the offset to the end. All numbers are
 //! big-endian.
+//!
+//! A request for `pulling:DIGEST` asks whether the node is pulling that image from a registry. The status is "busy" if
+//! it is, and "not found" otherwise. Earlier releases always answer "not found".
 
 use std::fmt;
 use std::fs::File;
@@ -41,6 +44,9 @@ const CHUNK_BYTES: usize = 128 << 10;
 /// Timeout for the request, for the response header and for each chunk.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The prefix of a request that asks about a pull instead of for a blob.
+const PULLING: &str = "pulling:";
+
 const FOUND: u8 = 0;
 const NOT_FOUND: u8 = 1;
 const BUSY: u8 = 2;
@@ -69,6 +75,11 @@ pub enum BlobFetchError {
 pub trait BlobSource: Send + Sync + 'static {
     /// Opens a blob. The digest comes from a peer and has not been validated.
     fn open(&self, digest: &str) -> Option<ServedBlob>;
+
+    /// Returns `true` if this node is pulling the image with this digest from a registry. It must not block.
+    fn is_pulling(&self, _image: &str) -> bool {
+        false
+    }
 }
 
 impl<F: Fn(&str) -> Option<ServedBlob> + Send + Sync + 'static> BlobSource for F {
@@ -169,6 +180,11 @@ impl Transport {
         }
     }
 
+    /// Returns `true` if a peer is pulling an image from a registry, and `false` if it is not or cannot be reached.
+    pub async fn is_pulling(&self, peer: NodeId, image: &str) -> bool {
+        matches!(self.fetch_blob(peer, &format!("{PULLING}{image}"), 0).await, Err(BlobFetchError::Busy { .. }))
+    }
+
     /// Serves blobs to peers until the transport stops.
     pub fn serve_blobs(&self, source: Arc<dyn BlobSource>) {
         let streams = self.accept_blob_streams(WAITING_MAX);
@@ -190,6 +206,10 @@ async fn ask(stream: &mut Stream, request: &[u8]) -> io::Result<(u8, u64)> {
 /// Serves one request. Responds with [`BUSY`] if a concurrency limit is reached.
 async fn serve(mut stream: Stream, source: Arc<dyn BlobSource>, has_slot: bool) -> io::Result<()> {
     let (digest, offset) = timeout(STEP_TIMEOUT, read_request(&mut stream)).await??;
+    if let Some(image) = digest.strip_prefix(PULLING) {
+        let status = if source.is_pulling(image) { BUSY } else { NOT_FOUND };
+        return answer(&mut stream, status, 0).await;
+    }
     if !has_slot {
         return answer(&mut stream, BUSY, 0).await;
     }

@@ -150,7 +150,7 @@ async fn image_with_all_blobs_gets_registered() {
     let digest = images.store.load(&named("app:1")[..]).unwrap()[0].digest;
     assert!(images.store.remove(&digest).unwrap());
 
-    images.fetch(&digest, "app:1", &(Arc::new(|_| {}) as Arc<Progress>)).await.unwrap();
+    images.fetch(&digest, "app:1", None, &(Arc::new(|_| {}) as Arc<Progress>)).await.unwrap();
     assert_eq!(images.store.resolve("app:1"), Some(digest));
 }
 
