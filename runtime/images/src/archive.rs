@@ -61,8 +61,8 @@ pub enum LoadError {
     /// An entry's path is absolute, contains `..`, or is not UTF-8.
     #[error("archive entry {0:?} has a path that is not allowed; the file may have been tampered with")]
     Path(String),
-    /// An entry is a device or another special file, which image archives never contain.
-    #[error("archive entry {0:?} is not a file, a directory or a link")]
+    /// An entry is a sparse file, a device or another special file, which image archives never contain.
+    #[error("archive entry {0:?} is not a plain file, a directory or a link")]
     Kind(String),
     /// A file's contents do not match its digest.
     #[error("wrong digest: {path} has {found}, expected {expected}; the file may be damaged")]

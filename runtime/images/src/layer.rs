@@ -4,12 +4,14 @@
 //! directory, and the uncompressed bytes must match the expected diff ID. Whiteouts are converted to overlayfs's
 //! format. Unpacking requires root, in order to set owners, create devices and write `trusted` attributes.
 
+mod acl;
 mod metadata;
 mod path;
 mod tree;
 
 use std::{
-    io::{self, Read},
+    fs::File,
+    io::{self, Read, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
 };
 
@@ -18,7 +20,7 @@ use super::{
     digest::{Digest, HashingReader},
     limits::Limits,
     read_ahead::ReadAhead,
-    tar_stream::{Entry, Kind, TarError, TarLimits, TarStream},
+    tar_stream::{Entry, Kind, Sparse, TarError, TarLimits, TarStream},
 };
 use path::{LayerPath, Marker};
 use tree::Tree;
@@ -89,7 +91,7 @@ pub(super) fn extract(
     let mut stream = TarStream::new(HashingReader::new(plain), tar_limits);
 
     let mut tree = Tree::open(root, limits)?;
-    while let Some(entry) = stream.next_entry()? {
+    while let Some(entry) = next_entry(&mut stream)? {
         apply(&mut tree, &mut stream, &entry)?;
     }
 
@@ -108,6 +110,14 @@ impl Extracted {
     }
 }
 
+/// Returns the next entry. A layer without any bytes is valid and has no entries.
+fn next_entry<R: Read>(stream: &mut TarStream<R>) -> Result<Option<Entry>, TarError> {
+    match stream.next_entry() {
+        Err(TarError::NotTar) if stream.is_at_start() => Ok(None),
+        result => result,
+    }
+}
+
 fn apply<R: Read>(tree: &mut Tree, stream: &mut TarStream<R>, entry: &Entry) -> Result<(), LayerError> {
     let path = LayerPath::parse(&entry.path, tree.depth_max())?;
     match path.marker()? {
@@ -121,7 +131,10 @@ fn apply<R: Read>(tree: &mut Tree, stream: &mut TarStream<R>, entry: &Entry) -> 
         Kind::Directory => tree.directory(&path, entry),
         Kind::File => {
             let mut file = tree.file(&path)?;
-            copy_body(stream, &mut file, &path)?;
+            match &entry.sparse {
+                Some(sparse) => copy_sparse(stream, &mut file, &path, sparse)?,
+                None => copy_body(stream, &mut file, &path, entry.size_bytes)?,
+            }
             tree.finish_file(&file, &path, entry)
         }
         Kind::Symlink => tree.symlink(&path, entry),
@@ -133,20 +146,40 @@ fn apply<R: Read>(tree: &mut Tree, stream: &mut TarStream<R>, entry: &Entry) -> 
     }
 }
 
+/// Copies the next `bytes` bytes of the current entry's body.
 fn copy_body<R: Read>(
     stream: &mut TarStream<R>,
-    file: &mut impl io::Write,
+    file: &mut File,
     path: &LayerPath,
+    mut bytes: u64,
 ) -> Result<(), LayerError> {
-    let mut buffer = vec![0u8; 64 << 10];
+    let mut buffer = vec![0u8; bytes.min(64 << 10) as usize];
     loop {
-        match stream.body().read(&mut buffer) {
+        let read = stream.body().take(bytes).read(&mut buffer);
+        match read {
             Ok(0) => return Ok(()),
-            Ok(count) => file.write_all(&buffer[..count]).map_err(|source| path.error(source))?,
+            Ok(count) => {
+                file.write_all(&buffer[..count]).map_err(|source| path.error(source))?;
+                bytes -= count as u64;
+            }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(stream.body_error(error).into()),
         }
     }
+}
+
+/// Writes the extents of a sparse file and leaves holes between them.
+fn copy_sparse<R: Read>(
+    stream: &mut TarStream<R>,
+    file: &mut File,
+    path: &LayerPath,
+    sparse: &Sparse,
+) -> Result<(), LayerError> {
+    for extent in &sparse.extents {
+        file.seek(SeekFrom::Start(extent.offset)).map_err(|source| path.error(source))?;
+        copy_body(stream, file, path, extent.bytes)?;
+    }
+    file.set_len(sparse.size_bytes).map_err(|source| path.error(source))
 }
 
 /// Reads the bytes after the end of the tar, which the diff ID also covers. Returns the length and the digest of the

@@ -21,11 +21,12 @@ pub struct Limits {
     pub layers_max: usize,
     /// Maximum stored size of a blob. The default is 16 GiB.
     pub blob_bytes_max: u64,
-    /// Maximum size of a layer after decompression, including tar headers. The default is 32 GiB.
+    /// Maximum size of a layer after decompression, including tar headers and holes. The default is 32 GiB.
     pub layer_bytes_max: u64,
     /// Maximum number of entries in a layer. The default is 2 million, about four times a full desktop distribution.
     pub layer_entries_max: u64,
-    /// Maximum total length of a layer's directory paths, which are kept in memory. The default is 128 MiB.
+    /// Maximum total length of a layer's directory paths and default ACLs, which are kept in memory. The default is
+    /// 128 MiB.
     pub layer_directory_bytes_max: u64,
     /// Maximum length of a path or link target in a layer. The default is 4,096, the kernel's limit.
     pub layer_path_bytes_max: u64,

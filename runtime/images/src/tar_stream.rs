@@ -4,12 +4,15 @@
 //! into memory, and it truncates binary attribute values at newlines.
 
 mod header;
+mod sparse;
 
 use std::io::{self, Read};
 
 use tar::Header;
 
 use header::{Extensions, field};
+pub(super) use sparse::Sparse;
+use sparse::SparseMap;
 
 const BLOCK_BYTES: u64 = 512;
 /// Maximum number of extended headers before one entry. Real tools write at most three.
@@ -51,7 +54,7 @@ pub enum TarError {
     /// A path or link target exceeds the limit.
     #[error("an archive entry has a path of {bytes} bytes, but at most {max} are allowed")]
     Path { bytes: usize, max: u64 },
-    /// An entry type that images do not use, such as a sparse file or part of a multi-volume archive.
+    /// An entry type that Docker rejects too, such as part of a multi-volume archive or an old GNU sparse file.
     #[error("entry {path:?} has the unsupported type {kind:?}")]
     Kind {
         path: String,
@@ -81,6 +84,13 @@ pub(super) enum Kind {
     Fifo,
 }
 
+/// The two POSIX access control lists (ACLs) of a file. Only directories have a default ACL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AclKind {
+    Access,
+    Default,
+}
+
 /// The header of an entry. `path` and `link` have only been checked for their length and for NUL bytes.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
@@ -96,6 +106,10 @@ pub(super) struct Entry {
     pub(super) mtime_ns: u32,
     pub(super) device: (u32, u32),
     pub(super) xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The ACLs that are stored as text instead of as extended attributes.
+    pub(super) text_acls: Vec<(AclKind, Vec<u8>)>,
+    /// The layout of a sparse file. The body then contains only its extents.
+    pub(super) sparse: Option<Sparse>,
 }
 
 impl Entry {
@@ -116,6 +130,8 @@ pub(super) struct TarStream<R> {
     limits: TarLimits,
     position: u64,
     entries: u64,
+    /// The total size of the holes in sparse files, which counts towards the size limit.
+    hole_bytes: u64,
     /// The number of unread bytes in the current entry's body.
     body_left: u64,
     /// The number of unread padding bytes after the body.
@@ -126,7 +142,16 @@ pub(super) struct TarStream<R> {
 
 impl<R: Read> TarStream<R> {
     pub(super) fn new(inner: R, limits: TarLimits) -> Self {
-        Self { inner, limits, position: 0, entries: 0, body_left: 0, padding_left: 0, current: String::new() }
+        Self {
+            inner,
+            limits,
+            position: 0,
+            entries: 0,
+            hole_bytes: 0,
+            body_left: 0,
+            padding_left: 0,
+            current: String::new(),
+        }
     }
 
     /// Returns the next entry, or `None` at the end. Skips the rest of the previous entry's body.
@@ -156,8 +181,11 @@ impl<R: Read> TarStream<R> {
                 }
                 _ => {
                     self.count_entry()?;
-                    let entry = extensions.apply(&header, size, &self.limits, broken)?;
+                    let mut entry = extensions.apply(&header, size, &self.limits, broken)?;
                     self.begin_body(entry.size_bytes, entry.shown_path())?;
+                    if let Some(map) = extensions.sparse.filter(|_| entry.kind == Kind::File) {
+                        entry.sparse = Some(self.read_sparse_map(begin, map)?);
+                    }
                     return Ok(Some(entry));
                 }
             }
@@ -167,6 +195,11 @@ impl<R: Read> TarStream<R> {
     /// Returns the rest of the current entry's body.
     pub(super) fn body(&mut self) -> Body<'_, R> {
         Body { stream: self }
+    }
+
+    /// Returns `true` if no byte has been read yet.
+    pub(super) const fn is_at_start(&self) -> bool {
+        self.position == 0
     }
 
     /// Returns the underlying reader, which is positioned after the end of the archive.
@@ -185,7 +218,7 @@ impl<R: Read> TarStream<R> {
     fn begin_body(&mut self, size: u64, path: String) -> Result<(), TarError> {
         let max = self.limits.bytes_max;
         let end = self.position.checked_add(size).and_then(|end| end.checked_next_multiple_of(BLOCK_BYTES));
-        if end.is_none_or(|end| end > max) {
+        if end.is_none_or(|end| end.saturating_add(self.hole_bytes) > max) {
             return Err(TarError::Size { max });
         }
 
@@ -200,8 +233,12 @@ impl<R: Read> TarStream<R> {
         while self.body_left + self.padding_left > 0 {
             let want = (self.body_left + self.padding_left).min(scratch.len() as u64) as usize;
             let count = self.read_some(&mut scratch[..want])?;
-            if count == 0 {
+            if count == 0 && self.body_left > 0 {
                 return Err(TarError::Truncated { inside: self.current.clone() });
+            }
+            if count == 0 {
+                // Some tools end the archive directly after the contents of the last file.
+                self.padding_left = 0;
             }
 
             let body = self.body_left.min(count as u64);
@@ -255,6 +292,30 @@ impl<R: Read> TarStream<R> {
             Ok(_) => Ok(bytes),
             Err(error) => Err(self.body_error(error)),
         }
+    }
+
+    /// Completes the map of the current entry, which is a sparse file. Afterwards, the body contains only its data.
+    fn read_sparse_map(&mut self, begin: u64, mut map: SparseMap) -> Result<Sparse, TarError> {
+        let broken = |reason| TarError::Header { position: begin, reason };
+        let start = self.position;
+        while map.needs_block() {
+            if self.position - start >= self.limits.extension_bytes_max {
+                return Err(TarError::Extension { position: begin, max: self.limits.extension_bytes_max });
+            }
+
+            let mut block = [0; BLOCK_BYTES as usize];
+            if let Err(error) = self.body().read_exact(&mut block) {
+                return Err(self.body_error(error));
+            }
+            map.take_block(&block).map_err(broken)?;
+        }
+
+        let sparse = map.finish(self.body_left).map_err(broken)?;
+        self.hole_bytes = self.hole_bytes.saturating_add(sparse.size_bytes - self.body_left);
+        if self.hole_bytes.saturating_add(self.position + self.body_left) > self.limits.bytes_max {
+            return Err(TarError::Size { max: self.limits.bytes_max });
+        }
+        Ok(sparse)
     }
 
     /// Converts an error from reading [`TarStream::body`].
@@ -382,7 +443,10 @@ mod tests {
             match walk(&bytes[..end]) {
                 // One of the two end-of-archive blocks is enough.
                 Ok(entries) => {
-                    assert!(end % 512 == 0 || (end > bytes.len() - 512 && entries.len() == 2), "{end}");
+                    // The contents of the two files end at these offsets. Their padding may be missing.
+                    let is_in_padding = (1539..2048).contains(&end) || (3560..3584).contains(&end);
+                    let is_in_end_marker = end > bytes.len() - 512 && entries.len() == 2;
+                    assert!(end % 512 == 0 || is_in_padding || is_in_end_marker, "{end}");
                 }
                 Err(TarError::NotTar) => assert!(end < 512),
                 Err(TarError::Truncated { .. }) => {}

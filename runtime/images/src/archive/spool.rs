@@ -74,6 +74,7 @@ impl Spool {
         while let Some(entry) = stream.next_entry()? {
             let path = parse_path(&entry.path)?;
             match entry.kind {
+                Kind::File if entry.sparse.is_some() => return Err(LoadError::Kind(entry.shown_path())),
                 Kind::File => {
                     let spooled = spool_file(&mut stream, path, temp)?;
                     spool.add(spooled)?;

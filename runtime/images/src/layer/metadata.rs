@@ -1,7 +1,7 @@
 //! Sets the owner, mode, extended attributes and modification time of a layer's files.
 //!
-//! The metadata comes from a tar entry or from a directory in a lower layer. An image may set only `user.*` attributes
-//! and file capabilities. Overlayfs's own attributes are never taken from an archive.
+//! The metadata comes from a tar entry or from a directory in a lower layer. An image may set only `user.*`
+//! attributes, file capabilities and ACLs. Overlayfs's own attributes are never taken from an archive.
 
 use std::{io, os::fd::AsFd};
 
@@ -13,7 +13,8 @@ use rustix::{
     io::Errno,
 };
 
-use crate::tar_stream::Entry;
+use super::acl;
+use crate::tar_stream::{AclKind, Entry};
 
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
@@ -54,13 +55,17 @@ pub(super) fn copy(from: impl AsFd, to: impl AsFd) -> io::Result<()> {
         Err(Errno::NOTSUP) => 0,
         Err(errno) => return Err(errno.into()),
     };
-    for name in names[..count].split(|byte| *byte == 0).filter(|name| is_allowed(name)) {
+    for name in names[..count].split(|byte| *byte == 0).filter(|name| is_allowed(name) || is_acl(name)) {
         let mut value = vec![0u8; XATTR_BYTES_MAX];
         let count = fgetxattr(&from, name, &mut value[..])?;
         set_xattr(&to, name, &value[..count])?;
     }
 
     Ok(rustix::fs::futimens(&to, &times(stat.st_mtime, u32::try_from(stat.st_mtime_nsec).unwrap_or(0)))?)
+}
+
+fn is_acl(name: &[u8]) -> bool {
+    name == acl::attribute(AclKind::Access) || name == acl::attribute(AclKind::Default)
 }
 
 fn is_allowed(name: &[u8]) -> bool {

@@ -27,13 +27,20 @@ pub(super) enum Marker {
 }
 
 impl LayerPath {
-    /// Parses a path and rejects `..`. As in Docker, absolute paths are relative to the layer's root.
+    /// Parses a path, and rejects it if `..` leads above the layer's root.
+    ///
+    /// As in Docker, absolute paths are relative to that root, and `..` removes the previous component even if it is a
+    /// link. The result never contains `..`.
     pub(super) fn parse(bytes: &[u8], depth_max: usize) -> Result<Self, LayerError> {
         let mut path = Vec::with_capacity(bytes.len());
         let mut depth = 0;
         for component in bytes.split(|byte| *byte == b'/') {
             match component {
                 b"" | b"." => {}
+                b".." if depth > 0 => {
+                    depth -= 1;
+                    path.truncate(path.iter().rposition(|byte| *byte == b'/').unwrap_or(0));
+                }
                 b".." => return Err(LayerError::Escape { path: shown(bytes) }),
                 name => {
                     depth += 1;
@@ -129,7 +136,11 @@ mod tests {
         assert_eq!(parse("/etc/passwd").as_bytes(), b"etc/passwd");
         assert!(parse("./").is_root() && parse("").is_root() && parse("/").is_root());
 
-        for text in ["..", "../a", "a/../b", "/..", "a/.."] {
+        assert_eq!(parse("a/../b").as_bytes(), b"b");
+        assert_eq!(parse("a/b/c/../../d").as_bytes(), b"a/d");
+        assert!(parse("a/..").is_root());
+
+        for text in ["..", "../a", "a/../../b", "/..", "a/./../..", "a//../../a"] {
             assert!(matches!(LayerPath::parse(text.as_bytes(), 8), Err(LayerError::Escape { .. })), "{text}");
         }
         assert!(matches!(LayerPath::parse(b"1/2/3/4/5/6/7/8/9", 8), Err(LayerError::Depth { .. })));

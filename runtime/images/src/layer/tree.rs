@@ -9,7 +9,7 @@ use std::{
     ffi::OsStr,
     fs::{self, File},
     os::{
-        fd::{AsRawFd, OwnedFd},
+        fd::{AsFd, AsRawFd, OwnedFd},
         unix::ffi::OsStrExt,
     },
     path::{Path, PathBuf},
@@ -24,10 +24,10 @@ use rustix::{
     io::Errno,
 };
 
-use super::{LayerError, metadata, path::LayerPath};
+use super::{LayerError, acl, metadata, path::LayerPath};
 use crate::{
     limits::Limits,
-    tar_stream::{Entry, Kind, shown},
+    tar_stream::{AclKind, Entry, Kind, shown},
 };
 
 const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
@@ -42,8 +42,9 @@ const LOOKUPS_MAX: usize = 1000;
 
 /// The source of a directory's final metadata. It is applied last, because creating files changes the timestamp.
 enum Directory {
-    /// The layer has an entry for the directory, with this modification time.
-    Described { mtime_s: i64, mtime_ns: u32 },
+    /// The layer has an entry for the directory, with this modification time and default ACL. If that ACL were set
+    /// earlier, the layer's own files would inherit it.
+    Described { mtime_s: i64, mtime_ns: u32, default_acl: Option<Vec<u8>> },
     /// The layer has no entry for the directory, so it inherits its metadata from the lower layers.
     Inherited,
 }
@@ -56,6 +57,8 @@ pub(super) struct Tree {
     directory_bytes: u64,
     directory_bytes_max: u64,
     depth_max: usize,
+    /// The number of ACLs that could not be restored, and the path of the first.
+    dropped_acls: Option<(u64, String)>,
 }
 
 impl Tree {
@@ -71,6 +74,7 @@ impl Tree {
             directory_bytes: 0,
             directory_bytes_max: limits.layer_directory_bytes_max,
             depth_max: limits.layer_depth_max,
+            dropped_acls: None,
         })
     }
 
@@ -89,7 +93,13 @@ impl Tree {
         };
 
         metadata::apply(&directory, entry).map_err(|error| path.error(error))?;
-        self.remember(path, Directory::Described { mtime_s: entry.mtime_s, mtime_ns: entry.mtime_ns })
+        if let Some(value) = self.acl_of(entry, AclKind::Access, path) {
+            self.set_acl(&directory, AclKind::Access, &value, path)?;
+        }
+
+        let default_acl = self.acl_of(entry, AclKind::Default, path);
+        self.directory_bytes += default_acl.as_ref().map_or(0, |value| value.len() as u64);
+        self.remember(path, Directory::Described { mtime_s: entry.mtime_s, mtime_ns: entry.mtime_ns, default_acl })
     }
 
     /// Creates an empty file, replacing any existing entry.
@@ -101,8 +111,11 @@ impl Tree {
     }
 
     /// Sets the owner, mode, attributes and modification time of a file after its contents have been written.
-    pub(super) fn finish_file(&self, file: &File, path: &LayerPath, entry: &Entry) -> Result<(), LayerError> {
+    pub(super) fn finish_file(&mut self, file: &File, path: &LayerPath, entry: &Entry) -> Result<(), LayerError> {
         metadata::apply(file, entry).map_err(|error| path.error(error))?;
+        if let Some(value) = self.acl_of(entry, AclKind::Access, path) {
+            self.set_acl(file, AclKind::Access, &value, path)?;
+        }
         futimens(file, &metadata::times(entry.mtime_s, entry.mtime_ns)).map_err(|errno| path.error(errno))
     }
 
@@ -145,6 +158,11 @@ impl Tree {
         mknodat(&parent, name, file_type, mode, device).map_err(|errno| path.error(errno))?;
         finish_node(&parent, name, entry).map_err(|errno| path.error(errno))?;
 
+        // Setting an ACL would require opening the device.
+        if acl::of(entry, AclKind::Access).is_some() {
+            self.drop_acl(path);
+        }
+
         // Set the mode again, because mknodat applies the umask.
         chmodat(&parent, name, mode, AtFlags::empty()).map_err(|errno| path.error(errno))
     }
@@ -186,7 +204,10 @@ impl Tree {
             let Some(found) = self.find(&path)? else { continue };
             let directory = openat(&found, ".", READ_DIRECTORY, Mode::empty()).map_err(|errno| path.error(errno))?;
             match state {
-                Directory::Described { mtime_s, mtime_ns } => {
+                Directory::Described { mtime_s, mtime_ns, default_acl } => {
+                    if let Some(value) = default_acl {
+                        self.set_acl(&directory, AclKind::Default, &value, &path)?;
+                    }
                     futimens(&directory, &metadata::times(mtime_s, mtime_ns)).map_err(|errno| path.error(errno))?;
                 }
                 Directory::Inherited => {
@@ -200,7 +221,31 @@ impl Tree {
             }
         }
 
+        if let Some((count, first)) = &self.dropped_acls {
+            tracing::warn!(
+                count,
+                ?first,
+                "cannot restore some ACLs of an image layer: they name users instead of IDs, are invalid, or are not \
+                 supported by the file system"
+            );
+        }
         Ok(inherited)
+    }
+
+    fn acl_of(&mut self, entry: &Entry, kind: AclKind, path: &LayerPath) -> Option<Vec<u8>> {
+        acl::of(entry, kind)?.inspect_err(|_| self.drop_acl(path)).ok()
+    }
+
+    fn set_acl(&mut self, file: impl AsFd, kind: AclKind, value: &[u8], path: &LayerPath) -> Result<(), LayerError> {
+        if acl::set(file, kind, value).map_err(|errno| path.error(errno))?.is_err() {
+            self.drop_acl(path);
+        }
+        Ok(())
+    }
+
+    fn drop_acl(&mut self, path: &LayerPath) {
+        let (count, _) = self.dropped_acls.get_or_insert_with(|| (0, shown(path.as_bytes())));
+        *count += 1;
     }
 
     /// Gives the root directory default metadata. Most layers have no entry for it.

@@ -1,10 +1,10 @@
 //! Builds an [`Entry`] from a tar header and the extended headers (POSIX pax and GNU long names) that precede it.
 
-use std::{io, str};
+use std::{io, mem, str};
 
 use tar::Header;
 
-use super::{Entry, Kind, TarError, TarLimits, shown};
+use super::{AclKind, Entry, Kind, TarError, TarLimits, shown, sparse::SparseMap};
 
 /// Values of extended headers that apply to the next entry.
 #[derive(Default)]
@@ -16,6 +16,8 @@ pub(super) struct Extensions {
     gid: Option<u64>,
     mtime: Option<(i64, u32)>,
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    text_acls: Vec<(AclKind, Vec<u8>)>,
+    pub(super) sparse: Option<SparseMap>,
     pub(super) bytes: u64,
     pub(super) count: u32,
 }
@@ -63,25 +65,30 @@ impl Extensions {
             b"uid" => self.uid = Some(number(value).ok_or("the extended owner is not a number")?),
             b"gid" => self.gid = Some(number(value).ok_or("the extended group is not a number")?),
             b"mtime" => self.mtime = Some(time(value).ok_or("the extended time is not a number")?),
-            _ if key.starts_with(b"GNU.sparse.") => return Err("sparse files are not supported"),
+            b"SCHILY.acl.access" => self.text_acls.push((AclKind::Access, value.to_vec())),
+            b"SCHILY.acl.default" => self.text_acls.push((AclKind::Default, value.to_vec())),
             _ => {
                 if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
                     self.xattrs.push((name.to_vec(), value.to_vec()));
+                } else if let Some(name) = key.strip_prefix(b"GNU.sparse.") {
+                    self.sparse.get_or_insert_default().take_record(name, value)?;
                 }
             }
         }
         Ok(())
     }
 
+    /// Builds the entry. Afterwards, only the map of a sparse file is left in `self`.
     pub(super) fn apply(
-        self,
+        &mut self,
         header: &Header,
         size: u64,
         limits: &TarLimits,
         broken: impl Fn(&'static str) -> TarError,
     ) -> Result<Entry, TarError> {
-        let path = self.path.unwrap_or_else(|| header.path_bytes().into_owned());
-        let link = self.link.or_else(|| Some(header.link_name_bytes()?.into_owned())).unwrap_or_default();
+        let sparse_path = self.sparse.as_mut().and_then(|sparse| sparse.path.take());
+        let path = sparse_path.or(self.path.take()).unwrap_or_else(|| header.path_bytes().into_owned());
+        let link = self.link.take().or_else(|| Some(header.link_name_bytes()?.into_owned())).unwrap_or_default();
         for text in [&path, &link] {
             if text.len() as u64 > limits.path_bytes_max {
                 return Err(TarError::Path { bytes: text.len(), max: limits.path_bytes_max });
@@ -122,7 +129,9 @@ impl Extensions {
             mtime_s,
             mtime_ns,
             device: (device(header.device_major())?, device(header.device_minor())?),
-            xattrs: self.xattrs,
+            xattrs: mem::take(&mut self.xattrs),
+            text_acls: mem::take(&mut self.text_acls),
+            sparse: None,
             path,
             link,
         })
@@ -149,7 +158,7 @@ pub(super) fn field<N: Default>(raw: &[u8], parsed: io::Result<N>) -> Option<N> 
     if raw.iter().all(|byte| matches!(byte, 0 | b' ')) { Some(N::default()) } else { parsed.ok() }
 }
 
-fn number<N: str::FromStr>(text: &[u8]) -> Option<N> {
+pub(super) fn number<N: str::FromStr>(text: &[u8]) -> Option<N> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 

@@ -2,7 +2,7 @@
 
 use std::{
     fs,
-    os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt},
+    os::unix::fs::{FileExt, FileTypeExt, MetadataExt, PermissionsExt},
     path::{Path, PathBuf},
     process::Command,
 };
@@ -476,4 +476,139 @@ fn layers_below_an_invalid_layer_are_kept() {
     expected.sort();
     assert_eq!(sandbox.layers(), expected);
     sandbox.assert_tidy();
+}
+
+/// `umoci insert` ends a layer directly after the contents of its last file.
+#[test]
+fn padding_and_entries_are_optional() {
+    if !is_root() {
+        return;
+    }
+
+    let sandbox = Sandbox::new();
+    let store = sandbox.store();
+    let whole = Tar::new().file("x", "body").end();
+    let image = TestImage::new([Vec::new(), whole[..516].to_vec(), whole[..600].to_vec(), Tar::new().end()]);
+
+    // The layers of the OCI layout are gzipped.
+    let digest = store.load(&image.oci(&serde_json::json!({}))[..]).unwrap()[0].digest;
+    let layers = store.unpack(&digest).unwrap();
+    assert_eq!(fs::read_dir(&layers[0]).unwrap().count(), 0);
+    assert_eq!([read(layers[1].join("x")), read(layers[2].join("x"))], ["body", "body"]);
+
+    let other = Sandbox::new();
+    let store = other.store();
+    store.unpack(&load(&store, &TestImage::new([Vec::new()]))).unwrap();
+    let error = store.unpack(&load(&store, &TestImage::new([whole[..515].to_vec()]))).unwrap_err();
+    assert!(matches!(error, UnpackError::Layer { source: LayerError::Tar(TarError::Truncated { .. }), .. }));
+}
+
+#[test]
+fn dot_dot_is_resolved_without_following_links() {
+    if !is_root() {
+        return;
+    }
+
+    let sandbox = Sandbox::new();
+    let store = sandbox.store();
+    let layer = Tar::new()
+        .file("a/../b", "b")
+        .hard_link("c", "x/y/../../b")
+        .symlink("link", &sandbox.outside().display().to_string())
+        .file("link/../outside/canary", "mine");
+
+    let root = unpack(&store, [layer]).unwrap().remove(0);
+    assert_eq!([read(root.join("b")), read(root.join("c")), read(root.join("outside/canary"))], ["b", "b", "mine"]);
+    assert!(!root.join("a").exists());
+    sandbox.assert_tidy();
+}
+
+#[test]
+fn sparse_files_from_gnu_tar_are_unpacked() {
+    if !is_root() || !has("tar") {
+        return;
+    }
+
+    // There are enough extents for a map of more than one block.
+    let source = tempfile::tempdir().unwrap();
+    let file = fs::File::create(source.path().join("holes")).unwrap();
+    for number in 1..60 {
+        file.write_all_at(format!("data {number}").as_bytes(), number << 16).unwrap();
+    }
+    file.set_len(8 << 20).unwrap();
+    fs::write(source.path().join("after"), "after").unwrap();
+
+    for version in ["0.0", "0.1", "1.0"] {
+        let mut tar = Command::new("tar");
+        tar.args(["--format=pax", "--sparse", "--sparse-version", version, "-cf", "-", "holes", "after"]);
+        let layer = tar.current_dir(source.path()).output().unwrap().stdout;
+        assert!(layer.windows(10).any(|part| part == b"GNU.sparse"), "{version}");
+
+        let sandbox = Sandbox::new();
+        let store = sandbox.store();
+        let root = store.unpack(&load(&store, &TestImage::new([layer]))).unwrap().remove(0);
+        assert!(read(root.join("holes")) == read(source.path().join("holes")), "{version}");
+        assert!(fs::metadata(root.join("holes")).unwrap().blocks() * 512 < 8 << 20, "{version}");
+        assert_eq!(read(root.join("after")), "after");
+        assert_eq!(fs::read_dir(root).unwrap().count(), 2);
+    }
+}
+
+#[test]
+fn sparse_files_are_limited_and_confined() {
+    if !is_root() {
+        return;
+    }
+
+    let hole = |tar: Tar, name: &str| {
+        tar.pax("GNU.sparse.size", b"600000").pax("GNU.sparse.name", name.as_bytes()).file("placeholder", "")
+    };
+    assert!(matches!(rejected(hole(Tar::new(), "../evil")), LayerError::Escape { .. }));
+
+    let limits = Limits { layer_bytes_max: 1 << 20, extension_bytes_max: 2048, ..Limits::default() };
+    let error = rejected_with(hole(hole(Tar::new(), "a"), "b"), limits.clone());
+    assert!(matches!(error, LayerError::Tar(TarError::Size { .. })), "{error:?}");
+
+    let endless = Tar::new().pax("GNU.sparse.major", b"1").file("x", format!("999999\n{}", "0\n".repeat(5000)));
+    let error = rejected_with(endless, limits);
+    assert!(matches!(error, LayerError::Tar(TarError::Extension { .. })), "{error:?}");
+}
+
+#[test]
+fn acls_are_restored() {
+    const ACCESS: &str = "system.posix_acl_access";
+    const DEFAULT: &str = "system.posix_acl_default";
+    if !is_root() {
+        return;
+    }
+
+    // The same ACL as text and in the kernel's format, which has a version followed by tags, permissions and IDs.
+    let text = b"user::rwx\nuser:7:r-x\ngroup::---\nmask::r-x\nother::---\n";
+    let mut binary = vec![2, 0, 0, 0];
+    for (tag, permissions, id) in [(1, 7, u32::MAX), (2, 5, 7), (4, 0, u32::MAX), (16, 5, u32::MAX), (32, 0, u32::MAX)]
+    {
+        binary.extend([tag, 0, permissions, 0]);
+        binary.extend(id.to_le_bytes());
+    }
+
+    let lower = Tar::new()
+        .xattr(ACCESS, &binary)
+        .xattr(DEFAULT, &binary)
+        .directory("d/", 0o750)
+        .file("d/plain", "")
+        .xattr(ACCESS, &binary)
+        .file("binary", "")
+        .pax("SCHILY.acl.access", text)
+        .file("text", "")
+        .xattr(ACCESS, b"invalid")
+        .file("invalid", "");
+
+    let sandbox = Sandbox::new();
+    let layers = unpack(&sandbox.store(), [lower, Tar::new().file("d/new", "")]).unwrap();
+    for (layer, path, name) in [(0, "binary", ACCESS), (0, "text", ACCESS), (0, "d", DEFAULT), (1, "d", ACCESS)] {
+        assert_eq!(xattr(&layers[layer].join(path), name).as_ref(), Some(&binary), "{layer} {path} {name}");
+    }
+    for (layer, path) in [(0, "d/plain"), (0, "invalid"), (1, "d/new")] {
+        assert_eq!(xattr(&layers[layer].join(path), ACCESS), None, "{path}");
+    }
 }

@@ -141,7 +141,11 @@ impl Tar {
     }
 
     pub(crate) fn xattr(self, name: &str, value: &[u8]) -> Self {
-        let key = format!("SCHILY.xattr.{name}");
+        self.pax(&format!("SCHILY.xattr.{name}"), value)
+    }
+
+    /// Adds an extended header with one record, which applies to the next entry.
+    pub(crate) fn pax(self, key: &str, value: &[u8]) -> Self {
         let mut length = key.len() + value.len() + 3;
         while length != length.to_string().len() + key.len() + value.len() + 3 {
             length = length.to_string().len() + key.len() + value.len() + 3;
