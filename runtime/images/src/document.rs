@@ -3,6 +3,8 @@
 //! The digests of the documents have already been verified, but their contents may be invalid. In the resulting
 //! [`Image`], every layer has a diff ID and all [`Limits`] are met.
 
+mod lenient;
+
 use std::collections::BTreeSet;
 
 use oci_spec::image::{Descriptor as OciDescriptor, ImageConfiguration, ImageManifest, Os};
@@ -151,8 +153,7 @@ impl Manifest {
 
     /// Combines the manifest with its configuration.
     pub(super) fn into_image(self, digest: Digest, config: &[u8]) -> Result<Image, DocumentError> {
-        let docker = parse_json::<Extended>("image configuration", config)?.config.unwrap_or_default();
-        let (config, diff_ids) = parse_config(config)?;
+        let Config { oci: config, docker, diff_ids } = parse_config(config)?;
         if diff_ids.len() != self.layers.len() {
             return Err(DocumentError::Mismatch { layers: self.layers.len(), diff_ids: diff_ids.len() });
         }
@@ -172,17 +173,28 @@ impl Manifest {
     }
 }
 
-/// Parses a configuration and its diff IDs.
-pub(super) fn parse_config(bytes: &[u8]) -> Result<(ImageConfiguration, Vec<Digest>), DocumentError> {
+/// A parsed image configuration.
+pub(super) struct Config {
+    oci: ImageConfiguration,
+    docker: DockerConfig,
+    pub(super) diff_ids: Vec<Digest>,
+}
+
+pub(super) fn parse_config(bytes: &[u8]) -> Result<Config, DocumentError> {
     let what = "image configuration";
-    let config: ImageConfiguration = parse_json(what, bytes)?;
+    let mut document = parse_json(what, bytes)?;
+    lenient::normalise(&mut document);
+
+    let malformed = |source| DocumentError::Json { what, source };
+    let config = ImageConfiguration::deserialize(&document).map_err(malformed)?;
+    let docker = Extended::deserialize(&document).map_err(malformed)?.config.unwrap_or_default();
     if *config.os() != Os::Linux {
         return Err(DocumentError::Os(config.os().clone()));
     }
 
     let diff_ids = config.rootfs().diff_ids().iter().map(|id| id.parse());
     let diff_ids = diff_ids.collect::<Result<_, _>>().map_err(|source| DocumentError::Digest { what, source })?;
-    Ok((config, diff_ids))
+    Ok(Config { oci: config, docker, diff_ids })
 }
 
 pub(super) fn descriptor(from: &OciDescriptor, bytes_max: u64) -> Result<Descriptor, DocumentError> {

@@ -89,7 +89,7 @@ fn generate_manifest(plan: &Plan<'_>, entry: &ManifestEntry) -> Result<Vec<u8>, 
     check_config_name(&entry.config, config)?;
     let document = config.document("image configuration", plan.limits.document_bytes_max)?;
     let at = |source| LoadError::Document { path: entry.config.clone(), source };
-    let (_, diff_ids) = parse_config(&document).map_err(at)?;
+    let diff_ids = parse_config(&document).map_err(at)?.diff_ids;
 
     let paths = entry.layers.as_deref().unwrap_or_default();
     if paths.len() != diff_ids.len() {

@@ -1,0 +1,90 @@
+//! Rewrites an image configuration that Docker accepts into the form that the OCI specification requires.
+//!
+//! Docker reads `null` and missing fields as empty values, and a command that is a string as a list with one item.
+//! Only the parsed document changes. The stored blob and its digest stay the same.
+
+use oci_spec::image::{Arch, Os};
+use serde_json::{Map, Value, json};
+
+/// Normalises a configuration. Values of the wrong type are left for the parser to reject.
+pub(super) fn normalise(document: &mut Value) {
+    let Some(document) = document.as_object_mut() else { return };
+    set_default(document, "architecture", json!(Arch::default()));
+    set_default(document, "os", json!(Os::Linux));
+
+    if let Some(Value::Object(rootfs)) = document.get_mut("rootfs") {
+        set_default(rootfs, "type", json!("layers"));
+        set_default(rootfs, "diff_ids", json!([]));
+    }
+    replace_nulls(document.get_mut("history"), &json!({}));
+
+    let Some(Value::Object(config)) = document.get_mut("config") else { return };
+    for name in ["Cmd", "Entrypoint", "Shell"] {
+        if let Some(command) = config.get_mut(name).filter(|command| command.is_string()) {
+            *command = Value::Array(vec![command.take()]);
+        }
+        replace_nulls(config.get_mut(name), &json!(""));
+    }
+
+    replace_nulls(config.get_mut("ExposedPorts"), &json!({}));
+    replace_nulls(config.get_mut("Volumes"), &json!({}));
+    replace_nulls(config.get_mut("Labels"), &json!(""));
+    if let Some(Value::Array(variables)) = config.get_mut("Env") {
+        variables.retain(|variable| !variable.is_null());
+    }
+}
+
+/// Sets a field that is missing, `null` or an empty string.
+fn set_default(object: &mut Map<String, Value>, name: &str, default: Value) {
+    if object.get(name).is_none_or(|value| value.is_null() || value.as_str() == Some("")) {
+        object.insert(name.to_owned(), default);
+    }
+}
+
+/// Replaces each `null` among the items of a list or the values of an object.
+fn replace_nulls(collection: Option<&mut Value>, empty: &Value) {
+    let values: Vec<&mut Value> = match collection {
+        Some(Value::Array(items)) => items.iter_mut().collect(),
+        Some(Value::Object(fields)) => fields.values_mut().collect(),
+        _ => return,
+    };
+    for value in values.into_iter().filter(|value| value.is_null()) {
+        value.clone_from(empty);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::document::{DocumentError, parse_config};
+
+    #[test]
+    fn docker_configurations_are_accepted() {
+        let document = json!({
+            "rootfs": { "diff_ids": null },
+            "history": [null],
+            "config": {
+                "Cmd": "echo hi", "Entrypoint": null, "Shell": "/bin/bash", "Env": ["A=b", null],
+                "ExposedPorts": { "80/tcp": null }, "Volumes": { "/data": null }, "Labels": { "a": null },
+            },
+        });
+
+        let parsed = parse_config(document.to_string().as_bytes()).unwrap();
+        assert_eq!((parsed.oci.architecture(), parsed.oci.os()), (&Arch::default(), &Os::Linux));
+        assert_eq!(parsed.docker.shell.unwrap(), ["/bin/bash"]);
+        let expected = json!({
+            "Cmd": ["echo hi"], "Env": ["A=b"],
+            "ExposedPorts": { "80/tcp": {} }, "Volumes": { "/data": {} }, "Labels": { "a": "" },
+        });
+        assert_eq!(json!(parsed.oci.config()), expected);
+    }
+
+    #[test]
+    fn invalid_configurations_are_still_rejected() {
+        let parse = |document: Value| parse_config(document.to_string().as_bytes());
+        for document in [json!({}), json!([]), json!({ "rootfs": {}, "config": { "Cmd": 7 } })] {
+            assert!(matches!(parse(document), Err(DocumentError::Json { .. })));
+        }
+        assert!(matches!(parse(json!({ "os": "windows", "rootfs": {} })), Err(DocumentError::Os(_))));
+    }
+}
