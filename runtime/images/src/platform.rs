@@ -26,14 +26,45 @@ pub(super) fn is_index(document: &[u8]) -> Result<bool, DocumentError> {
     Ok(parse_json::<Shape>("manifest", document)?.manifests.is_some())
 }
 
-/// Returns the best image for this machine. The baseline variant of the architecture is preferred, then variants for
-/// newer CPUs (`linux/amd64/v3`), and then images without a platform.
+/// Returns the best image for this machine. The baseline variant of the architecture is preferred, then the first
+/// other variant that the CPU supports (`linux/amd64/v3`), and then images without a platform.
 pub(super) fn choose(index: &ImageIndex) -> Option<&OciDescriptor> {
-    let images = || index.manifests().iter().filter(|part| is_image(part) && fits(part));
+    choose_for(index, amd64_level())
+}
+
+fn choose_for(index: &ImageIndex, amd64_level: u8) -> Option<&OciDescriptor> {
+    let is_usable = |part: &&OciDescriptor| is_image(part) && fits(part) && required_amd64_level(part) <= amd64_level;
+    let images = || index.manifests().iter().filter(is_usable);
     images()
         .find(|part| is_baseline_variant(part))
         .or_else(|| images().find(|part| part.platform().is_some()))
         .or_else(|| images().next())
+}
+
+/// Returns the microarchitecture level that an amd64 image needs, such as 3 for the variant `v3`, or else 1.
+fn required_amd64_level(descriptor: &OciDescriptor) -> u8 {
+    let platform = descriptor.platform().as_ref().filter(|platform| *platform.architecture() == Arch::Amd64);
+    platform.and_then(|platform| platform.variant().as_ref()?.strip_prefix('v')?.parse().ok()).unwrap_or(1)
+}
+
+/// Returns the CPU's microarchitecture level, as defined in the x86-64 psABI.
+#[cfg(target_arch = "x86_64")]
+fn amd64_level() -> u8 {
+    macro_rules! has {
+        ($($feature:tt),+) => { $(std::arch::is_x86_feature_detected!($feature))&&+ };
+    }
+
+    let levels = [
+        has!("cmpxchg16b", "popcnt", "sse3", "ssse3", "sse4.1", "sse4.2"),
+        has!("avx", "avx2", "bmi1", "bmi2", "f16c", "fma", "lzcnt", "movbe"),
+        has!("avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl"),
+    ];
+    1 + levels.into_iter().take_while(|is_supported| *is_supported).count() as u8
+}
+
+#[cfg(not(target_arch = "x86_64"))]
+fn amd64_level() -> u8 {
+    1
 }
 
 /// Returns `true` for a container image, and `false` for attestations, signatures and other artifacts.
@@ -60,15 +91,19 @@ pub(super) fn fits(descriptor: &OciDescriptor) -> bool {
     platform.is_none_or(|platform| *platform.architecture() == Arch::default() && *platform.os() == Os::Linux)
 }
 
-/// Returns this machine's platform in Docker's notation, such as `linux/amd64`.
+/// Returns this machine's platform in Docker's notation, such as `linux/arm64` or `linux/amd64/v3`.
 pub(super) fn host() -> String {
-    format!("{}/{}", Os::Linux, Arch::default())
+    match amd64_level() {
+        1 => format!("{}/{}", Os::Linux, Arch::default()),
+        level => format!("{}/{}/v{level}", Os::Linux, Arch::default()),
+    }
 }
 
 /// Formats a descriptor's platform for a message. Returns `None` for artifacts and for images without a platform.
 pub(super) fn shown(descriptor: &OciDescriptor) -> Option<String> {
     let platform = descriptor.platform().as_ref().filter(|_| is_image(descriptor))?;
-    Some(format!("{}/{}", platform.os(), platform.architecture()).chars().take(60).collect())
+    let variant = platform.variant().as_ref().map(|variant| format!("/{variant}")).unwrap_or_default();
+    Some(format!("{}/{}{variant}", platform.os(), platform.architecture()).chars().take(60).collect())
 }
 
 /// Formats platforms as a sorted, comma-separated list without duplicates.
@@ -90,8 +125,12 @@ mod tests {
     use super::*;
 
     fn chosen(manifests: &Value) -> Option<u64> {
+        chosen_for(manifests, 4)
+    }
+
+    fn chosen_for(manifests: &Value, amd64_level: u8) -> Option<u64> {
         let index: ImageIndex = serde_json::from_value(json!({ "schemaVersion": 2, "manifests": manifests })).unwrap();
-        choose(&index).map(OciDescriptor::size)
+        choose_for(&index, amd64_level).map(OciDescriptor::size)
     }
 
     /// Builds an index entry. The tests identify entries by their size.
@@ -126,5 +165,12 @@ mod tests {
 
         assert_eq!(chosen(&json!([newer, baseline])), Some(1));
         assert_eq!(chosen(&json!([newer])), Some(3));
+    }
+
+    #[cfg(target_arch = "x86_64")]
+    #[test]
+    fn variant_must_match_the_cpu() {
+        let variants = json!([entry(4, Some("v4"), &json!({})), entry(2, Some("v2"), &json!({}))]);
+        assert_eq!([1, 2, 3, 4].map(|level| chosen_for(&variants, level)), [None, Some(2), Some(2), Some(4)]);
     }
 }
