@@ -77,6 +77,18 @@ async fn load_reports_progress_during_upload() {
 }
 
 #[tokio::test]
+async fn invalid_upload_is_refused_before_it_ends() {
+    let cluster = TestCluster::new();
+    let (sender, body) = futures::channel::mpsc::unbounded::<Result<Vec<u8>, Infallible>>();
+    sender.unbounded_send(Ok(vec![0; 2 << 20])).unwrap();
+    let request = Request::post("/images/load?quiet=1").body(Body::from_stream(body)).unwrap();
+
+    let response = tokio::time::timeout(Duration::from_secs(60), router(cluster.handle.clone()).oneshot(request)).await;
+    assert_eq!(response.unwrap().unwrap().status(), StatusCode::BAD_REQUEST);
+    drop(sender);
+}
+
+#[tokio::test]
 async fn saved_images_load_with_their_tags() {
     let one = TestCluster::new();
     let two = TestCluster::new();

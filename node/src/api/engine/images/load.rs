@@ -38,10 +38,8 @@ pub(crate) async fn load(
     tokio::task::spawn_blocking(move || {
         let mut archive = ProgressReader { archive, read_bytes: 0, total_bytes: length, last: None, watcher };
         let loaded = node.images.load(&mut archive);
-
-        // Loading can fail on the first bytes, but the client reads the response only after it has sent everything.
-        // A read error can be ignored here, because `loaded` already contains the result.
-        let _ = io::copy(&mut archive.archive, &mut io::sink());
+        let ProgressReader { archive: mut rest, watcher, .. } = archive;
+        drop(watcher);
         node.images_changed.notify_one();
 
         let messages = match loaded {
@@ -53,6 +51,11 @@ pub(crate) async fn load(
             // Sending fails if the client has disconnected.
             let _ = sender.send(message);
         }
+        drop(sender);
+
+        // Loading can fail on the first bytes. The response goes out first, so that a client can stop a long upload.
+        // The rest is still read, because some clients look at the response only after they have sent everything.
+        let _ = io::copy(&mut rest, &mut io::sink());
     });
 
     answer(lines).await
