@@ -1,6 +1,7 @@
 //! Types and text formats of the API, shared by the daemon and its clients.
 
 pub mod ca;
+pub mod escape;
 pub mod extra_hosts;
 pub mod lenient;
 pub mod services;

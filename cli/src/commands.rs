@@ -266,7 +266,7 @@ async fn execute(command: ClientCommand, socket: &Path) -> anyhow::Result<ExitCo
 /// Prints an error and its causes as `shoal: …`, and returns the exit status for a failure.
 #[expect(clippy::print_stderr, reason = "errors belong on standard error")]
 pub fn report(error: &anyhow::Error) -> ExitCode {
-    eprintln!("shoal: {error:#}");
+    eprintln!("shoal: {}", shoal_api::escape::lines(&format!("{error:#}")));
     ExitCode::FAILURE
 }
 

@@ -60,9 +60,9 @@ pub struct RotateArgs {
 
 pub(super) async fn run(command: CaCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     match command {
-        CaCommand::Show { pem: true } => output.line(client.get_json::<Ca>("/shoal/ca").await?.pem.trim_end())?,
+        CaCommand::Show { pem: true } => output.text(client.get_json::<Ca>("/shoal/ca").await?.pem.trim_end())?,
         CaCommand::Show { pem: false } => output.lines(&lines(&client.get_json("/shoal/ca").await?))?,
-        CaCommand::Request => output.line(client.post::<String>("/shoal/ca/request", &()).await?.trim_end())?,
+        CaCommand::Request => output.text(client.post::<String>("/shoal/ca/request", &()).await?.trim_end())?,
         CaCommand::Rotate(args) => rotate(&args, client, output).await?,
     }
     Ok(ExitCode::SUCCESS)

@@ -99,7 +99,7 @@ pub(super) async fn run(
         DataCommand::Inspect { pretty: true, names, .. } => {
             for name in names {
                 let shown = pretty(kind, &client.get_json(&kind.path(&name)).await?)?;
-                output.line(&shown)?;
+                output.data(&shown)?;
             }
             Ok(ExitCode::SUCCESS)
         }

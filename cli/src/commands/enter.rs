@@ -36,7 +36,7 @@ async fn create_or_join(args: &UpArgs) -> anyhow::Result<bool> {
     let (path, outcome) =
         if token.is_some() { ("/swarm/join", "joined the cluster") } else { ("/swarm/init", "created a new cluster") };
     client.post_without_response(path, &body).await?;
-    Output::new().line(&format!(
+    Output::new().text(&format!(
         "The node that was waiting on this machine has {outcome}. It keeps the flags that it was started with.\n\
          To add more machines, run `shoal join-token` on a manager."
     ))?;

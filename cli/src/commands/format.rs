@@ -6,6 +6,7 @@ use anyhow::{Context, ensure};
 use clap::Args;
 use gotmpl::{MissingKey, Template, Value};
 use serde::Serialize;
+use shoal_api::escape;
 
 use super::output::Output;
 use super::table::{lines, table};
@@ -36,7 +37,10 @@ impl FormatArgs {
         rows: &[[String; N]],
         output: &mut Output,
     ) -> anyhow::Result<()> {
-        Ok(output.lines(&self.lines(columns, rows)?)?)
+        for line in self.lines(columns, rows)? {
+            output.verbatim(&line)?;
+        }
+        Ok(())
     }
 
     /// Returns `true` if the default table is printed.
@@ -44,6 +48,7 @@ impl FormatArgs {
         matches!(self.format.as_deref(), None | Some("" | "table"))
     }
 
+    /// Formats rows and escapes their cells. The template itself may contain control characters, such as colours.
     fn lines<const N: usize>(&self, columns: [Column; N], rows: &[[String; N]]) -> anyhow::Result<Vec<String>> {
         let header = columns.map(|(heading, _)| heading);
         let Some(format) = self.format.as_deref().filter(|_| !self.is_plain()) else { return Ok(table(header, rows)) };
@@ -53,8 +58,12 @@ impl FormatArgs {
         let template = parse(&source, MissingKey::Error)?;
 
         let fields = columns.map(|(_, field)| field);
+        // JSON must contain the original values, so it is escaped after rendering.
+        let is_json = source.contains("json");
         let fill = |row: [&str; N]| {
+            let row = row.map(|cell| if is_json { cell.to_owned() } else { escape::line(cell) });
             let filled = render(&template, &fields.into_iter().zip(row).collect::<BTreeMap<_, _>>());
+            let filled = filled.map(|text| if is_json { escape::lines(&text) } else { text });
             filled.with_context(|| format!("the fields are .{}", fields.join(", .")))
         };
         let rows = rows.iter().map(|row| fill(row.each_ref().map(String::as_str)));
@@ -85,7 +94,7 @@ impl InspectArgs {
 pub(super) fn each<T: Serialize>(source: &str, objects: &[T], output: &mut Output) -> anyhow::Result<()> {
     let template = parse(source, MissingKey::default())?;
     for object in objects {
-        output.line(&render(&template, object)?)?;
+        output.data(&render(&template, object)?)?;
     }
     Ok(())
 }
@@ -173,5 +182,19 @@ mod tests {
         );
         let object = serde_json::json!({ "Ports": [{ "Port": 80 }, { "Port": 443 }], "Env": ["A", "B"] });
         assert_eq!(render(&template.unwrap(), &object).unwrap(), r#"{"Port":443} A,B"#);
+    }
+
+    #[test]
+    fn cells_are_escaped_in_every_format() {
+        let shown = |format: &str| {
+            let args = FormatArgs { format: Some(format.to_owned()) };
+            args.lines([("ERROR", "Error"), ("NAME", "Name")], &[["\x1b[2J\n\tx", "web"].map(str::to_owned)]).unwrap()
+        };
+
+        let table = ["ERROR            NAME", r"\u001b[2J\n\tx   web"];
+        assert_eq!(shown("table"), table);
+        assert_eq!(shown(r"table {{.Error}}\t{{.Name}}"), table);
+        assert_eq!(shown("\x1b[1m{{.Error}}"), ["\x1b[1m\\u001b[2J\\n\\tx"]);
+        assert_eq!(shown("json"), [r#"{"Error":"\u001b[2J\n\tx","Name":"web"}"#]);
     }
 }

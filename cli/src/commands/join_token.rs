@@ -60,7 +60,7 @@ pub(super) async fn run(args: &JoinTokenArgs, client: &Client, output: &mut Outp
     } else {
         let command = join.command(token);
         output
-            .line(&format!("To add a {word} to this cluster, run the following command on it:\n\n    {command}\n"))?;
+            .text(&format!("To add a {word} to this cluster, run the following command on it:\n\n    {command}\n"))?;
     }
     Ok(ExitCode::SUCCESS)
 }

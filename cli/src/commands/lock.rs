@@ -64,7 +64,7 @@ pub(super) async fn key(args: &UnlockKeyArgs, client: &Client, output: &mut Outp
          {key}\n\n\
          Store the key outside the cluster. If you lose it and all managers restart, you can never change the cluster again."
     );
-    output.line(if args.quiet { &key } else { &instructions })?;
+    output.text(if args.quiet { &key } else { &instructions })?;
     Ok(ExitCode::SUCCESS)
 }
 

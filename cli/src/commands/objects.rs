@@ -190,7 +190,7 @@ pub(super) async fn pretty(
     output: &mut Output,
 ) -> anyhow::Result<ExitCode> {
     for object in details(collection, names, client).await? {
-        output.line(&outline(&object))?;
+        output.text(&outline(&object))?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
+use shoal_api::escape;
 use shoal_api::units::size;
 
 /// Top-level objects whose fields are shown without a heading of their own.
@@ -18,7 +19,7 @@ pub(super) fn outline(object: &Value) -> String {
     let mut lines = Vec::new();
     fields(object, 0, &mut lines);
     lines.sort_by_key(|line| !["ID:", "Name:", "Hostname:"].iter().any(|first| line.starts_with(first)));
-    lines.join("\n")
+    lines.iter().map(|line| escape::line(line)).collect::<Vec<_>>().join("\n")
 }
 
 fn fields(object: &Value, depth: usize, lines: &mut Vec<String>) {

@@ -1,4 +1,6 @@
 //! Writes results to standard output, and progress and warnings to standard error.
+//!
+//! Control characters are escaped here, so commands can print text from images and other nodes as it is.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
@@ -6,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use serde_json::ser::{PrettyFormatter, Serializer};
+use shoal_api::escape;
 use shoal_api::status::Stored;
 
 /// Minimum time between progress lines without a terminal. It is five times longer if only numbers have changed.
@@ -26,8 +29,23 @@ impl Output {
         Self { shown_lines: 0, terminal: io::stderr().is_terminal(), logged: (String::new(), Instant::now()) }
     }
 
-    /// Writes one line to standard output.
+    /// Writes one line to standard output. A line break in the text is escaped.
     pub(super) fn line(&mut self, text: &str) -> io::Result<()> {
+        self.verbatim(&escape::line(text))
+    }
+
+    /// Writes text that may have several lines to standard output.
+    pub(super) fn text(&mut self, text: &str) -> io::Result<()> {
+        self.verbatim(&escape::lines(text))
+    }
+
+    /// Writes a value that scripts need unchanged, such as a config's contents. It is escaped only for a terminal.
+    pub(super) fn data(&mut self, text: &str) -> io::Result<()> {
+        if io::stdout().is_terminal() { self.text(text) } else { self.verbatim(text) }
+    }
+
+    /// Writes text to standard output without escaping it. The caller must have escaped its untrusted parts.
+    pub(super) fn verbatim(&mut self, text: &str) -> io::Result<()> {
         self.clear_progress();
         let mut out = io::stdout().lock();
         writeln!(out, "{text}")?;
@@ -46,14 +64,14 @@ impl Output {
     pub(super) fn json(&mut self, value: &impl Serialize) -> anyhow::Result<()> {
         let mut bytes = Vec::new();
         value.serialize(&mut Serializer::with_formatter(&mut bytes, PrettyFormatter::with_indent(b"    ")))?;
-        Ok(self.line(&String::from_utf8_lossy(&bytes))?)
+        Ok(self.text(&String::from_utf8_lossy(&bytes))?)
     }
 
     /// Writes a message for the user to standard error.
     pub(super) fn note(&mut self, text: &str) {
         self.clear_progress();
         // If standard error is closed, there is nowhere to report that.
-        let _ = writeln!(io::stderr().lock(), "{text}");
+        let _ = writeln!(io::stderr().lock(), "{}", escape::lines(text));
     }
 
     pub(super) fn warning(&mut self, text: impl Display) {
@@ -69,6 +87,7 @@ impl Output {
 
     /// Replaces the progress text on the terminal. Without a terminal, logs the first line of the text periodically.
     pub(super) fn progress(&mut self, text: &str) {
+        let text = escape::lines(text);
         if self.terminal {
             self.clear_progress();
             let mut err = io::stderr().lock();

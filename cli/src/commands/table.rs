@@ -3,6 +3,8 @@
 
 use std::io;
 
+use shoal_api::escape;
+
 const COLUMN_CHARS_MIN: usize = 10;
 const GAP_CHARS: usize = 3;
 /// The gap between the columns of a shrunk table.
@@ -22,10 +24,10 @@ pub(super) fn terminal_chars() -> Option<usize> {
     rustix::termios::tcgetwinsize(io::stdout()).ok().map(|size| size.ws_col.into()).filter(|chars| *chars > 0)
 }
 
-/// Aligns rows below a header. Columns with an empty heading are omitted.
+/// Aligns rows below a header. Cells are escaped, and columns with an empty heading are omitted.
 pub(super) fn table<const N: usize>(header: [&str; N], rows: &[[String; N]]) -> Vec<String> {
     let shown = |row: &[String; N]| {
-        row.iter().zip(header).filter(|(_, heading)| !heading.is_empty()).map(|(cell, _)| cell.clone()).collect()
+        row.iter().zip(header).filter(|(_, heading)| !heading.is_empty()).map(|(cell, _)| escape::line(cell)).collect()
     };
     let rows: Vec<Row> = std::iter::once(&header.map(str::to_owned)).chain(rows).map(shown).collect();
 

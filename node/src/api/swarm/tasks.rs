@@ -263,7 +263,8 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
         _ if !task.reachable && !report.state.is_final() => Some("its node is down".to_owned()),
         ("", Some(code)) if report.state == TaskState::Failed => Some(format!("task: non-zero exit ({code})")),
         ("", _) => None,
-        (error, _) => Some(error.to_owned()),
+        // The error can quote an image, and the Docker CLI prints it as it is.
+        (error, _) => Some(shoal_api::escape::line(error)),
     };
 
     let last = attempts::end_of(views, report);

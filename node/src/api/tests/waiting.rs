@@ -79,3 +79,14 @@ async fn isolated_node_suggests_a_new_seed() {
     down.removed = [2, 3].map(|gone| (NodeId([gone; 32]), NodeId([1; 32]))).into();
     assert_eq!(warnings(down).await, serde_json::json!([]));
 }
+
+#[tokio::test]
+async fn task_errors_are_escaped() {
+    let mut views = views();
+    for task in &mut views.tasks {
+        task.report.error = "no user \x1b[2J\nFAKE".to_owned();
+    }
+
+    let (_, tasks) = ask(&TestCluster::with(views), Method::GET, r#"/tasks?filters={"service":["web"]}"#, "").await;
+    assert_eq!(tasks[1]["Status"]["Err"], r"no user \u001b[2J\nFAKE");
+}

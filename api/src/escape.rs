@@ -1,0 +1,54 @@
+//! Escapes untrusted text, so that it cannot control a terminal or pose as another line of output.
+//!
+//! Images, registries and other nodes choose much of the text that commands print. The escapes are those of JSON, so
+//! escaping a JSON document does not change its value. Backslashes are kept, so escaping twice changes nothing.
+
+/// Escapes all control characters, including line breaks and tabs.
+pub fn line(text: &str) -> String {
+    escape(text, &[])
+}
+
+/// Escapes all control characters except for line feeds and tabs.
+pub fn lines(text: &str) -> String {
+    escape(text, &['\n', '\t'])
+}
+
+fn escape(text: &str, kept: &[char]) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character {
+            _ if !is_control(character) || kept.contains(&character) => escaped.push(character),
+            '\n' => escaped.push_str("\\n"),
+            '\r' => escaped.push_str("\\r"),
+            '\t' => escaped.push_str("\\t"),
+            _ => escaped.push_str(&format!("\\u{:04x}", u32::from(character))),
+        }
+    }
+    escaped
+}
+
+/// Also returns `true` for Unicode's line separators, and for the characters that override the direction of text.
+fn is_control(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOSTILE: &str = "é\x1b]0;x\x07\r\n\t\u{9b}\u{202e}\\";
+
+    #[test]
+    fn control_characters_become_visible() {
+        assert_eq!(line(HOSTILE), r"é\u001b]0;x\u0007\r\n\t\u009b\u202e\");
+        assert_eq!(line(&line(HOSTILE)), line(HOSTILE));
+        assert_eq!(lines("a\n\tb\r\x1b"), "a\n\tb\\r\\u001b");
+    }
+
+    #[test]
+    fn json_keeps_its_value() {
+        let json = lines(&serde_json::to_string_pretty(&[HOSTILE]).unwrap());
+        assert!(!json.contains('\u{9b}'));
+        assert_eq!(serde_json::from_str::<Vec<String>>(&json).unwrap(), [HOSTILE]);
+    }
+}
