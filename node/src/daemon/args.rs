@@ -113,7 +113,7 @@ pub struct UpArgs {
     /// Mirror of Docker Hub (repeatable).
     #[arg(long, env = "SHOAL_REGISTRY_MIRROR", value_name = "URL", value_delimiter = ',')]
     pub registry_mirror: Vec<String>,
-    /// Allow a registry without TLS (repeatable). Registries on loopback addresses are always allowed.
+    /// Allow an untrusted certificate or no TLS for a registry or CIDR (repeatable). Loopback is always allowed.
     #[arg(long, env = "SHOAL_INSECURE_REGISTRY", value_name = "HOST:PORT", value_delimiter = ',')]
     pub insecure_registry: Vec<String>,
     /// File with registry credentials [default: ~/.docker/config.json].
