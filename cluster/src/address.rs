@@ -105,6 +105,14 @@ impl Addresses {
     }
 }
 
+/// The transport protocol of a port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Protocol {
+    Tcp,
+    Udp,
+    Sctp,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

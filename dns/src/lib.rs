@@ -222,6 +222,11 @@ impl DnsServer {
         let _old = std::mem::replace(&mut *self.shared.handler.table.details.write(), details);
     }
 
+    /// Returns the details that are in effect for the service with this lowercase name.
+    pub fn details_of(&self, service: &str) -> Option<ServiceDetails> {
+        self.shared.handler.table.details.read().services.get(service).cloned()
+    }
+
     /// Replaces the filters. The change applies to the next query.
     pub fn set_filters(&self, filters: Filters) {
         self.shared.handler.table.scopes.set_filters(filters);

@@ -192,7 +192,11 @@ mod tests {
         scopes.set_filters(Filters { stacks, ..Filters::default() });
 
         assert_eq!(resolve(&scopes, Some("shop_app"), "db"), ["shop_db"]);
-        assert_eq!(resolve(&scopes, Some("shop_app"), "store"), ["blog_db"]);
+        assert_eq!(
+            resolve(&scopes, Some("shop_app"), "store"),
+            ["blog_db", "store"],
+            "only the other stack has this alias"
+        );
         assert_eq!(resolve(&scopes, Some("shop_app"), "blog_db"), ["blog_db"]);
         assert_eq!(resolve(&scopes, Some("wiki_app"), "db"), ["blog_db", "db"], "this stack has no db");
     }

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Reports;
 use super::item::{Item, ItemKey};
+use crate::address::Protocol;
 use crate::id::TaskId;
-use crate::intent::model::service::network::Protocol;
 use crate::limits::{HOST_ADDRESSES_MAX, LISTENERS_PER_TASK_MAX, LISTENING_TASKS_MAX};
 use crate::wire;
 

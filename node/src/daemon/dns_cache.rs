@@ -13,10 +13,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
-use shoal_cluster::Views;
-use shoal_cluster::address::Addresses;
+use shoal_cluster::address::{Addresses, BLOCK_PREFIX_V6};
+use shoal_cluster::intent::model::service::network::Port;
 use shoal_cluster::plan::names::Names;
-use shoal_dns::{DnsServer, Filters};
+use shoal_cluster::{TaskId, Views};
+use shoal_dns::{Details, DnsServer, Filters, ServiceDetails};
 use socket2::SockRef;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -43,6 +44,8 @@ pub(super) struct LastNames {
     /// This node's tasks as DNS clients. The server needs them to resolve network aliases.
     #[serde(default)]
     clients: Vec<(IpAddr, String, Vec<IpAddr>)>,
+    #[serde(default)]
+    details: BTreeMap<String, LastDetails>,
     /// See [`Filters::stacks`].
     #[serde(default)]
     stacks: HashMap<String, String>,
@@ -54,18 +57,31 @@ pub(super) struct LastNames {
     socket_holder: Option<i32>,
 }
 
+/// The stored form of [`ServiceDetails`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct LastDetails {
+    virtual_address: Option<Addresses>,
+    tasks: Vec<(u32, TaskId, Addresses)>,
+    ports: Vec<Port>,
+}
+
 impl LastNames {
     /// Writes the cache file for the next daemon.
     pub(super) fn write(data: &Path, node: &NodeHandle, dns: &DnsServer, socket_holder: Option<i32>) {
         let names = &node.views.borrow().names;
         let addresses = |all: &Vec<Addresses>| all.iter().map(|addresses| (addresses.v4, addresses.v6)).collect();
         let Filters { stacks, withheld } = Filters::clone(&dns.filters());
+        let details = names.services.keys().filter_map(|name| {
+            let ServiceDetails { virtual_address, tasks, ports } = dns.details_of(name)?;
+            Some((name.clone(), LastDetails { virtual_address, tasks, ports }))
+        });
         let last = Self {
             services: names.services.iter().map(|(name, all)| (name.clone(), addresses(all))).collect(),
             networks: names.networks.clone(),
             listening: dns.listening(),
             asked_for: node.about.dns.iter().filter_map(|address| address.parse().ok()).collect(),
             clients: dns.clients(),
+            details: details.collect(),
             stacks,
             withheld,
             socket_holder,
@@ -110,6 +126,7 @@ impl LastNames {
     pub(super) async fn answer(&self, dns: &DnsServer, sockets: Vec<OwnedFd>) {
         dns.set_filters(Filters { stacks: self.stacks.clone(), withheld: self.withheld.clone() });
         dns.set_names(&self.names());
+        dns.set_details(self.details());
         for (address, service, resolvers) in &self.clients {
             dns.set_client(*address, service, resolvers);
         }
@@ -127,7 +144,14 @@ impl LastNames {
         Names { services, networks: self.networks.clone() }
     }
 
-    /// Returns a views channel that, for a short time, adds the cached addresses to services that have none yet.
+    fn details(&self) -> Details {
+        let services = self.details.clone().into_iter().map(|(name, LastDetails { virtual_address, tasks, ports })| {
+            (name, ServiceDetails { virtual_address, tasks, ports })
+        });
+        Details::new(services.collect(), Vec::new())
+    }
+
+    /// Returns a views channel that, for a short time, adds the cached tasks of nodes that have not reported yet.
     pub(super) fn fill(self, mut views: watch::Receiver<Arc<Views>>) -> watch::Receiver<Arc<Views>> {
         if self.services.is_empty() {
             return views;
@@ -135,11 +159,10 @@ impl LastNames {
 
         let last = self.names();
         let end = Instant::now() + USE_MAX;
-        let filled = move |views: &Arc<Views>| {
+        let mut reported = BTreeSet::new();
+        let mut filled = move |views: &Arc<Views>| {
             let mut views = Views::clone(views);
-            for (name, addresses) in views.names.services.iter_mut().filter(|(_, addresses)| addresses.is_empty()) {
-                addresses.extend(last.services.get(name).into_iter().flatten());
-            }
+            add_unreported(&mut views, &last, &mut reported);
             Arc::new(views)
         };
 
@@ -159,6 +182,21 @@ impl LastNames {
     }
 }
 
+/// Adds cached tasks to the names. `reported` collects the address blocks of the nodes whose tasks have been seen.
+fn add_unreported(views: &mut Views, last: &Names, reported: &mut BTreeSet<u128>) {
+    let block_of = |task: &Addresses| task.v6.to_bits() >> (128 - BLOCK_PREFIX_V6);
+    reported.extend(views.tasks.iter().filter(|task| task.reachable).map(|task| block_of(&task.report.addresses)));
+    let own = block_of(&views.routes.own.node());
+
+    for (name, addresses) in &mut views.names.services {
+        // A node that is still silent when the views have settled may be down, so its tasks are only a last resort.
+        let includes_all = !views.settled || addresses.is_empty();
+        let cached = last.services.get(name).into_iter().flatten();
+        let unreported = cached.filter(|task| !reported.contains(&block_of(task)));
+        addresses.extend(unreported.filter(|task| includes_all || block_of(task) == own));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -174,6 +212,33 @@ mod tests {
 
         assert_eq!(LastNames::take(data.path(), &[kept, new]).listening, [tasks, kept]);
         assert_eq!(LastNames::take(data.path(), &[kept, new]).listening, [], "the file is only used once");
+    }
+
+    #[test]
+    fn cached_tasks_are_used_until_their_node_reports() {
+        let mut views = crate::testing::views();
+        let [local, remote] = [0, 1].map(|number| views.blocks[&views.members[number].id].host(7));
+        let mut report = views.tasks[0].clone();
+        report.reachable = true;
+        report.report.addresses = remote;
+        views.tasks.clear();
+        views.settled = false;
+
+        let names =
+            |tasks: &[Addresses]| Names { services: [("web".to_owned(), tasks.to_vec())].into(), ..Names::default() };
+        let last = names(&[local, remote]);
+        let mut reported = BTreeSet::new();
+        let mut fill = |views: &Views, tasks: &[Addresses]| {
+            let mut views = Views { names: names(tasks), ..views.clone() };
+            add_unreported(&mut views, &last, &mut reported);
+            views.names
+        };
+
+        assert_eq!(fill(&views, &[]), last);
+        views.tasks.push(report);
+        assert_eq!(fill(&views, &[remote]), names(&[remote, local]));
+        views.tasks.clear();
+        assert_eq!(fill(&views, &[]), names(&[local]), "the remote task has ended since its node reported");
     }
 
     /// Released daemons write and read this name, and an upgrade hands the sockets over between releases.

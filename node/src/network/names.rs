@@ -26,26 +26,54 @@ pub fn apply(dns: &DnsServer, views: &Views, in_force: &BTreeSet<Addresses>) {
     // The filters come first, so that no answer contains a new address that they exclude.
     dns.set_filters(filters(views, &dns.filters()));
     dns.set_names(&views.names);
-    dns.set_details(details(views, in_force));
+    dns.set_details(details(views, in_force, |service| dns.details_of(service)));
 }
 
-/// Returns the DNS data that is not part of the plan.
-fn details(views: &Views, in_force: &BTreeSet<Addresses>) -> Details {
+/// Returns the DNS data that is not part of the plan. `previous` returns the details that a service has had so far.
+fn details(
+    views: &Views,
+    in_force: &BTreeSet<Addresses>,
+    previous: impl Fn(&str) -> Option<ServiceDetails>,
+) -> Details {
     let virtual_addresses = views.virtual_addresses();
     let services = views.services.iter().filter_map(|service| {
+        let virtual_address = virtual_addresses.get(&service.id).copied();
         let name = service.spec.name.folded();
-        let healthy: BTreeSet<_> = views.names.services.get(name).filter(|tasks| !tasks.is_empty())?.iter().collect();
-        let tasks = ports::tasks_of(views, service.id).iter().map(|task| &task.report);
-        let tasks = tasks.filter(|task| !task.state.is_final() && healthy.contains(&task.addresses));
-        let details = ServiceDetails {
-            virtual_address: virtual_addresses.get(&service.id).filter(|one| in_force.contains(one)).copied(),
-            tasks: tasks.map(|task| (task.slot, task.id, task.addresses)).collect(),
-            ports: service.spec.endpoint.ports.clone(),
-        };
+        let details = service_details(views, service, virtual_address, in_force, || previous(name))?;
         Some((name.to_owned(), details))
     });
 
     Details::new(services.collect(), views.blocks.values().copied().collect())
+}
+
+/// Returns the details of a service, or `None` if it has no healthy task.
+fn service_details(
+    views: &Views,
+    service: &Service,
+    virtual_address: Option<Addresses>,
+    in_force: &BTreeSet<Addresses>,
+    previous: impl Fn() -> Option<ServiceDetails>,
+) -> Option<ServiceDetails> {
+    let named = views.names.services.get(service.spec.name.folded()).filter(|tasks| !tasks.is_empty())?;
+    let mut unreported: BTreeSet<Addresses> = named.iter().copied().collect();
+
+    let live = ports::tasks_of(views, service.id).iter().map(|task| &task.report).filter(|task| !task.state.is_final());
+    let healthy = live.filter(|task| unreported.remove(&task.addresses));
+    let mut tasks: Vec<_> = healthy.map(|task| (task.slot, task.id, task.addresses)).collect();
+
+    // After a restart, the names briefly contain tasks whose reports have not arrived yet.
+    if !unreported.is_empty() {
+        let known = previous().into_iter().flat_map(|details| details.tasks);
+        tasks.extend(known.filter(|(.., addresses)| unreported.contains(addresses)));
+        tasks.sort_by_key(|(slot, ..)| *slot);
+    }
+
+    // The rules of the previous daemon stay in force until the views have settled.
+    let was_served =
+        |address| !views.settled && previous().is_some_and(|details| details.virtual_address == Some(address));
+    let virtual_address = virtual_address.filter(|address| in_force.contains(address) || was_served(*address));
+
+    Some(ServiceDetails { virtual_address, tasks, ports: service.spec.endpoint.ports.clone() })
 }
 
 fn filters(views: &Views, previous: &Filters) -> Filters {
@@ -200,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_stay_withheld_until_reports_return() {
+    fn answers_stay_the_same_until_reports_return() {
         let mut views = crate::testing::views();
         let service = views.services[0].clone();
         let addresses = views.blocks[&views.members[0].id].host(7);
@@ -215,7 +243,15 @@ mod tests {
         let before = withheld(&views, &service, Some(virtual_address), &HashSet::new());
         assert_eq!(before, [addresses.v6, virtual_address.v6].map(IpAddr::V6));
 
+        let in_force = BTreeSet::from([virtual_address]);
+        let served = service_details(&views, &service, Some(virtual_address), &in_force, || None).unwrap();
+        assert_eq!(served.tasks.len(), 1);
+
         views.tasks.clear();
+        views.settled = false;
+        let kept = service_details(&views, &service, Some(virtual_address), &BTreeSet::new(), || Some(served.clone()))
+            .unwrap();
+        assert_eq!((kept.tasks, kept.virtual_address), (served.tasks, Some(virtual_address)));
         assert_eq!(withheld(&views, &service, Some(virtual_address), &before.iter().copied().collect()), before);
     }
 }

@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use super::SpecError;
+pub use crate::address::Protocol;
 use crate::intent::model::object::ObjectName;
 use crate::limits::{ATTACHMENTS_MAX, NAME_BYTES_MAX};
 use crate::name::Name;
@@ -52,13 +53,6 @@ pub struct Port {
     /// The external port. 0 asks the node that writes the spec to choose a port. SCTP ports stay 0 and are not opened.
     pub published: u16,
     pub mode: PublishMode,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Protocol {
-    Tcp,
-    Udp,
-    Sctp,
 }
 
 /// Determines the nodes on which a published port is open.
