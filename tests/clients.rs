@@ -41,6 +41,7 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     replayed::shepherd,
     replayed::traefik,
     programs::traefik,
+    programs::traefik_task_loses_no_request,
     programs::prometheus,
     programs::python_libraries,
     programs::dockerode,

@@ -17,6 +17,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
 use serde_json::json;
 
 use hosts::{Host, Hosts};
@@ -295,15 +296,37 @@ fn docker_socket_maps_to_node_socket(hosts: &mut Hosts) -> Result<()> {
 
     let first = &hosts.hosts[0];
     let bind = "type=bind,src=/var/run/docker.sock,dst=/var/run/docker.sock";
-    let created = shell(first, &format!("shoal service create --name tool --mount {bind} {IDLE}"))?;
+    let create = "shoal service create --constraint node.hostname==node1";
+    let created = shell(first, &format!("{create} --name tool --mount {bind} {IDLE}"))?;
     ensure!(created.contains("node's shoal socket"), "{created}");
-    wait_for_output(
-        first,
-        "shoal exec tool.1 curl -s --unix-socket /var/run/docker.sock http://x/services",
-        &["\"tool\""],
-    )?;
 
-    first.ok("service rm tool")?;
+    shell(first, &format!("{create} --name private --userns private {IDLE}"))?;
+    let updated = shell(first, &format!("shoal service update --mount-add {bind},readonly private"))?;
+    ensure!(updated.contains("node's shoal socket"), "{updated}");
+
+    let tasks = [hosts.settle("tool", 1)?, hosts.settle("private", 1)?].concat();
+    let check_sockets = |host: &Host| {
+        for (task, mode) in tasks.iter().zip(["rw", "ro"]) {
+            let ask = format!("shoal exec {task} curl -s --unix-socket /var/run/docker.sock http://x/services");
+            wait_for_output(host, &ask, &["\"tool\""])?;
+            let mounts = format!("shoal exec {task} cat /proc/self/mountinfo");
+            wait_for_output(host, &mounts, &[&format!("docker.sock {mode},")])?;
+        }
+        anyhow::Ok(())
+    };
+
+    let first = &mut hosts.hosts[0];
+    check_sockets(first)?;
+    first.restart(Path::new(PROGRAM))?;
+    check_sockets(first).context("after a restart")?;
+
+    first.signal(Signal::SIGKILL)?;
+    first.ended()?;
+    first.up(&[])?;
+    check_sockets(first).context("after a crash")?;
+
+    first.ok("service rm tool private")?;
+    hosts.ready()?;
     Ok(())
 }
 

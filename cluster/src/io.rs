@@ -71,7 +71,7 @@ pub enum Action {
     Notify(Event),
 }
 
-/// How long a replaced task keeps running after it was removed from DNS.
+/// How long a replaced task keeps running after it was removed from DNS, unless its service sets another delay.
 ///
 /// This covers the TTL of DNS responses (1 s) and the time that the change needs to reach all nodes.
 pub const DRAIN: Duration = Duration::from_millis(1_500);
@@ -88,7 +88,7 @@ pub enum TaskCommand {
     Start(TaskOrder),
     /// Send the stop signal and kill the task after the grace period. Respond with [`TaskEvent::Ended`].
     Stop(TaskId),
-    /// Like `Stop`, but wait for [`DRAIN`] first, because clients may have just resolved the task's address.
+    /// Like `Stop`, but wait for the stop delay first (by default [`DRAIN`]), because clients may still use the task.
     Drain(TaskId),
     /// Remove everything that is left of an exited task, including its logs.
     Remove(TaskId),

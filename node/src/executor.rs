@@ -9,7 +9,9 @@ mod labels;
 mod listening;
 mod options;
 mod retry;
+mod socket;
 mod spec;
+pub(crate) mod stop_delay;
 pub mod template;
 pub(crate) mod usage;
 mod volumes;
@@ -20,7 +22,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oci_spec::image::ImageConfiguration;
-use shoal_cluster::io::DRAIN;
 use shoal_cluster::reports::listening::Listeners;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::signer::Signer;
@@ -118,10 +119,11 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
             }
             TaskCommand::Drain(id) if stops.contains_key(&id) => {
                 let stop = stops[&id].clone();
+                let delay = stop_delay::wait(executor.views.clone(), id);
                 // Do not hold up a shutdown: the token may be cancelled before the drain period is over.
                 tokio::spawn(executor.supervisors.track_future(async move {
                     tokio::select! {
-                        () = tokio::time::sleep(DRAIN) => stop.cancel(),
+                        () = delay => stop.cancel(),
                         () = stop.cancelled() => {}
                     }
                 }));
@@ -215,7 +217,14 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
         let adopting = Arc::clone(executor);
         tokio::spawn(executor.supervisors.track_future(async move {
             let _held = adopting.images.hold(&order.spec.image);
-            supervise(&adopting, &order, observer, &stop).await;
+            let renewing = async {
+                socket::renew(&adopting, &order).await;
+                std::future::pending().await
+            };
+            tokio::select! {
+                () = supervise(&adopting, &order, observer, &stop) => {}
+                () = renewing => {}
+            }
         }));
     }
 

@@ -3,12 +3,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::hosts::{Host, Hosts};
-use crate::support::{PROGRAM, inside, skip, text, until};
+use crate::support::{PROGRAM, dns, inside, skip, text, until};
 
 /// The directory of the test scripts, relative to the directory in which cargo runs the tests.
 const HERE: &str = "../tests/clients";
@@ -146,4 +147,80 @@ pub(crate) fn traefik(cluster: &mut Hosts) -> Result<()> {
         ensure!(host.shell(&format!("{FETCH} '127.0.0.1:8000/seed?[1-3]'"))?.matches("from the image").count() == 3);
         Ok(())
     })
+}
+
+/// Traefik runs as a task and polls the API. It must follow an update and a move after the daemon has restarted.
+pub(crate) fn traefik_task_loses_no_request(cluster: &mut Hosts) -> Result<()> {
+    let Ok(program) = tool("traefik/bin/traefik").canonicalize() else {
+        return skip("Traefik is not installed: install micromamba, then run scripts/install-test-tools");
+    };
+
+    let first = &cluster.hosts[0];
+    let create = "service create --detach --stop-signal KILL --network front";
+    first.ok(&format!(
+        "{create} --name site --constraint node.hostname==node2 --update-order start-first --update-monitor 0s \
+         --health-tcp 80 --health-start-interval 100ms --health-start-period 1m -l shoal.stop-delay=5m \
+         -l traefik.http.services.site.loadbalancer.server.port=80 -l traefik.http.routers.site.rule=Path(`/metrics`) web:1"
+    ))?;
+    first.ok(&format!(
+        "{create} --name proxy --constraint node.hostname==node1 --mount type=bind,src={},dst=/traefik \
+         --mount type=bind,src={},dst=/var/run/docker.sock,readonly web:1 /traefik --entrypoints.web.address=:80 \
+         --api.insecure --global.checknewversion=false --providers.swarm.refreshseconds=2",
+        program.display(),
+        first.node.socket().display()
+    ))?;
+    cluster.settle("proxy", 1)?;
+    let proxy = *dns::ask(&first.node, "proxy.shoal.internal")?.addresses.first().context("expected an address")?;
+
+    let wait_for_route = |host: &Host, old: &str| {
+        until("Traefik routes to the new task alone", || {
+            let task = dns::ask(&host.node, "site.shoal.internal")?.addresses;
+            let service: Value =
+                serde_json::from_str(&host.shell(&format!("{FETCH} {proxy}:8080/api/http/services/site@swarm"))?)?;
+            let url = format!("http://{}:80", task.first().context("expected a task")?);
+            ensure!(url != old && service["serverStatus"] == json!({ &url: "UP" }), "{service}");
+            Ok(url)
+        })
+    };
+    let mut url = wait_for_route(first, "")?;
+    cluster.hosts[0].restart(Path::new(PROGRAM))?;
+    cluster.ready()?;
+
+    let first = &cluster.hosts[0];
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let load = scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                first.shell(&format!("{FETCH} --fail-early '{proxy}/metrics?[1-20]'"))?;
+            }
+            anyhow::Ok(())
+        });
+
+        let changes = ["--force", "--constraint-rm node.hostname==node2 --constraint-add node.hostname==node3"];
+        let changed = changes.iter().try_for_each(|change| {
+            first.ok(&format!("service update --detach {change} site"))?;
+            url = wait_for_route(first, &url)?;
+            anyhow::Ok(())
+        });
+        is_done.store(true, Ordering::Relaxed);
+        load.join().map_err(|_| anyhow::anyhow!("the client panicked"))?.and(changed)
+    })?;
+
+    let wait_for_stopping = |count: usize| {
+        until(&format!("{count} tasks are stopping"), || {
+            let tasks = first.get("/tasks")?.to_string();
+            ensure!(tasks.matches("\"stopping\"").count() == count, "{tasks}");
+            Ok(())
+        })
+    };
+    wait_for_stopping(2)?;
+
+    // A new delay applies to the waiting tasks, and replaces no task.
+    let running = cluster.settle("site", 1)?;
+    first.ok("service update --detach --label-add shoal.stop-delay=0 site")?;
+    wait_for_stopping(0)?;
+    ensure!(cluster.settle("site", 1)? == running);
+
+    first.ok("service rm site proxy")?;
+    Ok(())
 }

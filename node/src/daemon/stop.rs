@@ -7,11 +7,13 @@ use shoal_cluster::{Command, NodeId, Views};
 
 use crate::api::NodeHandle;
 use crate::driver::commands::{self, ApplyError};
-use crate::executor::{self, Executor};
+use crate::executor::{self, Executor, stop_delay};
 
 /// How long a stopping node waits for its tasks to move to other nodes. This allows time to pull an image and start a
 /// container. A second signal ends the wait.
 const HAND_OVER_MAX: Duration = Duration::from_secs(30);
+/// How much the stop delays of services may extend that wait. The total must stay below the systemd unit's timeout.
+const STOP_DELAY_MAX: Duration = Duration::from_secs(60);
 /// The time that the leave message gets to reach the other nodes before the remaining tasks are stopped.
 const GOODBYE: Duration = Duration::from_millis(300);
 
@@ -21,9 +23,10 @@ pub(super) async fn stop(node: &NodeHandle, executor: &Arc<Executor>, permanentl
     if send(node, Command::HandOver).await {
         let mut views = node.views.clone();
         let own = node.about.id;
+        let limit = HAND_OVER_MAX + longest_stop_delay(&views.borrow(), &own).min(STOP_DELAY_MAX);
         tokio::select! {
             _ = views.wait_for(|views| !runs_any(views, &own)) => {}
-            () = tokio::time::sleep(HAND_OVER_MAX) => tracing::warn!("stopping although some tasks have no replacement"),
+            () = tokio::time::sleep(limit) => tracing::warn!("stopping although some tasks have no replacement"),
             () = stop_signal() => {}
         }
     }
@@ -44,6 +47,11 @@ async fn send(node: &NodeHandle, command: Command) -> bool {
 /// Returns `true` if any task on `node` has not reached a final state.
 fn runs_any(views: &Views, node: &NodeId) -> bool {
     views.tasks.iter().any(|task| task.node == *node && !task.report.state.is_final())
+}
+
+fn longest_stop_delay(views: &Views, node: &NodeId) -> Duration {
+    let live = views.tasks.iter().filter(|task| task.node == *node && !task.report.state.is_final());
+    live.map(|task| stop_delay::of_task(views, task)).max().unwrap_or_default()
 }
 
 /// Waits for SIGINT or SIGTERM.

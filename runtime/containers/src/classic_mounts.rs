@@ -170,7 +170,7 @@ impl SpecMount {
 }
 
 /// Adds flags to a mount and preserves its existing restrictions.
-fn add_flags(path: &Path, flags: MsFlags) -> io::Result<()> {
+pub(super) fn add_flags(path: &Path, flags: MsFlags) -> io::Result<()> {
     if flags.is_empty() {
         return Ok(());
     }

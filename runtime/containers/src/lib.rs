@@ -19,6 +19,7 @@ mod oci;
 mod oci_runtime;
 mod protocol;
 mod reaper;
+mod rebind;
 mod report;
 mod rootfs;
 mod runtime;

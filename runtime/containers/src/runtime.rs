@@ -2,7 +2,8 @@
 //!
 //! Callers can read or wait for the state of any container at any time. A container is considered alive while the
 //! connection to its shim is open. PIDs are not used for this, because they are reused and do not survive a reboot.
-//! This module never calls libcontainer, creates mounts or enters namespaces.
+//! This module never calls libcontainer, creates mounts or enters namespaces. Only [`Runtime::rebind_socket`] has that
+//! done, on a thread of its own.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -17,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::protocol::{Greeting, Reply, Request};
-use super::{ContainerSpec, ContainerState, ContainerStatus, Created, Exit, RuntimeError, StartError, bundle};
+use super::{ContainerSpec, ContainerState, ContainerStatus, Created, Exit, RuntimeError, StartError, bundle, rebind};
 
 mod attach;
 mod check;
@@ -266,6 +267,18 @@ impl Runtime {
             containers.remove(id);
         }
         Ok(())
+    }
+
+    /// Mounts a socket again wherever a running container has a bind mount of its path. Call this after the socket has
+    /// been replaced on the host. Returns the number of mounts that were out of date.
+    pub async fn rebind_socket(&self, id: &str, socket: &Path) -> Result<usize, RuntimeError> {
+        let handle = self.require(id)?;
+        let ContainerState::Running { pid } = handle.status().state else { return Ok(0) };
+
+        let path = socket.to_owned();
+        let rebind = move || rebind::socket(&bundle::read(&handle.bundle, bundle::SPEC)?, pid, &path);
+        let result = tokio::task::spawn_blocking(rebind).await.unwrap_or_else(|error| Err(io::Error::other(error)));
+        result.map_err(io_error(format!("mount {} in container {id}", socket.display())))
     }
 
     /// Returns all containers, ordered by ID. Containers that are still being created are not included.

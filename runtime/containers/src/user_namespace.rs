@@ -7,9 +7,10 @@
 use std::fs::{self, File};
 use std::io;
 use std::mem::size_of;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
+use libcontainer::syscall::SyscallError;
 use libcontainer::syscall::linux::{AT_EMPTY_PATH, MOVE_MOUNT_F_EMPTY_PATH, MOVE_MOUNT_T_EMPTY_PATH, MountAttr};
 use libcontainer::syscall::syscall::create_syscall;
 use nix::sched::{CloneFlags, clone, setns};
@@ -103,20 +104,24 @@ impl UserNamespace {
         let recursive = libc::AT_RECURSIVE as u32;
         let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | recursive;
         let tree = syscall.open_tree(libc::AT_FDCWD, source.to_str(), flags)?;
-
-        let attributes = MountAttr {
-            attr_set: MOUNT_ATTR_IDMAP,
-            attr_clr: 0,
-            propagation: libc::MS_PRIVATE,
-            userns_fd: self.user.as_raw_fd() as u64,
-        };
-        let whole = AT_EMPTY_PATH | recursive;
-        syscall.mount_setattr(tree.as_fd(), Path::new(""), whole, &attributes, size_of::<MountAttr>())?;
+        map_owners(tree.as_fd(), self.user.as_fd())?;
 
         let target = File::open(target)?;
         let by_descriptors = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH;
         Ok(syscall.move_mount(tree.as_fd(), None, target.as_fd(), None, by_descriptors)?)
     }
+}
+
+/// Turns a detached mount tree into an ID-mapped mount for a user namespace.
+pub(super) fn map_owners(tree: BorrowedFd<'_>, namespace: BorrowedFd<'_>) -> Result<(), SyscallError> {
+    let attributes = MountAttr {
+        attr_set: MOUNT_ATTR_IDMAP,
+        attr_clr: 0,
+        propagation: libc::MS_PRIVATE,
+        userns_fd: namespace.as_raw_fd() as u64,
+    };
+    let whole = AT_EMPTY_PATH | libc::AT_RECURSIVE as u32;
+    create_syscall().mount_setattr(tree, Path::new(""), whole, &attributes, size_of::<MountAttr>())
 }
 
 /// Rejects a user whose UID or GIDs are outside the range of a user namespace.

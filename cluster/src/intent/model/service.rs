@@ -31,6 +31,8 @@ pub const PARTITION_LABEL: &str = "shoal.partition";
 const AVAILABLE: &str = "available";
 /// The value of [`PARTITION_LABEL`] for services that run only on the side that has the majority of the members.
 const FENCED: &str = "fenced";
+/// The service label that sets how long a task keeps running after it was removed from load balancing.
+pub const STOP_DELAY_LABEL: &str = "shoal.stop-delay";
 /// The service label that controls whether running slots move when nodes join or return, or to make room for others.
 pub const REBALANCE_LABEL: &str = "shoal.rebalance";
 /// The default value of [`REBALANCE_LABEL`]: slots may move.
@@ -192,6 +194,11 @@ impl ServiceSpec {
     /// sides. See `docs/internals/scheduling.md#fenced-services`.
     pub fn is_fenced(&self) -> bool {
         self.labels.get(PARTITION_LABEL).is_some_and(|value| value == FENCED)
+    }
+
+    /// Returns `true` if the service sets its own stop delay, usually for a proxy that polls the API for its tasks.
+    pub fn has_stop_delay(&self) -> bool {
+        self.labels.contains_key(STOP_DELAY_LABEL)
     }
 
     /// Returns `true` if a running slot stays on its node for as long as the node is up, accepts tasks and has room.

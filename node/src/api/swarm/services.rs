@@ -136,10 +136,15 @@ pub(crate) async fn create(
     }
 }
 
+fn mounts_docker_socket(spec: &ServiceSpec) -> bool {
+    spec.task.container.mounts.iter().any(|Mount { source, .. }| {
+        matches!(source, MountSource::Bind(path) | MountSource::BindSlave(path) if is_docker_socket(path.as_ref()))
+    })
+}
+
 /// Returns a warning if the service mounts Docker's socket.
 fn docker_socket_warning(spec: &ServiceSpec) -> Option<String> {
-    let binds = |mount: &Mount| matches!(&mount.source, MountSource::Bind(path) if is_docker_socket(path.as_ref()));
-    spec.task.container.mounts.iter().any(binds).then(|| {
+    mounts_docker_socket(spec).then(|| {
         format!(
             "tasks get their node's shoal socket in place of docker.sock, unless the host has a Docker socket: \
              mount {SOCKET} to get shoal's socket on every host"
@@ -161,6 +166,7 @@ pub(crate) async fn update(
     let id = service.id;
     let name = service.spec.name.clone();
     let current = service.spec.task.image.clone();
+    let had_socket = mounts_docker_socket(&service.spec);
 
     // Do not keep the snapshot alive while waiting for the registry.
     drop(views);
@@ -177,10 +183,11 @@ pub(crate) async fn update(
     let (image, image_warning) = pin(&node, spec.task.image, Some(&current), login(&headers)?).await?;
     spec.task.image = image;
     let warning = ports::not_served(&spec.endpoint.ports);
+    let socket = docker_socket_warning(&spec).filter(|_| !had_socket);
     let replaced = conflicts::replaced(&node.views(), &name);
     let applied = node.apply(Command::UpdateService { id, version, spec }).await?;
     let paused = still_paused(&node.views(), &id);
-    Ok(Json(Stored::from(applied).and(image_warning).and(warning).and(ignored).and(replaced).and(paused)))
+    Ok(Json(Stored::from(applied).and(image_warning).and(warning).and(ignored).and(socket).and(replaced).and(paused)))
 }
 
 /// Parses the `rollback` parameter. Docker defines `previous`, and shoal also accepts a version number.

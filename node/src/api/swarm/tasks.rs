@@ -202,12 +202,20 @@ fn is_live(task: &TaskView) -> bool {
     task.desired && task.reachable && !task.report.state.is_final() && task.report.state != TaskState::Stopping
 }
 
+/// Returns `true` if a task of a service with a stop delay still serves clients while its slot moves to another node.
+///
+/// Proxies route only to tasks whose desired state is `running`, and would otherwise find no task during the move.
+fn awaits_successor(task: &TaskView, service: Option<&Service>) -> bool {
+    let is_wanted = |service: &Service| service.spec.has_stop_delay() && service.spec.has_slot(task.report.slot);
+    task.reachable && task.report.state == TaskState::Running && service.is_some_and(is_wanted)
+}
+
 fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u64) -> Task {
     let report = &task.report;
     let job = service.is_some_and(|service| service.spec.mode.is_job());
     let desired = if job && (is_live(task) || report.state == TaskState::Complete) {
         DockerState::COMPLETE
-    } else if is_live(task) {
+    } else if is_live(task) || awaits_successor(task, service) {
         DockerState::RUNNING
     } else {
         DockerState::SHUTDOWN

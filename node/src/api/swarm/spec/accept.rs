@@ -96,6 +96,7 @@ pub(crate) fn accept(known: &KnownObjects, spec: DockerSpec) -> Result<ServiceSp
 
     spec.check()?;
     executor::check(&spec.task).map_err(AcceptError::Container)?;
+    executor::stop_delay::of_service(&spec).map_err(|reason| AcceptError::Invalid { field: "Labels", reason })?;
     policy::check(&spec.labels).map_err(|reason| AcceptError::Invalid { field: "Labels", reason })?;
     Ok(spec)
 }
