@@ -4,6 +4,7 @@
 //! split over several datagrams. See `docs/internals/protocol.md#quic-datagrams`.
 
 use std::borrow::Cow;
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
@@ -18,6 +19,35 @@ use crate::tunnel::fragments::{self, Reassembler};
 const FRAGMENT: u8 = 0;
 /// The size of the marker and the fragment number.
 const FRAGMENT_HEADER_BYTES: usize = 9;
+/// Buffers of at least this size are reused.
+const REUSED_BYTES_MIN: usize = 16 << 10;
+/// The number of buffers that are kept, which is about as many as a connection can queue.
+const BUFFERS_MAX: usize = 16;
+
+/// Send buffers that are reused once QUIC has sent their datagrams.
+///
+/// Without reuse, the allocator returns the memory to the kernel after each burst, and the next burst faults it in.
+#[derive(Default)]
+pub(crate) struct SendBuffers(VecDeque<Bytes>);
+
+impl SendBuffers {
+    /// Returns `length` bytes that `fill` has overwritten.
+    fn filled(&mut self, length: usize, fill: impl FnOnce(&mut [u8])) -> Bytes {
+        let is_reused = length >= REUSED_BYTES_MIN;
+        let is_full = self.0.len() >= BUFFERS_MAX;
+        let oldest = self.0.pop_front_if(|oldest| is_reused && (is_full || oldest.is_unique()));
+
+        let mut buffer = oldest.and_then(|oldest| oldest.try_into_mut().ok()).unwrap_or_default();
+        buffer.resize(length, 0);
+        fill(&mut buffer);
+
+        let buffer = buffer.freeze();
+        if is_reused {
+            self.0.push_back(buffer.clone());
+        }
+        buffer
+    }
+}
 
 /// Sends the packets of one connection.
 pub(crate) struct DatagramSender {
@@ -32,24 +62,23 @@ impl DatagramSender {
     }
 
     /// Queues a packet from this host, segmenting or fragmenting it to fit the path.
-    pub(crate) fn send(&self, offload: Offload, packet: &[u8]) -> Result<(), DropReason> {
+    pub(crate) fn send(&self, offload: Offload, packet: &[u8], buffers: &mut SendBuffers) -> Result<(), DropReason> {
         let fits = self.connection.max_datagram_size().ok_or(DropReason::NotConnected)?;
         let length = offload.cut(packet, fits).map(|segment| segment.len()).sum();
         if self.connection.datagram_send_buffer_space() < length {
             return Err(DropReason::QueueFull);
         }
 
-        // All segments share one allocation.
-        let mut buffer = vec![0; length];
-        let mut rest = &mut buffer[..];
-        for segment in offload.cut(packet, fits) {
-            let (bytes, after) = rest.split_at_mut(segment.len());
-            segment.write(bytes);
-            offload.complete(bytes);
-            rest = after;
-        }
+        // All segments share one buffer.
+        let mut buffer = buffers.filled(length, |mut rest| {
+            for segment in offload.cut(packet, fits) {
+                let (bytes, after) = rest.split_at_mut(segment.len());
+                segment.write(bytes);
+                offload.complete(bytes);
+                rest = after;
+            }
+        });
 
-        let mut buffer = Bytes::from(buffer);
         for segment in offload.cut(packet, fits) {
             let segment = buffer.split_to(segment.len());
             match &self.next_fragment {
@@ -96,6 +125,18 @@ pub(crate) fn receive<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn buffers_are_reused_only_when_sent() {
+        let mut buffers = SendBuffers::default();
+        let mut filled = |byte| buffers.filled(REUSED_BYTES_MIN, |bytes| bytes.fill(byte));
+
+        let first = filled(1).as_ptr();
+        let queued: Vec<_> = (2..100).map(&mut filled).collect();
+        assert_eq!(queued[0].as_ptr(), first);
+        assert!(queued.iter().zip(2..).all(|(buffer, byte)| buffer[0] == byte));
+        assert_eq!(buffers.0.len(), BUFFERS_MAX);
+    }
 
     #[test]
     fn fragment_format_is_stable() {

@@ -15,6 +15,7 @@ use crate::packet::forward::DropReason;
 use crate::packet::icmp::{self, IcmpError};
 use crate::packet::offload::{self, Offload};
 use crate::packet::{self, AddressPair};
+use crate::tunnel::datagrams::SendBuffers;
 use crate::tunnel::endpoint::MTU_MIN;
 use crate::tunnel::peers::Tunnel;
 
@@ -34,13 +35,20 @@ pub(super) struct Outbound {
     shard: Shard,
     senders: Senders,
     backlog: Backlog,
+    buffers: SendBuffers,
     /// The start of the current rate limit interval, and the number of ICMP errors in it.
     errors: (Instant, u32),
 }
 
 impl Outbound {
     pub(super) fn new(shard: Shard, senders: Senders) -> Self {
-        Self { shard, senders, backlog: Backlog::default(), errors: (Instant::now(), 0) }
+        Self {
+            shard,
+            senders,
+            backlog: Backlog::default(),
+            buffers: SendBuffers::default(),
+            errors: (Instant::now(), 0),
+        }
     }
 
     pub(super) async fn read_tun(mut self, tun: AsyncFd<OwnedFd>) {
@@ -166,7 +174,7 @@ impl Outbound {
     ) -> Result<(), DropReason> {
         if let Some(channel) = tunnel.channel.as_ref().filter(|channel| channel.accepts(packet)) {
             self.senders.send(channel, offload, packet, addresses);
-        } else if let Err(why) = tunnel.datagrams.send(offload, packet) {
+        } else if let Err(why) = tunnel.datagrams.send(offload, packet, &mut self.buffers) {
             if why == DropReason::TooBig {
                 let fits = tunnel.connection.max_datagram_size().unwrap_or(0);
                 self.refuse(packet, addresses, IcmpError::PacketTooBig { mtu: MTU_MIN.max(fits as u16) });
