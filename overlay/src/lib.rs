@@ -39,7 +39,7 @@ use crate::tunnel::stats::Counters;
 pub use crate::config::{INTERFACE, Identify, MTU, OverlayConfig, PORT};
 pub use crate::error::OverlayError;
 pub use crate::firewall::load_balancer::{
-    Backend, ForwardedPort, PublishedPort, SPARE_DNS_PORT, VirtualService, VirtualServices,
+    Backend, ForwardedPort, Phase, PublishedPort, SPARE_DNS_PORT, VirtualService, VirtualServices,
 };
 pub use crate::firewall::requirements::{has_nft, outdated_software};
 pub use crate::firewall::rules::{Policy, ServicePolicy};

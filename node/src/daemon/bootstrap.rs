@@ -34,8 +34,8 @@ pub(super) enum Entered {
     Unlocked(Option<Unlock>),
 }
 
-/// Loads the identity unless it is already `loaded`, or creates or joins a cluster as the flags specify. Returns `None`
-/// if the node must wait for `docker swarm init` or `docker swarm join`.
+/// Loads the identity unless it is already `loaded`, or creates or joins a cluster as the flags specify. Returns
+/// `None` if the node must wait for `docker swarm init` or `docker swarm join`.
 pub(super) async fn from_flags(args: &UpArgs, loaded: Option<Identity>) -> anyhow::Result<Option<(Identity, Entered)>> {
     match loaded.map_or_else(|| Identity::load(&args.data_dir), Ok) {
         Ok(identity) => {

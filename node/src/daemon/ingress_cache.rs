@@ -1,7 +1,7 @@
 //! Passes the connections of external clients from one daemon to the next across a restart.
 //!
-//! Without them, the new daemon would drop the clients' packets until it has caught up with the cluster, and would then
-//! send some open connections to other tasks, which would reset them.
+//! Without them, the new daemon would drop the clients' packets until it has caught up with the cluster, and would
+//! then send some open connections to other tasks, which would reset them.
 
 use std::fs;
 use std::path::Path;

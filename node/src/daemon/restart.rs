@@ -7,8 +7,8 @@
 //!
 //! The socket holder also keeps the DNS sockets, the sockets of published ports and the overlay interface open, where
 //! queries, new clients and packets queue up. The next daemon takes them over before it opens the data directory. An
-//! older release does not do that and needs them to be free. For that case the socket holder also holds the lock of the
-//! data directory, and closes them as soon as another process opens the lock file.
+//! older release does not do that and needs them to be free. For that case the socket holder also holds the lock of
+//! the data directory, and closes them as soon as another process opens the lock file.
 
 use std::fs;
 use std::io::{self, Read, Write};

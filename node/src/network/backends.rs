@@ -14,7 +14,7 @@ use shoal_cluster::reports::listening::Families;
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, Views};
-use shoal_overlay::{Backend, ForwardedPort};
+use shoal_overlay::{Backend, ForwardedPort, Phase};
 
 use super::labels;
 use super::linger::Linger;
@@ -63,7 +63,7 @@ impl PortTracker {
             ports.push((port, backends));
         }
 
-        let with_tasks = ports.iter().filter(|(_, backends)| backends.iter().any(|backend| backend.is_ready));
+        let with_tasks = ports.iter().filter(|(_, backends)| backends.iter().any(|backend| backend.is_ready()));
         self.with_tasks.update(with_tasks.map(|(port, _)| port.key()), now);
         let remembered = std::mem::take(&mut self.families);
 
@@ -119,8 +119,9 @@ impl Port<'_> {
 
         for (addresses, task) in reports {
             if task.node == *own && !matches!(task.report.state, TaskState::Accepted | TaskState::Preparing) {
+                let phase = if task.report.state == TaskState::Starting { Phase::Starting } else { Phase::Stopping };
                 let backend = self.backend(views, task.node, addresses, Some(&task.report));
-                backends.extend(backend.map(|backend| Backend { is_ready: false, ..backend }));
+                backends.extend(backend.map(|backend| Backend { phase, ..backend }));
             }
         }
 
@@ -142,7 +143,13 @@ impl Port<'_> {
         let families = listeners.map(|listeners| listeners.families(self.outside.0, port));
 
         let is_unaware = own_target.is_none() && families == Some(Families::NONE);
-        (!is_unaware).then(|| Backend { node, addresses, port, families: families.unwrap_or_default(), is_ready: true })
+        (!is_unaware).then(|| Backend {
+            node,
+            addresses,
+            port,
+            families: families.unwrap_or_default(),
+            phase: Phase::Ready,
+        })
     }
 
     /// Returns the target port in a revision of the service, or `None` if that revision does not publish this port.
@@ -167,7 +174,7 @@ impl Port<'_> {
     }
 
     fn served(&self, views: &Views, backends: Vec<Backend>, usual: Families, has_tasks: bool) -> ServedPort {
-        let ready = backends.iter().filter(|backend| backend.is_ready).map(|backend| backend.families);
+        let ready = backends.iter().filter(|backend| backend.is_ready()).map(|backend| backend.families);
         // Without tasks, the rules drop a client's packets, so that it tries again with its own address. A TCP client
         // must get an error in the end, which is left to the proxy.
         let waits = has_tasks || self.outside.0 == Protocol::Udp;
@@ -197,7 +204,7 @@ impl Port<'_> {
 
 /// Returns the address families in which all ready tasks listen, ignoring the tasks that do not listen yet.
 fn common_families(backends: &[Backend]) -> Option<Families> {
-    let known = backends.iter().filter(|backend| backend.is_ready && backend.families != Families::NONE);
+    let known = backends.iter().filter(|backend| backend.is_ready() && backend.families != Families::NONE);
     known.map(|backend| backend.families).reduce(Families::intersection).filter(|common| *common != Families::NONE)
 }
 

@@ -105,6 +105,7 @@ fn delete_stale_flows(loaded: &Loaded) -> io::Result<()> {
 
 /// Returns `true` if the current rules would not have created this UDP entry.
 fn is_stale(entry: &Entry, Loaded { layout, elements }: &Loaded, mut is_own: impl FnMut(IpAddr) -> bool) -> bool {
+    let client = entry.request.source.ip();
     let contacted = entry.request.destination;
     let server = entry.reply.source;
 
@@ -114,7 +115,15 @@ fn is_stale(entry: &Entry, Loaded { layout, elements }: &Loaded, mut is_own: imp
 
     if server != contacted {
         // The flow belongs to a published port or to a removed service, unless it leads to the node's DNS server.
-        return layout.is_task(server.ip()) && !elements.is_ready_behind((UDP, contacted.port()), server);
+        let port = (UDP, contacted.port());
+        return layout.is_task(server.ip())
+            && !(elements.is_ready_behind(port, server) && elements.allows(client, port));
+    }
+
+    // A task's outbound flow from the number of a published port also receives the datagrams for that port.
+    let masqueraded = entry.reply.destination;
+    if layout.is_task(client) && masqueraded.ip() != client {
+        return !elements.may_send_from(client, masqueraded.port());
     }
 
     // An external client that began to send before the port was open would bypass the rules. The entry is reversed if
@@ -130,7 +139,7 @@ fn is_stale(entry: &Entry, Loaded { layout, elements }: &Loaded, mut is_own: imp
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::firewall::load_balancer::tests::{elements, layout};
+    use crate::firewall::load_balancer::tests::{block, elements, layout, services};
 
     fn entry(client: &str, contacted: &str, server: &str) -> Entry {
         let [client, contacted, server] = [client, contacted, server].map(|text| text.parse().unwrap());
@@ -162,6 +171,31 @@ mod tests {
             ("198.51.100.7:1", "192.0.2.1:9000", "172.17.0.2:80", false, "another program's translation"),
         ] {
             assert_eq!(is_stale(&entry(client, contacted, server), &loaded, is_own), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn outbound_flow_from_a_published_port_ends_with_its_task() {
+        let loaded = Loaded { layout: layout(), elements: Arc::new(elements(&[2])) };
+        for (task, masqueraded, expected) in [
+            ("10.64.0.2:8080", "192.0.2.1:8080", false),
+            ("10.64.0.3:8080", "192.0.2.1:8080", true),
+            ("10.64.0.3:8080", "192.0.2.1:40000", false),
+        ] {
+            let mut entry = entry(task, "198.51.100.7:1", "198.51.100.7:1");
+            entry.reply.destination = masqueraded.parse().unwrap();
+            assert_eq!(is_stale(&entry, &loaded, |_| false), expected, "{task} as {masqueraded}");
+        }
+    }
+
+    #[test]
+    fn flow_ends_when_its_client_is_no_longer_allowed() {
+        let mut services = services(&[2]);
+        services.ports.entry((UDP, 8080)).or_default().allowed = Some(vec!["198.51.100.7/32".parse().unwrap()]);
+        let loaded = Loaded { layout: layout(), elements: Arc::new(Elements::new(&services, &block(0))) };
+
+        for (client, expected) in [("198.51.100.7:1", false), ("198.51.100.8:1", true)] {
+            assert_eq!(is_stale(&entry(client, "192.0.2.1:8080", "10.64.0.2:80"), &loaded, |_| false), expected);
         }
     }
 

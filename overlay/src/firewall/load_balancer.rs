@@ -12,12 +12,13 @@ pub(super) mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use ipnet::IpNet;
 use shoal_cluster::address::{Addresses, Block};
 
 use self::buckets::{Buckets, Target};
 pub(super) use self::layout::Layout;
 use self::layout::{NETMASK_V4, NETMASK_V6};
-pub use self::services::{Backend, ForwardedPort, PublishedPort, VirtualService, VirtualServices};
+pub use self::services::{Backend, ForwardedPort, Phase, PublishedPort, VirtualService, VirtualServices};
 use super::changes::{Chain, Changes, Family, Field, RoundRobin, Value, map_difference, set_difference};
 use crate::packet::{TCP, UDP};
 
@@ -48,8 +49,11 @@ pub(super) struct Elements {
     ready_here: BTreeSet<Port>,
     /// The members of the sets of ports, each with the name of its set.
     ports: BTreeSet<(&'static str, Port)>,
+    senders: BTreeSet<SocketAddr>,
     nodes: BTreeSet<IpAddr>,
     taken: BTreeSet<u16>,
+    /// The networks that may use each restricted port. The daemon checks them, so they are not in the tables.
+    allowed: BTreeMap<PublishedPort, Vec<IpNet>>,
 }
 
 impl Elements {
@@ -66,6 +70,7 @@ impl Elements {
             elements.add_service(service, own);
         }
         for (number, port) in ports {
+            elements.allowed.extend(port.allowed.clone().map(|networks| (*number, networks)));
             for family in [Family::V4, Family::V6] {
                 elements.add_port((family, *number), port, own);
                 elements.add_local_tasks((family, *number), port, own);
@@ -113,9 +118,15 @@ impl Elements {
     }
 
     fn add_local_tasks(&mut self, key: Port, port: &ForwardedPort, own: &Block) {
-        let (family, (_, number)) = key;
+        let (family, (protocol, number)) = key;
+        if protocol == UDP {
+            let staying = port.backends.iter().filter(|backend| backend.phase != Phase::Stopping);
+            let senders = staying.filter_map(|backend| Some(target(&backend.addresses, family, number)?.address));
+            self.senders.extend(senders.filter(|sender| own.contains(sender.ip())));
+        }
+
         let tasks = |is_ready: bool| {
-            let backends = port.backends.iter().filter(|backend| backend.is_ready == is_ready);
+            let backends = port.backends.iter().filter(|backend| backend.is_ready() == is_ready);
             let listening = backends.filter(|backend| backend.listening().any(|at| Family::of(at) == family));
             let targets = listening.filter_map(|backend| target(&backend.addresses, family, backend.port));
             let local = targets.filter(|task| own.contains(task.address.ip()));
@@ -151,6 +162,16 @@ impl Elements {
     /// Returns `true` if the rules forward a client with this address, instead of leaving it to the daemon's proxy.
     pub(super) fn is_open(&self, client: IpAddr, port: PublishedPort) -> bool {
         self.ports.contains(&("open", (Family::of(client), port))) && !self.nodes.contains(&client)
+    }
+
+    pub(super) fn allows(&self, client: IpAddr, port: PublishedPort) -> bool {
+        self.allowed.get(&port).is_none_or(|networks| networks.iter().any(|network| network.contains(&client)))
+    }
+
+    /// Returns `true` if a task's outbound datagrams may leave the host with this source port.
+    pub(super) fn may_send_from(&self, task: IpAddr, port: u16) -> bool {
+        let is_open = self.ports.contains(&("open", (Family::of(task), (UDP, port))));
+        !is_open || self.senders.contains(&SocketAddr::new(task, port))
     }
 
     /// Returns `true` if an address belongs to the block of a node that is down.
@@ -227,6 +248,10 @@ impl Elements {
             }
         }
 
+        for (verb, sender) in set_difference(&self.senders, &next.senders) {
+            let key = [Field::Address(sender.ip()), Field::Port(sender.port())];
+            changes.push(verb, Family::of(sender.ip()), "senders", &key, Value::None);
+        }
         for (verb, &(set, (family, (protocol, port)))) in set_difference(&self.ports, &next.ports) {
             changes.push(verb, family, set, &[Field::Protocol(protocol), Field::Port(port)], Value::None);
         }

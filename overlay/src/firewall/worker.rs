@@ -203,8 +203,8 @@ impl Worker {
         }
     }
 
-    /// Loads the fixed rules if the table is missing. An existing table is kept, because tasks from the previous daemon
-    /// depend on it.
+    /// Loads the fixed rules if the table is missing. An existing table is kept, because tasks from the previous
+    /// daemon depend on it.
     fn prepare(&mut self) {
         let loaded = if batch::has_table(Family::Inet) { Ok(()) } else { self.isolate(Rules::default()) };
         self.warnings.set(loaded.err().iter().map(without_rules).collect());

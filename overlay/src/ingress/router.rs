@@ -108,14 +108,16 @@ impl Targets {
     fn node_for(&self, header: &Header, previous: Option<NodeId>) -> Result<NodeId, Refusal> {
         let flow = &header.flow;
         // An open TCP connection cannot move, so it stays with its task whatever has changed.
-        if let Some(node) = previous.filter(|_| header.tcp.is_some_and(|tcp| !tcp.is_initial())) {
+        let is_open = header.tcp.is_some_and(|tcp| !tcp.is_initial());
+        if let Some(node) = previous.filter(|_| is_open) {
             return Ok(node);
         }
         if !self.allows(flow.source) {
             return Err(Refusal::NotAllowed);
         }
 
-        let nodes = if flow.source.is_ipv4() { &self.v4 } else { &self.v6 };
+        // Nodes with an older release do not report IPv6 listeners, but may have connections from before an upgrade.
+        let nodes = if flow.source.is_ipv4() || is_open && self.v6.is_empty() { &self.v4 } else { &self.v6 };
         let hashed = if self.has_sessions { Flow { source_port: 0, destination_port: 0, ..*flow } } else { *flow };
         let kept = previous.filter(|node| !flow.is_tcp() && nodes.contains(node));
         kept.or_else(|| choose(nodes, &hashed)).ok_or(Refusal::NoRoute)

@@ -1,7 +1,7 @@
 //! A veth pair with both ends on the host, which lets new connections reach local tasks without the daemon.
 //!
-//! A client's first packet must pass the host's input rules, and must then arrive again to have its address translated.
-//! The rules send it into one end of the pair, and the host receives it at the other end.
+//! A client's first packet must pass the host's input rules, and must then arrive again to have its address
+//! translated. The rules send it into one end of the pair, and the host receives it at the other end.
 
 use std::net::Ipv6Addr;
 

@@ -1,7 +1,7 @@
 //! Splits IP packets into fragments (RFC 791 §3.2, RFC 8200 §4.5).
 //!
-//! A task's link has a smaller MTU than most clients' paths. Clients rarely learn that, and would lose datagrams if they
-//! did, so a node fragments their long datagrams even where a router must not.
+//! A task's link has a smaller MTU than most clients' paths. Clients rarely learn that, and would lose datagrams if
+//! they did, so a node fragments their long datagrams even where a router must not.
 
 use super::icmp::checksum;
 use super::{HEADER_V4, HEADER_V6, header_length_v4};

@@ -1,6 +1,7 @@
 //! The hello, which is the first message that each side of a tunnel sends.
 //!
-//! It contains the node's epoch, its capabilities and its data channel offer. Trailing bytes are reserved for later releases.
+//! It contains the node's epoch, its capabilities and its data channel offer. Trailing bytes are reserved for later
+//! releases.
 
 use quinn::Connection;
 

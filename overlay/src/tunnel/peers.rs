@@ -1,8 +1,8 @@
 //! Maintains at most one connection to each peer.
 //!
-//! The node with the lower ID dials immediately. The other node dials after a grace period, unless it has just started.
-//! If two connections have the same peer epoch, the connection dialled by the lower ID wins. A connection with a new
-//! epoch always replaces the old connection. See `docs/internals/protocol.md#tunnel`.
+//! The node with the lower ID dials immediately. The other node dials after a grace period, unless it has just
+//! started. If two connections have the same peer epoch, the connection dialled by the lower ID wins. A connection
+//! with a new epoch always replaces the old connection. See `docs/internals/protocol.md#tunnel`.
 
 mod dial;
 

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
 use shoal_cluster::reports::listening::Families;
-use shoal_overlay::{Backend, ForwardedPort, Policy, VirtualService, VirtualServices};
+use shoal_overlay::{Backend, ForwardedPort, Phase, Policy, VirtualService, VirtualServices};
 
 use super::*;
 
@@ -28,7 +28,7 @@ fn set(overlay: &Overlay, services: &[Service]) -> Duration {
         });
 
         let backend =
-            |&(node, addresses)| Backend { node, addresses, port: 80, families: Families::BOTH, is_ready: true };
+            |&(node, addresses)| Backend { node, addresses, port: 80, families: Families::BOTH, phase: Phase::Ready };
         let backends = tasks.iter().map(backend).collect();
         let port = ForwardedPort { backends, is_held: true, open: Families::BOTH, ..ForwardedPort::default() };
         virtual_services.ports.insert((6, 10_000 + *number as u16), port);

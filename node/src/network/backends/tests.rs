@@ -1,3 +1,5 @@
+//! Checks the tasks and address families behind a published port.
+
 use shoal_cluster::TaskId;
 use shoal_cluster::intent::model::history::{Ended, Kept};
 use shoal_cluster::intent::model::service::network::Port as PortSpec;
@@ -126,5 +128,5 @@ fn host_port_opens_before_its_task_is_ready() {
     views.names.services.clear();
 
     let port = follow(&mut PortTracker::default(), &views, Instant::now()).unwrap();
-    assert!(port.open.v4 && !port.backends[0].is_ready);
+    assert!(port.open.v4 && !port.backends[0].is_ready());
 }

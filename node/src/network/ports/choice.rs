@@ -31,7 +31,7 @@ pub(super) struct Backends {
 impl Backends {
     pub(super) fn new(own: &NodeId, port: &ServedPort) -> Self {
         let forwarded = &port.forwarded;
-        let ready = forwarded.backends.iter().filter(|backend| backend.is_ready);
+        let ready = forwarded.backends.iter().filter(|backend| backend.is_ready());
         let (first, others): (Vec<_>, _) = ready.partition(|backend| !forwarded.prefers_local || backend.node == *own);
 
         let address = |backend: &Backend| Some(SocketAddr::new(backend.listening().next()?, backend.port));
@@ -61,6 +61,11 @@ impl Backends {
             live: Some(BTreeSet::new()),
             allowed: None,
         }
+    }
+
+    #[cfg(test)]
+    pub(super) fn allowing_nobody(self) -> Self {
+        Self { allowed: Some(Vec::new()), ..self }
     }
 
     /// Returns `true` if a client may connect from this address.

@@ -97,6 +97,10 @@ async fn udp_client_sticks_to_a_healthy_task() {
     port.backends.send(Arc::new(Backends::to(&addresses[other..=other]))).unwrap();
     client.send(b"moved").await.unwrap();
     assert_eq!(tasks[other].recv_from(&mut buffer).await.unwrap().0, 5);
+
+    port.backends.send(Arc::new(Backends::to(&addresses[other..=other]).allowing_nobody())).unwrap();
+    client.send(b"banned").await.unwrap();
+    assert!(timeout(Duration::from_millis(200), tasks[other].recv_from(&mut buffer)).await.is_err());
 }
 
 #[tokio::test]

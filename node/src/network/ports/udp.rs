@@ -80,7 +80,8 @@ struct Flows {
 impl Flows {
     /// Returns the client's flow to a healthy task, creating it if needed. Returns `None` if the client is rejected.
     async fn get_or_open(&mut self, key: FlowKey, backends: &Backends, socket: &Arc<Datagrams>) -> Option<&Flow> {
-        let is_good = |flow: &Flow| backends.has(&flow.task) && !flow.replies.is_finished();
+        let is_allowed = backends.allows(key.client.ip());
+        let is_good = |flow: &Flow| is_allowed && backends.has(&flow.task) && !flow.replies.is_finished();
         if !self.flows.get(&key).is_some_and(is_good) {
             self.flows.remove(&key);
             let flow = self.open(key, backends, socket).await?;

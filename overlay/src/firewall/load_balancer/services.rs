@@ -63,12 +63,25 @@ pub struct Backend {
     pub port: u16,
     /// The address families in which it listens.
     pub families: Families,
-    /// A task that is starting or stopping only gets the clients that another node has sent to its node, and only if
-    /// that node has no ready task. This covers the moment in which the two nodes disagree.
-    pub is_ready: bool,
+    pub phase: Phase,
+}
+
+/// The stage of a task's life.
+///
+/// A task that is not ready only gets the clients that another node has sent to its node, and only if that node has no
+/// ready task. This covers the moment in which the two nodes disagree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    Starting,
+    Ready,
+    Stopping,
 }
 
 impl Backend {
+    pub fn is_ready(&self) -> bool {
+        self.phase == Phase::Ready
+    }
+
     /// Returns the task's addresses at which it listens, IPv4 first.
     pub fn listening(&self) -> impl Iterator<Item = IpAddr> {
         self.addresses.iter().filter(|address| self.families.contains(*address))
@@ -81,7 +94,7 @@ impl ForwardedPort {
         let accepts = |backend: &&Backend| backend.listening().any(|address| address.is_ipv4() == is_ipv4);
         let is_local = |backend: &&Backend| own.contains(backend.addresses.v6.into());
 
-        let mut candidates: Vec<&Backend> = self.backends.iter().filter(|one| one.is_ready).filter(accepts).collect();
+        let mut candidates: Vec<&Backend> = self.backends.iter().filter(|one| one.is_ready()).filter(accepts).collect();
         if self.prefers_local && candidates.iter().any(is_local) {
             candidates.retain(is_local);
         }

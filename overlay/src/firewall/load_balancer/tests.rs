@@ -9,7 +9,7 @@ use crate::firewall::netlink::Netfilter;
 use crate::firewall::testing::{in_new_namespace, ruleset};
 use crate::firewall::{batch, nft};
 
-fn block(number: u8) -> Block {
+pub(in crate::firewall) fn block(number: u8) -> Block {
     Block { v4: Some([10, 64, number, 0].into()), v6: [0xfd00, 0, 0, 0, number.into(), 0, 0, 0].into() }
 }
 
@@ -18,7 +18,7 @@ pub(in crate::firewall) fn layout() -> Layout {
 }
 
 /// Returns a service with these local tasks, a virtual address, and port 8080 for TCP and UDP. Block 9 is down.
-fn services(tasks: &[u8]) -> VirtualServices {
+pub(in crate::firewall) fn services(tasks: &[u8]) -> VirtualServices {
     let service = VirtualService {
         address: Addresses { v4: Some([10, 112, 0, 1].into()), v6: block(255).host(1).v6 },
         tasks: tasks.iter().map(|host| (block(0).host(*host), Families::BOTH)).collect(),
@@ -30,7 +30,7 @@ fn services(tasks: &[u8]) -> VirtualServices {
         addresses: *addresses,
         port: 80,
         families: *families,
-        is_ready: true,
+        phase: Phase::Ready,
     };
     let port = ForwardedPort {
         backends: service.tasks.iter().map(backend).collect(),
@@ -78,13 +78,22 @@ fn draining_task_is_the_last_resort() {
     let mut services = services(&[2, 3]);
     services.ports.remove(&(UDP, 8080));
 
-    services.ports.entry((TCP, 8080)).or_default().backends[0].is_ready = false;
+    services.ports.entry((TCP, 8080)).or_default().backends[0].phase = Phase::Stopping;
     assert_eq!(set(&services, "here"), "{ 0:0 . 6 . 8080 : 10.64.0.3 }");
     assert_eq!(set(&services, "direct"), "{ 6 . 8080 }");
 
     services.ports.entry((TCP, 8080)).or_default().backends.pop();
     assert_eq!(set(&services, "here"), "{ 0:0 . 6 . 8080 : 10.64.0.2 }");
     assert_eq!(set(&services, "direct"), "");
+}
+
+#[test]
+fn stopping_task_cannot_send_from_its_port() {
+    let mut services = services(&[2, 3, 4]);
+    let backends = &mut services.ports.entry((UDP, 8080)).or_default().backends;
+    backends[0].phase = Phase::Stopping;
+    backends[1].phase = Phase::Starting;
+    assert_eq!(set(&services, "senders"), "{ 10.64.0.3 . 8080, 10.64.0.4 . 8080 }");
 }
 
 #[test]

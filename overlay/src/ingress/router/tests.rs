@@ -1,3 +1,5 @@
+//! Checks the routing decisions for external clients.
+
 use super::*;
 use crate::packet::ip_fragments::Fragment;
 use crate::packet::transport::{ACK, SYN};
@@ -126,6 +128,15 @@ fn open_connections_keep_their_node() {
     let elsewhere = route_all(&mut router(9, &[3, 4, 5]), ACK);
     let moved = chosen.iter().zip(&elsewhere).filter(|(here, there)| here != there).count();
     assert!(moved < share(2) + 300, "{moved} moved, {} had to", share(2));
+}
+
+#[test]
+fn ipv6_connection_from_before_an_upgrade_continues() {
+    for (flags, expected) in [(ACK, Ok(Next::Peer(node(2)))), (SYN, Err(Refusal::NoRoute))] {
+        let mut header = segment(1, flags);
+        header.flow.source = "2001:db8::7".parse().unwrap();
+        assert_eq!(route(&mut router(1, &[2]), header), expected);
+    }
 }
 
 #[test]

@@ -37,8 +37,8 @@ impl Path {
         self.wants_long |= is_long;
     }
 
-    /// Records a probe from the peer. Returns `true` if our probes should be repeated now, because the first probes may
-    /// have arrived before the peer had set up its end of the channel.
+    /// Records a probe from the peer. Returns `true` if our probes should be repeated now, because the first probes
+    /// may have arrived before the peer had set up its end of the channel.
     pub(super) fn probed(&mut self) -> bool {
         !std::mem::replace(&mut self.was_probed, true) && !self.is_open
     }

@@ -1,7 +1,7 @@
 //! Holds outgoing packets for peers that have no tunnel at the moment, for example during a daemon restart.
 //!
-//! A dropped TCP segment costs its connection at least 200 ms, and twice as long after each further loss. A segment that
-//! waits here is delayed only until the tunnel is up.
+//! A dropped TCP segment costs its connection at least 200 ms, and twice as long after each further loss. A segment
+//! that waits here is delayed only until the tunnel is up.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
