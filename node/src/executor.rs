@@ -117,21 +117,21 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
                     tokio::spawn(executor.supervisors.track_future(run_task(Arc::clone(&executor), order, stop)));
                 }
             }
-            TaskCommand::Drain(id) if stops.contains_key(&id) => {
-                let stop = stops[&id].clone();
-                let delay = stop_delay::wait(executor.views.clone(), id);
-                // Do not hold up a shutdown: the token may be cancelled before the drain period is over.
-                tokio::spawn(executor.supervisors.track_future(async move {
-                    tokio::select! {
-                        () = delay => stop.cancel(),
-                        () = stop.cancelled() => {}
-                    }
-                }));
+            TaskCommand::Stop(id) | TaskCommand::Drain(id) if !stops.contains_key(&id) => {
+                executor.emit(TaskEvent::Ended { id, exit_code: None, error: String::new() });
             }
-            TaskCommand::Stop(id) | TaskCommand::Drain(id) => match stops.get(&id) {
-                Some(stop) => stop.cancel(),
-                None => executor.emit(TaskEvent::Ended { id, exit_code: None, error: String::new() }),
-            },
+            TaskCommand::Drain(id) => {
+                stop_after(&executor, stops[&id].clone(), stop_delay::wait(executor.views.clone(), id));
+            }
+            TaskCommand::Stop(id) => {
+                let is_running = |status: ContainerStatus| matches!(status.state, ContainerState::Running { .. });
+                let delay = stop_delay::of_last_task(&executor.views.borrow(), &id);
+                if delay.is_zero() || !executor.runtime.status(&id.to_string()).is_some_and(is_running) {
+                    stops[&id].cancel();
+                } else {
+                    stop_after(&executor, stops[&id].clone(), tokio::time::sleep(delay));
+                }
+            }
             TaskCommand::Remove(id) => {
                 stops.remove(&id);
                 let removing = Arc::clone(&executor);
@@ -142,6 +142,16 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
             }
         }
     }
+}
+
+/// Cancels `stop` when `delay` completes. This does not hold up a shutdown, which cancels the token earlier.
+fn stop_after(executor: &Executor, stop: CancellationToken, delay: impl Future<Output = ()> + Send + 'static) {
+    tokio::spawn(executor.supervisors.track_future(async move {
+        tokio::select! {
+            () = delay => stop.cancel(),
+            () = stop.cancelled() => {}
+        }
+    }));
 }
 
 /// Recovers the containers that the previous daemon left behind, and returns their stop tokens.

@@ -14,6 +14,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 const DELAY_MAX: Duration = Duration::from_secs(5 * 60);
+/// The time that all nodes get to remove a task from their load balancers.
+const PROPAGATION: Duration = Duration::from_secs(1);
 
 /// Returns the stop delay of a service, or an error if its label is invalid.
 pub fn of_service(spec: &ServiceSpec) -> Result<Duration, String> {
@@ -40,6 +42,17 @@ pub fn of_task(views: &Views, task: &TaskView) -> Duration {
     service.and_then(|service| of_service(&service.spec).ok()).unwrap_or(DRAIN)
 }
 
+/// Returns the delay for a task whose clients have no other task to switch to.
+///
+/// It is just long enough that new connections wait for the replacement instead of being refused by the stopping task.
+/// A fenced task gets no delay, because it may have to exit before another node replaces it.
+pub(super) fn of_last_task(views: &Views, id: &TaskId) -> Duration {
+    let service =
+        views.task(id).and_then(|task| views.services.iter().find(|service| service.id == task.report.service));
+    let spec = service.map(|service| &service.spec).filter(|spec| !spec.is_fenced() && !spec.mode.is_job());
+    spec.map_or(Duration::ZERO, |spec| of_service(spec).unwrap_or(DRAIN).min(PROPAGATION))
+}
+
 /// Waits for a task's stop delay. A change of the label also applies to a task that is already waiting.
 pub(super) async fn wait(mut views: watch::Receiver<Arc<Views>>, id: TaskId) {
     let started = Instant::now();
@@ -60,6 +73,20 @@ mod tests {
     use shoal_cluster::intent::model::service::PARTITION_LABEL;
 
     use super::*;
+
+    #[test]
+    fn last_task_waits_only_for_the_load_balancers() {
+        let delay = |label: &str, value: &str| {
+            let mut views = crate::testing::views();
+            views.tasks[0].report.service = views.services[0].id;
+            views.services[0].spec.labels.insert(label.to_owned(), value.to_owned());
+            of_last_task(&views, &views.tasks[0].report.id)
+        };
+
+        assert_eq!(delay(STOP_DELAY_LABEL, "20s"), PROPAGATION);
+        assert_eq!(delay(STOP_DELAY_LABEL, "0"), Duration::ZERO);
+        assert_eq!(delay(PARTITION_LABEL, "fenced"), Duration::ZERO);
+    }
 
     #[test]
     fn label_is_validated_and_limited() {

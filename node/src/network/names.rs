@@ -29,6 +29,13 @@ pub fn apply(dns: &DnsServer, views: &Views, in_force: &BTreeSet<Addresses>) {
     dns.set_details(details(views, in_force, |service| dns.details_of(service)));
 }
 
+/// Returns `false` if the names still contain a task that only the previous daemon has had a report of.
+pub fn are_all_reported(views: &Views) -> bool {
+    let running = views.tasks.iter().filter(|task| !task.report.state.is_final());
+    let reported: BTreeSet<Addresses> = running.map(|task| task.report.addresses).collect();
+    views.names.services.values().flatten().all(|addresses| reported.contains(addresses))
+}
+
 /// Returns the DNS data that is not part of the plan. `previous` returns the details that a service has had so far.
 fn details(
     views: &Views,

@@ -31,6 +31,8 @@ const RETRY: Duration = Duration::from_secs(2);
 const REAPPLY: Duration = Duration::from_secs(10);
 /// How long changes to the names wait for the corresponding changes to the rules.
 const RULES_WAIT_MAX: Duration = Duration::from_millis(200);
+/// How long a new daemon waits for the reports of the tasks that its predecessor knew.
+const REPORTS_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The components that are configured from the views.
 pub struct Targets {
@@ -50,7 +52,9 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
     let mut listening = Vec::new();
     let mut policies = Policies::default();
     let mut port_tracker = PortTracker::default();
-    let mut load_balancer = LoadBalancer::new(Instant::now());
+    let started = Instant::now();
+    let mut load_balancer = LoadBalancer::new(started);
+    let mut is_informed = false;
     let mut trusted = Arc::clone(&views.borrow());
     let mut applied: Option<(Routing, Instant)> = None;
     let mut in_force = targets.overlay.virtual_addresses();
@@ -78,10 +82,11 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
             let succeeded = apply(&targets, &wanted, &mut listening).await;
             applied = succeeded.then(|| (wanted, Instant::now()));
         }
-        let done = applied.is_some() && open.len() == served.len();
+        let done = is_informed && applied.is_some() && open.len() == served.len();
 
-        // Until the views have settled, the rules left by the previous daemon are more complete than ours would be.
-        if current.settled {
+        // Until the views are complete, the rules left by the previous daemon are better than ours would be.
+        is_informed |= current.settled && (names::are_all_reported(&current) || now >= started + REPORTS_WAIT_MAX);
+        if is_informed && current.settled {
             let mut virtual_services = load_balancer.follow(&current, &served, &open, now);
             virtual_services.uses_spare_dns_port =
                 listening.iter().any(|at| at.is_ipv4() && at.port() == SPARE_DNS_PORT);

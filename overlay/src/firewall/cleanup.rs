@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::conntrack::{self, Entry, Tuple};
+use super::conntrack::{self, Entry, Selection, Tuple};
 use super::load_balancer::{Elements, Layout};
 use crate::ingress::raw_sockets::{Clients, host_addresses};
 use crate::packet::{TCP, UDP, segment};
@@ -80,7 +80,7 @@ fn warning(error: &io::Error) -> String {
 
 /// Makes the surviving end of each TCP connection to a dead node send a packet, which the rules answer with a reset.
 fn reset_dead_connections(elements: &Elements, clients: &Clients) -> io::Result<()> {
-    conntrack::list(TCP, |entry| {
+    conntrack::list(Selection::Tcp, |entry| {
         if let Some(Tuple { source, destination }) = surviving_end(entry, |address| elements.is_down(address)) {
             // If the probe is lost, the connection is reset as soon as it is used.
             let _ = clients.send(&segment::probe(destination, source), source.ip());
@@ -100,25 +100,33 @@ fn surviving_end(entry: &Entry, is_down: impl Fn(IpAddr) -> bool) -> Option<Tupl
 fn delete_stale_flows(loaded: &Loaded) -> io::Result<()> {
     let mut own = None;
     let mut is_own = |address| own.get_or_insert_with(host_addresses).contains(&address);
-    conntrack::delete(UDP, |entry| is_stale(entry, loaded, &mut is_own))
+    conntrack::delete(Selection::Udp, |entry| is_stale(entry, loaded, &mut is_own))?;
+
+    // The retransmissions of a client that was sent to a task which has just died must be balanced again.
+    conntrack::delete(Selection::Connecting, |entry| has_wrong_task(entry, TCP, loaded) == Some(true))
+}
+
+/// Returns whether the rules would no longer choose an entry's task, or `None` if the entry is not load balanced.
+fn has_wrong_task(entry: &Entry, protocol: u8, Loaded { layout, elements }: &Loaded) -> Option<bool> {
+    let contacted = entry.request.destination;
+    let server = entry.reply.source;
+    if let Some(mut tasks) = elements.tasks_behind(contacted.ip()) {
+        return Some(!tasks.any(|task| task == server.ip()));
+    }
+
+    // A translated entry belongs to a published port or to a removed service, unless it leads to the DNS server.
+    let port = (protocol, contacted.port());
+    let is_right = || elements.is_ready_behind(port, server) && elements.allows(entry.request.source.ip(), port);
+    (server != contacted).then(|| layout.is_task(server.ip()) && !is_right())
 }
 
 /// Returns `true` if the current rules would not have created this UDP entry.
-fn is_stale(entry: &Entry, Loaded { layout, elements }: &Loaded, mut is_own: impl FnMut(IpAddr) -> bool) -> bool {
+fn is_stale(entry: &Entry, loaded: &Loaded, mut is_own: impl FnMut(IpAddr) -> bool) -> bool {
+    if let Some(is_wrong) = has_wrong_task(entry, UDP, loaded) {
+        return is_wrong;
+    }
+    let Loaded { layout, elements } = loaded;
     let client = entry.request.source.ip();
-    let contacted = entry.request.destination;
-    let server = entry.reply.source;
-
-    if let Some(mut tasks) = elements.tasks_behind(contacted.ip()) {
-        return !tasks.any(|task| task == server.ip());
-    }
-
-    if server != contacted {
-        // The flow belongs to a published port or to a removed service, unless it leads to the node's DNS server.
-        let port = (UDP, contacted.port());
-        return layout.is_task(server.ip())
-            && !(elements.is_ready_behind(port, server) && elements.allows(client, port));
-    }
 
     // A task's outbound flow from the number of a published port also receives the datagrams for that port.
     let masqueraded = entry.reply.destination;

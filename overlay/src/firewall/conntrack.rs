@@ -6,15 +6,19 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use super::changes::Family;
-use super::netlink::{Netfilter, Request, attribute, find, nested};
+use super::netlink::{Netfilter, Request, attribute, find, nested, number};
+use crate::packet::{TCP, UDP};
 
 const IPCTNL_MSG_CT_GET: u16 = 1;
 const IPCTNL_MSG_CT_DELETE: u16 = 2;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
+const CTA_STATUS: u16 = 3;
+const IPS_SEEN_REPLY: u32 = 1 << 1;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 const CTA_FILTER: u16 = 25;
+const CTA_STATUS_MASK: u16 = 26;
 const CTA_FILTER_ORIG_FLAGS: u16 = 1;
 const CTA_FILTER_FLAG_PROTO_NUM: u32 = 1 << 3;
 const CTA_TUPLE_IP: u16 = 1;
@@ -42,16 +46,25 @@ pub(super) struct Tuple {
     pub(super) destination: SocketAddr,
 }
 
-/// Calls `visit` for each entry of an IP protocol.
-pub(super) fn list(protocol: u8, mut visit: impl FnMut(&Entry)) -> io::Result<()> {
-    dump(&mut Netfilter::open()?, protocol, |entry, _| visit(entry))
+/// The entries that a request applies to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Selection {
+    Udp,
+    Tcp,
+    /// The TCP connections whose first segment has not been answered.
+    Connecting,
 }
 
-/// Deletes the entries of an IP protocol for which `is_stale` returns `true`.
-pub(super) fn delete(protocol: u8, mut is_stale: impl FnMut(&Entry) -> bool) -> io::Result<()> {
+/// Calls `visit` for each selected entry.
+pub(super) fn list(selection: Selection, mut visit: impl FnMut(&Entry)) -> io::Result<()> {
+    dump(&mut Netfilter::open()?, selection, |entry, _| visit(entry))
+}
+
+/// Deletes the selected entries for which `is_stale` returns `true`.
+pub(super) fn delete(selection: Selection, mut is_stale: impl FnMut(&Entry) -> bool) -> io::Result<()> {
     let mut netfilter = Netfilter::open()?;
     let mut deletions = Vec::new();
-    dump(&mut netfilter, protocol, |entry, attributes| {
+    dump(&mut netfilter, selection, |entry, attributes| {
         if is_stale(entry) {
             deletions.push(deletion(entry, attributes));
         }
@@ -67,20 +80,31 @@ pub(super) fn delete(protocol: u8, mut is_stale: impl FnMut(&Entry) -> bool) -> 
     Ok(())
 }
 
-fn dump(netfilter: &mut Netfilter, protocol: u8, mut visit: impl FnMut(&Entry, &[u8])) -> io::Result<()> {
-    let filter = [
+fn dump(netfilter: &mut Netfilter, selection: Selection, mut visit: impl FnMut(&Entry, &[u8])) -> io::Result<()> {
+    let protocol = if selection == Selection::Udp { UDP } else { TCP };
+    let mut filter = vec![
         nested(CTA_TUPLE_ORIG, &[nested(CTA_TUPLE_PROTO, &[attribute(CTA_PROTO_NUM, &[protocol])])]),
         nested(CTA_FILTER, &[attribute(CTA_FILTER_ORIG_FLAGS, &CTA_FILTER_FLAG_PROTO_NUM.to_ne_bytes())]),
     ];
+    if selection == Selection::Connecting {
+        filter.extend([number(CTA_STATUS, 0), number(CTA_STATUS_MASK, IPS_SEEN_REPLY)]);
+    }
 
     for family in [Family::V4, Family::V6] {
         netfilter.dump(&request(IPCTNL_MSG_CT_GET, family, filter.concat()), |attributes| {
-            if let Some(entry) = entry(attributes, protocol) {
+            // Kernels before 5.15 ignore the filter on the status.
+            let is_selected = selection != Selection::Connecting || !has_reply(attributes);
+            if is_selected && let Some(entry) = entry(attributes, protocol) {
                 visit(&entry, attributes);
             }
         })?;
     }
     Ok(())
+}
+
+fn has_reply(attributes: &[u8]) -> bool {
+    let status = find(attributes, CTA_STATUS).and_then(|status| status.try_into().ok());
+    status.is_none_or(|status| u32::from_be_bytes(status) & IPS_SEEN_REPLY != 0)
 }
 
 fn deletion(entry: &Entry, attributes: &[u8]) -> Request {
@@ -125,18 +149,32 @@ fn tuple(attributes: &[u8], protocol: u8) -> Option<Tuple> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::UdpSocket;
+    use std::net::{TcpListener, TcpStream, UdpSocket};
+    use std::time::Duration;
 
     use super::*;
     use crate::firewall::nft;
     use crate::firewall::testing::in_new_namespace;
-    use crate::packet::{TCP, UDP};
 
-    fn ports(protocol: u8) -> Vec<u16> {
+    fn ports(selection: Selection) -> Vec<u16> {
         let mut ports = Vec::new();
-        list(protocol, |entry| ports.push(entry.request.destination.port())).unwrap();
+        list(selection, |entry| ports.push(entry.request.destination.port())).unwrap();
         ports.sort_unstable();
         ports
+    }
+
+    #[test]
+    fn selects_connections_that_have_no_reply() {
+        in_new_namespace(|| {
+            let drop_port_1 = "type filter hook input priority 0; ct state new tcp dport 1 drop;";
+            nft::load(&format!("table inet test {{ chain silent {{ {drop_port_1} }}; }}")).unwrap();
+            let _listener = TcpListener::bind("127.0.0.1:2").unwrap();
+            let _open = TcpStream::connect("127.0.0.1:2").unwrap();
+            TcpStream::connect_timeout(&([127, 0, 0, 1], 1).into(), Duration::from_millis(50)).unwrap_err();
+
+            assert_eq!(ports(Selection::Tcp), [1, 2]);
+            assert_eq!(ports(Selection::Connecting), [1]);
+        });
     }
 
     #[test]
@@ -150,11 +188,11 @@ mod tests {
                     socket.send_to(b"x", (address, port)).unwrap();
                 }
             }
-            assert_eq!(ports(UDP), Vec::from_iter(1..=1000));
-            assert_eq!(ports(TCP), []);
+            assert_eq!(ports(Selection::Udp), Vec::from_iter(1..=1000));
+            assert_eq!(ports(Selection::Tcp), []);
 
-            delete(UDP, |entry| entry.reply.source.port() % 2 == 0).unwrap();
-            assert_eq!(ports(UDP), Vec::from_iter((1..=1000).step_by(2)));
+            delete(Selection::Udp, |entry| entry.reply.source.port() % 2 == 0).unwrap();
+            assert_eq!(ports(Selection::Udp), Vec::from_iter((1..=1000).step_by(2)));
         });
     }
 }

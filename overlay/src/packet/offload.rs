@@ -91,8 +91,8 @@ impl Offload {
             let is_plain = || self.open == checksum_place(packet) && packet[start + TCP_FLAGS] & (SYN | URG) == 0;
             *offset == TCP_CHECKSUM && *start >= HEADER_V4 && (self.segment > 0 || is_plain())
         };
-        let buckets = self.open.filter(is_tcp).and_then(|(tcp, _)| Some((tcp, payload_start(packet, tcp)?)));
-        let (tcp, headers) = buckets.unwrap_or((0, packet.len()));
+        let offsets = self.open.filter(is_tcp).and_then(|(tcp, _)| Some((tcp, payload_start(packet, tcp)?)));
+        let (tcp, headers) = offsets.unwrap_or((0, packet.len()));
         let (headers, payload) = packet.split_at(headers);
 
         let room = fits.checked_sub(headers.len()).filter(|room| *room > 0).unwrap_or(usize::MAX);

@@ -87,7 +87,7 @@ impl Close {
             Self::Identity => "the certificate does not name the node expected",
             Self::NoRoute => "the node is not in this node's routes",
             Self::Duplicate => "another connection between these nodes stays",
-            Self::Replaced => "a newer connection took its bucket",
+            Self::Replaced => "a newer connection replaced it",
             Self::Hello => "no hello that this node understands",
         }
     }

@@ -19,6 +19,8 @@ pub(super) struct Backends {
     pub(super) service: String,
     /// The healthy tasks, with the preferred tasks first.
     tasks: Vec<SocketAddr>,
+    /// The other addresses of those tasks, in case their address families are not known or are out of date.
+    other_family: Vec<SocketAddr>,
     /// The number of preferred tasks.
     preferred: usize,
     has_sessions: bool,
@@ -32,15 +34,22 @@ impl Backends {
     pub(super) fn new(own: &NodeId, port: &ServedPort) -> Self {
         let forwarded = &port.forwarded;
         let ready = forwarded.backends.iter().filter(|backend| backend.is_ready());
-        let (first, others): (Vec<_>, _) = ready.partition(|backend| !forwarded.prefers_local || backend.node == *own);
+        let (first, others): (Vec<_>, _) =
+            ready.clone().partition(|backend| !forwarded.prefers_local || backend.node == *own);
 
         let address = |backend: &Backend| Some(SocketAddr::new(backend.listening().next()?, backend.port));
         let mut tasks: Vec<SocketAddr> = first.into_iter().filter_map(address).collect();
         let preferred = tasks.len();
         tasks.extend(others.into_iter().filter_map(address));
 
+        let other = |backend: &Backend| {
+            let address = backend.addresses.iter().find(|address| !backend.families.contains(*address))?;
+            Some(SocketAddr::new(address, backend.port))
+        };
+
         Self {
             service: port.service.clone(),
+            other_family: ready.filter_map(other).collect(),
             tasks,
             preferred,
             has_sessions: forwarded.has_sessions,
@@ -56,6 +65,7 @@ impl Backends {
         Self {
             service,
             tasks: tasks.to_vec(),
+            other_family: Vec::new(),
             preferred: tasks.len(),
             has_sessions: false,
             live: Some(BTreeSet::new()),
@@ -99,7 +109,8 @@ impl Backends {
             [early, late].concat()
         };
         let (preferred, others) = self.tasks.split_at(self.preferred);
-        rotated(preferred).into_iter().chain(rotated(others)).take(OFFERS_MAX)
+        let likely = rotated(preferred).into_iter().chain(rotated(others)).take(OFFERS_MAX);
+        likely.chain(rotated(&self.other_family).into_iter().take(1))
     }
 
     /// Returns `false` if the task with this address is known to have stopped or to be unreachable.
@@ -115,7 +126,11 @@ impl Backends {
 
 #[cfg(test)]
 mod tests {
+    use shoal_cluster::reports::listening::Families;
+
     use super::*;
+    use crate::network::backends::PortTracker;
+    use crate::network::backends::tests::{NEW_REVISION, PORT, add_task, views};
 
     fn tasks() -> Vec<SocketAddr> {
         (1..=5).map(|host| ([10, 64, 0, host], 80).into()).collect()
@@ -130,6 +145,17 @@ mod tests {
         };
         assert_eq!([0, 1, 2].map(hosts), ["12345", "21453", "12534"]);
         assert_eq!(Backends::to(&[]).offers(7).count(), 0);
+    }
+
+    #[test]
+    fn other_address_family_is_tried_last() {
+        let mut views = views();
+        add_task(&mut views, NEW_REVISION, 8000, Families::NONE);
+        let own = views.members[0].id;
+        let served = PortTracker::default().follow(&own, &views, std::time::Instant::now());
+
+        let is_ipv4: Vec<bool> = Backends::new(&own, &served[&PORT]).offers(0).map(|task| task.is_ipv4()).collect();
+        assert_eq!(is_ipv4, [true, false]);
     }
 
     #[test]
