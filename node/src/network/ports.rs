@@ -99,8 +99,11 @@ impl Ports {
         }
     }
 
-    /// Opens and closes ports to match `wanted`. Returns the ports that are open.
-    pub fn follow(&self, own: &NodeId, wanted: &BTreeMap<Outside, ServedPort>) -> BTreeSet<Outside> {
+    /// Opens and closes ports to match `wanted`. Returns the ports that are open or can be opened.
+    ///
+    /// Unless `may_open` is set, new ports are only checked. This lets the firewall rules come first, so that the
+    /// proxy never gets the external clients that the kernel should forward.
+    pub fn follow(&self, own: &NodeId, wanted: &BTreeMap<Outside, ServedPort>, may_open: bool) -> BTreeSet<Outside> {
         let mut open = self.open.lock();
         if self.connections.exiting.is_cancelled() {
             return open.keys().copied().collect();
@@ -110,6 +113,7 @@ impl Ports {
         open.retain(|outside, _| wanted.contains_key(outside));
         closed.retain(|outside, _| wanted.contains_key(outside));
 
+        let mut available = BTreeSet::new();
         for (&outside, port) in wanted {
             let backends = Backends::new(own, port);
             if let Some(known) = open.get(&outside) {
@@ -124,13 +128,18 @@ impl Ports {
             }
 
             let service = backends.service.clone();
-            let opened = if open.len() < self.permits.ports_max {
-                self.open(outside, backends)
-            } else {
+            let opened = if open.len() + available.len() >= self.permits.ports_max {
                 Err(io::ErrorKind::QuotaExceeded.into())
+            } else if may_open || self.inherited.lock().iter().any(|socket| is_for(socket, outside)) {
+                self.open(outside, backends).map(Some)
+            } else {
+                bind(outside).map(|_| None)
             };
             match opened {
-                Ok(opened) => {
+                Ok(None) => {
+                    available.insert(outside);
+                }
+                Ok(Some(opened)) => {
                     closed.remove(&outside);
                     open.insert(outside, opened);
                 }
@@ -145,7 +154,7 @@ impl Ports {
         }
 
         self.inherited.lock().clear();
-        open.keys().copied().collect()
+        open.keys().copied().chain(available).collect()
     }
 
     fn open(&self, outside: Outside, backends: Backends) -> io::Result<Open> {

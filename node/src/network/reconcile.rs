@@ -71,10 +71,19 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
         let addresses = current.members.iter().filter(|member| member.id != targets.own);
         targets.transport.set_addresses(addresses.map(|member| (member.id, vec![member.meta.gossip])).collect());
 
+        is_informed |= current.settled && (names::are_all_reported(&current) || now >= started + REPORTS_WAIT_MAX);
+        let has_rules = is_informed && current.settled;
+
         let is_removed = current.removed.contains_key(&targets.own);
         let mut served = port_tracker.follow(&targets.own, &current, now);
         served.retain(|_, _| !is_removed);
-        let open = targets.ports.follow(&targets.own, &served);
+        if !is_informed {
+            // A task that has not been reported yet may well be running.
+            for port in served.values_mut() {
+                port.live = None;
+            }
+        }
+        let open = targets.ports.follow(&targets.own, &served, !has_rules);
 
         // Setting routes queues behind the links of starting tasks. Skip it if possible, to apply the policy sooner.
         let wanted = routing(&current);
@@ -85,13 +94,16 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
         let done = is_informed && applied.is_some() && open.len() == served.len();
 
         // Until the views are complete, the rules left by the previous daemon are better than ours would be.
-        is_informed |= current.settled && (names::are_all_reported(&current) || now >= started + REPORTS_WAIT_MAX);
-        if is_informed && current.settled {
+        let mut rules_are_late = false;
+        if has_rules {
             let mut virtual_services = load_balancer.follow(&current, &served, &open, now);
             virtual_services.uses_spare_dns_port =
                 listening.iter().any(|at| at.is_ipv4() && at.port() == SPARE_DNS_PORT);
             targets.overlay.set_policy(Policy { virtual_services, ..policies.follow(&targets.own, &current) });
-            let _ = timeout(RULES_WAIT_MAX, targets.overlay.policy_applied()).await;
+            rules_are_late = timeout(RULES_WAIT_MAX, targets.overlay.policy_applied()).await.is_err();
+        }
+        if !rules_are_late && targets.ports.listening().len() < open.len() {
+            targets.ports.follow(&targets.own, &served, true);
         }
 
         // The names follow the rules, so that a client finds an address working as soon as it has resolved it.
@@ -99,12 +111,13 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
         names::apply(&targets.dns, &current, &known);
 
         let periodic = Instant::now() + if done { REAPPLY } else { RETRY };
-        // The load balancer follows only settled views.
-        let timers = [port_tracker.next_change(), load_balancer.next_change().filter(|_| current.settled)];
+        // The load balancer follows only complete views.
+        let timers = [port_tracker.next_change(), load_balancer.next_change().filter(|_| has_rules)];
         let wake_up = timers.into_iter().flatten().fold(periodic, Instant::min);
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
             Ok(()) = in_force.changed() => {}
+            () = targets.overlay.policy_applied(), if rules_are_late => {}
             () = sleep_until(wake_up.into()) => {}
         }
     }

@@ -33,6 +33,8 @@ pub(super) struct Loaded {
 #[derive(Debug)]
 pub(super) struct Cleaner {
     pub(super) clients: Arc<Clients>,
+    /// The newest tables, which may still be on their way into the kernel.
+    pub(super) latest: watch::Receiver<Option<Loaded>>,
     pub(super) warnings: Warnings,
 }
 
@@ -57,11 +59,12 @@ impl Cleaner {
             }
 
             let clients = Arc::clone(&self.clients);
+            let latest = self.latest.clone();
             let pass = spawn_blocking(move || {
                 if has_new_failures {
                     reset_dead_connections(&loaded.elements, &clients)?;
                 }
-                delete_stale_flows(&loaded)
+                delete_stale_flows(&loaded, &latest)
             });
             let Ok(result) = pass.await else { return };
 
@@ -97,13 +100,19 @@ fn surviving_end(entry: &Entry, is_down: impl Fn(IpAddr) -> bool) -> Option<Tupl
     }
 }
 
-fn delete_stale_flows(loaded: &Loaded) -> io::Result<()> {
+fn delete_stale_flows(loaded: &Loaded, latest: &watch::Receiver<Option<Loaded>>) -> io::Result<()> {
+    // The tables can change during the pass, and an entry that newer rules have created must stay.
+    let under_both =
+        |is_wrong: &mut dyn FnMut(&Loaded) -> bool| is_wrong(loaded) && latest.borrow().as_ref().is_some_and(is_wrong);
+
     let mut own = None;
     let mut is_own = |address| own.get_or_insert_with(host_addresses).contains(&address);
-    conntrack::delete(Selection::Udp, |entry| is_stale(entry, loaded, &mut is_own))?;
+    conntrack::delete(Selection::Udp, |entry| under_both(&mut |rules| is_stale(entry, rules, &mut is_own)))?;
 
     // The retransmissions of a client that was sent to a task which has just died must be balanced again.
-    conntrack::delete(Selection::Connecting, |entry| has_wrong_task(entry, TCP, loaded) == Some(true))
+    conntrack::delete(Selection::Connecting, |entry| {
+        under_both(&mut |rules| has_wrong_task(entry, TCP, rules) == Some(true))
+    })
 }
 
 /// Returns whether the rules would no longer choose an entry's task, or `None` if the entry is not load balanced.

@@ -76,11 +76,12 @@ impl Firewall {
         let (publish_applied, applied) = watch::channel(Applied::default());
         let (in_force, virtual_addresses) = watch::channel(BTreeSet::new());
         let (loaded, to_clean) = watch::channel(None);
+        let (upcoming, latest) = watch::channel(None);
         let warnings: [Warnings; 3] = Default::default();
         let [of_tables, of_others, of_conntrack] = warnings.clone();
 
         let monitor = monitor::run(config.pool, applied.clone(), of_others);
-        let cleaner = Cleaner { clients: Arc::clone(&config.clients), warnings: of_conntrack };
+        let cleaner = Cleaner { clients: Arc::clone(&config.clients), latest, warnings: of_conntrack };
         let worker = Worker {
             config,
             netfilter: None,
@@ -90,6 +91,7 @@ impl Firewall {
             applied: publish_applied,
             in_force,
             loaded,
+            upcoming,
             warnings: of_tables,
         };
 
@@ -177,6 +179,8 @@ struct Worker {
     in_force: watch::Sender<BTreeSet<Addresses>>,
     /// Passes `balancing` to the [`Cleaner`].
     loaded: watch::Sender<Option<cleanup::Loaded>>,
+    /// Like `loaded`, but is sent before the tables change.
+    upcoming: watch::Sender<Option<cleanup::Loaded>>,
     warnings: Warnings,
 }
 
@@ -262,9 +266,12 @@ impl Worker {
     }
 
     fn balance(&mut self, layout: Layout, next: Elements) -> Result<(), NftError> {
+        let next = cleanup::Loaded { layout, elements: Arc::new(next) };
+        self.upcoming.send_replace(Some(next.clone()));
+
         let current = self.balancing.take();
-        let is_changed = current.as_ref().is_some_and(|current| self.change(&current.elements.changes(&next)));
-        if !is_changed && let Err(error) = nft::load(&next.script(&layout)) {
+        let is_changed = current.as_ref().is_some_and(|current| self.change(&current.elements.changes(&next.elements)));
+        if !is_changed && let Err(error) = nft::load(&next.elements.script(&next.layout)) {
             // Outdated rules would send clients to stopped tasks. Without rules, the daemon proxies them.
             if batch::has_table(Family::V4) {
                 let _ = nft::load(load_balancer::REMOVE);
@@ -272,8 +279,8 @@ impl Worker {
             return Err(error);
         }
 
-        let is_same = is_changed && current.is_some_and(|current| *current.elements == next);
-        self.balancing = Some(cleanup::Loaded { layout, elements: Arc::new(next) });
+        let is_same = is_changed && current.is_some_and(|current| current.elements == next.elements);
+        self.balancing = Some(next);
         if !is_same {
             self.loaded.send_replace(self.balancing.clone());
         }

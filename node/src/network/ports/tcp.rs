@@ -99,11 +99,17 @@ pub(super) async fn serve(
 
 /// Resolves shortly after a task has stopped or its node has failed, when the task can no longer close the connection.
 async fn is_gone(mut backends: watch::Receiver<Arc<Backends>>, task: SocketAddr) {
-    if backends.wait_for(|backends| !backends.is_live(task.ip())).await.is_err() {
-        // The port was closed, so there will be no more updates about the task.
-        pending().await
+    loop {
+        if backends.wait_for(|backends| !backends.is_live(task.ip())).await.is_err() {
+            // The port was closed, so there will be no more updates about the task.
+            pending().await
+        }
+
+        sleep(IN_FLIGHT_GRACE).await;
+        if !backends.borrow().is_live(task.ip()) {
+            return;
+        }
     }
-    sleep(IN_FLIGHT_GRACE).await;
 }
 
 /// Connects to the first task that responds. If none does, tries all tasks again with a longer timeout.

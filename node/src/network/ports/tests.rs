@@ -128,3 +128,20 @@ async fn suspended_connection_loses_no_data() {
     };
     assert!(tokio::join!(sending, receiving).1 == sent);
 }
+
+#[tokio::test]
+async fn new_port_can_be_checked_without_opening_it() {
+    let ports = Ports::default();
+    let own = NodeId([1; 32]);
+    let other_process = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
+    let outside = (Protocol::Tcp, other_process.local_addr().unwrap().port());
+    let wanted = [(outside, ServedPort::default())].into();
+    assert!(ports.follow(&own, &wanted, false).is_empty());
+
+    drop(other_process);
+    for (may_open, listening) in [(false, 0), (true, 1)] {
+        assert_eq!(ports.follow(&own, &wanted, may_open), [outside].into());
+        assert_eq!(ports.listening().len(), listening);
+    }
+    assert!(ports.closed().is_empty());
+}
