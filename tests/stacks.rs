@@ -111,15 +111,15 @@ fn check_stack(lab: &Lab, stack: &str) -> Result<()> {
 }
 
 /// Submits a vote, and waits until it has passed through the cache and the worker into the database.
-fn check_vote_arrives(lab: &Lab, stack: &str, whom: &str) -> Result<()> {
-    let printed = page(&lab.nodes[2], &format!("{stack}_vote"), 0, &format!("/vote/{whom}"))?;
-    ensure!(printed.ends_with(&format!("voted: {whom}\n")), "{printed}");
-    until("the vote is in the database", || check_vote_stored(lab, stack, whom))
+fn check_vote_arrives(lab: &Lab, stack: &str, choice: &str) -> Result<()> {
+    let printed = page(&lab.nodes[2], &format!("{stack}_vote"), 0, &format!("/vote/{choice}"))?;
+    ensure!(printed.ends_with(&format!("voted: {choice}\n")), "{printed}");
+    until("the vote is in the database", || check_vote_stored(lab, stack, choice))
 }
 
-fn check_vote_stored(lab: &Lab, stack: &str, whom: &str) -> Result<()> {
+fn check_vote_stored(lab: &Lab, stack: &str, choice: &str) -> Result<()> {
     let votes = exec(lab, &format!("{stack}_db"), "cat /data/votes")?;
-    ensure!(votes.lines().filter(|vote| *vote == whom).count() == 1, "{votes}");
+    ensure!(votes.lines().filter(|vote| *vote == choice).count() == 1, "{votes}");
     Ok(())
 }
 
@@ -212,7 +212,7 @@ pub(crate) fn docker_cli_deploys_stack(lab: &mut Lab) -> Result<()> {
         .replace("    healthcheck: { test: [\"TCP\", \"80\"], interval: 1s }\n", "")
         .replace("\"${VOTES:-2}\"", "2");
     fs::write(&file, format!("version: \"3.9\"\n{text}"))?;
-    let deploy = ["stack", "deploy", "--detach=true", "-c", &file, "poll"];
+    let deploy = ["stack", "deploy", "-c", &file, "poll"];
     docker(&lab.nodes[1], &deploy)?;
 
     runs(lab, "poll", 2)?;

@@ -314,9 +314,14 @@ fn check_terminal_size_and_exit_status(asked: &Node, task: &str) -> Result<()> {
         let response = text(&output);
         ensure!(output.status.code() == Some(9), "{client}: {}: {response}", output.status);
         ensure!(
-            ["terminal", "first 33x77", "size 33x77", "size 40x90"].iter().all(|part| response.contains(part)),
+            ["terminal", "size 33x77", "size 40x90"].iter().all(|part| response.contains(part)),
             "{client}: {response}"
         );
+
+        // Docker 20.10, which Debian 12 ships, sends the size only after the command has started.
+        let sends_size_late = client.starts_with("docker ")
+            && output_of(Command::new("docker").arg("--version"))?.starts_with("Docker version 20.");
+        ensure!(sends_size_late || response.contains("first 33x77"), "{client}: {response}");
     }
     Ok(())
 }

@@ -120,12 +120,12 @@ fn refuse(request: &NetworkCreateRequest) -> Result<(), ApiError> {
     let options = request.options.iter().flatten().any(|(option, _)| option != "encrypted");
 
     let asked = [
-        (!matches!(driver, "" | "bridge" | DRIVER), "network drivers other than overlay: Driver"),
-        (request.ingress == Some(true), "docker network create --ingress: Ingress"),
-        (request.config_only == Some(true), "docker network create --config-only: ConfigOnly"),
-        (request.config_from.is_some(), "docker network create --config-from: ConfigFrom"),
-        (!matches!(ipam.driver.as_deref(), None | Some("" | "default")), "docker network create --ipam-driver: IPAM"),
-        (options, "docker network create --opt other than encrypted: Options"),
+        (!matches!(driver, "" | "bridge" | DRIVER), "network drivers other than overlay (Driver)"),
+        (request.ingress == Some(true), "docker network create --ingress (Ingress)"),
+        (request.config_only == Some(true), "docker network create --config-only (ConfigOnly)"),
+        (request.config_from.is_some(), "docker network create --config-from (ConfigFrom)"),
+        (!matches!(ipam.driver.as_deref(), None | Some("" | "default")), "docker network create --ipam-driver (IPAM)"),
+        (options, "docker network create --opt other than encrypted (Options)"),
     ];
 
     match asked.iter().find(|(asked, _)| *asked) {

@@ -76,10 +76,10 @@ pub(crate) async fn create(
     Parsed(request): Parsed<VolumeCreateRequest>,
 ) -> Result<(StatusCode, Json<ShownVolume>), ApiError> {
     if !matches!(request.driver.as_deref().unwrap_or_default(), "" | DRIVER) {
-        return Err(ApiError::NotSupported("volume drivers other than local: Driver".to_owned()));
+        return Err(ApiError::NotSupported("volume drivers other than local (Driver)".to_owned()));
     }
     if request.cluster_volume_spec.is_some() {
-        return Err(ApiError::NotSupported("cluster volumes: ClusterVolumeSpec".to_owned()));
+        return Err(ApiError::NotSupported("cluster volumes (ClusterVolumeSpec)".to_owned()));
     }
 
     let name = match request.name.filter(|name| !name.is_empty()) {

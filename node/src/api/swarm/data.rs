@@ -104,10 +104,10 @@ async fn create(
     Parsed(spec): Parsed<SecretSpec>,
 ) -> Result<(StatusCode, Json<DataCreated>), ApiError> {
     if spec.driver.is_some() {
-        return Err(ApiError::NotSupported(format!("{} drivers: Driver", kind.word())));
+        return Err(ApiError::NotSupported(format!("{} drivers (Driver)", kind.word())));
     }
     if spec.templating.is_some() {
-        return Err(ApiError::NotSupported(format!("templates in {}s (--template-driver): Templating", kind.word())));
+        return Err(ApiError::NotSupported(format!("templates in {}s (--template-driver, Templating)", kind.word())));
     }
 
     let name = ObjectName::new(&spec.name.unwrap_or_default());

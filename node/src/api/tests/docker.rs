@@ -23,6 +23,11 @@ impl Docker {
         command.output().await.unwrap()
     }
 
+    /// Returns `true` for Docker 20.10, which Debian 12 ships. It lacks some flags, and words some errors itself.
+    async fn is_old(&self) -> bool {
+        self.out("--version").await.starts_with("Docker version 20.")
+    }
+
     /// Runs a command that must succeed and returns its standard output.
     async fn out(&self, line: &str) -> String {
         let output = self.run(line).await;
@@ -163,17 +168,18 @@ async fn docker_cli_manages_networks_secrets_configs() {
         docker.out("service rm new").await;
         assert!(docker.out("network prune -f").await.contains("front"));
 
+        let is_old = docker.is_old().await;
         for (line, part) in [
-            ("network create -d macvlan x", "network drivers other than overlay"),
+            ("network create -d macvlan x", "network drivers other than overlay (Driver) yet"),
             ("network create -d overlay -o a=b x", "--opt other than encrypted"),
             ("network create -d overlay a/b", "not a valid name"),
             ("network rm shoal", "pre-defined"),
-            ("network rm nowhere", "not found"),
+            ("network rm nowhere", if is_old { "No such network" } else { "not found" }),
             ("secret create -d nfs x", "secret drivers"),
             (&format!("config create --template-driver golang x {file}"), "templates in configs"),
             (&format!("secret create a/b {file}"), "not a valid name"),
-            ("secret create empty /dev/null", "data is empty"),
-            ("secret rm nowhere", "not found"),
+            ("secret create empty /dev/null", if is_old { "has no data" } else { "data is empty" }),
+            ("secret rm nowhere", if is_old { "No such secret" } else { "not found" }),
         ] {
             let error = docker.error(line).await;
             assert!(error.contains(part), "{line}: {error}");
@@ -199,16 +205,18 @@ async fn docker_cli_sets_all_container_options() {
                       --ulimit nofile=100:200 --sysctl net.core.somaxconn=512 --stop-signal SIGINT --stop-grace-period 3s \
                       --mount type=bind,source=/etc,target=/host,readonly --mount type=tmpfs,target=/t,tmpfs-size=1m,tmpfs-mode=0700 \
                       --health-cmd true --health-interval 2s --health-timeout 1s --health-retries 5 --health-start-period 4s \
-                      --health-start-interval 500ms --log-driver json-file --log-opt max-size=1m --log-opt max-file=3 far:1";
+                      --log-driver json-file --log-opt max-size=1m --log-opt max-file=3";
 
-        docker.out(create).await;
+        let is_old = docker.is_old().await;
+        let newer_options = if is_old { "" } else { "--health-start-interval 500ms" };
+        docker.out(&format!("{create} {newer_options} far:1")).await;
         let inspect = async || {
             let inspected: serde_json::Value = serde_json::from_str(&docker.out("service inspect new").await).unwrap();
             inspected[0]["Spec"]["TaskTemplate"].clone()
         };
 
         let made = inspect().await;
-        let expected = serde_json::json!({
+        let mut expected = serde_json::json!({
             "Init": true, "TTY": true, "ReadOnly": true, "Groups": ["video"], "Hosts": ["10.0.0.7 db"],
             "DNSConfig": { "Nameservers": ["10.0.0.53"], "Search": ["example.org"], "Options": ["timeout:3"] },
             "CapabilityAdd": ["CAP_NET_ADMIN"], "CapabilityDrop": ["ALL"],
@@ -220,9 +228,12 @@ async fn docker_cli_sets_all_container_options() {
             ],
             "Healthcheck": {
                 "Test": ["CMD-SHELL", "true"], "Interval": 2_000_000_000_u64, "Timeout": 1_000_000_000,
-                "Retries": 5, "StartPeriod": 4_000_000_000_u64, "StartInterval": 500_000_000,
+                "Retries": 5, "StartPeriod": 4_000_000_000_u64,
             },
         });
+        if !is_old {
+            expected["Healthcheck"]["StartInterval"] = 500_000_000.into();
+        }
 
         for (field, value) in expected.as_object().unwrap() {
             assert_eq!(made["ContainerSpec"][field], *value, "{field}");
@@ -270,7 +281,8 @@ async fn docker_cli_manages_volumes() {
 
         docker.out("service create --detach --name uses --mount source=mine,target=/a far:1").await;
         assert!(docker.error("volume rm mine").await.contains("in use"));
-        docker.out("volume prune --force --all").await;
+        let is_old = docker.is_old().await;
+        docker.out(if is_old { "volume prune --force" } else { "volume prune --force --all" }).await;
         assert_eq!(docker.out("volume ls --quiet").await, "mine\n");
 
         docker.out("service rm uses").await;
@@ -279,8 +291,8 @@ async fn docker_cli_manages_volumes() {
             ("volume create --driver nfs x1", "volume drivers"),
             ("volume create --opt type=nfs x1", "name no device"),
             ("volume create .x", "not a valid name"),
-            ("volume inspect mine", "no such volume"),
-            ("volume rm mine", "not found"),
+            ("volume inspect mine", if is_old { "No such volume" } else { "no such volume" }),
+            ("volume rm mine", if is_old { "No such volume" } else { "not found" }),
             ("service create -d --name x --mount source=v1,target=/a,volume-opt=type=nfs far:1", "no device"),
         ] {
             let error = docker.error(line).await;
@@ -314,6 +326,7 @@ async fn docker_cli_manages_services() {
 
         docker.out("service rm new").await;
 
+        let no_network = if docker.is_old().await { "No such network: nowhere" } else { "network nowhere not found" };
         for (line, part) in [
             ("service create -d --name web far:1", "name conflicts with an existing object"),
             ("service create -d --name a.b far:1", "not a valid name"),
@@ -322,7 +335,7 @@ async fn docker_cli_manages_services() {
             ("service create -d --name x --cap-add FLY far:1", "FLY"),
             ("service create -d --name x --sysctl kernel.panic=1 far:1", "kernel.panic"),
             ("service create -d --name x --log-driver syslog far:1", "json-file"),
-            ("service create -d --name x --network nowhere far:1", "network nowhere not found"),
+            ("service create -d --name x --network nowhere far:1", no_network),
             ("service create -d --name x --secret nowhere far:1", "secret not found: nowhere"),
             ("service create -d --name x --replicas 200000 far:1", "200000 replicas"),
             ("service rollback web", "does not have a previous spec"),
