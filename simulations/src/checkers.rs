@@ -63,7 +63,7 @@ const ALL: [Checker; 18] = [
     ("volumes", volumes::check),
     ("names", names::check),
     ("addresses", addresses::check),
-    ("fronts", virtual_services::check),
+    ("virtual_services", virtual_services::check),
     ("durability", durability::check),
     ("overruled", overruled::check),
 ];

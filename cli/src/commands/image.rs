@@ -41,7 +41,7 @@ pub enum ImageCommand {
     /// Load images from a tar archive.
     ///
     /// The archive can come from `docker save` or contain an OCI layout, and it can be gzipped. Load an image on one
-    /// node only: the other nodes fetch it when they need it.
+    /// manager only: the other nodes fetch it when they need it.
     #[command(after_help = examples::IMAGE_LOAD)]
     Load {
         /// Archive to read, or `-` for standard input.

@@ -53,7 +53,7 @@ pub struct NetworkCreateArgs {
     /// Network driver. Only overlay is supported.
     #[arg(short, long, default_value = DRIVER)]
     driver: String,
-    /// Allow standalone containers to attach to the network.
+    /// Mark the network as attachable. This has no effect, because shoal has no standalone containers.
     #[arg(long)]
     attachable: bool,
     /// Restrict external access to and from the network.

@@ -51,7 +51,7 @@ impl ObjectKind {
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct FilterArgs {
-    /// Filter by label, name or id, for example label=tier=web (repeatable).
+    /// Filter the list with one of Docker's filters, for example label=tier=web (repeatable).
     #[arg(short, long = "filter", value_name = "KEY=VALUE", value_parser = filter)]
     pub(super) filters: Vec<(String, String)>,
 }

@@ -240,7 +240,7 @@ mod tests {
     use futures::executor::block_on;
 
     use super::*;
-    use crate::testing::corrupt::harmed;
+    use crate::testing::corrupt::corrupted;
 
     /// Checks that a value can be read, that corrupted encodings cause no panic, and that truncations are rejected.
     fn check_corruptions<V: Serialize + DeserializeOwned>(value: &V) {
@@ -248,7 +248,7 @@ mod tests {
         block_on(write_value(&mut good, VERSION, value)).expect("writing to memory succeeds");
         let is_read = |mut bytes: &[u8]| block_on(read_value::<V, REQUEST_BYTES_MAX>(&mut bytes)).is_ok();
         assert!(is_read(&good));
-        for bytes in harmed(&good) {
+        for bytes in corrupted(&good) {
             assert!(!is_read(&bytes) || !good.starts_with(&bytes), "{bytes:?}");
         }
     }

@@ -309,10 +309,10 @@ fn pem_encoding_round_trips() {
 
 #[test]
 fn corrupted_credentials_grant_no_access() {
-    use crate::testing::corrupt::harmed;
+    use crate::testing::corrupt::corrupted;
 
     let (_data, identity) = new_cluster();
-    for bytes in harmed(&identity.leaf()).into_iter().chain(harmed(identity.ca())) {
+    for bytes in corrupted(&identity.leaf()).into_iter().chain(corrupted(identity.ca())) {
         let certificate = rustls::pki_types::CertificateDer::from(bytes);
         // None of these parsers may panic.
         role_of(&certificate);
@@ -323,12 +323,12 @@ fn corrupted_credentials_grant_no_access() {
     }
 
     let key = NodeKey::generate();
-    for bytes in harmed(&key.signing_request().expect("request")) {
+    for bytes in corrupted(&key.signing_request().expect("request")) {
         assert!(authority::requester(&bytes).ok().is_none_or(|node| node == key.node_id()), "{bytes:?}");
     }
 
     let token = identity.token(Role::Worker).expect("a manager has it");
-    for bytes in harmed(token.to_string().as_bytes()) {
+    for bytes in corrupted(token.to_string().as_bytes()) {
         let read = String::from_utf8_lossy(&bytes).parse::<Token>();
         assert!(read.ok().is_none_or(|read| read.to_string() == token.to_string()), "{bytes:?}");
     }

@@ -291,7 +291,7 @@ mod tests {
         let read = |mut bytes: &[u8]| futures::executor::block_on(read_request(&mut bytes)).ok();
         let good = b"\0\x09sha256:00\0\0\0\0\0\0\0\x07";
         assert_eq!(read(good), Some(("sha256:00".to_owned(), 7)));
-        for bytes in crate::testing::corrupt::harmed(good) {
+        for bytes in crate::testing::corrupt::corrupted(good) {
             assert!(read(&bytes).is_none_or(|(digest, _)| digest.len() + 10 <= bytes.len()), "{bytes:?}");
         }
     }

@@ -117,7 +117,7 @@ mod tests {
         let later = [&[bytes[0] + 2], &bytes[1..], &[7, 7]].concat();
         assert_eq!(read(&later).expect("whole"), Some(hello), "a later release may append fields");
 
-        for bytes in crate::testing::corrupt::harmed(&bytes) {
+        for bytes in crate::testing::corrupt::corrupted(&bytes) {
             let is_whole = bytes.first().is_some_and(|length| usize::from(*length) < bytes.len());
             assert_eq!(read(&bytes).is_ok(), is_whole, "{bytes:?}");
         }

@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     fn oversized_and_truncated_messages_fail() {
-        for bytes in crate::testing::corrupt::harmed(b"\0\0\0\x05hello") {
+        for bytes in crate::testing::corrupt::corrupted(b"\0\0\0\x05hello") {
             assert!(read(&bytes).ok().flatten().is_none_or(|message| bytes[4..].starts_with(&message)), "{bytes:?}");
         }
 
