@@ -83,7 +83,7 @@ pub(crate) fn archive_with(
 }
 
 /// Returns the shared libraries of a program, as the dynamic loader lists them.
-fn libraries(program: &Path) -> Result<Vec<PathBuf>> {
+pub(crate) fn libraries(program: &Path) -> Result<Vec<PathBuf>> {
     let listing = run(Command::new(program).env("LD_TRACE_LOADED_OBJECTS", "1"))?;
     let paths = listing.lines().filter_map(|line| line.split_whitespace().find(|word| word.starts_with('/')));
     Ok(paths.map(PathBuf::from).collect())
