@@ -1,7 +1,7 @@
 //! Measures the time, memory, balance and task movement of placement, and compares it with rendezvous hashing and a
 //! greedy spread.
 //!
-//! `cargo bench -p shoal-cluster --bench placement` prints the tables of `docs/reference/figures.md#placement`. With
+//! `cargo bench -p shoal-cluster --bench placement` prints the results as tables. With
 //! `-- --quick` it measures only a small cluster. The benchmark fails if movement or load exceeds its limit, or if a
 //! node is over capacity.
 

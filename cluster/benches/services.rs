@@ -1,6 +1,6 @@
 //! Measures how long the core takes to create a service, depending on the number of existing services.
 //!
-//! `cargo bench -p shoal-cluster --bench services` prints the table of `docs/reference/figures.md#growth`.
+//! `cargo bench -p shoal-cluster --bench services` prints the results as a table.
 
 #![allow(clippy::disallowed_types, clippy::print_stdout, reason = "a benchmark measures time and prints")]
 #![allow(clippy::unwrap_used, reason = "a panic fails the benchmark")]
