@@ -340,13 +340,17 @@ impl Evidence<'_> {
         let attempts = || self.attempts.values().filter(|attempt| attempt.started >= timeline.steady);
         let is_restart = self.flow.case.event == Event::DaemonRestart;
 
-        let mut moves = 0;
+        let mut left = BTreeSet::new();
         let mut previous: Option<&Answer> = None;
         for attempt in attempts() {
             let Some((_, answer)) = &attempt.answer else { continue };
+            // During a move, short datagrams can still reach the draining task after long ones have moved.
+            if left.contains(&answer.task) {
+                continue;
+            }
             let Some(previous) = previous.replace(answer) else { continue };
             if previous.task != answer.task {
-                moves += 1;
+                left.insert(&previous.task);
                 if self.task(previous).is_some_and(Task::is_running) {
                     return violation("a UDP flow stays with its task while that task runs", attempt);
                 }
@@ -361,7 +365,7 @@ impl Evidence<'_> {
             return None;
         }
         let mut lost = attempts().filter(|attempt| attempt.answer.is_none());
-        violation("a UDP flow loses only single datagrams, when it moves", lost.nth(moves * LOST_PER_MOVE)?)
+        violation("a UDP flow loses only single datagrams, when it moves", lost.nth(left.len() * LOST_PER_MOVE)?)
     }
 }
 
