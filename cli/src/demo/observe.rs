@@ -114,7 +114,7 @@ pub(super) async fn command(host: &Host, line: &str) -> anyhow::Result<String> {
     let run = tokio::process::Command::new(program)
         .arg("--socket")
         .arg(&host.socket)
-        .args(line.split_whitespace())
+        .args(shlex::split(line).with_context(|| format!("shoal {line}: unbalanced quotes"))?)
         .stdin(std::process::Stdio::null())
         .kill_on_drop(true)
         .process_group(0)

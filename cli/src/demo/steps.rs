@@ -138,7 +138,11 @@ async fn load_image(lab: &Lab, printer: &Printer) -> anyhow::Result<()> {
     let files = built.files.len();
     let size = mebibytes(built.layer_bytes);
     printer.step(format!("node1 loads {IMAGE}, an image built from the shoal executable ({files} files, {size})"));
-    run_command(&lab.hosts[0], printer, &format!("image load {}", archive.display())).await
+    run_command(&lab.hosts[0], printer, &load_command(&archive)?).await
+}
+
+fn load_command(archive: &std::path::Path) -> anyhow::Result<String> {
+    Ok(format!("image load {}", shlex::try_quote(&archive.to_string_lossy())?))
 }
 
 async fn create_service(lab: &Lab, printer: &Printer) -> anyhow::Result<Duration> {
@@ -407,5 +411,16 @@ fn print(printer: &Printer, figures: &Figures) {
         ("traffic of an idle node (highest)", format!("{:.2} KB/s", rate as f64 / 1e3), "< 5 KB/s"),
     ] {
         printer.detail(format!("{name:<44}{value:>12}   {target}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn archive_path_may_contain_spaces() {
+        let line = load_command("/my files/image.tar".as_ref()).unwrap();
+        assert_eq!(shlex::split(&line).unwrap(), ["image", "load", "/my files/image.tar"]);
     }
 }
