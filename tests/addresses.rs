@@ -99,13 +99,15 @@ fn nodes_check_custom_address_pool((): &mut ()) -> Result<()> {
         virtual_ip.as_str().and_then(|text| text.strip_suffix("/16")).context("the virtual IP is not in the pool")?;
     until("the host reaches the virtual address", || last.shell(&format!("curl -sSf -m 2 {virtual_ip}/hostname")))?;
 
-    let routes = last.shell("ip -4 route show dev shoal0")?;
+    // The route to the dummy address carries long datagrams to the daemon, and has nothing to do with the pool.
+    let list_routes = "ip -4 route show dev shoal0 | sed '/^192.0.0.8 /d'";
+    let routes = last.shell(list_routes)?;
     ensure!(routes.lines().map(|line| &line[..7]).eq(["172.20."; 4]), "three blocks and a service: {routes}");
     last.shell("ip route add 172.20.0.0/16 via 198.18.106.254")?;
     until("the node removes its routes and warns", || {
         let status = last.get("/shoal/status")?.to_string();
         ensure!(status.contains("are unreachable over IPv4, because this host has 172.20.0.0/16 on eth0"), "{status}");
-        ensure!(last.shell("ip -4 route show dev shoal0")?.is_empty());
+        ensure!(last.shell(list_routes)?.is_empty());
         Ok(())
     })
 }
