@@ -207,7 +207,8 @@ impl Lone {
         let links = {
             let output =
                 Command::new("ip").args(["-n", &self.namespace, "-o", "link", "show", "type", "veth"]).output()?;
-            String::from_utf8_lossy(&output.stdout).lines().count()
+            // The pair `shoal-in` and `shoal-out` belongs to the node.
+            String::from_utf8_lossy(&output.stdout).lines().filter(|line| !line.contains("shoal-in")).count()
         };
         let groups: BTreeSet<String> = self.groups().iter().flat_map(|group| directories(group)).collect();
         let bundles = names(&self.bundles()).count();
