@@ -70,6 +70,7 @@ fn lines(status: &Status, now_ms: u64) -> Vec<String> {
         format!("Members:   {up} up of {}", status.members.len()),
         format!("Services:  {}, {} of {} tasks running", status.services, status.tasks_running, status.tasks_wanted),
     ];
+    lines.extend(quic_line(&status.members));
     if let Some(line) = upgrade_line(&status.upgrade) {
         lines.push(line);
     }
@@ -81,8 +82,15 @@ fn lines(status: &Status, now_ms: u64) -> Vec<String> {
 
     lines.push(String::new());
     let rows: Vec<_> = status.members.iter().map(|member| row(status, member)).collect();
-    lines.extend(table(["MEMBER", "STATE", "ADDRESS", "BLOCK", "INTENT", "PLAN", "BEHIND", "HEARD", "TUNNEL"], &rows));
+    lines.extend(table(["MEMBER", "STATE", "ADDRESS", "BLOCK", "INTENT", "PLAN", "BEHIND", "HEARD"], &rows));
     lines
+}
+
+/// Returns a line that lists the peers whose task traffic travels in QUIC datagrams, if there are any.
+fn quic_line(members: &[MemberStatus]) -> Option<String> {
+    let peers = members.iter().filter(|member| member.tunnel.as_deref() == Some("quic"));
+    let names: Vec<&str> = peers.map(|member| member.name.as_str()).collect();
+    (!names.is_empty()).then(|| format!("QUIC only: {}", names.join(", ")))
 }
 
 /// Returns a line about the upgrade, if an upgrade is in progress.
@@ -97,7 +105,7 @@ fn is_up(member: &MemberStatus) -> bool {
     matches!(member.state.as_str(), "alive" | "suspect")
 }
 
-fn row(status: &Status, member: &MemberStatus) -> [String; 9] {
+fn row(status: &Status, member: &MemberStatus) -> [String; 8] {
     let own = member.id == status.node.id;
     let marked = |digest: &str, same: &str| {
         let mark = if digest == same { "" } else { " ≠" };
@@ -123,7 +131,6 @@ fn row(status: &Status, member: &MemberStatus) -> [String; 9] {
         plan,
         behind,
         heard,
-        member.tunnel.clone().unwrap_or_else(|| "-".to_owned()),
     ]
 }
 
@@ -148,8 +155,16 @@ mod tests {
             block_v4: Some("10.64.3.0/24".to_owned()),
             block_v6: None,
             said,
-            tunnel: (name == "b").then(|| "quic".to_owned()),
+            tunnel: Some("channel".to_owned()),
         }
+    }
+
+    #[test]
+    fn peers_without_a_data_channel_are_listed() {
+        let mut members = [member("a", "alive", None), member("b", "alive", None)];
+        assert_eq!(quic_line(&members), None);
+        members[1].tunnel = Some("quic".to_owned());
+        assert_eq!(quic_line(&members).as_deref(), Some("QUIC only: b"));
     }
 
     #[test]
@@ -196,8 +211,8 @@ mod tests {
         let cells = |line: usize| {
             lines[line].split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect::<Vec<_>>().join("|")
         };
-        assert_eq!(cells(9), "a|Alive|192.0.2.1:7946|10.64.3.0/24|aaaaaaaaaaaa|bbbbbbbbbbbb|-|this node|-");
-        assert_eq!(cells(10), "b|Alive|192.0.2.1:7946|10.64.3.0/24|aaaaaaaaaaaa|dddddddddddd ≠|4|1 second ago|quic");
-        assert_eq!(cells(11), "c|Down|192.0.2.1:7946|10.64.3.0/24|-|-|-|-|-");
+        assert_eq!(cells(9), "a|Alive|192.0.2.1:7946|10.64.3.0/24|aaaaaaaaaaaa|bbbbbbbbbbbb|-|this node");
+        assert_eq!(cells(10), "b|Alive|192.0.2.1:7946|10.64.3.0/24|aaaaaaaaaaaa|dddddddddddd ≠|4|1 second ago");
+        assert_eq!(cells(11), "c|Down|192.0.2.1:7946|10.64.3.0/24|-|-|-|-");
     }
 }
