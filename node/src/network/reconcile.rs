@@ -13,7 +13,7 @@ use shoal_cluster::{NodeId, Views};
 use shoal_dns::DnsServer;
 use shoal_overlay::{Overlay, Policy, SPARE_DNS_PORT, has_ipv6};
 use tokio::sync::watch;
-use tokio::time::{sleep_until, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::network::backends::PortTracker;
 use crate::network::load_balancer::LoadBalancer;
@@ -85,9 +85,9 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
         }
         let open = targets.ports.follow(&targets.own, &served, !has_rules);
 
-        // Setting routes queues behind the links of starting tasks. Skip it if possible, to apply the policy sooner.
+        // Setting routes queues behind the links of starting and stopping tasks, so wait for it only if they differ.
         let wanted = routing(&current);
-        if applied.as_ref().is_none_or(|(last, at)| *last != wanted || at.elapsed() >= RETRY) {
+        if applied.as_ref().is_none_or(|(last, _)| *last != wanted) {
             let succeeded = apply(&targets, &wanted, &mut listening).await;
             applied = succeeded.then(|| (wanted, Instant::now()));
         }
@@ -114,11 +114,23 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
         // The load balancer follows only complete views.
         let timers = [port_tracker.next_change(), load_balancer.next_change().filter(|_| has_rules)];
         let wake_up = timers.into_iter().flatten().fold(periodic, Instant::min);
+        let repair_and_sleep = async {
+            if let Some((routing, at)) = applied.as_mut().filter(|(_, at)| at.elapsed() >= RETRY) {
+                *at = Instant::now();
+                if !apply(&targets, routing, &mut listening).await {
+                    applied = None;
+                    return sleep(RETRY).await;
+                }
+            }
+            sleep_until(wake_up.into()).await;
+        };
         tokio::select! {
+            // The repair is requested first, and continues even if a change ends the wait for it.
+            biased;
+            () = repair_and_sleep => {}
             changed = views.changed() => if changed.is_err() { return },
             Ok(()) = in_force.changed() => {}
             () = targets.overlay.policy_applied(), if rules_are_late => {}
-            () = sleep_until(wake_up.into()) => {}
         }
     }
 }
