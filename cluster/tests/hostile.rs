@@ -111,6 +111,8 @@ fn golden_messages() -> Vec<Vec<u8>> {
         "settings",
         "troubles",
         "share",
+        "listeners",
+        "host addresses",
     ];
     let is_other = |name: &&str| name.starts_with("record") || name.starts_with("value") || values.contains(name);
     let messages = golden().into_iter().filter(|(name, _)| !is_other(name));
