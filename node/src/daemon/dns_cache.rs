@@ -138,6 +138,10 @@ impl LastNames {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.services.is_empty()
+    }
+
     fn names(&self) -> Names {
         let addresses = |all: &Vec<_>| all.iter().map(|(v4, v6)| Addresses { v4: *v4, v6: *v6 }).collect();
         let services = self.services.iter().map(|(name, all)| (name.clone(), addresses(all))).collect();
@@ -153,7 +157,7 @@ impl LastNames {
 
     /// Returns a views channel that, for a short time, adds the cached tasks of nodes that have not reported yet.
     pub(super) fn fill(self, mut views: watch::Receiver<Arc<Views>>) -> watch::Receiver<Arc<Views>> {
-        if self.services.is_empty() {
+        if self.is_empty() {
             return views;
         }
 

@@ -45,6 +45,8 @@ pub struct Targets {
     pub dns: Arc<DnsServer>,
     /// Opens the ports that services publish.
     pub ports: Arc<Ports>,
+    /// Whether the DNS server has the previous daemon's records.
+    pub has_cached_names: bool,
 }
 
 /// Applies each new view until the views channel is closed.
@@ -108,7 +110,10 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
 
         // The names follow the rules, so that a client finds an address working as soon as it has resolved it.
         let known = in_force.borrow_and_update().clone();
-        names::apply(&targets.dns, &current, &known);
+        // Like its rules, the previous daemon's records are better than those from incomplete views.
+        if is_informed || !targets.has_cached_names || now >= started + REPORTS_WAIT_MAX {
+            names::apply(&targets.dns, &current, &known);
+        }
 
         let periodic = Instant::now() + if done { REAPPLY } else { RETRY };
         // The load balancer follows only complete views.
