@@ -1,7 +1,7 @@
 //! Escapes untrusted text, so that it cannot control a terminal or pose as another line of output.
 //!
-//! Images, registries and other nodes choose much of the text that commands print. The escapes are those of JSON, so
-//! escaping a JSON document does not change its value. Backslashes are kept, so escaping twice changes nothing.
+//! Much of the text that commands print comes from images, registries and other nodes. This module uses JSON escapes,
+//! so escaping a JSON document does not change its value. Backslashes are kept, so escaping twice changes nothing.
 
 /// Escapes all control characters, including line breaks and tabs.
 pub fn line(text: &str) -> String {

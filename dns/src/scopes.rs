@@ -1,8 +1,7 @@
 //! Limits name resolution to the networks of the task that sends the query.
 //!
-//! A task sees the services that share a network with it, by name or by their aliases on that network. Clients that
-//! are not tasks of this node see all services, but only by name. If a name matches several services, the
-//! services of the task's own stack hide the others.
+//! A task can resolve the names and aliases of the services that share a network with it. Other clients can resolve
+//! all service names, but no aliases. If a name matches several services, a task gets the services of its own stack.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;

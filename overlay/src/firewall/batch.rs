@@ -1,4 +1,4 @@
-//! Encodes nftables requests for netlink. The constants are those of `linux/netfilter/nf_tables.h`.
+//! Encodes nftables requests for netlink. The constants come from `linux/netfilter/nf_tables.h`.
 
 use std::io;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Lists and deletes conntrack entries. The constants are those of `linux/netfilter/nfnetlink_conntrack.h`.
+//! Lists and deletes conntrack entries. The constants come from `linux/netfilter/nfnetlink_conntrack.h`.
 //!
 //! Entries are deleted one by one, because kernels before 6.12 cannot delete entries by filter.
 

@@ -47,8 +47,8 @@ impl Splice {
         Ok(Self { client, task })
     }
 
-    /// Copies data in both directions until both sides have closed the connection, one side fails, or the task
-    /// `is_gone` and has nothing more to say. No data is lost if the future is dropped.
+    /// Copies data in both directions until both sides have closed the connection, one side fails, or `is_gone`
+    /// completes and all of the task's data has been read. No data is lost if the future is dropped.
     pub(super) async fn run(&self, is_gone: impl Future<Output = ()>) -> io::Result<()> {
         tokio::try_join!(copy(&self.client, &self.task, pending()), copy(&self.task, &self.client, is_gone))?;
 
