@@ -66,11 +66,6 @@ fn main() -> ExitCode {
     let mut trials = Vec::new();
     for (commit, format) in RELEASES {
         for &(name, test) in TESTS {
-            // A release that reads the current format is never too old for the data.
-            if name == "old_release_rejects_newer_data" && format == u64::from(shoal_cluster::wire::extension::FORMAT) {
-                continue;
-            }
-
             let run = move || test(&Release { commit, format, binary: released_binary(commit)? });
             trials.push(harness::trial(&format!("{commit}::{name}"), run));
         }

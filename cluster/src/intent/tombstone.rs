@@ -93,7 +93,10 @@ impl Intent {
 
     /// Returns `true` if a write was removed and its tombstone has been garbage-collected.
     pub fn is_gone(&self, key: &Key, dot: &Dot) -> bool {
-        self.collected.covers(dot)
+        // The cluster format is never removed. A node discards a format write that arrives before its author's term,
+        // and must accept that write again in a repair.
+        *key != Key::format_raised()
+            && self.collected.covers(dot)
             && self.vector.knows(dot)
             && !self.versions(key).iter().any(|version| version.dot == *dot)
             && !self.revoked_versions(key).iter().any(|version| version.dot == *dot || version.context.covers(dot))

@@ -136,7 +136,7 @@ impl NodeMeta {
             role,
             proof: None,
             wire_version: FORMAT,
-            plan_version: SINGLE_WRITER_VERSION,
+            plan_version: FORMAT,
             software: String::new(),
             os: String::new(),
             architecture: String::new(),
