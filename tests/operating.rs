@@ -9,6 +9,8 @@
 mod hosts;
 #[allow(dead_code, reason = "other suites use the remaining helpers")]
 mod support;
+#[path = "operating/writers.rs"]
+mod writers;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -32,6 +34,7 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     dns_works_when_port_53_is_busy,
     volume_export_import_and_move,
     shared_volume_mounts_on_all_nodes,
+    writers::killed_daemon_leaves_one_writer,
     wait_times_out_with_reason,
     listed_names_and_formats_work,
     docker_socket_maps_to_node_socket,

@@ -107,7 +107,7 @@ pub struct TaskOrder {
     pub revision: u64,
     /// The task's overlay addresses.
     pub addresses: Addresses,
-    /// Whether the task belongs to a fenced service, and must therefore stop soon after this node's daemon does.
+    /// Whether the task must stop soon after this node's daemon does, because it is fenced or writes to a share.
     #[serde(default)]
     pub fenced: bool,
     pub spec: TaskSpec,

@@ -345,7 +345,7 @@ impl Agent {
             slot,
             revision: aim.revision,
             addresses: block.host(host),
-            fenced: service.spec.is_fenced(),
+            fenced: service.spec.is_fenced() || (self.single_writer.has_peers && service.spec.guards_share(aim.task)),
             spec: aim.task.clone(),
         };
         let mut task = Task::new(&order, self.counter, now.wall_ms);

@@ -1,8 +1,8 @@
 //! Prevents two tasks of one slot from writing to the same data while the slot moves to another node.
 //!
 //! The rule applies to the services that [`applies_to`] selects. The old node stops its task without waiting for a
-//! successor, and the new node starts a task only after the old task has exited. The rule covers planned moves. It
-//! ignores nodes that are down, so only a fenced service is also safe in a partition. See
+//! successor, and the new node starts a task only after the old task has exited. A task that writes to a share is
+//! also waited for when its node is down, until its lease has expired. Only a fenced service is safe in a partition. See
 //! `docs/internals/design/0056-single-writer-moves.md`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,6 @@ use crate::clock::{Instant, Now};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::model::service::container::{Mount, MountSource};
 use crate::intent::model::service::{Service, TaskSpec};
-use crate::intent::model::update::UpdateOrder;
 use crate::io::DRAIN;
 use crate::membership::member::{Member, MemberState, SINGLE_WRITER_VERSION};
 use crate::mutation::{self, Mutation};
@@ -37,6 +36,10 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a queued slot waits for each batch of slots ahead of it, if none of those slots finishes its move.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long a member must be down before its task on a share is replaced, in addition to the stop grace period and
+/// [`SETTLE_DELAY`]. The task's shim stops the task 20 s after the daemon last renewed its lease.
+const LEASE_EXPIRY: Duration = Duration::from_secs(22);
+
 /// How often a waiting slot is checked. Confirmations and the exits of remote tasks do not wake the agent.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -50,6 +53,8 @@ pub(super) struct SingleWriter {
     queued: BTreeMap<Slot, QueuePosition>,
     /// The nodes whose confirmation a slot was waiting for in the last reconciliation.
     pub(super) unconfirmed: BTreeSet<NodeId>,
+    /// Whether the cluster has another member that could take over a slot.
+    pub(super) has_peers: bool,
 }
 
 /// How far this node has come in taking over a slot.
@@ -83,11 +88,11 @@ struct PendingSlot {
 /// The result depends only on intent, so the old and the new node agree. Fenced services have a stricter rule.
 pub(super) fn applies_to(service: &Service, goal: &Goal<'_>) -> bool {
     let spec = &service.spec;
-    if spec.mode.is_global() || spec.is_fenced() || mutation::on(Mutation::WritersOverlap) {
+    if spec.is_fenced() || mutation::on(Mutation::WritersOverlap) {
         return false;
     }
 
-    spec.update.order == UpdateOrder::StopFirst
+    spec.stops_first()
         && startable_specs(goal).any(|task| task.container.mounts.iter().any(|mount| holds_data(task, mount)))
 }
 
@@ -99,14 +104,16 @@ fn startable_specs<'a>(goal: &Goal<'a>) -> impl Iterator<Item = &'a TaskSpec> + 
 /// Returns `true` if a task can write data to the mount that a task on another node might also see. A local volume
 /// exists on one node only, so tasks on two nodes never share it.
 fn holds_data(task: &TaskSpec, mount: &Mount) -> bool {
-    let is_shared = match &mount.source {
-        MountSource::Bind(path) | MountSource::BindSlave(path) => !path.ends_with(".sock"),
-        MountSource::Volume { name, .. } => {
-            name.as_ref().is_some_and(|name| task.container.volume_options.contains_key(name))
-        }
+    match &mount.source {
+        MountSource::Bind(path) | MountSource::BindSlave(path) => !mount.read_only && !path.ends_with(".sock"),
+        MountSource::Volume { .. } => task.is_writable_share(mount),
         MountSource::Tmpfs { .. } => false,
-    };
-    is_shared && !mount.read_only
+    }
+}
+
+/// Returns the longest stop grace period that a task of the service may have.
+fn stop_grace(goal: &Goal<'_>) -> Duration {
+    Duration::from_millis(startable_specs(goal).map(|task| task.stop_grace_ms).max().unwrap_or_default())
 }
 
 impl Agent {
@@ -115,6 +122,7 @@ impl Agent {
         let assignments = &cluster.plan.assignments;
         let state = &mut self.single_writer;
         state.unconfirmed.clear();
+        state.has_peers = cluster.membership.insiders().nth(1).is_some();
 
         state.arrivals.retain(|slot, _| assignments.get(slot) == Some(&self.own));
         for slot in assignments.of(&self.own) {
@@ -213,6 +221,12 @@ impl Agent {
             return true;
         }
 
+        let guards_share = startable_specs(goal).any(|task| service.spec.guards_share(task));
+        if guards_share && self.has_absent_writer(now, cluster, slot, goal) {
+            // If the absent node returns, it must confirm its report again.
+            self.single_writer.arrivals.insert(slot, Arrival::Settling { until: now.mono + SETTLE_DELAY });
+        }
+
         let is_free = self.has_recent_reports(now, cluster, slot) && !self.has_remote_writer(now, cluster, slot, goal);
         if !is_free {
             wake(&mut self.wake_at, now.mono + POLL_INTERVAL);
@@ -245,10 +259,24 @@ impl Agent {
         matches!(arrival, Arrival::Confirmed)
     }
 
+    /// Returns `true` if a node that is not up may have a task in the slot whose lease has not expired yet.
+    fn has_absent_writer(&self, now: Now, cluster: StateRef<'_>, slot: Slot, goal: &Goal<'_>) -> bool {
+        let stop_time = LEASE_EXPIRY + stop_grace(goal);
+        let failed_recently = |peer: &&Member| {
+            let left = peer.state == MemberState::Left && peer.meta.leaving;
+            !left && self.fence.away_since(&peer.id).is_some_and(|since| now.mono.since(since) < stop_time)
+        };
+
+        peers(cluster).filter(failed_recently).any(|peer| match cluster.reports.of(&peer.id) {
+            Some(report) => report.tasks_in(slot.0, slot.1..=slot.1).any(|task| !task.state.is_final()),
+            // Reports are not stored, so a node that has just restarted does not know what the others run.
+            None => peer.state == MemberState::Down,
+        })
+    }
+
     /// Returns `true` if a task in the slot has not exited on a node that is up, or on a node that has just left.
     fn has_remote_writer(&self, now: Now, cluster: StateRef<'_>, slot: Slot, goal: &Goal<'_>) -> bool {
-        let grace_ms = startable_specs(goal).map(|task| task.stop_grace_ms).max().unwrap_or_default();
-        let stop_time = DRAIN + Duration::from_millis(grace_ms);
+        let stop_time = DRAIN + stop_grace(goal);
 
         // A node that left on purpose stops its remaining tasks, but can no longer report that they have exited.
         let is_still_stopping = |peer: &Member| {

@@ -15,3 +15,4 @@ pub(crate) mod spec;
 pub(crate) mod tasks;
 pub(crate) mod virtual_addresses;
 pub(crate) mod waits;
+pub(crate) mod writers;

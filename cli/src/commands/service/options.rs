@@ -256,7 +256,7 @@ pub(in crate::commands) struct PolicyArgs {
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum Partition {
-    /// Run all replicas on each side of the partition.
+    /// Run all replicas on each side of the partition. If set explicitly, tasks on a share also fail over at once.
     Available,
     /// Run only on the side with a majority of the nodes, so that no slot runs twice.
     Fenced,

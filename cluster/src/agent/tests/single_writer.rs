@@ -26,6 +26,24 @@ fn database(replicas: u32) -> Service {
     database
 }
 
+fn database_on_share() -> Service {
+    let name = VolumeName::new("data").expect("the name is valid");
+    let options = VolumeOptions { kind: "nfs".into(), device: ":/data".into(), options: String::new() };
+
+    let mut database = database(1);
+    database.spec.task.container.mounts = [Mount::volume(name.clone())].into();
+    database.spec.task.container.volume_options.insert(name, options);
+    database
+}
+
+/// Returns a world in which node 0 is assigned a slot whose last report from the down node 1 has this state.
+fn after_failure(service: Service, state: TaskState) -> World {
+    let mut world = World::new(&[service]);
+    set_peer(&mut world, MemberState::Down, 6);
+    report_remote(&mut world, &[(1, state)]);
+    world.recovered(Vec::new())
+}
+
 /// Replaces the report of node 1 with one task for each given slot and state.
 fn report_remote(world: &mut World, tasks: &[(u32, TaskState)]) {
     let block = Block::derive(&SHOAL, &id(1), Some(77));
@@ -78,7 +96,7 @@ fn only_writable_data_mounts_stop_first() {
     let cases = [
         (bind("/srv/data"), true),
         (with_source(MountSource::BindSlave("/mnt".into())), true),
-        (Mount::volume(name.clone()), false),
+        (Mount::volume(name), false),
         (Mount { read_only: true, ..bind("/srv/data") }, false),
         (bind("/var/run/docker.sock"), false),
         (with_source(anonymous), false),
@@ -91,11 +109,7 @@ fn only_writable_data_mounts_stop_first() {
         assert_eq!(stops_first(service), expected, "{mount:?}");
     }
 
-    let mut share = database(1);
-    share.spec.task.container.mounts = [Mount::volume(name.clone())].into();
-    let options = VolumeOptions { kind: "nfs".into(), device: ":/data".into(), options: String::new() };
-    share.spec.task.container.volume_options.insert(name, options);
-    assert!(stops_first(share));
+    assert!(stops_first(database_on_share()));
 }
 
 #[test]
@@ -202,6 +216,42 @@ fn down_and_older_nodes_are_not_waited_for() {
         world.pass(SECOND * 2);
         assert_eq!(world.running(), [(1, 1)], "{state:?}, format {format}");
     }
+}
+
+#[test]
+fn share_waits_for_the_lease_of_a_down_node() {
+    let mut world = after_failure(database_on_share(), TaskState::Running);
+    world.pass(SECOND * 21 + GRACE);
+    assert!(world.started.is_empty());
+
+    world.pass(SECOND * 3);
+    assert_eq!(world.running(), [(1, 1)]);
+    assert!(world.started[0].fenced, "the task has a lease");
+}
+
+#[test]
+fn share_does_not_wait_for_an_exited_task() {
+    let mut world = after_failure(database_on_share(), TaskState::Shutdown);
+    world.pass(SECOND * 2);
+    assert_eq!(world.running(), [(1, 1)]);
+}
+
+#[test]
+fn available_service_has_no_lease() {
+    let mut service = database_on_share();
+    service.spec.labels.insert("shoal.partition".into(), "available".into());
+
+    let mut world = after_failure(service, TaskState::Running);
+    world.pass(SECOND * 2);
+    assert_eq!(world.running(), [(1, 1)]);
+    assert!(!world.started[0].fenced);
+}
+
+#[test]
+fn one_node_cluster_needs_no_lease() {
+    let mut world = World::new(&[database_on_share()]);
+    world.membership = membership(&[]);
+    assert!(!world.recovered(Vec::new()).started[0].fenced);
 }
 
 #[test]

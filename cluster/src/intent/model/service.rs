@@ -22,6 +22,7 @@ pub mod file;
 pub mod health;
 pub mod network;
 mod task;
+mod writers;
 
 pub use task::{ImageRef, RESTART_DELAY_MAX, Resources, RestartCondition, RestartPolicy, TaskSpec};
 

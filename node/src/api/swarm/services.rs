@@ -122,13 +122,14 @@ pub(crate) async fn create(
     let name = spec.name.clone();
     let warning = ports::not_served(&spec.endpoint.ports);
     let socket = docker_socket_warning(&spec);
+    let writers = super::writers::warning(&spec, None);
 
     let applied = node.apply(Command::CreateService(spec)).await?;
     match applied.receipt {
         Receipt::Service { id, .. } => {
             let created = Created {
                 id: id.to_string(),
-                stored: Stored::from(applied).and(image_warning).and(warning).and(ignored).and(socket),
+                stored: Stored::from(applied).and(image_warning).and(warning).and(ignored).and(socket).and(writers),
             };
             Ok((StatusCode::CREATED, Json(created)))
         }
@@ -166,7 +167,7 @@ pub(crate) async fn update(
     let id = service.id;
     let name = service.spec.name.clone();
     let current = service.spec.task.image.clone();
-    let had_socket = mounts_docker_socket(&service.spec);
+    let previous = service.spec.clone();
 
     // Do not keep the snapshot alive while waiting for the registry.
     drop(views);
@@ -183,11 +184,14 @@ pub(crate) async fn update(
     let (image, image_warning) = pin(&node, spec.task.image, Some(&current), login(&headers)?).await?;
     spec.task.image = image;
     let warning = ports::not_served(&spec.endpoint.ports);
-    let socket = docker_socket_warning(&spec).filter(|_| !had_socket);
+    let socket = docker_socket_warning(&spec).filter(|_| !mounts_docker_socket(&previous));
+    let writers = super::writers::warning(&spec, Some(&previous));
     let replaced = conflicts::replaced(&node.views(), &name);
     let applied = node.apply(Command::UpdateService { id, version, spec }).await?;
     let paused = still_paused(&node.views(), &id);
-    Ok(Json(Stored::from(applied).and(image_warning).and(warning).and(ignored).and(socket).and(replaced).and(paused)))
+
+    let warnings = [image_warning, warning, ignored, socket, writers, replaced, paused];
+    Ok(Json(warnings.into_iter().fold(Stored::from(applied), Stored::and)))
 }
 
 /// Parses the `rollback` parameter. Docker defines `previous`, and shoal also accepts a version number.

@@ -15,7 +15,7 @@ mod rolling;
 mod show;
 mod spelling;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod uses;
 mod verbatim;
 

@@ -11,16 +11,17 @@ use shoal_cluster::{NodeId, Views};
 
 use crate::api::lookup::node_name;
 
-/// Explains why fencing keeps a service's slot from starting. Returns `None` if fencing is not the reason.
+/// Explains why fencing or another task's lease keeps a slot from starting. Returns `None` if neither applies.
 pub(crate) fn fence_of(views: &Views, service: &Service) -> Option<&'static str> {
+    let down = || views.members.iter().any(|member| member.state == MemberState::Down);
     if !service.spec.is_fenced() {
-        return None;
+        let is_guarded = service.spec.guards_share(&service.spec.task) && down();
+        return is_guarded.then_some("waits until a down node has had time to stop writing to the share");
     }
     if !views.majority {
         return Some("fenced: this side has no majority of the members");
     }
-    let down = views.members.iter().any(|member| member.state == MemberState::Down);
-    down.then_some("fenced: waits until a down node is certain to have stopped its task")
+    down().then_some("fenced: waits until a down node is certain to have stopped its task")
 }
 
 /// Explains why a volume keeps a slot from starting. Returns `None` if the slot does not depend on a volume.

@@ -52,7 +52,7 @@ fn from_docker() -> Value {
     })
 }
 
-fn accepted(spec: Value) -> Result<ServiceSpec, AcceptError> {
+pub(crate) fn accepted(spec: Value) -> Result<ServiceSpec, AcceptError> {
     accept(&KnownObjects::default(), serde_json::from_value(spec).unwrap())
 }
 

@@ -1,0 +1,31 @@
+//! Determines how a service's data is protected from a second writer.
+//!
+//! See `docs/internals/design/0056-single-writer-moves.md`.
+
+use super::container::{Mount, MountSource};
+use super::{PARTITION_LABEL, ServiceSpec, TaskSpec};
+use crate::intent::model::update::UpdateOrder;
+
+impl TaskSpec {
+    /// Returns `true` if a mount is a writable volume whose data other nodes can also mount.
+    pub fn is_writable_share(&self, mount: &Mount) -> bool {
+        let MountSource::Volume { name: Some(name), .. } = &mount.source else { return false };
+        !mount.read_only && self.container.volume_options.contains_key(name)
+    }
+}
+
+impl ServiceSpec {
+    /// Returns `true` if the service stops a task before it starts the task's replacement.
+    pub fn stops_first(&self) -> bool {
+        self.update.order == UpdateOrder::StopFirst && !self.mode.is_global()
+    }
+
+    /// Returns `true` if tasks with this spec stop when their daemon is silent, and are replaced only after that.
+    ///
+    /// This is the default for tasks that write to a share. Either value of [`PARTITION_LABEL`] overrides it.
+    pub fn guards_share(&self, task: &TaskSpec) -> bool {
+        self.stops_first()
+            && !self.labels.contains_key(PARTITION_LABEL)
+            && task.container.mounts.iter().any(|mount| task.is_writable_share(mount))
+    }
+}
