@@ -98,6 +98,7 @@ const IN_LAB: &[(&str, InLab)] = named_by_function![
     stacks::stack_deploys_updates_and_removes,
     stacks::docker_cli_deploys_stack,
     stacks::names_lead_to_own_stack_and_listening_family,
+    stacks::peers::peers_meet_before_they_are_healthy,
     bad_days::conflict_lasts_until_next_write,
     bad_days::fenced_service_runs_on_majority_only,
     bad_days::rejoined_node_gets_new_id,

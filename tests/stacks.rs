@@ -1,5 +1,7 @@
 //! Deploys a typical Compose file with real containers, using both shoal and the Docker CLI.
 
+pub(crate) mod peers;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::IpAddr;

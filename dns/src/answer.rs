@@ -71,7 +71,7 @@ impl Zone {
         let labels: Vec<String> = own.map(|label| String::from_utf8_lossy(label).to_ascii_lowercase()).collect();
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
 
-        let found = Lookup { table, client, kind }.records(name, &labels);
+        let found = Lookup { table, scope: client.into(), kind }.records(name, &labels);
         let code = match (found, &labels[..], in_zone) {
             (Some(found), ..) if !found.is_empty() => {
                 let records =
@@ -161,7 +161,8 @@ mod tests {
         let port =
             Port { name: "HTTP".into(), protocol: Protocol::Tcp, target: 80, published: 1, mode: PublishMode::Ingress };
         let tasks = vec![(1, TaskId([1; 16]), task(2)), (7, TaskId([7; 16]), task(3))];
-        let web = ServiceDetails { virtual_address: Some(task(200)), tasks, ports: vec![port] };
+        let web =
+            ServiceDetails { virtual_address: Some(task(200)), tasks, ports: vec![port], ..ServiceDetails::default() };
         let idle = ServiceDetails { virtual_address: Some(task(201)), ..ServiceDetails::default() };
         let services = [("web".to_owned(), web), ("idle".to_owned(), idle)].into();
         *table.details.write() = Details::new(services, vec![Block { v4: task(0).v4, v6: task(0).v6 }]);
@@ -216,7 +217,8 @@ mod tests {
         assert_eq!(answers(client, "web.shoal.internal.", RecordType::ANY), ["10.64.3.200", "fd00::c8"]);
         assert_eq!(answers(client, "tasks.web.", RecordType::A).len(), 2);
         assert_eq!(answers(HOST, "web.", RecordType::A).len(), 2, "other clients may not route through this host");
-        assert_eq!(answers(client, "idle.", RecordType::A), [""; 0], "a service without tasks has no address");
+        assert_eq!(answers(client, "idle.", RecordType::A), ["10.64.3.201"], "the service needs no task");
+        assert_eq!(answers(client, "tasks.idle.", RecordType::A), [""; 0]);
         assert_eq!(answers(client, "new.", RecordType::AAAA), ["fd00::9"], "this service has no virtual address");
     }
 

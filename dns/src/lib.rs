@@ -36,7 +36,7 @@ use crate::forward::Forwarder;
 use crate::server::Shared;
 
 pub use crate::clients::Network;
-pub use crate::details::{Details, ServiceDetails};
+pub use crate::details::{Details, SHORT_ID_CHARS, ServiceDetails};
 pub use crate::filters::Filters;
 
 /// The size of the UDP socket buffers. With the kernel's default, half of a burst of 1,000 queries is lost.

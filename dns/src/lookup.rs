@@ -8,27 +8,45 @@ use std::net::IpAddr;
 use hickory_proto::rr::rdata::{PTR, SRV};
 use hickory_proto::rr::{Name, RData, RecordType};
 use shoal_cluster::TaskId;
+use shoal_cluster::address::Addresses;
 use shoal_cluster::intent::model::service::network::{Port, Protocol};
 use shoal_cluster::plan::names::ZONE;
+use smallvec::SmallVec;
 
 use crate::answer::ANSWER_ADDRESSES_MAX;
 use crate::details::ServiceDetails;
+use crate::scopes::Scope;
 use crate::table::{Family, Table};
 
 /// The context of one query.
+#[derive(Clone, Copy)]
 pub(crate) struct Lookup<'a> {
     pub(crate) table: &'a Table,
-    pub(crate) client: IpAddr,
+    pub(crate) scope: Scope<'a>,
     pub(crate) kind: RecordType,
 }
 
 impl Lookup<'_> {
     /// Returns the records of a name, or `None` if it does not exist. `labels` are lowercase and exclude the zone.
+    ///
+    /// All names of services come before host names, so that a host name cannot take over a service's clients.
     pub(crate) fn records(&self, name: &Name, labels: &[&str]) -> Option<Vec<RData>> {
+        let networks = self.table.scopes.networks(self.scope.client);
+        let in_networks = networks.iter().filter_map(|network| {
+            let scope = Scope { client: self.scope.client, network: Some(network) };
+            Some((Lookup { table: self.table, scope, kind: self.kind }, without_suffix(labels, network)?))
+        });
+        let readings: Vec<_> = [(*self, labels)].into_iter().chain(in_networks).collect();
+
+        let of_service = readings.iter().find_map(|(lookup, labels)| lookup.service_records(name, labels));
+        of_service.or_else(|| readings.iter().find_map(|(lookup, labels)| lookup.host_records(labels)))
+    }
+
+    fn service_records(&self, name: &Name, labels: &[&str]) -> Option<Vec<RData>> {
         match *labels {
             [service] | ["tasks", service] if self.kind == RecordType::SRV => self.srv_records(service, None, |_| true),
             [service] | ["tasks", service] => {
-                let found = self.table.find(self.client, service, labels.len() > 1)?;
+                let found = self.table.find(self.scope, service, labels.len() > 1)?;
                 let mut records = Vec::new();
                 for family in self.families() {
                     found.for_each_address(*family, |address| records.push(address.into()));
@@ -54,6 +72,37 @@ impl Lookup<'_> {
         }
     }
 
+    /// Returns the addresses of the tasks that have this host name. Starting tasks count only if none is healthy.
+    fn host_records(&self, labels: &[&str]) -> Option<Vec<RData>> {
+        // A host name with dots may also be a public name, whose other records, such as MX, must still resolve.
+        if labels.len() > 1 && self.families().is_empty() || !self.table.scopes.is_task(self.scope.client) {
+            return None;
+        }
+
+        // Copy the tasks, because the lock of the details must not be held while the scopes are locked.
+        let hosts = self.table.details.read().hosts(&labels.join(".")).to_vec();
+        let mut services: SmallVec<[&str; 4]> = hosts.iter().map(|host| host.service.as_str()).collect();
+        services.dedup();
+        self.table.scopes.retain_visible(self.scope, &mut services);
+        if services.is_empty() {
+            return None;
+        }
+
+        let visible = hosts.iter().filter(|host| services.contains(&host.service.as_str()));
+        let any_healthy = visible.clone().any(|host| host.is_healthy);
+        let selected = visible.filter(|host| host.is_healthy == any_healthy);
+        Some(self.address_records(selected.map(|host| &host.addresses)))
+    }
+
+    fn address_records<'a>(&self, tasks: impl Iterator<Item = &'a Addresses>) -> Vec<RData> {
+        let filters = self.table.scopes.filters();
+        let mut records = Vec::new();
+        for task in tasks.take(ANSWER_ADDRESSES_MAX) {
+            records.extend(self.families().iter().filter_map(|family| filters.address(*family, task)).map(RData::from));
+        }
+        records
+    }
+
     fn families(&self) -> &'static [Family] {
         match self.kind {
             RecordType::A => &[Family::V4],
@@ -69,20 +118,18 @@ impl Lookup<'_> {
         name: &str,
         records_of: impl Fn(&str, &ServiceDetails) -> Vec<RData>,
     ) -> Option<Vec<RData>> {
-        self.table.find(self.client, name, true)?;
-        let names = self.table.scopes.services(self.client, name);
+        self.table.find(self.scope, name, true)?;
+        let names = self.table.scopes.services(self.scope, name);
         let details = self.table.details.read();
         Some(names.iter().filter_map(|name| Some(records_of(name, details.services.get(name)?))).flatten().collect())
     }
 
+    /// Returns the addresses of the selected tasks. Starting tasks count only if none is healthy.
     fn tasks(&self, service: &str, is_selected: impl Fn(u32, &TaskId) -> bool) -> Option<Vec<RData>> {
-        let filters = self.table.scopes.filters();
         self.for_each_service(service, |_, details| {
-            let selected = details.tasks.iter().filter(|(slot, id, _)| is_selected(*slot, id));
-            selected
-                .flat_map(|(.., task)| self.families().iter().filter_map(|family| filters.address(*family, task)))
-                .map(RData::from)
-                .collect()
+            let is_wanted = |(slot, id, _): &(u32, TaskId, Addresses)| is_selected(*slot, id);
+            let tasks = if details.tasks.iter().any(is_wanted) { &details.tasks } else { &details.starting };
+            self.address_records(tasks.iter().filter(|task| is_wanted(task)).map(|(.., addresses)| addresses))
         })
     }
 
@@ -106,10 +153,17 @@ impl Lookup<'_> {
 
     fn ptr_records(&self, address: IpAddr) -> Option<Vec<RData>> {
         let (service, slot) = self.table.details.read().owner(address)?.clone();
-        let is_visible = self.table.scopes.services(self.client, &service).contains(&service);
+        let is_visible = self.table.scopes.services(self.scope, &service).contains(&service);
         let name = name_of(&service, slot).filter(|_| is_visible && self.kind == RecordType::PTR);
         Some(name.map(|name| RData::PTR(PTR(name))).into_iter().collect())
     }
+}
+
+/// Returns the labels before the name of a network, which may itself contain dots.
+fn without_suffix<'a>(labels: &'a [&'a str], network: &str) -> Option<&'a [&'a str]> {
+    let (rest, suffix) = labels.split_at(labels.len().checked_sub(network.split('.').count())?);
+    let matches = suffix.iter().zip(network.split('.')).all(|(label, part)| label.eq_ignore_ascii_case(part));
+    (matches && !rest.is_empty()).then_some(rest)
 }
 
 /// Returns the address that a reverse lookup name stands for.
@@ -121,3 +175,6 @@ fn name_of(service: &str, slot: Option<u32>) -> Option<Name> {
     let slot = slot.map(|slot| slot.to_string());
     Name::from_labels(slot.as_deref().into_iter().chain([service]).chain(ZONE.split('.')).map(str::as_bytes)).ok()
 }
+
+#[cfg(test)]
+mod tests;

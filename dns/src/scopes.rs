@@ -14,6 +14,19 @@ use smallvec::SmallVec;
 
 use crate::filters::Filters;
 
+/// The client of a query, and the network that the query names, if any.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Scope<'a> {
+    pub(crate) client: IpAddr,
+    pub(crate) network: Option<&'a str>,
+}
+
+impl From<IpAddr> for Scope<'_> {
+    fn from(client: IpAddr) -> Self {
+        Self { client, network: None }
+    }
+}
+
 /// Tracks which services each client can see.
 #[derive(Debug, Default)]
 pub(crate) struct Scopes {
@@ -67,17 +80,17 @@ impl Scopes {
         Arc::clone(&self.filters.read())
     }
 
-    /// Returns the services that the lowercase `name` matches for `client`. Some of them may not exist.
-    pub(crate) fn services(&self, client: IpAddr, name: &str) -> Vec<String> {
-        self.matching(client, name, |names, _| names.iter().map(|name| (*name).to_owned()).collect())
+    /// Returns the services that the lowercase `name` matches in `scope`. Some of them may not exist.
+    pub(crate) fn services(&self, scope: Scope<'_>, name: &str) -> Vec<String> {
+        self.matching(scope, name, |names, _| names.iter().map(|name| (*name).to_owned()).collect())
     }
 
-    /// Like [`Self::services`], but avoids copying. `visit` receives the names and whether `client` is a task.
-    pub(crate) fn matching<T>(&self, client: IpAddr, name: &str, visit: impl FnOnce(&[&str], bool) -> T) -> T {
-        match self.clients.read().get(&client) {
+    /// Like [`Self::services`], but avoids copying. `visit` receives the names and whether the client is a task.
+    pub(crate) fn matching<T>(&self, scope: Scope<'_>, name: &str, visit: impl FnOnce(&[&str], bool) -> T) -> T {
+        match self.clients.read().get(&scope.client) {
             Some(client_service) => {
                 let index = self.index.read();
-                let mut services = index.services(client_service, name);
+                let mut services = index.services(client_service, scope.network, name);
                 if services.len() > 1 {
                     self.filters.read().prefer_own_stack(client_service, &mut services);
                 }
@@ -85,6 +98,24 @@ impl Scopes {
             }
             None => visit(&[name], false),
         }
+    }
+
+    /// Keeps the services that share a network with the client, preferring its own stack. Keeps none if the client is
+    /// not a task.
+    pub(crate) fn retain_visible(&self, scope: Scope<'_>, services: &mut SmallVec<[&str; 4]>) {
+        let clients = self.clients.read();
+        let Some(client_service) = clients.get(&scope.client) else { return services.clear() };
+
+        let index = self.index.read();
+        services.retain(|service| index.services(client_service, scope.network, service).contains(service));
+        self.filters.read().prefer_own_stack(client_service, services);
+    }
+
+    /// Returns the networks of a task, or nothing if the client is not a task.
+    pub(crate) fn networks(&self, client: IpAddr) -> Vec<String> {
+        let clients = self.clients.read();
+        let Some(service) = clients.get(&client) else { return Vec::new() };
+        self.index.read().networks.get(service).cloned().unwrap_or_else(|| vec![BUILT_IN.to_owned()])
     }
 
     /// Returns `true` if a task of this node has the address.
@@ -108,9 +139,10 @@ impl Index {
         index
     }
 
-    fn services<'a>(&'a self, client_service: &str, name: &'a str) -> SmallVec<[&'a str; 4]> {
+    fn services<'a>(&'a self, client_service: &str, only: Option<&str>, name: &'a str) -> SmallVec<[&'a str; 4]> {
         let named = self.networks.get(client_service);
-        let mut networks = named.into_iter().flatten().map(String::as_str).chain(named.is_none().then_some(BUILT_IN));
+        let networks = named.into_iter().flatten().map(String::as_str).chain(named.is_none().then_some(BUILT_IN));
+        let mut networks = networks.filter(|network| only.is_none_or(|only| only == *network));
 
         let by_name = |network: &str| self.services.get(network)?.get(name);
         let mut found: SmallVec<_> = networks.clone().filter_map(by_name).flatten().map(String::as_str).collect();
@@ -146,7 +178,7 @@ mod tests {
 
     fn resolve(scopes: &Scopes, service: Option<&str>, name: &str) -> Vec<String> {
         scopes.set_client(CLIENT, service);
-        scopes.services(CLIENT, name)
+        scopes.services(CLIENT.into(), name)
     }
 
     #[test]

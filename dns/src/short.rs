@@ -72,7 +72,7 @@ pub(crate) fn answer(table: &Table, client: IpAddr, bytes: &[u8], over_tcp: bool
     let name = name.get_mut(..service.len())?;
     name.copy_from_slice(service);
     name.make_ascii_lowercase();
-    let found = table.find(client, str::from_utf8(name).ok()?, tasks)?;
+    let found = table.find(client.into(), str::from_utf8(name).ok()?, tasks)?;
 
     let payload_size =
         edns.map_or(UDP_BYTES_PLAIN, |(payload_size, _)| payload_size.clamp(UDP_BYTES_PLAIN, UDP_BYTES_MAX));

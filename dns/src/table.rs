@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 use crate::answer::ANSWER_ADDRESSES_MAX;
 use crate::details::Details;
 use crate::filters::Filters;
-use crate::scopes::Scopes;
+use crate::scopes::{Scope, Scopes};
 
 /// The addresses of one service. An update replaces the whole value.
 #[derive(Debug, Default)]
@@ -43,6 +43,8 @@ pub(crate) struct MatchedServices {
     services: SmallVec<[Arc<Service>; 1]>,
     /// The virtual address, if the client gets it instead of the task addresses.
     virtual_address: Option<Addresses>,
+    /// The starting tasks, if the client is one of them.
+    starting: Vec<Addresses>,
     filters: Arc<Filters>,
 }
 
@@ -76,7 +78,7 @@ impl MatchedServices {
     /// Returns the task addresses of all matched services. Each call starts one address later, which spreads out
     /// clients that always use the first address.
     fn rotated(&self, family: Family) -> SmallVec<[IpAddr; 16]> {
-        let tasks = self.services.iter().flat_map(|service| &service.addresses);
+        let tasks = self.services.iter().flat_map(|service| &service.addresses).chain(&self.starting);
         let mut all: SmallVec<_> = tasks.filter_map(|task| self.filters.address(family, task)).collect();
 
         let turn = self.services[0].turns[family as usize].fetch_add(1, Ordering::Relaxed) % all.len().max(1);
@@ -126,24 +128,27 @@ impl Table {
         self.serial.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the services that the lowercase `name` matches for `client`, or `None` if there are none.
+    /// Returns the services that the lowercase `name` matches in `scope`, or `None` if there are none.
     ///
-    /// A task gets the virtual address if the name matches a single service with running tasks, unless the query has
-    /// the `tasks.` prefix.
-    pub(crate) fn find(&self, client: IpAddr, name: &str, tasks: bool) -> Option<MatchedServices> {
-        self.scopes.matching(client, name, |names, is_task| {
+    /// A task gets the virtual address if the name matches a single service, unless the query has the `tasks.` prefix.
+    /// A starting task also gets the other starting tasks of its own service, which it may need to become healthy.
+    pub(crate) fn find(&self, scope: Scope<'_>, name: &str, tasks: bool) -> Option<MatchedServices> {
+        self.scopes.matching(scope, name, |names, is_task| {
             let known = self.services.read();
             let found: SmallVec<[_; 2]> = names.iter().filter_map(|name| Some((*name, known.get(*name)?))).collect();
-            let virtual_address = match found[..] {
+            let all_details = self.details.read();
+            let details = match found[..] {
                 [] => return None,
-                [(name, only)] if is_task && !tasks && !only.addresses.is_empty() => {
-                    self.details.read().services.get(name).and_then(|details| details.virtual_address)
-                }
+                [(name, _)] if is_task => all_details.services.get(name),
                 _ => None,
             };
+
+            let virtual_address = details.filter(|_| !tasks).and_then(|details| details.virtual_address);
+            let without_address = details.filter(|_| virtual_address.is_none());
             Some(MatchedServices {
                 services: found.iter().map(|(_, service)| Arc::clone(service)).collect(),
                 virtual_address,
+                starting: without_address.map(|details| details.starting_peers(scope.client)).unwrap_or_default(),
                 filters: self.scopes.filters(),
             })
         })
@@ -196,7 +201,7 @@ mod tests {
     }
 
     fn find(table: &Table, name: &str) -> Option<Arc<Service>> {
-        table.find(HOST, name, false).map(|found| found.services[0].clone())
+        table.find(HOST.into(), name, false).map(|found| found.services[0].clone())
     }
 
     #[test]
@@ -224,6 +229,7 @@ mod tests {
             MatchedServices {
                 services: hosts.iter().map(service).collect(),
                 virtual_address: None,
+                starting: Vec::new(),
                 filters: Arc::default(),
             }
         };

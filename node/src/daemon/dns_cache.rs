@@ -62,6 +62,10 @@ pub(super) struct LastNames {
 struct LastDetails {
     virtual_address: Option<Addresses>,
     tasks: Vec<(u32, TaskId, Addresses)>,
+    #[serde(default)]
+    starting: Vec<(u32, TaskId, Addresses)>,
+    #[serde(default)]
+    hostnames: Vec<(TaskId, String)>,
     ports: Vec<Port>,
 }
 
@@ -72,8 +76,8 @@ impl LastNames {
         let addresses = |all: &Vec<Addresses>| all.iter().map(|addresses| (addresses.v4, addresses.v6)).collect();
         let Filters { stacks, withheld } = Filters::clone(&dns.filters());
         let details = names.services.keys().filter_map(|name| {
-            let ServiceDetails { virtual_address, tasks, ports } = dns.details_of(name)?;
-            Some((name.clone(), LastDetails { virtual_address, tasks, ports }))
+            let ServiceDetails { virtual_address, tasks, starting, hostnames, ports } = dns.details_of(name)?;
+            Some((name.clone(), LastDetails { virtual_address, tasks, starting, hostnames, ports }))
         });
         let last = Self {
             services: names.services.iter().map(|(name, all)| (name.clone(), addresses(all))).collect(),
@@ -149,8 +153,9 @@ impl LastNames {
     }
 
     fn details(&self) -> Details {
-        let services = self.details.clone().into_iter().map(|(name, LastDetails { virtual_address, tasks, ports })| {
-            (name, ServiceDetails { virtual_address, tasks, ports })
+        let services = self.details.clone().into_iter().map(|(name, last)| {
+            let LastDetails { virtual_address, tasks, starting, hostnames, ports } = last;
+            (name, ServiceDetails { virtual_address, tasks, starting, hostnames, ports })
         });
         Details::new(services.collect(), Vec::new())
     }

@@ -146,7 +146,7 @@ impl Node {
         let has_cached_names = !last_names.is_empty();
         let targets =
             Targets { own, transport: transport.clone(), overlay, dns, ports: Arc::clone(&ports), has_cached_names };
-        tokio::spawn(reconcile::run(targets, last_names.fill(views.clone())));
+        tokio::spawn(reconcile::run(targets, last_names.fill(views.clone()), crate::executor::template::hostname));
         tokio::spawn(Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
         tokio::spawn(address::follow(advertised.ip(), transport.clone(), commands.clone()));
 

@@ -9,6 +9,7 @@ use shoal_cluster::address::Addresses;
 use shoal_cluster::intent::model::service::container::Dns;
 use shoal_cluster::plan::names::ZONE;
 use shoal_containers::{ContainerSpec, Lease};
+use shoal_dns::SHORT_ID_CHARS;
 use shoal_images::Image;
 
 use super::files::TaskFiles;
@@ -20,8 +21,6 @@ const OPTIONS: &str = "ndots:1 timeout:2 attempts:3";
 /// How long a task of a fenced service keeps running without this daemon. Other nodes wait longer than this
 /// ([`shoal_cluster::limits::FENCE`]) before they replace the task.
 const LEASE_MS: u64 = 20_000;
-/// The default hostname is a prefix of the task id with this length, as in Docker.
-const HOSTNAME_CHARS: usize = 12;
 
 /// Returns the container spec for `order`. `dns` is the address of the node's DNS server.
 pub(super) fn container(
@@ -60,7 +59,7 @@ fn base(
     let config = image.config().clone().unwrap_or_default();
     let spec = &order.spec;
     let id = order.id.to_string();
-    let hostname = spec.hostname.clone().unwrap_or_else(|| id[..HOSTNAME_CHARS].to_owned());
+    let hostname = spec.hostname.clone().unwrap_or_else(|| id[..SHORT_ID_CHARS].to_owned());
     let addresses: Vec<String> = order.addresses.iter().map(|address| address.to_string()).collect();
     let env = [
         ("SHOAL_NODE", executor.node_name.clone()),
@@ -79,7 +78,8 @@ fn base(
         cwd: spec.workdir.clone().or_else(|| config.working_dir().clone()).unwrap_or_default(),
         user: spec.user.clone().or_else(|| config.user().clone()).unwrap_or_default(),
         resolv_conf: resolv_conf(dns, &spec.container.dns),
-        hosts: order.addresses.iter().map(|address| (address, hostname.clone())).collect(),
+        // Scripts expect `hostname -i` to print a single address, so the IPv6 address is listed only without IPv4.
+        hosts: order.addresses.iter().take(1).map(|address| (address, hostname.clone())).collect(),
         hostname,
         cgroup_parent: executor.cgroup_parent.clone(),
         lease: order.fenced.then(|| Lease {

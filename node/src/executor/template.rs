@@ -5,7 +5,8 @@
 
 use shoal_cluster::intent::model::service::container::MountSource;
 use shoal_cluster::intent::model::service::{Service, TaskSpec};
-use shoal_cluster::{NodeId, TaskOrder};
+use shoal_cluster::view::TaskView;
+use shoal_cluster::{NodeId, ServiceId, TaskId, TaskOrder, Views};
 
 /// The kernel's limit on the length of a hostname.
 pub const HOSTNAME_BYTES_MAX: usize = 64;
@@ -34,6 +35,60 @@ pub(super) struct Context<'a> {
     pub(super) service: Option<&'a Service>,
 }
 
+/// The values of all template fields for one task.
+struct Values<'a> {
+    task: TaskId,
+    service: ServiceId,
+    service_name: &'a str,
+    slot: u32,
+    architecture: &'a str,
+    context: Context<'a>,
+}
+
+impl Values<'_> {
+    fn of(&self, field: TemplateField<'_>) -> String {
+        let Context { node, node_name, service } = self.context;
+        match field {
+            TemplateField::ServiceId => self.service.to_string(),
+            TemplateField::ServiceName => self.service_name.to_owned(),
+            TemplateField::ServiceLabel(name) => {
+                service.and_then(|service| service.spec.labels.get(name)).cloned().unwrap_or_default()
+            }
+            TemplateField::NodeId => node.to_string(),
+            TemplateField::NodeHostname => node_name.to_owned(),
+            TemplateField::NodeArchitecture => self.architecture.to_owned(),
+            TemplateField::NodeOs => "linux".to_owned(),
+            TemplateField::TaskId => self.task.to_string(),
+            TemplateField::TaskName => {
+                format!("{}.{}.{}", self.service_name, self.of(TemplateField::TaskSlot), self.task)
+            }
+            // As in Swarm, the slot of a global service is the node id.
+            TemplateField::TaskSlot if service.is_some_and(|service| service.spec.mode.is_global()) => node.to_string(),
+            TemplateField::TaskSlot => self.slot.to_string(),
+        }
+    }
+}
+
+/// Returns the host name of a task on any node, or `None` if the task has the default host name.
+pub fn hostname(views: &Views, service: &Service, task: &TaskView) -> Option<String> {
+    let earlier = service.history.iter().map(|kept| (kept.revision, &kept.spec));
+    let mut revisions = [(service.revision, &service.spec)].into_iter().chain(earlier);
+    let spec =
+        revisions.find(|(revision, _)| *revision == task.report.revision).map_or(&service.spec, |(_, spec)| spec);
+    let template = spec.task.hostname.as_ref()?;
+
+    let node = &views.member(&task.node)?.meta;
+    let values = Values {
+        task: task.report.id,
+        service: service.id,
+        service_name: service.spec.name.as_str(),
+        slot: task.report.slot,
+        architecture: &node.architecture,
+        context: Context { node: task.node, node_name: node.name.as_str(), service: Some(service) },
+    };
+    replace(template, |field| values.of(field)).ok().filter(|name| name.len() <= HOSTNAME_BYTES_MAX)
+}
+
 /// Replaces each template with a placeholder letter, so that the text can be validated before a task exists.
 ///
 /// # Errors
@@ -47,24 +102,15 @@ pub fn sample(text: &str) -> Result<String, String> {
 /// # Errors
 /// Fails if a template is malformed or unsupported, or if the expanded hostname is too long.
 pub(super) fn expand(order: &mut TaskOrder, context: Context<'_>) -> Result<(), String> {
-    let TaskOrder { id, service, service_name, slot, .. } = order;
-    let global = context.service.is_some_and(|service| service.spec.mode.is_global());
-    // As in Swarm, the slot of a global service is the node id.
-    let slot = if global { context.node.to_string() } else { slot.to_string() };
-    let value = |field: TemplateField<'_>| match field {
-        TemplateField::ServiceId => service.to_string(),
-        TemplateField::ServiceName => service_name.to_string(),
-        TemplateField::ServiceLabel(name) => {
-            context.service.and_then(|service| service.spec.labels.get(name)).cloned().unwrap_or_default()
-        }
-        TemplateField::NodeId => context.node.to_string(),
-        TemplateField::NodeHostname => context.node_name.to_owned(),
-        TemplateField::NodeArchitecture => crate::sys::host::architecture().to_owned(),
-        TemplateField::NodeOs => "linux".to_owned(),
-        TemplateField::TaskId => id.to_string(),
-        TemplateField::TaskName => format!("{service_name}.{slot}.{id}"),
-        TemplateField::TaskSlot => slot.clone(),
+    let values = Values {
+        task: order.id,
+        service: order.service,
+        service_name: order.service_name.as_str(),
+        slot: order.slot,
+        architecture: crate::sys::host::architecture(),
+        context,
     };
+    let value = |field: TemplateField<'_>| values.of(field);
 
     for text in templates(&mut order.spec) {
         *text = replace(text, value)?;
@@ -140,8 +186,8 @@ fn unknown(inside: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use shoal_cluster::TaskId;
     use shoal_cluster::address::Addresses;
+    use shoal_cluster::intent::model::history::{Ended, Kept};
     use shoal_cluster::intent::model::service::{ImageRef, Mode};
 
     use super::*;
@@ -185,6 +231,29 @@ mod tests {
         }
 
         assert_eq!(expanded("{{.Task.Slot}}", Mode::Global).unwrap(), format!("A={node}"));
+    }
+
+    #[test]
+    fn hostname_follows_the_revision_of_the_task() {
+        let views = crate::testing::views();
+        let mut task = views.tasks[2].clone();
+        let mut service = views.services[1].clone();
+        service.spec.task.hostname = Some("old-{{.Task.Slot}}".to_owned());
+        let spec = service.spec.clone();
+        service.history = vec![Kept {
+            version: 1,
+            revision: 77,
+            author: service.author,
+            written_ms: 0,
+            ended: Ended::Completed,
+            spec,
+        }];
+        service.spec.task.hostname = Some("{{.Service.Name}}-{{.Node.Hostname}}".to_owned());
+
+        task.report.revision = service.revision;
+        assert_eq!(hostname(&views, &service, &task).unwrap(), "web-node-b");
+        task.report.revision = 77;
+        assert_eq!(hostname(&views, &service, &task).unwrap(), "old-2");
     }
 
     #[test]

@@ -1,17 +1,19 @@
 //! Derives the DNS server's data from the views.
 //!
-//! The plan provides the names and their tasks. This module adds the details of each service, its stack, and the
-//! addresses that answers must leave out. See `docs/internals/design/0059-names-that-answer.md`.
+//! The plan provides the names and their tasks. This module adds the details of each service, its stack, its starting
+//! tasks, their host names, and the addresses that answers must leave out. See design notes 0059 and 0067.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use shoal_cluster::Views;
-use shoal_cluster::address::Addresses;
+use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::service::network::Port;
 use shoal_cluster::reports::listening::{Families, Listener, Listeners};
+use shoal_cluster::reports::task::TaskState;
+use shoal_cluster::view::TaskView;
 use shoal_dns::{Details, DnsServer, Filters, ServiceDetails};
 
 use crate::network::ports;
@@ -21,12 +23,15 @@ pub const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 /// The label that `stack deploy` sets on every service.
 const STACK_LABEL: &str = "com.docker.stack.namespace";
 
+/// Returns the host name of a task, or `None` if it has the default host name.
+pub type HostnameOf = fn(&Views, &Service, &TaskView) -> Option<String>;
+
 /// Updates the DNS server. Virtual addresses are served only if they are in `in_force`.
-pub fn apply(dns: &DnsServer, views: &Views, in_force: &BTreeSet<Addresses>) {
+pub fn apply(dns: &DnsServer, views: &Views, in_force: &BTreeSet<Addresses>, hostname_of: HostnameOf) {
     // The filters come first, so that no answer contains a new address that they exclude.
     dns.set_filters(filters(views, &dns.filters()));
     dns.set_names(&views.names);
-    dns.set_details(details(views, in_force, |service| dns.details_of(service)));
+    dns.set_details(details(views, in_force, hostname_of, |service| dns.details_of(service)));
 }
 
 /// Returns `false` if the names still contain a task that only the previous daemon has had a report of.
@@ -40,38 +45,49 @@ pub fn are_all_reported(views: &Views) -> bool {
 fn details(
     views: &Views,
     in_force: &BTreeSet<Addresses>,
+    hostname_of: HostnameOf,
     previous: impl Fn(&str) -> Option<ServiceDetails>,
 ) -> Details {
     let virtual_addresses = views.virtual_addresses();
-    let services = views.services.iter().filter_map(|service| {
+    let services = views.services.iter().map(|service| {
         let virtual_address = virtual_addresses.get(&service.id).copied();
         let name = service.spec.name.folded();
-        let details = service_details(views, service, virtual_address, in_force, || previous(name))?;
-        Some((name.to_owned(), details))
+        let details = service_details(views, service, virtual_address, in_force, hostname_of, || previous(name));
+        (name.to_owned(), details)
     });
 
     Details::new(services.collect(), views.blocks.values().copied().collect())
 }
 
-/// Returns the details of a service, or `None` if it has no healthy task.
 fn service_details(
     views: &Views,
     service: &Service,
     virtual_address: Option<Addresses>,
     in_force: &BTreeSet<Addresses>,
+    hostname_of: HostnameOf,
     previous: impl Fn() -> Option<ServiceDetails>,
-) -> Option<ServiceDetails> {
-    let named = views.names.services.get(service.spec.name.folded()).filter(|tasks| !tasks.is_empty())?;
-    let mut unreported: BTreeSet<Addresses> = named.iter().copied().collect();
+) -> ServiceDetails {
+    let named = views.names.services.get(service.spec.name.folded());
+    let mut unreported: BTreeSet<Addresses> = named.into_iter().flatten().copied().collect();
 
-    let live = ports::tasks_of(views, service.id).iter().map(|task| &task.report).filter(|task| !task.state.is_final());
-    let healthy = live.filter(|task| unreported.remove(&task.addresses));
-    let mut tasks: Vec<_> = healthy.map(|task| (task.slot, task.id, task.addresses)).collect();
+    let live = ports::tasks_of(views, service.id).iter().filter(|task| !task.report.state.is_final());
+    let (healthy, others): (Vec<_>, Vec<_>) = live.partition(|task| unreported.remove(&task.report.addresses));
+    let mut starting: Vec<_> = others.into_iter().filter(|task| is_starting(views, task)).collect();
+    // The newest task of a slot comes first.
+    starting.dedup_by_key(|task| task.report.slot);
+
+    let entry = |task: &&TaskView| (task.report.slot, task.report.id, task.report.addresses);
+    let mut tasks: Vec<_> = healthy.iter().map(entry).collect();
+    let hostname = |task: &&TaskView| Some((task.report.id, hostname_of(views, service, task)?.to_ascii_lowercase()));
+    let mut hostnames: Vec<_> = healthy.iter().chain(&starting).filter_map(hostname).collect();
 
     // After a restart, the names briefly contain tasks whose reports have not arrived yet.
     if !unreported.is_empty() {
-        let known = previous().into_iter().flat_map(|details| details.tasks);
-        tasks.extend(known.filter(|(.., addresses)| unreported.contains(addresses)));
+        let mut known = previous().unwrap_or_default();
+        known.tasks.retain(|(.., addresses)| unreported.contains(addresses));
+        let ids: BTreeSet<_> = known.tasks.iter().map(|(_, id, _)| *id).collect();
+        hostnames.extend(known.hostnames.into_iter().filter(|(id, _)| ids.contains(id)));
+        tasks.extend(known.tasks);
         tasks.sort_by_key(|(slot, ..)| *slot);
     }
 
@@ -80,7 +96,17 @@ fn service_details(
         |address| !views.settled && previous().is_some_and(|details| details.virtual_address == Some(address));
     let virtual_address = virtual_address.filter(|address| in_force.contains(address) || was_served(*address));
 
-    Some(ServiceDetails { virtual_address, tasks, ports: service.spec.endpoint.ports.clone() })
+    let starting = starting.iter().map(entry).collect();
+    ServiceDetails { virtual_address, tasks, starting, hostnames, ports: service.spec.endpoint.ports.clone() }
+}
+
+/// Returns `true` if a task is not healthy yet. A node can claim only its own slots, and only its own addresses.
+fn is_starting(views: &Views, task: &TaskView) -> bool {
+    let is_in_block = |block: &Block| task.report.addresses.iter().all(|address| block.contains(address));
+    task.report.state == TaskState::Starting
+        && task.reachable
+        && task.desired
+        && views.blocks.get(&task.node).is_some_and(is_in_block)
 }
 
 fn filters(views: &Views, previous: &Filters) -> Filters {
@@ -132,8 +158,12 @@ fn withheld(
     let unreported = named.iter().flat_map(|addresses| addresses.iter());
     withheld.extend(unreported.filter(|address| previous.contains(address)));
 
-    let is_withheld = |address: &IpAddr| {
-        if serving.is_empty() { previous.contains(address) } else { !of_service.contains(*address) }
+    // Without tasks, IPv4 is the safe guess, unless the service has no such address or its last tasks refused it.
+    let has_v4 = virtual_address.and_then(|address| address.v4).is_some_and(|v4| !previous.contains(&v4.into()));
+    let is_withheld = |address: &IpAddr| match (serving.is_empty(), named.is_empty()) {
+        (false, _) => !of_service.contains(*address),
+        (true, false) => previous.contains(address),
+        (true, true) => address.is_ipv6() == has_v4,
     };
     withheld.extend(virtual_address.iter().flat_map(|addresses| addresses.iter()).filter(is_withheld));
     withheld
@@ -182,7 +212,6 @@ fn common(sets: impl Iterator<Item = Families>) -> Option<Families> {
 #[cfg(test)]
 mod tests {
     use shoal_cluster::intent::model::service::network::{Protocol, PublishMode};
-    use shoal_cluster::reports::task::TaskState;
 
     use super::*;
 
@@ -190,6 +219,8 @@ mod tests {
     const V4: Families = Families::V4;
     const V6: Families = Families::V6;
     const BOTH: Families = Families::BOTH;
+
+    const HOSTNAME: HostnameOf = |_, _, task| Some(format!("DB-{}", task.report.slot));
 
     fn listeners(ports: &[(u16, Families)]) -> Listeners {
         ports.iter().map(|&(port, families)| Listener { protocol: Protocol::Tcp, port, families }).collect()
@@ -235,6 +266,45 @@ mod tests {
     }
 
     #[test]
+    fn service_without_tasks_has_an_ipv4_address() {
+        let views = crate::testing::views();
+        let service = &views.services[0];
+        let address = views.blocks[&views.members[0].id].host(200);
+        let v4 = IpAddr::V4(address.v4.unwrap());
+
+        let details = service_details(&views, service, Some(address), &BTreeSet::from([address]), HOSTNAME, || None);
+        assert_eq!(details.virtual_address, Some(address));
+        assert_eq!(withheld(&views, service, Some(address), &HashSet::new()), [IpAddr::V6(address.v6)]);
+        assert_eq!(withheld(&views, service, Some(address), &HashSet::from([v4])), [v4], "it served only IPv6");
+    }
+
+    #[test]
+    fn starting_task_needs_its_slot_address_and_node() {
+        let mut views = crate::testing::views();
+        let service = views.services[1].clone();
+        let mut task = TaskView { reachable: true, desired: true, ..views.tasks[1].clone() };
+        task.report.state = TaskState::Starting;
+        task.report.addresses = views.blocks[&task.node].host(7);
+        let mut foreign = task.clone();
+        foreign.report.addresses = views.blocks[&views.members[2].id].host(7);
+        let mut stopping = task.clone();
+        stopping.report.state = TaskState::Stopping;
+
+        for (task, count) in [
+            (task.clone(), 1),
+            (TaskView { reachable: false, ..task.clone() }, 0),
+            (TaskView { desired: false, ..task }, 0),
+            (foreign, 0),
+            (stopping, 0),
+        ] {
+            views.tasks = vec![task];
+            let details = service_details(&views, &service, None, &BTreeSet::new(), HOSTNAME, || None);
+            assert_eq!((details.tasks.len(), details.starting.len(), details.hostnames.len()), (0, count, count));
+            assert!(details.hostnames.iter().all(|(_, name)| name.starts_with("db-")));
+        }
+    }
+
+    #[test]
     fn answers_stay_the_same_until_reports_return() {
         let mut views = crate::testing::views();
         let service = views.services[0].clone();
@@ -251,13 +321,15 @@ mod tests {
         assert_eq!(before, [addresses.v6, virtual_address.v6].map(IpAddr::V6));
 
         let in_force = BTreeSet::from([virtual_address]);
-        let served = service_details(&views, &service, Some(virtual_address), &in_force, || None).unwrap();
+        let served = service_details(&views, &service, Some(virtual_address), &in_force, HOSTNAME, || None);
         assert_eq!(served.tasks.len(), 1);
 
         views.tasks.clear();
         views.settled = false;
-        let kept = service_details(&views, &service, Some(virtual_address), &BTreeSet::new(), || Some(served.clone()))
-            .unwrap();
+        let kept = service_details(&views, &service, Some(virtual_address), &BTreeSet::new(), HOSTNAME, || {
+            Some(served.clone())
+        });
+        assert_eq!(kept.hostnames, served.hostnames);
         assert_eq!((kept.tasks, kept.virtual_address), (served.tasks, Some(virtual_address)));
         assert_eq!(withheld(&views, &service, Some(virtual_address), &before.iter().copied().collect()), before);
     }

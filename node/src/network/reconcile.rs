@@ -50,7 +50,7 @@ pub struct Targets {
 }
 
 /// Applies each new view until the views channel is closed.
-pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
+pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>, hostname_of: names::HostnameOf) {
     let mut listening = Vec::new();
     let mut policies = Policies::default();
     let mut port_tracker = PortTracker::default();
@@ -112,7 +112,7 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>) {
         let known = in_force.borrow_and_update().clone();
         // Like its rules, the previous daemon's records are better than those from incomplete views.
         if is_informed || !targets.has_cached_names || now >= started + REPORTS_WAIT_MAX {
-            names::apply(&targets.dns, &current, &known);
+            names::apply(&targets.dns, &current, &known, hostname_of);
         }
 
         let periodic = Instant::now() + if done { REAPPLY } else { RETRY };
