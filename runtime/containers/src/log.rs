@@ -79,6 +79,11 @@ impl LogFile {
         for number in (1..=kept).rev() {
             let _ = fs::rename(numbered(&self.path, number - 1), numbered(&self.path, number));
         }
+        if kept == 0 {
+            // Unlike a truncation, this lets a reader that has the file open read it to the end.
+            let _ = fs::remove_file(&self.path);
+        }
+
         self.file = open(&self.path).ok();
         self.bytes = 0;
     }

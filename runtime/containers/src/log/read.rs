@@ -104,7 +104,9 @@ impl LogReader {
         for piece in chunk.split_inclusive(|byte| *byte == b'\n') {
             self.partial.extend_from_slice(piece);
             if piece.ends_with(b"\n") {
-                if let Ok(line) = serde_json::from_slice(&self.partial)
+                // A power loss can leave zeros in place of the blocks that were not written.
+                let json = self.partial.rsplit(|byte| *byte == 0).next().unwrap_or_default();
+                if let Ok(line) = serde_json::from_slice(json)
                     && self.wanted(&line)
                 {
                     lines.push(line);
@@ -130,6 +132,16 @@ impl LogReader {
         let Some(file) = &mut self.file else { return Ok(false) };
         let own = file.metadata()?;
 
+        // The file has shrunk. Either the shim has removed an incomplete line, or it is from an older release, which
+        // truncates the file if it may keep only one.
+        let position = file.stream_position()?;
+        if own.len() < position {
+            let line_start = position.saturating_sub(self.partial.len() as u64);
+            file.seek(SeekFrom::Start(if own.len() >= line_start { line_start } else { 0 }))?;
+            self.partial.clear();
+            return Ok(true);
+        }
+
         let mut next = None;
         for number in 0..FILES_MAX {
             match fs::metadata(numbered(&self.path, number)) {
@@ -145,7 +157,6 @@ impl LogReader {
         }
 
         // The file has been rotated. Finish reading the lines that were written before the rotation.
-        let position = file.stream_position()?;
         if file.metadata()?.len() > position {
             return Ok(true);
         }
@@ -237,6 +248,55 @@ mod tests {
         seen.extend(all(&mut reader));
 
         assert_eq!(seen, (0..500).map(|number| number.to_string()).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn follower_misses_nothing_with_one_file() {
+        let top = tempfile::tempdir().unwrap();
+        let path = top.path().join("log.json");
+        let mut file = LogFile::create(path.clone(), LogLimits { file_bytes_max: 1000, files_max: 1 });
+        let mut splitter = LineSplitter::new("stdout");
+        let mut reader = LogReader::open(path, LogQuery::default()).unwrap();
+
+        let mut seen = Vec::new();
+        for number in 1..=100 {
+            splitter.feed(format!("{number}\n").as_bytes(), &mut file);
+            if number % 5 == 0 {
+                seen.extend(all(&mut reader));
+            }
+        }
+
+        assert_eq!(seen, (1..=100).map(|number| number.to_string()).collect::<Vec<_>>());
+    }
+
+    fn encoded(text: &str) -> String {
+        format!("{{\"log\":\"{text}\\n\",\"stream\":\"stdout\",\"time\":\"\"}}\n")
+    }
+
+    #[test]
+    fn follower_survives_truncation_by_older_shim() {
+        let top = tempfile::tempdir().unwrap();
+        let path = top.path().join("log.json");
+        fs::write(&path, encoded("one") + &encoded("two")).unwrap();
+        let mut reader = LogReader::open(path.clone(), LogQuery::default()).unwrap();
+        assert_eq!(all(&mut reader), ["one", "two"]);
+
+        fs::write(&path, encoded("three") + "{\"log").unwrap();
+        assert_eq!(all(&mut reader), ["three"]);
+
+        fs::write(&path, encoded("three")).unwrap();
+        assert_eq!(all(&mut reader), [""; 0], "removing an incomplete line repeats nothing");
+    }
+
+    #[test]
+    fn log_is_readable_after_power_loss() {
+        let top = tempfile::tempdir().unwrap();
+        let path = top.path().join("log.json");
+        fs::write(&path, encoded("one") + "{\"lo\0\0\0" + &encoded("two") + "{\"log\":\"thr\0\0").unwrap();
+
+        let read = |tail| all(&mut LogReader::open(path.clone(), LogQuery { tail, ..LogQuery::default() }).unwrap());
+        assert_eq!(read(None), ["one", "two"]);
+        assert_eq!(read(Some(1)), ["two"]);
     }
 
     #[test]
