@@ -7,6 +7,7 @@
 mod bad_days;
 mod bad_input;
 mod images;
+mod incidents;
 mod jobs;
 mod lone_days;
 mod options;
@@ -43,6 +44,7 @@ const ALONE: &[(&str, Alone)] = named_by_function![
     lone_days::upgraded_daemon_keeps_tasks,
     lone_days::dns_query_survives_daemon_restart,
     lone_days::full_disk_stops_no_task,
+    incidents::history_and_logs_survive_power_loss,
     images::image_commands_work,
     images::client_credentials_are_used,
     images::docker_cli_manages_images,
@@ -90,6 +92,8 @@ const IN_LAB: &[(&str, InLab)] = named_by_function![
     options::volume_keeps_data_and_pins_tasks,
     options::force_removes_volume_of_dead_node,
     options::docker_cli_manages_volumes,
+    incidents::newest_tag_wins_on_every_manager,
+    incidents::sick_task_can_be_examined,
     images::private_image_reaches_all_nodes,
     images::standby_node_prefetches_image,
     jobs::job_runs_each_task_once,

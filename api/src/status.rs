@@ -324,4 +324,20 @@ pub struct WhyAnswer {
     pub why: String,
     /// The nodes that the slot prefers but could not use, starting with its first choice.
     pub refused: Vec<String>,
+    /// The last health probe of the slot's task, if it failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<FailedProbe>,
+}
+
+/// A failed run of a health check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedProbe {
+    /// ID of the task.
+    pub task: String,
+    /// The task's health status: `starting`, `healthy` or `unhealthy`.
+    pub status: String,
+    /// The exit code, or -1 if the check timed out or could not start.
+    pub exit_code: i32,
+    /// The last lines of the output. Control characters are escaped, and long lines are shortened.
+    pub output: Vec<String>,
 }

@@ -25,7 +25,7 @@ use alloc::vec::Vec;
 use crate::clock::{Instant, Now};
 use crate::id::{NodeId, RolloutDirection, ServiceId, TaskId};
 use crate::intent::model::service::container::VolumeName;
-use crate::io::{Event, TaskCommand, TaskEvent, TaskOrder};
+use crate::io::{Event, TaskCommand, TaskEvent, TaskOrder, TaskOutcome};
 use crate::plan::StateRef;
 use crate::reports::attempts::{Attempts, AttemptsKey};
 use crate::reports::item::Failures;
@@ -143,6 +143,11 @@ impl Agent {
     /// Handles an event from the executor.
     pub fn handle(&mut self, now: Now, event: TaskEvent) {
         match event {
+            TaskEvent::History(finished) => {
+                for (order, outcome) in finished {
+                    self.restore(&order, outcome);
+                }
+            }
             TaskEvent::Recovered(found) => {
                 self.recovered = true;
                 for (order, state) in found {
@@ -213,6 +218,22 @@ impl Agent {
             self.tasks.insert(id, task);
             self.advance(now, id, state);
         }
+    }
+
+    /// Adds a task that finished before this daemon started to the history of its slot.
+    fn restore(&mut self, order: &TaskOrder, outcome: TaskOutcome) {
+        if !outcome.state.is_final() || self.tasks.contains_key(&order.id) {
+            return;
+        }
+
+        self.counter += 1;
+        let mut task = Task::new(order, self.counter, outcome.since_ms);
+        task.report.state = outcome.state;
+        task.report.exit_code = outcome.exit_code;
+        task.report.error = outcome.error;
+
+        self.actions.push_back(AgentAction::Report(task.report.clone()));
+        self.tasks.insert(order.id, task);
     }
 
     /// Removes an unhealthy task from DNS and load balancing while the executor stops it.

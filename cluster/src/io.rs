@@ -116,6 +116,9 @@ pub struct TaskOrder {
 /// A change in the state of a task on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TaskEvent {
+    /// The tasks that had finished before this daemon started, oldest first. They are only listed in the history of
+    /// their slots, and do not count as attempts. This event precedes [`Self::Recovered`].
+    History(Vec<(TaskOrder, TaskOutcome)>),
     /// The containers that were found at startup and whose exit has not been reported yet. The agent starts no task
     /// before this event.
     ///
@@ -136,6 +139,17 @@ pub enum TaskEvent {
         /// An error message for operators. It is empty after a normal exit.
         error: String,
     },
+}
+
+/// How and when a task finished. It is stored with the container, so that a restarted node can list the task again.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskOutcome {
+    /// A final state.
+    pub state: TaskState,
+    /// The time of the exit, in milliseconds since the Unix epoch.
+    pub since_ms: u64,
+    pub exit_code: Option<i32>,
+    pub error: String,
 }
 
 /// An event for operators. Each event has a log line and a counter.

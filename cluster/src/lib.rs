@@ -66,7 +66,8 @@ pub use clock::{Instant, Now};
 pub use config::Config;
 pub use id::{NodeId, ObjectId, ServiceId, TaskId};
 pub use io::{
-    Action, Command, CommandError, Event, Input, NewObject, Receipt, TaskCommand, TaskEvent, TaskOrder, TrustCommand,
+    Action, Command, CommandError, Event, Input, NewObject, Receipt, TaskCommand, TaskEvent, TaskOrder, TaskOutcome,
+    TrustCommand,
 };
 pub use view::Views;
 

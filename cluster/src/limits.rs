@@ -48,6 +48,8 @@ pub const OBJECT_NAME_BYTES_MAX: usize = 128;
 pub const OBJECTS_MAX: usize = 10_000;
 /// The maximum number of volumes that are created with driver options. They are decoded again for each view.
 pub const SHARES_MAX: usize = 1_000;
+/// The maximum number of image tags that the cluster records. Beyond that, the oldest records are removed.
+pub const IMAGE_TAGS_MAX: usize = 2_000;
 /// The maximum size of a secret, as in Docker.
 pub const SECRET_BYTES_MAX: usize = 500 * 1024;
 /// The maximum size of a config, as in Docker.

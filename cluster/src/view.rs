@@ -14,6 +14,7 @@ use crate::address::Block;
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::intent::conflict::Conflict;
 use crate::intent::format::Upgrade;
+use crate::intent::model::image_tag::ImageTags;
 use crate::intent::model::job::SlotSet;
 use crate::intent::model::node::{NodeIntent, NodeTimes};
 use crate::intent::model::object::{DataKind, DataSpec, Encrypted, NetworkSpec, Objects};
@@ -90,6 +91,8 @@ pub struct Views {
     pub images: BTreeMap<String, BTreeSet<NodeId>>,
     /// Like `images`, but for nodes that are down and may return, according to their last reports.
     pub images_away: BTreeMap<String, BTreeSet<NodeId>>,
+    /// The image that a manager last loaded, pulled or tagged under each name.
+    pub image_tags: ImageTags,
     /// The last reported resource usage of each task, even if its node is down.
     pub usage: BTreeMap<TaskId, Usage>,
     /// The conditions of the nodes that are up. Nodes without conditions are omitted.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::constraint::Spread;
+use shoal_cluster::intent::model::image_tag::ImageTag;
 use shoal_cluster::intent::model::service::container::{Mount, VolumeName, VolumeOptions};
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::name::Name;
@@ -73,6 +74,30 @@ fn format_upgrade_waits_for_every_member() {
     world.apply(1, Command::CreateService(with_nfs("films"))).unwrap();
     let runs = |world: &mut World| world.views(0).names.services.get("films").is_some_and(|tasks| tasks.len() == 2);
     world.run_until("it runs", runs);
+}
+
+#[test]
+fn image_tags_need_format_6_and_survive_restarts() {
+    let tag = |digest: &str| {
+        Command::TagImage(ImageTag { reference: "web:1".into(), digest: digest.into(), in_registry: None })
+    };
+    let digest = |world: &mut World, number| Some(world.views(number).image_tags.get("web:1")?.tag.digest.clone());
+
+    let mut world = World::tuned(2, replaced_at_restart);
+    world.run_until("all agree", World::agreed);
+    replace(&mut world, 0);
+    assert!(matches!(world.apply(0, tag("old")), Err(CommandError::FormatBehind { .. })));
+    replace(&mut world, 1);
+    world.run_until("the format is raised", |world| in_force(world) == [FORMAT; 2]);
+
+    for (author, wanted) in [(0, "old"), (1, "new"), (0, "old")] {
+        world.apply(author, tag(wanted)).unwrap();
+        world.run_until("the tag arrives", |world| digest(world, 1 - author).as_deref() == Some(wanted));
+    }
+
+    world.crash(0);
+    replace(&mut world, 1);
+    assert_eq!(digest(&mut world, 1).as_deref(), Some("old"));
 }
 
 #[test]

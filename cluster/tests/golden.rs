@@ -21,6 +21,7 @@ use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::constraint::{Constraint, Spread};
 use shoal_cluster::intent::model::history::{Ended, Kept};
+use shoal_cluster::intent::model::image_tag::ImageTag;
 use shoal_cluster::intent::model::job::{Completions, SlotSet};
 use shoal_cluster::intent::model::node::{Availability, NodeIntent, NodeSpec};
 use shoal_cluster::intent::model::object::{DataKind, DataSpec, NetworkSpec, Object, ObjectName, Part};
@@ -309,7 +310,7 @@ fn ruling() -> Ruling {
 }
 
 fn vectors() -> Vec<(&'static str, Vec<u8>)> {
-    [messages(), records_and_values(), format_5_vectors(), listening_vectors()].concat()
+    [messages(), records_and_values(), format_5_vectors(), listening_vectors(), image_tag_vectors()].concat()
 }
 
 fn messages() -> Vec<(&'static str, Vec<u8>)> {
@@ -445,6 +446,11 @@ fn listening_vectors() -> Vec<(&'static str, Vec<u8>)> {
     let addresses: Vec<std::net::IpAddr> = vec![[192, 0, 2, 1].into(), [0x2001, 0xdb8, 0, 0, 0, 0, 0, 1].into()];
 
     vec![("listeners", wire::encode(&listeners)), ("host addresses", wire::encode(&addresses))]
+}
+
+fn image_tag_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    let tag = ImageTag { reference: "web:1".into(), digest: "a".into(), in_registry: Some("b".into()) };
+    vec![("value image tag", extension::encode(&tag))]
 }
 
 #[test]

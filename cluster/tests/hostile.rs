@@ -89,6 +89,7 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (Key::of(Kind::Shown, node), value("value shown")),
         (Key::handed(&id, &node), value("value ring")),
         (Key::of(Kind::Content, id), value("value content")),
+        (shoal_cluster::intent::model::image_tag::key("web:1"), value("value image tag")),
     ]
 }
 

@@ -7,17 +7,18 @@ mod support;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use shoal_cluster::intent::model::image_tag::ImageTag;
 use shoal_cluster::intent::model::object::{BUILT_IN, DataKind, NetworkSpec, ObjectName};
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::network::Attachment;
 use shoal_cluster::intent::model::update::Verdict;
-use shoal_cluster::limits::{ENCRYPTION_BYTES_MAX, LABELS_BYTES_MAX, SECRET_BYTES_MAX};
+use shoal_cluster::limits::{ENCRYPTION_BYTES_MAX, IMAGE_TAGS_MAX, LABELS_BYTES_MAX, SECRET_BYTES_MAX};
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::signer::vault::Plain;
-use shoal_cluster::{Command, CommandError, NewObject, ObjectId};
+use shoal_cluster::{Command, CommandError, Input, NewObject, ObjectId};
 use support::{World, node_id, spec};
 
 fn name(text: &str) -> ObjectName {
@@ -273,4 +274,23 @@ fn split_volumes_allow_update_and_rollback() {
 
     let version = read(&mut world);
     world.apply(2, Command::RollbackService { id, version, to: None }).unwrap();
+}
+
+#[test]
+fn oldest_unused_image_tag_makes_room() {
+    let mut world = World::new(1);
+    world.run(Duration::from_secs(1));
+    world.input(0, Input::Images(["app:0@a".to_owned()].into()));
+
+    for number in 0..=IMAGE_TAGS_MAX {
+        let tag = ImageTag { reference: format!("app:{number}"), digest: "a".into(), in_registry: None };
+        world.apply(0, Command::TagImage(tag)).unwrap();
+        if number < 2 {
+            world.run(Duration::from_secs(1));
+        }
+    }
+
+    let tags = &world.views(0).image_tags;
+    assert_eq!(tags.iter().len(), IMAGE_TAGS_MAX);
+    assert!(tags.get("app:0").is_some() && tags.get("app:1").is_none());
 }

@@ -5,8 +5,10 @@
 mod end;
 mod files;
 pub mod health;
+mod history;
 mod labels;
 mod listening;
+pub mod oom;
 mod options;
 mod retry;
 mod socket;
@@ -22,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use oci_spec::image::ImageConfiguration;
+use shoal_cluster::limits::TASKS_PER_NODE_MAX;
 use shoal_cluster::reports::listening::Listeners;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::signer::Signer;
@@ -156,11 +159,12 @@ fn stop_after(executor: &Executor, stop: CancellationToken, delay: impl Future<O
 
 /// Recovers the containers that the previous daemon left behind, and returns their stop tokens.
 ///
-/// Running containers are adopted, exits that were not reported yet are reported, and all other containers are
-/// removed.
+/// Running containers are adopted, exits that were not reported yet are reported, and other finished tasks return
+/// to the history of their slots. Containers that never started are removed.
 async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken> {
     let mut already_stopping = BTreeSet::new();
     let mut orders = Vec::new();
+    let mut finished = Vec::new();
     for container in executor.runtime.list() {
         match (&container.state, order_of(&container)) {
             (ContainerState::Running { pid }, Some(order)) => {
@@ -172,17 +176,24 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
             (ContainerState::Exited(exit), Some(order)) if !container.exit_acknowledged && is_exit_known(exit) => {
                 orders.push((order, None));
             }
-            _ => {
-                let removing = Arc::clone(executor);
-                tokio::spawn(executor.supervisors.track_future(async move {
-                    let id = &container.id;
-                    let _ = retry("remove", id, &removing.stopping, || removing.runtime.remove(id)).await;
-                }));
+            (ContainerState::Exited(exit), Some(order)) => {
+                finished.push((order, history::outcome(executor, &container, exit)));
             }
+            _ => discard(executor, container.id),
         }
     }
 
-    let ids: Vec<TaskId> = orders.iter().map(|(order, _)| order.id).collect();
+    // The history must leave room in the node's report for the other tasks.
+    finished.sort_by_key(|(order, outcome)| (outcome.since_ms, order.id));
+    let surplus = finished.len().saturating_sub(TASKS_PER_NODE_MAX.saturating_sub(orders.len()));
+    for (order, _) in finished.drain(..surplus) {
+        discard(executor, order.id.to_string());
+    }
+
+    let mut ids: Vec<TaskId> = orders.iter().map(|(order, _)| order.id).collect();
+    ids.extend(finished.iter().map(|(order, _)| order.id));
+    executor.emit(TaskEvent::History(finished));
+
     executor.volumes.retain_of_tasks(&ids);
     executor.health.retain(&ids);
     let running: Vec<&TaskOrder> = orders.iter().filter(|(_, pid)| pid.is_some()).map(|(order, _)| order).collect();
@@ -239,6 +250,14 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
     }
 
     stops
+}
+
+/// Removes a container that belongs to no task, in the background.
+fn discard(executor: &Arc<Executor>, id: String) {
+    let removing = Arc::clone(executor);
+    tokio::spawn(executor.supervisors.track_future(async move {
+        let _ = retry("remove", &id, &removing.stopping, || removing.runtime.remove(&id)).await;
+    }));
 }
 
 /// Starts a task and supervises it until it exits.

@@ -11,6 +11,7 @@ mod pulls;
 mod source_order;
 pub mod sources;
 pub mod space;
+mod tags;
 #[cfg(test)]
 mod tests;
 
@@ -27,6 +28,7 @@ use shoal_images::{Digest, Image, ImageHold, ImageStore, Reference};
 use tokio::sync::watch;
 
 pub use sources::ImageSources;
+pub use tags::TagWriter;
 
 use crate::sys::error_chain::chain;
 use crate::transport::Transport;
@@ -51,6 +53,19 @@ pub enum ImageError {
         place: String,
         /// The error from the registry.
         registry: String,
+    },
+    /// No live node has the newest image with this name, but an older image is available.
+    #[error(
+        "the newest image {image} was loaded, pulled or tagged on {author}, and it is {place}: start a node that has \
+         it, or run `shoal image load` here. To use the older image, specify {image}@{older}"
+    )]
+    Outdated {
+        image: String,
+        /// The name of the node that recorded the tag.
+        author: String,
+        /// A phrase that describes which nodes have the image.
+        place: String,
+        older: Digest,
     },
     /// The task specifies no digest, and the name cannot be resolved.
     #[error("image {0} is not known in this cluster: load it with `shoal image load FILE`")]
@@ -88,6 +103,8 @@ pub struct Images {
     partial_blobs: partial_blobs::PartialBlobs,
     pulls: pulls::Pulls,
     registry_answers: Mutex<names::RegistryAnswers>,
+    /// `None` while the node is not in a cluster.
+    tag_writer: Option<TagWriter>,
 }
 
 impl Images {
@@ -111,7 +128,14 @@ impl Images {
             partial_blobs: partial_blobs::PartialBlobs::default(),
             pulls: pulls::Pulls::default(),
             registry_answers: Mutex::default(),
+            tag_writer: None,
         }
+    }
+
+    /// Lets this node record the tags that it pulls or resolves at a registry.
+    #[must_use]
+    pub fn with_tag_writer(self, writer: TagWriter) -> Self {
+        Self { tag_writer: Some(writer), ..self }
     }
 
     pub fn store(&self) -> &Arc<ImageStore> {
@@ -134,15 +158,18 @@ impl Images {
         });
     }
 
-    /// Resolves a name using the local store, or else the images of the managers.
+    /// Resolves a name to its newest image. Without a record of the tag, this uses the local store, or else the images
+    /// of the managers.
     ///
     /// Names on workers are ignored, because otherwise a worker could choose what runs on all nodes.
     pub fn resolve(&self, text: &str) -> Option<Digest> {
-        if let Some(digest) = self.store.resolve(text) {
+        let reference = text.parse::<Reference>().ok();
+        let newest = reference.as_ref().and_then(|reference| self.newest(reference));
+        if let Some(digest) = newest.map(|newest| newest.digest).or_else(|| self.store.resolve(text)) {
             return Some(digest);
         }
 
-        let reference: Reference = text.parse().ok()?;
+        let reference = reference?;
         let views = self.views.borrow().clone();
         names::named(&views, &views.images, &reference)
     }
@@ -160,9 +187,15 @@ impl Images {
         login: Option<&Login>,
         progress: &Arc<Progress>,
     ) -> Result<(Digest, bool), ImageError> {
-        let digest = match self.registries.resolve(reference, login).await {
+        let resolved = self.registries.resolve(reference, login).await;
+        let is_from_registry = resolved.is_ok();
+        let digest = match resolved {
             Ok(resolved) => resolved.digest,
-            Err(error) => self.resolve(&reference.to_string()).ok_or_else(|| self.unknown(reference, error))?,
+            Err(error) => {
+                self.await_tag(reference).await;
+                let known = self.resolve(&reference.to_string()).ok_or_else(|| self.unknown(reference, error))?;
+                self.last_answer(reference, known).unwrap_or(known)
+            }
         };
 
         let fetch_lock = self.fetch_lock(digest);
@@ -178,6 +211,11 @@ impl Images {
         let name = reference.clone();
         blocking(move || store.register(digest, Some(name))).await?;
         self.changed();
+
+        // A copy from another node is no newer than the record that led to it.
+        if let Some(writer) = self.tag_writer.as_ref().filter(|_| is_from_registry) {
+            writer.record(reference, digest).await;
+        }
         Ok((digest, is_newer))
     }
 
@@ -194,6 +232,9 @@ impl Images {
         let fetch_lock = self.fetch_lock(digest);
         let _one_at_a_time = fetch_lock.lock().await;
         self.fetch(&digest, reference, None, &(Arc::new(|_| {}) as Arc<Progress>)).await?;
+        if let Err(error) = self.follow_tag(reference, digest).await {
+            tracing::warn!(image = reference, %error, "cannot move a tag to the newest image");
+        }
 
         let store = Arc::clone(&self.store);
         let image = blocking(move || store.image(&digest)).await?;

@@ -232,6 +232,9 @@ Examples:
   # Open a shell in the first replica of the service web
   shoal exec -it web.1 sh
 
+  # Run a command in any running task of the service web
+  shoal exec web cat /etc/hosts
+
   # Run a command as another user and save its output
   shoal exec --user postgres db.1 pg_dumpall > backup.sql";
 

@@ -41,7 +41,7 @@ pub struct ExecArgs {
     /// Run with all capabilities (except MKNOD on cgroup v2) and without a seccomp filter.
     #[arg(long)]
     privileged: bool,
-    /// Task ID, or SERVICE.SLOT.
+    /// Task ID, SERVICE.SLOT, or a service name to use any of its running tasks.
     #[arg(value_name = "TASK")]
     task: String,
     /// Command to run, and its arguments.

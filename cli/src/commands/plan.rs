@@ -69,6 +69,13 @@ pub(super) async fn why(args: WhyArgs, client: &Client, output: &mut Output) -> 
     if !answer.refused.is_empty() {
         output.line(&format!("ranked higher: {}", answer.refused.join(", ")))?;
     }
+    if let Some(probe) = &answer.health {
+        let code = if probe.exit_code < 0 { String::new() } else { format!(" with exit code {}", probe.exit_code) };
+        output.line(&format!("health check failed{code} (task {} is {})", probe.task, probe.status))?;
+        for line in &probe.output {
+            output.line(&format!("  | {line}"))?;
+        }
+    }
     Ok(ExitCode::SUCCESS)
 }
 

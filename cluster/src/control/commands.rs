@@ -1,5 +1,6 @@
 //! Validates operator commands against the replicated state and writes the results to intent.
 
+mod image_tags;
 mod objects;
 mod ports;
 mod services;
@@ -39,6 +40,7 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
         Command::PlaceVolume { name, node } => volumes::place(ctx, &name, node),
         Command::ReleaseVolume(name) => volumes::release(ctx, &name),
         Command::WriteShare { name, options } => volumes::write_share(ctx, &name, options.as_ref()),
+        Command::TagImage(tag) => image_tags::write(ctx, &tag),
         Command::CreateNetwork { new, spec } => objects::create_network(ctx, new, spec),
         Command::RemoveNetwork(id) => objects::remove_network(ctx, &id),
         Command::CreateData { kind, new, plain } => objects::create_data(ctx, kind, new, &plain),

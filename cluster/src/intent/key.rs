@@ -62,10 +62,12 @@ pub enum Kind {
     Handed,
     /// Maps the id of a secret or config to its current [`Content`](super::trust::keyring::Content).
     Content,
+    /// Maps the hash of an image name to its [`ImageTag`](super::model::image_tag::ImageTag).
+    ImageTag,
 }
 
 impl Kind {
-    const ALL: [Self; 19] = [
+    const ALL: [Self; 20] = [
         Self::Service,
         Self::Block,
         Self::Node,
@@ -85,6 +87,7 @@ impl Kind {
         Self::Shown,
         Self::Handed,
         Self::Content,
+        Self::ImageTag,
     ];
 
     /// Returns `true` if operators write objects of this kind directly.
@@ -120,6 +123,7 @@ impl Kind {
             Self::Shown => 17,
             Self::Handed => 18,
             Self::Content => 19,
+            Self::ImageTag => 20,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod constraint;
 pub mod history;
+pub mod image_tag;
 pub mod job;
 pub mod node;
 pub mod object;

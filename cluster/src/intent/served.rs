@@ -7,6 +7,7 @@ use alloc::sync::Arc;
 use super::format::Formats;
 use super::index::index;
 use super::key::{Key, Kind};
+use super::model::image_tag::ImageTags;
 use super::model::job::Completions;
 use super::model::node::{NodeIntent, NodeTimes};
 use super::model::object::ServedObjects;
@@ -51,6 +52,7 @@ pub(super) struct Served {
     /// The services whose rollout was rolled back automatically.
     back: BTreeSet<ServiceId>,
     pub(super) formats: Formats,
+    pub(super) image_tags: ImageTags,
     pub(super) trust: Arc<Trust>,
 }
 
@@ -142,6 +144,7 @@ impl Served {
             }
             Some(Kind::Handed) => return self.objects.encrypted.refresh_handed(key, register),
             Some(Kind::Content) => return self.objects.encrypted.refresh_content(key, register),
+            Some(Kind::ImageTag) => return self.image_tags.refresh(key, register),
             Some(Kind::Share | Kind::RoleLog) | None => return,
         };
 

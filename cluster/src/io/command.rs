@@ -95,6 +95,8 @@ pub enum Command {
         /// `None` deletes the volume's record.
         options: Option<crate::intent::model::service::container::VolumeOptions>,
     },
+    /// Record which image a tag refers to from now on.
+    TagImage(crate::intent::model::image_tag::ImageTag),
     /// Replace the cluster-wide settings.
     UpdateSettings {
         /// The index of the settings when the caller read them.

@@ -53,6 +53,7 @@ pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts:
         attempts: attempts(cluster),
         images: images(cluster, true),
         images_away: images(cluster, false),
+        image_tags: cluster.intent.image_tags().clone(),
         usage: usage(cluster),
         conditions: conditions(cluster),
         listening: listening(cluster),

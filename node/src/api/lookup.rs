@@ -101,6 +101,25 @@ pub(super) fn container<'a>(views: &'a Views, own: NodeId, text: &str) -> Result
     }
 }
 
+/// Finds the task in which to run a command. This accepts a service name as well as a container's name or ID.
+///
+/// For a service, this prefers a healthy task that is not being replaced, then a task on this node, then the lowest
+/// slot. A task that is still starting is the last choice, so that a failing health check can be examined.
+pub(super) fn exec_target<'a>(views: &'a Views, own: NodeId, text: &str) -> Result<&'a TaskView, ApiError> {
+    // A name has priority over an ID prefix. Otherwise `db` could select a task of another service.
+    let named = views.services.iter().find(|service| service.spec.name.folded() == text.to_ascii_lowercase());
+    let Some(service) = named else { return container(views, own, text) };
+
+    let tasks = views.tasks.iter().filter(|task| task.report.service == service.id && task.reachable);
+    let live = tasks.filter(|task| matches!(task.report.state, TaskState::Running | TaskState::Starting));
+    let best = live.min_by_key(|task| (Reverse(task.report.state), !task.desired, task.node != own, task.report.slot));
+
+    let name = &service.spec.name;
+    best.ok_or_else(|| {
+        ApiError::Conflict(format!("service {name} has no running task: run `shoal service ps {name}` to see why"))
+    })
+}
+
 /// Finds an item by full ID, then by name, then by unique ID prefix. `named` is the caller's match by name, if any.
 pub(super) fn find<'a, T>(
     kind: &str,

@@ -3,6 +3,7 @@
 pub mod ca;
 pub(crate) mod conflicts;
 pub(crate) mod doctor;
+mod health;
 pub(crate) mod plan;
 pub(crate) mod status;
 pub(crate) mod tokens;

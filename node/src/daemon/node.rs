@@ -79,6 +79,7 @@ impl Node {
         let EarlyServices { dns, ports, last_names, overlay } = early;
         let data = directory.path();
         let own = identity.node_id();
+        let started_ms = shoal_api::timestamp::now_ms();
 
         // Open the stored state and start listening.
         let (mut store, records) = open_store(directory, &identity)?;
@@ -108,7 +109,8 @@ impl Node {
         // Create the executor and the stores that it uses.
         let registries = Registries::new(args.registries())?;
         let images = Images::new(own, stores.images, Some(transport.clone()), registries, views.clone(), list_sender);
-        let images = Arc::new(images);
+        let tag_writer = images::TagWriter { own, views: views.clone(), commands: commands.clone() };
+        let images = Arc::new(images.with_tag_writer(tag_writer));
         run_images(&images, args.image_high_water);
         let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the health check state")?);
         let volumes = Arc::new(Volumes::open(data.join("volumes")).context("cannot open the volumes")?);
@@ -182,7 +184,8 @@ impl Node {
             task_router,
         }
         .into_handle();
-        tokio::spawn(api::watch_events(handle.events.clone(), own, handle.task_router.clone(), handle.views.clone()));
+        let runtime = executor.runtime.clone();
+        tokio::spawn(api::watch_events(handle.events.clone(), own, runtime, handle.views.clone(), started_ms));
 
         let driver = tokio::sync::Mutex::new(driver);
         let leaves = tokio::sync::Mutex::new(leaves);

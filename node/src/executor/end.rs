@@ -12,7 +12,7 @@ use shoal_containers::Exit;
 use tokio_util::sync::CancellationToken;
 
 use super::listening::Observer;
-use super::{Executor, files, forget_dns_clients, health, retry, spec};
+use super::{Executor, files, forget_dns_clients, health, history, retry, spec};
 use crate::sys::error_chain::chain;
 
 /// Docker's error message for a task that failed its health check.
@@ -75,8 +75,11 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
     drop(observer);
 
     // A completed task is never acknowledged. Every later daemon reports it again, so that it stays visible.
-    if !is_kept && !acknowledged && is_reported(executor, &order.id).await {
-        acknowledge_exit(executor, &key);
+    if (acknowledged || !is_kept) && is_reported(executor, &order.id).await {
+        history::record(executor, &order.id);
+        if !acknowledged {
+            acknowledge_exit(executor, &key);
+        }
     }
 }
 
@@ -112,7 +115,7 @@ fn acknowledge_exit(executor: &Executor, key: &str) {
 }
 
 /// Returns Docker's error message for an exit, with the cause if it is known. The message is empty on success.
-fn describe_exit(exit: &Exit) -> String {
+pub(super) fn describe_exit(exit: &Exit) -> String {
     let signal = exit.signal.map(|signal| match nix::sys::signal::Signal::try_from(signal) {
         Ok(signal) => signal.to_string(),
         Err(_) => format!("signal {signal}"),

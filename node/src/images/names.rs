@@ -37,12 +37,14 @@ impl Images {
     /// name. A warning then explains that the image may be outdated or is not on any live node.
     ///
     /// # Errors
-    /// Returns the registry's error if no manager has ever had an image with this name.
+    /// Returns the registry's error if no manager has ever had an image with this name, and
+    /// [`ImageError::Outdated`] if only an older image with this name is available.
     pub async fn find(
         &self,
         reference: &Reference,
         login: Option<&Login>,
     ) -> Result<(Digest, Option<String>), ImageError> {
+        self.await_tag(reference).await;
         let available = self.resolve(&reference.to_string());
         if let Some(digest) = reference.digest().filter(|_| available.is_some()) {
             return Ok((digest, None));
@@ -63,6 +65,7 @@ impl Images {
 
         // For a multi-platform image, use the index, so that each node picks its own platform.
         let known = self.store.index_of(&known);
+        let cluster_warning = || unavailable_warning().or_else(|| self.describe_ambiguous(reference, known));
         match self.ask_registry(reference, login).await {
             Ok(answer) => {
                 let warning = match answer {
@@ -70,18 +73,28 @@ impl Images {
                         "using {reference} from its registry, where it differs from the image in this cluster"
                     )),
                     Some(_) => None,
-                    None => unavailable_warning(),
+                    None => {
+                        self.check_newest(reference)?;
+                        cluster_warning()
+                    }
                 };
                 let digest = answer.unwrap_or(known);
                 self.registry_answers().answers.insert(reference.clone(), (known, digest));
+                self.record_answer(reference, known, digest).await;
                 Ok((digest, warning))
             }
             Err(error) => {
                 let stale_warning =
                     || format!("using {reference} from this cluster, which may be older than in its registry: {error}");
-                let warning = unavailable_warning().unwrap_or_else(stale_warning);
+                let (digest, warning) = match self.last_answer(reference, known) {
+                    Some(answer) if answer != known => (answer, stale_warning()),
+                    Some(_) | None => {
+                        self.check_newest(reference)?;
+                        (known, cluster_warning().unwrap_or_else(stale_warning))
+                    }
+                };
                 tracing::warn!("{warning}");
-                Ok((self.last_answer(reference, known).unwrap_or(known), Some(warning)))
+                Ok((digest, Some(warning)))
             }
         }
     }
@@ -154,8 +167,11 @@ impl Images {
 
     /// Returns the registry's last digest for a name, unless the name was retagged in the cluster since then or no
     /// node has that image.
-    fn last_answer(&self, reference: &Reference, known: Digest) -> Option<Digest> {
-        let (then, answer) = self.registry_answers().answers.get(reference).copied()?;
+    pub(super) fn last_answer(&self, reference: &Reference, known: Digest) -> Option<Digest> {
+        let (then, answer) = match self.newest(reference) {
+            Some(newest) => (known, newest.in_registry?),
+            None => self.registry_answers().answers.get(reference).copied()?,
+        };
         let is_available = self.store.resolve(&answer.to_string()).is_some() || self.is_on_peer(&answer);
         (then == known && is_available).then_some(answer)
     }
@@ -178,7 +194,7 @@ pub(super) fn named(views: &Views, images: &Holders, reference: &Reference) -> O
 }
 
 /// Returns a comma-separated list of up to [`NAMED_MAX`] node names.
-fn names_of<'a>(views: &Views, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
+pub(super) fn names_of<'a>(views: &Views, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
     let names: BTreeSet<&str> =
         nodes.into_iter().filter_map(|node| Some(views.member(node)?.meta.name.as_str())).collect();
     names.into_iter().take(NAMED_MAX).collect::<Vec<_>>().join(", ")
@@ -199,7 +215,11 @@ mod tests {
     use std::net::TcpListener;
     use std::sync::Arc;
 
-    use shoal_cluster::membership::member::Role;
+    use shoal_cluster::crdt::Actor;
+    use shoal_cluster::intent::Intent;
+    use shoal_cluster::intent::model::image_tag::{ImageTag, ImageTags};
+    use shoal_cluster::membership::member::{MemberState, Role};
+    use shoal_cluster::signer::HashSigner;
     use shoal_images::ImageStore;
     use shoal_images::registry::Registries;
     use tokio::sync::watch;
@@ -324,6 +344,54 @@ mod tests {
         images.views = before;
         let failed = Arc::new(images).ensure(name, Some(&digest.to_string())).await.unwrap_err().to_string();
         assert!(failed.contains(expected), "the task error names the node: {failed}");
+    }
+
+    /// Returns the tags after `author` has recorded `digest` for `name`.
+    fn recorded(author: NodeId, name: &str, digest: Digest, in_registry: Option<Digest>) -> ImageTags {
+        let mut intent = Intent::new(Actor { node: author, epoch: 1 }, HashSigner::manager());
+        let in_registry = in_registry.map(|digest| digest.to_string());
+        intent.write_image_tag(1, &ImageTag { reference: name.to_owned(), digest: digest.to_string(), in_registry });
+        intent.image_tags().clone()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn recorded_tag_wins_over_local_tag() {
+        let name = "127.0.0.1:9/app:1";
+        let (mut images, digests, _node) = loaded(&[name, "pushed:1"]).await;
+        let newest = Digest::of(b"newest");
+        let mut views = views(0, &[]);
+        let author = views.members[2].id;
+        views.images = [(format!("{name}@{newest}"), [author].into())].into();
+
+        images.views = watch::channel(Arc::new(views.clone())).1;
+        let (found, warning) = find(&images, name).await;
+        assert_eq!(found, digests[0]);
+        assert!(warning.as_ref().unwrap().contains("is on n3, and it may be newer"), "without a record: {warning:?}");
+
+        views.image_tags = recorded(author, name, newest, None);
+        images.views = watch::channel(Arc::new(views.clone())).1;
+        assert_eq!(find(&images, name).await.0, newest);
+
+        views.images.clear();
+        views.members[2].state = MemberState::Down;
+        images.views = watch::channel(Arc::new(views.clone())).1;
+        let error = images.find(&name.parse().unwrap(), None).await.unwrap_err().to_string();
+        assert!(error.contains("on n3, and it is on no node that is up"), "{error}");
+        assert!(error.ends_with(&format!("{name}@{}", digests[0])), "{error}");
+
+        views.image_tags = recorded(author, name, digests[0], Some(digests[1]));
+        images.views = watch::channel(Arc::new(views)).1;
+        assert_eq!(find(&images, name).await.0, digests[1], "another manager has seen this digest in the registry");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn removed_tag_does_not_resolve() {
+        let name = "127.0.0.1:9/app:1";
+        let (mut images, digests, _node) = loaded(&["other:1"]).await;
+        let mut views = views(0, &[]);
+        views.image_tags = recorded(views.members[2].id, name, digests[0], None);
+        images.views = watch::channel(Arc::new(views)).1;
+        assert_eq!(images.resolve(name), None);
     }
 
     #[tokio::test(flavor = "multi_thread")]

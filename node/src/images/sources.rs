@@ -39,6 +39,9 @@ pub enum PullError {
     /// Only workers have the image, and workers are not trusted to resolve names.
     #[error("{0}")]
     AtWorkers(String),
+    /// Only an older image with this name is available.
+    #[error("{0}")]
+    Outdated(String),
     /// The registry requires credentials or rejected them.
     #[error("{0}")]
     Denied(String),
@@ -80,6 +83,7 @@ fn image_error(error: ImageError) -> PullError {
     match error {
         ImageError::Registry(error) => api_error(&error),
         ImageError::AtWorkers { .. } => PullError::AtWorkers(error.to_string()),
+        ImageError::Outdated { .. } => PullError::Outdated(error.to_string()),
         ImageError::NoSource { .. } | ImageError::Away { .. } | ImageError::Unknown(_) | ImageError::Store(_) => {
             PullError::Failed(chain(&error))
         }

@@ -122,6 +122,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         tasks: placed.iter().map(|((_, slot), on)| accepted(id, slot, on)).collect(),
         images,
         images_away: Default::default(),
+        image_tags: Default::default(),
         listening: Default::default(),
         host_addresses: Default::default(),
         conditions: BTreeMap::new(),

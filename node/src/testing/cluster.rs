@@ -144,6 +144,7 @@ pub(crate) fn views() -> Views {
         attempts: BTreeMap::new(),
         images: BTreeMap::from([(format!("far:1@{FAR_DIGEST}"), BTreeSet::from([node(2)]))]),
         images_away: Default::default(),
+        image_tags: Default::default(),
         listening: Default::default(),
         host_addresses: Default::default(),
         conditions: BTreeMap::new(),

@@ -18,6 +18,8 @@ use serde::de::DeserializeOwned;
 pub(super) const SPEC: &str = "spec.json";
 pub(super) const EXIT: &str = "exit.json";
 pub(super) const ACKNOWLEDGED: &str = "dismissed";
+/// The value of [`super::Runtime::record_outcome`].
+pub(super) const OUTCOME: &str = "outcome.json";
 pub(super) const SOCKET: &str = "socket";
 pub(super) const LOG: &str = "log.json";
 pub(super) const SHIM_LOG: &str = "shim.log";

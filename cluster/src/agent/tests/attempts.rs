@@ -112,6 +112,26 @@ fn exit_while_daemon_is_down_is_counted() {
     assert_eq!(own_past(&world).map(|reported| (reported.ended, reported.next)), Some((2, Next::GivenUp)));
 }
 
+/// A power loss must not use up the attempts of a slot.
+#[test]
+fn restored_history_is_pruned_and_not_counted() {
+    let web = with_policy(service(1, "web", 1, 1), RestartCondition::None, None);
+    let (mut world, found) = new_daemon(World::new(&[web]).recovered(Vec::new()));
+    let finished = (0..=TASK_HISTORY_PER_SLOT as u8).map(|number| {
+        let order = TaskOrder { id: TaskId([number; 16]), ..found[0].clone() };
+        let since_ms = u64::from(number);
+        (order, TaskOutcome { state: TaskState::Failed, since_ms, exit_code: None, error: "interrupted".into() })
+    });
+    world.agent.handle(world.now, TaskEvent::History(finished.collect()));
+    world.event(TaskEvent::Recovered(Vec::new()));
+
+    assert_eq!(world.running(), [(1, 1)]);
+    assert_eq!(own_past(&world), None);
+    assert_eq!(world.in_state(TaskState::Failed).len(), TASK_HISTORY_PER_SLOT);
+    assert_eq!(world.removed, [TaskId([0; 16])]);
+    assert!(world.own().iter().any(|task| (task.since_ms, task.error.as_str()) == (2, "interrupted")));
+}
+
 /// If the exit counted as a completion, the slot's next node would never start a task.
 #[test]
 fn requested_stop_is_not_a_completion() {

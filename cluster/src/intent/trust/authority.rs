@@ -101,6 +101,7 @@ impl Entry {
                 | Kind::Format
                 | Kind::Settings
                 | Kind::Share
+                | Kind::ImageTag
                 | Kind::RoleLog
                 | Kind::Trust
                 | Kind::Certificate

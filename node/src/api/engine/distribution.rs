@@ -23,18 +23,26 @@ const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 /// Timeout for an authenticated pull to start.
 const BEGIN_MAX: Duration = Duration::from_secs(15);
 
+/// Docker's response with an additional field for the warning.
+#[derive(Debug, serde::Serialize)]
+pub(crate) struct Resolved {
+    #[serde(flatten)]
+    inspect: DistributionInspect,
+    #[serde(rename = "Warning", skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
+}
+
 /// `GET /distribution/{name}/json`. The Docker CLI calls this to pin an image before it creates a service.
 pub(crate) async fn inspect(
     State(node): State<NodeHandle>,
     Segment(rest): Segment,
     headers: HeaderMap,
-) -> Result<Json<DistributionInspect>, ApiError> {
+) -> Result<Json<Resolved>, ApiError> {
     let name = rest.strip_suffix("/json").ok_or(ApiError::NoSuchPath)?;
     let reference: Reference = name.parse().map_err(|error| invalid(name, &error))?;
-    let digest = match reference.digest().filter(|digest| is_known(&node, *digest)) {
-        Some(digest) => digest,
-        // Docker's response format has no field for the warning.
-        None => find(&node, name, reference, login(&headers)?).await?.0,
+    let (digest, warning) = match reference.digest().filter(|digest| is_known(&node, *digest)) {
+        Some(digest) => (digest, None),
+        None => find(&node, name, reference, login(&headers)?).await?,
     };
 
     let descriptor = OciDescriptor {
@@ -43,7 +51,7 @@ pub(crate) async fn inspect(
         size: Some(node.images.open_blob(&digest).map_or(0, |(_, bytes)| i64::try_from(bytes).unwrap_or(i64::MAX))),
         ..OciDescriptor::default()
     };
-    Ok(Json(DistributionInspect { descriptor, platforms: Vec::new() }))
+    Ok(Json(Resolved { inspect: DistributionInspect { descriptor, platforms: Vec::new() }, warning }))
 }
 
 /// Pins an image to its manifest digest, so that all nodes run the same image even if the tag moves. Also returns a
@@ -99,7 +107,7 @@ async fn find(node: &NodeHandle, name: &str, reference: Reference, login: Option
     }
 
     node.sources.find(reference, login).await.map_err(|error| match error {
-        PullError::Denied(_) | PullError::AtWorkers(_) => ApiError::from(error),
+        PullError::Denied(_) | PullError::AtWorkers(_) | PullError::Outdated(_) => ApiError::from(error),
         PullError::NotFound(why) | PullError::Failed(why) => nowhere(name, &why),
     })
 }

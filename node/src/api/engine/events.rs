@@ -6,7 +6,7 @@
 
 mod compare;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,14 +19,16 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use shoal_cluster::{NodeId, TaskId, Views};
+use shoal_containers::Runtime;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc, watch};
+use tokio::time::MissedTickBehavior;
 
 use crate::api::NodeHandle;
 use crate::api::http::error::ApiError;
 use crate::api::http::filters::Filters;
 use crate::api::http::params::Params;
-use crate::tasks::{TaskRequest, TaskResponse, TaskRouter};
+use crate::executor::oom::{self, OomKills};
 use compare::compare;
 use shoal_api::timestamp::since_epoch;
 
@@ -181,15 +183,44 @@ impl Events {
     }
 }
 
-/// Publishes the differences between successive views as events, until the views channel closes.
-pub async fn watch(events: Arc<Events>, own: NodeId, task_router: TaskRouter, mut views: watch::Receiver<Arc<Views>>) {
+/// Publishes OOM kills and the differences between successive views as events, until the views channel closes.
+///
+/// `started_ms` is the start time of this daemon.
+pub async fn watch(
+    events: Arc<Events>,
+    own: NodeId,
+    runtime: Runtime,
+    mut views: watch::Receiver<Arc<Views>>,
+    started_ms: u64,
+) {
     let mut before = Arc::clone(&views.borrow_and_update());
-    while views.changed().await.is_ok() {
+    let mut oom_kills = OomKills::start(runtime).await;
+    let mut oom_checks = tokio::time::interval(oom::INTERVAL);
+    oom_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    loop {
+        tokio::select! {
+            changed = views.changed() => {
+                if changed.is_err() {
+                    return;
+                }
+            }
+            _ = oom_checks.tick() => {
+                for id in oom_kills.poll().await {
+                    publish_oom(&events, &views.borrow(), &id);
+                }
+                continue;
+            }
+        }
+
         let after = Arc::clone(&views.borrow_and_update());
+        let restored = restored_tasks(&before, &after, own, started_ms);
         for event in compare(&before, &after, own) {
-            if event.action == "die" && was_oom_killed(&task_router, own, &after, &event.id).await {
-                let attributes = event.attributes.clone();
-                events.publish(Event::new(Kind::Container, "oom", event.id.clone(), attributes));
+            if event.kind == Kind::Container && restored.contains(&event.id) {
+                continue;
+            }
+            if event.action == "die" && oom_kills.is_exit_unreported(&event.id) {
+                publish_oom(&events, &after, &event.id);
             }
             events.publish(event);
         }
@@ -197,14 +228,22 @@ pub async fn watch(events: Arc<Events>, own: NodeId, task_router: TaskRouter, mu
     }
 }
 
-/// Asks this node's runtime whether the kernel's OOM killer stopped a process of the task.
-async fn was_oom_killed(task_router: &TaskRouter, own: NodeId, views: &Views, id: &str) -> bool {
-    let task: Option<TaskId> = views.tasks.iter().map(|task| task.report.id).find(|task| task.to_string() == id);
-    let Some(task) = task else { return false };
-    match task_router(own).request(task, TaskRequest::Details).await {
-        Ok(TaskResponse::Details(details)) => details.exit.is_some_and(|exit| exit.oom),
-        Ok(_) | Err(_) => false,
-    }
+/// Returns the IDs of the tasks that have just returned to the history. They produce no events.
+fn restored_tasks(before: &Views, after: &Views, own: NodeId, started_ms: u64) -> BTreeSet<String> {
+    let earlier = |views: &Views| -> BTreeSet<TaskId> {
+        let local = views.tasks.iter().filter(|task| task.node == own).map(|task| &task.report);
+        local.filter(|task| !task.state.is_final() || task.since_ms <= started_ms).map(|task| task.id).collect()
+    };
+
+    let added = &earlier(after) - &earlier(before);
+    let is_finished = |id: &&TaskId| after.task(id).is_some_and(|task| task.report.state.is_final());
+    added.iter().filter(is_finished).map(ToString::to_string).collect()
+}
+
+fn publish_oom(events: &Events, views: &Views, id: &str) {
+    let Some(task) = views.tasks.iter().find(|task| task.report.id.to_string() == id) else { return };
+    tracing::warn!(task = id, "the kernel killed a process of a task because it ran out of memory");
+    events.publish(Event::new(Kind::Container, "oom", id.to_owned(), super::containers::attributes(views, task)));
 }
 
 /// `GET /events`

@@ -26,10 +26,10 @@ use tokio::sync::mpsc;
 
 use super::containers;
 use super::logs::{STDERR, content_type, frame};
-use crate::api::NodeHandle;
 use crate::api::http::body::Parsed;
 use crate::api::http::error::ApiError;
 use crate::api::http::params::{Params, Segment};
+use crate::api::{NodeHandle, lookup};
 use crate::tasks::{ExecRequest, Session, SessionInput, SessionOutput, TaskError, check_access};
 pub use detach::Detach;
 use instances::Instance;
@@ -72,7 +72,7 @@ pub(crate) async fn create(
     Segment(id): Segment,
     Parsed(body): Parsed<CreateBody>,
 ) -> Result<Response, ApiError> {
-    let task = containers::find(&node, &id)?;
+    let task = lookup::exec_target(&node.views(), node.about.id, &id)?.clone();
     // Check access now, because Docker clients do not show the reason when the start request fails.
     check_access(&node.views(), &node.about.id, &task.node)?;
     containers::check_running(&task)?;

@@ -25,7 +25,7 @@ use shoal_images::{Digest, Image, ImageStore, Reference, StoreError};
 use crate::api::NodeHandle;
 use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::http::params::{Params, Segment};
-use crate::images::space;
+use crate::images::{TagWriter, space};
 
 pub(crate) use list::list;
 pub(crate) use load::load;
@@ -84,15 +84,25 @@ async fn tag(node: &NodeHandle, name: &str, params: &Params) -> Result<Response,
         .parse()
         .map_err(|error| ApiError::BadRequest(format!("invalid image name {:?}: {error}", abbreviate(&wanted))))?;
     let name = name.to_owned();
+    let added = reference.clone();
     let tagged = blocking(node, move |images| {
         let digest = resolve(images, &name)?;
-        images.tag(&digest, reference).map_err(|error| ApiError::Conflict(crate::api::http::error::with_causes(&error)))
+        images.tag(&digest, added).map_err(|error| ApiError::Conflict(crate::api::http::error::with_causes(&error)))?;
+        Ok(digest)
     });
 
-    tagged.await?;
+    let digest = tagged.await?;
     node.images_changed.notify_one();
+    record_tag(node, &reference, &digest).await;
     node.events.image("tag", &wanted);
     Ok(StatusCode::CREATED.into_response())
+}
+
+/// Makes a local image the one that all managers use for a name.
+async fn record_tag(node: &NodeHandle, reference: &Reference, digest: &Digest) {
+    let writer = TagWriter { own: node.about.id, views: node.views.clone(), commands: node.commands.clone() };
+    let name = reference.without_digest().unwrap_or_else(|| reference.clone());
+    writer.record(&name, node.images.index_of(digest)).await;
 }
 
 /// Removes a tag, and removes the image with its last tag. Removing an image that a local task uses requires `force`.

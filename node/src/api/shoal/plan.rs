@@ -69,7 +69,7 @@ pub(crate) async fn why(State(node): State<NodeHandle>, params: Params) -> Resul
         && let Some(waits) = waits
     {
         let why = why.map_or_else(|| waits.clone(), |why| format!("{waits}: {why}"));
-        return Ok(Json(WhyAnswer { service: name, slot, node: None, why, refused: Vec::new() }));
+        return Ok(Json(WhyAnswer { service: name, slot, node: None, why, refused: Vec::new(), health: None }));
     }
 
     let why = why.ok_or_else(|| ApiError::not_found("slot", &format!("{name}.{slot}")))?;
@@ -110,6 +110,7 @@ pub(crate) async fn why(State(node): State<NodeHandle>, params: Params) -> Resul
         node: at.map(|at| lookup::node_name(&views, &at)),
         why: explanation,
         refused: refused.iter().map(|node| lookup::node_name(&views, node)).collect(),
+        health: super::health::failed_probe(&node, &views, (id, slot)).await,
     }))
 }
 

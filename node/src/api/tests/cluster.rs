@@ -193,6 +193,7 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         | Command::HoldFormat(_)
         | Command::HandOver
         | Command::WriteShare { .. }
+        | Command::TagImage(_)
         | Command::Move { .. }
         | Command::Leave
         | Command::Retire

@@ -36,6 +36,18 @@ impl Runtime {
         File::create(path).map_err(io_error(format!("acknowledge the exit of container {id}")))?;
         Ok(())
     }
+
+    /// Stores the caller's interpretation of a container's exit with the container.
+    pub fn record_outcome<T: serde::Serialize>(&self, id: &str, outcome: &T) -> Result<(), RuntimeError> {
+        let written = bundle::write(&self.require(id)?.bundle, bundle::OUTCOME, outcome);
+        written.map_err(io_error(format!("record the outcome of container {id}")))
+    }
+
+    /// Returns the value of [`Self::record_outcome`], or `None` if it is missing or damaged.
+    #[must_use]
+    pub fn outcome<T: serde::de::DeserializeOwned>(&self, id: &str) -> Option<T> {
+        bundle::read(&self.find(id)?.bundle, bundle::OUTCOME).ok()
+    }
 }
 
 /// Creates the bundle and starts its shim. Returns the handle and the container's PID. A failure leaves nothing.

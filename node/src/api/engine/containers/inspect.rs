@@ -1,16 +1,18 @@
 //! Handles `GET /containers/{id}/json` with the details from the container's node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
 use serde_json::{Map, Value, json};
 use shoal_cluster::Views;
 use shoal_cluster::intent::model::object::BUILT_IN;
+use shoal_cluster::view::TaskView;
 use shoal_containers::{ContainerSpec, Mount, MountSource};
 
 use super::list::{Container, Port};
-use super::{details, find, image_named, labels, spec_of};
+use super::{ask, details, find, image_named, labels, spec_of};
 use crate::api::engine::{attachments, volumes};
 use crate::api::http::error::ApiError;
 use crate::api::http::params::Segment;
@@ -19,11 +21,13 @@ use crate::api::swarm::spec::image_text;
 use crate::api::swarm::tasks;
 use crate::api::{NodeHandle, lookup};
 use crate::executor::health::{Health, OUTPUT_BYTES_MAX, PROBES_KEPT, Probe};
-use crate::tasks::Details;
+use crate::tasks::{Details, TaskRequest, TaskResponse};
 use shoal_api::timestamp::rfc3339;
 
 /// Docker's placeholder for a time that is not set.
 const NEVER: &str = "0001-01-01T00:00:00Z";
+/// How long to wait for the counters of a container whose shim does not respond.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// `GET /containers/{id}/json`
 pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Value>, ApiError> {
@@ -32,7 +36,11 @@ pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment
     let views = node.views();
     let name = spec_of(&views, &task).map(|spec| image_text(&spec.image)).unwrap_or_default();
     let image = image_named(&node, &name).await.map(Arc::new);
+    let is_running = details.pid.is_some();
     let mut shown = show(&views, &Container { task: &task, details, image });
+    if is_running && has_oom_kills(&node, &task).await {
+        shown["State"]["OOMKilled"] = true.into();
+    }
 
     // `docker inspect TASK` tries containers first, and a task shares its container's ID. Add the task's fields.
     let as_task = tasks::find(&views, &task.report.id.to_string(), Some(task.node));
@@ -45,6 +53,12 @@ pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment
     }
 
     Ok(Json(shown))
+}
+
+/// Returns `true` if the kernel has killed a process of a running container for lack of memory.
+async fn has_oom_kills(node: &NodeHandle, task: &TaskView) -> bool {
+    let response = tokio::time::timeout(SAMPLE_TIMEOUT, ask(node, task, TaskRequest::Sample)).await;
+    matches!(response, Ok(Ok(TaskResponse::Sample(sample))) if sample.stats.oom_kills > 0)
 }
 
 fn show(views: &Views, container: &Container<'_>) -> Value {

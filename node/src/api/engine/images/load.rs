@@ -35,6 +35,7 @@ pub(crate) async fn load(
     let (sender, lines) = mpsc::unbounded_channel();
     let archive = SyncIoBridge::new(StreamReader::new(bounded(request.into_body())));
     let watcher = (!params.flag("quiet")).then(|| sender.clone());
+    let runtime = tokio::runtime::Handle::current();
     tokio::task::spawn_blocking(move || {
         let mut archive = ProgressReader { archive, read_bytes: 0, total_bytes: length, last: None, watcher };
         let loaded = node.images.load(&mut archive);
@@ -43,7 +44,10 @@ pub(crate) async fn load(
         node.images_changed.notify_one();
 
         let messages = match loaded {
-            Ok(loaded) => loaded_messages(&node, &loaded),
+            Ok(loaded) => {
+                runtime.block_on(record_tags(&node, &loaded));
+                loaded_messages(&node, &loaded)
+            }
             Err(error) => vec![ProgressMessage::Failed(refused(&error))],
         };
 
@@ -59,6 +63,14 @@ pub(crate) async fn load(
     });
 
     answer(lines).await
+}
+
+async fn record_tags(node: &NodeHandle, loaded: &[Loaded]) {
+    for image in loaded {
+        for reference in &image.references {
+            super::record_tag(node, reference, &image.digest).await;
+        }
+    }
 }
 
 /// Wraps an archive reader and periodically reports its progress.

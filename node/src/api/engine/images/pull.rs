@@ -180,6 +180,7 @@ impl From<PullError> for ApiError {
         match error {
             PullError::NotFound(text) | PullError::AtWorkers(text) => Self::NotFound(text),
             PullError::Denied(text) => Self::Denied(text),
+            PullError::Outdated(text) => Self::Conflict(text),
             PullError::Failed(text) => Self::Internal(text),
         }
     }

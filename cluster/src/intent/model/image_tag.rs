@@ -1,0 +1,97 @@
+//! Records which image each tag refers to, so that all managers resolve a tag to the same image.
+//!
+//! See `docs/internals/design/0068-image-tags.md`.
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::clock::Stamp;
+use crate::crdt::Register;
+use crate::hash;
+use crate::id::{NodeId, ObjectId};
+use crate::intent::key::{Key, Kind};
+use crate::intent::{Entry, Intent};
+use crate::limits::IMAGE_BYTES_MAX;
+use crate::wire::extension::{self, Extensible};
+
+/// The format that introduced the records of image tags.
+pub const IMAGE_TAGS_FORMAT: u16 = 6;
+
+/// The image that a manager last loaded, pulled or tagged under a name.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageTag {
+    /// The name and tag, such as `web:1`.
+    pub reference: String,
+    pub digest: String,
+    /// The digest that the registry has returned for this name since then, if it differs from `digest`.
+    pub in_registry: Option<String>,
+}
+
+impl Extensible for ImageTag {}
+
+impl ImageTag {
+    /// Returns `true` if no field exceeds [`IMAGE_BYTES_MAX`].
+    pub fn is_bounded(&self) -> bool {
+        let mut fields = [&self.reference, &self.digest].into_iter().chain(&self.in_registry);
+        fields.all(|field| field.len() <= IMAGE_BYTES_MAX)
+    }
+}
+
+/// A tag with the author and the stamp of its last write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecordedTag {
+    pub tag: ImageTag,
+    pub author: NodeId,
+    pub stamp: Stamp,
+}
+
+/// All recorded tags. Clones are cheap.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ImageTags(Arc<BTreeMap<Key, RecordedTag>>);
+
+impl ImageTags {
+    pub fn get(&self, reference: &str) -> Option<&RecordedTag> {
+        self.0.get(&key(reference))
+    }
+
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &RecordedTag> {
+        self.0.values()
+    }
+
+    /// Updates a tag after its register has changed. A value that is invalid or under the wrong key is ignored.
+    pub(crate) fn refresh(&mut self, changed: &Key, register: &Register) {
+        let recorded = register.winner().and_then(|version| {
+            let (tag, _) = extension::decode::<ImageTag>(version.value.as_ref()?).ok()?;
+            let is_valid = tag.is_bounded() && key(&tag.reference) == *changed;
+            is_valid.then_some(RecordedTag { tag, author: version.dot.actor.node, stamp: version.stamp })
+        });
+
+        let tags = Arc::make_mut(&mut self.0);
+        match recorded {
+            Some(recorded) => tags.insert(changed.clone(), recorded),
+            None => tags.remove(changed),
+        };
+    }
+}
+
+/// Returns the key of a tag. It contains a hash, because an image name can be longer than a key.
+pub fn key(reference: &str) -> Key {
+    Key::of(Kind::ImageTag, ObjectId(hash::id128("image-tag", &[reference.as_bytes()])))
+}
+
+impl Intent {
+    pub fn image_tags(&self) -> &ImageTags {
+        &self.served.image_tags
+    }
+
+    pub fn write_image_tag(&mut self, wall_ms: u64, tag: &ImageTag) -> Entry {
+        self.write(wall_ms, key(&tag.reference), Some(extension::encode(tag)))
+    }
+
+    pub fn remove_image_tag(&mut self, wall_ms: u64, reference: &str) -> Entry {
+        self.write(wall_ms, key(reference), None)
+    }
+}

@@ -1,0 +1,89 @@
+//! Detects when the kernel's OOM killer kills a process of a container, even if the container keeps running.
+//!
+//! The shims of all releases report the OOM kills of their cgroup, on cgroup v1 and v2. They are asked only when the
+//! host's total has changed, so an idle node reads just one file per check.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::StreamExt;
+use shoal_containers::{ContainerState, Runtime};
+use tokio::time::timeout;
+
+/// The time between two calls of [`OomKills::poll`].
+pub const INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for a shim's response.
+const SHIM_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of shims that are asked concurrently.
+const CONCURRENT_MAX: usize = 32;
+
+/// The OOM kills that this node has noticed.
+#[derive(Debug)]
+pub struct OomKills {
+    runtime: Runtime,
+    /// The host's total at the last two polls, oldest first.
+    totals: [Option<u64>; 2],
+    /// The known number of kills in each container.
+    counts: BTreeMap<String, u64>,
+}
+
+impl OomKills {
+    /// Starts watching. Earlier kills in running containers are not reported.
+    pub async fn start(runtime: Runtime) -> Self {
+        let mut kills = Self { runtime, totals: [Some(0); 2], counts: BTreeMap::new() };
+        kills.poll().await;
+        kills
+    }
+
+    /// Returns the running containers in which a process has been killed since the last call.
+    pub async fn poll(&mut self) -> Vec<String> {
+        // The kernel counts a kill for the host before it does for the cgroup, so each change is checked twice.
+        let total = host_total();
+        let is_unchanged = total.is_some() && self.totals == [total; 2];
+        self.totals = [self.totals[1], total];
+        if is_unchanged {
+            return Vec::new();
+        }
+
+        let containers = self.runtime.list().into_iter();
+        let running = containers.filter(|container| matches!(container.state, ContainerState::Running { .. }));
+        let ids: Vec<String> = running.map(|container| container.id).collect();
+        let reads: Vec<_> = ids.into_iter().map(|id| count(self.runtime.clone(), id)).collect();
+        let read: Vec<_> = futures::stream::iter(reads).buffer_unordered(CONCURRENT_MAX).collect().await;
+
+        let mut killed = Vec::new();
+        for (id, count) in read.into_iter().flatten() {
+            if count > self.counts.insert(id.clone(), count).unwrap_or_default() {
+                killed.push(id);
+            }
+        }
+
+        self.counts.retain(|id, _| self.runtime.status(id).is_some());
+        killed
+    }
+
+    /// Returns `true` if a container has exited after an OOM kill that [`Self::poll`] may not have returned.
+    pub fn is_exit_unreported(&mut self, id: &str) -> bool {
+        let reported = self.counts.remove(id).unwrap_or_default();
+        let Some(ContainerState::Exited(exit)) = self.runtime.status(id).map(|status| status.state) else {
+            return false;
+        };
+
+        // An exit does not include the number of kills. After earlier kills, SIGKILL is the only sign of another one.
+        let total = host_total();
+        let is_recent = self.totals != [total; 2];
+        exit.oom && (reported == 0 || (is_recent && exit.signal == Some(nix::sys::signal::Signal::SIGKILL as i32)))
+    }
+}
+
+/// Returns a container with its number of OOM kills, or `None` if its shim has exited or does not respond.
+async fn count(runtime: Runtime, id: String) -> Option<(String, u64)> {
+    let stats = timeout(SHIM_TIMEOUT, runtime.stats(&id)).await.ok()?.ok()?;
+    Some((id, stats.oom_kills))
+}
+
+/// Returns the number of OOM kills since the boot. Without this counter, every poll asks the shims.
+fn host_total() -> Option<u64> {
+    let vmstat = std::fs::read_to_string("/proc/vmstat").ok()?;
+    vmstat.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
+}
