@@ -4,6 +4,8 @@
 
 #![expect(clippy::print_stdout, reason = "these tests print their measurements")]
 
+#[path = "operating/backups.rs"]
+mod backups;
 #[allow(dead_code, reason = "other suites use the remaining helpers")]
 #[path = "support/hosts.rs"]
 mod hosts;
@@ -33,6 +35,11 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     clock_skew_is_reported,
     dns_works_when_port_53_is_busy,
     volume_export_import_and_move,
+    backups::paused_export_is_consistent,
+    backups::paused_tasks_always_resume,
+    backups::export_on_a_full_disk,
+    backups::reflink_export_needs_no_flag,
+    backups::node_is_restored_from_its_backup,
     shared_volume_mounts_on_all_nodes,
     writers::killed_daemon_leaves_one_writer,
     wait_times_out_with_reason,

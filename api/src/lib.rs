@@ -5,6 +5,7 @@ pub mod escape;
 pub mod extra_hosts;
 pub mod lenient;
 pub mod services;
+pub mod snapshot;
 pub mod status;
 pub mod text;
 pub mod timestamp;

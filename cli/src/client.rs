@@ -168,7 +168,12 @@ impl Client {
 
     /// Sends a GET request and returns the response, so that the caller can stream its body.
     pub async fn open(&self, path: &str) -> Result<Response<Incoming>, ClientError> {
-        let response = self.send(Method::GET, path, Body::empty(), None).await?;
+        self.open_with(Method::GET, path).await
+    }
+
+    /// Like [`Client::open`], but with any method.
+    pub async fn open_with(&self, method: Method, path: &str) -> Result<Response<Incoming>, ClientError> {
+        let response = self.send(method, path, Body::empty(), None).await?;
         if response.status().is_success() {
             return Ok(response);
         }

@@ -6,6 +6,7 @@
 //! Doc comments on clap types are help text. After changing them, update `docs/reference/cli.md` by running this
 //! crate's unit tests with `SHOAL_UPDATE_DOCS=1`.
 
+mod backup;
 mod ca;
 mod conflicts;
 mod data;

@@ -323,6 +323,8 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
     spec.labels.insert(ORDER_LABEL.to_owned(), label);
 
     let failed = |error: StartError| (Some(error.exit_code()), chain(&error) + &platform_hint(&error, &image.config));
+    // A task must not start writing to a volume while a snapshot of the volume is taken.
+    let _starting = executor.volumes.gates.enter(&executor.volumes.written_by(&spec.mounts)).await;
     let created = executor.runtime.create(&spec).await.map_err(failed)?;
     executor.overlay.attach(&key, created.pid, order.addresses).await.map_err(|error| without_code(&error))?;
     wait_for_rules(executor, order).await;

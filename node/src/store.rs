@@ -6,6 +6,7 @@
 //! If the file system supports it, the store preallocates space after the end of the log. The node can then still
 //! write records after containers have filled the disk.
 
+pub(crate) mod backup;
 mod directory;
 pub(crate) mod file;
 mod log;

@@ -13,7 +13,9 @@ mod serve;
 #[cfg(test)]
 pub(crate) mod tests;
 
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -130,6 +132,25 @@ pub enum VolumeRequest {
         replace: bool,
     },
     Remove(VolumeName),
+    /// Returns a report as JSON in the first piece, and then a snapshot of the volume as a tar archive. Since format 6.
+    Snapshot {
+        name: VolumeName,
+        /// Allows the node to pause the tasks that write to the volume for this many milliseconds.
+        pause_ms: Option<u64>,
+    },
+    /// Like `Snapshot`, but for the whole node. It is never sent to another node, and must stay the last variant.
+    #[serde(skip)]
+    Backup(NodeBackup),
+}
+
+/// A request for an archive of this node's identity, state and volumes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeBackup {
+    pub data_dir: PathBuf,
+    /// Allows the node to pause the tasks that write to volumes for this long.
+    pub pause: Option<Duration>,
+    /// Includes the images.
+    pub images: bool,
 }
 
 /// A connection to a running command or to a task's main process.

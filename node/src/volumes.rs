@@ -5,7 +5,10 @@
 //!
 //! The placement of volumes on nodes is part of the intent and is not handled here. All calls block.
 
-use std::collections::BTreeMap;
+pub mod gates;
+pub mod staging;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,7 +18,7 @@ use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 use serde::{Deserialize, Serialize};
 use shoal_cluster::TaskId;
 use shoal_cluster::intent::model::service::container::VolumeName;
-use shoal_containers::remove_tree;
+use shoal_containers::{Mount, MountSource, remove_tree};
 
 use crate::sys::random::random;
 use shoal_api::timestamp::now_ms;
@@ -26,7 +29,7 @@ const DATA: &str = "_data";
 const METADATA: &str = "volume.json";
 /// The directory of anonymous volumes.
 const ANONYMOUS: &str = ".tasks";
-/// The directory in which imported archives are unpacked.
+/// The directory in which imported archives are unpacked and snapshots are kept.
 const INCOMING: &str = ".incoming";
 /// A larger metadata file is ignored.
 const METADATA_BYTES_MAX: u64 = 64 * 1024;
@@ -39,6 +42,7 @@ pub struct Volumes {
     directory: PathBuf,
     /// Held while a volume is created or removed.
     changes: Mutex<()>,
+    pub gates: gates::Gates,
 }
 
 /// A named volume.
@@ -81,9 +85,9 @@ impl Volumes {
     /// Opens the volume directory, creating it if needed.
     pub fn open(directory: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(directory.join(ANONYMOUS))?;
-        // Remove the remains of an interrupted import, if there are any.
-        let _ = remove_tree(&directory.join(INCOMING));
-        Ok(Self { directory, changes: Mutex::default() })
+        // Remove the remains of an interrupted import or export, if there are any.
+        let _ = staging::remove_copies(&directory.join(INCOMING));
+        Ok(Self { directory, changes: Mutex::default(), gates: gates::Gates::default() })
     }
 
     /// Returns the path of a volume's contents, whether or not the volume exists.
@@ -95,6 +99,19 @@ impl Volumes {
     pub fn name_at(data: &Path) -> Option<VolumeName> {
         let top = data.parent().filter(|_| data.ends_with(DATA))?;
         VolumeName::new(top.file_name()?.to_str()?).ok()
+    }
+
+    /// Returns the named volumes that a container can write to, including through a bind mount of a volume's files.
+    pub fn written_by(&self, mounts: &[Mount]) -> BTreeSet<VolumeName> {
+        let name = |mount: &Mount| match &mount.source {
+            // An adopted container may spell the data directory differently, so only the end of the path is compared.
+            MountSource::Volume { directory, from: None, .. } => Self::name_at(directory),
+            MountSource::Bind(path) | MountSource::BindSlave(path) => {
+                VolumeName::new(path.strip_prefix(&self.directory).ok()?.iter().next()?.to_str()?).ok()
+            }
+            _ => None,
+        };
+        mounts.iter().filter(|mount| !mount.readonly).filter_map(name).collect()
     }
 
     /// Returns a volume, creating it with `labels` if it does not exist. An existing volume keeps its labels.
@@ -252,6 +269,22 @@ mod tests {
         opened.remove(&name("data")).unwrap();
         opened.remove(&name("data")).unwrap();
         assert_eq!((opened.list().len(), created.data.exists()), (1, false));
+    }
+
+    #[test]
+    fn only_writable_mounts_are_writers() {
+        let top = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(top.path().to_owned()).unwrap();
+        let volume = |directory| MountSource::Volume { directory, copy: true, from: None };
+        let mounts = [
+            (false, volume(volumes.path("written"))),
+            (true, volume(volumes.path("read"))),
+            (false, volume(volumes.path_of_task(&TaskId([1; 16]), 0))),
+            (false, MountSource::Bind(volumes.path("bound").join("folder"))),
+            (false, MountSource::Bind("/srv".into())),
+        ];
+        let mounts = mounts.map(|(readonly, source)| Mount { target: "/data".to_owned(), readonly, source });
+        assert_eq!(volumes.written_by(&mounts), BTreeSet::from([name("bound"), name("written")]));
     }
 
     #[test]

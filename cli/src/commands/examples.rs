@@ -191,7 +191,15 @@ Examples:
 pub(super) const VOLUME_EXPORT: &str = "\
 Examples:
   # Back up a volume to a file
-  shoal volume export --output db-data.tar db-data";
+  shoal volume export --output db-data.tar db-data
+
+  # Back up the volume of a running database
+  shoal volume export --pause --output db-data.tar db-data";
+
+pub(super) const NODE_BACKUP: &str = "\
+Examples:
+  # Back up this node, pausing the tasks that write to its volumes
+  sudo shoal node backup --pause --output node1.tar";
 
 pub(super) const VOLUME_IMPORT: &str = "\
 Examples:

@@ -6,6 +6,7 @@ use bollard::models::{Node, NodeSpecAvailabilityEnum, NodeSpecRoleEnum, NodeStat
 use clap::{Args, Subcommand, ValueEnum};
 use shoal_api::status::{Status, Stored};
 
+use super::backup::{self, BackupArgs};
 use super::examples;
 use super::format::InspectArgs;
 use super::input::confirm;
@@ -47,6 +48,11 @@ pub enum NodeCommand {
         #[arg(short, long)]
         force: bool,
     },
+    /// Back up the identity, state and volumes of this node as a tar archive.
+    ///
+    /// Run this as root on the node's own host. The node keeps running. The archive contains the node's keys.
+    #[command(after_help = examples::NODE_BACKUP)]
+    Backup(BackupArgs),
     /// List the tasks on one or more nodes.
     Ps(NodePsArgs),
     /// Show detailed information about nodes as JSON.
@@ -146,6 +152,7 @@ pub(super) async fn run(command: NodeCommand, client: &Client, output: &mut Outp
             }
             remove_stored("/nodes", &nodes, &format!("?force={force}"), client, output).await
         }
+        NodeCommand::Backup(args) => backup::run(&args, client, output).await,
         NodeCommand::Ps(args) => ps(&args, client, output).await,
         NodeCommand::Inspect { pretty: true, nodes, .. } => objects::pretty("/nodes", &nodes, client, output).await,
         NodeCommand::Inspect { how, nodes, .. } => objects::inspect("/nodes", &nodes, &how, client, output).await,

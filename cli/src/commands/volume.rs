@@ -54,6 +54,9 @@ pub enum VolumeCommand {
         node: String,
     },
     /// Export the contents of a volume on any node as a tar archive.
+    ///
+    /// On XFS and Btrfs, tasks that write to the volume are paused briefly while its files are cloned. On other file
+    /// systems, use --pause to get a consistent archive of a volume that is in use.
     #[command(after_help = examples::VOLUME_EXPORT)]
     Export(archive::ExportArgs),
     /// Import the contents of a volume from a tar archive, which can be gzipped.
@@ -99,7 +102,7 @@ pub enum VolumeCommand {
 pub(super) async fn run(command: VolumeCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     match command {
         VolumeCommand::Ls(args) => return list(&args, client, output).await,
-        VolumeCommand::Export(args) => archive::export(&args, client).await?,
+        VolumeCommand::Export(args) => archive::export(&args, client, output).await?,
         VolumeCommand::Import(args) => archive::import(&args, client, output).await?,
         VolumeCommand::Move(args) => return archive::relocate(&args, client, output).await,
         VolumeCommand::Create { driver, opt, label, name } => {

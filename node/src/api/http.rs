@@ -5,6 +5,7 @@ pub(crate) mod connections;
 pub(crate) mod error;
 pub(crate) mod filters;
 pub(crate) mod params;
+pub(crate) mod peer;
 pub(crate) mod server;
 pub(crate) mod socket;
 pub(crate) mod unsupported;

@@ -19,7 +19,7 @@ use super::engine::{attach, containers, disk, distribution, events, exec, images
 use super::http::body::drain;
 use super::http::error::{ApiError, abbreviate};
 use super::http::unsupported;
-use super::shoal::{ca, conflicts, doctor, plan, status, tokens};
+use super::shoal::{backup, ca, conflicts, doctor, plan, status, tokens};
 use super::swarm::{data, lock, membership, nodes, ports, rollouts, services, settings, tasks};
 use crate::driver::commands::ApplyError;
 use axum::routing::{delete, get, post, put};
@@ -106,6 +106,7 @@ fn cluster_routes() -> Router<NodeHandle> {
         .nest("/configs", data::routes(DataKind::Config))
         .route("/shoal/status", get(status::status))
         .route("/shoal/join", get(tokens::show).merge(post(tokens::change)))
+        .route("/shoal/backup", post(backup::create))
         .route("/shoal/ca", get(ca::show).merge(post(ca::rotate)))
         .route("/shoal/ca/request", post(ca::request))
         .route("/shoal/secrets/{id}", post(|node, id, spec| data::replace(DataKind::Secret, node, id, spec)))

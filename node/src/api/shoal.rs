@@ -1,5 +1,6 @@
 //! The endpoints under `/shoal/`, which have no equivalent in Docker.
 
+pub(crate) mod backup;
 pub mod ca;
 pub(crate) mod conflicts;
 pub(crate) mod doctor;

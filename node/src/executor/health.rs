@@ -223,6 +223,8 @@ pub(super) async fn watch(states: &HealthStates, runtime: &Runtime, order: &Task
     let start_interval = Duration::from_millis(check.start_interval_ms.unwrap_or(START_INTERVAL_MS)).min(interval);
     let grace = Duration::from_millis(check.start_period_ms.unwrap_or_default()).max(interval);
 
+    let key = order.id.to_string();
+    let paused_at_start = runtime.resumed(&key).await;
     let started = Instant::now();
     let mut pause = FIRST_PAUSE;
     let mut on_healthy = Some(on_healthy);
@@ -234,8 +236,16 @@ pub(super) async fn watch(states: &HealthStates, runtime: &Runtime, order: &Task
     states.begin(order.id, status);
 
     loop {
+        let paused_before = runtime.resumed(&key).await;
         let probe = probe::run(runtime, order, check).await;
-        let is_past_grace = started.elapsed() >= grace;
+        let paused = runtime.resumed(&key).await;
+        if probe.exit_code != 0 && paused != paused_before {
+            // The task was paused for a snapshot, so it could not respond.
+            continue;
+        }
+
+        let running_for = started.elapsed().saturating_sub(paused.saturating_sub(paused_at_start));
+        let is_past_grace = running_for >= grace;
         status = states.record(&order.id, probe, is_past_grace, check.retries.unwrap_or(RETRIES));
 
         match status {
@@ -249,7 +259,7 @@ pub(super) async fn watch(states: &HealthStates, runtime: &Runtime, order: &Task
             HealthStatus::Starting => {
                 let next = pause.min(start_interval);
                 // Run the first probe whose failure matters exactly when Docker would run it.
-                let grace_left = grace.saturating_sub(started.elapsed());
+                let grace_left = grace.saturating_sub(running_for);
                 let delay = if grace_left.is_zero() { interval } else { next.min(grace_left) };
                 tokio::time::sleep(delay).await;
                 pause = pause.saturating_mul(2);

@@ -1,7 +1,9 @@
 //! Reaches this node's own tasks through the runtime.
 
+mod backup;
 mod exec;
 mod logs;
+mod snapshot;
 mod volume;
 
 use std::sync::Arc;
@@ -142,7 +144,7 @@ impl Tasks for LocalTasks {
     }
 
     fn volume(&self, request: VolumeRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
-        futures::future::ready(volume::open(Arc::clone(&self.volumes), request)).boxed()
+        futures::future::ready(volume::open(self.runtime.clone(), Arc::clone(&self.volumes), request)).boxed()
     }
 
     fn logs(&self, request: LogRequest) -> mpsc::Receiver<LogEvent> {

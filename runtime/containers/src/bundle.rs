@@ -20,6 +20,8 @@ pub(super) const EXIT: &str = "exit.json";
 pub(super) const ACKNOWLEDGED: &str = "dismissed";
 /// The value of [`super::Runtime::record_outcome`].
 pub(super) const OUTCOME: &str = "outcome.json";
+/// Exists while the container may be frozen.
+pub(super) const PAUSED: &str = "paused";
 pub(super) const SOCKET: &str = "socket";
 pub(super) const LOG: &str = "log.json";
 pub(super) const SHIM_LOG: &str = "shim.log";

@@ -37,7 +37,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 pub use bundle::remove_tree;
-pub use runtime::{Exec, ExecEnd, ExecExit, ExecOutput, ExecTerminal, LogStream, Runtime, ShimCommand};
+pub use runtime::{Exec, ExecEnd, ExecExit, ExecOutput, ExecTerminal, LogStream, Pause, Runtime, ShimCommand};
 pub use shim::shim_main;
 pub use spec::{
     ContainerSpec, Device, ExecSpec, FileSystem, Lease, Limits, LogLimits, Mount, MountSource, Privileges, Ulimit,

@@ -25,10 +25,12 @@ mod check;
 mod connection;
 mod exec;
 mod follow;
+mod pause;
 mod throttle;
 
 use connection::ShimConnection;
 pub use exec::{Exec, ExecEnd, ExecExit, ExecOutput, ExecTerminal, LogStream};
+pub use pause::Pause;
 
 /// The subdirectory of the state directory that contains the bundles.
 const CONTAINERS: &str = "containers";
@@ -81,6 +83,7 @@ struct Handle {
     labels: BTreeMap<String, String>,
     bundle: PathBuf,
     phase: watch::Sender<Phase>,
+    pauses: watch::Sender<pause::Pauses>,
 }
 
 #[derive(Clone, Debug)]
@@ -228,6 +231,8 @@ impl Runtime {
     /// Sends `signal`, kills all of the container's processes after `grace`, and waits for the exit.
     pub async fn stop(&self, id: &str, signal: i32, grace: Duration) -> Result<Exit, RuntimeError> {
         let handle = self.require(id)?;
+        // A paused container could not use its grace period.
+        handle.resumed().await;
         if self.signal(id, signal).await.is_ok()
             && let Ok(exit) = timeout(grace, handle.exited()).await
         {
@@ -238,6 +243,7 @@ impl Runtime {
 
     /// Kills a container. Also kills its shim if the shim does not respond.
     async fn kill(&self, handle: &Handle) -> Result<Exit, RuntimeError> {
+        handle.resumed().await;
         let _ = timeout(KILL_TIMEOUT, handle.request(&Request::Signal(libc::SIGKILL))).await;
         if let Ok(exit) = timeout(KILL_TIMEOUT, handle.exited()).await {
             return Ok(exit);

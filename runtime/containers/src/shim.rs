@@ -36,6 +36,7 @@ const RESERVE_BYTES: usize = 16 * 1024;
 mod clients;
 mod create;
 mod exec;
+mod freeze;
 mod lease;
 mod serve;
 mod share;
@@ -48,15 +49,18 @@ pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut arguments = arguments.into_iter();
     let bundle = arguments.next();
     let mode = arguments.next();
-    let oci_runtime = arguments.next().map_or(OciRuntime::Native, |path| OciRuntime::External(path.into()));
+    let option = arguments.next();
+    let oci_runtime = option.clone().map_or(OciRuntime::Native, |path| OciRuntime::External(path.into()));
 
     let result = match (bundle, mode.as_ref().and_then(|mode| mode.to_str())) {
         (Some(bundle), Some("run")) => run(Path::new(&bundle), &oci_runtime),
         (Some(bundle), Some("sweep")) => sweep(Path::new(&bundle)),
+        (Some(bundle), Some("freeze")) => freeze::hold(Path::new(&bundle), &option.unwrap_or_default()),
+        (Some(bundle), Some("thaw")) => freeze::thaw(Path::new(&bundle)),
         (Some(bundle), Some("mount")) => classic_mounts::create_deferred(Path::new(&bundle)),
         _ => Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            "usage: shim BUNDLE run|sweep|mount (internal command, started by the daemon)",
+            "usage: shim BUNDLE run|sweep|mount|freeze|thaw (internal command, started by the daemon)",
         )),
     };
 
@@ -149,7 +153,10 @@ fn sweep(bundle: &Path) -> io::Result<()> {
     match bundle::read::<ContainerSpec>(Path::new(""), bundle::SPEC) {
         Ok(spec) => {
             enter_private_namespace().map_err(|failure| io::Error::other(failure.message))?;
-            Cgroup::locate(cgroup_path(&spec))?.remove()?;
+            let cgroup = Cgroup::locate(cgroup_path(&spec))?;
+            // With cgroup v1, a frozen process cannot be killed. If thawing fails, the removal reports the problem.
+            let _ = freeze::Freezer::of(&cgroup).and_then(|freezer| freezer.thaw());
+            cgroup.remove()?;
         }
         Err(error) if UnixStream::connect(bundle::SOCKET).is_ok() => return Err(error),
         // The host crashed before the spec reached the disk. The mounts and cgroups did not survive the crash.

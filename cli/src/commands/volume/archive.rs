@@ -1,27 +1,24 @@
 //! `shoal volume export`, `import` and `move` back up, restore and relocate the data of volumes.
 
-use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use bollard::models::Service;
 use clap::Args;
-use futures::TryStreamExt;
-use http_body_util::BodyExt;
+use hyper::Method;
 use shoal_api::volumes::PlaceVolume;
 use tokio::fs::File;
-use tokio_util::io::StreamReader;
 
 use crate::client::{Client, encoded};
+use crate::commands::backup::{ArchiveArgs, download};
 use crate::commands::output::Output;
 use crate::commands::service::{self, WaitArgs, run_scale};
 
 #[derive(Debug, Args)]
 pub struct ExportArgs {
-    /// Write to a file instead of standard output.
-    #[arg(short, long, value_name = "FILE")]
-    output: Option<PathBuf>,
+    #[command(flatten)]
+    archive: ArchiveArgs,
     /// Export the copy on this node, for example for a global service [default: the node that holds the volume].
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
@@ -63,38 +60,8 @@ fn path(name: &str, node: Option<&str>) -> String {
     format!("/shoal/volumes/{}/archive?node={}", encoded(name), encoded(node.unwrap_or_default()))
 }
 
-pub(super) async fn export(args: &ExportArgs, client: &Client) -> anyhow::Result<()> {
-    ensure!(
-        args.output.is_some() || !std::io::stdout().is_terminal(),
-        "refusing to write an archive to a terminal: use -o FILE or redirect the output"
-    );
-
-    let body = client.open(&path(&args.name, args.node.as_deref())).await?.into_body();
-    let broken = |_| {
-        std::io::Error::other(
-            "the archive is incomplete, perhaps because a task wrote to the volume: see the node's log",
-        )
-    };
-    let mut archive = StreamReader::new(body.into_data_stream().map_err(broken));
-    let Some(file) = args.output.as_ref().filter(|file| !file.exists() || file.is_file()) else {
-        let mut out =
-            File::options().append(true).open(args.output.as_deref().unwrap_or("/dev/stdout".as_ref())).await?;
-        return Ok(tokio::io::copy_buf(&mut archive, &mut out).await.map(drop)?);
-    };
-
-    // Keep the previous backup until the new one is complete.
-    let partial = file.with_added_extension("part");
-    let written = async {
-        let mut out = File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial).await?;
-        tokio::io::copy_buf(&mut archive, &mut out).await?;
-        out.sync_all().await?;
-        tokio::fs::rename(&partial, file).await
-    };
-    let written = written.await;
-    if written.is_err() {
-        let _ = std::fs::remove_file(&partial);
-    }
-    written.with_context(|| format!("cannot write {}", file.display()))
+pub(super) async fn export(args: &ExportArgs, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+    download(Method::GET, &path(&args.name, args.node.as_deref()), &args.archive, client, output).await
 }
 
 pub(super) async fn import(args: &ImportArgs, client: &Client, output: &mut Output) -> anyhow::Result<()> {

@@ -30,6 +30,7 @@ use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
 use super::error::ApiError;
+use super::peer::Peer;
 use crate::api::ApiSocket;
 
 /// Time that a new connection waits for a permit before it gets status 503.
@@ -107,7 +108,9 @@ async fn serve_connection(
     stopping: CancellationToken,
 ) {
     let stream_permit = Arc::clone(&connection.stream_permit);
-    let service = service_fn(move |request: Request<Incoming>| {
+    let peer = Peer::of(&connection.stream);
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(peer);
         let permit = is_stream(request.uri()).then(|| Arc::clone(&streams).try_acquire_owned()).transpose();
         let router = router.clone();
         let stream_permit = Arc::clone(&stream_permit);

@@ -24,6 +24,9 @@ pub enum ApiError {
     /// A registry requires credentials or rejected them.
     #[error("{0}")]
     Denied(String),
+    /// The client's user may not make this request.
+    #[error("{0}")]
+    Forbidden(&'static str),
     #[error("page not found")]
     NoSuchPath,
     /// The path exists, but does not support this method.
@@ -92,6 +95,7 @@ impl ApiError {
         match self {
             Self::BadRequest(_) => StatusCode::BAD_REQUEST,
             Self::Denied(_) => StatusCode::UNAUTHORIZED,
+            Self::Forbidden(_) => StatusCode::FORBIDDEN,
             Self::NotFound(_) | Self::NoSuchPath => StatusCode::NOT_FOUND,
             Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             Self::Conflict(_) => StatusCode::CONFLICT,

@@ -3,23 +3,29 @@
 //! The host's `tar` does the work, which preserves owners, links, sparse files and extended attributes. An import is
 //! unpacked into a temporary directory and replaces the volume only once all of it is on disk.
 
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::BytesMut;
 use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_containers::Runtime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::mpsc;
 
+use super::backup;
 use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, TaskError, VolumeRequest, WAITING_MAX};
 use crate::volumes::Volumes;
 
 /// Options that only GNU tar supports.
 const GNU_OPTIONS: [&str; 4] = ["--sparse", "--acls", "--xattrs", "--xattrs-include=*"];
+/// With these options, all copies of an unchanged volume give the same archive.
+const GNU_CREATE_OPTIONS: [&str; 3] = ["--format=posix", "--sort=name", "--pax-option=delete=atime,delete=ctime"];
 /// A complete tar archive ends with this many zero bytes.
 const END_BYTES: usize = 1_024;
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
@@ -27,9 +33,9 @@ const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 const STDERR_BYTES_MAX: u64 = 1_000;
 
 /// Starts a volume operation and returns its session.
-pub(super) fn open(volumes: Arc<Volumes>, request: VolumeRequest) -> Result<Session, TaskError> {
+pub(super) fn open(runtime: Runtime, volumes: Arc<Volumes>, request: VolumeRequest) -> Result<Session, TaskError> {
     match &request {
-        VolumeRequest::Export(name) if volumes.find(name).is_none() => {
+        VolumeRequest::Export(name) | VolumeRequest::Snapshot { name, .. } if volumes.find(name).is_none() => {
             return Err(TaskError::Refused(format!("the node has no volume {name}")));
         }
         VolumeRequest::Import { name, replace: false } if volumes.has_contents(name) => {
@@ -37,14 +43,21 @@ pub(super) fn open(volumes: Arc<Volumes>, request: VolumeRequest) -> Result<Sess
                 "volume {name} is not empty on that node: --force replaces its contents"
             )));
         }
-        VolumeRequest::Export(_) | VolumeRequest::Import { .. } | VolumeRequest::Remove(_) => {}
+        _ => {}
     }
 
     let (input, received) = mpsc::channel(WAITING_MAX);
     let (sender, output) = mpsc::channel(WAITING_MAX);
     tokio::spawn(async move {
         let done = match request {
-            VolumeRequest::Export(name) => export(&volumes.path(name.as_str()), &sender).await,
+            VolumeRequest::Export(name) => send_directory(&volumes.path(name.as_str()), Duration::MAX, &sender).await,
+            VolumeRequest::Snapshot { name, pause_ms } => {
+                let pause = pause_ms.map(Duration::from_millis);
+                while_connected(received, backup::volume(&runtime, &volumes, name, pause, &sender)).await
+            }
+            VolumeRequest::Backup(request) => {
+                while_connected(received, backup::node(&runtime, &volumes, request, &sender)).await
+            }
             VolumeRequest::Import { name, .. } => import(volumes, name, received).await,
             VolumeRequest::Remove(name) => remove(volumes, name).await,
         };
@@ -63,8 +76,34 @@ async fn remove(volumes: Arc<Volumes>, name: VolumeName) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn export(data: &Path, sender: &mpsc::Sender<SessionOutput>) -> anyhow::Result<()> {
-    let mut tar = tar(data, &["-cf", "-", "."]).await?;
+/// Runs `work` until the requester closes the session's input. Cancelling a snapshot resumes its tasks at once.
+async fn while_connected(
+    mut input: mpsc::Receiver<SessionInput>,
+    work: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    tokio::select! {
+        done = work => done,
+        _ = input.recv() => anyhow::bail!("the client has disconnected"),
+    }
+}
+
+/// Sends the contents of a directory as an archive.
+pub(super) async fn send_directory(
+    directory: &Path,
+    stall_max: Duration,
+    sender: &mpsc::Sender<SessionOutput>,
+) -> anyhow::Result<()> {
+    send_archive(directory, &[".".into()], stall_max, sender).await
+}
+
+/// Sends an archive of `members`, which are relative to `directory`. Fails if the client stalls for `stall_max`.
+pub(super) async fn send_archive(
+    directory: &Path,
+    members: &[OsString],
+    stall_max: Duration,
+    sender: &mpsc::Sender<SessionOutput>,
+) -> anyhow::Result<()> {
+    let mut tar = tar(directory, &[&["-cf".into(), "-".into()], members].concat()).await?;
     let mut archive = tar.stdout.take().context("the stdout of `tar` is not piped")?;
     let stderr = tokio::spawn(read_stderr(tar.stderr.take()));
 
@@ -73,14 +112,10 @@ async fn export(data: &Path, sender: &mpsc::Sender<SessionOutput>) -> anyhow::Re
         if archive.read_buf(&mut piece).await? == 0 {
             break;
         }
-        sender.send(SessionOutput::Stdout(piece.freeze())).await?;
+        sender.send_timeout(SessionOutput::Stdout(piece.freeze()), stall_max).await?;
     }
 
-    ensure!(
-        tar.wait().await?.success(),
-        "{}. If a task writes to the volume, scale its service to 0 first",
-        stderr.await?
-    );
+    ensure!(tar.wait().await?.success(), "{}", stderr.await?);
     Ok(())
 }
 
@@ -128,7 +163,7 @@ async fn unpack(into: &Path, mut archive: mpsc::Receiver<SessionInput>) -> anyho
     Ok(())
 }
 
-async fn tar(directory: &Path, arguments: &[&str]) -> anyhow::Result<Child> {
+async fn tar(directory: &Path, arguments: &[impl AsRef<OsStr>]) -> anyhow::Result<Child> {
     let version = Command::new("tar").arg("--version").output().await.context("cannot run `tar`: install it")?;
     let is_gnu = String::from_utf8_lossy(&version.stdout).contains("GNU tar");
 
@@ -136,6 +171,9 @@ async fn tar(directory: &Path, arguments: &[&str]) -> anyhow::Result<Child> {
     tar.arg("--numeric-owner");
     if is_gnu {
         tar.args(GNU_OPTIONS);
+        if arguments.first().is_some_and(|mode| mode.as_ref() == "-cf") {
+            tar.args(GNU_CREATE_OPTIONS);
+        }
     }
     tar.arg("-C").arg(directory).args(arguments);
     Ok(tar.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true).spawn()?)

@@ -160,6 +160,7 @@ impl Runtime {
     /// Starts a command in a running container. Returns once the command has been executed or has failed to execute.
     /// `size` is the initial size of the command's terminal, if it has one.
     pub async fn exec(&self, id: &str, spec: &ExecSpec, size: Option<WindowSize>) -> Result<Exec, StartError> {
+        self.resumed(id).await;
         check::exec(spec).map_err(StartError::Invalid)?;
         let handle = self.find(id).ok_or_else(|| StartError::Missing(id.to_owned()))?;
         if !matches!(handle.phase.borrow().state, ContainerState::Running { .. }) {

@@ -23,7 +23,7 @@ use super::super::shim::now_ms;
 use super::super::{ContainerSpec, Exit, RuntimeError, StartError, bundle};
 use super::connection::{self, ShimConnection};
 use super::throttle::throttled;
-use super::{Handle, Phase, REPLY_TIMEOUT, Runtime, ShimCommand, io_error, start_error};
+use super::{Handle, Phase, REPLY_TIMEOUT, Runtime, ShimCommand, io_error, pause, start_error};
 
 /// Limits concurrent cleanups. Each cleanup is a process, and a reboot can leave a thousand bundles to clean up.
 static SWEEPS: Semaphore = Semaphore::const_new(4);
@@ -127,7 +127,7 @@ fn shim_errors(bundle: &Path, error: &io::Error) -> String {
 }
 
 /// Builds the shim command. The shim inherits no environment, and no descriptors except its sockets and error log.
-fn command(shim: &ShimCommand, bundle: &Path, stdin: Stdio) -> io::Result<Command> {
+pub(super) fn command(shim: &ShimCommand, bundle: &Path, stdin: Stdio) -> io::Result<Command> {
     let mut command = Command::new(&shim.exe);
     let log = File::options().create(true).append(true).open(bundle.join(bundle::SHIM_LOG))?;
     command.arg("shim").arg(bundle).env_clear().stdin(stdin).stdout(Stdio::null()).stderr(log);
@@ -146,6 +146,7 @@ pub(super) async fn adopt(shim: ShimCommand, bundle: PathBuf) -> Option<Arc<Hand
         return None;
     };
 
+    pause::thaw_if_paused(&shim, &bundle).await;
     match timeout(REPLY_TIMEOUT, ShimConnection::connect(&bundle)).await {
         Ok(Ok((connection, greeting))) => Some(follow(&shim, bundle, &spec, connection, &greeting)),
         failed => {
@@ -161,7 +162,13 @@ pub(super) async fn adopt(shim: ShimCommand, bundle: PathBuf) -> Option<Arc<Hand
 }
 
 fn handle(bundle: PathBuf, spec: &ContainerSpec, phase: Phase) -> Handle {
-    Handle { id: spec.id.clone(), labels: spec.labels.clone(), bundle, phase: watch::Sender::new(phase) }
+    Handle {
+        id: spec.id.clone(),
+        labels: spec.labels.clone(),
+        bundle,
+        phase: watch::Sender::new(phase),
+        pauses: watch::Sender::default(),
+    }
 }
 
 fn follow(

@@ -3,13 +3,15 @@
 //! A volume is written only while no task uses it. Its new location is recorded only after all data has arrived.
 
 use std::io;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{StatusCode, header};
-use axum::response::IntoResponse;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt};
+use shoal_api::snapshot::{self, PAUSE_MAX, SnapshotReport};
 use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{Command, NodeId, Views};
@@ -25,20 +27,69 @@ use shoal_api::volumes::PlaceVolume;
 
 /// Nodes with an older format do not support these requests.
 const FORMAT_MIN: u16 = 4;
+/// Nodes with an older format cannot take snapshots.
+const SNAPSHOT_FORMAT: u16 = 6;
 
-/// `GET /shoal/volumes/{name}/archive?node=NODE`. The default source is the node that holds the volume.
+/// `GET /shoal/volumes/{name}/archive?node=NODE&pause=MS`. The default source is the node that holds the volume.
 pub(crate) async fn export(
     State(node): State<NodeHandle>,
     Segment(name): Segment,
     params: Params,
-) -> Result<impl IntoResponse, ApiError> {
+) -> Result<Response, ApiError> {
     let name = parse(&name)?;
     let views = node.views();
     let at = named(&node, &params)?.or(views.volumes.get(&name).copied()).unwrap_or(node.about.id);
-    let session = open(&node, at, VolumeRequest::Export(name)).await?;
+    let pause_ms = pause_limit(&params)?.map(|limit| limit.as_millis() as u64);
+
+    if at != node.about.id && views.member(&at).is_some_and(|member| member.meta.wire_version < SNAPSHOT_FORMAT) {
+        if pause_ms.is_some() {
+            return Err(ApiError::Conflict(format!(
+                "node {}: its release cannot pause tasks: upgrade it, or scale the service to 0 and omit --pause",
+                lookup::node_name(&views, &at)
+            )));
+        }
+        return Ok(archive_response(open(&node, at, VolumeRequest::Export(name)).await?));
+    }
+    snapshot_response(open(&node, at, VolumeRequest::Snapshot { name, pause_ms }).await?).await
+}
+
+/// Returns the longest pause that the client allows, if it allows one.
+pub(crate) fn pause_limit(params: &Params) -> Result<Option<Duration>, ApiError> {
+    if params.text("pause").is_none() {
+        return Ok(None);
+    }
+
+    let limit = Duration::from_millis(params.number("pause")?);
+    if limit.is_zero() || limit > PAUSE_MAX {
+        return Err(ApiError::BadRequest("invalid pause timeout: it must be between 1 ms and 1 hour".to_owned()));
+    }
+    Ok(Some(limit))
+}
+
+/// Waits until a session has taken its snapshot, and responds with the report in a header and the archive as the body.
+pub(crate) async fn snapshot_response(mut session: Session) -> Result<Response, ApiError> {
+    let report = match session.output.recv().await {
+        Some(SessionOutput::Stdout(report)) => report,
+        Some(SessionOutput::Stderr(why)) => return Err(ApiError::Conflict(String::from_utf8_lossy(&why).into_owned())),
+        Some(SessionOutput::Exit(_)) | None => {
+            return Err(ApiError::Unavailable("lost the connection to the volume's node".to_owned()));
+        }
+    };
+
+    // The report comes from another node, so it is parsed instead of being forwarded.
+    let report = serde_json::from_slice::<SnapshotReport>(&report).and_then(|report| serde_json::to_string(&report));
+    let report = report.map_err(|error| ApiError::internal(&error))?;
+
+    let mut response = archive_response(session);
+    let value = HeaderValue::try_from(report).map_err(|error| ApiError::internal(&error))?;
+    response.headers_mut().insert(snapshot::HEADER, value);
+    Ok(response)
+}
+
+fn archive_response(session: Session) -> Response {
     // Once the response has started, an error can only abort it.
     let archive = output(session).inspect_err(|error| tracing::warn!(%error, "the export of a volume failed"));
-    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)))
+    ([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(archive)).into_response()
 }
 
 /// `PUT /shoal/volumes/{name}/archive?node=NODE&force=1`. Defaults to the volume's node if it is up, else this node.

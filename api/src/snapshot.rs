@@ -1,0 +1,22 @@
+//! Describes the snapshot behind a volume export or a node backup.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// The response header that contains a [`SnapshotReport`] as JSON.
+pub const HEADER: &str = "shoal-snapshot";
+/// The longest pause that a client may allow.
+pub const PAUSE_MAX: Duration = Duration::from_secs(60 * 60);
+
+/// How the contents of an archive were captured.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SnapshotReport {
+    /// Whether the archive shows the files as they were at one instant.
+    pub consistent: bool,
+    /// Whether the files were cloned instead of copied.
+    pub reflink: bool,
+    pub paused_tasks: u64,
+    pub paused_ms: u64,
+}

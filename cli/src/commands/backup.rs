@@ -1,0 +1,141 @@
+//! `shoal node backup`, and the download of an archive, which it shares with `shoal volume export`.
+
+use std::io::{self, IsTerminal};
+use std::os::fd::AsFd;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use futures::TryStreamExt;
+use http_body_util::BodyExt;
+use hyper::Method;
+use shoal_api::snapshot::{HEADER, SnapshotReport};
+use shoal_api::units::parse_duration;
+use tokio::fs::File;
+use tokio::io::{AsyncBufRead, AsyncWriteExt};
+use tokio_util::io::StreamReader;
+
+use super::output::Output;
+use crate::client::Client;
+
+/// Only the owner can read an archive, because it contains data or keys.
+const MODE: u32 = 0o600;
+
+#[derive(Debug, Args)]
+pub struct ArchiveArgs {
+    /// Write to a file instead of standard output.
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
+    /// Pause the tasks that write to a volume while it is copied on its node. Not needed on XFS and Btrfs.
+    #[arg(long)]
+    pause: bool,
+    /// Resume the tasks and fail if the pause takes longer than this.
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_duration, requires = "pause")]
+    pause_timeout: Duration,
+}
+
+#[derive(Debug, Args)]
+pub struct BackupArgs {
+    #[command(flatten)]
+    archive: ArchiveArgs,
+    /// Include the node's images. Use this if you have loaded images that no registry has.
+    #[arg(long)]
+    images: bool,
+}
+
+pub(super) async fn run(args: &BackupArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    if args.archive.output.is_none() {
+        restrict_redirected_output().context("cannot make the output file private")?;
+    }
+
+    let path = format!("/shoal/backup?images={}", args.images);
+    download(Method::POST, &path, &args.archive, client, output).await?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Sets the mode of the file that standard output is redirected to, if any.
+fn restrict_redirected_output() -> io::Result<()> {
+    let stdout = std::fs::File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    if stdout.metadata()?.is_file() { stdout.set_permissions(PermissionsExt::from_mode(MODE)) } else { Ok(()) }
+}
+
+/// Requests an archive, reports how it was captured, and writes it. `path` must already have a query.
+pub(super) async fn download(
+    method: Method,
+    path: &str,
+    args: &ArchiveArgs,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    ensure!(
+        args.output.is_some() || !io::stdout().is_terminal(),
+        "refusing to write an archive to a terminal: use -o FILE or redirect the output"
+    );
+
+    let pause = if args.pause { format!("&pause={}", args.pause_timeout.as_millis()) } else { String::new() };
+    let response = client.open_with(method, &format!("{path}{pause}")).await?;
+    let report: Option<SnapshotReport> =
+        response.headers().get(HEADER).and_then(|value| serde_json::from_slice(value.as_bytes()).ok());
+
+    match report {
+        Some(report) if !report.consistent => output.warning(
+            "tasks can write to the volume during the export, so the archive may be inconsistent: use --pause",
+        ),
+        Some(report) if report.paused_tasks > 0 => output.note(&describe_pause(&report)),
+        Some(_) => {}
+        None if args.pause => anyhow::bail!("this node's release does not support --pause: upgrade it"),
+        None => output.warning("the node's release takes no snapshots, so the archive of a busy volume is unreliable"),
+    }
+
+    let is_consistent = report.is_some_and(|report| report.consistent);
+    let broken = move |_| {
+        io::Error::other(if is_consistent {
+            "the archive is incomplete: see the node's log"
+        } else {
+            "the archive is incomplete, perhaps because a task wrote to the volume: use --pause, or see the node's log"
+        })
+    };
+    let archive = StreamReader::new(response.into_body().into_data_stream().map_err(broken));
+
+    match args.output.as_deref() {
+        Some(file) if !file.exists() || file.is_file() => {
+            replace(file, archive).await.with_context(|| format!("cannot write {}", file.display()))
+        }
+        Some(device) => Ok(copy(archive, &mut File::options().append(true).open(device).await?).await?),
+        None => Ok(copy(archive, &mut File::from_std(io::stdout().as_fd().try_clone_to_owned()?.into())).await?),
+    }
+}
+
+fn describe_pause(report: &SnapshotReport) -> String {
+    let tasks = if report.paused_tasks == 1 { "task" } else { "tasks" };
+    let method = if report.reflink { "clone" } else { "copy" };
+    let seconds = Duration::from_millis(report.paused_ms).as_secs_f64();
+    format!("Paused {} {tasks} for {seconds:.3} s to {method} the files.", report.paused_tasks)
+}
+
+/// Writes a new file, and keeps the previous backup until the new one is complete.
+async fn replace(file: &Path, archive: impl AsyncBufRead + Unpin) -> io::Result<()> {
+    let partial = file.with_added_extension("part");
+    // A leftover file would keep its mode and owner.
+    let _ = std::fs::remove_file(&partial);
+
+    let written = async {
+        let mut out = File::options().write(true).create_new(true).mode(MODE).open(&partial).await?;
+        copy(archive, &mut out).await?;
+        out.sync_all().await?;
+        tokio::fs::rename(&partial, file).await
+    };
+    let written = written.await;
+    if written.is_err() {
+        let _ = std::fs::remove_file(&partial);
+    }
+    written
+}
+
+async fn copy(mut archive: impl AsyncBufRead + Unpin, out: &mut File) -> io::Result<()> {
+    tokio::io::copy_buf(&mut archive, out).await?;
+    out.flush().await
+}
