@@ -51,6 +51,9 @@ const ALONE: &[(&str, Alone)] = named_by_function![
     images::service_image_is_pinned,
     options::task_uses_custom_dns_servers,
     options::unenforceable_limit_needs_opt_in,
+    stacks::ordering::migration_runs_before_the_new_version,
+    stacks::ordering::failures_are_reported_and_end_the_wait,
+    stacks::ordering::renamed_service_takes_over_its_data,
 ];
 
 const IN_LAB: &[(&str, InLab)] = named_by_function![

@@ -1,5 +1,6 @@
 //! Deploys a typical Compose file with real containers, using both shoal and the Docker CLI.
 
+pub(crate) mod ordering;
 pub(crate) mod peers;
 
 use std::collections::BTreeSet;

@@ -1,9 +1,19 @@
-//! Service history and log labels, which Docker's models do not have.
+//! Types and texts for services and their secrets, which Docker's models do not have.
 
 use serde::{Deserialize, Serialize};
 
 /// The label on log lines that shoal itself inserts into a task's log stream.
 pub const NOTE_LABEL: &str = "shoal.note";
+
+/// The words in a task's error that mean that its restart policy allows no further attempt.
+pub const GIVEN_UP: &str = "given up after";
+
+/// The result of comparing the contents of a secret with the contents that a client sent.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Compared {
+    pub equal: bool,
+}
 
 /// One entry in the history of a service.
 #[derive(Debug, Serialize, Deserialize)]

@@ -6,6 +6,7 @@
 //! Every key is either supported, rejected with an error that names it, or reported in a warning. No key that affects
 //! a service is ignored silently. See `docs/guides/stacks.md`.
 
+mod dependencies;
 mod deploy;
 mod environment;
 mod external;
@@ -29,6 +30,7 @@ use bollard::models::ServiceSpec;
 use serde_json::Value;
 use shoal_cluster::intent::model::object::DataKind;
 
+pub use dependencies::{Condition, Dependencies, Dependency, is_scheduled};
 pub use environment::{ENV_FILE_BYTES_MAX, env_file};
 pub use files::{FileReference, SecretOrConfig};
 pub use networks::Network;
@@ -56,8 +58,18 @@ pub struct Stack {
     pub secrets: Vec<SecretOrConfig>,
     /// The stack's own configs, and the external configs that its services use.
     pub configs: Vec<SecretOrConfig>,
+    /// The order in which the services are deployed.
+    pub dependencies: Dependencies,
     /// One message for each setting that was ignored, with the reason.
     pub warnings: Vec<String>,
+}
+
+impl Stack {
+    /// Returns `true` if another service waits for this service to meet the condition.
+    pub fn is_awaited(&self, service: &str, condition: Condition) -> bool {
+        let mut all = self.dependencies.values().flatten();
+        all.any(|dependency| dependency.service == service && dependency.condition == condition)
+    }
 }
 
 /// Everything besides the text of a Compose file that is needed to read it.
@@ -130,13 +142,22 @@ pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Compos
         configs: &mut configs,
         warnings: &mut warnings,
     };
-    let services = section("services").into_iter().map(|(name, at)| service::read(name, &at, &mut scope));
+    let entries = section("services");
+    let services = entries.iter().map(|(name, at)| service::read(name, at, &mut scope));
     let services = tree::collect_all(errors.into_iter().map(Err).chain(services))?;
     if services.is_empty() {
         return Err(invalid(&root, "declares no services: expected a section `services`"));
     }
 
-    Ok(Stack { services, networks: networks.used(), secrets: secrets.needed(), configs: configs.needed(), warnings })
+    let dependencies = dependencies::read(&entries, &services, context, &mut warnings);
+    Ok(Stack {
+        services,
+        networks: networks.used(),
+        secrets: secrets.needed(),
+        configs: configs.needed(),
+        dependencies,
+        warnings,
+    })
 }
 
 #[cfg(test)]

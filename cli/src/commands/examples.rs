@@ -107,6 +107,14 @@ Examples:
   # Show the last ten minutes with timestamps
   shoal service logs --since 10m --timestamps web";
 
+pub(super) const SERVICE_RESTART: &str = "\
+Examples:
+  # Replace the tasks of two services, and wait until they run again
+  shoal service restart web worker
+
+  # Run a job again
+  shoal service restart migrate";
+
 pub(super) const SERVICE_ROLLBACK: &str = "\
 Examples:
   # Revert to the previous version
@@ -126,6 +134,14 @@ Examples:
 
   # Also remove everything that the file no longer declares
   shoal stack deploy -c compose.yaml --prune shop";
+
+pub(super) const STACK_LOGS: &str = "\
+Examples:
+  # Follow the logs of all services of the stack shop
+  shoal stack logs --follow --tail 10 shop
+
+  # Show the last ten minutes of two of its services
+  shoal stack logs --since 10m shop web db";
 
 pub(super) const STACK_CONFIG: &str = "\
 Examples:

@@ -1,5 +1,7 @@
 //! `shoal service logs` and `shoal logs` print the output of tasks on any node.
 
+pub(super) mod merge;
+
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -8,7 +10,8 @@ use anyhow::{Context, bail};
 use clap::Args;
 use futures::StreamExt;
 use http_body_util::BodyExt;
-use hyper::header;
+use hyper::body::Incoming;
+use hyper::{Response, header};
 use serde_json::Value;
 use shoal_api::services::NOTE_LABEL;
 use shoal_api::timestamp::{parse_rfc3339, rfc3339, since_epoch};
@@ -44,8 +47,9 @@ pub struct LogsArgs {
     timestamps: bool,
 }
 
+/// The options for logs in which each line names its task.
 #[derive(Clone, Debug, Args)]
-pub struct ServiceLogsArgs {
+pub struct TaskLogsArgs {
     #[command(flatten)]
     lines: LogsArgs,
     /// Do not truncate IDs.
@@ -57,6 +61,12 @@ pub struct ServiceLogsArgs {
     /// Do not prefix each line with the name of its task.
     #[arg(long)]
     raw: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+pub struct ServiceLogsArgs {
+    #[command(flatten)]
+    how: TaskLogsArgs,
     /// Service name or ID, or task ID.
     #[arg(value_name = "SERVICE|TASK")]
     target: String,
@@ -97,6 +107,19 @@ pub(super) async fn task(task: &str, args: &LogsArgs, client: &Client) -> anyhow
     read(client, &path, async |stream, text| Ok(write(stream, &[text])?)).await
 }
 
+/// Returns the last lines of a task's log.
+pub(super) async fn tail(task: &str, lines: usize, client: &Client) -> anyhow::Result<String> {
+    let path = format!("/tasks/{}/logs?stdout=1&stderr=1&tail={lines}", encoded(task));
+    let mut bytes = Vec::new();
+    read(client, &path, async |_, text| {
+        anyhow::ensure!(bytes.len() <= FRAME_BYTES_MAX, "invalid response from the node: the log is too long");
+        bytes.extend_from_slice(text);
+        Ok(())
+    })
+    .await?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
 /// Runs `shoal service logs`.
 pub(super) async fn service(args: &ServiceLogsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     let name = encoded(&args.target);
@@ -110,11 +133,27 @@ pub(super) async fn service(args: &ServiceLogsArgs, client: &Client, output: &mu
     }
 
     let kind = if is_service { "services" } else { "tasks" };
-    let path = format!("/{kind}/{name}/logs?details=1&{}", args.lines.query());
-    let mut task_names = TaskNames { args, client, names: BTreeMap::new() };
-    read(client, &path, async |stream, text| {
+    let path = format!("/{kind}/{name}/logs?details=1&{}", args.how.lines.query());
+    let mut task_names = TaskNames::new(&args.how, client);
+    read(client, &path, async |stream, text| task_names.print(stream, text, output).await).await
+}
+
+/// A cache of the task names that prefix log lines, by task ID.
+struct TaskNames<'a> {
+    args: &'a TaskLogsArgs,
+    client: &'a Client,
+    names: BTreeMap<String, String>,
+}
+
+impl<'a> TaskNames<'a> {
+    fn new(args: &'a TaskLogsArgs, client: &'a Client) -> Self {
+        Self { args, client, names: BTreeMap::new() }
+    }
+
+    /// Prints a line of a service's log, with the name of its task in place of its labels.
+    async fn print(&mut self, stream: u8, text: &[u8], output: &mut Output) -> anyhow::Result<()> {
         // A line has the form `[TIMESTAMP ]LABELS TEXT`.
-        let parts = if args.lines.timestamps { 3 } else { 2 };
+        let parts = if self.args.lines.timestamps { 3 } else { 2 };
         let mut fields = text.splitn(parts, |byte| *byte == b' ');
         let time = if parts == 3 { fields.next() } else { None };
         let details = String::from_utf8_lossy(fields.next().unwrap_or_default()).into_owned();
@@ -126,23 +165,13 @@ pub(super) async fn service(args: &ServiceLogsArgs, client: &Client, output: &mu
 
         let space: &[u8] = if time.is_some() { b" " } else { b"" };
         let time = time.unwrap_or_default();
-        if args.raw {
+        if self.args.raw {
             return Ok(write(stream, &[time, space, line])?);
         }
-        let task_name = task_names.name_for(&details).await?;
+        let task_name = self.name_for(&details).await?;
         Ok(write(stream, &[time, space, task_name.as_bytes(), b"    | ", line])?)
-    })
-    .await
-}
+    }
 
-/// A cache of the task names that prefix log lines, by task ID.
-struct TaskNames<'a> {
-    args: &'a ServiceLogsArgs,
-    client: &'a Client,
-    names: BTreeMap<String, String>,
-}
-
-impl TaskNames<'_> {
     /// Returns the name of the task that a line's labels identify, as `SERVICE.SLOT.ID@NODE`.
     async fn name_for(&mut self, details: &str) -> anyhow::Result<String> {
         let label = |name: &str| {
@@ -187,6 +216,11 @@ fn write(stream: u8, parts: &[&[u8]]) -> io::Result<()> {
     }
 }
 
+/// Returns `true` for the log of a task with a terminal, which has no frames.
+fn is_raw(response: &Response<Incoming>) -> bool {
+    response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().ends_with(b"raw-stream"))
+}
+
 /// Passes the stream number and payload of each frame to `handle` until the stream ends.
 async fn read(
     client: &Client,
@@ -194,8 +228,7 @@ async fn read(
     mut handle: impl AsyncFnMut(u8, &[u8]) -> anyhow::Result<()>,
 ) -> anyhow::Result<ExitCode> {
     let response = client.open(path).await?;
-    let is_raw =
-        response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().ends_with(b"raw-stream"));
+    let is_raw = is_raw(&response);
 
     let mut body = response.into_body().into_data_stream();
     let mut frames = Frames::default();

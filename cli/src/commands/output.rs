@@ -85,6 +85,11 @@ impl Output {
         }
     }
 
+    /// Returns `true` if progress is shown on a terminal.
+    pub(super) fn is_terminal(&self) -> bool {
+        self.terminal
+    }
+
     /// Replaces the progress text on the terminal. Without a terminal, logs the first line of the text periodically.
     pub(super) fn progress(&mut self, text: &str) {
         let text = escape::lines(text);

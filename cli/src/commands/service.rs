@@ -3,6 +3,7 @@
 mod converge;
 mod create;
 mod env;
+pub(super) mod failure;
 mod fields;
 mod flags;
 mod list;
@@ -10,7 +11,9 @@ mod mode;
 mod mounts;
 mod options;
 mod ports;
+mod progress;
 mod references;
+mod restart;
 mod rolling;
 mod update;
 mod uses;
@@ -35,10 +38,13 @@ use super::output::Output;
 use super::upgrade;
 use crate::client::{Client, encoded};
 use converge::converge;
+pub(super) use converge::{INTERRUPTED, INTERVAL, Stability};
 pub(super) use list::{TaskListArgs, all_services, services, tasks_of, tasks_where};
 pub(super) use mode::is_job;
 use mode::set_replicas;
 pub(super) use options::labels;
+pub(super) use progress::Progress;
+pub(super) use restart::force_update;
 
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
@@ -77,6 +83,11 @@ pub enum ServiceCommand {
     /// Update a service. Its tasks are replaced if the change affects them.
     #[command(after_help = examples::SERVICE_UPDATE)]
     Update(Box<update::ServiceUpdateArgs>),
+    /// Replace the tasks of services without changing their settings, or run jobs again.
+    ///
+    /// The tasks are replaced by a rolling update, with each service's update options.
+    #[command(after_help = examples::SERVICE_RESTART)]
+    Restart(restart::RestartArgs),
     /// Revert a service to its previous version, or to any version in its history.
     #[command(after_help = examples::SERVICE_ROLLBACK)]
     Rollback(rolling::RollbackArgs),
@@ -102,10 +113,10 @@ pub struct WaitArgs {
     pub(super) detach: bool,
     /// Suppress progress output.
     #[arg(short, long)]
-    quiet: bool,
+    pub(super) quiet: bool,
     /// Fail after waiting this long, such as 90s. The operation continues in the background [default: no limit].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    timeout: Option<Duration>,
+    pub(super) timeout: Option<Duration>,
 }
 
 impl WaitArgs {
@@ -149,6 +160,7 @@ pub(super) async fn run(command: ServiceCommand, client: &Client, output: &mut O
         ServiceCommand::Logs(args) => super::logs::service(&args, client, output).await,
         ServiceCommand::Scale { wait, scales } => run_scale(wait, &scales, client, output).await,
         ServiceCommand::Update(args) => update::run(*args, client, output).await,
+        ServiceCommand::Restart(args) => restart::run(&args, client, output).await,
         ServiceCommand::Rollback(args) => rolling::rollback(&args, client, output).await,
         ServiceCommand::History { service } => rolling::history(&service, client, output).await,
         ServiceCommand::Rm { services } => remove_stored("/services", &services, "", client, output).await,
@@ -163,7 +175,7 @@ fn scale(text: &str) -> Result<(String, u32), String> {
 }
 
 /// Fetches a service by name or ID.
-async fn find(client: &Client, name: &str) -> anyhow::Result<Service> {
+pub(super) async fn find(client: &Client, name: &str) -> anyhow::Result<Service> {
     get_json(client, &format!("/services/{}", encoded(name))).await
 }
 
@@ -179,7 +191,7 @@ pub(super) fn image_of(spec: &ServiceSpec) -> Option<&str> {
 }
 
 /// Edits a service's spec. Retries from the start if another client changed the service in the meantime.
-async fn change(
+pub(super) async fn change(
     client: &Client,
     output: &mut Output,
     name: &str,
@@ -251,7 +263,7 @@ pub(super) async fn converge_all(
                     overall = ExitCode::FAILURE;
                 }
             }
-            code if code == converge::INTERRUPTED.into() => return Ok(code),
+            code if code == INTERRUPTED.into() => return Ok(code),
             code => overall = code,
         }
     }

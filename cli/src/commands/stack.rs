@@ -5,25 +5,32 @@
 //! `docs/guides/stacks.md`.
 
 mod apply;
+mod board;
 mod diff;
 mod existing;
 mod files;
 mod name;
+mod order;
 mod plan;
+mod ports;
 mod query;
+mod rollout;
 mod step;
+mod watch;
+mod writer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::Value;
 use shoal_cluster::CommandError;
 
 use super::examples;
 use super::format::FormatArgs;
+use super::logs::{self, TaskLogsArgs};
 use super::objects::{Failures, ListArgs, ObjectKind};
 use super::output::Output;
 use super::service::{self, TaskListArgs, WaitArgs};
@@ -48,8 +55,21 @@ pub enum StackCommand {
 #[derive(Debug, Subcommand)]
 pub enum StackClientCommand {
     /// Deploy or update a stack, and wait until its services are running.
+    ///
+    /// Services are deployed in the order of their depends_on keys. With --detach, all services are deployed at once.
     #[command(visible_alias = "up", after_help = examples::STACK_DEPLOY)]
     Deploy(DeployArgs),
+    /// Fetch the logs of a stack's services from all nodes, in chronological order.
+    #[command(after_help = examples::STACK_LOGS)]
+    Logs {
+        #[command(flatten)]
+        how: TaskLogsArgs,
+        /// Stack name.
+        stack: StackName,
+        /// Service names, with or without the stack's prefix [default: all services].
+        #[arg(value_name = "SERVICE")]
+        services: Vec<String>,
+    },
     /// List stacks.
     #[command(visible_alias = "list")]
     Ls(FormatArgs),
@@ -126,6 +146,10 @@ pub fn run(command: StackCommand, socket: &Path) -> anyhow::Result<ExitCode> {
 async fn run_on_node(command: StackClientCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     match command {
         StackClientCommand::Deploy(args) => deploy(args, client, output).await,
+        StackClientCommand::Logs { how, stack, services } => {
+            let ids = service_ids(&stack, &services, client).await?;
+            logs::merge::services(&ids, &how, client, output).await
+        }
         StackClientCommand::Ls(format) => list(&format, client, output).await,
         StackClientCommand::Ps { how, stack } => match query::services(&stack, client).await? {
             services if services.is_empty() => Ok(report_empty(&stack, output)),
@@ -140,6 +164,22 @@ async fn run_on_node(command: StackClientCommand, client: &Client, output: &mut 
         }
         StackClientCommand::Rm { stacks } => remove(&stacks, client, output).await,
     }
+}
+
+/// Returns the IDs of the named services of a stack, or of all its services if `names` is empty.
+async fn service_ids(stack: &StackName, names: &[String], client: &Client) -> anyhow::Result<Vec<String>> {
+    let services = query::services(stack, client).await?;
+    ensure!(!services.is_empty(), "the stack {stack} has no services: run `shoal stack ls` to list the stacks");
+
+    let id_of = |name: &str| services.iter().find(|(_, own)| own.eq_ignore_ascii_case(name)).map(|(id, _)| id.clone());
+    let mut ids = if names.is_empty() { services.keys().cloned().collect() } else { BTreeSet::new() };
+    for name in names {
+        let id = id_of(&format!("{stack}_{name}")).or_else(|| id_of(name));
+        ids.insert(id.with_context(|| {
+            format!("the stack {stack} has no service {name}: run `shoal stack services {stack}` to list them")
+        })?);
+    }
+    Ok(ids.into_iter().collect())
 }
 
 fn report_empty(stack: &StackName, output: &mut Output) -> ExitCode {
@@ -159,20 +199,28 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
 
     let mut existing = query::existing(&args.stack, &stack, client).await?;
     if args.resolve_image == ResolveImage::Always {
-        existing.images = query::images(&stack, client).await;
+        existing.images = query::images(&stack, client, output).await;
     }
 
     let options = PlanOptions { prune: args.prune };
     let steps = plan::deploy(&stack, args.stack.as_str(), &existing, options)?;
+    for (image, resolved) in &existing.images {
+        if let Err(why) = resolved {
+            output.warning(format!("cannot resolve the image {image}: {why}"));
+        }
+    }
     for step in &steps {
         output.line(&step.to_string())?;
     }
     output.line(&step::summary(&steps))?;
 
+    if args.wait.detach && plan::is_ordered(&stack, &steps) {
+        output.warning("--detach ignores `depends_on`: all services are deployed at once, even if a dependency fails");
+    }
     if args.dry_run {
         return Ok(ExitCode::SUCCESS);
     }
-    apply::deploy(steps, args.wait, client, output).await
+    apply::deploy(steps, args.stack.as_str(), &stack, &existing, args.wait, client, output).await
 }
 
 async fn remove(stacks: &[StackName], client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {

@@ -25,7 +25,7 @@ fn ignored(key: &str) -> Option<&'static str> {
     Some(match key {
         "build" => "shoal does not build images: load them with `shoal image load`",
         "container_name" => "containers are named after their tasks",
-        "depends_on" | "links" => "services start in any order, and their names resolve as soon as their tasks run",
+        "links" => "the names of services resolve without links: use `depends_on` to order a deployment",
         "expose" => "all ports are open inside a network",
         "external_links" => "the names of other services resolve without links",
         "pull_policy" | "platform" => "each node pulls missing images for its own platform",

@@ -55,6 +55,8 @@ pub(super) fn read(
     tree::each(at, &mut errors, |key, at| {
         match key {
             "deploy" => draft.deploy = deploy::read(&at)?,
+            // Dependencies are read when all services are known.
+            "depends_on" => {}
             "networks" => networks = (!at.is_null()).then_some(at),
             "secrets" => draft.container.secrets = Some(scope.secrets.secrets(&at)?),
             "configs" => draft.container.configs = Some(scope.configs.configs(&at)?),

@@ -147,8 +147,8 @@ fn voting_app_becomes_a_service_spec() {
     assert_eq!(numbers, [(Some(5000), Some(80)), (Some(9000), Some(90)), (Some(9001), Some(91))]);
     assert_eq!(ports[2].protocol, Some(Protocol::UDP));
 
-    assert_eq!(stack.warnings.len(), 1, "{:?}", stack.warnings);
-    assert!(stack.warnings[0].starts_with("service vote: `depends_on` is ignored: "));
+    assert!(stack.warnings.is_empty(), "{:?}", stack.warnings);
+    assert_eq!(stack.dependencies["shop_vote"][0].service, "shop_redis");
 }
 
 #[test]

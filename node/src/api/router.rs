@@ -110,6 +110,7 @@ fn cluster_routes() -> Router<NodeHandle> {
         .route("/shoal/ca", get(ca::show).merge(post(ca::rotate)))
         .route("/shoal/ca/request", post(ca::request))
         .route("/shoal/secrets/{id}", post(|node, id, spec| data::replace(DataKind::Secret, node, id, spec)))
+        .route("/shoal/secrets/{id}/compare", post(data::compare_secret))
         .route("/shoal/configs/{id}", post(|node, id, spec| data::replace(DataKind::Config, node, id, spec)))
         .route("/shoal/upgrade", post(status::hold_format))
         .route("/shoal/volumes/{name}", post(volumes::place))

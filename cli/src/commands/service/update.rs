@@ -11,7 +11,7 @@ use super::mode::{set_concurrent, set_replicas};
 use super::options::{EditArgs, PolicyArgs, labels, split_command};
 use super::rolling::RollingArgs;
 use super::uses::{UseEditArgs, Uses};
-use super::{CompatibilityArgs, WaitArgs, change, converge_all};
+use super::{CompatibilityArgs, WaitArgs, change, converge_all, force_update};
 use crate::client::Client;
 use crate::commands::output::Output;
 
@@ -78,10 +78,10 @@ fn edit(spec: &mut ServiceSpec, args: &ServiceUpdateArgs, uses: &Uses) -> anyhow
     }
     args.rolling.edit(spec);
 
-    let task = spec.task_template.get_or_insert_default();
     if args.force {
-        task.force_update = Some(task.force_update.unwrap_or_default().wrapping_add(1));
+        force_update(spec);
     }
+    let task = spec.task_template.get_or_insert_default();
     let container = task.container_spec.as_mut().context("the service runs no container")?;
     if let Some(image) = &args.image {
         container.image = Some(image.clone());

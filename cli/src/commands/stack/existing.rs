@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use bollard::models::{Network, Secret, Service, ServiceSpec};
+use bollard::models::{Network, Secret, Service, ServiceSpec, Task};
 
 use crate::commands::objects::ObjectKind;
 use crate::compose::NAMESPACE_LABEL;
@@ -17,6 +17,10 @@ pub(super) struct Existing {
     services: BTreeMap<String, Service>,
     /// The digest or lookup error for each image name. It is empty unless images are resolved on every deployment.
     pub(super) images: BTreeMap<String, Result<String, String>>,
+    /// For each secret that the node has compared with the files, whether its contents are equal.
+    pub(super) equal_secrets: BTreeMap<String, bool>,
+    /// The tasks of the stack, by service ID.
+    pub(super) tasks: BTreeMap<String, Vec<Task>>,
 }
 
 /// An object that belongs to a stack.
@@ -43,7 +47,7 @@ impl Existing {
             secrets: secrets.into_iter().filter_map(data).collect(),
             configs: configs.into_iter().filter_map(data).collect(),
             services: services.into_iter().filter_map(service).collect(),
-            images: BTreeMap::new(),
+            ..Self::default()
         }
     }
 

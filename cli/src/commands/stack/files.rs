@@ -1,5 +1,6 @@
 //! Loads Compose files from disk, and implements `shoal stack config`, which does not contact a node.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -13,7 +14,7 @@ use shoal_node::validate_offline;
 use super::name::StackName;
 use crate::commands::input;
 use crate::commands::output::Output;
-use crate::compose::{self, FILE_BYTES_MAX, Network, ReadContext, SecretOrConfig, Stack};
+use crate::compose::{self, Dependency, FILE_BYTES_MAX, Network, ReadContext, SecretOrConfig, Stack};
 
 #[derive(Debug, Args)]
 pub struct ConfigArgs {
@@ -78,8 +79,17 @@ fn shown(stack: &Stack) -> serde_json::Value {
             "Internal": network.internal,
         })
     };
+    let dependency = |dependency: &Dependency| {
+        json!({
+            "Service": dependency.service,
+            "Condition": dependency.condition.word(),
+            "Required": dependency.required,
+        })
+    };
+    let lists = stack.dependencies.iter().map(|(name, list)| (name, list.iter().map(dependency).collect::<Vec<_>>()));
     json!({
         "Services": stack.services,
+        "Dependencies": lists.collect::<BTreeMap<_, _>>(),
         "Networks": stack.networks.iter().map(network).collect::<Vec<_>>(),
         "Secrets": stack.secrets.iter().map(blob).collect::<Vec<_>>(),
         "Configs": stack.configs.iter().map(blob).collect::<Vec<_>>(),

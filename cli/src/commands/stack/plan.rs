@@ -6,14 +6,19 @@ use std::collections::{BTreeSet, HashMap};
 
 use anyhow::{bail, ensure};
 use bollard::models::{Secret, ServiceSpec, ServiceUpdateStatus, ServiceUpdateStatusStateEnum as UpdateState};
+use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
 use shoal_images::Reference;
 
-use super::diff;
 use super::existing::{Existing, Owned, stack_of};
 use super::step::{Change, Step};
+use super::{diff, ports};
 use crate::commands::data::decoded;
 use crate::commands::objects::ObjectKind;
-use crate::compose::{IMAGE_LABEL, Network, SecretOrConfig, Stack};
+use crate::commands::service::{Progress, force_update, is_job};
+use crate::compose::{Condition, IMAGE_LABEL, Network, SecretOrConfig, Stack, is_scheduled};
+
+/// The service label of a job that has not run since a deployment changed one of its secrets or configs.
+pub(super) const RERUN_LABEL: &str = "shoal.stack.rerun";
 
 /// The options of a deployment that affect its plan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,7 +27,7 @@ pub(super) struct PlanOptions {
     pub(super) prune: bool,
 }
 
-/// Returns the steps of a deployment in the order of execution.
+/// Returns the steps of a deployment. Services are sorted by name, and are deployed when their dependencies allow it.
 ///
 /// # Errors
 /// Fails if an external object is missing, or if a declared object belongs to another stack or cannot be changed. The
@@ -36,18 +41,25 @@ pub(super) fn deploy(
     let networks = stack.networks.iter().map(|declared| network(declared, name, existing));
     let blobs = [(ObjectKind::Secret, &stack.secrets), (ObjectKind::Config, &stack.configs)].into_iter();
     let blobs = blobs.flat_map(|(kind, blobs)| blobs.iter().map(move |blob| data(kind, blob, name, existing)));
-    let services = stack.services.iter().map(|spec| service(spec.clone(), name, existing).map(Some));
 
     let mut steps = Vec::new();
-    let mut errors = shared_ports(stack, name, existing);
-    for step in networks.chain(blobs).chain(services) {
+    let mut errors = Vec::new();
+    for step in networks.chain(blobs) {
         match step {
-            Ok(Some(step)) => steps.push(step),
-            Ok(None) => {}
+            Ok(step) => steps.extend(step),
             Err(error) => errors.push(error.to_string()),
         }
     }
-    ensure!(errors.is_empty(), "{}", errors.join("\n"));
+
+    let edited: Vec<Step> =
+        steps.iter().filter(|step| matches!(step.change, Change::ReplaceData { .. })).cloned().collect();
+    for spec in &stack.services {
+        let one_shot = stack.is_awaited(spec.name.as_deref().unwrap_or_default(), Condition::Completed);
+        match service(spec.clone(), name, existing, &edited, one_shot) {
+            Ok(step) => steps.push(with_order(step, stack)),
+            Err(error) => errors.push(error.to_string()),
+        }
+    }
 
     let declared = declared(stack);
     for owned in existing.of_stack(name) {
@@ -60,37 +72,28 @@ pub(super) fn deploy(
             steps.push(step(owned.kind, owned.name, Change::NotPruned, "not in the files, --prune removes it"));
         }
     }
+
+    errors.extend(ports::conflicts(stack, name, existing, &steps));
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
     Ok(steps)
 }
 
-/// Returns an error for each port that a service of the stack publishes if another service also publishes it.
-fn shared_ports(stack: &Stack, name: &str, existing: &Existing) -> Vec<String> {
-    let ports = |spec: &ServiceSpec| -> BTreeSet<String> {
-        let ports = spec.endpoint_spec.iter().flat_map(|endpoint| endpoint.ports.iter().flatten());
-        ports
-            .filter_map(|port| {
-                Some(format!("{}/{}", port.published_port.filter(|number| *number > 0)?, port.protocol?))
-            })
-            .collect()
-    };
-    let others = existing.specs().filter(|spec| stack_of(spec.labels.as_ref()) != Some(name));
-    let mut holders: HashMap<String, &ServiceSpec> =
-        others.flat_map(|spec| ports(spec).into_iter().map(move |port| (port, spec))).collect();
+/// Returns `true` if a service that changes has dependencies.
+pub(super) fn is_ordered(stack: &Stack, steps: &[Step]) -> bool {
+    let changes = |step: &&Step| step.kind == ObjectKind::Service && !matches!(step.change, Change::Unchanged { .. });
+    steps.iter().filter(changes).any(|step| stack.dependencies.contains_key(&step.name))
+}
 
-    let mut errors = Vec::new();
-    for spec in &stack.services {
-        for port in ports(spec) {
-            if let Some(holder) = holders.insert(port.clone(), spec).filter(|holder| holder.name != spec.name) {
-                let service = spec.name.as_deref().unwrap_or_default();
-                let holder = holder.name.as_deref().unwrap_or_default();
-                errors.push(format!(
-"the service {service} cannot publish port {port} because the service {holder} publishes it: choose \
-                     another port"
-));
-            }
-        }
+/// Adds the dependencies of a service to the note of a step that changes it.
+fn with_order(mut step: Step, stack: &Stack) -> Step {
+    if let Some(dependencies) = stack.dependencies.get(&step.name)
+        && !matches!(step.change, Change::Unchanged { .. })
+    {
+        let names: Vec<&str> = dependencies.iter().map(|dependency| dependency.service.as_str()).collect();
+        let separator = if step.note.is_empty() { "" } else { "; " };
+        step.note = format!("{}{separator}after {}", step.note, names.join(", "));
     }
-    errors
+    step
 }
 
 /// Returns the keys of all objects that a stack declares, including external objects.
@@ -195,34 +198,68 @@ fn data(kind: ObjectKind, blob: &SecretOrConfig, stack: &str, existing: &Existin
     let labels = spec.as_ref().and_then(|spec| spec.labels.as_ref());
     check_owner(kind, name, stack, labels)?;
 
-    // The API never returns the contents of a secret, so only a config can be compared here.
-    let shown = spec.as_ref().filter(|_| kind == ObjectKind::Config).and_then(decoded);
-    ensure!(shown.as_ref().is_none_or(|shown| shown == bytes), "{}", changed_contents_error(kind, name));
+    // The API never returns the contents of a secret, so the node has compared them.
+    let same_contents = match kind {
+        ObjectKind::Config => spec.as_ref().and_then(decoded).map(|shown| shown == *bytes),
+        _ => existing.equal_secrets.get(name).copied(),
+    };
 
     let id = id.clone().unwrap_or_else(|| name.to_owned());
     let version = version.as_ref().and_then(|version| version.index).unwrap_or_default();
     let same_labels = labels == Some(&blob.labels);
-    let (change, note) = match (same_labels, shown) {
-        (true, Some(_)) => (Change::Unchanged { id }, ""),
-        (true, None) => (
-            Change::CompareData { id, version, blob: blob.clone() },
-            "the node compares the contents during deployment",
-        ),
-        (false, _) => (Change::LabelData { id, version, blob: blob.clone() }, "labels"),
+    let blob = blob.clone();
+    let (change, note) = match (same_labels, same_contents) {
+        (_, Some(false)) => {
+            let note = if same_labels { "contents" } else { "contents, labels" };
+            (Change::ReplaceData { id, version, blob, same_labels }, note)
+        }
+        (true, Some(true)) => (Change::Unchanged { id }, ""),
+        (true, None) => (Change::CompareData { id, version, blob }, "the node compares the contents during deployment"),
+        (false, _) => (Change::LabelData { id, version, blob }, "labels"),
     };
     Ok(Some(step(kind, name, change, note)))
 }
 
-/// Returns the error for a secret or config whose contents differ from the existing object.
+/// Returns the error for contents that turn out to differ, although they could not be compared in advance.
 pub(super) fn changed_contents_error(kind: ObjectKind, name: &str) -> String {
     let word = kind.word();
     format!(
-        "the {word} {name} already exists with different contents, and a deployment cannot change them: give it a new \
-         name in the file, such as `name: {name}-2`, and its services will switch to the new {word}"
+        "the {word} {name} already exists with different contents, and this node cannot replace them in a deployment: \
+         run `shoal {word} update {name} FILE` first"
     )
 }
 
-fn service(mut spec: ServiceSpec, stack: &str, existing: &Existing) -> anyhow::Result<Step> {
+/// Returns `true` if the tasks of a service get this secret or config.
+pub(super) fn mounts_file(spec: &ServiceSpec, kind: ObjectKind, name: &str) -> bool {
+    let Some(container) = spec.task_template.as_ref().and_then(|task| task.container_spec.as_ref()) else {
+        return false;
+    };
+    match kind {
+        ObjectKind::Secret => container.secrets.iter().flatten().any(|file| file.secret_name.as_deref() == Some(name)),
+        ObjectKind::Config => container.configs.iter().flatten().any(|file| file.config_name.as_deref() == Some(name)),
+        ObjectKind::Network | ObjectKind::Service => false,
+    }
+}
+
+/// Returns `true` for a job without a schedule.
+pub(super) fn runs_when_deployed(spec: &ServiceSpec) -> bool {
+    is_job(spec) && !is_scheduled(spec)
+}
+
+fn reloads_files(spec: &ServiceSpec) -> bool {
+    let labels = spec.task_template.as_ref().and_then(|task| task.container_spec.as_ref()?.labels.as_ref());
+    labels.is_some_and(|labels| labels.contains_key(RELOAD_LABEL))
+}
+
+/// Plans one service. `edited` has the steps that replace the contents of secrets and configs, and `one_shot` means that
+/// other services wait for this service to complete.
+fn service(
+    mut spec: ServiceSpec,
+    stack: &str,
+    existing: &Existing,
+    edited: &[Step],
+    one_shot: bool,
+) -> anyhow::Result<Step> {
     fill_ids(&mut spec, |kind, name| existing.data(kind).get(name)?.id.clone());
     let name = spec.name.clone().unwrap_or_default();
     let resolved = spec.labels.as_ref().and_then(|labels| existing.images.get(labels.get(IMAGE_LABEL)?));
@@ -236,15 +273,37 @@ fn service(mut spec: ServiceSpec, stack: &str, existing: &Existing) -> anyhow::R
     let current = found.spec.clone().unwrap_or_default();
     check_owner(ObjectKind::Service, &name, stack, current.labels.as_ref())?;
 
+    let id = found.id.clone().unwrap_or_else(|| name.clone());
+    let progress = Progress::of(found, existing.tasks.get(&id).map(Vec::as_slice).unwrap_or_default());
+
     // After a failed update the image is resolved again, because a rollback has restored the previous image.
-    let is_applied = found.update_status.as_ref().is_none_or(is_update_applied);
+    let is_applied = found.update_status.as_ref().is_none_or(is_update_applied) || (one_shot && progress.has_completed);
     let digest = resolved.and_then(|resolved| resolved.as_ref().ok());
     carry_over(&mut spec, &current, |pinned| is_applied && digest.is_none_or(|digest| digest == pinned));
 
-    let id = found.id.clone().unwrap_or_else(|| name.clone());
+    let is_marked = current.labels.as_ref().is_some_and(|labels| labels.contains_key(RERUN_LABEL));
     let mut differ = diff::differences(&spec, &with_network_names(current, existing));
     if !is_applied {
         differ.push("its last update did not complete".to_owned());
+    }
+
+    let files = edited.iter().filter(|file| mounts_file(&spec, file.kind, &file.name));
+    let files: Vec<String> = files.map(|file| format!("{} {}", file.kind.word(), file.name)).collect();
+    if progress.has_given_up {
+        differ.push("its last run failed".to_owned());
+        force_update(&mut spec);
+    } else if runs_when_deployed(&spec) && (is_marked || !files.is_empty()) {
+        differ.push("runs again".to_owned());
+        force_update(&mut spec);
+    }
+
+    if differ.is_empty() && !files.is_empty() && !is_job(&spec) {
+        let files = files.join(", ");
+        return Ok(if reloads_files(&spec) {
+            unchanged(ObjectKind::Service, &name, &id, &format!("reloads {files}"))
+        } else {
+            step(ObjectKind::Service, &name, Change::Restart { id }, &files)
+        });
     }
     if differ.is_empty() {
         let note =
@@ -252,6 +311,7 @@ fn service(mut spec: ServiceSpec, stack: &str, existing: &Existing) -> anyhow::R
         return Ok(unchanged(ObjectKind::Service, &name, &id, note));
     }
 
+    differ.extend(files);
     let version = found.version.as_ref().and_then(|version| version.index).unwrap_or_default();
     let change = Change::UpdateService { id, version, spec: Box::new(spec) };
     Ok(step(ObjectKind::Service, &name, change, &differ.join(", ")))

@@ -28,8 +28,8 @@ pub(super) enum Change {
     CreateNetwork(Network),
     /// Create a secret or config.
     CreateData(SecretOrConfig),
-    /// The labels of a secret or config are unchanged, but only the node can compare the contents. It rejects the
-    /// update if they differ.
+    /// The labels of a secret or config are unchanged, but its contents could not be compared in advance. The node
+    /// rejects the update if they differ.
     CompareData {
         id: String,
         version: u64,
@@ -40,6 +40,17 @@ pub(super) enum Change {
         id: String,
         version: u64,
         blob: SecretOrConfig,
+    },
+    /// Replace the contents of a secret or config, and its labels if they differ.
+    ReplaceData {
+        id: String,
+        version: u64,
+        blob: SecretOrConfig,
+        same_labels: bool,
+    },
+    /// The spec of a service is unchanged, but the node replaces its tasks because a secret or config changes.
+    Restart {
+        id: String,
     },
     CreateService(Box<ServiceSpec>),
     UpdateService {
@@ -58,7 +69,9 @@ impl Change {
         match self {
             Self::Unchanged { .. } | Self::NotPruned | Self::CompareData { .. } => "leave",
             Self::CreateNetwork(_) | Self::CreateData(_) | Self::CreateService(_) => "create",
-            Self::LabelData { .. } | Self::UpdateService { .. } => "update",
+            Self::LabelData { .. } | Self::ReplaceData { .. } | Self::Restart { .. } | Self::UpdateService { .. } => {
+                "update"
+            }
             Self::Remove { .. } => "remove",
         }
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bollard::models::TaskState as DockerState;
+use shoal_api::services::GIVEN_UP;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::reports::attempts::{Attempts, Next};
 use shoal_cluster::reports::task::{TaskReport, TaskState};
@@ -52,7 +53,7 @@ pub(crate) fn end_of(views: &Views, task: &TaskReport) -> Option<String> {
 }
 
 fn given_up(past: &Attempts) -> String {
-    format!("given up after {}", counted(past.in_a_row, "attempt"))
+    format!("{GIVEN_UP} {}", counted(past.in_a_row, "attempt"))
 }
 
 fn counted(number: u64, what: &str) -> String {

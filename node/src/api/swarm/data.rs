@@ -21,6 +21,7 @@ use crate::api::http::params::{Params, Segment};
 use crate::api::{NodeHandle, lookup};
 use crate::sys::random::random;
 use axum::routing::{delete, get, post};
+use shoal_api::services::Compared;
 use shoal_api::status::Stored;
 use shoal_api::timestamp::rfc3339;
 
@@ -178,6 +179,24 @@ pub(crate) async fn replace(
     let id = find(kind, &node.views(), &id)?.id;
     let plain = Plain(decode(kind, &spec.data.unwrap_or_default())?);
     Ok(Json(node.apply(Command::UpdateData { kind, id, plain }).await?.into()))
+}
+
+/// `POST /shoal/secrets/{id or name}/compare`: reports whether the contents equal `Data`, and changes nothing.
+pub(crate) async fn compare_secret(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+    Parsed(spec): Parsed<SecretSpec>,
+) -> Result<Json<Compared>, ApiError> {
+    // A worker's client must not be able to test guesses of the contents.
+    node.check_manager()?;
+
+    let views = node.views();
+    let secret = find(DataKind::Secret, &views, &id)?;
+    let sent = decode(DataKind::Secret, &spec.data.unwrap_or_default())?;
+    let stored = opened(&node, &views, secret).ok_or_else(|| {
+        ApiError::Unavailable(format!("this node has not received the secret {} yet: try again", secret.name))
+    })?;
+    Ok(Json(Compared { equal: stored == sent }))
 }
 
 async fn remove(kind: DataKind, State(node): State<NodeHandle>, Segment(id): Segment) -> Result<StatusCode, ApiError> {

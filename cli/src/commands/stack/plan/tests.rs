@@ -229,15 +229,53 @@ fn rolled_back_image_is_requested_again() {
 }
 
 #[test]
-fn only_labels_of_secrets_and_configs_change() {
+fn labels_of_a_secret_are_updated() {
     let labelled = SHOP.replace("{ content: hunter2 }", "{ content: other, labels: { a: b } }");
     let steps = plan(&labelled, &deployed(SHOP)).unwrap();
     assert_eq!(lines(&steps)[2], "update secret shop_key (labels)");
     let Change::LabelData { version: 4, blob, .. } = &steps[2].change else { panic!("{}", steps[2]) };
     assert_eq!((blob.labels["a"].as_str(), blob.labels[NAMESPACE_LABEL].as_str()), ("b", "shop"));
+}
 
-    let error = plan_error(&SHOP.replace("a = 1", "a = 2"), &deployed(SHOP));
-    assert!(error.contains("the config shop_conf") && error.contains("`name: shop_conf-2`"), "{error}");
+#[test]
+fn edited_files_restart_only_their_services() {
+    let mut existing = deployed(SHOP);
+    existing.equal_secrets.insert("shop_key".to_owned(), true);
+    assert_eq!(lines(&plan(SHOP, &existing).unwrap())[2], "leave secret shop_key");
+
+    existing.equal_secrets.insert("shop_key".to_owned(), false);
+    assert_eq!(
+        lines(&plan(&SHOP.replace("a = 1", "a = 2"), &existing).unwrap())[2..],
+        [
+            "update secret shop_key (contents)",
+            "update config shop_conf (contents)",
+            "leave service shop_db",
+            "update service shop_web (secret shop_key, config shop_conf)",
+        ]
+    );
+}
+
+#[test]
+fn edited_config_affects_each_kind_of_service() {
+    for (keys, line) in [
+        ("deploy: { mode: replicated-job }", "update service shop_a (runs again, config shop_c)"),
+        ("deploy: { mode: replicated-job, labels: { shoal.schedule: '@daily' } }", "leave service shop_a"),
+        ("labels: { shoal.reload-signal: HUP }", "leave service shop_a (reloads config shop_c)"),
+    ] {
+        let file =
+            format!("services: {{ a: {{ image: a, configs: [c], {keys} }} }}\nconfigs: {{ c: {{ content: one }} }}");
+        let steps = plan(&file.replace("one", "two"), &deployed(&file)).unwrap();
+        assert_eq!(lines(&steps)[2], line);
+    }
+}
+
+#[test]
+fn port_moves_only_from_a_service_that_changes() {
+    let before = "services: { old: { image: a, ports: ['81:80'] } }";
+    let after = before.replace("old", "new");
+    assert!(plan_error(&after, &deployed(before)).ends_with("deploy with --prune to remove that service"));
+    deploy(&stack(&after), "shop", &deployed(before), PlanOptions { prune: true }).unwrap();
+    plan("services: { old: { image: a }, new: { image: a, ports: ['81:80'] } }", &deployed(before)).unwrap();
 }
 
 #[test]

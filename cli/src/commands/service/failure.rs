@@ -1,0 +1,100 @@
+//! Reports a failed task, with the output of its health check and the end of its log.
+
+use std::time::Duration;
+
+use bollard::models::{Task, TaskState};
+use serde_json::Value;
+use shoal_api::escape;
+use tokio::time::timeout;
+
+use crate::client::{Client, encoded};
+use crate::commands::logs;
+use crate::commands::output::Output;
+use crate::commands::words::short_id;
+
+/// Maximum number of lines that are quoted from a log or a health check.
+const LINES_MAX: usize = 10;
+const LINE_CHARS_MAX: usize = 300;
+/// How long to wait for the task's node, which may be down.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns `true` if a task has failed or was rejected.
+pub(in crate::commands) fn has_failed(task: &Task) -> bool {
+    let state = task.status.as_ref().and_then(|status| status.state);
+    matches!(state, Some(TaskState::FAILED | TaskState::REJECTED))
+}
+
+/// Returns the task that failed last.
+pub(in crate::commands) fn newest<'a>(tasks: impl IntoIterator<Item = &'a Task>) -> Option<&'a Task> {
+    let failed = tasks.into_iter().filter(|task| has_failed(task));
+    failed.max_by_key(|task| task.status.as_ref().and_then(|status| status.timestamp.as_deref()))
+}
+
+/// Returns the error of a task, or an empty string.
+pub(in crate::commands) fn error_of(task: &Task) -> &str {
+    task.status.as_ref().and_then(|status| status.err.as_deref()).unwrap_or_default()
+}
+
+/// Prints why a task failed. Details that cannot be fetched are omitted, because the task may have no container.
+pub(in crate::commands) async fn report(service: &str, task: &Task, client: &Client, output: &mut Output) {
+    let id = task.id.as_deref().unwrap_or_default();
+    let inspect = format!("/containers/{}/json", encoded(id));
+    let (container, log) = tokio::join!(
+        timeout(FETCH_TIMEOUT, client.get_json::<Value>(&inspect)),
+        timeout(FETCH_TIMEOUT, logs::tail(id, LINES_MAX, client)),
+    );
+    let container = container.ok().and_then(Result::ok).unwrap_or_default();
+    let log = log.ok().and_then(Result::ok).unwrap_or_default();
+
+    let mut lines = vec![escape::line(&format!("{service}: task {} failed: {}", short_id(id), error_of(task)))];
+    lines.extend(quoted("Output of the health check:", failed_probe(&container).unwrap_or_default()));
+    lines.extend(quoted("End of the log:", &log));
+    output.note(&lines.join("\n"));
+}
+
+/// Returns the output of a container's last health check, if that check failed.
+fn failed_probe(container: &Value) -> Option<&str> {
+    let probe = container.pointer("/State/Health/Log")?.as_array()?.last()?;
+    probe["Output"].as_str().filter(|_| probe["ExitCode"] != 0)
+}
+
+/// Returns a heading and the last lines of untrusted text. Each line gets a prefix, so it cannot pose as our output.
+fn quoted(heading: &str, text: &str) -> Vec<String> {
+    let lines: Vec<&str> = text.trim_end().lines().collect();
+    if lines.is_empty() {
+        return Vec::new();
+    }
+
+    let mut quoted = vec![format!("  {heading}")];
+    for line in &lines[lines.len().saturating_sub(LINES_MAX)..] {
+        let start: String = line.chars().take(LINE_CHARS_MAX).collect();
+        let ellipsis = if start.len() < line.len() { "…" } else { "" };
+        quoted.push(format!("  | {}{ellipsis}", escape::lines(&start)));
+    }
+    quoted
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn quoted_text_is_escaped_and_limited() {
+        assert_eq!(quoted("Log:", "a\x1b[2J\rb\r\nc\n"), ["  Log:", r"  | a\u001b[2J\rb", "  | c"]);
+        assert!(quoted("Log:", "\n").is_empty());
+
+        let long = quoted("Log:", &format!("{}{}", "line\n".repeat(50), "é".repeat(1000)));
+        assert_eq!(long.len(), 1 + LINES_MAX);
+        assert_eq!(long[LINES_MAX], format!("  | {}…", "é".repeat(LINE_CHARS_MAX)));
+    }
+
+    #[test]
+    fn passing_health_check_is_not_quoted() {
+        let container = |code: i64| json!({ "State": { "Health": { "Log": [{ "ExitCode": code, "Output": "x" }] } } });
+        assert_eq!(failed_probe(&container(1)), Some("x"));
+        assert_eq!(failed_probe(&container(0)), None);
+        assert_eq!(failed_probe(&Value::Null), None);
+    }
+}

@@ -1,0 +1,451 @@
+//! Computes how far a service has come towards its spec, from one snapshot of the service and its tasks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bollard::models::{Service, ServiceUpdateStatusStateEnum as UpdateState, Task, TaskSpec, TaskState};
+use shoal_api::services::GIVEN_UP;
+
+use super::{failure, mode};
+use crate::compose::is_scheduled;
+
+/// Progress bars are shown only for services with at most this many tasks.
+const BARS_MAX: usize = 20;
+const BAR_CHARS: usize = 50;
+
+/// A snapshot of a service's progress towards its spec.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(in crate::commands) struct Progress {
+    wanted: usize,
+    /// Number of running tasks with the current spec. For a job, the number of completed tasks.
+    running: usize,
+    /// Number of tasks that still have to stop, because they are outdated or exceed the replica count.
+    leftover: usize,
+    /// Number of tasks with the current spec that have a container, but have not passed their health check yet.
+    starting: usize,
+    /// The error of the most recent failed task with the current spec.
+    error: Option<String>,
+    /// The ID of that task.
+    pub(in crate::commands) failed_task: Option<String>,
+    /// The reason why the first pending task cannot start.
+    pending_reason: Option<String>,
+    is_rolling_out: bool,
+    /// The status message of a paused rollout.
+    pub(in crate::commands) paused: Option<String>,
+    pub(in crate::commands) is_rolled_back: bool,
+    /// Whether a task with the current spec has been started, whatever became of it.
+    pub(in crate::commands) has_started: bool,
+    /// Whether the last task of every slot had the current spec and exited with code 0.
+    pub(in crate::commands) has_completed: bool,
+    /// Whether the service cannot converge, because the restart policy allows no further task in one of its slots.
+    pub(in crate::commands) has_given_up: bool,
+    job: bool,
+    /// A scheduled job has nothing to wait for, because it does not run when it is deployed.
+    scheduled: bool,
+    /// For a replicated service, the state of the newest up-to-date task in each slot.
+    slots: Vec<Option<TaskState>>,
+}
+
+fn state(task: &Task) -> Option<TaskState> {
+    task.status.as_ref().and_then(|status| status.state)
+}
+
+/// Returns `true` if a task has the service's current spec, or belongs to a job's current run.
+fn is_current(task: &Task, service: &Service) -> bool {
+    if let Some(job) = &service.job_status {
+        return task.job_iteration == job.job_iteration;
+    }
+    let template = service.spec.as_ref().and_then(|spec| spec.task_template.as_ref());
+    task.spec.as_ref().map(without_networks) == template.map(without_networks)
+}
+
+/// Returns the task that ended last in each slot, if that task is current. Earlier tasks may belong to an earlier use
+/// of the same spec.
+fn last_ended<'a>(service: &Service, tasks: &'a [Task]) -> Vec<&'a Task> {
+    let has_ended = |task: &&Task| {
+        failure::has_failed(task) || matches!(state(task), Some(TaskState::COMPLETE | TaskState::SHUTDOWN))
+    };
+    let mode = service.spec.as_ref().and_then(|spec| spec.mode.as_ref());
+    let replicas = mode.and_then(|mode| mode.replicated.as_ref()?.replicas);
+    let completions = mode.and_then(|mode| mode.replicated_job.as_ref()?.total_completions);
+    let last_slot = replicas.or(completions.map(|total| total - 1));
+    let has_slot = |task: &&Task| task.slot.zip(last_slot).is_none_or(|(slot, last)| slot <= last);
+
+    let mut ended: Vec<&Task> = tasks.iter().filter(has_ended).filter(has_slot).collect();
+    // The tasks of a job name their run, which is more reliable than the clocks of different nodes.
+    ended.sort_by_key(|task| (service.job_status.is_some() && is_current(task, service), task.created_at.as_deref()));
+
+    // The tasks of a global service have a node instead of a slot.
+    let place = |task: &'a Task| (task.slot, task.node_id.as_deref().filter(|_| task.slot.is_none()));
+    let last: BTreeMap<_, &Task> = ended.into_iter().map(|task| (place(task), task)).collect();
+    last.into_values().filter(|task| is_current(task, service)).collect()
+}
+
+/// Counts the tasks of a service that is not a job.
+fn progress_of(service: &Service, tasks: &[Task]) -> Progress {
+    let spec = service.spec.as_ref();
+    let replicated = spec.and_then(|spec| spec.mode.as_ref()?.replicated.as_ref());
+    let replicas = replicated.and_then(|replicated| replicated.replicas).unwrap_or_default();
+    let global = spec.and_then(|spec| spec.mode.as_ref()).is_some_and(|mode| mode.global.is_some());
+    let expected = || tasks.iter().filter(|task| task.desired_state == Some(TaskState::RUNNING)).count();
+    let wanted = if global { expected() } else { usize::try_from(replicas).unwrap_or_default() };
+
+    let status = service.update_status.as_ref();
+    let update = status.and_then(|status| status.state);
+    let is_rolling_out = matches!(update, Some(UpdateState::UPDATING | UpdateState::ROLLBACK_STARTED));
+
+    let is_running = |task: &&Task| state(task) == Some(TaskState::RUNNING);
+    // Specs are compared only during a rollout. After a paused update, slots are expected to run different specs.
+    let is_wanted =
+        |task: &&Task| task.desired_state == Some(TaskState::RUNNING) && (!is_rolling_out || is_current(task, service));
+    let running = tasks.iter().filter(is_running).filter(is_wanted).count();
+
+    // A slot whose last task completed and is not being replaced is treated as running.
+    let slots = |wanted: &dyn Fn(&Task) -> bool| -> BTreeSet<i64> {
+        tasks.iter().filter(|task| wanted(task)).filter_map(|task| task.slot).collect()
+    };
+    let live = slots(&|task| task.desired_state == Some(TaskState::RUNNING));
+    let complete = slots(&|task| state(task) == Some(TaskState::COMPLETE));
+    let running = running + if global { 0 } else { complete.difference(&live).count() };
+
+    // Do not wait for tasks on a node that is down, because that node cannot report that they have stopped.
+    let is_gone =
+        |task: &&Task| task.status.as_ref().is_some_and(|status| status.err.as_deref() == Some("its node is down"));
+    let leftover = tasks.iter().filter(is_running).filter(|task| !is_wanted(task) && !is_gone(task)).count();
+
+    let waiting = tasks.iter().filter(|task| matches!(state(task), Some(TaskState::PENDING | TaskState::READY)));
+    let pending_reason = waiting.filter_map(|task| task.status.as_ref()?.err.clone()).next();
+    let stopped = status.filter(|_| matches!(update, Some(UpdateState::PAUSED | UpdateState::ROLLBACK_PAUSED)));
+    let paused = stopped.map(|status| status.message.clone().unwrap_or_default());
+
+    let newest = |slot: usize| {
+        let here = |task: &&Task| task.slot == i64::try_from(slot).ok();
+        let wanted = tasks.iter().filter(here).filter(is_wanted).max_by_key(|task| task.created_at.clone());
+        wanted.and_then(state)
+    };
+    let slots = if global { Vec::new() } else { (1..=wanted.min(BARS_MAX + 1)).map(newest).collect() };
+    Progress { wanted, running, leftover, pending_reason, is_rolling_out, paused, slots, ..Progress::default() }
+}
+
+/// Removes the networks from a task spec, because changing a service's networks does not replace its tasks.
+fn without_networks(template: &TaskSpec) -> TaskSpec {
+    TaskSpec { networks: None, ..template.clone() }
+}
+
+/// Returns the progress bar for a task state.
+fn bar(state: Option<TaskState>) -> String {
+    let (word, stage) = match state {
+        None | Some(TaskState::READY) => ("waiting", 0),
+        Some(TaskState::PENDING) => ("pending", 1),
+        Some(TaskState::ACCEPTED) => ("accepted", 2),
+        Some(TaskState::PREPARING) => ("preparing", 3),
+        Some(TaskState::STARTING) => ("starting", 4),
+        Some(TaskState::RUNNING) => ("running", 5),
+        Some(_) => ("ended", 0),
+    };
+    let filled = "=".repeat(BAR_CHARS * stage / 5);
+    format!("{word:<9} [{:<width$}]", format!("{filled}>"), width = BAR_CHARS + 1)
+}
+
+impl Progress {
+    pub(in crate::commands) fn of(service: &Service, tasks: &[Task]) -> Self {
+        if service.spec.as_ref().is_some_and(is_scheduled) {
+            return Self { job: true, scheduled: true, ..Self::default() };
+        }
+
+        let mut progress = progress_of(service, tasks);
+        if let Some((completed, total)) = mode::job_counts(service) {
+            let pending_reason = progress.pending_reason;
+            progress = Self {
+                wanted: total as usize,
+                running: completed as usize,
+                job: true,
+                pending_reason,
+                ..Self::default()
+            };
+        }
+
+        let update = service.update_status.as_ref().and_then(|status| status.state);
+        progress.is_rolled_back = update == Some(UpdateState::ROLLBACK_COMPLETED);
+        let is_going_back = matches!(update, Some(UpdateState::ROLLBACK_STARTED | UpdateState::ROLLBACK_PAUSED));
+
+        progress.add_results(service, tasks);
+        progress.has_completed &= !progress.is_rolled_back && !is_going_back;
+        if is_going_back {
+            // The failure that explains a rollback belongs to the spec that is no longer current.
+            progress.error = failure::newest(tasks).and_then(|task| task.status.as_ref()?.err.clone());
+        }
+        progress
+    }
+
+    /// Adds what has become of the tasks with the current spec.
+    fn add_results(&mut self, service: &Service, tasks: &[Task]) {
+        let count = |wanted: TaskState| {
+            tasks.iter().filter(|task| state(task) == Some(wanted) && is_current(task, service)).count()
+        };
+        let ended = last_ended(service, tasks);
+        let has_run = |task: &&Task| {
+            let container = task.status.as_ref().and_then(|status| status.container_status.as_ref());
+            state(task) != Some(TaskState::SHUTDOWN) && container.is_some_and(|container| container.exit_code.is_some())
+        };
+        self.starting = count(TaskState::STARTING);
+        self.has_started = self.starting + count(TaskState::RUNNING) > 0 || ended.iter().any(has_run) || self.is_done();
+
+        let failed = failure::newest(ended.iter().copied());
+        self.error = failed.and_then(|task| task.status.as_ref()?.err.clone());
+        self.failed_task = failed.and_then(|task| task.id.clone());
+
+        // A rollout decides by itself whether a failure stops it. A global service does not miss a slot that has ended.
+        let is_given_up = |task: &&Task| failure::has_failed(task) && failure::error_of(task).contains(GIVEN_UP);
+        let is_incomplete = !self.is_done() || self.running == 0;
+        self.has_given_up = ended.iter().any(is_given_up) && !self.is_rolling_out && is_incomplete;
+
+        let completed = ended.iter().filter(|task| state(task) == Some(TaskState::COMPLETE)).count();
+        self.has_completed =
+            if self.job { self.is_done() } else { completed == ended.len() && completed >= self.wanted };
+    }
+
+    pub(in crate::commands) fn is_done(&self) -> bool {
+        self.running >= self.wanted && self.leftover == 0 && !self.is_rolling_out
+    }
+
+    /// Returns `true` if all tasks run with the requested spec. A task runs only once it has passed its health check.
+    pub(in crate::commands) fn is_healthy(&self) -> bool {
+        self.is_done() && self.paused.is_none() && !self.is_rolled_back
+    }
+
+    /// Returns `true` if a task with the current spec has failed, or if no node can run a task.
+    pub(in crate::commands) fn is_failing(&self) -> bool {
+        self.error.is_some() || self.pending_reason.as_ref().is_some_and(|reason| reason.contains("no suitable node"))
+    }
+
+    /// Returns `true` if a task waits because the nodes are full.
+    pub(in crate::commands) fn lacks_resources(&self) -> bool {
+        self.pending_reason.as_ref().is_some_and(|reason| reason.contains("insufficient resources"))
+    }
+
+    /// Returns a short description for a list of several services, such as `1/3 running, 2 starting`.
+    pub(in crate::commands) fn summary(&self) -> String {
+        if self.scheduled {
+            return "scheduled".to_owned();
+        }
+
+        let mut parts =
+            vec![format!("{}/{} {}", self.running, self.wanted, if self.job { "completed" } else { "running" })];
+        if self.starting > 0 {
+            parts.push(format!("{} starting", self.starting));
+        }
+        if self.leftover > 0 {
+            parts.push(format!("{} to stop", self.leftover));
+        }
+        if self.is_rolling_out {
+            parts.push("updating".to_owned());
+        }
+        parts.extend(self.pending_reason.clone());
+        parts.join(", ")
+    }
+
+    /// Returns the summary line, followed by one bar per task for small services.
+    pub(super) fn text(&self) -> String {
+        let mut text = self.line();
+        if !self.job && self.slots.len() <= BARS_MAX {
+            for (slot, state) in (1..).zip(&self.slots) {
+                text.push_str(&format!("\n{slot}/{}: {}", self.slots.len(), bar(*state)));
+            }
+        }
+        if self.is_done() {
+            text.push_str("\nverify: Waiting to verify that tasks are stable");
+        }
+        text
+    }
+
+    pub(super) fn line(&self) -> String {
+        let what = if self.job { "job progress" } else { "overall progress" };
+        let complete = if self.job { " complete" } else { "" };
+        let mut line = format!("{what}: {} out of {}{complete} tasks", self.running, self.wanted);
+        if self.leftover > 0 {
+            line.push_str(&format!(", {} to stop", self.leftover));
+        }
+        if let Some(reason) = &self.pending_reason {
+            line.push_str(&format!(": {reason}"));
+        }
+        if let Some(error) = self.error.as_ref().filter(|_| self.running < self.wanted) {
+            line.push_str(&format!(" (last failure: {error})"));
+        }
+        line
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bollard::models::{
+        NetworkAttachmentConfig, ServiceSpec, ServiceSpecMode, ServiceSpecModeReplicated, TaskStatus,
+    };
+
+    use super::*;
+
+    fn service(replicas: i64) -> Service {
+        let replicated = Some(ServiceSpecModeReplicated { replicas: Some(replicas) });
+        let spec = ServiceSpec {
+            mode: Some(ServiceSpecMode { replicated, ..Default::default() }),
+            task_template: Some(TaskSpec::default()),
+            ..Default::default()
+        };
+        Service { spec: Some(spec), ..Default::default() }
+    }
+
+    fn task(state: TaskState, desired: TaskState, spec: TaskSpec, err: &str) -> Task {
+        let err = (!err.is_empty()).then(|| err.to_owned());
+        let status = Some(TaskStatus { state: Some(state), err, ..Default::default() });
+        Task { status, desired_state: Some(desired), spec: Some(spec), ..Default::default() }
+    }
+
+    #[test]
+    fn converges_when_only_wanted_tasks_run() {
+        use TaskState::{FAILED, RUNNING, SHUTDOWN};
+        let new = TaskSpec::default;
+        let old = || TaskSpec { force_update: Some(7), ..TaskSpec::default() };
+        for (tasks, done) in [
+            (vec![], false),
+            (vec![task(RUNNING, RUNNING, new(), "")], false),
+            (vec![task(RUNNING, RUNNING, new(), ""), task(RUNNING, RUNNING, new(), "")], true),
+            (
+                vec![
+                    task(RUNNING, RUNNING, new(), ""),
+                    task(RUNNING, RUNNING, new(), ""),
+                    task(RUNNING, SHUTDOWN, old(), ""),
+                ],
+                false,
+            ),
+            (
+                vec![
+                    task(RUNNING, RUNNING, new(), ""),
+                    task(RUNNING, RUNNING, new(), ""),
+                    task(FAILED, SHUTDOWN, old(), "x"),
+                ],
+                true,
+            ),
+            (
+                vec![
+                    task(RUNNING, RUNNING, new(), ""),
+                    task(RUNNING, RUNNING, new(), ""),
+                    task(RUNNING, SHUTDOWN, new(), "its node is down"),
+                ],
+                true,
+            ),
+        ] {
+            assert_eq!(Progress::of(&service(2), &tasks).is_done(), done, "{tasks:?}");
+        }
+
+        // Scaling a service with a paused update leaves tasks with different specs.
+        let mixed = [task(RUNNING, RUNNING, new(), ""), task(RUNNING, RUNNING, old(), "")];
+        assert!(Progress::of(&service(2), &mixed).is_done());
+        assert!(Progress::of(&service(0), &[]).is_done());
+    }
+
+    #[test]
+    fn waits_for_rollout_until_it_pauses() {
+        let mut service = service(1);
+        let mut status =
+            bollard::models::ServiceUpdateStatus { state: Some(UpdateState::UPDATING), ..Default::default() };
+        service.update_status = Some(status.clone());
+        let tasks = [task(TaskState::RUNNING, TaskState::RUNNING, TaskSpec::default(), "")];
+        let old = TaskSpec { force_update: Some(7), ..TaskSpec::default() };
+        let before = Progress::of(&service, &[task(TaskState::RUNNING, TaskState::RUNNING, old, "")]);
+        assert_eq!((before.running, before.leftover), (0, 1));
+        assert!(!Progress::of(&service, &tasks).is_done());
+
+        status.state = Some(UpdateState::PAUSED);
+        status.message = Some("update paused".to_owned());
+        service.update_status = Some(status.clone());
+        assert_eq!(Progress::of(&service, &tasks).paused.as_deref(), Some("update paused"));
+
+        status.state = Some(UpdateState::COMPLETED);
+        service.update_status = Some(status);
+        assert!(Progress::of(&service, &tasks).is_done());
+    }
+
+    #[test]
+    fn joining_a_network_keeps_tasks_current() {
+        let mut service = service(1);
+        let networks = vec![NetworkAttachmentConfig { target: Some("back".to_owned()), ..Default::default() }];
+        service.spec.as_mut().unwrap().task_template.as_mut().unwrap().networks = Some(networks);
+        let tasks = [task(TaskState::RUNNING, TaskState::RUNNING, TaskSpec::default(), "")];
+        assert!(Progress::of(&service, &tasks).is_done());
+    }
+
+    #[test]
+    fn bars_grow_with_the_task_state() {
+        let filled = |state| bar(state).chars().filter(|character| *character == '=').count();
+        let states = [None, Some(TaskState::PENDING), Some(TaskState::PREPARING), Some(TaskState::RUNNING)];
+        assert!(states.windows(2).all(|pair| filled(pair[0]) < filled(pair[1])));
+        assert_eq!(bar(None).chars().count(), bar(Some(TaskState::RUNNING)).chars().count());
+    }
+
+    #[test]
+    fn summary_shows_the_last_failure() {
+        let tasks = [task(TaskState::FAILED, TaskState::SHUTDOWN, TaskSpec::default(), "no such command")];
+        let line = Progress::of(&service(1), &tasks).line();
+        assert_eq!(line, "overall progress: 0 out of 1 tasks (last failure: no such command)");
+    }
+
+    #[test]
+    fn failure_of_an_earlier_revision_is_not_shown() {
+        let old = TaskSpec { force_update: Some(7), ..TaskSpec::default() };
+        let tasks = [task(TaskState::FAILED, TaskState::SHUTDOWN, old, "exit (1); given up after 1 attempt")];
+        let progress = Progress::of(&service(1), &tasks);
+        assert_eq!(progress.line(), "overall progress: 0 out of 1 tasks");
+        assert!(!progress.has_given_up && !progress.has_started);
+    }
+
+    #[test]
+    fn job_gives_up_only_in_its_current_run() {
+        let mut job: Service = serde_json::from_value(serde_json::json!({
+            "Spec": { "Mode": { "ReplicatedJob": { "TotalCompletions": 1 } } },
+            "ServiceStatus": { "CompletedTasks": 0 },
+            "JobStatus": { "JobIteration": { "Index": 2 } },
+        }))
+        .unwrap();
+        let failed = |run: u64, error: &str| Task {
+            job_iteration: Some(bollard::models::ObjectVersion { index: Some(run) }),
+            ..task(TaskState::FAILED, TaskState::SHUTDOWN, TaskSpec::default(), error)
+        };
+
+        let given_up = "exit (1); given up after 1 attempt";
+        assert!(Progress::of(&job, &[failed(2, given_up)]).has_given_up);
+        assert!(!Progress::of(&job, &[failed(1, given_up)]).has_given_up);
+        assert!(!Progress::of(&job, &[failed(2, "exit (1)")]).has_given_up);
+
+        job.spec.as_mut().unwrap().labels = Some([("shoal.schedule".to_owned(), "@daily".to_owned())].into());
+        let scheduled = Progress::of(&job, &[failed(2, given_up)]);
+        assert!(scheduled.is_done() && !scheduled.has_given_up);
+    }
+
+    /// Peers may become healthy only after the services that depend on them have been deployed.
+    #[test]
+    fn started_does_not_require_health() {
+        let progress = |state| Progress::of(&service(3), &[task(state, TaskState::RUNNING, TaskSpec::default(), "")]);
+        assert!(!progress(TaskState::PREPARING).has_started);
+        assert!(progress(TaskState::STARTING).has_started && !progress(TaskState::STARTING).is_healthy());
+    }
+
+    #[test]
+    fn earlier_use_of_the_same_spec_has_not_completed() {
+        let completed = |force_update, created_at: &str| Task {
+            slot: Some(1),
+            created_at: Some(created_at.to_owned()),
+            ..task(TaskState::COMPLETE, TaskState::SHUTDOWN, TaskSpec { force_update, ..TaskSpec::default() }, "")
+        };
+        assert!(Progress::of(&service(1), &[completed(None, "2"), completed(Some(7), "1")]).has_completed);
+        assert!(!Progress::of(&service(1), &[completed(None, "1"), completed(Some(7), "2")]).has_completed);
+        assert!(!Progress::of(&service(1), &[]).has_completed);
+    }
+
+    #[test]
+    fn summary_shows_why_a_task_is_pending() {
+        let tasks = [task(TaskState::PENDING, TaskState::RUNNING, TaskSpec::default(), "waits for volume data")];
+        assert_eq!(
+            Progress::of(&service(1), &tasks).line(),
+            "overall progress: 0 out of 1 tasks: waits for volume data"
+        );
+    }
+}

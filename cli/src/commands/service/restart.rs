@@ -1,0 +1,56 @@
+//! `shoal service restart` replaces the tasks of services without changing their settings.
+
+use std::process::ExitCode;
+
+use anyhow::ensure;
+use bollard::models::ServiceSpec;
+use clap::Args;
+
+use super::{WaitArgs, change, converge_all, find};
+use crate::client::Client;
+use crate::commands::output::Output;
+use crate::compose::is_scheduled;
+
+#[derive(Debug, Args)]
+pub struct RestartArgs {
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// Service names or IDs.
+    #[arg(required = true, value_name = "SERVICE")]
+    services: Vec<String>,
+}
+
+pub(super) async fn run(args: &RestartArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    // Check all names first, so that a typo restarts nothing.
+    let mut ids = Vec::new();
+    let mut names = Vec::new();
+    for name in &args.services {
+        let service = find(client, name).await?;
+        ensure!(
+            !service.spec.as_ref().is_some_and(is_scheduled),
+            "cannot restart {name} because it is a scheduled job: run it now with `shoal service run {name}`"
+        );
+
+        let id = service.id.unwrap_or_else(|| name.clone());
+        if !ids.contains(&id) {
+            ids.push(id);
+            names.push(name);
+        }
+    }
+
+    for (id, name) in ids.iter().zip(names) {
+        let restart = |spec: &mut ServiceSpec| {
+            force_update(spec);
+            Ok(())
+        };
+        change(client, output, id, restart).await?;
+        output.line(name)?;
+    }
+    converge_all(args.wait, &ids, client, output).await
+}
+
+/// Changes a spec so that writing it replaces all tasks, or runs a job again.
+pub(in crate::commands) fn force_update(spec: &mut ServiceSpec) {
+    let task = spec.task_template.get_or_insert_default();
+    task.force_update = Some(task.force_update.unwrap_or_default().wrapping_add(1));
+}

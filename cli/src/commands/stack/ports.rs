@@ -1,0 +1,124 @@
+//! Checks the published ports of a stack, and finds the ports that move from one of its services to another.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bollard::models::{EndpointPortConfig, ServiceSpec};
+
+use super::existing::{Existing, stack_of};
+use super::step::{Change, Step};
+use crate::commands::objects::ObjectKind;
+use crate::compose::Stack;
+
+/// Returns a port in the form `8080/tcp`, or `None` if the node chooses its number.
+fn key(port: &EndpointPortConfig) -> Option<String> {
+    Some(format!("{}/{}", port.published_port.filter(|number| *number > 0)?, port.protocol?))
+}
+
+fn published(spec: &ServiceSpec) -> BTreeSet<String> {
+    spec.endpoint_spec.iter().flat_map(|endpoint| endpoint.ports.iter().flatten()).filter_map(key).collect()
+}
+
+fn name_of(spec: &ServiceSpec) -> &str {
+    spec.name.as_deref().unwrap_or_default()
+}
+
+/// Returns an error for each port that a service of the stack publishes if another service keeps it after `steps`.
+pub(super) fn conflicts(stack: &Stack, name: &str, existing: &Existing, steps: &[Step]) -> Vec<String> {
+    let change_of = |spec: &ServiceSpec| {
+        let mut services = steps.iter().filter(|step| step.kind == ObjectKind::Service);
+        services.find(|step| step.name.eq_ignore_ascii_case(name_of(spec))).map(|step| &step.change)
+    };
+    let keeps_ports = |spec: &&ServiceSpec| {
+        stack_of(spec.labels.as_ref()) != Some(name)
+            || matches!(change_of(spec), Some(Change::NotPruned | Change::Unchanged { .. } | Change::Restart { .. }))
+    };
+
+    let kept = existing.specs().filter(keeps_ports);
+    let mut holders: BTreeMap<String, &ServiceSpec> =
+        kept.flat_map(|spec| published(spec).into_iter().map(move |port| (port, spec))).collect();
+
+    let mut errors = Vec::new();
+    for spec in &stack.services {
+        for port in published(spec) {
+            let holder = *holders.entry(port.clone()).or_insert(spec);
+            if holder.name == spec.name {
+                continue;
+            }
+
+            let advice = match change_of(holder) {
+                Some(Change::NotPruned) => "deploy with --prune to remove that service",
+                _ => "choose another port",
+            };
+            errors.push(format!(
+                "the service {} cannot publish port {port} because the service {} publishes it: {advice}",
+                name_of(spec),
+                name_of(holder)
+            ));
+        }
+    }
+    errors
+}
+
+/// The services of a stack that have not been written yet, and the ports that they still hold.
+#[derive(Debug)]
+pub(super) struct PortHolders(BTreeMap<String, BTreeSet<String>>);
+
+impl PortHolders {
+    pub(super) fn new<'a>(current: impl Iterator<Item = &'a ServiceSpec>) -> Self {
+        Self(current.map(|spec| (name_of(spec).to_owned(), published(spec))).collect())
+    }
+
+    /// Records that `spec` is written next. Returns the services that must release ports first, with those ports.
+    pub(super) fn take(&mut self, spec: &ServiceSpec) -> BTreeMap<String, BTreeSet<String>> {
+        self.forget(name_of(spec));
+        let wanted = published(spec);
+
+        let mut releases = BTreeMap::new();
+        for (holder, held) in &mut self.0 {
+            let moved = &*held & &wanted;
+            if !moved.is_empty() {
+                *held = &*held - &moved;
+                releases.insert(holder.clone(), moved);
+            }
+        }
+        releases
+    }
+
+    /// Records that a service no longer holds its earlier ports.
+    pub(super) fn forget(&mut self, service: &str) {
+        self.0.remove(service);
+    }
+}
+
+/// Removes these ports from a spec.
+pub(super) fn release(spec: &mut ServiceSpec, released: &BTreeSet<String>) {
+    if let Some(ports) = spec.endpoint_spec.as_mut().and_then(|endpoint| endpoint.ports.as_mut()) {
+        ports.retain(|port| key(port).is_none_or(|key| !released.contains(&key)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn spec(name: &str, ports: &[u16]) -> ServiceSpec {
+        let port = |number: &u16| json!({ "Protocol": "tcp", "PublishedPort": number, "TargetPort": 80 });
+        let ports: Vec<Value> = ports.iter().map(port).collect();
+        serde_json::from_value(json!({ "Name": name, "EndpointSpec": { "Ports": ports } })).unwrap()
+    }
+
+    #[test]
+    fn swap_needs_one_release() {
+        let mut current = [spec("a", &[81]), spec("b", &[82, 83])];
+        let mut holders = PortHolders::new(current.iter());
+
+        let releases = holders.take(&spec("a", &[82]));
+        assert_eq!(Vec::from_iter(releases.keys()), ["b"]);
+        release(&mut current[1], &releases["b"]);
+        assert_eq!(current[1], spec("b", &[83]));
+
+        assert!(holders.take(&spec("b", &[81, 83])).is_empty());
+    }
+}

@@ -1,0 +1,138 @@
+//! Follows one service through a deployment: from waiting for its dependencies until it has converged or failed.
+
+use std::collections::BTreeSet;
+
+use bollard::models::{Service, Task};
+
+use super::board::Row;
+use super::order::{self, Failure, Observed};
+use super::step::Step;
+use crate::client::Client;
+use crate::commands::output::Output;
+use crate::commands::service::{Progress, Stability, failure};
+use crate::compose::{Condition, Dependency};
+
+/// Maximum number of different task errors that are reported for one service.
+const REPORTS_MAX: usize = 3;
+
+/// One service of a deployment.
+#[derive(Debug)]
+pub(super) struct Watch<'a> {
+    pub(super) name: String,
+    /// The step that deploys the service, until it has been executed.
+    pub(super) step: Option<Step>,
+    /// The service's ID, once the step has been executed.
+    pub(super) id: Option<String>,
+    /// The dependency that the step is waiting for.
+    pub(super) waits_for: Option<&'a Dependency>,
+    /// Whether other services wait for this service to complete.
+    one_shot: bool,
+    pub(super) progress: Option<Progress>,
+    stability: Stability,
+    pub(super) outcome: Option<Result<(), Failure>>,
+    /// The task errors that have been reported.
+    reported: BTreeSet<String>,
+}
+
+impl Watch<'_> {
+    pub(super) fn new(step: Step, one_shot: bool) -> Self {
+        Self {
+            name: step.name.clone(),
+            step: Some(step),
+            id: None,
+            waits_for: None,
+            one_shot,
+            progress: None,
+            stability: Stability::default(),
+            outcome: None,
+            reported: BTreeSet::new(),
+        }
+    }
+
+    /// Records the current state of the service. Returns `true` if this has changed its outcome.
+    pub(super) fn observe(&mut self, service: Option<&Service>, tasks: &[Task]) -> bool {
+        self.progress = service.map(|service| Progress::of(service, tasks));
+        let outcome = match service.zip(self.progress.as_ref()) {
+            None => Some(Err(Failure::Removed)),
+            Some((service, progress)) => {
+                let is_stable = self.stability.observe(progress, service, tasks);
+                let has_succeeded = if self.one_shot { progress.has_completed } else { is_stable };
+                order::failure(progress, self.one_shot).map(Err).or(has_succeeded.then_some(Ok(())))
+            }
+        };
+
+        // A failure is final. A service that has converged can still fail while other services are deployed.
+        let has_changed = outcome.is_some() && outcome != self.outcome && !self.has_failed();
+        if has_changed {
+            self.outcome = outcome;
+        }
+        has_changed
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        matches!(self.outcome, Some(Err(_)))
+    }
+
+    pub(super) fn observed(&self) -> Observed {
+        Observed::new(self.progress.as_ref(), self.has_failed())
+    }
+
+    /// Reports the newest failed task, unless its error has been reported. A task in `earlier` failed before the
+    /// deployment, and is reported only if it is the reason for the wait.
+    pub(super) async fn report_task(
+        &mut self,
+        tasks: &[Task],
+        earlier: &BTreeSet<String>,
+        client: &Client,
+        output: &mut Output,
+    ) {
+        let progress = self.progress.as_ref().filter(|progress| !progress.is_done());
+        let cause = progress.and_then(|progress| progress.failed_task.as_ref());
+        let is_relevant = |task: &&Task| task.id.as_ref().is_some_and(|id| !earlier.contains(id) || Some(id) == cause);
+        let Some(task) = failure::newest(tasks.iter().filter(is_relevant)) else { return };
+
+        // The node appends to the error when it gives up.
+        let error = failure::error_of(task).split(';').next().unwrap_or_default();
+        if self.reported.len() < REPORTS_MAX && self.reported.insert(error.to_owned()) {
+            failure::report(&self.name, task, client, output).await;
+        }
+    }
+
+    /// Returns the message for a service that has failed, with the command to run next.
+    pub(super) fn failure_message(&self) -> Option<String> {
+        let name = &self.name;
+        Some(match self.outcome.as_ref()?.as_ref().err()? {
+            Failure::Paused(message) => format!(
+                "service {name}: {message}. Deploy again to retry the update, or run `shoal service rollback {name}`."
+            ),
+            Failure::RolledBack => format!("service {name}: the update failed and was rolled back"),
+            Failure::GivenUp => format!(
+                "service {name} failed, and its restart policy allows no further attempt. \
+                 Run `shoal service logs {name}` to see its output."
+            ),
+            Failure::Removed => format!("service {name} was removed during the deployment"),
+        })
+    }
+
+    pub(super) fn row(&self) -> Row<'_> {
+        let text = match (&self.outcome, self.waits_for, &self.progress) {
+            (Some(Err(_)), ..) => "failed".to_owned(),
+            (Some(Ok(())), ..) if self.one_shot => "completed".to_owned(),
+            (Some(Ok(())), _, Some(progress)) => progress.summary(),
+            (None, _, Some(progress)) if progress.is_done() && !self.one_shot => {
+                format!("{}, verifying that tasks are stable", progress.summary())
+            }
+            (None, _, Some(progress)) => progress.summary(),
+            (_, Some(dependency), None) => {
+                let goal = match dependency.condition {
+                    Condition::Started => "start",
+                    Condition::Healthy => "become healthy",
+                    Condition::Completed => "complete",
+                };
+                format!("waiting for {} to {goal}", dependency.service)
+            }
+            (_, None, None) => "deploying".to_owned(),
+        };
+        Row { name: &self.name, text, is_finished: self.outcome.is_some() }
+    }
+}

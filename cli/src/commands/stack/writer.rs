@@ -1,0 +1,309 @@
+//! Writes the steps of a deployment to the node's API, one service at a time.
+//!
+//! Three kinds of change are delayed until a service needs them, so that a deployment that stops early leaves the old
+//! version intact: new contents of secrets and configs, moved ports, and the removal of services.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use bollard::models::{MountType, NetworkCreateRequest, SecretSpec, ServiceSpec, Task, TaskState};
+use shoal_api::status::{Created, Stored};
+
+use super::apply::remove;
+use super::existing::{Existing, stack_of};
+use super::plan::{RERUN_LABEL, changed_contents_error, fill_ids, mounts_file, runs_when_deployed};
+use super::ports::{self, PortHolders};
+use super::step::{Change, Step};
+use crate::client::{Client, encoded};
+use crate::commands::objects::{Failures, ObjectKind};
+use crate::commands::output::Output;
+use crate::commands::service::{self, INTERVAL, image_of, is_job};
+use crate::commands::{data, network};
+use crate::compose::{Network, SecretOrConfig, Stack};
+
+/// Part of the error that shoal and Docker return when an update would change the contents of a secret or config.
+const CONTENTS_CHANGED: &str = "only updates to Labels are allowed";
+/// How long a removed service's tasks may take to stop, in addition to their stop grace period.
+const STOP_MARGIN: Duration = Duration::from_secs(30);
+
+/// The writes of a deployment in progress.
+pub(super) struct Writer<'a> {
+    stack: &'a Stack,
+    existing: &'a Existing,
+    client: &'a Client,
+    /// Whether the command must not wait for tasks.
+    detach: bool,
+    /// The IDs of the secrets and configs that this deployment has created.
+    created: BTreeMap<(ObjectKind, String), String>,
+    /// The new contents of secrets and configs that have not been written yet.
+    edited: Vec<(ObjectKind, SecretOrConfig)>,
+    /// The steps that remove services and have not been executed yet.
+    pruned: Vec<Step>,
+    holders: PortHolders,
+    /// The services that this deployment has changed ahead of their own step.
+    touched: BTreeSet<String>,
+    pub(super) failures: Failures,
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(name: &str, stack: &'a Stack, existing: &'a Existing, detach: bool, client: &'a Client) -> Self {
+        let own = existing.specs().filter(|spec| stack_of(spec.labels.as_ref()) == Some(name));
+        Self {
+            stack,
+            existing,
+            client,
+            detach,
+            created: BTreeMap::new(),
+            edited: Vec::new(),
+            pruned: Vec::new(),
+            holders: PortHolders::new(own),
+            touched: BTreeSet::new(),
+            failures: Failures::default(),
+        }
+    }
+
+    /// Executes or queues a step that precedes the services. Returns the step if it deploys a service.
+    pub(super) async fn prepare(&mut self, step: Step, output: &mut Output) -> anyhow::Result<Option<Step>> {
+        let kind = step.kind;
+        let failed = failure_context(&step);
+
+        match step.change {
+            Change::Unchanged { .. } if kind != ObjectKind::Service => {}
+            Change::NotPruned => {}
+            Change::CreateNetwork(declared) => {
+                network::create(&request(declared), self.client, output).await.context(failed)?;
+            }
+            Change::CreateData(blob) => {
+                let id = data::create(kind, &spec(blob), self.client).await.context(failed)?;
+                self.created.insert((kind, step.name), id);
+            }
+            Change::CompareData { id, version, blob } | Change::LabelData { id, version, blob } => {
+                let path = format!("{}/update?version={version}", kind.path(&id));
+                match self.client.post_without_response(&path, &spec(blob)).await {
+                    Err(error) if error.to_string().contains(CONTENTS_CHANGED) => {
+                        bail!(changed_contents_error(kind, &step.name))
+                    }
+                    done => done.context(failed)?,
+                }
+            }
+            Change::ReplaceData { id, version, blob, same_labels } => {
+                if !same_labels {
+                    let path = format!("{}/update?version={version}", kind.path(&id));
+                    let labels = SecretSpec { data: None, ..spec(blob.clone()) };
+                    self.client.post_without_response(&path, &labels).await.context(failed)?;
+                }
+                self.edited.push((kind, blob));
+            }
+            Change::Remove { .. } => self.pruned.push(step),
+            Change::Unchanged { .. }
+            | Change::Restart { .. }
+            | Change::CreateService(_)
+            | Change::UpdateService { .. } => return Ok(Some(step)),
+        }
+        Ok(None)
+    }
+
+    /// Deploys one service, after the changes that it needs. Returns the service's ID.
+    pub(super) async fn deploy(&mut self, step: Step, output: &mut Output) -> anyhow::Result<String> {
+        let failed = failure_context(&step);
+        let stack = self.stack;
+        let declared = stack.services.iter().find(|spec| spec.name.as_ref() == Some(&step.name));
+        let is_mounted = |kind, name: &str| declared.is_some_and(|spec| mounts_file(spec, kind, name));
+        self.replace_contents(is_mounted, output).await?;
+
+        match step.change {
+            Change::CreateService(spec) => {
+                self.remove_predecessors(&spec, output).await?;
+                self.take_ports(&spec, output).await?;
+
+                let client = self.client.logged_in(image_of(&spec)).await;
+                let created: Created = client.post("/services/create", &self.with_ids(*spec)).await.context(failed)?;
+                output.stored(&created.stored);
+                Ok(created.id)
+            }
+            Change::UpdateService { id, mut version, mut spec } => {
+                self.take_ports(&spec, output).await?;
+                if self.touched.contains(&step.name) {
+                    version = self.catch_up(&id, &mut spec).await?;
+                }
+
+                let path = format!("/services/{}/update?version={version}", encoded(&id));
+                let client = self.client.logged_in(image_of(&spec)).await;
+                let stored: Stored = client.post(&path, &self.with_ids(*spec)).await.context(failed)?;
+                output.stored(&stored);
+                Ok(id)
+            }
+            Change::Unchanged { id } | Change::Restart { id } => Ok(id),
+            _ => unreachable!("`prepare` returns only the steps that deploy a service"),
+        }
+    }
+
+    /// Executes the queued steps that no service has needed. Call this when all services have been deployed.
+    pub(super) async fn finish(&mut self, output: &mut Output) -> anyhow::Result<()> {
+        self.prune(output).await;
+        self.replace_contents(|_, _| true, output).await
+    }
+
+    /// Removes the services that are no longer in the files.
+    pub(super) async fn prune(&mut self, output: &mut Output) {
+        for step in std::mem::take(&mut self.pruned) {
+            self.holders.forget(&step.name);
+            if let Err(error) = remove(&step, self.client, output).await {
+                self.failures.add(error, output);
+            }
+        }
+    }
+
+    /// Returns `true` if services that are no longer in the files have yet to be removed.
+    pub(super) fn has_unpruned(&self) -> bool {
+        !self.pruned.is_empty()
+    }
+
+    /// Writes the new contents of the matching secrets and configs. The node then restarts the services that use them.
+    async fn replace_contents(
+        &mut self,
+        matches: impl Fn(ObjectKind, &str) -> bool,
+        output: &mut Output,
+    ) -> anyhow::Result<()> {
+        let (due, later): (Vec<_>, Vec<_>) = self.edited.drain(..).partition(|(kind, blob)| matches(*kind, &blob.name));
+        self.edited = later;
+
+        for (kind, blob) in due {
+            let failed = format!("cannot update the {} {}", kind.word(), blob.name);
+            let users = self.existing.specs().filter(|spec| mounts_file(spec, kind, &blob.name));
+            self.touched.extend(users.filter_map(|spec| spec.name.clone()));
+            self.mark_jobs(kind, &blob.name, output).await.context(failed.clone())?;
+
+            let path = format!("/shoal{}", kind.path(&blob.name));
+            let stored: Stored = self.client.post(&path, &spec(blob)).await.context(failed)?;
+            output.stored(&stored);
+        }
+        Ok(())
+    }
+
+    /// Labels the jobs that use a secret or config whose contents are about to change. The node does not run them
+    /// again, and after an interruption the next deployment would otherwise see no difference.
+    async fn mark_jobs(&mut self, kind: ObjectKind, name: &str, output: &mut Output) -> anyhow::Result<()> {
+        let jobs = self.stack.services.iter().filter(|spec| runs_when_deployed(spec) && mounts_file(spec, kind, name));
+        for job in jobs.filter_map(|spec| spec.name.as_ref()).filter(|job| self.existing.service(job).is_some()) {
+            let mark = |spec: &mut ServiceSpec| {
+                spec.labels.get_or_insert_default().insert(RERUN_LABEL.to_owned(), true.to_string());
+                Ok(())
+            };
+            service::change(self.client, output, job, mark).await?;
+            self.touched.insert(job.clone());
+        }
+        Ok(())
+    }
+
+    /// Removes the ports that a service is about to publish from the stack's other services. Their tasks keep running.
+    async fn take_ports(&mut self, spec: &ServiceSpec, output: &mut Output) -> anyhow::Result<()> {
+        for (holder, released) in self.holders.take(spec) {
+            let release = |spec: &mut ServiceSpec| {
+                ports::release(spec, &released);
+                Ok(())
+            };
+            let changed = service::change(self.client, output, &holder, release).await;
+            changed.with_context(|| format!("cannot move a published port away from the service {holder}"))?;
+            self.touched.insert(holder);
+        }
+        Ok(())
+    }
+
+    /// Removes the pruned services that write to the same data as a new service, and waits until their tasks have
+    /// stopped. A renamed database must not run twice.
+    async fn remove_predecessors(&mut self, spec: &ServiceSpec, output: &mut Output) -> anyhow::Result<()> {
+        let existing = self.existing;
+        let spec_of = |step: &Step| existing.service(&step.name).and_then(|service| service.spec.as_ref());
+        let is_predecessor = |step: &Step| spec_of(step).is_some_and(|old| succeeds(spec, old));
+        let (predecessors, others): (Vec<Step>, Vec<Step>) = self.pruned.drain(..).partition(is_predecessor);
+        self.pruned = others;
+
+        for step in &predecessors {
+            self.holders.forget(&step.name);
+            remove(step, self.client, output).await?;
+        }
+        for step in predecessors.iter().filter(|_| !self.detach) {
+            let Change::Remove { id } = &step.change else { continue };
+            let container = spec_of(step).and_then(|old| old.task_template.as_ref()?.container_spec.as_ref());
+            let grace_ns = container.and_then(|container| u64::try_from(container.stop_grace_period?).ok());
+            let limit = Duration::from_nanos(grace_ns.unwrap_or_default()) + STOP_MARGIN;
+
+            output.progress(&format!("{}: waiting for its tasks to stop", step.name));
+            if !self.wait_until_stopped(id, limit).await? {
+                output.warning(format!("tasks of the removed service {} may still be running", step.name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `false` if a removed service still has running tasks after `limit`.
+    async fn wait_until_stopped(&self, id: &str, limit: Duration) -> anyhow::Result<bool> {
+        let is_running = |task: &Task| {
+            let state = task.status.as_ref().and_then(|status| status.state);
+            task.service_id.as_deref() == Some(id) && matches!(state, Some(TaskState::STARTING | TaskState::RUNNING))
+        };
+
+        let started = Instant::now();
+        while started.elapsed() < limit {
+            // The API cannot filter by a service that no longer exists.
+            let tasks: Vec<Task> = service::get_json(self.client, "/tasks").await?;
+            if !tasks.iter().any(is_running) {
+                return Ok(true);
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+        Ok(false)
+    }
+
+    /// Adapts a planned update to the writes that this deployment has caused since. Returns the current version.
+    async fn catch_up(&self, id: &str, spec: &mut ServiceSpec) -> anyhow::Result<u64> {
+        let current = service::find(self.client, id).await?;
+        let counter = current.spec.and_then(|spec| spec.task_template?.force_update);
+        let task = spec.task_template.get_or_insert_default();
+        task.force_update = task.force_update.max(counter);
+        Ok(current.version.and_then(|version| version.index).unwrap_or_default())
+    }
+
+    /// Adds the IDs of newly created secrets and configs to a spec.
+    fn with_ids(&self, mut spec: ServiceSpec) -> ServiceSpec {
+        fill_ids(&mut spec, |kind, name| self.created.get(&(kind, name.to_owned())).cloned());
+        spec
+    }
+}
+
+fn failure_context(step: &Step) -> String {
+    format!("cannot {} the {} {}", step.change.word(), step.kind.word(), step.name)
+}
+
+/// Returns `true` if a new service writes to the same data as an old service. A job only works next to a service.
+fn succeeds(new: &ServiceSpec, old: &ServiceSpec) -> bool {
+    !is_job(new) && !written_sources(new).is_disjoint(&written_sources(old))
+}
+
+/// Returns the volumes and host paths that a service mounts for writing, except for sockets.
+fn written_sources(spec: &ServiceSpec) -> BTreeSet<&str> {
+    let container = spec.task_template.as_ref().and_then(|task| task.container_spec.as_ref());
+    let mounts = container.into_iter().flat_map(|container| container.mounts.iter().flatten());
+    let written = mounts.filter(|mount| mount.read_only != Some(true) && mount.typ != Some(MountType::TMPFS));
+    let sources = written.filter_map(|mount| mount.source.as_deref());
+    sources.filter(|source| !source.is_empty() && !source.ends_with(".sock")).collect()
+}
+
+fn request(declared: Network) -> NetworkCreateRequest {
+    NetworkCreateRequest {
+        name: declared.name,
+        ipam: network::ipam(declared.subnets),
+        driver: Some(network::DRIVER.to_owned()),
+        attachable: Some(declared.attachable),
+        internal: Some(declared.internal),
+        labels: Some(declared.labels),
+        ..NetworkCreateRequest::default()
+    }
+}
+
+fn spec(blob: SecretOrConfig) -> SecretSpec {
+    let bytes = blob.data.unwrap_or_default();
+    SecretSpec { labels: Some(blob.labels), ..data::spec(blob.name, &bytes) }
+}
