@@ -11,6 +11,7 @@ mod incidents;
 mod jobs;
 mod lone_days;
 mod options;
+mod schedules;
 mod services;
 mod stacks;
 mod support;
@@ -102,6 +103,7 @@ const IN_LAB: &[(&str, InLab)] = named_by_function![
     jobs::job_runs_each_task_once,
     jobs::docker_cli_waits_for_jobs,
     jobs::job_result_survives_daemon_restart,
+    schedules::scheduled_job_runs_on_request,
     stacks::stack_deploys_updates_and_removes,
     stacks::docker_cli_deploys_stack,
     stacks::names_lead_to_own_stack_and_listening_family,

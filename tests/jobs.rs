@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use crate::support::{Lab, docker, has_docker, skip, tools, until};
 
 /// The image that contains the shell tools.
-const TOOLS: &str = "tools:1";
+pub(crate) const TOOLS: &str = "tools:1";
 
 /// Creates a directory that contains the script. Returns its path and the flag that mounts it at `/out`.
-fn directory(lab: &Lab, name: &str, script: &str) -> Result<(PathBuf, String)> {
+pub(crate) fn directory(lab: &Lab, name: &str, script: &str) -> Result<(PathBuf, String)> {
     let directory = lab.nodes[0].directory.with_file_name(format!("jobs-{name}"));
     fs::create_dir_all(&directory)?;
     let archive = tools::archive(&directory, TOOLS, &json!({}))?;
@@ -25,7 +25,7 @@ fn directory(lab: &Lab, name: &str, script: &str) -> Result<(PathBuf, String)> {
 }
 
 /// Returns how many tasks have written their line.
-fn runs(directory: &Path) -> Result<usize> {
+pub(crate) fn runs(directory: &Path) -> Result<usize> {
     Ok(fs::read_to_string(directory.join("runs"))?.lines().count())
 }
 

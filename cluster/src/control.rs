@@ -9,6 +9,7 @@ pub(crate) mod members;
 pub(crate) mod planning;
 pub(crate) mod removal;
 pub(crate) mod rollouts;
+pub(crate) mod schedules;
 pub(crate) mod tasks;
 pub(crate) mod trust;
 pub(crate) mod upgrade;

@@ -181,8 +181,8 @@ impl Intent {
         self.changes
     }
 
-    /// Returns a counter that increases when a service, node spec, volume claim, job completion, format or role
-    /// changes.
+    /// Returns a counter that increases when a service, node spec, volume claim, job completion, run, format or
+    /// role changes.
     pub fn spec_changes(&self) -> u64 {
         self.spec_changes
     }

@@ -196,6 +196,16 @@ pub enum Event {
         /// The delay before the next task starts in the slot, or `None` if the task is not restarted.
         retry_ms: Option<u64>,
     },
+    /// This node has started a run of a scheduled job, after this many ticks that did not start in time.
+    RunStarted {
+        service: ServiceId,
+        missed: u32,
+    },
+    /// This node has skipped ticks of a scheduled job, because the previous run has not ended.
+    TicksSkipped {
+        service: ServiceId,
+        count: u32,
+    },
     /// This node has caught up with the cluster or has stopped waiting, and now acts on the plan.
     Settled,
     /// This format is now active, because all members support it. No node can be downgraded to an earlier release.

@@ -43,6 +43,7 @@ use core::time::Duration;
 use crate::agent::Agent;
 use crate::control::planning::{PlanController, PlanUpdate};
 use crate::control::rollouts::{self, RolloutController};
+use crate::control::schedules::ScheduleController;
 use crate::control::tasks::TaskController;
 use crate::control::trust::TrustController;
 use crate::control::upgrade::FormatController;
@@ -99,6 +100,7 @@ pub struct Cluster {
     plan_controller: PlanController,
     task_controller: TaskController,
     rollout_controller: RolloutController,
+    schedule_controller: ScheduleController,
     format_controller: FormatController,
     trust_controller: TrustController,
     /// The cached views, or `None` if they are out of date.
@@ -187,6 +189,7 @@ impl Cluster {
             plan_controller: PlanController::new(now.mono),
             task_controller: TaskController::new(agent),
             rollout_controller: RolloutController::default(),
+            schedule_controller: ScheduleController::default(),
             format_controller: FormatController::default(),
             trust_controller: TrustController::new(&ctx.intent),
             views: None,
@@ -249,8 +252,12 @@ impl Cluster {
     /// Returns the latest time at which the caller must send [`Input::Timeout`].
     pub fn poll_timeout(&self) -> Instant {
         let protocols = self.ctx.membership.poll_timeout().min(self.ctx.gossip.deadline(&self.ctx.intent));
-        let controllers =
-            [Some(self.plan_controller.deadline()), self.task_controller.deadline(), self.format_controller.deadline()];
+        let controllers = [
+            Some(self.plan_controller.deadline()),
+            self.task_controller.deadline(),
+            self.schedule_controller.deadline(),
+            self.format_controller.deadline(),
+        ];
 
         controllers.into_iter().flatten().fold(protocols, Instant::min)
     }
@@ -405,6 +412,7 @@ impl Cluster {
 
         let mut changed = plan_changed || agent_ran;
         changed |= self.rollout_controller.reconcile(ctx, changed);
+        changed |= self.schedule_controller.reconcile(ctx);
         changed |= self.format_controller.reconcile(ctx);
         changed |= volumes::confirm(ctx);
         changed |= self.trust_controller.reconcile(ctx);

@@ -80,6 +80,8 @@ pub enum Mutation {
     AssignmentsKept,
     /// A node that comes up is assumed to run the tasks that it reported before.
     StaleReportBelieved,
+    /// Two managers that start the same tick of a scheduled job write different runs.
+    TickRepeated,
     /// Completions of jobs are not recorded.
     CompletionsForgotten,
     /// A member that was slow once is considered slow for the full ten minutes.
@@ -130,7 +132,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All mutations that the simulator must catch.
-    pub const ALL: [Self; 59] = [
+    pub const ALL: [Self; 60] = [
         Self::DroppedDelta,
         Self::ReusedDot,
         Self::VectorOverHole,
@@ -167,6 +169,7 @@ impl Mutation {
         Self::StartFirstIgnored,
         Self::AssignmentsKept,
         Self::StaleReportBelieved,
+        Self::TickRepeated,
         Self::CompletionsForgotten,
         Self::SlowForLong,
         Self::FenceIgnored,

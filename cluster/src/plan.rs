@@ -15,6 +15,7 @@ pub mod placement;
 pub mod ports;
 pub mod rollout;
 pub mod routes;
+pub(crate) mod runs;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod virtual_addresses;

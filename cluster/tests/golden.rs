@@ -25,6 +25,7 @@ use shoal_cluster::intent::model::image_tag::ImageTag;
 use shoal_cluster::intent::model::job::{Completions, SlotSet};
 use shoal_cluster::intent::model::node::{Availability, NodeIntent, NodeSpec};
 use shoal_cluster::intent::model::object::{DataKind, DataSpec, NetworkSpec, Object, ObjectName, Part};
+use shoal_cluster::intent::model::runs::{Outcome, Run, Runs, Scheduled};
 use shoal_cluster::intent::model::service::container::{
     ExtraHost, Log, Mount, MountSource, Ulimit, VolumeName, VolumeOptions,
 };
@@ -183,6 +184,7 @@ impl IntoService for ServiceSpec {
             }],
             ports_ms: BTreeMap::new(),
             contents: BTreeMap::new(),
+            scheduled: None,
             spec: self,
         }
     }
@@ -310,7 +312,8 @@ fn ruling() -> Ruling {
 }
 
 fn vectors() -> Vec<(&'static str, Vec<u8>)> {
-    [messages(), records_and_values(), format_5_vectors(), listening_vectors(), image_tag_vectors()].concat()
+    [messages(), records_and_values(), format_5_vectors(), listening_vectors(), image_tag_vectors(), schedule_vectors()]
+        .concat()
 }
 
 fn messages() -> Vec<(&'static str, Vec<u8>)> {
@@ -451,6 +454,17 @@ fn listening_vectors() -> Vec<(&'static str, Vec<u8>)> {
 fn image_tag_vectors() -> Vec<(&'static str, Vec<u8>)> {
     let tag = ImageTag { reference: "web:1".into(), digest: "a".into(), in_registry: Some("b".into()) };
     vec![("value image tag", extension::encode(&tag))]
+}
+
+fn schedule_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    let scheduled = Some(Scheduled { since_ms: 300, runs: Runs::default() });
+    let end = Some((Outcome::Succeeded, 9));
+    let run = Run { revision: 1, order: 2, spec: 3, tick_ms: Some(4), started_ms: 5, missed: 6, skipped: 7, end };
+
+    vec![
+        ("value scheduled job", extension::encode(&Service { scheduled, ..service() })),
+        ("value runs", extension::encode(&Runs { handled_ms: 300, since_ms: 8, recent: vec![run] })),
+    ]
 }
 
 #[test]

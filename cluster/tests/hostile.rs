@@ -90,6 +90,8 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (Key::handed(&id, &node), value("value ring")),
         (Key::of(Kind::Content, id), value("value content")),
         (shoal_cluster::intent::model::image_tag::key("web:1"), value("value image tag")),
+        (Key::service(&web), value("value scheduled job")),
+        (Key::runs(&ServiceId([0x22; 16])), value("value runs")),
     ]
 }
 

@@ -5,7 +5,7 @@ mod filter;
 use std::io::IsTerminal;
 
 use clap::ValueEnum;
-use shoal_cluster::{Cluster, CommandError, Event, NodeId, TaskId};
+use shoal_cluster::{Cluster, CommandError, Event, NodeId, ServiceId, TaskId};
 use tracing_subscriber::EnvFilter;
 
 /// Default levels for libraries that would otherwise log every query or packet.
@@ -74,6 +74,13 @@ pub fn notify(event: &Event, core: &Cluster) {
             let (slot, reason) = failure(core, id).unwrap_or_default();
             tracing::warn!(slot, reason, task = %id, retry_ms, "task failed");
         }
+        Event::RunStarted { service, missed: 0 } => tracing::info!(job = job_name(core, service), "started a run"),
+        Event::RunStarted { service, missed } => {
+            tracing::warn!(job = job_name(core, service), missed, "started a run after missing scheduled runs");
+        }
+        Event::TicksSkipped { service, count } => {
+            tracing::warn!(job = job_name(core, service), count, "skipped a run: the previous run has not ended");
+        }
         Event::Settled => tracing::info!("settled: this node now acts on the cluster state"),
         Event::FormatRaised(format) => {
             tracing::info!(
@@ -82,6 +89,10 @@ pub fn notify(event: &Event, core: &Cluster) {
             );
         }
     }
+}
+
+fn job_name(core: &Cluster, id: &ServiceId) -> String {
+    core.intent().service(id).map_or_else(|| id.to_string(), |job| job.spec.name.to_string())
 }
 
 /// Returns the slot (`SERVICE.SLOT`) and the error of a failed task on this node.

@@ -27,6 +27,7 @@ pub(crate) mod removed;
 mod replicas;
 pub(crate) mod rollouts;
 mod room;
+pub(crate) mod schedules;
 pub(crate) mod survivor;
 mod tombstones;
 mod trust;
@@ -47,7 +48,7 @@ pub(crate) use tombstones::kept;
 type Checker = (&'static str, fn(&mut World) -> Result<(), String>);
 
 /// The checkers of a healed world, with the cheap checkers first.
-const ALL: [Checker; 18] = [
+const ALL: [Checker; 19] = [
     ("agreement", agreement::check),
     ("followed", followed::check),
     ("forged", forged::check),
@@ -56,6 +57,7 @@ const ALL: [Checker; 18] = [
     ("objects", objects::check),
     ("rollouts", rollouts::check),
     ("jobs", jobs::check),
+    ("schedules", schedules::check),
     ("replicas", replicas::check),
     ("drained", drained::check),
     ("constraints", constraints::check),

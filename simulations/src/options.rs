@@ -188,6 +188,9 @@ pub struct Options {
     /// Whether most services write to a directory that all nodes share.
     #[serde(default)]
     pub shares: bool,
+    /// Whether most services are jobs that are scheduled for every minute.
+    #[serde(default)]
+    pub schedules: bool,
     /// A log is compacted once it has this many records more than twice the last snapshot.
     #[serde(default = "default_compact_above")]
     pub compact_above: usize,
@@ -288,10 +291,18 @@ impl Options {
             same_blocks,
             volumes,
             shares: false,
+            schedules: false,
             compact_above,
             horizon_s,
             sabotage: None,
         }
+    }
+
+    /// Adds scheduled jobs, and spreads the same number of commands over a fault phase that spans several ticks.
+    pub fn add_schedules(&mut self) {
+        self.schedules = true;
+        self.safety_s *= 3;
+        self.commands_percent /= 3;
     }
 
     /// Returns `true` if the fault is enabled.
@@ -383,6 +394,9 @@ impl fmt::Display for Options {
         }
         if self.shares {
             write!(f, ", shares")?;
+        }
+        if self.schedules {
+            write!(f, ", schedules")?;
         }
         if self.compact_above != default_compact_above() {
             write!(f, ", logs of {} records", self.compact_above)?;

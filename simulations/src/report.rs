@@ -189,6 +189,9 @@ impl Report {
         if *shares {
             command += " --shares";
         }
+        if self.options.schedules {
+            command += " --schedules";
+        }
         if let Some(value) = sabotage.as_ref().and_then(clap::ValueEnum::to_possible_value) {
             command += &format!(" --sabotage {}", value.get_name());
         }

@@ -11,7 +11,7 @@ use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::plan::forecast::Change;
 
 use crate::checkers::available::Available;
-use crate::checkers::{self, forecast, kept, over, survivor};
+use crate::checkers::{self, forecast, kept, over, schedules, survivor};
 use crate::progress;
 use crate::report::{Moved, Outcome, Report};
 use crate::script::Script;
@@ -110,12 +110,14 @@ fn liveness(world: &mut World, report: &mut Report) -> Result<(), Outcome> {
     }
 
     upgrade(world)?;
+    await_tick(world)?;
     if world.options.drain {
         drain(world)?;
     }
 
     if world.options.survivor {
         survive(world, report)?;
+        await_tick(world)?;
         // Nodes that all return at once may talk to each other before they learn what the survivor knows.
         world.watch.over = over::Over::default();
         world.heal();
@@ -124,6 +126,18 @@ fn liveness(world: &mut World, report: &mut Report) -> Result<(), Outcome> {
 
     collect_tombstones(world)?;
     if world.options.join { join(world) } else { Ok(()) }
+}
+
+/// Runs until the next tick of the scheduled jobs must have started, if this run has any.
+fn await_tick(world: &mut World) -> Result<(), Outcome> {
+    if !world.options.schedules {
+        return Ok(());
+    }
+
+    let now_ms = world.nodes[0].now(world.at_us).wall_ms;
+    let wait_ms = schedules::MINUTE_MS - now_ms % schedules::MINUTE_MS + schedules::START_MAX_MS;
+    world.run_until(world.at_us + wait_ms * 1_000);
+    settle(world).map(drop)
 }
 
 /// How long the world took to become stable, and its traffic while it was stable.

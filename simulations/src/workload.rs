@@ -9,6 +9,7 @@
 
 pub(crate) mod edits;
 pub(crate) mod objects;
+mod schedules;
 mod specs;
 pub(crate) mod trust;
 pub(crate) mod volumes;
@@ -133,6 +134,9 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
     }
     if world.options.shares {
         volumes::draw_share(&mut command, roll);
+    }
+    if world.options.schedules {
+        schedules::draw(&mut command, roll);
     }
 
     world.ledger.tried = write;

@@ -248,6 +248,11 @@ impl World {
         self.queue_at(Duration::ZERO, Event::Restart { node });
     }
 
+    /// Returns `true` if any step so far [may have hidden reports](crate::step::Step::may_hide_reports).
+    pub(crate) fn may_have_hidden_reports(&self) -> bool {
+        self.hidden_until_us > 0
+    }
+
     /// Increments a counter of the report.
     pub(crate) fn count(&mut self, what: &'static str) {
         *self.counts.entry(what).or_default() += 1;

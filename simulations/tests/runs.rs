@@ -41,6 +41,36 @@ fn recorded_run_reproduces_its_trace() {
     assert_eq!(run::run(&read.with_generated_steps()).hash, run::run(&script).hash);
 }
 
+/// Checks that a run with scheduled jobs passes, and that some of their ticks ran.
+fn assert_ticks_ran(report: &Report) {
+    assert_eq!(report.outcome, Outcome::Passed, "{report}");
+    assert!(report.counts.iter().any(|(what, _)| *what == "ticks of scheduled jobs that ran"), "{report:?}");
+}
+
+#[test]
+fn scheduled_jobs_survive_faults() {
+    for (seed, faults) in [
+        (1, &[Fault::Exit, Fault::Loss][..]),
+        (2, &[Fault::Crash, Fault::PowerLoss, Fault::Pause]),
+        (3, &[Fault::Partition, Fault::Jump, Fault::Drift]),
+    ] {
+        let mut options = options(seed, 3, faults);
+        options.add_schedules();
+        options.survivor = true;
+        assert_ticks_ran(&run(options));
+    }
+}
+
+#[test]
+fn both_sides_of_a_partition_start_the_same_run() {
+    let script = Script::read("regressions/a-tick-runs-once-in-a-split.toml".as_ref()).expect("the script is valid");
+    let report = run::run(&script);
+
+    assert_ticks_ran(&report);
+    let repeated = "tasks of jobs that did what another had done";
+    assert!(report.counts.iter().any(|(what, _)| *what == repeated), "{report:?}");
+}
+
 fn caught(sabotage: Sabotage) -> String {
     let mut options = options(5, 5, &[Fault::Crash]);
     options.sabotage = Some(sabotage);

@@ -115,6 +115,12 @@ Examples:
   # Run a job again
   shoal service restart migrate";
 
+pub(super) const SERVICE_RUN: &str = "\
+Examples:
+  # Create a job that runs every night, then test it now
+  shoal service create --name backup --mode replicated-job --schedule '30 2 * * *' backup:1
+  shoal service run backup";
+
 pub(super) const SERVICE_ROLLBACK: &str = "\
 Examples:
   # Revert to the previous version

@@ -15,6 +15,7 @@ mod progress;
 mod references;
 mod restart;
 mod rolling;
+mod schedule;
 mod update;
 mod uses;
 
@@ -91,6 +92,9 @@ pub enum ServiceCommand {
     /// Revert a service to its previous version, or to any version in its history.
     #[command(after_help = examples::SERVICE_ROLLBACK)]
     Rollback(rolling::RollbackArgs),
+    /// Run a scheduled job now, and wait until the run has ended.
+    #[command(after_help = examples::SERVICE_RUN)]
+    Run(schedule::RunArgs),
     /// List the versions of a service, with the time and node of each change.
     History {
         /// Service name or ID.
@@ -162,6 +166,7 @@ pub(super) async fn run(command: ServiceCommand, client: &Client, output: &mut O
         ServiceCommand::Update(args) => update::run(*args, client, output).await,
         ServiceCommand::Restart(args) => restart::run(&args, client, output).await,
         ServiceCommand::Rollback(args) => rolling::rollback(&args, client, output).await,
+        ServiceCommand::Run(args) => schedule::run(&args, client, output).await,
         ServiceCommand::History { service } => rolling::history(&service, client, output).await,
         ServiceCommand::Rm { services } => remove_stored("/services", &services, "", client, output).await,
     }

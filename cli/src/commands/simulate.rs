@@ -52,11 +52,15 @@ impl SimulateArgs {
 /// Runs the simulation. Fails if a service stays below its replica count or is unavailable for too long.
 #[expect(clippy::print_stdout, reason = "the command's output")]
 pub fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
-    let services = services(&args.stack)?;
+    let mut services = services(&args.stack)?;
+    let jobs: Vec<ServiceSpec> = services.extract_if(.., |service| service.mode.is_job()).collect();
     let nodes = read_toml(&args.nodes)?;
     let (fault, selector) = args.fault();
     let what_if = what_if::what_if(&services, &nodes, fault, &selector, args.seed)?;
 
+    for job in jobs {
+        println!("{} is a job and is not simulated, because it has no replicas to keep running", job.name);
+    }
     print!("{what_if}");
     let holds = what_if.holds(Duration::from_secs(args.down_max));
     println!("{}", if holds { "every service holds" } else { "some services do not hold" });
@@ -79,11 +83,7 @@ fn services(path: &Path) -> anyhow::Result<Vec<ServiceSpec>> {
 
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
     let stack = stack::read_with(&[path.to_owned()], &name, &|_| Ok(()))?;
-    let services = stack.services.iter().map(accept_outline).collect::<Result<Vec<ServiceSpec>, _>>()?;
-    if let Some(job) = services.iter().find(|service| service.mode.is_job()) {
-        anyhow::bail!("{} is a job (replicated-job or global-job), and jobs are not simulated: remove it", job.name);
-    }
-    Ok(services)
+    Ok(stack.services.iter().map(accept_outline).collect::<Result<Vec<ServiceSpec>, _>>()?)
 }
 
 #[cfg(test)]
@@ -107,6 +107,6 @@ mod tests {
         assert_eq!(services[1].placement.constraints[0].to_string(), "node.labels.disk==ssd");
 
         std::fs::write(&path, "services: { web: { image: web, deploy: { mode: replicated-job } } }").unwrap();
-        assert!(super::services(&path).unwrap_err().to_string().contains("replicated-job"));
+        assert!(super::services(&path).unwrap()[0].mode.is_job());
     }
 }

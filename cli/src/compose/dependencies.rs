@@ -6,12 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bollard::models::{ServiceSpec, TaskSpecRestartPolicyConditionEnum as Restart};
+use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
 
 use super::ReadContext;
 use super::tree::{ComposeError, Located, invalid};
-
-/// The service label that makes a job run on a schedule.
-const SCHEDULE_LABEL: &str = "shoal.schedule";
 
 /// The dependencies of each service, by its name in the cluster. They contain no cycle.
 pub type Dependencies = BTreeMap<String, Vec<Dependency>>;

@@ -163,6 +163,11 @@ impl Agent {
             return Decision::Stop;
         }
 
+        // The run of a scheduled job has ended while this node was considered down. Its task may still finish.
+        if service.is_idle() && report.state == TaskState::Running && !self.is_evacuating(cluster) {
+            return Decision::Keep;
+        }
+
         match cluster.plan.assignments.get(&task.slot()) {
             Some(node) if *node == self.own || mutation::on(Mutation::DoublePlacement) => Decision::Keep,
             Some(_) if fenced && !mutation::on(Mutation::FenceIgnored) => Decision::Stop,

@@ -10,7 +10,7 @@ mod volumes;
 use alloc::string::ToString;
 use core::fmt;
 
-use super::{Context, removal, upgrade};
+use super::{Context, removal, schedules, upgrade};
 use crate::id::NodeId;
 use crate::intent::key::Key;
 use crate::intent::model::node::{NodeIntent, NodeSpec};
@@ -33,6 +33,7 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
         Command::CreateService(spec) => services::create(ctx, spec),
         Command::UpdateService { id, version, spec } => services::update(ctx, &id, version, spec),
         Command::RollbackService { id, version, to } => services::rollback(ctx, &id, version, to),
+        Command::RunJob(id) => schedules::run_now(ctx, &id),
         Command::RemoveService(id) => services::remove(ctx, &id),
         Command::UpdateNode { node, version, spec } => update_node(ctx, node, version, spec),
         Command::RemoveNode { node, force } => removal::remove_node(ctx, node, force),

@@ -94,8 +94,8 @@ impl Conflicted {
 /// Returns `true` if a register holds concurrent versions that an operator should look at.
 ///
 /// Versions with equal values never conflict. Some kinds also resolve themselves: the node that loses a block claims
-/// another block, the greatest verdict or format wins, the later image tag wins, and the removal of a node overrides
-/// all other writes to it.
+/// another block, the greatest verdict or format wins, the later image tag wins, the runs of a job are merged, and the
+/// removal of a node overrides all other writes to it.
 fn is_conflict(key: &Key, register: &Register) -> bool {
     if key.kind() == Some(Kind::Volume) {
         let mut nodes = volume::claims(register).map(|(_, node)| node);
@@ -108,7 +108,8 @@ fn is_conflict(key: &Key, register: &Register) -> bool {
     let mut values = values.filter(|value| value.is_some() || !ignores_tombstones);
     let differ = values.next().is_some_and(|first| values.any(|value| value != first));
 
-    let resolves_itself = matches!(key.kind(), Some(Kind::Block | Kind::Verdict | Kind::Format | Kind::ImageTag));
+    let resolves_itself =
+        matches!(key.kind(), Some(Kind::Block | Kind::Verdict | Kind::Format | Kind::ImageTag | Kind::Runs));
     differ && !resolves_itself && !key.kind().is_some_and(Kind::is_trust_data) && !removal::has_removal(key, register)
 }
 

@@ -64,10 +64,12 @@ pub enum Kind {
     Content,
     /// Maps the hash of an image name to its [`ImageTag`](super::model::image_tag::ImageTag).
     ImageTag,
+    /// Maps the service id of a scheduled job to its [`Runs`](super::model::runs::Runs).
+    Runs,
 }
 
 impl Kind {
-    const ALL: [Self; 20] = [
+    const ALL: [Self; 21] = [
         Self::Service,
         Self::Block,
         Self::Node,
@@ -88,6 +90,7 @@ impl Kind {
         Self::Handed,
         Self::Content,
         Self::ImageTag,
+        Self::Runs,
     ];
 
     /// Returns `true` if operators write objects of this kind directly.
@@ -124,6 +127,7 @@ impl Kind {
             Self::Handed => 18,
             Self::Content => 19,
             Self::ImageTag => 20,
+            Self::Runs => 21,
         }
     }
 }
@@ -157,6 +161,11 @@ impl Key {
     /// Returns the key that records which slots of a job a node has completed.
     pub fn completions(service: &ServiceId, node: &NodeId) -> Self {
         Self { kind: Kind::Completions.number(), name: format!("{service}.{node}") }
+    }
+
+    /// Returns the key that records the runs of a scheduled job.
+    pub fn runs(service: &ServiceId) -> Self {
+        Self::of(Kind::Runs, service)
     }
 
     /// Returns the key of the cluster format.
@@ -203,6 +212,11 @@ impl Key {
     pub fn completions_of(&self) -> Option<(ServiceId, [u8; 16])> {
         let (service, node) = self.name.split_once('.')?;
         Some((ServiceId(id::parse(service)?), id::parse(node)?))
+    }
+
+    /// Parses a canonical [`Kind::Runs`] key into the job.
+    pub fn runs_of(&self) -> Option<ServiceId> {
+        Some(ServiceId(id::parse(&self.name)?)).filter(|service| Self::runs(service) == *self)
     }
 
     /// Returns the kind, or `None` if this release does not know it.

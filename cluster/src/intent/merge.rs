@@ -124,9 +124,15 @@ impl Intent {
             self.trust_changes += 1;
         }
         match key.kind() {
-            Some(Kind::Service | Kind::Node | Kind::Volume | Kind::Completions | Kind::Format | Kind::RoleLog) => {
-                self.spec_changes += 1
-            }
+            Some(
+                Kind::Service
+                | Kind::Node
+                | Kind::Volume
+                | Kind::Completions
+                | Kind::Runs
+                | Kind::Format
+                | Kind::RoleLog,
+            ) => self.spec_changes += 1,
             Some(Kind::Block) => self.block_changes += 1,
             Some(Kind::Verdict) => self.verdict_changes += 1,
             _ => {}

@@ -6,6 +6,8 @@ pub mod image_tag;
 pub mod job;
 pub mod node;
 pub mod object;
+pub mod runs;
+pub mod schedule;
 pub mod service;
 pub mod share;
 pub mod update;

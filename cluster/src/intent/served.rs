@@ -11,6 +11,7 @@ use super::model::image_tag::ImageTags;
 use super::model::job::Completions;
 use super::model::node::{NodeIntent, NodeTimes};
 use super::model::object::ServedObjects;
+use super::model::runs::Runs;
 use super::model::service::Service;
 use super::model::service::container::VolumeName;
 use super::model::update::{Ruling, Verdict};
@@ -47,6 +48,8 @@ pub(super) struct Served {
     rulings: BTreeMap<(ServiceId, RolloutId), (Ruling, Stamp)>,
     /// The completions of each job, by the short id of the node.
     completions: BTreeMap<ServiceId, BTreeMap<[u8; 16], Completions>>,
+    /// The merged runs of each scheduled job.
+    runs: BTreeMap<ServiceId, Runs>,
     /// The services whose rollout is still in progress.
     rolling: BTreeSet<ServiceId>,
     /// The services whose rollout was rolled back automatically.
@@ -125,6 +128,11 @@ impl Served {
         self.completions.iter().filter(move |(_, nodes)| nodes.contains_key(&node)).map(|(service, _)| *service)
     }
 
+    /// Returns the services for which runs are stored.
+    pub(super) fn with_runs(&self) -> impl Iterator<Item = ServiceId> {
+        self.runs.keys().copied()
+    }
+
     /// Updates the cache after a register has changed.
     pub(super) fn refresh(&mut self, key: &Key, register: &Register) {
         let needs = match key.kind() {
@@ -135,6 +143,7 @@ impl Served {
             Some(Kind::Verdict) => return self.refresh_ruling(key, register),
             Some(Kind::Volume) => return self.refresh_volume(key, register),
             Some(Kind::Completions) => return self.refresh_completions(key, register),
+            Some(Kind::Runs) => return self.refresh_runs(key, register),
             Some(Kind::Format) => return self.formats.refresh(key, register),
             Some(Kind::Settings) => {
                 register.winner().and_then(|last| extension::decode::<Settings>(last.value.as_ref()?).ok()?.1)
@@ -170,6 +179,20 @@ impl Served {
 
         if nodes.is_empty() {
             self.completions.remove(&service);
+        }
+    }
+
+    fn refresh_runs(&mut self, key: &Key, register: &Register) {
+        let Some(id) = key.runs_of() else { return };
+        match Runs::of(register) {
+            Some(runs) => self.runs.insert(id, runs),
+            None => self.runs.remove(&id),
+        };
+
+        for name in self.ids.get(&id).into_iter().flatten() {
+            if let Some(job) = self.services.get_mut(name).filter(|service| service.scheduled.is_some()) {
+                Arc::make_mut(job).apply_runs(self.runs.get(&id).cloned().unwrap_or_default());
+            }
         }
     }
 
@@ -233,6 +256,11 @@ impl Served {
         };
 
         service.index = index(service.version, register);
+        service.scheduled.take_if(|_| !service.spec.mode.is_job());
+        if service.scheduled.is_some() {
+            service.apply_runs(self.runs.get(&service.id).cloned().unwrap_or_default());
+        }
+
         self.ids.entry(service.id).or_default().insert(String::from(name));
         self.services.insert(String::from(name), Arc::new(service));
         needs

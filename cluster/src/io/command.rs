@@ -31,6 +31,8 @@ pub enum Command {
         /// The version to restore, or `None` for the previous version.
         to: Option<u64>,
     },
+    /// Start a run of a scheduled job now.
+    RunJob(ServiceId),
     /// Remove a service and its tasks.
     RemoveService(ServiceId),
     /// Replace the spec of a node.

@@ -138,6 +138,13 @@ pub enum CommandError {
     NodeSpec(#[from] NodeSpecError),
     #[error("the mode of service {0} cannot be changed: remove the service and create it again")]
     ModeChange(Name),
+    #[error("service {0} is not a scheduled job: to run it again, use `shoal service update --force {0}`")]
+    NotScheduled(Name),
+    #[error(
+        "the previous run of job {0} has not ended: check it with `shoal service ps {0}`, or let new runs stop it with \
+         `shoal service update --schedule-overlap replace {0}`"
+    )]
+    StillRunning(Name),
     #[error("renaming services is not supported: cannot rename {from} to {to}")]
     Rename { from: Name, to: Name },
     #[error(transparent)]

@@ -97,9 +97,9 @@ fn service_input(service: &Service, intent: &Intent, affinity: Option<&VolumeAff
 
     let mut input = ServiceInput {
         id: service.id,
-        replicas: if intent.is_done(service) { 0 } else { spec.runners() },
+        replicas: if intent.is_done(service) || service.is_idle() { 0 } else { spec.runners() },
         job: spec.mode.is_job().then(|| Job { slots: spec.replicas, done: intent.completed(service) }),
-        global: spec.mode.is_global(),
+        global: spec.mode.is_global() && !service.is_idle(),
         reserved: reserved(&spec),
         constraints: placement.constraints.clone(),
         platforms: placement.platforms.clone(),

@@ -75,6 +75,7 @@ pub(crate) fn service(number: u8, name: &str, replicas: u32, revision: u64) -> S
         history: Vec::new(),
         ports_ms: BTreeMap::new(),
         contents: BTreeMap::new(),
+        scheduled: None,
         spec,
     }
 }

@@ -46,9 +46,10 @@ pub fn affinities(intent: &Intent) -> BTreeMap<ServiceId, VolumeAffinity> {
 
     let mut makers: BTreeMap<&VolumeName, ServiceId> = BTreeMap::new();
     let mut without_node = BTreeSet::new();
-    // A service without replicas neither waits for a volume nor creates one.
-    let is_affected =
-        |service: &&Service| !service.spec.mode.is_global() && service.spec.replicas > 0 && mounts_volumes(service);
+    // A service without replicas, or a job between its runs, neither waits for a volume nor creates one.
+    let is_affected = |service: &&Service| {
+        !service.spec.mode.is_global() && service.spec.replicas > 0 && !service.is_idle() && mounts_volumes(service)
+    };
 
     // First handle the services that an existing volume ties to a node. They have priority in creating new volumes.
     for service in intent.services().filter(is_affected) {

@@ -20,7 +20,7 @@ use super::http::body::drain;
 use super::http::error::{ApiError, abbreviate};
 use super::http::unsupported;
 use super::shoal::{backup, ca, conflicts, doctor, plan, status, tokens};
-use super::swarm::{data, lock, membership, nodes, ports, rollouts, services, settings, tasks};
+use super::swarm::{data, lock, membership, nodes, ports, rollouts, schedules, services, settings, tasks};
 use crate::driver::commands::ApplyError;
 use axum::routing::{delete, get, post, put};
 use shoal_api::{API_VERSION, API_VERSION_MIN};
@@ -123,6 +123,7 @@ fn cluster_routes() -> Router<NodeHandle> {
         .route("/shoal/plan", get(plan::plan))
         .route("/shoal/ports", get(ports::conditions))
         .route("/shoal/services/{id}/history", get(rollouts::history))
+        .route("/shoal/services/{id}/run", post(schedules::run))
         .route("/shoal/why", get(plan::why))
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod membership;
 pub(crate) mod nodes;
 pub(crate) mod ports;
 pub mod rollouts;
+pub(crate) mod schedules;
 pub(crate) mod services;
 pub(crate) mod settings;
 pub(crate) mod spec;

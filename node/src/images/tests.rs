@@ -90,6 +90,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         history: Vec::new(),
         ports_ms: BTreeMap::new(),
         contents: BTreeMap::new(),
+        scheduled: None,
         spec,
     };
 

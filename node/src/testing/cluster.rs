@@ -38,6 +38,7 @@ pub(crate) fn new_service(id: ServiceId, spec: ServiceSpec) -> Service {
         history: Vec::new(),
         ports_ms: BTreeMap::new(),
         contents: BTreeMap::new(),
+        scheduled: None,
         spec,
     }
 }

@@ -49,6 +49,11 @@ pub(crate) enum Work {
 }
 
 impl Done {
+    /// Returns `true` if any task of this revision has completed.
+    pub(super) fn has_any(&self, service: ServiceId, revision: u64) -> bool {
+        self.0.range((service, revision, 0)..=(service, revision, u32::MAX)).next().is_some()
+    }
+
     /// Records that a task of a job has completed. `is_excused` means that a fault may have hidden an earlier task.
     pub(crate) fn add(&mut self, nodes: &[Node], node: usize, container: &Container, is_excused: bool) -> Work {
         let order = &container.order;

@@ -18,6 +18,7 @@ use super::jobs::{self, Done};
 use super::over::{self, Over};
 use super::removed::Removed;
 use super::rollouts::{self, Moves};
+use super::schedules::Ticks;
 use super::volumes::Claims;
 use super::writers::{self, Writers};
 use crate::containers::{Container, Phase};
@@ -41,6 +42,7 @@ pub(crate) struct Watch {
     pub(crate) shared_addresses: SharedAddresses,
     /// The completed slots of jobs.
     pub(crate) done: Done,
+    pub(crate) ticks: Ticks,
     /// The slots that had finished when the world was last stable.
     pub(crate) over: Over,
     /// The slots that were running when the world was last stable.

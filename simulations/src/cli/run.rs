@@ -42,6 +42,9 @@ pub(crate) struct RunArgs {
     /// Make most services write to a shared directory, so that they must stop before they move
     #[arg(long)]
     shares: bool,
+    /// Make most services jobs that are scheduled for every minute
+    #[arg(long)]
+    schedules: bool,
     /// Run every n-th seed twice and compare the trace hashes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     twice_every: Option<u64>,
@@ -104,6 +107,9 @@ fn scripts(args: &RunArgs) -> anyhow::Result<Vec<Script>> {
             options.faults.retain(|fault| !args.without.contains(fault));
             options.release = args.release;
             options.shares = args.shares;
+            if args.schedules {
+                options.add_schedules();
+            }
             options.sabotage = args.sabotage;
             Script::drawn(options)
         })

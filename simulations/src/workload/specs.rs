@@ -100,7 +100,7 @@ pub(crate) fn is_of_job(order: &TaskOrder) -> bool {
 }
 
 /// Turns a service into a job.
-fn make_job(spec: &mut ServiceSpec, mode: Mode) {
+pub(super) fn make_job(spec: &mut ServiceSpec, mode: Mode) {
     spec.mode = mode;
     spec.task.restart.condition = RestartCondition::OnFailure;
     spec.task.env.push(JOB.to_owned());

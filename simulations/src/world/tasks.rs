@@ -47,6 +47,11 @@ impl World {
                     Ok(false) => {}
                     Err(what) => self.ledger.violations.push(format!("writers: {what}")),
                 }
+                match self.nodes[node].core().map(|core| self.watch.ticks.starts(core, &order)) {
+                    Some(Ok(true)) => self.count("ticks of scheduled jobs that ran"),
+                    Some(Ok(false)) | None => {}
+                    Some(Err(what)) => self.ledger.violations.push(format!("schedules: node {node} {what}")),
+                }
                 if let Err(what) = self.watch.claims.starts(&self.nodes[node], &order) {
                     self.ledger.violations.push(format!("volumes: node {node} {what}"));
                 }

@@ -10,6 +10,7 @@ use super::flags::SharedArgs;
 use super::mode::ModeArgs;
 use super::options::{ListArgs, PolicyArgs, labels};
 use super::rolling::RollingArgs;
+use super::schedule::ScheduleArgs;
 use super::uses::UseArgs;
 use super::{CompatibilityArgs, WaitArgs, converge};
 use crate::client::Client;
@@ -29,6 +30,8 @@ pub struct ServiceCreateArgs {
     label: Vec<String>,
     #[command(flatten)]
     policy: PolicyArgs,
+    #[command(flatten)]
+    schedule: ScheduleArgs,
     #[command(flatten)]
     lists: ListArgs,
     #[command(flatten)]
@@ -61,6 +64,7 @@ pub(super) async fn run(args: ServiceCreateArgs, client: &Client, output: &mut O
 fn spec(args: ServiceCreateArgs) -> anyhow::Result<ServiceSpec> {
     let mut spec = ServiceSpec { name: args.name, labels: Some(labels(&args.label)), ..ServiceSpec::default() };
     args.policy.apply(&mut spec);
+    args.schedule.apply(&mut spec)?;
     args.shared.apply(&mut spec)?;
     args.lists.apply(&mut spec)?;
 

@@ -7,7 +7,7 @@ use bollard::models::{EndpointPortConfig, EndpointPortConfigPublishModeEnum as P
 use clap::Args;
 use serde_json::json;
 
-use super::{find, get_json, mode};
+use super::{find, get_json, mode, schedule};
 use crate::client::{Client, encoded};
 use crate::commands::node;
 use crate::commands::objects::ListArgs;
@@ -65,6 +65,9 @@ pub(in crate::commands) async fn services(
         ("PORTS", "Ports"),
     ];
     args.print(columns, 0, &rows, output)?;
+    if args.is_plain() {
+        schedule::print_table(&services, &filters, client, output).await?;
+    }
 
     // Earlier releases do not publish ports and do not have this route.
     let warnings: Vec<String> = client.get_json("/shoal/ports").await.unwrap_or_default();

@@ -10,6 +10,7 @@ use super::flags::SharedArgs;
 use super::mode::{set_concurrent, set_replicas};
 use super::options::{EditArgs, PolicyArgs, labels, split_command};
 use super::rolling::RollingArgs;
+use super::schedule::ScheduleArgs;
 use super::uses::{UseEditArgs, Uses};
 use super::{CompatibilityArgs, WaitArgs, change, converge_all, force_update};
 use crate::client::Client;
@@ -31,6 +32,8 @@ pub struct ServiceUpdateArgs {
     label_rm: Vec<String>,
     #[command(flatten)]
     policy: PolicyArgs,
+    #[command(flatten)]
+    schedule: ScheduleArgs,
     /// Number of tasks.
     #[arg(long)]
     replicas: Option<u32>,
@@ -69,6 +72,7 @@ fn edit(spec: &mut ServiceSpec, args: &ServiceUpdateArgs, uses: &Uses) -> anyhow
     map.extend(labels(&args.label_add));
     map.retain(|key, _| !args.label_rm.contains(key));
     args.policy.apply(spec);
+    args.schedule.apply(spec)?;
 
     if let Some(replicas) = args.replicas {
         set_replicas(spec, replicas)?;

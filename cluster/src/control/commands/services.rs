@@ -11,6 +11,8 @@ use crate::control::upgrade::{check_format, check_understood};
 use crate::hash;
 use crate::id::{RolloutId, ServiceId};
 use crate::intent::key::Key;
+use crate::intent::model::runs::{Runs, SCHEDULE_FORMAT, Scheduled};
+use crate::intent::model::schedule::{self, Schedule};
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::intent::model::update::{Rollout, Verdict};
 use crate::io::{CommandError, Receipt};
@@ -19,6 +21,7 @@ use crate::wire::extension::Extensible;
 
 pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt, CommandError> {
     spec.check()?;
+    Schedule::check(None, &spec)?;
     objects::check_references(ctx, &spec)?;
     volumes::check_same_node(ctx, None, &spec)?;
     if let Some(existing) = ctx.intent.service_named(&spec.name) {
@@ -42,6 +45,7 @@ pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt
         history: Vec::new(),
         ports_ms: BTreeMap::new(),
         contents: objects::content_revisions(ctx, &spec),
+        scheduled: scheduled(ctx, None, &spec),
         spec,
     };
     write(ctx, service)
@@ -66,6 +70,7 @@ pub(super) fn update(
     if discriminant(&current.spec.mode) != discriminant(&spec.mode) {
         return Err(CommandError::ModeChange(name.clone()));
     }
+    Schedule::check(Some(&current.spec), &spec)?;
     volumes::check_same_node(ctx, Some(current), &spec)?;
     ports::assign(ctx, Some(current), &mut spec)?;
 
@@ -121,7 +126,10 @@ pub(super) fn remove(ctx: &mut Context, id: &ServiceId) -> Result<Receipt, Comma
 pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, backward: bool) -> Service {
     let verdict = ctx.intent.verdict(current);
     let task_revision = spec.task.revision();
-    let starts_rollout = task_revision != current.spec.task.revision() || retries_rollout(current, verdict, &spec);
+    let scheduled = scheduled(ctx, Some(current), &spec);
+    let loses_schedule = current.scheduled.is_some() && scheduled.is_none();
+    let starts_rollout =
+        task_revision != current.spec.task.revision() || retries_rollout(current, verdict, &spec) || loses_schedule;
 
     let dot = ctx.intent.next_dot();
     let rollout = Rollout {
@@ -130,7 +138,7 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
         backward,
     };
 
-    let revision = if !spec.mode.is_job() {
+    let revision = if !spec.mode.is_job() || scheduled.is_some() {
         task_revision
     } else if starts_rollout {
         // Each run of a job has its own revision, so that completions from earlier runs do not apply to it.
@@ -153,8 +161,28 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
         history,
         ports_ms: ports::published_since(ctx, current, &spec),
         contents: objects::content_revisions(ctx, &spec),
+        scheduled,
         spec,
     }
+}
+
+/// Returns the state of the schedule that a spec has, or `None` if it has no valid schedule.
+fn scheduled(ctx: &Context, current: Option<&Service>, spec: &ServiceSpec) -> Option<Scheduled> {
+    // Labels that an earlier release has stored must not block updates until the cluster is upgraded.
+    let is_inherited = current.is_some_and(|old| old.scheduled.is_none() && schedule::has_same_labels(&old.spec, spec));
+    if is_inherited && ctx.intent.format() < SCHEDULE_FORMAT {
+        return None;
+    }
+
+    // A newer release may have accepted a time zone that this release does not know.
+    let is_active = current.is_some_and(|old| old.scheduled.is_some() && schedule::has_same_labels(&old.spec, spec));
+    if !is_active && Schedule::check(None, spec) != Ok(true) {
+        return None;
+    }
+
+    let unchanged = current.filter(|old| schedule::has_same_ticks(&old.spec, spec));
+    let since_ms = unchanged.and_then(|old| old.scheduled.as_ref()).map_or(ctx.now.wall_ms, |old| old.since_ms);
+    Some(Scheduled { since_ms, runs: Runs::default() })
 }
 
 /// Returns `true` if an update that keeps the task spec should retry a rollout that was paused or rolled back.

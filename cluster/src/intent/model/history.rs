@@ -49,9 +49,11 @@ impl Service {
     }
 
     /// Returns `true` if a revision other than `revision` was rolled out completely after `version` was written.
+    ///
+    /// The runs of a scheduled job do not depend on its versions, and never return to an earlier revision.
     pub fn ran_another_since(&self, revision: u64, version: u64) -> bool {
         let ran = |kept: &Kept| kept.ended == Ended::Completed && kept.revision != revision && kept.version > version;
-        self.history.iter().any(ran)
+        self.scheduled.is_none() && self.history.iter().any(ran)
     }
 
     /// Returns the revision and the task spec that slots should run under this verdict.
@@ -101,7 +103,7 @@ impl Service {
     pub fn history_with(&self, ended: Ended, next: &ServiceSpec) -> Vec<Kept> {
         let mut current = Kept {
             version: self.version,
-            revision: self.revision,
+            revision: self.spec_revision(),
             author: self.author,
             written_ms: self.updated_ms,
             ended,
@@ -109,7 +111,7 @@ impl Service {
         };
         let mut earlier = self.history.as_slice();
         if let Some((newest, rest)) = earlier.split_first()
-            && newest.revision == self.revision
+            && newest.revision == current.revision
         {
             current.ended = current.ended.max(newest.ended);
             earlier = rest;
@@ -211,6 +213,7 @@ impl Extensible for Service {
         },
         extension_field!(2, since 3, ports_ms),
         extension_field!(3, since 5, contents),
+        extension_field!(4, since 6, scheduled),
     ];
 }
 
@@ -256,6 +259,7 @@ impl From<Service> for Packed {
             history,
             ports_ms: _,
             contents: _,
+            scheduled: _,
             spec,
         } = service;
 
@@ -301,6 +305,7 @@ impl TryFrom<Packed> for Service {
             history: unpacked_history,
             ports_ms: Default::default(),
             contents: Default::default(),
+            scheduled: None,
             spec,
         })
     }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use self::network::{Attachment, Endpoint, Outside};
 use super::constraint::{Constraint, Spread};
 use super::history::{Kept, Packed};
+use super::runs::Scheduled;
 use super::update::{FailureAction, Rollout, UpdateConfig};
 use super::verbatim::Verbatim;
 use crate::id::{NodeId, ObjectId, ServiceId};
@@ -69,6 +70,8 @@ pub struct Service {
     pub ports_ms: BTreeMap<Outside, u64>,
     /// The minimum revision of each secret and config that a new task must mount.
     pub contents: BTreeMap<ObjectId, u64>,
+    /// The state of a job's schedule. While it is set, `revision` is the revision of the newest run.
+    pub scheduled: Option<Scheduled>,
     pub spec: ServiceSpec,
 }
 

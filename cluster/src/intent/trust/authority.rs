@@ -94,6 +94,7 @@ impl Entry {
             Some(
                 Kind::Service
                 | Kind::Verdict
+                | Kind::Runs
                 | Kind::Network
                 | Kind::Secret
                 | Kind::Config

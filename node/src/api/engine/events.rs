@@ -5,6 +5,7 @@
 //! Container, image and volume events are local to this node. All other events are cluster-wide.
 
 mod compare;
+mod runs;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;

@@ -126,6 +126,7 @@ fn apply_status(error: &ApplyError) -> StatusCode {
             | CommandError::FormatBehind { .. }
             | CommandError::FormatNewer { .. } => StatusCode::SERVICE_UNAVAILABLE,
             CommandError::NameTaken(_)
+            | CommandError::StillRunning(_)
             | CommandError::TooManyServices(_)
             | CommandError::VolumeElsewhere { .. }
             | CommandError::VolumesApart { .. }
@@ -139,6 +140,7 @@ fn apply_status(error: &ApplyError) -> StatusCode {
             // Swarm returns 500, and clients match on the end of the message.
             CommandError::OutOfSequence { .. } => StatusCode::INTERNAL_SERVER_ERROR,
             CommandError::Rename { .. }
+            | CommandError::NotScheduled(_)
             | CommandError::ModeChange(_)
             | CommandError::NodeIsUp(_)
             | CommandError::NodeRemoved(_)

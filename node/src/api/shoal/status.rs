@@ -10,6 +10,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use shoal_cluster::address::{BLOCK_PREFIX_V4, BLOCK_PREFIX_V6};
+use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::membership::member::{Member, MemberState};
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::view::PeerAgreement;
@@ -22,7 +23,7 @@ use crate::api::http::body::Parsed;
 use crate::api::http::error::ApiError;
 use crate::api::swarm::nodes::role_word;
 use crate::api::swarm::services::{running, wanted};
-use crate::api::swarm::{conditions, ports};
+use crate::api::swarm::{conditions, ports, schedules, tasks};
 use crate::api::{NodeHandle, NodeInfo, lookup};
 use crate::driver::commands::CommandRequest;
 use crate::transport::duplicates::DUPLICATE_ADVICE;
@@ -56,11 +57,16 @@ pub(crate) async fn status(State(node): State<NodeHandle>) -> Json<Status> {
         plan: hex(&views.agreement.plan),
         members,
         services: views.services.len() as u64,
-        tasks_wanted: views.services.iter().map(|service| wanted(&views, service)).sum(),
+        tasks_wanted: views.services.iter().map(|service| wanted_now(&views, service)).sum(),
         tasks_running: views.services.iter().map(|service| running(&views, service.id)).sum(),
         reserved: Reserved::of(&views.inputs, &views.assignments),
         upgrade: upgrade(&views),
     })
+}
+
+/// Returns the number of a service's tasks that should be running. A job needs no tasks for its completed slots.
+fn wanted_now(views: &Views, service: &Service) -> u64 {
+    if service.spec.mode.is_job() { tasks::numbers(views, service).len() as u64 } else { wanted(views, service) }
 }
 
 fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
@@ -81,6 +87,7 @@ fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
     warnings.extend(unanswered(views, &node.about));
     warnings.extend(ports::warnings(views, node));
     warnings.extend(conditions::warnings(views));
+    warnings.extend(schedules::warnings(views));
 
     for id in (node.about.throttled)() {
         let name = lookup::node_name(views, &id);

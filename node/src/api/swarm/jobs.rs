@@ -16,10 +16,13 @@ pub(crate) fn completed(views: &Views, service: &Service) -> u64 {
 
 /// Returns a job's current iteration and its start time.
 pub(crate) fn status(service: &Service) -> Option<ServiceJobStatus> {
-    let started_ms = service.rollout.map_or(service.created_ms, |rollout| rollout.started_ms);
+    let started_ms = match &service.scheduled {
+        Some(scheduled) => scheduled.runs.recent.first().map(|run| run.started_ms),
+        None => Some(service.rollout.map_or(service.created_ms, |rollout| rollout.started_ms)),
+    };
     service.spec.mode.is_job().then(|| ServiceJobStatus {
         job_iteration: Some(iteration(service.revision)),
-        last_execution: Some(rfc3339(started_ms)),
+        last_execution: started_ms.map(rfc3339),
     })
 }
 
@@ -31,6 +34,10 @@ pub(crate) fn iteration(revision: u64) -> ObjectVersion {
 
 /// Returns the slots of a replicated job that should be running now.
 pub(crate) fn open(views: &Views, service: &Service) -> Vec<u32> {
+    if service.is_idle() {
+        return Vec::new();
+    }
+
     let done = views.completed.get(&service.id).cloned().unwrap_or_default();
     let runners = service.spec.runners();
     let job = Job { slots: service.spec.replicas, done };

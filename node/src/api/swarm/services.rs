@@ -19,7 +19,7 @@ use super::spec::{
     KnownObjects, accept, answer, answer_each, mode_word, show, show_template_of, with_network_ids, without_effect,
 };
 use super::virtual_addresses::VirtualAddresses;
-use super::{jobs, ports};
+use super::{jobs, ports, schedules};
 use crate::api::engine::distribution::pin;
 use crate::api::engine::images::login;
 use crate::api::http::body::Parsed;
@@ -31,8 +31,9 @@ use crate::api::{NodeHandle, lookup};
 use crate::executor::is_docker_socket;
 use crate::sys::random::random;
 use shoal_api::SOCKET;
+use shoal_api::schedules::ScheduleStatus;
 use shoal_api::status::{Conflict, Created, Stored};
-use shoal_api::timestamp::rfc3339;
+use shoal_api::timestamp::{now_ms, rfc3339};
 
 const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
 
@@ -49,6 +50,7 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
         },
         previous: previous(&views, service),
         conflict: None,
+        schedule: schedules::status(service, now_ms()),
     });
 
     answer_each(&node, |emit| {
@@ -89,12 +91,13 @@ pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment
         },
         previous: previous(&views, service),
         conflict: conflicts::of_service(&views, &service.spec.name),
+        schedule: schedules::status(service, now_ms()),
     };
 
     answer(&node, &inspected)
 }
 
-/// A service with its previous spec and its concurrent writes.
+/// A service with its previous spec, its concurrent writes and its schedule.
 #[derive(Debug, Serialize)]
 struct Inspected {
     #[serde(flatten)]
@@ -103,6 +106,8 @@ struct Inspected {
     previous: Option<DockerSpec>,
     #[serde(rename = "Conflict", skip_serializing_if = "Option::is_none")]
     conflict: Option<Conflict>,
+    #[serde(rename = "Schedule", skip_serializing_if = "Option::is_none")]
+    schedule: Option<ScheduleStatus>,
 }
 
 /// `POST /services/create`
@@ -117,6 +122,7 @@ pub(crate) async fn create(
 
     let ignored = without_effect(&spec);
     let mut spec = accept(&KnownObjects::of(&node.views()), spec)?;
+    schedules::check(None, &spec)?;
     let (image, image_warning) = pin(&node, spec.task.image, None, login(&headers)?).await?;
     spec.task.image = image;
     let name = spec.name.clone();
@@ -181,6 +187,7 @@ pub(crate) async fn update(
 
     let ignored = without_effect(&spec);
     let mut spec = accept(&KnownObjects::of(&node.views()), spec)?;
+    schedules::check(Some(&lookup::service(&node.views(), &id.to_string())?.spec), &spec)?;
     let (image, image_warning) = pin(&node, spec.task.image, Some(&current), login(&headers)?).await?;
     spec.task.image = image;
     let warning = ports::not_served(&spec.endpoint.ports);
@@ -232,7 +239,7 @@ fn shown(views: &Views, addresses: &VirtualAddresses, service: &Service) -> Dock
             ports: Some(ports::held(views, service)).filter(|ports| !ports.is_empty()),
             virtual_ips: addresses.show(views, service),
         }),
-        update_status: update_status(views, service),
+        update_status: schedules::update_status(service).or_else(|| update_status(views, service)),
         job_status: jobs::status(service),
         spec: Some(spec),
         ..DockerService::default()

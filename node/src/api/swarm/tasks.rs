@@ -240,8 +240,11 @@ fn show(views: &Views, task: &TaskView, service: Option<&Service>, created_ms: u
 
 /// Returns the task spec of a revision, or `None` if the revision is no longer in the service's history.
 pub(crate) fn spec_of(service: &Service, revision: u64) -> Option<&TaskSpec> {
+    let run = service.scheduled.as_ref().and_then(|scheduled| scheduled.runs.find(revision));
+    let revision = run.map_or(revision, |run| run.spec);
+
     let kept = service.history.iter().map(|kept| (kept.revision, &kept.spec.task));
-    let mut all = std::iter::once((service.revision, &service.spec.task)).chain(kept);
+    let mut all = std::iter::once((service.spec_revision(), &service.spec.task)).chain(kept);
     all.find_map(|(number, spec)| (number == revision).then_some(spec))
 }
 

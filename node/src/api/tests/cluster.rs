@@ -190,6 +190,7 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         Command::UpdateSettings { .. }
         | Command::UpdateData { .. }
         | Command::Trust(_)
+        | Command::RunJob(_)
         | Command::HoldFormat(_)
         | Command::HandOver
         | Command::WriteShare { .. }

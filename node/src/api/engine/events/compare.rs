@@ -12,7 +12,7 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, TaskId, Views};
 
-use super::{Event, Kind};
+use super::{Event, Kind, runs};
 use crate::api::engine::containers;
 use crate::api::swarm::rollouts::update_status;
 use crate::api::swarm::spec::image_text;
@@ -126,6 +126,7 @@ fn services(before: &Views, after: &Views, events: &mut Vec<Event>) {
         let action = match old.get(id) {
             None => "create",
             Some(old) => {
+                events.extend(runs::compare(old, service));
                 let rolls = before.rollouts.get(id) != after.rollouts.get(id);
                 let moved =
                     rolls && update_state(&mut attributes, rollout_state(before, old), rollout_state(after, service));
