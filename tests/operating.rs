@@ -9,6 +9,8 @@ mod backups;
 #[allow(dead_code, reason = "other suites use the remaining helpers")]
 #[path = "support/hosts.rs"]
 mod hosts;
+#[path = "operating/slot_volumes.rs"]
+mod slot_volumes;
 #[allow(dead_code, reason = "other suites use the remaining helpers")]
 mod support;
 #[path = "operating/writers.rs"]
@@ -42,6 +44,7 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     backups::node_is_restored_from_its_backup,
     shared_volume_mounts_on_all_nodes,
     writers::killed_daemon_leaves_one_writer,
+    slot_volumes::each_slot_stays_with_its_volume,
     wait_times_out_with_reason,
     listed_names_and_formats_work,
     docker_socket_maps_to_node_socket,

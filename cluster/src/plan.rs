@@ -27,8 +27,9 @@ use alloc::vec::Vec;
 
 pub(crate) use self::inputs::{capacity, manages, reserved};
 use self::names::{Names, Owners};
-use self::placement::{Assignments, Inputs, Placed, ServiceInput};
+use self::placement::{Assignments, Binding, Inputs, Placed, ServiceInput};
 use self::routes::{PeerRoute, Routes};
+use self::volumes::Affinities;
 use crate::address::{Block, Overlay, Pool};
 use crate::hash::{self, Sum};
 use crate::id::{NodeId, ServiceId};
@@ -97,6 +98,18 @@ impl Plan {
         let node = nodes.binary_search_by_key(node, |node| node.id).ok().map(|index| &nodes[index]);
         service.zip(node).is_none_or(|(service, node)| service.may_run_on(node))
     }
+
+    /// Like [`Self::may_run`], but also returns `false` if one of the slot's own volumes is on another node.
+    pub fn may_run_slot(&self, node: &NodeId, slot: &(ServiceId, u32)) -> bool {
+        let services = &self.inputs().services;
+        let service = services.binary_search_by_key(&slot.0, |service| service.id).ok().map(|index| &services[index]);
+        let has_volumes = match service.and_then(|service| service.binding(slot.1)) {
+            Some(Binding::Node(holder)) => holder == *node,
+            Some(Binding::Apart) => false,
+            Some(Binding::New | Binding::Awaited) | None => true,
+        };
+        has_volumes && self.may_run(node, &slot.0)
+    }
 }
 
 /// The newest version of the planning rules that this release implements.
@@ -140,7 +153,7 @@ fn follow_services(
 ) -> Plan {
     let mut placed = earlier.placed;
     let mut nodes = inputs::nodes(&placed.inputs().nodes, intent, membership);
-    let pinned = inputs::pinned(intent, membership, reports, &volumes::affinities(intent), &nodes);
+    let pinned = inputs::pinned(intent, membership, reports, &Affinities::of(intent), &nodes);
     nodes.drain(..nodes_dropped_by_mutation(intent).min(nodes.len()));
     let tasks_per_node_max = inputs::tasks_per_node_max(version(intent));
     let services = inputs::with_avoided_nodes(services, &nodes, version(intent), reports);
@@ -230,7 +243,7 @@ pub fn pins_changed(
     let Inputs { nodes, pinned, .. } = plan.inputs().as_ref();
     let may_pin = touched.iter().any(is_pinned) || (!touched.is_empty() && nodes.iter().any(|node| !node.active));
 
-    may_pin && inputs::pinned(intent, membership, reports, &volumes::affinities(intent), nodes) != *pinned
+    may_pin && inputs::pinned(intent, membership, reports, &Affinities::of(intent), nodes) != *pinned
 }
 
 /// Updates the digest of a plan that is otherwise up to date.

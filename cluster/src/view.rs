@@ -29,7 +29,7 @@ use crate::plan::names::Names;
 use crate::plan::placement::{Assignments, Inputs};
 use crate::plan::ports::Ports;
 use crate::plan::routes::Routes;
-use crate::plan::volumes::VolumeAffinity;
+use crate::plan::volumes::{SlotAffinities, VolumeAffinity};
 use crate::reports::attempts::Attempts;
 use crate::reports::condition::NodeCondition;
 use crate::reports::listening::Listeners;
@@ -75,6 +75,8 @@ pub struct Views {
     pub shares: BTreeMap<VolumeName, VolumeOptions>,
     /// The nodes to which volumes tie each service. Services without such a tie are omitted.
     pub volume_affinities: BTreeMap<ServiceId, VolumeAffinity>,
+    /// The nodes to which their own volumes tie single slots.
+    pub slot_affinities: SlotAffinities,
     /// The networks that operators have created.
     pub networks: Objects<NetworkSpec>,
     pub secrets: Objects<DataSpec>,

@@ -10,6 +10,7 @@ use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::constraint::Spread;
 use shoal_cluster::intent::model::image_tag::ImageTag;
 use shoal_cluster::intent::model::service::container::{Mount, VolumeName, VolumeOptions};
+use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
 use shoal_cluster::intent::model::service::{Service, ServiceSpec};
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
@@ -116,6 +117,27 @@ fn operator_can_hold_the_format() {
 
     world.apply(1, Command::HoldFormat(false)).unwrap();
     world.run_until("the format is raised", |world| in_force(world) == [FORMAT; 2]);
+}
+
+#[test]
+fn volume_templates_need_format_6() {
+    let mut world = World::tuned(2, |config| config.meta.wire_version = if config.epoch == 1 { 5 } else { FORMAT });
+    world.run_until("format 5 is in force", |world| in_force(world) == [5; 2]);
+
+    let mut db = spec("db", 2);
+    let template = VolumeTemplate::per_slot("data-");
+    let name = template.stand_in().unwrap();
+    db.task.container.mounts = vec![Mount::volume(name.clone())];
+    db.task.container.volume_templates = [(name, template)].into();
+    let create = Command::CreateService(db);
+    assert!(matches!(world.apply(0, create.clone()), Err(CommandError::FormatBehind { needs: 6, .. })));
+
+    for number in 0..2 {
+        replace(&mut world, number);
+    }
+    world.run_until("the format is raised", |world| in_force(world) == [FORMAT; 2]);
+    world.apply(0, create).unwrap();
+    world.run_until("each slot has claimed a volume", |world| world.views(0).volumes.len() == 2);
 }
 
 #[test]

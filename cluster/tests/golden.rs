@@ -32,6 +32,7 @@ use shoal_cluster::intent::model::service::container::{
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::health::{HealthCheck, HealthTest};
 use shoal_cluster::intent::model::service::network::{Attachment, Endpoint, EndpointMode, Port, Protocol, PublishMode};
+use shoal_cluster::intent::model::service::volume_template::{Part as NamePart, VolumeTemplate};
 use shoal_cluster::intent::model::service::{ImageRef, PlacementSpec, Reserved, Service, ServiceSpec, TaskSpec};
 use shoal_cluster::intent::model::update::{FailureAction, Rollout, Ruling, UpdateConfig, UpdateOrder, Verdict};
 use shoal_cluster::intent::model::verbatim::{Settings, Verbatim};
@@ -312,8 +313,16 @@ fn ruling() -> Ruling {
 }
 
 fn vectors() -> Vec<(&'static str, Vec<u8>)> {
-    [messages(), records_and_values(), format_5_vectors(), listening_vectors(), image_tag_vectors(), schedule_vectors()]
-        .concat()
+    [
+        messages(),
+        records_and_values(),
+        format_5_vectors(),
+        listening_vectors(),
+        image_tag_vectors(),
+        schedule_vectors(),
+        volume_template_vectors(),
+    ]
+    .concat()
 }
 
 fn messages() -> Vec<(&'static str, Vec<u8>)> {
@@ -464,6 +473,18 @@ fn schedule_vectors() -> Vec<(&'static str, Vec<u8>)> {
     vec![
         ("value scheduled job", extension::encode(&Service { scheduled, ..service() })),
         ("value runs", extension::encode(&Runs { handled_ms: 300, since_ms: 8, recent: vec![run] })),
+    ]
+}
+
+fn volume_template_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    let mut service = service();
+    let template = VolumeTemplate { written: "{{.Service.Name}}".into(), parts: vec![NamePart::Text("data".into())] };
+    service.spec.task.container.volume_templates.insert(VolumeName::new("data").unwrap(), template);
+    let placeholders = vec![NamePart::Slot, NamePart::NodeId, NamePart::NodeHostname];
+
+    vec![
+        ("value service with a volume template", extension::encode(&service)),
+        ("value volume placeholders", wire::encode(&placeholders)),
     ]
 }
 

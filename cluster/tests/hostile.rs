@@ -82,6 +82,7 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (Key::settings(), value("settings")),
         (Key { kind: Kind::Share.number(), name: "films".to_owned() }, value("share")),
         (Key::service(&web), value("value service of format 5")),
+        (Key::service(&web), value("value service with a volume template")),
         (Key::of(Kind::RoleLog, id), value("value revocation")),
         (Key::of(Kind::Trust, "root"), value("value root")),
         (Key::of(Kind::Trust, "token.manager"), value("value token")),

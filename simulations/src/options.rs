@@ -191,6 +191,9 @@ pub struct Options {
     /// Whether most services are jobs that are scheduled for every minute.
     #[serde(default)]
     pub schedules: bool,
+    /// Whether most services have a volume for each slot.
+    #[serde(default)]
+    pub slot_volumes: bool,
     /// A log is compacted once it has this many records more than twice the last snapshot.
     #[serde(default = "default_compact_above")]
     pub compact_above: usize,
@@ -292,6 +295,7 @@ impl Options {
             volumes,
             shares: false,
             schedules: false,
+            slot_volumes: false,
             compact_above,
             horizon_s,
             sabotage: None,
@@ -391,6 +395,9 @@ impl fmt::Display for Options {
         }
         if self.volumes {
             write!(f, ", volumes")?;
+        }
+        if self.slot_volumes {
+            write!(f, ", volumes per slot")?;
         }
         if self.shares {
             write!(f, ", shares")?;

@@ -186,6 +186,9 @@ impl Report {
         if *release != Release::default() {
             command += &format!(" --release {}", release.name());
         }
+        if self.options.slot_volumes {
+            command += " --slot-volumes";
+        }
         if *shares {
             command += " --shares";
         }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::name::Name;
-use shoal_cluster::plan::volumes::{self, VolumeAffinity};
+use shoal_cluster::plan::volumes::{Affinities, VolumeAffinity};
 use shoal_cluster::{Command, ServiceId};
 
 pub use declaration::{NodeLine, Nodes, ServiceLine, Services};
@@ -226,14 +226,15 @@ impl Side {
     /// Returns the services that dropped below their replica count, with the reason if they have not recovered.
     fn end(mut self, world: &World, ids: &[ServiceId]) -> Vec<Dip> {
         if let Some((_, core)) = world.up().find(|(node, _)| self.nodes.contains(node)) {
-            let affinities = volumes::affinities(core.intent());
+            let affinities = Affinities::of(core.intent());
             let takes_tasks = |id| core.plan().inputs().nodes.iter().any(|node| node.id == id && node.active);
             for (dip, id) in self.dips.iter_mut().zip(ids) {
-                if let Some(VolumeAffinity::At { volume, node }) = affinities.get(id)
-                    && !takes_tasks(*node)
-                {
-                    dip.awaited = Some(volume.clone());
-                }
+                let of_slots = affinities.slots.range((*id, 0)..=(*id, u32::MAX)).map(|(_, affinity)| affinity);
+                let mut all = affinities.services.get(id).into_iter().chain(of_slots);
+                dip.awaited = all.find_map(|affinity| match affinity {
+                    VolumeAffinity::At { volume, node } if !takes_tasks(*node) => Some(volume.clone()),
+                    _ => None,
+                });
                 let slots = core.plan().assignments.slots(id).count();
                 dip.unplaced = dip.replicas.saturating_sub(u32::try_from(slots).unwrap_or(u32::MAX));
             }
@@ -246,6 +247,9 @@ impl Side {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use shoal_cluster::intent::model::service::container::Mount;
+    use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
+
     use super::*;
 
     /// Returns nodes named n0, n1 and so on, which alternate between the zones `even` and `odd`.
@@ -278,6 +282,22 @@ pub(super) mod tests {
         assert_eq!(db.len(), 1, "it ran on one node: {what_if}");
         assert!(db[0].none > Duration::from_secs(1) && db[0].end == 1, "{what_if}");
         assert!(what_if.holds(Duration::from_secs(30)) && !what_if.holds(Duration::from_secs(1)));
+    }
+
+    #[test]
+    fn only_the_slot_of_a_lost_volume_waits() {
+        let services: Services = toml::from_str("[[service]]\nname = \"db\"\nreplicas = 3").expect("it parses");
+        let mut specs = services.specs().expect("the service is valid");
+        let template = VolumeTemplate::per_slot("data-");
+        let name = template.stand_in().expect("the name is valid");
+        specs[0].task.container.mounts.push(Mount::volume(name.clone()));
+        specs[0].task.container.volume_templates.insert(name, template);
+
+        let selector = "any:1".parse().expect("the selector is valid");
+        let what_if = what_if(&specs, &nodes(3), Fault::Kill, &selector, 1).expect("the simulation runs");
+        let dips = || what_if.trials.iter().flat_map(|trial| &trial.dips);
+        assert!(dips().all(|dip| (dip.least, dip.end, dip.unplaced) == (2, 2, 1)), "{what_if}");
+        assert_eq!(dips().filter_map(|dip| dip.awaited.as_ref()).collect::<BTreeSet<_>>().len(), 3, "{what_if}");
     }
 
     #[test]

@@ -132,6 +132,9 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
     if world.options.has(Fault::MixedVersions) {
         volumes::draw_nfs(&mut command, roll);
     }
+    if world.options.slot_volumes {
+        volumes::draw_per_slot(&mut command, roll);
+    }
     if world.options.shares {
         volumes::draw_share(&mut command, roll);
     }

@@ -27,6 +27,18 @@ fn small_world_survives_every_fault() {
 }
 
 #[test]
+fn slots_stay_with_their_own_volumes() {
+    for seed in 1..=2 {
+        let mut options = options(seed, 4, &[Fault::Crash, Fault::Partition]);
+        options.slot_volumes = true;
+        let report = run(options);
+
+        assert_eq!(report.outcome, Outcome::Passed, "{report}");
+        assert!(report.counts.iter().any(|(what, _)| what.contains("their own volumes")), "{report:?}");
+    }
+}
+
+#[test]
 fn same_seed_gives_same_trace() {
     let every = Fault::all();
     assert_eq!(run(options(11, 4, every)).hash, run(options(11, 4, every)).hash);

@@ -14,6 +14,7 @@ use crate::address::{Addresses, Block};
 use crate::clock::Now;
 use crate::id::{NodeId, TaskId};
 use crate::intent::model::node::Availability;
+use crate::intent::model::service::volume_template::TemplateValues;
 use crate::intent::model::service::{Service, TaskSpec};
 use crate::io::{Event, TaskCommand, TaskOrder};
 use crate::limits::{TASK_HISTORY_PER_SLOT, TASKS_PER_NODE_MAX};
@@ -132,7 +133,7 @@ impl Agent {
             if let Some((service, aim)) =
                 target.filter(|(_, aim)| kept.first().is_some_and(|best| best.1 == aim.revision))
             {
-                self.claim_volumes(cluster, service, aim.task);
+                self.claim_volumes(cluster, service, slot.1, aim.task);
             }
         }
     }
@@ -194,10 +195,11 @@ impl Agent {
     }
 
     /// Returns `true` if a task whose slot is not assigned here must stop even without a successor. That is the case
-    /// if this node is drained or leaving, no longer meets the constraints, or should not run this global service.
+    /// if this node is drained or leaving, no longer meets the constraints, lacks the slot's volumes, or should not
+    /// run this global service.
     pub(super) fn must_go(&self, report: &TaskReport, cluster: StateRef<'_>) -> bool {
         let global = cluster.intent.service(&report.service).is_some_and(|service| service.spec.mode.is_global());
-        self.is_evacuating(cluster) || global || !cluster.plan.may_run(&self.own, &report.service)
+        self.is_evacuating(cluster) || global || !cluster.plan.may_run_slot(&self.own, &(report.service, report.slot))
     }
 
     /// Returns `true` if this node is drained or is leaving the cluster.
@@ -266,7 +268,7 @@ impl Agent {
                 !predecessor || !goals.starts_beside(service, slot.1, before)
             });
             let held = service.spec.mode.is_job() && self.holds_job(service, slot, cluster);
-            let away = !service.spec.mode.is_global() && self.is_away(cluster, aim.task);
+            let away = !service.spec.mode.is_global() && self.is_away(cluster, slot.1, aim.task);
             if waits || held || away || (mutation::on(Mutation::LostSlot) && slot.1 == 3) {
                 continue;
             }
@@ -290,9 +292,10 @@ impl Agent {
 
             let mut started = false;
             if beside || room.take(service) {
-                self.claim_volumes(cluster, service, aim.task);
+                self.claim_volumes(cluster, service, slot.1, aim.task);
                 let trial = goals.trial(service, aim.revision);
-                started = self.start(now, block, service, slot.1, aim, trial);
+                let task = self.with_volume_names(cluster, slot.1, aim.task);
+                started = self.start(now, block, service, slot.1, Aim { task: &task, ..aim }, trial);
             }
             if !started && aim.revision == goals.of(service).target.revision {
                 self.make_room(now, cluster, service, aim.revision);
@@ -302,26 +305,34 @@ impl Agent {
 
     /// Returns `true` if another node holds one of the task's volumes. The slot then waits until it gets another
     /// revision or moves to that node.
-    fn is_away(&self, cluster: StateRef<'_>, task: &TaskSpec) -> bool {
+    fn is_away(&self, cluster: StateRef<'_>, slot: u32, task: &TaskSpec) -> bool {
         let volumes = cluster.intent.volumes();
-        let is_away = |name| volumes.get(name).is_some_and(|holder| *holder != self.own);
-        task.container.volumes().any(is_away) && !mutation::on(Mutation::VolumesElsewhere)
+        let is_away = |name| volumes.get(&name).is_some_and(|holder| *holder != self.own);
+        task.container.volumes_of_slot(slot).any(is_away) && !mutation::on(Mutation::VolumesElsewhere)
     }
 
     /// Claims the task's unclaimed volumes for this node. Global services use each node's own volumes and claim
     /// nothing.
-    fn claim_volumes(&mut self, cluster: StateRef<'_>, service: &Service, task: &TaskSpec) {
+    fn claim_volumes(&mut self, cluster: StateRef<'_>, service: &Service, slot: u32, task: &TaskSpec) {
         if service.spec.mode.is_global() || mutation::on(Mutation::VolumesUnclaimed) {
             return;
         }
 
         let known = cluster.intent.volumes();
-        for name in task.container.volumes().filter(|name| !known.contains_key(*name)) {
-            let claim = AgentAction::ClaimVolume(name.clone());
+        for name in task.container.volumes_of_slot(slot).filter(|name| !known.contains_key(name)) {
+            let claim = AgentAction::ClaimVolume(name);
             if !self.actions.contains(&claim) {
                 self.actions.push_back(claim);
             }
         }
+    }
+
+    /// Returns a task spec in which the templates in volume names are expanded for a slot on this node.
+    fn with_volume_names(&self, cluster: StateRef<'_>, slot: u32, task: &TaskSpec) -> TaskSpec {
+        let hostname = cluster.membership.own().meta.name.as_str();
+        let mut task = task.clone();
+        task.container.expand_volumes(TemplateValues { slot, node: self.own, hostname });
+        task
     }
 
     /// Starts a task. Returns `false` if there is no free address or no room in the report.

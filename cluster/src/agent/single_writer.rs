@@ -187,9 +187,9 @@ impl Agent {
     ) -> Decision {
         // While an update switches to a volume on another node, only the slots that the rollout has reached can start
         // there.
-        let mut volumes = goals.aim(service, task.report.slot, None).task.container.volumes();
+        let mut volumes = goals.aim(service, task.report.slot, None).task.container.volumes_of_slot(task.report.slot);
         let lacks_volume =
-            volumes.any(|name| cluster.intent.volumes().get(name).is_some_and(|holder| holder != new_node));
+            volumes.any(|name| cluster.intent.volumes().get(&name).is_some_and(|holder| holder != new_node));
         if lacks_volume && !self.is_evacuating(cluster) {
             return Decision::Keep;
         }

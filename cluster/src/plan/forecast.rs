@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::placement::{Amounts, Assignments, Inputs, NodeInput, Placement, Why};
+use super::placement::{Amounts, Assignments, Binding, Inputs, NodeInput, Placement, Why};
 use crate::hash;
 use crate::id::{NodeId, ServiceId};
 use crate::limits::NODES_MAX;
@@ -30,7 +30,7 @@ pub struct Forecast {
     pub before: Placement,
     pub after: Placement,
     /// The placement after the changes, but before the moved slots are pinned to their new nodes. It explains the
-    /// moves. `None` if no service pins its slots.
+    /// moves. `None` if no service pins its slots and no slot creates its own volumes.
     before_pinning: Option<Placement>,
 }
 
@@ -58,7 +58,8 @@ impl Forecast {
         let pinned = changed.services.iter().filter(|service| service.pinned);
         let pinned: BTreeSet<ServiceId> = pinned.map(|service| service.id).collect();
         let mut before_pinning = None;
-        if !pinned.is_empty() {
+        let has_new_volumes = bind_new_slots(&mut changed, &after);
+        if !pinned.is_empty() || has_new_volumes {
             changed.pinned.extend(after.assignments().iter().filter(|((service, _), _)| pinned.contains(service)));
             before_pinning = Some(after);
             after = Placement::of(changed);
@@ -90,6 +91,28 @@ impl Forecast {
         moves.dedup();
         moves
     }
+}
+
+/// Binds each slot that creates its own volumes to its node in `placement`. Returns `true` if there are such slots.
+fn bind_new_slots(inputs: &mut Inputs, placement: &Placement) -> bool {
+    let mut has_bound = false;
+    let mut assignments = None;
+
+    for index in 0..inputs.services.len() {
+        if !inputs.services[index].bindings.values().any(|binding| *binding == Binding::New) {
+            continue;
+        }
+
+        let service = &mut Arc::make_mut(&mut inputs.services)[index];
+        for (slot, node) in assignments.get_or_insert_with(|| placement.assignments()).slots(&service.id) {
+            if service.binding(slot) == Some(Binding::New) {
+                service.bindings.insert(service.placed_as(slot), Binding::Node(node));
+                has_bound = true;
+            }
+        }
+    }
+
+    has_bound
 }
 
 impl Change {

@@ -4,8 +4,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::placement::{Amounts, Job, NodeInput, ServiceInput};
-use super::volumes::{self, VolumeAffinity};
+use super::placement::{Amounts, Binding, Job, NodeInput, ServiceInput};
+use super::volumes::{self, Affinities};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
 use crate::intent::model::node::Availability;
@@ -18,8 +18,8 @@ use crate::reports::task::{PinnedTask, TaskState};
 use crate::reports::{NodeReport, Reports};
 
 pub(super) fn services(intent: &Intent) -> Arc<Vec<ServiceInput>> {
-    let affinities = volumes::affinities(intent);
-    Arc::new(intent.services().map(|service| service_input(service, intent, affinities.get(&service.id))).collect())
+    let affinities = Affinities::of(intent);
+    Arc::new(intent.services().map(|service| service_input(service, intent, &affinities)).collect())
 }
 
 /// Returns the nodes that are up, sorted by id. Unchanged nodes share their allocation with `before`.
@@ -37,7 +37,7 @@ pub(super) fn nodes(before: &[Arc<NodeInput>], intent: &Intent, membership: &Mem
 /// Makes each service avoid the nodes that report that they cannot start its tasks.
 ///
 /// Nodes are avoided only if another node could run the service. Otherwise the tasks keep being retried, which shows
-/// operators why they fail.
+/// operators why they fail. For the same reason, a node that holds a slot's own volumes is never avoided.
 pub(super) fn with_avoided_nodes(
     mut services: Arc<Vec<ServiceInput>>,
     nodes: &[Arc<NodeInput>],
@@ -56,8 +56,10 @@ pub(super) fn with_avoided_nodes(
             |node: &NodeInput| node.active && service.may_run_on(node) && service.reserved.fits(&node.capacity);
         let has_alternative =
             |blocked: &BTreeSet<NodeId>| nodes.iter().any(|node| !blocked.contains(&node.id) && could_run(node));
+        let holds_volumes = |node: &NodeId| service.bindings.values().any(|binding| *binding == Binding::Node(*node));
         let avoided = blocked
             .remove(&service.id)
+            .map(|blocked| blocked.into_iter().filter(|node| !holds_volumes(node)).collect())
             .filter(|blocked| !service.global && has_alternative(blocked))
             .unwrap_or_default();
 
@@ -79,17 +81,17 @@ pub(super) fn pinned(
     intent: &Intent,
     membership: &Membership,
     reports: &Reports,
-    affinities: &BTreeMap<ServiceId, VolumeAffinity>,
+    affinities: &Affinities,
     nodes: &[Arc<NodeInput>],
 ) -> BTreeMap<(ServiceId, u32), NodeId> {
     let mut pinned = pinned_by_tasks(intent, membership, reports);
     // Do not pin a slot to a node that lacks its volumes, because its next task could never start there.
-    pinned.retain(|(service, _), node| !affinities.get(service).is_some_and(|affinity| affinity.is_elsewhere(node)));
+    pinned.retain(|slot, node| !affinities.is_elsewhere(slot, node));
     pinned.extend(volumes::pinned_by_volumes(intent, affinities, nodes));
     pinned
 }
 
-fn service_input(service: &Service, intent: &Intent, affinity: Option<&VolumeAffinity>) -> ServiceInput {
+fn service_input(service: &Service, intent: &Intent, affinities: &Affinities) -> ServiceInput {
     let spec = intent.in_force(service);
     let placement = &spec.placement;
     // Two tasks on one node cannot both bind the same host port.
@@ -97,8 +99,8 @@ fn service_input(service: &Service, intent: &Intent, affinity: Option<&VolumeAff
 
     let mut input = ServiceInput {
         id: service.id,
-        replicas: if intent.is_done(service) || service.is_idle() { 0 } else { spec.runners() },
-        job: spec.mode.is_job().then(|| Job { slots: spec.replicas, done: intent.completed(service) }),
+        replicas: runners(intent, service),
+        job: job(intent, service),
         global: spec.mode.is_global() && !service.is_idle(),
         reserved: reserved(&spec),
         constraints: placement.constraints.clone(),
@@ -107,12 +109,21 @@ fn service_input(service: &Service, intent: &Intent, affinity: Option<&VolumeAff
         replicas_per_node_max: if is_one_per_node { 1 } else { placement.replicas_per_node_max },
         pinned: is_pinned(service),
         avoided: BTreeSet::new(),
+        bindings: BTreeMap::new(),
     };
 
-    if let Some(affinity) = affinity {
-        affinity.bind(&mut input);
-    }
+    affinities.bind(&mut input);
     input
+}
+
+/// Returns the number of tasks that a service should run at the same time.
+pub(super) fn runners(intent: &Intent, service: &Service) -> u32 {
+    if intent.is_done(service) || service.is_idle() { 0 } else { service.spec.runners() }
+}
+
+/// Returns the progress of a service that is a job.
+pub(super) fn job(intent: &Intent, service: &Service) -> Option<Job> {
+    service.spec.mode.is_job().then(|| Job { slots: service.spec.replicas, done: intent.completed(service) })
 }
 
 fn is_pinned(service: &Service) -> bool {

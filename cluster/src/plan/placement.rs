@@ -8,7 +8,7 @@
 //!
 //! 1. [`topology`] finds each service's *pool*, the nodes that meet its constraints. Spread preferences divide a pool
 //!    into a tree of *branches*, one for each label value.
-//! 2. Pinned slots and global services get their resources first.
+//! 2. Slots that are [`bound`] to a volume, pinned slots and global services get their resources first.
 //! 3. [`homes`] chooses each slot's *home*, the node on which it would run if capacity were unlimited. This step
 //!    spreads the replicas of each service evenly, and it handles every service independently.
 //! 4. [`limits`] computes how much each node may accept, so that no node gets much more than the average.
@@ -22,6 +22,7 @@
 //! proof that they have a unique result, are in `docs/internals/design/0010-placement.md`.
 
 mod assignments;
+mod bound;
 mod follow;
 mod homes;
 mod input;
@@ -43,6 +44,7 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 pub use self::assignments::Assignments;
+pub use self::bound::{Binding, VolumeObstacle};
 pub use self::follow::Placed;
 use self::homes::{Skipped, SlotCounts};
 pub use self::input::{Amounts, Inputs, Job, NodeInput, ServiceInput};
@@ -145,11 +147,11 @@ struct Slots {
     /// The node that runs the slot, or [`NOWHERE`].
     node: Vec<u16>,
     skipped: Skipped,
-    /// The slots that are pinned to an active node. All other pinned slots are on paused nodes.
+    /// The slots that are pinned to an active node. All other pinned slots are on paused nodes, or are pending.
     pinned_active: BTreeSet<u32>,
 }
 
-/// The position of a pinned slot.
+/// The position of a pinned slot, and of a bound slot even if it is pending.
 const PINNED: u8 = u8::MAX;
 
 impl Slots {
@@ -216,6 +218,8 @@ impl Placement {
         let (topology, branches) = Topology::new(&inputs.nodes, &inputs.services, &self.topology.nodes);
         let mut placement = Self { inputs: Arc::new(inputs), topology, ..Self::default() };
         placement.index_services(&branches);
+        placement.rooms = placement.topology.nodes.iter().map(|node| placement.inputs.room(node.capacity)).collect();
+        placement.hold_bound();
         placement.hold_pinned();
         placement.place_globals();
 
@@ -292,9 +296,8 @@ impl Placement {
     /// Puts pinned slots on their nodes. A paused node keeps its slots unconditionally. An active node keeps a slot
     /// only if the node is still eligible and has room for it.
     fn hold_pinned(&mut self) {
-        self.rooms = self.topology.nodes.iter().map(|node| self.inputs.room(node.capacity)).collect();
-
-        for ((id, number), node) in &self.inputs.pinned {
+        let inputs = Arc::clone(&self.inputs);
+        for ((id, number), node) in &inputs.pinned {
             let Some(service_index) = self.service_index(id) else { continue };
             let Some(node) = self.node_index(node) else { continue };
             let service = &self.services[service_index];
@@ -303,26 +306,34 @@ impl Placement {
             }
 
             let index = service.first as usize + *number as usize - 1;
-            let one_task = Room::default().with(service.reserved);
-            if self.topology.nodes[node].open {
-                let node_offers = &mut self.tiers[service.tier].nodes[node];
-                let is_eligible = self.topology.pools[self.topology.branches[service.branch].pool].holds(node as u16);
-                let is_at_limit = service.per_node_max > 0
-                    && node_offers.pinned_count(service_index as u16) >= service.per_node_max as usize;
-                // The limit on the number of tasks is ignored, because a running task already has its address.
-                let fits = Room { tasks: 0, ..one_task }.fits(&self.rooms[node]);
-                if !is_eligible || is_at_limit || !fits {
-                    continue;
-                }
-
-                node_offers.pinned.push(service_index as u16);
-                self.slots.pinned_active.insert(index as u32);
+            let is_bound = self.slots.is_pinned(index);
+            // The limit on the number of tasks is ignored, because a running task already has its address.
+            let fits = Room { amounts: service.reserved, tasks: 0 }.fits(&self.rooms[node]);
+            if !is_bound && (!self.topology.nodes[node].open || (fits && self.can_hold(service_index, node))) {
+                self.hold(service_index, index, node);
             }
-
-            self.slots.position[index] = PINNED;
-            self.slots.node[index] = node as u16;
-            self.rooms[node] = self.rooms[node].minus(one_task);
         }
+    }
+
+    /// Returns `true` if an active node is eligible for a service, and is below the service's limit per node.
+    fn can_hold(&self, service_index: usize, node: usize) -> bool {
+        let service = &self.services[service_index];
+        let is_eligible = self.topology.pools[self.topology.branches[service.branch].pool].holds(node as u16);
+        let held = || self.tiers[service.tier].nodes[node].pinned_count(service_index as u16);
+        is_eligible && (service.per_node_max == 0 || held() < service.per_node_max as usize)
+    }
+
+    /// Puts the slot with this index on a node without an offer.
+    fn hold(&mut self, service_index: usize, index: usize, node: usize) {
+        let service = &self.services[service_index];
+        if self.topology.nodes[node].open {
+            self.tiers[service.tier].nodes[node].pinned.push(service_index as u16);
+            self.slots.pinned_active.insert(index as u32);
+        }
+
+        self.slots.position[index] = PINNED;
+        self.slots.node[index] = node as u16;
+        self.rooms[node] = self.rooms[node].minus(Room::default().with(service.reserved));
     }
 
     /// Puts one task of each global service on every eligible node that has room. A global job reserves nothing on the

@@ -4,18 +4,22 @@
 //! task creates it before the other tasks start. During a rollout, the volumes of both revisions are considered. See
 //! `docs/internals/scheduling.md#volumes`.
 
-use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::sync::Arc;
+mod slots;
 
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+pub use self::slots::SlotAffinities;
 use super::placement::{NodeInput, ServiceInput};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
 use crate::intent::model::constraint::Constraint;
 use crate::intent::model::service::container::{ContainerOptions, VolumeName};
-use crate::intent::model::service::{Mode, Service};
+use crate::intent::model::service::{Mode, Service, ServiceSpec};
 use crate::mutation::{self, Mutation};
 
-/// The restriction that a service's volumes put on its placement.
+/// The restriction that volumes put on the placement of a service, or of a slot that has its own volumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeAffinity {
     /// None of the volumes exists yet. One slot may run on any node and creates them, while the other slots wait.
@@ -36,67 +40,132 @@ pub enum VolumeAffinity {
     Conflict { one: (VolumeName, NodeId), other: (VolumeName, NodeId) },
 }
 
-/// Returns the affinity of every service that has one. Global services have none, because each of their tasks stays on
-/// its node and uses that node's volumes.
-pub fn affinities(intent: &Intent) -> BTreeMap<ServiceId, VolumeAffinity> {
-    let mut affinities = BTreeMap::new();
-    if mutation::on(Mutation::VolumesUnplanned) {
-        return affinities;
-    }
+/// The service that creates each volume that does not exist yet.
+type Makers = BTreeMap<VolumeName, ServiceId>;
 
-    let mut makers: BTreeMap<&VolumeName, ServiceId> = BTreeMap::new();
-    let mut without_node = BTreeSet::new();
-    // A service without replicas, or a job between its runs, neither waits for a volume nor creates one.
-    let is_affected = |service: &&Service| {
-        !service.spec.mode.is_global() && service.spec.replicas > 0 && !service.is_idle() && mounts_volumes(service)
-    };
-
-    // First handle the services that an existing volume ties to a node. They have priority in creating new volumes.
-    for service in intent.services().filter(is_affected) {
-        let (_, task) = service.effective(intent.verdict(service));
-        let volumes = || task.container.volumes();
-        let mut claimed = volumes().filter_map(|name| Some((name, *intent.volumes().get(name)?)));
-        let Some((volume, node)) = claimed.next() else {
-            if volumes().next().is_some() {
-                without_node.insert(service.id);
-            }
-            continue;
-        };
-
-        let affinity = match apart(intent, &task.container) {
-            Some([one, other]) => VolumeAffinity::Conflict { one, other },
-            None => {
-                for name in volumes().filter(|name| !intent.volumes().contains_key(*name)) {
-                    makers.entry(name).or_insert(service.id);
-                }
-                VolumeAffinity::At { volume: volume.clone(), node }
-            }
-        };
-        affinities.insert(service.id, affinity);
-    }
-
-    // Then handle the services whose volumes are all new. In order of name, each either creates them or waits.
-    for service in intent.services().filter(|service| without_node.contains(&service.id)) {
-        let (_, task) = service.effective(intent.verdict(service));
-        let volumes = || task.container.volumes();
-        let taken = volumes().find_map(|name| Some((name, *makers.get(name)?)));
-        let affinity = match (taken, volumes().next()) {
-            (Some((volume, maker)), _) => VolumeAffinity::Waits { volume: volume.clone(), maker },
-            (None, Some(volume)) => {
-                makers.extend(volumes().map(|name| (name, service.id)));
-                VolumeAffinity::Makes(volume.clone())
-            }
-            (None, None) => continue,
-        };
-        affinities.insert(service.id, affinity);
-    }
-
-    affinities
+/// The affinities of all services and slots. Global services have none, because each of their tasks stays on its node
+/// and uses that node's volumes.
+#[derive(Clone, Debug, Default)]
+pub struct Affinities {
+    /// The affinity of each service that has volumes which all its slots mount.
+    pub services: BTreeMap<ServiceId, VolumeAffinity>,
+    pub slots: SlotAffinities,
 }
 
-/// Returns two of a container's volumes that are on different nodes, if there are any.
+/// Returns the affinity of every service that has one.
+pub fn affinities(intent: &Intent) -> BTreeMap<ServiceId, VolumeAffinity> {
+    Affinities::of(intent).services
+}
+
+impl Affinities {
+    /// Derives the affinities from the services and the volume claims.
+    pub fn of(intent: &Intent) -> Self {
+        if mutation::on(Mutation::VolumesUnplanned) {
+            return Self::default();
+        }
+
+        let mut services = BTreeMap::new();
+        let mut makers = Makers::new();
+        let mut without_node = Vec::new();
+        let mut with_slot_volumes = Vec::new();
+        // A service without replicas, or a job between its runs, neither waits for a volume nor creates one.
+        let is_affected = |service: &&Service| {
+            !service.spec.mode.is_global() && service.spec.replicas > 0 && !service.is_idle() && mounts_volumes(service)
+        };
+
+        // First handle the services that an existing volume ties to a node. They have priority in creating new volumes.
+        for service in intent.services().filter(is_affected) {
+            let container = &service.effective(intent.verdict(service)).1.container;
+            if container.volumes().next().is_some() {
+                let Some(affinity) = existing_affinity(intent, service, container, &mut makers) else {
+                    without_node.push((service, container));
+                    continue;
+                };
+                services.insert(service.id, affinity);
+            }
+            if container.has_slot_volumes() {
+                with_slot_volumes.push(service);
+            }
+        }
+
+        // Slots create their own volumes before other services do, so that the slots are spread over the nodes.
+        let slots = slots::affinities(intent, &with_slot_volumes, &mut makers);
+
+        // Then handle the services whose volumes are all new. In order of name, each either creates them or waits.
+        for (service, container) in without_node {
+            let volumes = || container.volumes_of_slot(service.spec.slot_numbers().start);
+            let taken = volumes().find_map(|name| makers.get(&name).map(|maker| (name, *maker)));
+            let affinity = match (taken, volumes().next()) {
+                (Some((volume, maker)), _) => VolumeAffinity::Waits { volume, maker },
+                (None, Some(volume)) => {
+                    makers.extend(volumes().map(|name| (name, service.id)));
+                    VolumeAffinity::Makes(volume)
+                }
+                (None, None) => continue,
+            };
+            services.insert(service.id, affinity);
+        }
+
+        Self { services, slots }
+    }
+
+    /// Returns `true` if a volume that a slot needs is on a node other than `node`.
+    pub(super) fn is_elsewhere(&self, slot: &(ServiceId, u32), node: &NodeId) -> bool {
+        self.services.get(&slot.0).into_iter().chain(self.slots.get(slot)).any(|affinity| affinity.is_elsewhere(node))
+    }
+
+    /// Applies the restrictions of a service and its slots to the service's placement input.
+    pub(super) fn bind(&self, service: &mut ServiceInput) {
+        if let Some(affinity) = self.services.get(&service.id) {
+            affinity.bind(service);
+        }
+        for ((_, slot), affinity) in self.slots.range((service.id, 0)..=(service.id, u32::MAX)) {
+            service.bindings.insert(service.placed_as(*slot), affinity.into());
+        }
+    }
+}
+
+/// Returns the affinity of a service whose slots all mount a common volume, or `None` if none of its volumes exists.
+/// If only the volume of a single slot exists, the common volumes are created next to that volume.
+fn existing_affinity(
+    intent: &Intent,
+    service: &Service,
+    container: &ContainerOptions,
+    makers: &mut Makers,
+) -> Option<VolumeAffinity> {
+    let slots = if container.has_slot_volumes() { service.spec.slot_numbers() } else { 0..0 };
+    let mut volumes = container.volumes().cloned().chain(slots.flat_map(|slot| container.slot_volumes(slot)));
+    let (volume, node) = volumes.find_map(|name| intent.volumes().get(&name).map(|node| (name, *node)))?;
+    if let Some([one, other]) = apart(intent, container) {
+        return Some(VolumeAffinity::Conflict { one, other });
+    }
+
+    for name in container.volumes().filter(|name| !intent.volumes().contains_key(*name)) {
+        makers.entry(name.clone()).or_insert(service.id);
+    }
+    Some(VolumeAffinity::At { volume, node })
+}
+
+/// Returns two of the volumes that all tasks mount and that are on different nodes, if there are any.
 pub fn apart(intent: &Intent, container: &ContainerOptions) -> Option<[(VolumeName, NodeId); 2]> {
-    let mut claimed = container.volumes().filter_map(|name| Some((name.clone(), *intent.volumes().get(name)?)));
+    on_two_nodes(intent, container.volumes().cloned())
+}
+
+/// Returns two volumes that a spec needs on one node and that are on different nodes, if there are any.
+pub fn apart_in_any_slot(intent: &Intent, spec: &ServiceSpec) -> Option<[(VolumeName, NodeId); 2]> {
+    let container = &spec.task.container;
+    if !container.has_slot_volumes() {
+        return apart(intent, container);
+    }
+    if container.volumes().next().is_some() {
+        return on_two_nodes(intent, spec.volumes().into_iter());
+    }
+
+    spec.slot_numbers().find_map(|slot| on_two_nodes(intent, container.slot_volumes(slot)))
+}
+
+fn on_two_nodes(intent: &Intent, volumes: impl Iterator<Item = VolumeName>) -> Option<[(VolumeName, NodeId); 2]> {
+    let mut claimed = volumes.filter_map(|name| intent.volumes().get(&name).map(|node| (name, *node)));
     let one = claimed.next()?;
     let other = claimed.find(|(_, node)| *node != one.1)?;
     Some([one, other])
@@ -105,7 +174,7 @@ pub fn apart(intent: &Intent, container: &ContainerOptions) -> Option<[(VolumeNa
 /// Returns `true` if the current revision or the base revision of a service mounts a named volume.
 fn mounts_volumes(service: &Service) -> bool {
     let mut specs = service.base().map(|base| &base.spec).into_iter().chain([&service.spec]);
-    specs.any(|spec| spec.task.container.volumes().next().is_some())
+    specs.any(|spec| spec.task.container.volumes().next().is_some() || spec.task.container.has_slot_volumes())
 }
 
 /// Pins the slots of a service whose base revision needs volumes on a node, while its new revision needs no node yet.
@@ -115,24 +184,35 @@ fn mounts_volumes(service: &Service) -> bool {
 /// can then start on the other nodes.
 pub(super) fn pinned_by_volumes(
     intent: &Intent,
-    affinities: &BTreeMap<ServiceId, VolumeAffinity>,
+    affinities: &Affinities,
     nodes: &[Arc<NodeInput>],
 ) -> BTreeMap<(ServiceId, u32), NodeId> {
     let is_free = |service: &&Service| {
         service.spec.mode == Mode::Replicated
-            && matches!(affinities.get(&service.id), None | Some(VolumeAffinity::Makes(_)))
+            && matches!(affinities.services.get(&service.id), None | Some(VolumeAffinity::Makes(_)))
     };
 
     let mut pinned = BTreeMap::new();
     for service in intent.services().filter(is_free) {
         let Some(base) = service.base() else { continue };
-        let Some(&holder) = base.spec.task.container.volumes().find_map(|name| intent.volumes().get(name)) else {
+        if !mounts_volumes(service) || service.in_use(intent.verdict(service)).count() <= 1 {
             continue;
+        }
+
+        // Slots that are about to get their own volumes must spread, because they stay where they create them.
+        let spreads = service.spec.task.container.has_slot_volumes() && !affinities.services.contains_key(&service.id);
+        let common = base.spec.task.container.volumes().find_map(|name| intent.volumes().get(name));
+        let holders: Vec<(u32, NodeId)> = match common {
+            Some(_) if spreads => continue,
+            Some(holder) => (1..=service.spec.replicas).map(|slot| (slot, *holder)).collect(),
+            None => slots::base_holders(intent, service).collect(),
         };
 
-        let uses_base = service.in_use(intent.verdict(service)).count() > 1;
-        if uses_base && nodes.iter().any(|node| node.id == holder && node.active) {
-            pinned.extend((1..=service.spec.replicas).map(|slot| ((service.id, slot), holder)));
+        for (slot, holder) in holders {
+            let is_active = nodes.binary_search_by_key(&holder, |node| node.id).is_ok_and(|index| nodes[index].active);
+            if is_active && !affinities.is_elsewhere(&(service.id, slot), &holder) {
+                pinned.insert((service.id, slot), holder);
+            }
         }
     }
 
@@ -141,7 +221,7 @@ pub(super) fn pinned_by_volumes(
 
 impl VolumeAffinity {
     /// Returns `true` if one of the volumes is on a node other than `node`.
-    pub(super) fn is_elsewhere(&self, node: &NodeId) -> bool {
+    fn is_elsewhere(&self, node: &NodeId) -> bool {
         match self {
             Self::At { node: at, .. } => at != node,
             Self::Conflict { .. } => true,
@@ -150,7 +230,7 @@ impl VolumeAffinity {
     }
 
     /// Applies the restriction to a service's placement input.
-    pub(super) fn bind(&self, service: &mut ServiceInput) {
+    fn bind(&self, service: &mut ServiceInput) {
         match self {
             Self::Makes(_) => service.replicas = service.replicas.min(1),
             Self::Waits { .. } => service.replicas = 0,
@@ -166,7 +246,6 @@ impl VolumeAffinity {
 #[cfg(test)]
 mod tests {
     use alloc::string::ToString;
-    use alloc::vec::Vec;
 
     use super::*;
     use crate::crdt::Actor;
@@ -182,7 +261,7 @@ mod tests {
     use crate::reports::task::TaskState;
     use crate::signer::HashSigner;
 
-    fn name(text: &str) -> VolumeName {
+    pub(super) fn name(text: &str) -> VolumeName {
         VolumeName::new(text).expect("a valid name")
     }
 
@@ -195,7 +274,7 @@ mod tests {
     }
 
     /// Creates intent with these services. Each claim is a node number and a volume name.
-    fn intent(services: &[Service], claims: &[(u8, &str)]) -> Intent {
+    pub(super) fn intent(services: &[Service], claims: &[(u8, &str)]) -> Intent {
         let mut intent = Intent::new(Actor { node: id(99), epoch: 1 }, HashSigner::manager());
         for service in services {
             intent.write_service(1, service);
@@ -210,15 +289,15 @@ mod tests {
         intent
     }
 
-    fn planned(intent: &Intent, nodes: &[(u8, MemberState)]) -> Plan {
+    pub(super) fn planned(intent: &Intent, nodes: &[(u8, MemberState)]) -> Plan {
         plan(&SHOAL, intent, &membership(nodes), &Reports::new(id(0), 1))
     }
 
-    fn nodes_of(plan: &Plan, number: u8) -> Vec<(u32, NodeId)> {
+    pub(super) fn nodes_of(plan: &Plan, number: u8) -> Vec<(u32, NodeId)> {
         plan.assignments.slots(&ServiceId([number; 16])).collect()
     }
 
-    const THREE: [(u8, MemberState); 2] = [(1, MemberState::Alive), (2, MemberState::Alive)];
+    pub(super) const THREE: [(u8, MemberState); 2] = [(1, MemberState::Alive), (2, MemberState::Alive)];
 
     #[test]
     fn slots_follow_the_created_volume() {

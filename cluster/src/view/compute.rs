@@ -27,6 +27,8 @@ use crate::reports::listening::Listeners;
 use crate::reports::usage::Usage;
 
 pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts: Vec<Conflict>) -> Views {
+    let affinities = plan::volumes::Affinities::of(cluster.intent);
+
     Views {
         pool: cluster.plan.pool,
         settled: rounds.settling() == Settling::Settled,
@@ -43,7 +45,8 @@ pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts:
         completed: cluster.intent.jobs().map(|job| (job.id, cluster.intent.completed(job))).collect(),
         volumes: cluster.intent.volumes().clone(),
         shares: cluster.intent.shares(),
-        volume_affinities: plan::volumes::affinities(cluster.intent),
+        volume_affinities: affinities.services,
+        slot_affinities: affinities.slots,
         networks: Arc::clone(cluster.intent.networks()),
         secrets: Arc::clone(cluster.intent.data(DataKind::Secret)),
         configs: Arc::clone(cluster.intent.data(DataKind::Config)),

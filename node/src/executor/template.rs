@@ -1,4 +1,5 @@
-//! Expands Swarm's templates, such as `{{.Task.Slot}}`, in environment variables, hostnames and bind mount paths.
+//! Expands Swarm's templates, such as `{{.Task.Slot}}`, in environment variables, hostnames and mounts. The agent
+//! has already expanded volume names, because placement depends on them.
 //!
 //! Only a subset of Go's template syntax is supported: field references, and `index` for labels whose names contain
 //! dots. Anything else returns an error that lists the supported fields.
@@ -13,7 +14,7 @@ pub const HOSTNAME_BYTES_MAX: usize = 64;
 
 /// A field that a template can refer to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TemplateField<'a> {
+pub(crate) enum TemplateField<'a> {
     ServiceId,
     ServiceName,
     ServiceLabel(&'a str),
@@ -24,6 +25,13 @@ enum TemplateField<'a> {
     TaskId,
     TaskName,
     TaskSlot,
+}
+
+/// A piece of a text that may contain templates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Piece<'a> {
+    Text(&'a str),
+    Field(TemplateField<'a>),
 }
 
 /// The template values that are not part of the task order.
@@ -115,6 +123,11 @@ pub(super) fn expand(order: &mut TaskOrder, context: Context<'_>) -> Result<(), 
     for text in templates(&mut order.spec) {
         *text = replace(text, value)?;
     }
+    for text in lenient_templates(&mut order.spec) {
+        if let Ok(expanded) = replace(text, value) {
+            *text = expanded;
+        }
+    }
 
     match order.spec.hostname.as_ref().filter(|name| name.len() > HOSTNAME_BYTES_MAX) {
         Some(name) => {
@@ -133,21 +146,49 @@ fn templates(task: &mut TaskSpec) -> impl Iterator<Item = &mut String> {
     task.env.iter_mut().chain(&mut task.hostname).chain(paths)
 }
 
+/// Returns the mount targets, volume labels and driver options of a task. Earlier releases accepted any text in these
+/// strings, so a string that is not a valid template is left unchanged.
+fn lenient_templates(task: &mut TaskSpec) -> Vec<&mut String> {
+    let mut texts = Vec::new();
+    for mount in &mut task.container.mounts {
+        texts.push(&mut mount.target);
+        if let MountSource::Volume { labels, .. } = &mut mount.source {
+            texts.extend(labels.values_mut());
+        }
+    }
+    for share in task.container.volume_options.values_mut() {
+        texts.extend([&mut share.device, &mut share.options]);
+    }
+    texts
+}
+
 /// Replaces each `{{…}}` with the value of its field.
 fn replace(text: &str, value: impl Fn(TemplateField<'_>) -> String) -> Result<String, String> {
     let mut done = String::new();
+    for piece in parse(text)? {
+        match piece {
+            Piece::Text(text) => done.push_str(text),
+            Piece::Field(field) => done.push_str(&value(field)),
+        }
+    }
+    Ok(done)
+}
+
+/// Splits a text into its templates and the non-empty texts around them.
+pub(crate) fn parse(text: &str) -> Result<Vec<Piece<'_>>, String> {
+    let mut pieces = Vec::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("{{") {
         let (inside, after) =
             after.split_once("}}").ok_or_else(|| format!("{text:?} has a {{{{ without a closing }}}}"))?;
-        let field = field(inside).ok_or_else(|| unknown(inside))?;
-        done.push_str(before);
-        done.push_str(&value(field));
+        pieces.push(Piece::Text(before));
+        pieces.push(Piece::Field(field(inside).ok_or_else(|| unknown(inside))?));
         rest = after;
     }
 
-    done.push_str(rest);
-    Ok(done)
+    pieces.push(Piece::Text(rest));
+    pieces.retain(|piece| *piece != Piece::Text(""));
+    Ok(pieces)
 }
 
 fn field(inside: &str) -> Option<TemplateField<'_>> {
@@ -188,16 +229,21 @@ fn unknown(inside: &str) -> String {
 mod tests {
     use shoal_cluster::address::Addresses;
     use shoal_cluster::intent::model::history::{Ended, Kept};
+    use shoal_cluster::intent::model::service::container::{Mount, VolumeName, VolumeOptions};
     use shoal_cluster::intent::model::service::{ImageRef, Mode};
 
     use super::*;
 
     fn expanded(text: &str, mode: Mode) -> Result<String, String> {
+        Ok(expanded_spec(mode, |spec| spec.env = vec![format!("A={text}")])?.env.remove(0))
+    }
+
+    fn expanded_spec(mode: Mode, edit: impl FnOnce(&mut TaskSpec)) -> Result<TaskSpec, String> {
         let mut service = crate::testing::views().services[1].clone();
         service.spec.mode = mode;
         service.spec.labels.insert("a.b".to_owned(), "dots".to_owned());
         let mut spec = TaskSpec::new(ImageRef { reference: "web:1".to_owned(), digest: None });
-        spec.env = vec![format!("A={text}")];
+        edit(&mut spec);
         let mut order = TaskOrder {
             id: TaskId([0; 16]),
             service: service.id,
@@ -210,7 +256,24 @@ mod tests {
         };
 
         expand(&mut order, Context { node: NodeId([0; 32]), node_name: "n1", service: Some(&service) })?;
-        Ok(order.spec.env.remove(0))
+        Ok(order.spec)
+    }
+
+    #[test]
+    fn targets_labels_and_share_options_expand() {
+        let with = |slot: &str, spec: &mut TaskSpec| {
+            let name = VolumeName::new("data").unwrap();
+            let labels = [("slot".to_owned(), slot.to_owned()), ("other".to_owned(), "{{ .Value }}".to_owned())].into();
+            let source = MountSource::Volume { name: Some(name.clone()), no_copy: false, labels };
+            spec.container.mounts = vec![Mount { target: format!("/data/{slot}"), read_only: false, source }];
+            let share = VolumeOptions { device: format!(":/export/{slot}"), ..VolumeOptions::default() };
+            spec.container.volume_options = [(name, share)].into();
+        };
+
+        let expanded = expanded_spec(Mode::Replicated, |spec| with("{{.Task.Slot}}", spec)).unwrap();
+        let mut expected = expanded.clone();
+        with("3", &mut expected);
+        assert_eq!(expanded, expected);
     }
 
     #[test]

@@ -118,6 +118,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         completed: Default::default(),
         volumes: BTreeMap::new(),
         volume_affinities: BTreeMap::new(),
+        slot_affinities: BTreeMap::new(),
         inputs: Arc::new(inputs),
         attempts: BTreeMap::new(),
         tasks: placed.iter().map(|((_, slot), on)| accepted(id, slot, on)).collect(),

@@ -131,6 +131,7 @@ pub(crate) fn views() -> Views {
         completed: Default::default(),
         volumes: BTreeMap::new(),
         volume_affinities: BTreeMap::new(),
+        slot_affinities: BTreeMap::new(),
         inputs: Arc::default(),
         routes: Routes { own: blocks[&node(1)], peers: BTreeMap::new() },
         blocks,

@@ -93,8 +93,11 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
     // A service that could run nowhere creates its volumes on the new node, and its waiting slots follow.
     let affinities = affinities(core.intent());
     let created_volumes = |id: &ServiceId| matches!(affinities.get(id), Some(VolumeAffinity::At { .. }));
+    // Slots with their own volumes do the same. A slot that is still waiting to start has not created its volumes.
+    let has_slot_volumes = |id: &ServiceId| actual.services.iter().any(|one| one.id == *id && !one.bindings.is_empty());
+    let is_excused = |id: &ServiceId| rolled_back(id) || created_volumes(id) || has_slot_volumes(id);
     let mut changed = actual.services.iter().filter(|service| !predicted.services.contains(service)).peekable();
-    if changed.peek().is_some() && changed.all(|service| rolled_back(&service.id) || created_volumes(&service.id)) {
+    if changed.peek().is_some() && changed.all(|service| is_excused(&service.id)) {
         return Ok(false);
     }
 

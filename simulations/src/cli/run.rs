@@ -45,6 +45,9 @@ pub(crate) struct RunArgs {
     /// Make most services jobs that are scheduled for every minute
     #[arg(long)]
     schedules: bool,
+    /// Give most services a volume for each slot, so that each slot must stay on its node
+    #[arg(long)]
+    slot_volumes: bool,
     /// Run every n-th seed twice and compare the trace hashes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     twice_every: Option<u64>,
@@ -110,6 +113,7 @@ fn scripts(args: &RunArgs) -> anyhow::Result<Vec<Script>> {
             if args.schedules {
                 options.add_schedules();
             }
+            options.slot_volumes = args.slot_volumes;
             options.sabotage = args.sabotage;
             Script::drawn(options)
         })

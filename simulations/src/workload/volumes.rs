@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName, VolumeOptions};
+use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
 use shoal_cluster::seed::Stream;
 use shoal_cluster::{Command, CommandError};
 
@@ -77,6 +78,38 @@ pub(super) fn draw_share(command: &mut Command, roll: u64) {
     mounts.retain(|mount| *mount != share);
     if random.below(3) > 0 {
         mounts.push(share);
+    }
+}
+
+/// Gives two thirds of the replicated services and jobs a volume for each slot. Some updates add, replace or remove it.
+///
+/// Half of those services use the names of the ordinary volumes, which other services mount and operators release.
+pub(super) fn draw_per_slot(command: &mut Command, roll: u64) {
+    let mut random = Stream::new(&seed_bytes(roll), "slot volumes");
+    let (spec, draws) = match command {
+        Command::CreateService(spec) => (spec, true),
+        Command::UpdateService { spec, .. } => (spec, random.below(CHANGES_OF) == 0),
+        _ => return,
+    };
+
+    let container = &mut spec.task.container;
+    if draws && !spec.mode.is_global() {
+        for name in std::mem::take(&mut container.volume_templates).into_keys() {
+            container.mounts.retain(|mount| *mount != Mount::volume(name.clone()));
+        }
+
+        let prefix = [None, Some("data".to_owned()), Some(format!("{}-", spec.name))];
+        if let Some(prefix) = &prefix[random.below(3) as usize] {
+            let template = VolumeTemplate::per_slot(prefix);
+            container.volume_templates.insert(template.stand_in().expect("the name is valid"), template);
+        }
+    }
+
+    // `draw` may have replaced the list of mounts.
+    for mount in container.volume_templates.keys().cloned().map(Mount::volume) {
+        if !container.mounts.contains(&mount) {
+            container.mounts.push(mount);
+        }
     }
 }
 

@@ -112,6 +112,18 @@ fn volume_is_claimed_before_the_task_starts() {
     assert!(global.intent.volumes().is_empty() && global.started.len() == 2);
 }
 
+#[test]
+fn each_slot_claims_and_mounts_its_own_volume() {
+    let mut service = service(1, "web", 2, 1);
+    crate::intent::model::service::volume_template::tests::mount(&mut service.spec, &["data-#"]);
+    let mut world = World::new(&[service]).recovered(Vec::new());
+    world.confirm_arrivals();
+
+    let names = ["data-1", "data-2"].map(|name| VolumeName::new(name).expect("the name is valid"));
+    assert!(world.intent.volumes().keys().eq(&names));
+    assert!(world.started.iter().flat_map(|order| order.spec.container.volumes()).eq(&names));
+}
+
 /// While an update removes a volume, slots that still run the old revision may be assigned to nodes without it.
 #[test]
 fn slot_does_not_start_without_its_data() {

@@ -44,8 +44,7 @@ pub(super) fn release(ctx: &mut Context, name: &VolumeName) -> Result<Receipt, C
 
     // A volume is in use only while its node is up. If the operator gives up on a node that is down, the service
     // creates the volume again elsewhere.
-    let mounts_volume =
-        |spec: &ServiceSpec| !spec.mode.is_global() && spec.task.container.volumes().any(|mounted| mounted == name);
+    let mounts_volume = |spec: &ServiceSpec| !spec.mode.is_global() && spec.mounts_volume(name);
     if ctx.membership.is_up(holder)
         && let Some(service) = services::using(ctx, mounts_volume).next()
     {
@@ -90,7 +89,7 @@ pub(super) fn check_same_node(
         return Ok(());
     }
 
-    match plan::volumes::apart(&ctx.intent, container) {
+    match plan::volumes::apart_in_any_slot(&ctx.intent, spec) {
         Some([one, other]) => Err(CommandError::VolumesApart { one, other }),
         None => Ok(()),
     }

@@ -23,6 +23,7 @@ pub mod file;
 pub mod health;
 pub mod network;
 mod task;
+pub mod volume_template;
 mod writers;
 
 pub use task::{ImageRef, RESTART_DELAY_MAX, Resources, RestartCondition, RestartPolicy, TaskSpec};
@@ -223,6 +224,7 @@ impl ServiceSpec {
         }
 
         self.task.check()?;
+        self.task.container.check_volume_templates(self.mode)?;
         if self.mode == (Mode::ReplicatedJob { concurrent: 0 }) {
             return Err(SpecError::ZeroConcurrency);
         }

@@ -6,7 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::Room;
+use super::{Binding, Room};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::model::constraint::{Attribute, Constraint, Spread};
 use crate::intent::model::job::SlotSet;
@@ -76,6 +76,8 @@ pub struct ServiceInput {
     pub pinned: bool,
     /// The nodes that cannot start the service's tasks and therefore get no slots. Running tasks may continue there.
     pub avoided: BTreeSet<NodeId>,
+    /// The bindings of the slots that have their own volumes, by slot number. In a job, they are by runner.
+    pub bindings: BTreeMap<u32, Binding>,
 }
 
 impl ServiceInput {
@@ -93,6 +95,7 @@ impl ServiceInput {
             replicas_per_node_max: 0,
             pinned: false,
             avoided: BTreeSet::new(),
+            bindings: BTreeMap::new(),
         }
     }
 

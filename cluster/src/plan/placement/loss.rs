@@ -57,8 +57,8 @@ impl Placement {
         }
     }
 
-    /// Returns `true` if the loss of a node can be handled incrementally. That requires that no slot is pinned and
-    /// that no decision depends on the exact number of nodes.
+    /// Returns `true` if the loss of a node can be handled incrementally. That requires that no slot is pinned or
+    /// bound, and that no decision depends on the exact number of nodes.
     fn can_update_incrementally(&self, node: usize) -> bool {
         let slots_max = self.inputs.nodes.len() * TASKS_PER_NODE_MAX;
         let depends_on_node_count = |index: &u16| {
@@ -68,7 +68,8 @@ impl Placement {
         };
 
         let is_uncapped = self.replicas_max.is_some_and(|replicas| replicas as usize <= slots_max);
-        self.inputs.pinned.is_empty() && is_uncapped && !self.limited_services.iter().any(depends_on_node_count)
+        let is_free = self.inputs.pinned.is_empty() && self.inputs.services.iter().all(|one| one.bindings.is_empty());
+        is_free && is_uncapped && !self.limited_services.iter().any(depends_on_node_count)
     }
 
     /// Returns `true` if losing a node could make a sub-branch full, so that slots spill into other sub-branches. A

@@ -8,7 +8,7 @@ use core::fmt;
 
 use super::input::{NodeInput, ServiceInput};
 use super::tier::{POSITIONS, walk};
-use super::{Assignments, Inputs, NOWHERE, PINNED, Placement};
+use super::{Assignments, Binding, Inputs, NOWHERE, PINNED, Placement, VolumeObstacle};
 use crate::id::{NodeId, ServiceId};
 
 /// The reason for a slot's placement.
@@ -27,6 +27,10 @@ pub enum Why {
     Paused,
     /// The slot stays on its node because its service is not rebalanced or has a volume there.
     Pinned,
+    /// The slot has its own volumes, and runs on the node that holds them.
+    WithVolume,
+    /// The slot has its own volumes, and cannot run where they are.
+    WaitsForVolume(VolumeObstacle),
     /// The service is global and runs one task on every eligible node.
     Global,
     /// The slot belongs to a job and has completed.
@@ -98,8 +102,16 @@ impl Placement {
         }
 
         let index = placed.first as usize + slot as usize - 1;
+        let binding = input.bindings.get(&slot).copied().unwrap_or(Binding::New);
+        if self.slots.node[index] == NOWHERE
+            && let Some(obstacle) = VolumeObstacle::new(&self.inputs, input, binding, self.assigned(service_index))
+        {
+            return Some(Why::WaitsForVolume(obstacle));
+        }
+
         let position = self.slots.position[index];
         Some(match position {
+            PINNED if binding != Binding::New => Why::WithVolume,
             PINNED if self.slots.is_pinned_active(index) => Why::Pinned,
             PINNED => Why::Paused,
             _ if self.slots.node[index] == NOWHERE => Why::Pending(self.obstacles(service)?),
@@ -121,9 +133,13 @@ impl Placement {
 
     fn obstacles(&self, service: &ServiceId) -> Option<Obstacles> {
         let index = self.service_index(service)?;
-        let placed = self.slots.node[self.services[index].range()].iter();
-        let assigned = placed.filter_map(|node| self.topology.nodes.get(usize::from(*node)).map(|node| node.id));
-        Some(Obstacles::new(&self.inputs.nodes, &self.inputs.services[index], assigned, &self.crowded()))
+        Some(Obstacles::new(&self.inputs.nodes, &self.inputs.services[index], self.assigned(index), &self.crowded()))
+    }
+
+    /// Returns the node of each assigned slot of the service with this index.
+    fn assigned(&self, service_index: usize) -> impl Iterator<Item = NodeId> {
+        let placed = self.slots.node[self.services[service_index].range()].iter();
+        placed.filter_map(|node| self.topology.nodes.get(usize::from(*node)).map(|node| node.id))
     }
 }
 
@@ -233,6 +249,8 @@ impl fmt::Display for Why {
             Self::Pinned => {
                 f.write_str("it stays on this node because its service is not rebalanced or has a volume here")
             }
+            Self::WithVolume => f.write_str("its volume is on this node"),
+            Self::WaitsForVolume(obstacle) => obstacle.fmt(f),
             Self::Global => f.write_str("the service is global and runs one task on every eligible node"),
             Self::Done => f.write_str("it has completed"),
             Self::NotYet { before } => {

@@ -9,7 +9,8 @@ use axum::Json;
 use axum::extract::State;
 use bollard::models::ImageSummary;
 use serde_json::{Value, json};
-use shoal_cluster::intent::model::service::container::ContainerOptions;
+use shoal_cluster::intent::model::service::ServiceSpec;
+use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_images::disk::tree_bytes;
 use shoal_images::{Digest, Image};
 
@@ -87,8 +88,9 @@ fn of_images(node: &NodeHandle, shown: Vec<ImageSummary>, containers: &[Value]) 
 fn of_volumes(node: &NodeHandle, shown: Vec<ShownVolume>) -> Vec<Value> {
     let views = node.views();
     let counted = shown.into_iter().map(|shown| {
-        let services = views.services.iter().map(|service| &service.spec.task.container);
-        let mounts = |container: &&ContainerOptions| container.volumes().any(|name| name.as_str() == shown.name);
+        let services = views.services.iter().map(|service| &service.spec);
+        let name = VolumeName::new(&shown.name);
+        let mounts = |spec: &&ServiceSpec| name.as_ref().is_ok_and(|name| spec.mounts_volume(name));
         let mut value = json!(shown);
         value["UsageData"] = json!({
             "Size": tree_bytes(Path::new(&shown.mountpoint)),

@@ -230,7 +230,7 @@ fn parse(name: &str) -> Result<VolumeName, ApiError> {
 async fn used(node: &NodeHandle) -> Result<BTreeSet<VolumeName>, ApiError> {
     let views = node.views();
     let specs = views.services.iter().flat_map(|service| service.in_use(views.verdict(&service.id)));
-    let mut used: BTreeSet<VolumeName> = specs.flat_map(|spec| spec.task.container.volumes().cloned()).collect();
+    let mut used: BTreeSet<VolumeName> = specs.flat_map(|spec| spec.volumes()).collect();
     let lives = |task: &&TaskView| task.node == node.about.id && !task.report.state.is_final();
     let live: Vec<&TaskView> = views.tasks.iter().filter(lives).collect();
     for task in live {

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::{Assignments, Inputs, Placement, Why};
+use shoal_cluster::plan::volumes::VolumeAffinity;
 use shoal_cluster::{NodeId, ServiceId, Views};
 
 use crate::api::http::error::{ApiError, abbreviate};
@@ -63,11 +64,12 @@ pub(crate) async fn why(State(node): State<NodeHandle>, params: Params) -> Resul
     let why = placement.why(&id, slot);
 
     // The slot has no node because it waits for a volume.
-    let is_unplaced = matches!(&why, None | Some(Why::Pending(_)));
+    let is_unplaced = matches!(&why, None | Some(Why::Pending(_) | Why::WaitsForVolume(_)));
     if is_unplaced
         && service.spec.has_slot(slot)
         && let Some(waits) = waits
     {
+        let why = why.filter(|why| matches!(why, Why::Pending(_)));
         let why = why.map_or_else(|| waits.clone(), |why| format!("{waits}: {why}"));
         return Ok(Json(WhyAnswer { service: name, slot, node: None, why, refused: Vec::new(), health: None }));
     }
@@ -148,7 +150,7 @@ fn answer(views: &Views, forecast: &Forecast) -> PlanAnswer {
         slot: format!("{}.{}", service_name(views, &one.slot.0), one.slot.1),
         from: one.from.map(|node| named(&node)),
         to: one.to.map(|node| named(&node)),
-        why: forecast.why(one).map(|why| why.to_string()).unwrap_or_default(),
+        why: forecast.why(one).map(|why| explain_move(views, &one.slot, &why)).unwrap_or_default(),
     });
 
     let inputs = [forecast.before.inputs(), forecast.after.inputs()];
@@ -165,6 +167,17 @@ fn answer(views: &Views, forecast: &Forecast) -> PlanAnswer {
         pending: forecast.after.pending() as u64,
         assignments: assigned(views, &after, named),
         reserved: Reserved::of(forecast.after.inputs(), &after),
+    }
+}
+
+/// Explains where a slot would go, and names the volume for which it would wait.
+fn explain_move(views: &Views, slot: &(ServiceId, u32), why: &Why) -> String {
+    match (why, views.slot_affinities.get(slot)) {
+        (Why::WaitsForVolume(obstacle), Some(VolumeAffinity::At { volume, .. })) => match obstacle.of_node() {
+            Some(state) => format!("waits for volume {volume}, whose node {state}"),
+            None => why.to_string(),
+        },
+        _ => why.to_string(),
     }
 }
 

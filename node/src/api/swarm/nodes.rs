@@ -113,8 +113,7 @@ fn volumes_lost(views: &Views, node: &NodeId) -> Option<String> {
     let there = views.volumes.iter().filter(|(_, holder)| *holder == node);
     let volumes: Vec<&str> = there.map(|(name, _)| name.as_str()).collect();
     let is_there = |service: &&Service| {
-        !service.spec.mode.is_global()
-            && service.spec.task.container.volumes().any(|name| volumes.contains(&name.as_str()))
+        !service.spec.mode.is_global() && service.spec.volumes().iter().any(|name| volumes.contains(&name.as_str()))
     };
 
     let services: Vec<&str> =

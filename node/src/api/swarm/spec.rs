@@ -18,6 +18,7 @@ mod spelling;
 pub(crate) mod tests;
 mod uses;
 mod verbatim;
+mod volume_names;
 
 pub(crate) use accept::{AcceptError, accept};
 pub use accept::{accept_outline, validate_offline};

@@ -5,7 +5,9 @@ use std::collections::{BTreeSet, HashMap};
 use shoal_cluster::address::TASK_HOSTS_COUNT;
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::membership::member::MemberState;
+use shoal_cluster::plan::placement::VolumeObstacle;
 use shoal_cluster::plan::volumes::VolumeAffinity;
 use shoal_cluster::{NodeId, Views};
 
@@ -26,7 +28,14 @@ pub(crate) fn fence_of(views: &Views, service: &Service) -> Option<&'static str>
 
 /// Explains why a volume keeps a slot from starting. Returns `None` if the slot does not depend on a volume.
 pub(crate) fn waits_for(views: &Views, service: &Service, slot: u32) -> Option<String> {
-    match views.volume_affinities.get(&service.id)? {
+    let affinity = match views.slot_affinities.get(&(service.id, slot)) {
+        Some(VolumeAffinity::Makes(_)) => return None,
+        Some(VolumeAffinity::At { volume, node }) => return waits_for_own(views, service, slot, volume, node),
+        Some(affinity) => affinity,
+        None => views.volume_affinities.get(&service.id)?,
+    };
+
+    match affinity {
         // The first slot creates the volume.
         VolumeAffinity::Makes(_) if slot == 1 => None,
         VolumeAffinity::Makes(volume) => {
@@ -49,6 +58,22 @@ pub(crate) fn waits_for(views: &Views, service: &Service, slot: u32) -> Option<S
             node_name(views, &other.1)
         )),
     }
+}
+
+/// Explains why a slot cannot run on the node that holds its own volume, and names the command that frees the slot.
+fn waits_for_own(views: &Views, service: &Service, slot: u32, volume: &VolumeName, node: &NodeId) -> Option<String> {
+    let obstacle = VolumeObstacle::of(&views.inputs, &views.assignments, &(service.id, slot))?;
+    let state = state_of(views, node).or(obstacle.of_node())?;
+
+    let advice = if obstacle == VolumeObstacle::NodeDown {
+        let container = &service.effective(views.verdict(&service.id)).1.container;
+        let lost = container.volumes_of_slot(slot).filter(|name| views.volumes.contains_key(name));
+        let lost: Vec<String> = lost.map(String::from).collect();
+        format!("if the data is lost, `shoal volume rm --force {}` lets the slot start empty elsewhere", lost.join(" "))
+    } else {
+        format!("`shoal volume move {volume} NODE` moves the slot with its data")
+    };
+    Some(format!("waits for volume {volume} on node {}, which {state}; {advice}", node_name(views, node)))
 }
 
 /// Returns the maximum number of tasks on one node: the plan's limit, capped by the number of task addresses.

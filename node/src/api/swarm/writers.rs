@@ -61,6 +61,7 @@ fn overlap(spec: &ServiceSpec) -> Option<Overlap> {
     let writable = || spec.task.container.mounts.iter().filter(|mount| !mount.read_only);
     let is_replicated = spec.mode == Mode::Replicated;
     let has_replicas = is_replicated && spec.replicas > 1;
+    let volume_name = |mount: &Mount| volume_name(spec, mount);
     if has_replicas && let Some(volume) = writable().filter_map(volume_name).find(|name| !is_per_slot(name)) {
         return Some(Overlap::Replicas(volume));
     }
@@ -76,15 +77,15 @@ fn overlap(spec: &ServiceSpec) -> Option<Overlap> {
     }
 
     // A local volume keeps the service on one node. Replicas that bind the same path already expect other writers.
-    let has_local_volume = spec.task.container.volumes().next().is_some();
+    let has_local_volume = spec.task.container.volumes_of_slot(1).next().is_some();
     writable().find_map(data_path).filter(|_| is_replicated && !has_replicas && !has_local_volume).map(Overlap::Bind)
 }
 
-fn volume_name(mount: &Mount) -> Option<String> {
-    match &mount.source {
-        MountSource::Volume { name, .. } => name.as_ref().map(ToString::to_string),
-        _ => None,
-    }
+/// Returns the name of a mount's volume, or its template if tasks get different volumes.
+fn volume_name(spec: &ServiceSpec, mount: &Mount) -> Option<String> {
+    let MountSource::Volume { name: Some(name), .. } = &mount.source else { return None };
+    let template = spec.task.container.varying_template(name);
+    Some(template.map_or_else(|| name.to_string(), |template| template.written.clone()))
 }
 
 fn is_per_slot(volume: &str) -> bool {
@@ -146,6 +147,7 @@ mod tests {
         let cases = [
             (volume("data"), json!({}), None),
             (volume("data"), three(), Some(Overlap::Replicas("data".into()))),
+            (volume("data-{{.Task.Slot}}"), three(), None),
             (volume("data"), start_first, Some(Overlap::StartFirst("data".into()))),
             (share(), json!({}), Some(Overlap::Share("data".into()))),
             (share(), partition("fenced"), None),

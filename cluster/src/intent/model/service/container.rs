@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::SpecError;
 use super::file::{self, FileMount};
+use super::volume_template::VolumeTemplate;
 use crate::limits::{CONTAINER_OPTIONS_MAX, VALUE_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
 
 /// The options of a task's container.
@@ -49,6 +50,9 @@ pub struct ContainerOptions {
     /// node can mount such a volume, so it does not tie the service to a node.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub volume_options: BTreeMap<VolumeName, VolumeOptions>,
+    /// The templates of volume names, such as `data-{{.Task.Slot}}`, by the name that stands for each in `mounts`.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub volume_templates: BTreeMap<VolumeName, VolumeTemplate>,
 }
 
 /// The arguments of `mount -t TYPE -o OPTIONS DEVICE` for a volume that is mounted from elsewhere.
@@ -319,15 +323,22 @@ impl ContainerOptions {
             + self.dns.nameservers.len() * 24
             + self.ulimits.iter().map(|ulimit| ulimit.name.len() + 32).sum::<usize>()
             + map(&self.sysctls)
+            + self.volume_templates.values().map(VolumeTemplate::weight).sum::<usize>()
             + self.volume_options.iter().map(|(name, options)| name.as_str().len() + options.weight()).sum::<usize>()
     }
 
-    /// Returns the mounted named volumes whose data is stored on a single node.
+    /// Returns the named volumes that all tasks mount and whose data is stored on a single node. For the volumes that
+    /// differ between slots, see [`Self::volumes_of_slot`].
     pub fn volumes(&self) -> impl Iterator<Item = &VolumeName> {
+        self.local_volumes().filter(|name| self.varying_template(name).is_none())
+    }
+
+    /// Returns the names of the mounted volumes whose data is stored on a single node, including stand-in names.
+    pub(super) fn local_volumes(&self) -> impl Iterator<Item = &VolumeName> {
         self.named_volumes().filter(|name| !self.volume_options.contains_key(*name))
     }
 
-    fn named_volumes(&self) -> impl Iterator<Item = &VolumeName> {
+    pub(super) fn named_volumes(&self) -> impl Iterator<Item = &VolumeName> {
         self.mounts.iter().filter_map(|mount| match &mount.source {
             MountSource::Volume { name, .. } => name.as_ref(),
             MountSource::Bind(_) | MountSource::BindSlave(_) | MountSource::Tmpfs { .. } => None,

@@ -50,7 +50,10 @@ pub struct TaskSpec {
 }
 
 impl Extensible for TaskSpec {
-    const EXTENSIONS: &'static [Field<Self>] = &[extension_field!(1, since 2, container.volume_options)];
+    const EXTENSIONS: &'static [Field<Self>] = &[
+        extension_field!(1, since 2, container.volume_options),
+        extension_field!(3, since 6, container.volume_templates),
+    ];
 }
 
 /// A reference to an image, by name and, once resolved, by digest.

@@ -210,14 +210,15 @@ fn check_unused(views: &Views, name: &VolumeName) -> Result<(), ApiError> {
         return Err(ApiError::Conflict(format!("volume {name} is a share: its data is not stored on a node")));
     }
 
-    let mounts = |task: &TaskSpec| task.container.volumes().any(|mounted| mounted == name);
+    let mounts = |task: &TaskSpec, slot| task.container.volumes_of_slot(slot).any(|mounted| mounted == *name);
     let live = views.tasks.iter().filter(|task| task.reachable && !task.report.state.is_final());
     let running = live.filter_map(|task| {
-        lookup::service_of(views, task).filter(|of| tasks::spec_of(of, task.report.revision).is_some_and(mounts))
+        lookup::service_of(views, task)
+            .filter(|of| tasks::spec_of(of, task.report.revision).is_some_and(|spec| mounts(spec, task.report.slot)))
     });
 
     let wanted =
-        views.services.iter().filter(|it| mounts(&it.spec.task) && views.assignments.slots(&it.id).next().is_some());
+        views.services.iter().filter(|it| views.assignments.slots(&it.id).any(|(slot, _)| mounts(&it.spec.task, slot)));
     match running.chain(wanted).next().map(|service| &service.spec.name) {
         Some(user) => {
             Err(ApiError::Conflict(format!("volume {name} is in use: run `shoal service scale {user}=0` first")))

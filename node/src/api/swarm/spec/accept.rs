@@ -15,7 +15,9 @@ use shoal_cluster::name::{Name, NameError};
 use shoal_images::{Reference, ReferenceError};
 
 use super::uses::{self, KnownObjects};
-use super::{NS_PER_MS, container as options, health, mode, mount, place, refuse, rolling, show, verbatim};
+use super::{
+    NS_PER_MS, container as options, health, mode, mount, place, refuse, rolling, show, verbatim, volume_names,
+};
 use crate::executor;
 use crate::executor::template::{self, HOSTNAME_BYTES_MAX};
 use crate::network::{policy, ports};
@@ -72,10 +74,11 @@ impl AcceptError {
 }
 
 /// Validates and converts a spec. The image has a digest only if the client provided it.
-pub(crate) fn accept(known: &KnownObjects, spec: DockerSpec) -> Result<ServiceSpec, AcceptError> {
+pub(crate) fn accept(known: &KnownObjects, mut spec: DockerSpec) -> Result<ServiceSpec, AcceptError> {
     refuse::service(&spec)?;
     let given = spec.clone();
-    let outline = accept_outline(&spec)?;
+    let volume_templates = volume_names::take(&mut spec)?;
+    let outline = outline(&spec)?;
     check_rolling(&spec, outline.mode)?;
     let mut template = spec.task_template.unwrap_or_default();
     let networks = uses::networks(known, template.networks.take(), spec.networks)?;
@@ -85,6 +88,8 @@ pub(crate) fn accept(known: &KnownObjects, spec: DockerSpec) -> Result<ServiceSp
     let update = rolling::update(spec.update_config)?;
     let rollback = rolling::rollback(spec.rollback_config)?;
     let mut task = task(known, outline.mode, template)?;
+    task.container.volume_templates = volume_templates;
+    volume_names::check_shares(&task.container, &known.shares)?;
     let shares = task.container.volumes().filter_map(|name| Some((name.clone(), known.shares.get(name)?.clone())));
     let shares: Vec<_> = shares.collect();
     task.container.volume_options.extend(shares);
@@ -115,6 +120,15 @@ pub fn validate_offline(spec: &DockerSpec) -> Result<(), AcceptError> {
 /// # Errors
 /// Returns an error if one of these fields is invalid or unsupported.
 pub fn accept_outline(spec: &DockerSpec) -> Result<ServiceSpec, AcceptError> {
+    let mut spec = spec.clone();
+    let volume_templates = volume_names::take(&mut spec)?;
+    let mut outline = outline(&spec)?;
+    outline.task.container.volume_templates = volume_templates;
+    Ok(outline)
+}
+
+/// Like [`accept_outline`], for a spec whose volume names contain no templates.
+fn outline(spec: &DockerSpec) -> Result<ServiceSpec, AcceptError> {
     let (mode, replicas) = mode::accept(spec.mode.as_ref())?;
     let template = spec.task_template.as_ref();
     let container = template.and_then(|template| template.container_spec.as_ref());

@@ -13,8 +13,8 @@ use shoal_cluster::intent::model::service::container::{
 };
 
 use super::accept::{AcceptError, map, texts};
-use super::mount;
 use super::uses::{self, KnownObjects};
+use super::{mount, volume_names};
 use crate::api::http::error::abbreviate;
 use shoal_api::extra_hosts::parse_address;
 
@@ -55,6 +55,7 @@ pub(super) fn options(
         unfiltered: seccomp == Some(SeccompMode::UNCONFINED),
         log: log_driver.map(log).transpose()?,
         volume_options,
+        volume_templates: BTreeMap::new(),
     })
 }
 
@@ -167,7 +168,8 @@ pub(super) fn show(options: &ContainerOptions, shown: &mut TaskSpecContainerSpec
     let list = |items: &[String]| (!items.is_empty()).then(|| items.to_vec());
     let host = |host: &ExtraHost| format!("{} {}", host.address, host.names.join(" "));
     let hosts: Vec<String> = options.hosts.iter().map(host).collect();
-    let mounts: Vec<_> = options.mounts.iter().map(|mount| mount::show(mount, &options.volume_options)).collect();
+    let mut mounts: Vec<_> = options.mounts.iter().map(|mount| mount::show(mount, &options.volume_options)).collect();
+    volume_names::restore(&mut mounts, &options.volume_templates);
     let ulimits: Vec<_> = options.ulimits.iter().map(show_ulimit).collect();
 
     shown.groups = list(&options.groups);

@@ -85,11 +85,6 @@ fn refuse(mount: &DockerMount) -> Result<(), AcceptError> {
             "--mount bind-recursive=readonly",
             "BindOptions.ReadOnlyForceRecursive",
         ),
-        (
-            is(MountType::VOLUME) && mount.source.as_deref().is_some_and(|name| name.contains("{{")),
-            "templates in volume names (a volume lives on one node)",
-            "Mounts.Source",
-        ),
         (volume.subpath.is_some_and(|path| !path.is_empty()), "--mount volume-subpath", "VolumeOptions.Subpath"),
         (
             !matches!(driver.name.as_deref().unwrap_or_default(), "" | "local"),

@@ -163,7 +163,6 @@ fn unsupported_mount_options_are_named() {
         (json!({ "Type": "bind", "BindOptions": { "Propagation": "rshared" } }), "bind-propagation"),
         (json!({ "Type": "bind", "BindOptions": { "NonRecursive": true } }), "bind-recursive"),
         (json!({ "Type": "bind", "BindOptions": { "CreateMountpoint": true } }), "creating the source"),
-        (json!({ "Type": "volume", "Source": "data-{{.Task.Slot}}" }), "templates in volume names"),
         (json!({ "Type": "volume", "VolumeOptions": { "Subpath": "a" } }), "volume-subpath"),
         (json!({ "Type": "volume", "VolumeOptions": { "DriverConfig": { "Name": "nfs" } } }), "volume drivers"),
         (json!({ "Type": "tmpfs", "TmpfsOptions": { "Options": [["exec"]] } }), "tmpfs-options"),
@@ -437,6 +436,7 @@ prop_compose! {
             capabilities_added, capabilities_dropped, ulimits, sysctls,
             log: log.map(|(file_bytes_max, files_max)| Log { file_bytes_max, files_max }),
             volume_options: BTreeMap::new(),
+            volume_templates: BTreeMap::new(),
         }
     }
 }
