@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::cases::{Case, Client, Event, Target, Traffic};
+use crate::cases::{Case, Client, Event, Family, Target, Traffic};
 use crate::flows::{FIRST, Flow, Route};
 use crate::protocol::{Answer, Attempt, End, FIXED_PORT, Identity, Kind, Time};
 
@@ -179,7 +179,7 @@ impl Evidence<'_> {
             (true, true) => "the client reaches a running task, which sees the client's address",
             (true, false) => "the client reaches a running task, which sees an address of a node",
             (false, _) if self.flow.is_lookup() => "the name does not resolve",
-            (false, _) => "the client reaches no task, and a name without tasks does not resolve",
+            (false, _) => "the client reaches no task, and only the virtual address still resolves",
         }
     }
 
@@ -280,13 +280,16 @@ impl Evidence<'_> {
     fn check_unserved(&self, attempt: &Attempt) -> Result<(), &'static str> {
         require(attempt.answer.is_none(), "the client reaches no task")?;
         let end = attempt.end.as_ref().map(|(_, end)| end);
-        let is_udp = self.flow.case.traffic.is_udp();
+        let case = self.flow.case;
+        let is_udp = case.traffic.is_udp();
+        // A service without tasks keeps its AAAA record only if its last tasks did not accept IPv4.
+        let loses_address = case.target.is_name() && case.family == Family::V6 && case.listen.includes(Family::V4);
 
         if matches!(self.flow.route, Route::Forbidden(_)) {
             Ok(())
         } else if self.flow.is_lookup() && self.flow.case.client == Client::Outside {
             require(attempt.address.is_none(), "the name does not resolve")
-        } else if self.flow.is_lookup() || self.flow.is_direct() || (self.flow.case.target.is_name() && !is_udp) {
+        } else if self.flow.is_lookup() || self.flow.is_direct() || (loses_address && !is_udp) {
             require(end == Some(&End::NotFound), "the name does not resolve")
         } else {
             require(is_udp || matches!(end, Some(End::Failed(_))), "a connection is refused if no task appears")
