@@ -13,6 +13,8 @@ mod hosts;
 mod slot_volumes;
 #[allow(dead_code, reason = "other suites use the remaining helpers")]
 mod support;
+#[path = "operating/volumes.rs"]
+mod volumes;
 #[path = "operating/writers.rs"]
 mod writers;
 
@@ -29,6 +31,7 @@ use serde_json::json;
 use hosts::{Host, Hosts};
 use support::harness::{self, named_by_function};
 use support::{PROGRAM, docker, has_docker, inside, skip, tools, until};
+use volumes::{lost_volume_is_given_up_beside_an_old_copy, volumes_move_together_and_survive_a_drain};
 
 const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     slots_avoid_node_with_missing_path,
@@ -42,6 +45,8 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     backups::export_on_a_full_disk,
     backups::reflink_export_needs_no_flag,
     backups::node_is_restored_from_its_backup,
+    volumes_move_together_and_survive_a_drain,
+    lost_volume_is_given_up_beside_an_old_copy,
     shared_volume_mounts_on_all_nodes,
     writers::killed_daemon_leaves_one_writer,
     slot_volumes::each_slot_stays_with_its_volume,
@@ -238,7 +243,7 @@ fn volume_export_import_and_move(hosts: &mut Hosts) -> Result<()> {
 
     shell(first, "shoal volume import --force rows rows.tar.gz && shoal service scale db=1")?;
     ensure!(shell(first, listed)? == before, "{before}");
-    wait_for_output(first, "shoal volume move rows node3", &["rows lives on node3", "converged", "status 0"])?;
+    wait_for_output(first, "shoal volume move rows node3", &["rows lives on node3", "status 0"])?;
     ensure!(shell(first, listed)? == before, "{before}");
     wait_for_output(third, "shoal service ps db", &["node3"])?;
     ensure!(!second.node.directory.join("data/volumes/rows").exists(), "the old directory was not removed");

@@ -8,6 +8,7 @@ pub mod schedules;
 pub mod services;
 pub mod snapshot;
 pub mod status;
+pub mod storage;
 pub mod text;
 pub mod timestamp;
 pub mod units;

@@ -36,6 +36,7 @@ mod block;
 mod drain;
 mod fence;
 mod handover;
+mod held;
 mod jobs;
 mod reconcile;
 mod restart;
@@ -113,6 +114,8 @@ pub struct Agent {
     awaited: BTreeSet<NodeId>,
     fence: Fence,
     single_writer: SingleWriter,
+    /// The volumes that no task may use at the moment. See [`held`].
+    held_volumes: BTreeSet<VolumeName>,
     actions: VecDeque<AgentAction>,
 }
 
@@ -136,6 +139,7 @@ impl Agent {
             awaited: BTreeSet::new(),
             fence: Fence::default(),
             single_writer: SingleWriter::default(),
+            held_volumes: BTreeSet::new(),
             actions: VecDeque::new(),
         }
     }
@@ -177,6 +181,7 @@ impl Agent {
         self.watch_fence(now, cluster);
         self.watch_writers(now, cluster, &mut goals);
 
+        self.stop_held(now, cluster);
         self.stop_unwanted(now, cluster, block, &mut goals);
         self.replace_outdated(now, cluster, &mut goals);
         self.start_missing(now, cluster, block, &mut goals);

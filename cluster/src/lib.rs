@@ -239,7 +239,12 @@ impl Cluster {
     /// Runs an operator's command.
     pub fn apply(&mut self, now: Now, command: Command) -> Result<Receipt, CommandError> {
         self.advance_clock(now);
+        let held = if let Command::HoldVolumes(names) = &command { Some(names.clone()) } else { None };
         let receipt = commands::run(&mut self.ctx, command)?;
+        if let Some(names) = held {
+            self.task_controller.hold_volumes(names);
+        }
+
         self.turn();
         Ok(receipt)
     }

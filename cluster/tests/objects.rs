@@ -10,11 +10,11 @@ use std::time::Duration;
 use shoal_cluster::intent::model::image_tag::ImageTag;
 use shoal_cluster::intent::model::object::{BUILT_IN, DataKind, NetworkSpec, ObjectName};
 use shoal_cluster::intent::model::service::ServiceSpec;
-use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName};
+use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName, VolumeOptions};
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::network::Attachment;
 use shoal_cluster::intent::model::update::Verdict;
-use shoal_cluster::limits::{ENCRYPTION_BYTES_MAX, IMAGE_TAGS_MAX, LABELS_BYTES_MAX, SECRET_BYTES_MAX};
+use shoal_cluster::limits::{ENCRYPTION_BYTES_MAX, IMAGE_TAGS_MAX, LABELS_BYTES_MAX, SECRET_BYTES_MAX, SHARES_MAX};
 use shoal_cluster::name::Name;
 use shoal_cluster::signer::HashSigner;
 use shoal_cluster::signer::vault::Plain;
@@ -250,6 +250,22 @@ fn volumes_on_two_nodes_are_rejected() {
     let update = |volumes| Command::UpdateService { id, version, spec: mounting(volumes) };
     assert_eq!(world.apply(2, update(&volumes)), Err(refused));
     world.apply(2, update(&volumes[1..])).unwrap();
+}
+
+#[test]
+fn share_can_be_changed_at_the_limit() {
+    let mut world = World::new(1);
+    world.run(Duration::from_secs(5));
+    let write = |number: usize, device: &str| Command::WriteShare {
+        name: VolumeName::new(&format!("share{number}")).unwrap(),
+        options: Some(VolumeOptions { kind: "nfs".into(), device: device.into(), options: String::new() }),
+    };
+    for number in 0..SHARES_MAX {
+        world.apply(0, write(number, ":/old")).unwrap();
+    }
+
+    world.apply(0, write(0, ":/new")).unwrap();
+    assert!(matches!(world.apply(0, write(SHARES_MAX, ":/new")), Err(CommandError::TooManyObjects { .. })));
 }
 
 #[test]

@@ -13,6 +13,7 @@ mod serve;
 #[cfg(test)]
 pub(crate) mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +28,7 @@ use shoal_containers::{ContainerProcess, ContainerSpec, ExecSpec, Exit, Stats, W
 use tokio::sync::mpsc;
 
 use crate::executor::health::Health;
+use crate::volumes::inventory::InventoryRequest;
 
 pub use access::check as check_access;
 pub use local::{Examine, LocalTasks};
@@ -60,6 +62,9 @@ pub trait Tasks: Send + Sync {
     /// Exports, imports or removes a volume on the node. The session's stdout or stdin carries the archive, and its
     /// stderr carries any error message.
     fn volume(&self, request: VolumeRequest) -> BoxFuture<'static, Result<Session, TaskError>>;
+
+    /// Lists, holds or labels volumes on the node. The session's stderr carries any error message.
+    fn storage(&self, request: StorageRequest) -> BoxFuture<'static, Result<Session, TaskError>>;
 
     /// Sends a request to one task.
     fn request(&self, task: TaskId, request: TaskRequest) -> BoxFuture<'static, Result<TaskResponse, TaskError>>;
@@ -151,6 +156,39 @@ pub struct NodeBackup {
     pub pause: Option<Duration>,
     /// Includes the images.
     pub images: bool,
+}
+
+/// A request with which a manager lists or moves the volumes of a node. Since format 6.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StorageRequest {
+    /// Returns the node's inventory as JSON.
+    Inventory(InventoryRequest),
+    /// Stops the node's tasks that mount these volumes, for as long as the session lasts. The node sends one piece of
+    /// output when the tasks have exited, and another in response to [`HoldMessage::Commit`].
+    Hold(BTreeSet<VolumeName>),
+    /// Replaces the labels of a volume.
+    Label { name: VolumeName, labels: BTreeMap<String, String> },
+}
+
+/// The input of a [`StorageRequest::Hold`] session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HoldMessage {
+    /// The manager is still working on the move.
+    Renew,
+    /// The manager is about to record the new location. The hold then outlasts the session until the node learns of it.
+    Commit,
+    /// The volumes stay on the node, and the hold ends immediately.
+    Cancel,
+}
+
+impl HoldMessage {
+    pub fn bytes(self) -> Bytes {
+        Bytes::from_static(match self {
+            Self::Renew => b"renew".as_slice(),
+            Self::Commit => b"commit",
+            Self::Cancel => b"cancel",
+        })
+    }
 }
 
 /// A connection to a running command or to a task's main process.

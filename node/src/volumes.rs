@@ -5,8 +5,12 @@
 //!
 //! The placement of volumes on nodes is part of the intent and is not handled here. All calls block.
 
+pub mod copies;
 pub mod gates;
+pub mod holds;
+pub mod inventory;
 pub mod staging;
+pub mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -139,6 +143,14 @@ impl Volumes {
     pub fn find(&self, name: &VolumeName) -> Option<Volume> {
         let data = self.path(name.as_str());
         data.is_dir().then(|| Volume { name: name.clone(), about: self.about(name.as_str()), data })
+    }
+
+    /// Replaces the labels of an existing volume.
+    pub fn set_labels(&self, name: &VolumeName, labels: BTreeMap<String, String>) -> Result<(), VolumeError> {
+        let failed = |source| VolumeError::Io { doing: "label", name: name.to_string(), source };
+        let about = About { labels, ..self.about(name.as_str()) };
+        let text = serde_json::to_vec_pretty(&about).map_err(|error| failed(error.into()))?;
+        fs::write(self.directory.join(name.as_str()).join(METADATA), text).map_err(failed)
     }
 
     /// Returns all named volumes of this node, sorted by name.

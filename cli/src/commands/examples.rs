@@ -163,6 +163,14 @@ Examples:
   # Add a label for placement constraints
   shoal node update --label-add disk=ssd node2";
 
+pub(super) const NODE_DRAIN: &str = "\
+Examples:
+  # Empty node2, including the services that have volumes there
+  shoal node drain --move-volumes node2
+
+  # Empty node2 for a short reboot, and let those services wait for it
+  shoal node drain --force --timeout 2m node2";
+
 pub(super) const NODE_RM: &str = "\
 Examples:
   # Remove a node that is down
@@ -204,6 +212,22 @@ Examples:
 
   # Create an NFS volume that tasks can mount on any node
   shoal volume create --opt type=nfs --opt o=addr=192.0.2.9 --opt device=:/media media";
+
+pub(super) const VOLUME_LS: &str = "\
+Examples:
+  # List the volumes of all nodes
+  shoal volume ls
+
+  # Print the names of the volumes that no service mounts, on any node
+  shoal volume ls --cluster --quiet --filter dangling=true";
+
+pub(super) const VOLUME_RM: &str = "\
+Examples:
+  # Give up a volume whose node is permanently lost
+  shoal volume rm --force db-data
+
+  # Delete the old copy that node2 still has
+  shoal volume rm --node node2 db-data";
 
 pub(super) const VOLUME_MOVE: &str = "\
 Examples:

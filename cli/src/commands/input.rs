@@ -36,15 +36,30 @@ pub(super) fn text(path: &Path, bytes_max: usize) -> anyhow::Result<String> {
 /// # Errors
 /// Fails unless the user answers yes.
 pub(super) fn confirm(force: bool, warning: &str) -> anyhow::Result<()> {
-    if force || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+    if force || !is_interactive() {
         return Ok(());
     }
 
-    write!(io::stderr(), "WARNING! {warning}.\nAre you sure you want to continue? [y/N] ")?;
+    let is_confirmed = ask(&format!("WARNING! {warning}.\nAre you sure you want to continue?"))?;
+    anyhow::ensure!(is_confirmed, "cancelled: nothing was changed");
+    Ok(())
+}
+
+/// Returns `true` if a user can see a prompt and answer it.
+pub(super) fn is_interactive() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Asks a question and returns `true` if the user answers yes. Without a terminal, the answer is no.
+pub(super) fn ask(question: &str) -> io::Result<bool> {
+    if !is_interactive() {
+        return Ok(false);
+    }
+
+    write!(io::stderr(), "{} [y/N] ", shoal_api::escape::lines(question))?;
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;
-    anyhow::ensure!(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"), "cancelled: nothing was changed");
-    Ok(())
+    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }
 
 /// Reads one secret line, such as a password. If `prompt` is set, shows a prompt and turns off the terminal's echo.

@@ -1,5 +1,7 @@
 //! `shoal node` and `shoal leave` manage the members of the cluster.
 
+mod drain;
+
 use std::process::ExitCode;
 
 use bollard::models::{Node, NodeSpecAvailabilityEnum, NodeSpecRoleEnum, NodeState, Reachability};
@@ -24,6 +26,12 @@ pub enum NodeCommand {
     /// Update the availability, labels or role of a node.
     #[command(after_help = examples::NODE_UPDATE)]
     Update(NodeUpdateArgs),
+    /// Move all tasks off a node, and wait until its machine is safe to reboot.
+    ///
+    /// The command first lists the services that cannot move, and offers to move their volumes. It changes nothing if
+    /// a service would stop without your consent. The exit status is 0 only if the machine is safe to reboot.
+    #[command(after_help = examples::NODE_DRAIN)]
+    Drain(drain::DrainArgs),
     /// Promote nodes to managers.
     Promote {
         /// Node names or IDs.
@@ -105,8 +113,15 @@ enum Availability {
     Drain,
 }
 
-/// Updates a node's spec. Retries from the start if another client changed the node in the meantime.
 async fn update(args: &NodeUpdateArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let stored = store(args, client).await?;
+    output.line(&args.node)?;
+    output.stored(&stored);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Updates a node's spec. Retries from the start if another client changed the node in the meantime.
+async fn store(args: &NodeUpdateArgs, client: &Client) -> anyhow::Result<Stored> {
     const ATTEMPTS_MAX: u32 = 5;
     for _ in 0..ATTEMPTS_MAX {
         let node = client.docker().inspect_node(&args.node).await.map_err(|error| client.error(error))?;
@@ -126,11 +141,7 @@ async fn update(args: &NodeUpdateArgs, client: &Client, output: &mut Output) -> 
         let id = node.id.as_deref().unwrap_or(&args.node);
         let version = node.version.and_then(|version| version.index).unwrap_or_default();
         match client.post::<Stored>(&format!("/nodes/{id}/update?version={version}"), &spec).await {
-            Ok(stored) => {
-                output.line(&args.node)?;
-                output.stored(&stored);
-                return Ok(ExitCode::SUCCESS);
-            }
+            Ok(stored) => return Ok(stored),
             Err(error) if error.to_string().ends_with("update out of sequence") => {}
             Err(error) => return Err(error.into()),
         }
@@ -142,6 +153,7 @@ pub(super) async fn run(command: NodeCommand, client: &Client, output: &mut Outp
     match command {
         NodeCommand::Ls(args) => list(&args, client, output).await,
         NodeCommand::Update(args) => update(&args, client, output).await,
+        NodeCommand::Drain(args) => drain::run(&args, client, output).await,
         NodeCommand::Promote { nodes } => set_role(nodes, Role::Manager, client, output).await,
         NodeCommand::Demote { nodes } => set_role(nodes, Role::Worker, client, output).await,
         NodeCommand::Rm { nodes, force } => {

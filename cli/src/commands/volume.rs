@@ -1,28 +1,33 @@
 //! `shoal volume` manages volumes, which are directories on a node that outlive the tasks that mount them.
 
 mod archive;
+mod list;
+pub(super) mod relocate;
+mod remove;
 
 use std::process::ExitCode;
 
 use bollard::models::{VolumeCreateRequest, VolumePruneResponse};
 use clap::Subcommand;
 use serde_json::json;
-use shoal_api::volumes::{PlaceVolume, ShownVolume, VolumeList};
+use shoal_api::volumes::{PlaceVolume, ShownVolume};
 
 use super::examples;
 use super::format::InspectArgs;
 use super::input::confirm;
-use super::objects::{self, FilterArgs, ListArgs};
+use super::objects::{self, FilterArgs};
 use super::output::Output;
 use super::service::labels;
-use super::words::joined;
 use crate::client::{Client, encoded};
 
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
-    /// List the volumes on this node, and shared volumes.
-    #[command(visible_alias = "list")]
-    Ls(ListArgs),
+    /// List the volumes of the cluster with their nodes, sizes, services and other copies.
+    ///
+    /// With --quiet or --format, only this node's volumes and shared volumes are listed, unless you add --cluster or
+    /// the template uses .Node, .Size, .Services or .Copies.
+    #[command(visible_alias = "list", after_help = examples::VOLUME_LS)]
+    Ls(list::VolumeListArgs),
     /// Create a volume.
     ///
     /// The volume is created on this node, and services that mount it run on this node. With --opt, it is a shared
@@ -44,8 +49,12 @@ pub enum VolumeCommand {
     },
     /// Assign a volume to a node without copying any data.
     ///
-    /// This overrides the current assignment. Services that mount the volume then run on that node.
+    /// Services that mount the volume then run on that node, which must already have the volume's current data. To
+    /// copy the data too, use `shoal volume move`.
     Place {
+        /// Assign the volume even if the node has no data or an older copy, or cannot be checked.
+        #[arg(short, long)]
+        force: bool,
         /// Volume name.
         #[arg(value_name = "VOLUME")]
         name: String,
@@ -64,9 +73,10 @@ pub enum VolumeCommand {
     Import(archive::ImportArgs),
     /// Move a volume and its data to another node.
     ///
-    /// Services that mount the volume are stopped during the move.
+    /// Other volumes of the same services move too. The tasks that mount them are stopped while the data is copied. If
+    /// the move fails or is interrupted, the tasks start again on their old node.
     #[command(after_help = examples::VOLUME_MOVE)]
-    Move(archive::MoveArgs),
+    Move(relocate::MoveArgs),
     /// Show detailed information about volumes as JSON.
     Inspect {
         #[command(flatten)]
@@ -76,16 +86,11 @@ pub enum VolumeCommand {
         volumes: Vec<String>,
     },
     /// Remove volumes and their data.
-    #[command(visible_alias = "remove")]
-    Rm {
-        /// Remove a volume even if its node is down. Services then create an empty volume on another node.
-        #[arg(short, long)]
-        force: bool,
-        /// Volume names.
-        #[arg(required = true, value_name = "VOLUME")]
-        volumes: Vec<String>,
-    },
+    #[command(visible_alias = "remove", after_help = examples::VOLUME_RM)]
+    Rm(remove::RemoveArgs),
     /// Remove the volumes on this node that no service mounts.
+    ///
+    /// Old copies of volumes are kept. Remove them with `shoal volume rm`.
     Prune {
         /// Also remove named volumes. Anonymous volumes are removed automatically with their tasks.
         #[arg(short, long)]
@@ -101,10 +106,10 @@ pub enum VolumeCommand {
 
 pub(super) async fn run(command: VolumeCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     match command {
-        VolumeCommand::Ls(args) => return list(&args, client, output).await,
+        VolumeCommand::Ls(args) => return list::run(&args, client, output).await,
         VolumeCommand::Export(args) => archive::export(&args, client, output).await?,
         VolumeCommand::Import(args) => archive::import(&args, client, output).await?,
-        VolumeCommand::Move(args) => return archive::relocate(&args, client, output).await,
+        VolumeCommand::Move(args) => return relocate::run(&args, client, output).await,
         VolumeCommand::Create { driver, opt, label, name } => {
             let driver_opts = Some(labels(&opt));
             let labels = Some(labels(&label));
@@ -112,21 +117,15 @@ pub(super) async fn run(command: VolumeCommand, client: &Client, output: &mut Ou
             let created: ShownVolume = client.post("/volumes/create", &request).await?;
             output.line(&created.name)?;
         }
-        VolumeCommand::Place { name, node } => {
-            client.post_without_response(&format!("/shoal/volumes/{}", encoded(&name)), &PlaceVolume { node }).await?;
+        VolumeCommand::Place { force, name, node } => {
+            let path = format!("/shoal/volumes/{}?force={force}", encoded(&name));
+            client.post_without_response(&path, &PlaceVolume { node }).await?;
             output.line(&name)?;
         }
         VolumeCommand::Inspect { how, volumes } => {
             return objects::inspect("/volumes", &volumes, &how, client, output).await;
         }
-        VolumeCommand::Rm { force, volumes } => {
-            for name in volumes {
-                client
-                    .delete_without_response(&format!("/volumes/{}?force={}", encoded(&name), u8::from(force)))
-                    .await?;
-                output.line(&name)?;
-            }
-        }
+        VolumeCommand::Rm(args) => remove::run(&args, client, output).await?,
         VolumeCommand::Prune { all, force, filter } => {
             confirm(
                 force || !all,
@@ -143,22 +142,4 @@ pub(super) async fn run(command: VolumeCommand, client: &Client, output: &mut Ou
         }
     }
     Ok(ExitCode::SUCCESS)
-}
-
-async fn list(args: &ListArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let VolumeList { volumes, .. } = client.get_json(&format!("/volumes{}", args.filter.query())).await?;
-    let row = |ShownVolume { driver, name, status, mountpoint, scope, labels, .. }| {
-        // The status has a `Node` entry only if the volume is on another node or is not tied to a node.
-        let lives = status.get("Node").cloned().unwrap_or_else(|| "here".to_owned());
-        [driver, name, lives, mountpoint, scope, joined(&labels)]
-    };
-    let columns = [
-        ("DRIVER", "Driver"),
-        ("VOLUME NAME", "Name"),
-        ("LIVES", "Lives"),
-        ("", "Mountpoint"),
-        ("", "Scope"),
-        ("", "Labels"),
-    ];
-    args.print(columns, 1, &volumes.into_iter().map(row).collect::<Vec<_>>(), output)
 }

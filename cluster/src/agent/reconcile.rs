@@ -272,7 +272,7 @@ impl Agent {
             if waits || held || away || (mutation::on(Mutation::LostSlot) && slot.1 == 3) {
                 continue;
             }
-            if !self.passes_fence(now, cluster, service, slot.1) {
+            if self.is_held(service, aim.task, slot.1) || !self.passes_fence(now, cluster, service, slot.1) {
                 continue;
             }
 

@@ -2,12 +2,14 @@
 
 use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::Slot;
 use crate::clock::{Instant, Now};
 use crate::id::RolloutDirection;
 use crate::intent::model::service::RestartPolicy;
+use crate::intent::model::service::container::VolumeName;
 use crate::io::TaskOrder;
 use crate::limits::ERROR_BYTES_MAX;
 use crate::reports::task::{TaskReport, TaskState};
@@ -17,6 +19,8 @@ pub(super) struct Task {
     /// The part of the task's state that other nodes see.
     pub(super) report: TaskReport,
     pub(super) restart: RestartPolicy,
+    /// The named volumes of this node that the task mounts.
+    pub(super) volumes: Vec<VolumeName>,
     /// Increases with each task since the daemon started.
     pub(super) number: u64,
     /// The rollout that an exit of this task would count against, if any.
@@ -60,6 +64,7 @@ impl Task {
         Self {
             report,
             restart,
+            volumes: order.spec.container.volumes().cloned().collect(),
             number,
             trial: None,
             pinned: false,

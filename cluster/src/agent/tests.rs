@@ -22,6 +22,7 @@ use crate::signer::HashSigner;
 mod addresses;
 mod attempts;
 mod fence;
+mod held;
 mod jobs;
 mod moved;
 mod random;

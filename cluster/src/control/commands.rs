@@ -39,6 +39,12 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
         Command::RemoveNode { node, force } => removal::remove_node(ctx, node, force),
         Command::ClaimVolume(name) => volumes::claim(ctx, &name),
         Command::PlaceVolume { name, node } => volumes::place(ctx, &name, node),
+        Command::PlaceVolumes { names, node } => {
+            // The checks do not depend on the volume, so either all volumes are placed or none.
+            names.iter().try_fold(Receipt::Done, |_, name| volumes::place(ctx, name, node))
+        }
+        // This changes no replicated state. The caller passes the volumes to the agent.
+        Command::HoldVolumes(_) => Ok(Receipt::Done),
         Command::ReleaseVolume(name) => volumes::release(ctx, &name),
         Command::WriteShare { name, options } => volumes::write_share(ctx, &name, options.as_ref()),
         Command::TagImage(tag) => image_tags::write(ctx, &tag),

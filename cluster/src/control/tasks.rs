@@ -1,8 +1,11 @@
 //! Runs the agent, which manages this node's tasks, and turns its actions into reports, writes and task commands.
 
+use alloc::collections::BTreeSet;
+
 use super::Context;
 use crate::agent::{Agent, AgentAction};
 use crate::clock::{Instant, Now};
+use crate::intent::model::service::container::VolumeName;
 use crate::io::{Action, TaskEvent};
 use crate::record::Record;
 
@@ -38,6 +41,12 @@ impl TaskController {
             self.agent.timeout(now);
             self.reconcile_due = true;
         }
+    }
+
+    /// Tells the agent which volumes its tasks must not use.
+    pub(crate) fn hold_volumes(&mut self, names: BTreeSet<VolumeName>) {
+        self.agent.hold_volumes(names);
+        self.reconcile_due = true;
     }
 
     /// Lets the agent reconcile if the plan or the agent's own state has changed. Returns `true` if the agent ran.

@@ -1,6 +1,6 @@
 //! The commands that operators send to the core.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 
 use super::TrustCommand;
@@ -57,6 +57,15 @@ pub enum Command {
         /// The node, which must be a member.
         node: NodeId,
     },
+    /// Like [`Self::PlaceVolume`], but for several volumes, whose new location reaches the disk in one write.
+    PlaceVolumes {
+        names: BTreeSet<VolumeName>,
+        /// The node, which must be a member.
+        node: NodeId,
+    },
+    /// Stop this node's tasks that mount these volumes, and start no others. This replaces the previous set, and is
+    /// not stored.
+    HoldVolumes(BTreeSet<VolumeName>),
     /// Delete the record of a volume's location, because the volume was removed or its node will not return.
     ReleaseVolume(VolumeName),
     CreateNetwork {
@@ -135,6 +144,7 @@ impl Command {
     /// Returns `true` if the command affects only the node that runs it, so workers accept it too.
     pub(crate) fn is_allowed_on_workers(&self) -> bool {
         matches!(self, Self::ClaimVolume(_) | Self::ReleaseVolume(_) | Self::Compare { .. } | Self::Move { .. })
+            || matches!(self, Self::HoldVolumes(_))
             || self.is_leave()
     }
 

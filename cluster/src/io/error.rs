@@ -91,7 +91,7 @@ pub enum CommandError {
     )]
     Removed,
     #[error(
-        "volume {volume} already lives on node {node}: use it there, remove it first, or run `shoal volume place \
+        "volume {volume} already lives on node {node}: use it there, remove it first, or run `shoal volume move \
          {volume} NODE` on a manager"
     )]
     VolumeElsewhere { volume: VolumeName, node: NodeId },

@@ -113,9 +113,12 @@ fn cluster_routes() -> Router<NodeHandle> {
         .route("/shoal/secrets/{id}/compare", post(data::compare_secret))
         .route("/shoal/configs/{id}", post(|node, id, spec| data::replace(DataKind::Config, node, id, spec)))
         .route("/shoal/upgrade", post(status::hold_format))
-        .route("/shoal/volumes/{name}", post(volumes::place))
+        .route("/shoal/volumes", get(volumes::cluster::list))
+        .route("/shoal/volumes/{name}", post(volumes::place::place).merge(delete(volumes::remove::remove_copy)))
         .route("/shoal/volumes/{name}/archive", get(volumes::archive::export).merge(put(volumes::archive::import)))
-        .route("/shoal/volumes/{name}/move", post(volumes::archive::relocate))
+        .route("/shoal/volumes/{name}/move", post(volumes::relocate::relocate))
+        .route("/shoal/volumes/{name}/relocation", get(volumes::relocate::check).merge(post(volumes::relocate::stream)))
+        .route("/shoal/nodes/{id}/drain", get(super::shoal::drain::status))
         .route("/shoal/nodes/{id}/data", get(nodes::data))
         .route("/shoal/usage", get(status::usage))
         .route("/shoal/doctor", get(doctor::examine))
@@ -162,8 +165,8 @@ fn local_routes() -> Router<NodeHandle> {
         .route("/plugins", get(async || Json(json!([]))))
         .route("/volumes", get(volumes::list))
         .route("/volumes/create", post(volumes::create))
-        .route("/volumes/prune", post(volumes::prune))
-        .route("/volumes/{name}", get(volumes::inspect).merge(delete(volumes::remove)))
+        .route("/volumes/prune", post(volumes::remove::prune))
+        .route("/volumes/{name}", get(volumes::inspect).merge(delete(volumes::remove::remove)))
 }
 
 async fn not_found(method: Method, uri: Uri, body: Body) -> ApiError {

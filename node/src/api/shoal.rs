@@ -4,6 +4,7 @@ pub(crate) mod backup;
 pub mod ca;
 pub(crate) mod conflicts;
 pub(crate) mod doctor;
+pub(crate) mod drain;
 mod health;
 pub(crate) mod plan;
 pub(crate) mod status;

@@ -42,7 +42,8 @@ use crate::sys::random::random;
 use crate::tasks::{self, TaskRouter, Tasks};
 use crate::transport::duplicates::DuplicateNodes;
 use crate::transport::{Transport, TransportEvent};
-use crate::volumes::Volumes;
+use crate::volumes::holds::Holds;
+use crate::volumes::{Volumes, copies};
 
 /// Maximum number of operator commands that are queued for the driver.
 const COMMANDS_WAITING_MAX: usize = 256;
@@ -139,7 +140,7 @@ impl Node {
 
         // Serve requests from other nodes.
         transport.serve_blobs(images.blob_source());
-        let task_router = serve_tasks(&executor, &transport);
+        let task_router = serve_tasks(&executor, &transport, commands.clone());
         let members = ViewsDirectory { own, views: views.clone(), commands: commands.clone(), vault: vault.clone() };
         serve_identity(data, &identity, members, listeners.joiners)?;
 
@@ -325,13 +326,17 @@ fn run_images(images: &Arc<Images>, high_water: u8) {
 }
 
 /// Serves managers' requests about this node's tasks, and returns a router to the tasks of all nodes.
-fn serve_tasks(executor: &Executor, transport: &Transport) -> TaskRouter {
+fn serve_tasks(executor: &Executor, transport: &Transport, commands: mpsc::Sender<CommandRequest>) -> TaskRouter {
+    let holds = Holds::new(executor.node, executor.views.clone(), commands);
+    tokio::spawn(copies::watch(Arc::clone(&executor.volumes), holds.clone()));
+
     let runtime = executor.runtime.clone();
     let health = Arc::clone(&executor.health);
     let volumes = Arc::clone(&executor.volumes);
     let doctor = Doctor::new(Arc::clone(&executor.overlay), executor.views.clone());
     let examine: tasks::Examine = Arc::new(move || doctor.examine());
-    let local: Arc<dyn Tasks> = Arc::new(tasks::LocalTasks::new(runtime, health, volumes, Some(examine)));
+    let local: Arc<dyn Tasks> =
+        Arc::new(tasks::LocalTasks::new(runtime, health, volumes, Some(examine)).with_holds(holds));
 
     tasks::serve(executor.node, transport, Arc::clone(&local), executor.views.clone());
     tasks::router(executor.node, local, transport.clone(), executor.views.clone())

@@ -136,7 +136,9 @@ impl Watcher {
 
         let mut warnings = Vec::new();
         for (name, holder) in &views.volumes {
-            if views.removed.contains_key(holder) && *holder != self.own && self.volumes.find(name).is_some() {
+            let has_data =
+                || self.volumes.has_contents(name) && self.volumes.copy_state(name).is_data_of(holder, views);
+            if views.removed.contains_key(holder) && *holder != self.own && has_data() {
                 warnings.push(format!(
                     "it has the data of volume {name}, which is placed on a removed node: to use this data, run \
                      `shoal volume place {name} {own}`"

@@ -13,8 +13,8 @@ use shoal_cluster::wire;
 use shoal_containers::WindowSize;
 
 use super::{
-    AttachRequest, ExecRequest, LogEvent, LogRequest, PIECE_BYTES_MAX, TaskError, TaskRequest, TaskResponse,
-    VolumeRequest,
+    AttachRequest, ExecRequest, LogEvent, LogRequest, PIECE_BYTES_MAX, StorageRequest, TaskError, TaskRequest,
+    TaskResponse, VolumeRequest,
 };
 
 /// The maximum body size. The largest bodies are batches of log lines and exec requests with their environment.
@@ -47,6 +47,8 @@ pub(super) enum StreamRequest {
     Volume(VolumeRequest),
     /// Requests the node's current time. Workers may send this request too. Since format 4.
     Clock,
+    /// Since format 6.
+    Storage(StorageRequest),
 }
 
 /// The response to a [`StreamRequest`]. Log requests have no reply: their events start immediately.

@@ -4,6 +4,7 @@ mod backup;
 mod exec;
 mod logs;
 mod snapshot;
+mod storage;
 mod volume;
 
 use std::sync::Arc;
@@ -17,14 +18,15 @@ use shoal_containers::{ContainerState, Runtime, RuntimeError, StartError};
 use tokio::sync::mpsc;
 
 use super::{
-    AttachRequest, Details, ExecRequest, LogEvent, LogRequest, Sample, Session, TaskError, TaskRequest, TaskResponse,
-    Tasks, VolumeRequest,
+    AttachRequest, Details, ExecRequest, LogEvent, LogRequest, Sample, Session, StorageRequest, TaskError, TaskRequest,
+    TaskResponse, Tasks, VolumeRequest,
 };
 use crate::executor::health::HealthStates;
 use crate::executor::{self, ORDER_LABEL};
 use crate::sys::error_chain::chain;
 use crate::sys::host;
 use crate::volumes::Volumes;
+use crate::volumes::holds::Holds;
 
 /// The length of a tick in `/proc/stat`. `USER_HZ` is 100 on all Linux platforms.
 const TICK_NS: u64 = 10_000_000;
@@ -44,6 +46,8 @@ pub struct LocalTasks {
     volumes: Arc<Volumes>,
     /// `None` while the node is not in a cluster.
     examine: Option<Examine>,
+    /// `None` while the node is not in a cluster.
+    holds: Option<Holds>,
 }
 
 impl fmt::Debug for LocalTasks {
@@ -54,7 +58,12 @@ impl fmt::Debug for LocalTasks {
 
 impl LocalTasks {
     pub fn new(runtime: Runtime, health: Arc<HealthStates>, volumes: Arc<Volumes>, examine: Option<Examine>) -> Self {
-        Self { runtime, health, volumes, examine }
+        Self { runtime, health, volumes, examine, holds: None }
+    }
+
+    /// Lets managers move the volumes of this node.
+    pub fn with_holds(self, holds: Holds) -> Self {
+        Self { holds: Some(holds), ..self }
     }
 
     async fn respond(self, task: TaskId, request: TaskRequest) -> Result<TaskResponse, TaskError> {
@@ -145,6 +154,10 @@ impl Tasks for LocalTasks {
 
     fn volume(&self, request: VolumeRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
         futures::future::ready(volume::open(self.runtime.clone(), Arc::clone(&self.volumes), request)).boxed()
+    }
+
+    fn storage(&self, request: StorageRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
+        futures::future::ok(storage::open(Arc::clone(&self.volumes), self.holds.clone(), request)).boxed()
     }
 
     fn logs(&self, request: LogRequest) -> mpsc::Receiver<LogEvent> {

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 use super::frame::{self, Frame, Reply, StreamRequest};
 use super::{
-    AttachRequest, ExecRequest, LogEvent, LogRequest, Session, SessionInput, SessionOutput, TaskError, TaskRequest,
-    TaskResponse, TaskRouter, Tasks, VolumeRequest, WAITING_MAX, check_access,
+    AttachRequest, ExecRequest, LogEvent, LogRequest, Session, SessionInput, SessionOutput, StorageRequest, TaskError,
+    TaskRequest, TaskResponse, TaskRouter, Tasks, VolumeRequest, WAITING_MAX, check_access,
 };
 use crate::transport::Transport;
 
@@ -212,6 +212,10 @@ impl Tasks for RemoteTasks {
 
     fn attach(&self, request: AttachRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
         self.clone().open_session(StreamRequest::Attach(request)).boxed()
+    }
+
+    fn storage(&self, request: StorageRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
+        self.clone().open_session(StreamRequest::Storage(request)).boxed()
     }
 
     fn volume(&self, request: VolumeRequest) -> BoxFuture<'static, Result<Session, TaskError>> {

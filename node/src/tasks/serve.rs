@@ -75,6 +75,9 @@ async fn serve_request(stream: Stream, tasks: &dyn Tasks, refusal: Option<TaskEr
             StreamRequest::Exec(request) => serve_session(tasks.exec(*request).await, reading, &mut writing).await?,
             StreamRequest::Attach(request) => serve_session(tasks.attach(request).await, reading, &mut writing).await?,
             StreamRequest::Volume(request) => serve_session(tasks.volume(request).await, reading, &mut writing).await?,
+            StreamRequest::Storage(request) => {
+                serve_session(tasks.storage(request).await, reading, &mut writing).await?
+            }
             StreamRequest::Clock => frame::write(&mut writing, &Frame::Reply(Box::new(Reply::Clock(now_ms())))).await?,
             StreamRequest::Examine => {
                 let reply = tasks.examine().await.map_or_else(Reply::Failed, Reply::Findings);

@@ -61,6 +61,10 @@ impl Tasks for Scripted {
         Box::pin(async { Ok(Vec::new()) })
     }
 
+    fn storage(&self, _: super::StorageRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
+        Box::pin(async { Err(TaskError::Busy) })
+    }
+
     fn volume(&self, _: super::VolumeRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
         Box::pin(async { Err(TaskError::Busy) })
     }

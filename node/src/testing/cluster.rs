@@ -14,6 +14,7 @@ use shoal_cluster::intent::model::service::{ImageRef, Service, ServiceSpec, Task
 use shoal_cluster::membership::member::{Member, MemberState, NodeMeta, Role};
 use shoal_cluster::name::Name;
 use shoal_cluster::plan::names::Names;
+use shoal_cluster::plan::placement::{Amounts, NodeInput};
 use shoal_cluster::plan::routes::Routes;
 use shoal_cluster::reports::task::{TaskReport, TaskState};
 use shoal_cluster::view::{Agreement, PeerAgreement, TaskView};
@@ -45,6 +46,21 @@ pub(crate) fn new_service(id: ServiceId, spec: ServiceSpec) -> Service {
 
 pub(crate) fn node(number: u8) -> NodeId {
     NodeId([number; 32])
+}
+
+/// Returns the placement input of an active node.
+pub(crate) fn node_input(number: u8, name: &str) -> NodeInput {
+    NodeInput {
+        id: node(number),
+        hostname: name.to_owned(),
+        manager: true,
+        os: "linux".to_owned(),
+        architecture: "amd64".to_owned(),
+        labels: BTreeMap::new(),
+        engine_labels: BTreeMap::new(),
+        capacity: Amounts { nano_cpus: 2_000_000_000, memory_bytes: 4 << 30 },
+        active: true,
+    }
 }
 
 fn member(number: u8, name: &str, state: MemberState) -> Member {

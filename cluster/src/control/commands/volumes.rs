@@ -65,7 +65,8 @@ pub(super) fn write_share(
     options: Option<&VolumeOptions>,
 ) -> Result<Receipt, CommandError> {
     check_format(ctx, SHARES_FORMAT)?;
-    if options.is_some() && ctx.intent.shares().len() >= SHARES_MAX {
+    let shares = ctx.intent.shares();
+    if options.is_some() && !shares.contains_key(name) && shares.len() >= SHARES_MAX {
         return Err(CommandError::TooManyObjects { what: "share", max: SHARES_MAX });
     }
 

@@ -1,17 +1,24 @@
 //! Handles `/volumes`: this node's named volumes, the node that holds each volume, and network shares.
 
 pub(crate) mod archive;
+pub(crate) mod cluster;
+mod hold;
+mod inventories;
+mod move_plan;
+pub(crate) mod place;
+pub(crate) mod relocate;
+pub(crate) mod remove;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use bollard::models::{VolumeCreateRequest, VolumePruneResponse};
-use shoal_api::volumes::{PlaceVolume, ShownVolume, VolumeList};
+use bollard::models::VolumeCreateRequest;
+use shoal_api::volumes::{ShownVolume, VolumeList};
 use shoal_cluster::intent::model::service::container::{VolumeName, VolumeOptions};
 use shoal_cluster::view::TaskView;
-use shoal_cluster::{Command, NodeId, Views};
+use shoal_cluster::{Command, Views};
 use shoal_containers::{Mount, MountSource};
 
 use super::containers;
@@ -26,7 +33,6 @@ use crate::volumes::{About, Volume, VolumeError, Volumes};
 use shoal_api::timestamp::rfc3339;
 
 const FILTERS: &[&str] = &["name", "label", "driver", "dangling"];
-const PRUNE_FILTERS: &[&str] = &["label", "label!", "all"];
 /// The only supported volume driver.
 const DRIVER: &str = "local";
 
@@ -131,96 +137,6 @@ async fn listed(node: &NodeHandle) -> Result<Vec<Volume>, ApiError> {
     Ok(all)
 }
 
-/// `POST /shoal/volumes/{name}`
-pub(crate) async fn place(
-    State(node): State<NodeHandle>,
-    Segment(name): Segment,
-    Parsed(PlaceVolume { node: text }): Parsed<PlaceVolume>,
-) -> Result<StatusCode, ApiError> {
-    let at = lookup::node(&node.views(), node.about.id, &text)?.id;
-    node.apply(Command::PlaceVolume { name: parse(&name)?, node: at }).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-/// `DELETE /volumes/{name}?force=1`: removes a local volume. `force` also releases a volume whose node is not up.
-pub(crate) async fn remove(
-    State(node): State<NodeHandle>,
-    Segment(name): Segment,
-    params: Params,
-) -> Result<StatusCode, ApiError> {
-    let name = parse(&name)?;
-    remove_one(&node, name, params.flag("force")).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<(), ApiError> {
-    let views = node.views();
-    let own = node.about.id;
-    let holder = views.volumes.get(&name).copied();
-    let is_up = |holder: NodeId| views.member(&holder).is_some_and(|member| member.state.is_up());
-    let given_up = force && holder.is_some_and(|holder| holder != own && !is_up(holder));
-    if !given_up && used(node).await?.contains(&name) {
-        return Err(ApiError::Conflict(format!("remove {name}: volume is in use by a service or a running task")));
-    }
-
-    let here = blocking(node, {
-        let name = name.clone();
-        move |node| Ok(node.volumes.find(&name).is_some())
-    });
-
-    let here = here.await?;
-    let is_share = views.shares.contains_key(&name);
-    if is_share {
-        node.apply(Command::WriteShare { name: name.clone(), options: None }).await?;
-    }
-
-    match holder {
-        Some(holder) if holder != own && !here => {
-            if !given_up {
-                return Err(not_here(&views, node, &name));
-            }
-            tracing::debug!(volume = %name, node = %holder, "releasing a volume whose node is not up");
-        }
-        None if !here && !force && !is_share => return Err(ApiError::not_found("volume", name.as_str())),
-        Some(_) | None => {}
-    }
-
-    if here {
-        blocking(node, {
-            let name = name.clone();
-            move |node| node.volumes.remove(&name)
-        })
-        .await?;
-    }
-
-    // Removing a stray local copy does not release the volume from the node that holds it.
-    if holder.is_some_and(|holder| holder == own || !here) {
-        node.apply(Command::ReleaseVolume(name)).await?;
-    }
-    Ok(())
-}
-
-/// `POST /volumes/prune`: removes this node's unused volumes if the `all` filter is set. Without that filter, Docker
-/// prunes only anonymous volumes, which shoal already removes together with their tasks.
-pub(crate) async fn prune(
-    State(node): State<NodeHandle>,
-    params: Params,
-) -> Result<Json<VolumePruneResponse>, ApiError> {
-    let filters = Filters::read(&params, PRUNE_FILTERS)?;
-    let all = filters.flag("all")?.unwrap_or_default();
-    let mut deleted = Vec::new();
-    let used = used(&node).await?;
-    let is_spare = |name: &VolumeName| all && !used.contains(name) && !node.views().shares.contains_key(name);
-    for volume in local(&node).await?.into_iter().filter(|volume| is_spare(&volume.name)) {
-        if filters.prunes(&volume.about.labels.clone().into_iter().collect()) {
-            remove_one(&node, volume.name.clone(), false).await?;
-            deleted.push(volume.name.to_string());
-        }
-    }
-
-    Ok(Json(VolumePruneResponse { volumes_deleted: Some(deleted), space_reclaimed: Some(0) }))
-}
-
 fn parse(name: &str) -> Result<VolumeName, ApiError> {
     VolumeName::new(name).map_err(|error| ApiError::BadRequest(error.to_string()))
 }
@@ -275,8 +191,8 @@ fn not_here(views: &Views, node: &NodeHandle, name: &VolumeName) -> ApiError {
             let state = waits::state_of(views, holder).map(|state| format!(", which {state}")).unwrap_or_default();
             let holder = lookup::node_name(views, holder);
             ApiError::Conflict(format!(
-                "volume {name} lives on node {holder}{state}: use that node, or run \
-                 `shoal volume place {name} NODE` on a manager"
+                "volume {name} lives on node {holder}{state}: run the command on that node, or move the volume with \
+                 `shoal volume move {name} NODE` on a manager"
             ))
         }
         None => ApiError::NotFound(format!("get {}: no such volume", abbreviate(name.as_str()))),

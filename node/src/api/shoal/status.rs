@@ -18,7 +18,7 @@ use shoal_cluster::{Command, CommandError, Views};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::ca;
+use super::{ca, drain};
 use crate::api::http::body::Parsed;
 use crate::api::http::error::ApiError;
 use crate::api::swarm::nodes::role_word;
@@ -88,6 +88,7 @@ fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
     warnings.extend(ports::warnings(views, node));
     warnings.extend(conditions::warnings(views));
     warnings.extend(schedules::warnings(views));
+    warnings.extend(drain::stranded_volumes(views));
 
     for id in (node.about.throttled)() {
         let name = lookup::node_name(views, &id);

@@ -16,7 +16,7 @@ use crate::api::http::body::Parsed;
 use crate::api::http::error::ApiError;
 use crate::api::http::filters::Filters;
 use crate::api::http::params::{Params, Segment};
-use crate::api::shoal::ca;
+use crate::api::shoal::{ca, drain};
 use crate::api::{NodeHandle, lookup};
 use shoal_api::status::Stored;
 use shoal_api::timestamp::rfc3339;
@@ -68,10 +68,15 @@ pub(crate) async fn update(
     let availability = accept_availability(spec.availability);
     let spec = IntendedSpec { availability, labels: spec.labels.unwrap_or_default().into_iter().collect() };
 
+    let was_drained = node.views().nodes.get(&id).is_some_and(|node| node.spec.availability == Availability::Drain);
+    let begins_drain = availability == Availability::Drain && !was_drained;
+    let warnings = if begins_drain { drain::warnings(node.views(), id).await? } else { Vec::new() };
+    let warn = |stored: Stored| warnings.into_iter().map(Some).fold(stored, Stored::and);
+
     // Update the spec before the role. This checks the version, and a node that demotes itself cannot write later.
     let updated = node.apply(Command::UpdateNode { node: id, version, spec }).await?;
-    let Some(change) = change else { return Ok(Json(updated.into())) };
-    let stored: Stored = node.trust(change).await?.into();
+    let Some(change) = change else { return Ok(Json(warn(updated.into()))) };
+    let stored = warn(node.trust(change).await?.into());
     Ok(Json(stored.and((role == Role::Manager).then(|| FORMER_MANAGER_WARNING.to_owned()))))
 }
 

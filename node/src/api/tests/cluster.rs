@@ -193,6 +193,8 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         | Command::RunJob(_)
         | Command::HoldFormat(_)
         | Command::HandOver
+        | Command::PlaceVolumes { .. }
+        | Command::HoldVolumes(_)
         | Command::WriteShare { .. }
         | Command::TagImage(_)
         | Command::Move { .. }

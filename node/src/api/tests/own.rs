@@ -144,11 +144,32 @@ async fn volume_place_assigns_the_node() {
     served(async |cli| {
         cli.succeeds("shoal volume place data node-b").await;
         cli.fails_with("shoal volume inspect data", "lives on node node-b").await;
-        cli.fails_with("shoal volume create data", "shoal volume place data NODE").await;
-        cli.succeeds("shoal volume place data node-a").await;
+        cli.fails_with("shoal volume create data", "shoal volume move data NODE").await;
+        cli.fails_with("shoal volume place data node-a", "shoal volume move data node-a").await;
+        cli.succeeds("shoal volume place --force data node-a").await;
         cli.succeeds("shoal volume create data").await;
         cli.fails_with("shoal volume place data nowhere", "node nowhere not found").await;
         cli.fails_with("shoal volume place .x node-a", "not a valid name").await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn old_copy_survives_until_it_is_named() {
+    served(async |cli| {
+        cli.succeeds("shoal volume create data").await;
+        cli.succeeds("shoal volume place --force data node-c").await;
+        cli.write("data.tar", "");
+
+        cli.fails_with("shoal volume rm data", "may be the last one").await;
+        cli.fails_with("shoal volume rm --node node-a data", "may be the last one").await;
+        cli.fails_with("shoal volume import data data.tar", "may have newer data").await;
+        cli.succeeds("shoal volume prune --all").await;
+        assert_eq!(cli.get("/shoal/volumes").await["volumes"][0]["copies"][0]["node"], "node-a");
+
+        cli.succeeds("shoal volume rm --force data").await;
+        let listed = cli.get("/shoal/volumes").await["volumes"][0].take();
+        assert_eq!((&listed["node"], &listed["assigned"]), (&"node-a".into(), &false.into()));
     })
     .await;
 }

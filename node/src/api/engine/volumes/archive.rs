@@ -1,4 +1,4 @@
-//! Exports, imports and moves the contents of a volume on any node as a tar archive.
+//! Exports and imports the contents of a volume on any node as a tar archive.
 //!
 //! A volume is written only while no task uses it. Its new location is recorded only after all data has arrived.
 
@@ -17,13 +17,12 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{Command, NodeId, Views};
 
 use super::parse;
-use crate::api::http::body::{Parsed, drain};
+use crate::api::http::body::drain;
 use crate::api::http::error::ApiError;
 use crate::api::http::params::{Params, Segment};
 use crate::api::swarm::tasks;
 use crate::api::{NodeHandle, lookup};
 use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, VolumeRequest};
-use shoal_api::volumes::PlaceVolume;
 
 /// Nodes with an older format do not support these requests.
 const FORMAT_MIN: u16 = 4;
@@ -112,6 +111,18 @@ pub(crate) async fn import(
                 "volume {name} lives on node {other}: import it there, then move it"
             )));
         }
+
+        // The node may only be restarting, and then the archive would replace newer data.
+        let is_explicit = params.flag("force") || named(&node, &params)?.is_some();
+        if let Some(away) =
+            holder.filter(|holder| live.is_none() && !is_explicit && !views.removed.contains_key(holder))
+        {
+            let away = lookup::node_name(&views, &away);
+            return Err(ApiError::Conflict(format!(
+                "volume {name} lives on node {away}, which is not up and may have newer data: start that node, or use \
+                 --force to replace the volume with the archive"
+            )));
+        }
         write(&node, &name, at, params.flag("force"), (&mut archive).map_err(io::Error::other)).await
     };
 
@@ -120,33 +131,12 @@ pub(crate) async fn import(
     imported.map(|()| StatusCode::NO_CONTENT)
 }
 
-/// `POST /shoal/volumes/{name}/move`. The source directory is removed only after the copy has succeeded.
-pub(crate) async fn relocate(
-    State(node): State<NodeHandle>,
-    Segment(name): Segment,
-    params: Params,
-    Parsed(PlaceVolume { node: to }): Parsed<PlaceVolume>,
-) -> Result<StatusCode, ApiError> {
-    node.check_manager()?;
-    let name = parse(&name)?;
-    let views = node.views();
-    let to = lookup::node(&views, node.about.id, &to)?.id;
-    let from = *views.volumes.get(&name).ok_or_else(|| ApiError::not_found("volume", name.as_str()))?;
-    if from != to {
-        let archive = output(open(&node, from, VolumeRequest::Export(name.clone())).await?);
-        write(&node, &name, to, params.flag("force"), archive).await?;
-        finish(open(&node, from, VolumeRequest::Remove(name)).await?).await?;
-    }
-
-    Ok(StatusCode::NO_CONTENT)
-}
-
 fn named(node: &NodeHandle, params: &Params) -> Result<Option<NodeId>, ApiError> {
     let text = params.text("node").filter(|text| !text.is_empty());
     text.map(|text| Ok(lookup::node(&node.views(), node.about.id, text)?.id)).transpose()
 }
 
-async fn open(node: &NodeHandle, at: NodeId, request: VolumeRequest) -> Result<Session, ApiError> {
+pub(super) async fn open(node: &NodeHandle, at: NodeId, request: VolumeRequest) -> Result<Session, ApiError> {
     let views = node.views();
     let refused = |why: String| ApiError::Conflict(format!("node {}: {why}", lookup::node_name(&views, &at)));
     if at != node.about.id && views.member(&at).is_some_and(|member| member.meta.wire_version < FORMAT_MIN) {
@@ -170,6 +160,26 @@ async fn write(
     }
 
     let session = open(node, at, VolumeRequest::Import { name: name.clone(), replace }).await?;
+    // A task may have started in the meantime and written data that the archive lacks.
+    send(session, archive, || check_unused(&node.views(), name)).await?;
+
+    if !is_placed {
+        let command = match node.check_manager() {
+            Ok(()) => Command::PlaceVolume { name: name.clone(), node: at },
+            Err(_) => Command::ClaimVolume(name.clone()),
+        };
+        node.apply(command).await?;
+    }
+
+    Ok(())
+}
+
+/// Sends an archive to an import session. The import is completed only if `confirm` succeeds at the end of the archive.
+pub(super) async fn send(
+    session: Session,
+    archive: impl Stream<Item = io::Result<Bytes>>,
+    confirm: impl FnOnce() -> Result<(), ApiError>,
+) -> Result<(), ApiError> {
     let mut archive = std::pin::pin!(archive);
 
     // Hold back the last bytes, so that an archive whose source fails at the very end is not accepted as complete.
@@ -183,29 +193,18 @@ async fn write(
         }
     }
 
-    // A task may have started in the meantime and written data that the archive lacks.
-    check_unused(&node.views(), name)?;
+    confirm()?;
     let last = held.chunks(PIECE_BYTES_MAX).map(|piece| SessionInput::Data(held.slice_ref(piece)));
     for input in last.chain([SessionInput::End]) {
         // If sending fails, the session's output contains the reason.
         let _ = session.input.send(input).await;
     }
 
-    finish(session).await?;
-
-    if !is_placed {
-        let command = match node.check_manager() {
-            Ok(()) => Command::PlaceVolume { name: name.clone(), node: at },
-            Err(_) => Command::ClaimVolume(name.clone()),
-        };
-        node.apply(command).await?;
-    }
-
-    Ok(())
+    finish(session).await
 }
 
 /// Returns an error if the volume is a share, or if a task uses it or is about to.
-fn check_unused(views: &Views, name: &VolumeName) -> Result<(), ApiError> {
+pub(super) fn check_unused(views: &Views, name: &VolumeName) -> Result<(), ApiError> {
     if views.shares.contains_key(name) {
         return Err(ApiError::Conflict(format!("volume {name} is a share: its data is not stored on a node")));
     }
@@ -227,12 +226,12 @@ fn check_unused(views: &Views, name: &VolumeName) -> Result<(), ApiError> {
     }
 }
 
-async fn finish(session: Session) -> Result<(), ApiError> {
+pub(super) async fn finish(session: Session) -> Result<(), ApiError> {
     output(session).try_for_each(async |_| Ok(())).await.map_err(|why| ApiError::Conflict(why.to_string()))
 }
 
 /// Returns a session's output as a stream, which ends with an error if the session failed.
-fn output(session: Session) -> impl Stream<Item = io::Result<Bytes>> {
+pub(super) fn output(session: Session) -> impl Stream<Item = io::Result<Bytes>> {
     let next = async |mut session: Session| match session.output.recv().await {
         Some(SessionOutput::Stdout(piece)) => Ok(Some((piece, session))),
         Some(SessionOutput::Exit(0)) => Ok(None),

@@ -1,0 +1,197 @@
+//! `shoal node drain` empties a node for maintenance, and reports when its machine is safe to reboot.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use clap::Args;
+use shoal_api::storage::{BlockedService, DrainStatus, PlannedMove};
+use shoal_api::units::parse_duration;
+
+use super::{Availability, NodeUpdateArgs, store};
+use crate::client::{Client, encoded};
+use crate::commands::input::{ask, is_interactive};
+use crate::commands::output::Output;
+use crate::commands::volume::relocate::{Relocation, describe};
+
+/// How often the node is polled.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// The maximum number of tasks that a progress line names.
+const NAMED_MAX: usize = 5;
+
+#[derive(Debug, Args)]
+pub struct DrainArgs {
+    /// Move the volumes of the node's services to other nodes. Their tasks stop while the data is copied.
+    #[arg(long)]
+    move_volumes: bool,
+    /// Node to move the volumes to [default: a suitable node with few tasks].
+    #[arg(long, value_name = "NODE", requires = "move_volumes")]
+    to: Option<String>,
+    /// Do not prompt, and drain the node even if services that cannot move stop until it is active again.
+    #[arg(short, long)]
+    force: bool,
+    /// Fail if the tasks have not moved after this long. The time for copying volumes is not counted.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "10m")]
+    timeout: Duration,
+    /// Node name or ID, or `self`.
+    node: String,
+}
+
+pub(super) async fn run(args: &DrainArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let status = fetch(args, client).await?;
+    for blocked in &status.blocked {
+        output.note(&format!("While {} is drained, {}", status.node, blocked.describe()));
+    }
+
+    let moves = choose_moves(args, &status, client, output).await?;
+    let stopping = stopping(&status.blocked, &moves);
+    if !stopping.is_empty() && !args.force {
+        let question = format!("Drain {} anyway, and stop {}?", status.node, stopping.join(", "));
+        let has_volumes = !args.move_volumes && status.blocked.iter().any(|blocked| !blocked.volumes.is_empty());
+        ensure!(
+            ask(&question)?,
+            "{} is not safe to reboot, and nothing was changed: {} cannot move. Use {}--force to accept the downtime",
+            status.node,
+            stopping.join(", "),
+            if has_volumes { "--move-volumes to move the volumes, or " } else { "" }
+        );
+    }
+
+    // The volumes move first, so that their services keep running until their own copy begins.
+    for volume in moves.iter().filter_map(|planned| planned.volumes.first()) {
+        // Check again, because the previous move has changed the free space and the load of the nodes.
+        let relocation = relocation(args, volume);
+        let planned = relocation.check(client).await?;
+        relocation.run(&planned, client, output).await?;
+    }
+
+    if !status.drained {
+        let availability = Some(Availability::Drain);
+        store(&NodeUpdateArgs { availability, node: args.node.clone(), ..NodeUpdateArgs::default() }, client).await?;
+    }
+
+    let status = wait(args, client, output).await?;
+    let node = &status.node;
+    for blocked in &status.blocked {
+        output.warning(format!("{} has {} task(s) that wait for {node}", blocked.service, blocked.tasks));
+    }
+    let unexpected = |blocked: &&BlockedService| blocked.remaining == 0 && !stopping.contains(&blocked.service);
+    if let Some(blocked) = status.blocked.iter().find(unexpected).filter(|_| !args.force) {
+        bail!("{node} is drained, but {}", blocked.describe());
+    }
+
+    output.line(&format!("{node} is drained and safe to reboot."))?;
+    output.note(&format!("To use it again, run: shoal node update --availability active {node}"));
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn fetch(args: &DrainArgs, client: &Client) -> anyhow::Result<DrainStatus> {
+    let status = client.get_json(&format!("/shoal/nodes/{}/drain", encoded(&args.node))).await;
+    status.with_context(|| format!("cannot check the tasks of node {}", args.node))
+}
+
+fn relocation<'a>(args: &'a DrainArgs, volume: &'a str) -> Relocation<'a> {
+    // The `--force` of a drain accepts downtime. It never replaces data on the destination.
+    Relocation { volume, node: args.to.as_deref().unwrap_or_default(), force: false }
+}
+
+/// Returns the moves that are possible and that the user wants.
+async fn choose_moves(
+    args: &DrainArgs,
+    status: &DrainStatus,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<Vec<PlannedMove>> {
+    let mut moves: Vec<PlannedMove> = Vec::new();
+    if !args.move_volumes && (args.force || !is_interactive()) {
+        return Ok(moves);
+    }
+
+    for volume in status.blocked.iter().flat_map(|blocked| &blocked.volumes) {
+        if moves.iter().any(|planned| planned.volumes.contains(volume)) {
+            continue;
+        }
+        match relocation(args, volume).check(client).await {
+            Ok(planned) if planned.volumes.is_empty() => bail!("--to must name another node than {}", status.node),
+            Ok(planned) => moves.push(planned),
+            Err(error) if args.move_volumes && !args.force => {
+                bail!("{} is not safe to reboot, and nothing was changed: {error}", status.node)
+            }
+            Err(error) => output.warning(error),
+        }
+    }
+
+    if !args.move_volumes {
+        let mut accepted = Vec::new();
+        for planned in moves {
+            if ask(&format!("Move {}?", describe(&planned)))? {
+                accepted.push(planned);
+            }
+        }
+        return Ok(accepted);
+    }
+    Ok(moves)
+}
+
+/// Returns the services that would have no task left, even after these moves.
+fn stopping(blocked: &[BlockedService], moves: &[PlannedMove]) -> Vec<String> {
+    let is_moved = |volume: &String| moves.iter().any(|planned| planned.volumes.contains(volume));
+    let stops = |blocked: &&BlockedService| blocked.remaining == 0 && !blocked.volumes.iter().any(is_moved);
+    blocked.iter().filter(stops).map(|blocked| blocked.service.clone()).collect()
+}
+
+/// Waits until the node has no tasks and their replacements run.
+async fn wait(args: &DrainArgs, client: &Client, output: &mut Output) -> anyhow::Result<DrainStatus> {
+    let started = Instant::now();
+    loop {
+        let status = fetch(args, client).await?;
+        let node = &status.node;
+        ensure!(status.drained, "{node} is not safe to reboot: another client has changed its availability");
+        ensure!(status.up, "{node} is drained, but it is not reachable, so its tasks may still be running");
+
+        let Some(pending) = pending(&status) else { return Ok(status) };
+        if started.elapsed() >= args.timeout {
+            output.clear_progress();
+            bail!("{node} is not safe to reboot yet: {pending}. The drain continues: run this command again to wait");
+        }
+
+        output.progress(&pending);
+        tokio::select! {
+            () = tokio::time::sleep(INTERVAL) => {}
+            _ = tokio::signal::ctrl_c() => bail!("interrupted: the drain of {node} continues in the background"),
+        }
+    }
+}
+
+/// Describes the tasks that the drain is waiting for, if there are any.
+fn pending(status: &DrainStatus) -> Option<String> {
+    let mut parts = Vec::new();
+    for (what, tasks) in [("still on the node", &status.running), ("starting elsewhere", &status.starting)] {
+        if !tasks.is_empty() {
+            let more = if tasks.len() > NAMED_MAX { ", …" } else { "" };
+            let named = tasks[..tasks.len().min(NAMED_MAX)].join(", ");
+            parts.push(format!("{} task(s) {what} ({named}{more})", tasks.len()));
+        }
+    }
+    (!parts.is_empty()).then(|| parts.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_services_without_any_task_need_consent() {
+        let blocked = |service: &str, remaining, volume: Option<&str>| BlockedService {
+            service: service.to_owned(),
+            remaining,
+            volumes: volume.map(str::to_owned).into_iter().collect(),
+            ..BlockedService::default()
+        };
+        let blocked = [blocked("db", 0, Some("data")), blocked("etcd", 2, Some("etcd-1")), blocked("pinned", 0, None)];
+        assert_eq!(stopping(&blocked, &[]), ["db", "pinned"]);
+
+        let moved = PlannedMove { volumes: vec!["data".to_owned()], ..PlannedMove::default() };
+        assert_eq!(stopping(&blocked, &[moved]), ["pinned"]);
+    }
+}

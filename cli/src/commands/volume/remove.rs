@@ -1,0 +1,62 @@
+//! `shoal volume rm` removes volumes or single copies, and reports which data is left.
+
+use clap::Args;
+use shoal_api::storage::{ClusterVolume, ClusterVolumes};
+
+use crate::client::{Client, encoded};
+use crate::commands::output::Output;
+
+#[derive(Debug, Args)]
+pub struct RemoveArgs {
+    /// Give up a volume whose node is down. Services then create an empty volume on another node.
+    #[arg(short, long)]
+    force: bool,
+    /// Remove the copy on this node [default: the node that runs the command].
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// Volume names.
+    #[arg(required = true, value_name = "VOLUME")]
+    volumes: Vec<String>,
+}
+
+pub(super) async fn run(args: &RemoveArgs, client: &Client, output: &mut Output) -> anyhow::Result<()> {
+    let force = u8::from(args.force);
+    for name in &args.volumes {
+        let volume = encoded(name);
+        if let Some(node) = &args.node {
+            let path = format!("/shoal/volumes/{volume}?force={force}&node={}", encoded(node));
+            client.delete_without_response(&path).await?;
+            output.line(name)?;
+            continue;
+        }
+
+        // This fails on an earlier release and outside a cluster. Only the notes depend on it.
+        let before: ClusterVolumes =
+            client.get_json(&format!("/shoal/volumes?volume={volume}")).await.unwrap_or_default();
+        client.delete_without_response(&format!("/volumes/{volume}?force={force}")).await?;
+
+        output.line(name)?;
+        for note in before.volumes.iter().filter(|volume| volume.assigned).flat_map(notes) {
+            output.note(&note);
+        }
+    }
+    Ok(())
+}
+
+/// Describes the data that is left after a removal, given the volume's state before it.
+fn notes(volume: &ClusterVolume) -> Vec<String> {
+    let name = &volume.name;
+    let node = volume.node.as_deref().unwrap_or_default();
+    if !volume.here && !volume.lost {
+        return vec![format!("Removed only this node's copy. Volume {name} still lives on {node}.")];
+    }
+
+    let mut notes = Vec::new();
+    if volume.lost {
+        notes.push(format!("Gave up volume {name} on {node}. Its files stay on that machine."));
+    }
+    for copy in &volume.copies {
+        notes.push(format!("The other copy on {} was kept. `shoal volume ls` shows its name.", copy.node));
+    }
+    notes
+}

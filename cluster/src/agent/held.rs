@@ -1,0 +1,52 @@
+//! Keeps this node's tasks away from held volumes.
+//!
+//! The daemon holds a volume while it moves to another node, and while this node has an outdated copy of it. The agent
+//! stops the tasks that mount a held volume and starts no new ones, so it does not claim the volume either. Such a stop
+//! does not count against the restart policy. Global services are exempt, because they use a separate volume on each
+//! node. See `docs/internals/design/0062-safe-volume-moves.md`.
+
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+
+use super::Agent;
+use super::task::Task;
+use crate::clock::Now;
+use crate::id::TaskId;
+use crate::intent::model::service::container::VolumeName;
+use crate::intent::model::service::{Service, TaskSpec};
+use crate::plan::StateRef;
+use crate::reports::task::TaskState;
+
+impl Agent {
+    /// Replaces the set of held volumes. It takes effect at the next reconciliation.
+    pub fn hold_volumes(&mut self, names: BTreeSet<VolumeName>) {
+        self.held_volumes = names;
+    }
+
+    /// Stops the tasks that mount a held volume.
+    pub(super) fn stop_held(&mut self, now: Now, cluster: StateRef<'_>) {
+        if self.held_volumes.is_empty() {
+            return;
+        }
+
+        let must_stop = |task: &&Task| {
+            let service = &task.report.service;
+            task.report.state < TaskState::Stopping
+                && task.volumes.iter().any(|name| self.held_volumes.contains(name))
+                && cluster.intent.service(service).is_some_and(|service| !service.spec.mode.is_global())
+                && !cluster.intent.is_frozen(service)
+        };
+        let ids: Vec<TaskId> = self.tasks.values().filter(must_stop).map(|task| task.report.id).collect();
+
+        for id in ids {
+            self.stop(now, id, cluster);
+        }
+    }
+
+    /// Returns `true` if a slot's next task would mount a held volume.
+    pub(super) fn is_held(&self, service: &Service, task: &TaskSpec, slot: u32) -> bool {
+        !self.held_volumes.is_empty()
+            && !service.spec.mode.is_global()
+            && task.container.volumes_of_slot(slot).any(|name| self.held_volumes.contains(&name))
+    }
+}

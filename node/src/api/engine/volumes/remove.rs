@@ -1,0 +1,195 @@
+//! Removes volumes and copies of volumes, and gives up volumes whose node is lost.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use bollard::models::VolumePruneResponse;
+use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::{Command, NodeId, Views};
+
+use super::archive::{finish, open};
+use super::inventories::{self, is_supported, is_up};
+use super::{blocking, local, not_here, parse, used};
+use crate::api::http::error::ApiError;
+use crate::api::http::filters::Filters;
+use crate::api::http::params::{Params, Segment};
+use crate::api::{NodeHandle, lookup};
+use crate::tasks::VolumeRequest;
+use crate::volumes::copies::COPY_OF_LABEL;
+use crate::volumes::inventory::InventoryRequest;
+use crate::volumes::{Volume, users};
+
+const PRUNE_FILTERS: &[&str] = &["label", "label!", "all"];
+
+/// `DELETE /volumes/{name}?force=1`: removes a local volume. `force` gives up a volume whose node is not up.
+pub(crate) async fn remove(
+    State(node): State<NodeHandle>,
+    Segment(name): Segment,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
+    let name = parse(&name)?;
+    remove_one(&node, name, params.flag("force")).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `DELETE /shoal/volumes/{name}?node=NODE&force=1`: removes the copy on one node, and never any other copy.
+pub(crate) async fn remove_copy(
+    State(node): State<NodeHandle>,
+    Segment(name): Segment,
+    params: Params,
+) -> Result<StatusCode, ApiError> {
+    let name = parse(&name)?;
+    let views = node.views();
+    let at = lookup::node(&views, node.about.id, params.text("node").unwrap_or_default())?.id;
+    let holder = views.volumes.get(&name).copied();
+
+    let is_spare = holder.is_some_and(|holder| holder != at) && users::global_service(&views, &name).is_none();
+    let has_task = users::live_tasks(&views, &name).iter().any(|task| task.node == at);
+    if has_task || !is_spare && !users::services(&views, &name).is_empty() {
+        return Err(in_use(&views, &name));
+    }
+
+    let request = InventoryRequest { names: [name.clone()].into(), ..Default::default() };
+    let inventory = inventories::of(&node, at, request).await;
+    let at_name = lookup::node_name(&views, &at);
+    let inventory = inventory.map_err(|why| ApiError::Conflict(format!("cannot reach node {at_name}: {why}")))?;
+    if holder != Some(at) && !inventory.volumes.contains_key(&name) {
+        return Err(ApiError::NotFound(format!("node {at_name} has no copy of volume {name}")));
+    }
+
+    if let Some(holder) = holder.filter(|holder| *holder != at && !params.flag("force")) {
+        check_holder_has_data(&node, &name, holder, &at_name).await?;
+    }
+
+    finish(open(&node, at, VolumeRequest::Remove(name.clone())).await?).await?;
+    if holder == Some(at) {
+        node.apply(Command::ReleaseVolume(name)).await?;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<(), ApiError> {
+    let views = node.views();
+    let holder = views.volumes.get(&name).copied();
+    let other = holder.filter(|holder| *holder != node.about.id);
+    if force && other.is_some_and(|other| !is_up(&views, &other)) {
+        return give_up(node, name).await;
+    }
+    if used(node).await?.contains(&name) {
+        return Err(in_use(&views, &name));
+    }
+
+    let here = blocking(node, {
+        let name = name.clone();
+        move |node| Ok(node.volumes.find(&name).is_some())
+    });
+    let here = here.await?;
+
+    let is_share = views.shares.contains_key(&name);
+    if is_share {
+        node.apply(Command::WriteShare { name: name.clone(), options: None }).await?;
+    }
+
+    match other {
+        Some(_) if !here => return Err(not_here(&views, node, &name)),
+        Some(other) => check_holder_has_data(node, &name, other, node.about.name.as_str()).await?,
+        None if holder.is_none() && !here && !force && !is_share => {
+            return Err(ApiError::not_found("volume", name.as_str()));
+        }
+        None => {}
+    }
+
+    if here {
+        blocking(node, {
+            let name = name.clone();
+            move |node| node.volumes.remove(&name)
+        })
+        .await?;
+    }
+
+    // Removing another copy does not release the volume from the node that holds it.
+    if holder == Some(node.about.id) {
+        node.apply(Command::ReleaseVolume(name)).await?;
+    }
+    Ok(())
+}
+
+/// Releases a volume whose node is not up. No data is deleted: each node renames its outdated copy.
+async fn give_up(node: &NodeHandle, name: VolumeName) -> Result<(), ApiError> {
+    node.apply(Command::ReleaseVolume(name.clone())).await?;
+
+    // This node would soon rename its copy anyway, but the client may create the volume again immediately.
+    let views = node.views();
+    if views.volumes.contains_key(&name) || users::global_service(&views, &name).is_some() {
+        return Ok(());
+    }
+    blocking(node, move |node| node.volumes.set_aside(&name, &views)).await
+}
+
+/// Returns an error if the copy on the node `at` may be the only copy that is left.
+async fn check_holder_has_data(node: &NodeHandle, name: &VolumeName, holder: NodeId, at: &str) -> Result<(), ApiError> {
+    let views = node.views();
+    let can_ask = node.check_manager().is_ok() && is_supported(&views, &holder);
+    if is_up(&views, &holder) && !can_ask {
+        return Ok(());
+    }
+
+    // A node that has just failed still counts as up.
+    let request = InventoryRequest { names: [name.clone()].into(), ..Default::default() };
+    let why = match inventories::of(node, holder, request).await {
+        Ok(inventory) if inventory.volumes.contains_key(name) => return Ok(()),
+        Ok(_) => "it has no data for the volume".to_owned(),
+        Err(why) => why,
+    };
+    Err(ApiError::Conflict(format!(
+        "the copy of volume {name} on {at} may be the last one, because the volume lives on node {} and {why}: to \
+         delete the copy anyway, run `shoal volume rm --force --node {at} {name}`",
+        lookup::node_name(&views, &holder)
+    )))
+}
+
+fn in_use(views: &Views, name: &VolumeName) -> ApiError {
+    let lost = views.volumes.get(name).filter(|holder| !is_up(views, holder));
+    let advice = lost.map(|holder| {
+        let holder = lookup::node_name(views, holder);
+        format!(". If node {holder} is permanently lost, `shoal volume rm --force {name}` gives up its data")
+    });
+    ApiError::Conflict(format!(
+        "remove {name}: volume is in use by a service or a running task{}",
+        advice.unwrap_or_default()
+    ))
+}
+
+/// `POST /volumes/prune`: removes this node's unused volumes if the `all` filter is set. Without that filter, Docker
+/// prunes only anonymous volumes, which shoal already removes together with their tasks.
+pub(crate) async fn prune(
+    State(node): State<NodeHandle>,
+    params: Params,
+) -> Result<Json<VolumePruneResponse>, ApiError> {
+    let filters = Filters::read(&params, PRUNE_FILTERS)?;
+    let all = filters.flag("all")?.unwrap_or_default();
+    let used = used(&node).await?;
+
+    let mut deleted = Vec::new();
+    for volume in local(&node).await? {
+        let is_spare = all && !used.contains(&volume.name) && may_prune(&node.views(), node.about.id, &volume);
+        if is_spare && filters.prunes(&volume.about.labels.clone().into_iter().collect()) {
+            remove_one(&node, volume.name.clone(), false).await?;
+            deleted.push(volume.name.to_string());
+        }
+    }
+
+    Ok(Json(VolumePruneResponse { volumes_deleted: Some(deleted), space_reclaimed: Some(0) }))
+}
+
+/// Returns `false` for shares, for the volumes of slots that were scaled down, and for old copies. An old copy may be
+/// all that is left of a volume that was given up, so it is removed only by name.
+fn may_prune(views: &Views, own: NodeId, volume: &Volume) -> bool {
+    let name = &volume.name;
+    let is_copy = match views.volumes.get(name) {
+        Some(holder) => *holder != own,
+        None => volume.about.labels.contains_key(COPY_OF_LABEL),
+    };
+    let mut specs = views.services.iter().flat_map(|service| users::specs(views, service));
+    !is_copy && !views.shares.contains_key(name) && !specs.any(|spec| spec.may_mount_volume(name))
+}

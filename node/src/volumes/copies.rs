@@ -1,0 +1,246 @@
+//! Keeps tasks from starting on an outdated copy of a volume.
+//!
+//! A node still has the directory of a volume that was given up or restored elsewhere while the node was down. The node
+//! marks such a copy as outdated. If the volume is later removed from the cluster, the node renames the copy, so that a
+//! new volume with the same name starts empty. A copy is never deleted here.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use shoal_cluster::intent::model::service::container::VolumeName;
+use shoal_cluster::{NodeId, Views};
+
+use super::holds::Holds;
+use super::{VolumeError, Volumes, users};
+
+/// The label of a renamed copy. Its value is the name of the original volume.
+pub const COPY_OF_LABEL: &str = "shoal.copy-of";
+/// The file with a copy's state, next to the volume's metadata.
+const STATE: &str = "state";
+const OUTDATED: &str = "outdated";
+/// How often the copies are checked while no volume changes its node. This finds directories that were created since.
+const INTERVAL: Duration = Duration::from_secs(30);
+/// The maximum number of renamed copies of one volume.
+const RENAMED_MAX: usize = 1_000;
+/// The length to which a name is truncated to leave room for the suffix of a renamed copy.
+const STEM_CHARS_MAX: usize = 110;
+
+/// The relation between a volume's directory on this node and the volume in the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CopyState {
+    /// The volume has not been assigned to a node, or an earlier release created the directory.
+    #[default]
+    Unknown,
+    /// The directory had the volume's current data while this machine had this node id.
+    Current(String),
+    /// The volume has been assigned to another node since this directory was written.
+    Outdated,
+}
+
+impl CopyState {
+    /// Returns `true` if the directory has the data of the node `holder`, because this machine was that node before it
+    /// joined the cluster again.
+    pub fn is_data_of(&self, holder: &NodeId, views: &Views) -> bool {
+        match self {
+            Self::Unknown => views.removed.contains_key(holder),
+            Self::Current(id) => *id == holder.to_string(),
+            Self::Outdated => false,
+        }
+    }
+
+    fn next(&self, name: &VolumeName, own: NodeId, views: &Views) -> Self {
+        match views.volumes.get(name) {
+            Some(holder) if *holder == own => Self::Current(own.to_string()),
+            Some(holder) if !self.is_data_of(holder, views) => Self::Outdated,
+            Some(_) | None => self.clone(),
+        }
+    }
+}
+
+impl Volumes {
+    pub fn copy_state(&self, name: &VolumeName) -> CopyState {
+        let text = fs::read_to_string(self.directory.join(name.as_str()).join(STATE)).unwrap_or_default();
+        match text.trim() {
+            "" => CopyState::Unknown,
+            OUTDATED => CopyState::Outdated,
+            id => CopyState::Current(id.to_owned()),
+        }
+    }
+
+    fn set_copy_state(&self, name: &VolumeName, state: &CopyState) -> io::Result<()> {
+        let text = match state {
+            CopyState::Unknown => "",
+            CopyState::Current(id) => id,
+            CopyState::Outdated => OUTDATED,
+        };
+
+        let path = self.directory.join(name.as_str()).join(STATE);
+        fs::write(&path, text)?;
+        fs::File::open(path)?.sync_all()
+    }
+
+    /// Renames an outdated copy to `NAME.old`, or to `NAME.old-2` and so on. Does nothing with other volumes.
+    pub fn set_aside(&self, name: &VolumeName, views: &Views) -> Result<(), VolumeError> {
+        let failed = |source| VolumeError::Io { doing: "rename", name: name.to_string(), source };
+        let _one_at_a_time = self.changes.lock();
+        if self.copy_state(name) != CopyState::Outdated {
+            return Ok(());
+        }
+        if !self.has_contents(name) {
+            return self.set_copy_state(name, &CopyState::Unknown).map_err(failed);
+        }
+
+        let is_free = |new: &VolumeName| {
+            !self.directory.join(new.as_str()).exists()
+                && !views.volumes.contains_key(new)
+                && !views.shares.contains_key(new)
+                && users::services(views, new).is_empty()
+        };
+        let new = names_for_copy(name).find(is_free).ok_or_else(|| failed(io::ErrorKind::AlreadyExists.into()))?;
+        fs::rename(self.directory.join(name.as_str()), self.directory.join(new.as_str())).map_err(failed)?;
+        tracing::info!(volume = %name, copy = %new, "renamed an outdated copy of a removed volume");
+
+        let mut labels = self.about(new.as_str()).labels;
+        labels.insert(COPY_OF_LABEL.to_owned(), name.to_string());
+        self.set_labels(&new, labels)?;
+        self.set_copy_state(&new, &CopyState::Unknown).map_err(failed)
+    }
+
+    /// Updates the state of every copy, and returns the volumes whose copy on this node is outdated.
+    fn review_copies(&self, own: NodeId, views: &Views) -> BTreeSet<VolumeName> {
+        let mut outdated = BTreeSet::new();
+        for volume in self.list() {
+            let name = volume.name;
+            let before = self.copy_state(&name);
+            // Until the node has caught up, it may not know where the volume is.
+            let state = if views.settled { before.next(&name, own, views) } else { before.clone() };
+            if state == CopyState::Outdated && users::global_service(views, &name).is_some() {
+                continue;
+            }
+
+            if state != before
+                && let Err(error) = self.set_copy_state(&name, &state)
+            {
+                tracing::debug!(volume = %name, %error, "cannot record the state of a volume");
+            }
+            if state != CopyState::Outdated {
+                continue;
+            }
+
+            if views.settled && !views.volumes.contains_key(&name) {
+                match self.set_aside(&name, views) {
+                    Ok(()) => continue,
+                    Err(error) => tracing::warn!(%error, "tasks cannot use the volume until its old copy is removed"),
+                }
+            }
+            outdated.insert(name);
+        }
+        outdated
+    }
+}
+
+fn names_for_copy(name: &VolumeName) -> impl Iterator<Item = VolumeName> {
+    let stem: String = name.as_str().chars().take(STEM_CHARS_MAX).collect();
+    (1..=RENAMED_MAX).filter_map(move |number| {
+        let text = if number == 1 { format!("{stem}.old") } else { format!("{stem}.old-{number}") };
+        VolumeName::new(&text).ok()
+    })
+}
+
+/// Reviews the copies whenever a volume changes its node, until the driver stops.
+pub async fn watch(volumes: Arc<Volumes>, holds: Holds) {
+    let mut updates = holds.views.clone();
+    loop {
+        let views = Arc::clone(&updates.borrow_and_update());
+        let seen = (views.settled, views.volumes.clone());
+
+        let volumes = Arc::clone(&volumes);
+        let own = holds.own;
+        if let Ok(outdated) = tokio::task::spawn_blocking(move || volumes.review_copies(own, &views)).await {
+            holds.set_outdated(outdated).await;
+        }
+
+        let changed = updates.wait_for(|views| views.settled != seen.0 || views.volumes != seen.1);
+        if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, changed).await {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::testing::cluster::{node, views};
+
+    fn name(text: &str) -> VolumeName {
+        VolumeName::new(text).unwrap()
+    }
+
+    /// Returns a directory with the volume `data`, which has one file.
+    fn with_data() -> (tempfile::TempDir, Volumes) {
+        let top = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(top.path().to_owned()).unwrap();
+        fill(&volumes);
+        (top, volumes)
+    }
+
+    fn fill(volumes: &Volumes) {
+        let created = volumes.ensure(&name("data"), &BTreeMap::new()).unwrap();
+        fs::write(created.data.join("orders"), "1").unwrap();
+    }
+
+    /// Reviews the copies of the node `own` while `data` is on the node `holder`. Returns `true` if `data` is held.
+    fn review(volumes: &Volumes, own: u8, holder: Option<u8>) -> bool {
+        let mut views = views();
+        views.volumes.extend(holder.map(|holder| (name("data"), node(holder))));
+        volumes.review_copies(node(own), &views).contains(&name("data"))
+    }
+
+    #[test]
+    fn outdated_copy_is_renamed_when_the_volume_is_removed() {
+        let (_top, volumes) = with_data();
+        for renamed in ["data.old", "data.old-2"] {
+            assert!(!review(&volumes, 1, Some(1)));
+            assert!(review(&volumes, 1, Some(2)));
+            assert!(!review(&volumes, 1, None));
+
+            assert_eq!(volumes.find(&name("data")), None);
+            let copy = volumes.find(&name(renamed)).unwrap();
+            assert!(copy.data.join("orders").exists());
+            assert_eq!(copy.about.labels[COPY_OF_LABEL], "data");
+            fill(&volumes);
+        }
+    }
+
+    #[test]
+    fn placing_the_volume_makes_a_copy_current() {
+        let (_top, volumes) = with_data();
+        assert!(review(&volumes, 1, Some(2)));
+        assert!(!review(&volumes, 1, Some(1)));
+        assert!(!review(&volumes, 1, None));
+        assert!(volumes.has_contents(&name("data")));
+    }
+
+    #[test]
+    fn rejoined_machine_keeps_its_current_data() {
+        let (_top, volumes) = with_data();
+        review(&volumes, 1, Some(1));
+        assert!(!review(&volumes, 9, Some(1)));
+        assert!(volumes.copy_state(&name("data")).is_data_of(&node(1), &views()));
+    }
+
+    #[test]
+    fn nothing_is_renamed_before_the_node_has_caught_up() {
+        let (_top, volumes) = with_data();
+        review(&volumes, 1, Some(2));
+
+        let views = Views { settled: false, ..views() };
+        assert!(volumes.review_copies(node(1), &views).contains(&name("data")));
+        assert!(volumes.has_contents(&name("data")));
+    }
+}
