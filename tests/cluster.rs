@@ -11,6 +11,8 @@ mod incidents;
 mod jobs;
 mod lone_days;
 mod options;
+#[path = "cluster/plugins.rs"]
+mod plugins;
 mod schedules;
 mod services;
 mod stacks;
@@ -46,6 +48,8 @@ const ALONE: &[(&str, Alone)] = named_by_function![
     lone_days::dns_query_survives_daemon_restart,
     lone_days::full_disk_stops_no_task,
     incidents::history_and_logs_survive_power_loss,
+    plugins::rclone_runs_as_a_global_service,
+    plugins::hanging_plugin_blocks_nothing_else,
     images::image_commands_work,
     images::client_credentials_are_used,
     images::docker_cli_manages_images,

@@ -22,6 +22,7 @@ use crate::intent::model::service::TaskSpec;
 use crate::name::Name;
 use crate::reports::condition::NodeCondition;
 use crate::reports::listening::Listeners;
+use crate::reports::plugins::PluginStates;
 use crate::reports::task::TaskState;
 use crate::reports::usage::Usage;
 
@@ -46,6 +47,8 @@ pub enum Input {
     Listening(BTreeMap<TaskId, Listeners>),
     /// The global addresses of this node's host. Each change is sent to all nodes.
     HostAddresses(Vec<IpAddr>),
+    /// All volume plugins on this node's host. Each change is sent to all nodes.
+    Plugins(PluginStates),
     /// The deadline from [`crate::Cluster::poll_timeout`] has passed. An early or repeated timeout is harmless.
     Timeout,
 }

@@ -223,6 +223,7 @@ impl Cluster {
             Input::Conditions(conditions) => ctx.reports.report_conditions(conditions),
             Input::Listening(listening) => ctx.reports.report_listening(&listening),
             Input::HostAddresses(addresses) => ctx.reports.report_host_addresses(addresses),
+            Input::Plugins(plugins) => ctx.reports.report_plugins(plugins),
             Input::Timeout => {
                 ctx.membership.timeout(ctx.now.mono);
                 self.task_controller.handle_timeout(ctx.now);

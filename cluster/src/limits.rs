@@ -50,6 +50,12 @@ pub const OBJECTS_MAX: usize = 10_000;
 pub const SHARES_MAX: usize = 1_000;
 /// The maximum number of image tags that the cluster records. Beyond that, the oldest records are removed.
 pub const IMAGE_TAGS_MAX: usize = 2_000;
+/// The maximum length of a volume driver's name.
+pub const DRIVER_NAME_BYTES_MAX: usize = 64;
+/// The maximum number of plugins that one node watches and reports.
+pub const PLUGINS_MAX: usize = 16;
+/// The maximum length of the reported reason why a plugin cannot be used.
+pub const PLUGIN_ERROR_BYTES_MAX: usize = 180;
 /// The maximum size of a secret, as in Docker.
 pub const SECRET_BYTES_MAX: usize = 500 * 1024;
 /// The maximum size of a config, as in Docker.

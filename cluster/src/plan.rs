@@ -12,6 +12,7 @@ pub mod forecast;
 mod inputs;
 pub mod names;
 pub mod placement;
+pub mod plugins;
 pub mod ports;
 pub mod rollout;
 pub mod routes;
@@ -28,6 +29,7 @@ use alloc::vec::Vec;
 pub(crate) use self::inputs::{capacity, manages, reserved};
 use self::names::{Names, Owners};
 use self::placement::{Assignments, Binding, Inputs, Placed, ServiceInput};
+use self::plugins::Plugins;
 use self::routes::{PeerRoute, Routes};
 use self::volumes::Affinities;
 use crate::address::{Block, Overlay, Pool};
@@ -128,7 +130,8 @@ pub fn plan(shoal: &[u8; 32], intent: &Intent, membership: &Membership, reports:
 
 /// Updates an earlier plan after any change. The result is the same as from [`plan`], but unchanged parts are reused.
 pub fn follow(earlier: Plan, shoal: &[u8; 32], intent: &Intent, membership: &Membership, reports: &Reports) -> Plan {
-    follow_services(earlier, inputs::services(intent), shoal, intent, membership, reports)
+    let services = inputs::services(intent, Plugins::new(membership, reports));
+    follow_services(earlier, services, shoal, intent, membership, reports)
 }
 
 /// Updates an earlier plan when only members, block claims and reports have changed.
@@ -139,6 +142,11 @@ pub fn follow_members(
     membership: &Membership,
     reports: &Reports,
 ) -> Plan {
+    // The scope of a plugin comes from the reports, and it affects the inputs of the services that use the plugin.
+    if intent.services().any(plugins::has_driver) {
+        return follow(earlier, shoal, intent, membership, reports);
+    }
+
     let services = earlier.inputs().services.clone();
     follow_services(earlier, services, shoal, intent, membership, reports)
 }
@@ -153,10 +161,12 @@ fn follow_services(
 ) -> Plan {
     let mut placed = earlier.placed;
     let mut nodes = inputs::nodes(&placed.inputs().nodes, intent, membership);
-    let pinned = inputs::pinned(intent, membership, reports, &Affinities::of(intent), &nodes);
+    let plugins = Plugins::new(membership, reports);
+    let pinned = inputs::pinned(intent, membership, reports, &Affinities::with_plugins(intent, plugins), &nodes);
     nodes.drain(..nodes_dropped_by_mutation(intent).min(nodes.len()));
     let tasks_per_node_max = inputs::tasks_per_node_max(version(intent));
-    let services = inputs::with_avoided_nodes(services, &nodes, version(intent), reports);
+    let services =
+        inputs::with_avoided_nodes(services, &nodes, version(intent), reports, plugins.missing(intent, &nodes));
 
     let placement_changed = placed.follow(Inputs { services, nodes, pinned, tasks_per_node_max });
     let mut plan = with_blocks(Plan { placed, ..earlier }, placement_changed, shoal, intent, membership);
@@ -243,7 +253,8 @@ pub fn pins_changed(
     let Inputs { nodes, pinned, .. } = plan.inputs().as_ref();
     let may_pin = touched.iter().any(is_pinned) || (!touched.is_empty() && nodes.iter().any(|node| !node.active));
 
-    may_pin && inputs::pinned(intent, membership, reports, &Affinities::of(intent), nodes) != *pinned
+    let affinities = || Affinities::with_plugins(intent, Plugins::new(membership, reports));
+    may_pin && inputs::pinned(intent, membership, reports, &affinities(), nodes) != *pinned
 }
 
 /// Updates the digest of a plan that is otherwise up to date.

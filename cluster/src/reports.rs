@@ -12,6 +12,7 @@ mod heads;
 pub mod item;
 pub mod listening;
 pub mod node;
+pub mod plugins;
 pub mod task;
 pub mod usage;
 
@@ -391,10 +392,10 @@ impl Reports {
         if range.complete {
             self.incoming.remove(&node);
             let services: BTreeSet<ServiceId> = report.services().collect();
-            let blocks = report.blocked().next().is_some();
+            let blocks = report.restricts_placement();
             let before = self.nodes.insert(node, report);
             effect = Effect::whole(before.iter().flat_map(NodeReport::services).chain(services).collect());
-            effect.services.blocked = blocks || before.iter().flat_map(NodeReport::blocked).next().is_some();
+            effect.services.blocked = blocks || before.as_ref().is_some_and(NodeReport::restricts_placement);
         } else {
             self.incoming.insert(node, report);
         }

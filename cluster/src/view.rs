@@ -19,6 +19,7 @@ use crate::intent::model::job::SlotSet;
 use crate::intent::model::node::{NodeIntent, NodeTimes};
 use crate::intent::model::object::{DataKind, DataSpec, Encrypted, NetworkSpec, Objects};
 use crate::intent::model::service::container::{VolumeName, VolumeOptions};
+use crate::intent::model::service::driver::VolumeDriver;
 use crate::intent::model::update::Verdict;
 use crate::intent::model::verbatim::Settings;
 use crate::intent::trust::credentials::Trust;
@@ -33,6 +34,7 @@ use crate::plan::volumes::{SlotAffinities, VolumeAffinity};
 use crate::reports::attempts::Attempts;
 use crate::reports::condition::NodeCondition;
 use crate::reports::listening::Listeners;
+use crate::reports::plugins::PluginStates;
 use crate::reports::task::TaskReport;
 use crate::reports::usage::Usage;
 
@@ -73,6 +75,10 @@ pub struct Views {
     pub volumes: BTreeMap<VolumeName, NodeId>,
     /// The volumes that were created with driver options and are not tied to a node.
     pub shares: BTreeMap<VolumeName, VolumeOptions>,
+    /// The volumes that operators have created with a plugin's driver.
+    pub plugin_volumes: BTreeMap<VolumeName, VolumeDriver>,
+    /// The volume plugins of the nodes that are up. Nodes without plugins are omitted.
+    pub plugins: BTreeMap<NodeId, PluginStates>,
     /// The nodes to which volumes tie each service. Services without such a tie are omitted.
     pub volume_affinities: BTreeMap<ServiceId, VolumeAffinity>,
     /// The nodes to which their own volumes tie single slots.

@@ -321,6 +321,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         image_tag_vectors(),
         schedule_vectors(),
         volume_template_vectors(),
+        plugin_vectors(),
     ]
     .concat()
 }
@@ -485,6 +486,24 @@ fn volume_template_vectors() -> Vec<(&'static str, Vec<u8>)> {
     vec![
         ("value service with a volume template", extension::encode(&service)),
         ("value volume placeholders", wire::encode(&placeholders)),
+    ]
+}
+
+fn plugin_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    use shoal_cluster::intent::model::service::driver::{Propagation, VolumeDriver};
+    use shoal_cluster::intent::model::share::VolumeDefinition;
+    use shoal_cluster::reports::plugins::{PluginState, PluginStates, Scope};
+
+    let driver = VolumeDriver { name: "a".into(), options: [("k".into(), "v".into())].into() };
+    let mut task = service().spec.task;
+    task.container.volume_drivers.insert("/a".into(), driver.clone());
+    task.container.propagation.insert("/b".into(), Propagation::RecursivelyShared);
+    let plugins = [("a".into(), PluginState::Ready(Scope::Global)), ("b".into(), PluginState::Failing("x".into()))];
+
+    vec![
+        ("value driver fields", wire::encode(&extension::ExtensionFields::of(&task))),
+        ("value plugin volume", extension::encode(&VolumeDefinition { driver: Some(driver), ..Default::default() })),
+        ("value plugins", wire::encode(&PluginStates::from(plugins))),
     ]
 }
 

@@ -81,6 +81,7 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (object(Kind::Network, "back"), value("network of format 4")),
         (Key::settings(), value("settings")),
         (Key { kind: Kind::Share.number(), name: "films".to_owned() }, value("share")),
+        (Key { kind: Kind::Share.number(), name: "media".to_owned() }, value("value plugin volume")),
         (Key::service(&web), value("value service of format 5")),
         (Key::service(&web), value("value service with a volume template")),
         (Key::of(Kind::RoleLog, id), value("value revocation")),

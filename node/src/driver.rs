@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use shoal_cluster::reports::condition::NodeCondition;
 use shoal_cluster::reports::listening::Listeners;
+use shoal_cluster::reports::plugins::PluginStates;
 use shoal_cluster::reports::usage::Usage;
 use shoal_cluster::{
     Action, Cluster, CommandError, Input, Instant, Now, Receipt, TaskCommand, TaskEvent, TaskId, Views,
@@ -90,6 +91,8 @@ pub struct Inputs {
     pub listening: watch::Receiver<BTreeMap<TaskId, Listeners>>,
     /// The global addresses of the host.
     pub host_addresses: watch::Receiver<Vec<IpAddr>>,
+    /// The volume plugins of the host.
+    pub plugins: watch::Receiver<PluginStates>,
     /// Operator commands from the API.
     pub commands: mpsc::Receiver<CommandRequest>,
 }
@@ -134,6 +137,7 @@ impl Driver {
         inputs.images.mark_changed();
         inputs.conditions.mark_changed();
         self.report_host_addresses(&mut inputs.host_addresses);
+        self.report_plugins(&mut inputs.plugins);
         self.turn(Vec::new())?;
 
         loop {
@@ -180,6 +184,10 @@ impl Driver {
                     self.report_host_addresses(&mut inputs.host_addresses);
                     Vec::new()
                 }
+                Ok(()) = inputs.plugins.changed() => {
+                    self.report_plugins(&mut inputs.plugins);
+                    Vec::new()
+                }
                 request = inputs.commands.recv() => {
                     let Some(CommandRequest { command, answer }) = request else { return Ok(()) };
                     let previous_write = self.core.written();
@@ -216,6 +224,11 @@ impl Driver {
     fn report_host_addresses(&mut self, addresses: &mut watch::Receiver<Vec<IpAddr>>) {
         let addresses = addresses.borrow_and_update().clone();
         self.core.handle(self.clock.now(), Input::HostAddresses(addresses));
+    }
+
+    fn report_plugins(&mut self, plugins: &mut watch::Receiver<PluginStates>) {
+        let plugins = plugins.borrow_and_update().clone();
+        self.core.handle(self.clock.now(), Input::Plugins(plugins));
     }
 
     fn drain_events(&mut self, events: &mut mpsc::Receiver<TransportEvent>) {

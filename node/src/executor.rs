@@ -10,6 +10,7 @@ mod labels;
 mod listening;
 pub mod oom;
 mod options;
+mod plugins;
 mod retry;
 mod socket;
 mod spec;
@@ -198,6 +199,8 @@ async fn recover(executor: &Arc<Executor>) -> HashMap<TaskId, CancellationToken>
     executor.health.retain(&ids);
     let running: Vec<&TaskOrder> = orders.iter().filter(|(_, pid)| pid.is_some()).map(|(order, _)| order).collect();
     files::clean(&executor.files, &running);
+    // The Unmount calls continue in the background, so that a plugin cannot delay the start of the node.
+    drop(executor.volumes.plugins.release(|task| running.iter().all(|order| order.id != *task)));
 
     let keep: BTreeSet<String> = orders.iter().map(|(order, _)| order.id.to_string()).collect();
     if let Err(error) = executor.overlay.retain(keep).await {
@@ -289,6 +292,7 @@ async fn run_task(executor: Arc<Executor>, mut order: TaskOrder, stop: Cancellat
                 remove(&executor, order.id).await.or_else(|error| if is_alive() { Err(error) } else { Ok(()) })
             };
             let _ = retry("stop", &key, &executor.stopping, kill).await;
+            plugins::unmount(&executor, order.id).await;
 
             executor.emit(TaskEvent::Ended { id: order.id, exit_code, error });
         }
@@ -319,6 +323,7 @@ async fn create_and_start(executor: &Executor, order: &mut TaskOrder) -> Result<
     let _files = TaskFiles::create(executor, order).await.map_err(|error| (None, error))?;
 
     let mut spec = spec::container(executor, order, &image.config, layers, dns).map_err(|error| (None, error))?;
+    plugins::mount(executor, order, &mut spec).await.map_err(|error| (None, error))?;
     let label = serde_json::to_string(order).map_err(|error| without_code(&error))?;
     spec.labels.insert(ORDER_LABEL.to_owned(), label);
 

@@ -9,6 +9,7 @@ pub mod copies;
 pub mod gates;
 pub mod holds;
 pub mod inventory;
+pub mod plugins;
 pub mod staging;
 pub mod users;
 
@@ -16,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
@@ -24,6 +26,7 @@ use shoal_cluster::TaskId;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_containers::{Mount, MountSource, remove_tree};
 
+use self::plugins::{PluginConfig, Plugins};
 use crate::sys::random::random;
 use shoal_api::timestamp::now_ms;
 
@@ -35,6 +38,8 @@ const METADATA: &str = "volume.json";
 const ANONYMOUS: &str = ".tasks";
 /// The directory in which imported archives are unpacked and snapshots are kept.
 const INCOMING: &str = ".incoming";
+/// The directory of the records about plugins.
+const PLUGINS: &str = ".plugins";
 /// A larger metadata file is ignored.
 const METADATA_BYTES_MAX: u64 = 64 * 1024;
 /// The maximum number of named volumes per node.
@@ -47,6 +52,7 @@ pub struct Volumes {
     /// Held while a volume is created or removed.
     changes: Mutex<()>,
     pub gates: gates::Gates,
+    pub plugins: Arc<Plugins>,
 }
 
 /// A named volume.
@@ -86,12 +92,19 @@ pub enum VolumeError {
 }
 
 impl Volumes {
-    /// Opens the volume directory, creating it if needed.
+    /// Opens the volume directory, creating it if needed. No plugins are available.
+    #[cfg(test)]
     pub fn open(directory: PathBuf) -> io::Result<Self> {
+        Self::open_with_plugins(directory, PluginConfig::default())
+    }
+
+    /// Opens the volume directory, creating it if needed.
+    pub fn open_with_plugins(directory: PathBuf, config: PluginConfig) -> io::Result<Self> {
         fs::create_dir_all(directory.join(ANONYMOUS))?;
         // Remove the remains of an interrupted import or export, if there are any.
         let _ = staging::remove_copies(&directory.join(INCOMING));
-        Ok(Self { directory, changes: Mutex::default(), gates: gates::Gates::default() })
+        let plugins = Arc::new(Plugins::open(&directory.join(PLUGINS), config)?);
+        Ok(Self { directory, plugins, changes: Mutex::default(), gates: gates::Gates::default() })
     }
 
     /// Returns the path of a volume's contents, whether or not the volume exists.

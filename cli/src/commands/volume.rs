@@ -34,10 +34,11 @@ pub enum VolumeCommand {
     /// volume, such as an NFS export, that is not tied to any node.
     #[command(after_help = examples::VOLUME_CREATE)]
     Create {
-        /// Volume driver. Only local is supported.
+        /// Volume driver: local, or the name of a volume plugin.
         #[arg(short, long, default_value = "local")]
         driver: String,
-        /// Mount option of a shared volume, such as type=nfs, device=:/films or o=addr=192.0.2.9 (repeatable).
+        /// Option of the volume plugin, or mount option of a shared volume, such as type=nfs, device=:/films or
+        /// o=addr=192.0.2.9 (repeatable).
         #[arg(short, long, value_name = "OPTION=VALUE")]
         opt: Vec<String>,
         /// Set a label (repeatable).

@@ -279,11 +279,11 @@ fn propagation(word: &str) -> Option<MountBindOptionsPropagationEnum> {
 fn volume(name: &str, at: &Located<'_>, context: &ReadContext<'_>) -> Result<Volume, ComposeError> {
     let mut naming = Naming::default();
     let mut labels = HashMap::new();
+    let mut plugin = None;
     let mut driver_options = HashMap::new();
     for (key, at) in at.entries()? {
         match key {
-            "driver" if ["local", ""].contains(&at.text()?.as_str()) => {}
-            "driver" => return Err(invalid(&at, "is not supported: the only volume driver is `local`")),
+            "driver" => plugin = Some(at.text()?).filter(|name| !["local", ""].contains(&name.as_str())),
             "driver_opts" => driver_options = at.labels()?,
             "labels" => labels = at.labels()?,
             _ if naming.read_key(key, &at)? => {}
@@ -291,10 +291,11 @@ fn volume(name: &str, at: &Located<'_>, context: &ReadContext<'_>) -> Result<Vol
         }
     }
 
+    let driver_options = Some(driver_options).filter(|options| !options.is_empty());
+    let driver = plugin.or_else(|| driver_options.is_some().then(|| "local".to_owned()));
     let options = MountVolumeOptions {
         labels: (!naming.external).then(|| context.labelled(labels)),
-        driver_config: (!driver_options.is_empty())
-            .then(|| MountVolumeOptionsDriverConfig { name: Some("local".to_owned()), options: Some(driver_options) }),
+        driver_config: driver.map(|name| MountVolumeOptionsDriverConfig { name: Some(name), options: driver_options }),
         ..MountVolumeOptions::default()
     };
     Ok(Volume { name: naming.resolve(name, context), options })

@@ -400,7 +400,6 @@ fn errors_include_the_key_path() {
         ("services: { web: { image: a, extends: { service: b } } }", "services.web.extends: is not supported"),
         ("services: { web: { image: a, extra_hosts: [a=b] } }", "services.web.extra_hosts[0]: \"b\" is not an IP"),
         ("services: { web: { image: a, networks: { default: { aliases: [a.b] } } } }", "\"a.b\" has a dot"),
-        ("services: {}\nvolumes: { a: { driver: rexray } }", "volumes.a.driver: is not supported"),
         ("secrets: { a: { file: gone } }\nservices: {}", "secrets.a.file: cannot read gone"),
         ("include: [other.yml]", "pass each file with -c"),
         ("{}", "declares no services"),

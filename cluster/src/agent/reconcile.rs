@@ -20,6 +20,7 @@ use crate::io::{Event, TaskCommand, TaskOrder};
 use crate::limits::{TASK_HISTORY_PER_SLOT, TASKS_PER_NODE_MAX};
 use crate::mutation::{self, Mutation};
 use crate::plan::StateRef;
+use crate::plan::plugins::Plugins;
 use crate::plan::rollout::Aim;
 use crate::reports::task::{TaskReport, TaskState};
 
@@ -319,7 +320,9 @@ impl Agent {
         }
 
         let known = cluster.intent.volumes();
-        for name in task.container.volumes_of_slot(slot).filter(|name| !known.contains_key(name)) {
+        let plugins = Plugins::new(cluster.membership, cluster.reports);
+        let unclaimed = task.container.volumes_of_slot(slot).filter(|name| !known.contains_key(name));
+        for name in unclaimed.filter(|name| plugins.is_local(&task.container, name)) {
             let claim = AgentAction::ClaimVolume(name);
             if !self.actions.contains(&claim) {
                 self.actions.push_back(claim);

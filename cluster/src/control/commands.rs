@@ -48,6 +48,7 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
         Command::ReleaseVolume(name) => volumes::release(ctx, &name),
         Command::WriteShare { name, options } => volumes::write_share(ctx, &name, options.as_ref()),
         Command::TagImage(tag) => image_tags::write(ctx, &tag),
+        Command::WritePluginVolume { name, driver } => volumes::write_plugin_volume(ctx, &name, driver),
         Command::CreateNetwork { new, spec } => objects::create_network(ctx, new, spec),
         Command::RemoveNetwork(id) => objects::remove_network(ctx, &id),
         Command::CreateData { kind, new, plain } => objects::create_data(ctx, kind, new, &plain),

@@ -108,6 +108,11 @@ pub enum Command {
     },
     /// Record which image a tag refers to from now on.
     TagImage(crate::intent::model::image_tag::ImageTag),
+    /// Record the driver of a plugin's volume. [`Self::WriteShare`] deletes the record.
+    WritePluginVolume {
+        name: VolumeName,
+        driver: crate::intent::model::service::driver::VolumeDriver,
+    },
     /// Replace the cluster-wide settings.
     UpdateSettings {
         /// The index of the settings when the caller read them.

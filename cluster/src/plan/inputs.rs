@@ -5,6 +5,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::placement::{Amounts, Binding, Job, NodeInput, ServiceInput};
+use super::plugins::Plugins;
 use super::volumes::{self, Affinities};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
@@ -17,8 +18,8 @@ use crate::mutation::{self, Mutation};
 use crate::reports::task::{PinnedTask, TaskState};
 use crate::reports::{NodeReport, Reports};
 
-pub(super) fn services(intent: &Intent) -> Arc<Vec<ServiceInput>> {
-    let affinities = Affinities::of(intent);
+pub(super) fn services(intent: &Intent, plugins: Plugins<'_>) -> Arc<Vec<ServiceInput>> {
+    let affinities = Affinities::with_plugins(intent, plugins);
     Arc::new(intent.services().map(|service| service_input(service, intent, &affinities)).collect())
 }
 
@@ -38,11 +39,14 @@ pub(super) fn nodes(before: &[Arc<NodeInput>], intent: &Intent, membership: &Mem
 ///
 /// Nodes are avoided only if another node could run the service. Otherwise the tasks keep being retried, which shows
 /// operators why they fail. For the same reason, a node that holds a slot's own volumes is never avoided.
+///
+/// The nodes in `without_plugin` are always avoided.
 pub(super) fn with_avoided_nodes(
     mut services: Arc<Vec<ServiceInput>>,
     nodes: &[Arc<NodeInput>],
     version: u16,
     reports: &Reports,
+    mut without_plugin: BTreeMap<ServiceId, BTreeSet<NodeId>>,
 ) -> Arc<Vec<ServiceInput>> {
     let mut blocked: BTreeMap<ServiceId, BTreeSet<NodeId>> = BTreeMap::new();
     let applies_to = |node: &NodeId| version >= 4 && nodes.binary_search_by_key(node, |up| up.id).is_ok();
@@ -52,16 +56,22 @@ pub(super) fn with_avoided_nodes(
 
     for index in 0..services.len() {
         let service = &services[index];
-        let could_run =
-            |node: &NodeInput| node.active && service.may_run_on(node) && service.reserved.fits(&node.capacity);
+        let unable = without_plugin.remove(&service.id).unwrap_or_default();
+        let could_run = |node: &NodeInput| {
+            node.active
+                && !unable.contains(&node.id)
+                && service.may_run_on(node)
+                && service.reserved.fits(&node.capacity)
+        };
         let has_alternative =
             |blocked: &BTreeSet<NodeId>| nodes.iter().any(|node| !blocked.contains(&node.id) && could_run(node));
         let holds_volumes = |node: &NodeId| service.bindings.values().any(|binding| *binding == Binding::Node(*node));
-        let avoided = blocked
+        let mut avoided: BTreeSet<NodeId> = blocked
             .remove(&service.id)
             .map(|blocked| blocked.into_iter().filter(|node| !holds_volumes(node)).collect())
             .filter(|blocked| !service.global && has_alternative(blocked))
             .unwrap_or_default();
+        avoided.extend(unable);
 
         if service.avoided != avoided {
             Arc::make_mut(&mut services)[index].avoided = avoided;

@@ -6,12 +6,14 @@
 
 mod slots;
 
+use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 pub use self::slots::SlotAffinities;
 use super::placement::{NodeInput, ServiceInput};
+use super::plugins::Plugins;
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
 use crate::intent::model::constraint::Constraint;
@@ -58,8 +60,18 @@ pub fn affinities(intent: &Intent) -> BTreeMap<ServiceId, VolumeAffinity> {
 }
 
 impl Affinities {
-    /// Derives the affinities from the services and the volume claims.
+    /// Derives the affinities from the services and the volume claims, as if no plugin had a global scope.
     pub fn of(intent: &Intent) -> Self {
+        Self::of_mounts(intent, Cow::Borrowed)
+    }
+
+    /// Derives the affinities from the services, the volume claims and the scopes of plugins.
+    pub fn with_plugins(intent: &Intent, plugins: Plugins<'_>) -> Self {
+        Self::of_mounts(intent, |container| plugins.without_global(intent, container))
+    }
+
+    /// `tied` returns a container with only the mounts that can tie it to a node.
+    fn of_mounts<'a>(intent: &'a Intent, tied: impl Fn(&'a ContainerOptions) -> Cow<'a, ContainerOptions>) -> Self {
         if mutation::on(Mutation::VolumesUnplanned) {
             return Self::default();
         }
@@ -75,16 +87,16 @@ impl Affinities {
 
         // First handle the services that an existing volume ties to a node. They have priority in creating new volumes.
         for service in intent.services().filter(is_affected) {
-            let container = &service.effective(intent.verdict(service)).1.container;
+            let container = tied(&service.effective(intent.verdict(service)).1.container);
             if container.volumes().next().is_some() {
-                let Some(affinity) = existing_affinity(intent, service, container, &mut makers) else {
+                let Some(affinity) = existing_affinity(intent, service, &container, &mut makers) else {
                     without_node.push((service, container));
                     continue;
                 };
                 services.insert(service.id, affinity);
             }
             if container.has_slot_volumes() {
-                with_slot_volumes.push(service);
+                with_slot_volumes.push((service, container));
             }
         }
 

@@ -10,12 +10,13 @@ use serde::{Deserialize, Serialize};
 use super::attempts::{Attempts, AttemptsKey};
 use super::condition::NodeCondition;
 use super::listening::Listeners;
+use super::plugins::PluginStates;
 use super::task::TaskReport;
 use super::usage::Usage;
 use crate::id::{RolloutDirection, ServiceId, TaskId};
 use crate::limits::{
     ATTEMPTS_COUNTED_MAX, ERROR_BYTES_MAX, FAILED_SLOTS_MAX, HOST_ADDRESSES_MAX, IMAGE_BYTES_MAX, ITEM_BYTES_MAX,
-    LISTENERS_PER_TASK_MAX, USAGES_PER_NODE_MAX,
+    LISTENERS_PER_TASK_MAX, PLUGINS_MAX, USAGES_PER_NODE_MAX,
 };
 use crate::wire::extension::{self, Extensible};
 use crate::wire::{self, WireError};
@@ -53,6 +54,8 @@ pub enum ItemKey {
     Listeners(TaskId),
     /// Kind 8. The key is empty, and the value is a list of IP addresses.
     HostAddresses,
+    /// Kind 9. The key is empty, and the value is [`PluginStates`].
+    Plugins,
     /// A kind that this release does not know.
     Other(u16, Vec<u8>),
 }
@@ -77,6 +80,7 @@ pub(super) enum ItemBody {
     Conditions(Vec<NodeCondition>),
     Listeners(Listeners),
     HostAddresses(Vec<IpAddr>),
+    Plugins(PluginStates),
     Other(Vec<u8>),
     Withdrawn,
 }
@@ -89,6 +93,7 @@ const USAGE: u16 = 5;
 const CONDITIONS: u16 = 6;
 const LISTENERS: u16 = 7;
 const HOST_ADDRESSES: u16 = 8;
+const PLUGINS: u16 = 9;
 
 impl Extensible for TaskReport {}
 impl Extensible for Failures {}
@@ -106,6 +111,7 @@ impl ItemKey {
             Self::Conditions => (CONDITIONS, Vec::new()),
             Self::Listeners(id) => (LISTENERS, wire::encode(id)),
             Self::HostAddresses => (HOST_ADDRESSES, Vec::new()),
+            Self::Plugins => (PLUGINS, Vec::new()),
             Self::Other(kind, key) => (*kind, key.clone()),
         }
     }
@@ -121,6 +127,7 @@ impl ItemKey {
             CONDITIONS if key.is_empty() => Some(Self::Conditions),
             LISTENERS => wire::decode(key).map(Self::Listeners).ok(),
             HOST_ADDRESSES if key.is_empty() => Some(Self::HostAddresses),
+            PLUGINS if key.is_empty() => Some(Self::Plugins),
             _ => None,
         };
         known.unwrap_or_else(|| Self::Other(kind, key.to_vec()))
@@ -181,6 +188,7 @@ impl ItemBody {
             ItemKey::Conditions => (Self::Conditions(wire::decode(value)?), None),
             ItemKey::Listeners(_) => (Self::Listeners(wire::decode(value)?), None),
             ItemKey::HostAddresses => (Self::HostAddresses(wire::decode(value)?), None),
+            ItemKey::Plugins => (Self::Plugins(wire::decode(value)?), None),
             ItemKey::Other(..) => (Self::Other(value.to_vec()), None),
         })
     }
@@ -207,6 +215,7 @@ impl ItemBody {
             (_, Self::HostAddresses(addresses)) if addresses.len() > HOST_ADDRESSES_MAX => {
                 Err("the report lists too many host addresses")
             }
+            (_, Self::Plugins(plugins)) if plugins.len() > PLUGINS_MAX => Err("the report lists too many plugins"),
             _ => Ok(()),
         }
     }

@@ -14,6 +14,7 @@ use super::condition::NodeCondition;
 use super::effect::{Effect, RolloutSignal, Touched, rollout_signal};
 use super::item::{DecodedItem, Failures, Item, ItemBody, ItemKey};
 use super::listening::Listeners;
+use super::plugins::PluginStates;
 use super::task::{PinnedTask, TaskReport, pinned_task, running};
 use super::usage::Usage;
 use super::{Followed, Head, ReportRange, Running};
@@ -43,6 +44,8 @@ pub struct NodeReport {
     pub listening: LiteMap<TaskId, Listeners>,
     /// The addresses of the node's host, or `None` if its release does not report them.
     pub host_addresses: Option<Vec<IpAddr>>,
+    /// The volume plugins on the node's host.
+    pub plugins: PluginStates,
     /// Items of kinds that this release does not know.
     others: BTreeMap<(u16, Vec<u8>), Vec<u8>>,
     /// The original values of items that this release understands only in part, kept for relaying.
@@ -69,6 +72,7 @@ impl NodeReport {
             conditions: Vec::new(),
             listening: LiteMap::new(),
             host_addresses: None,
+            plugins: PluginStates::new(),
             others: BTreeMap::new(),
             raw: BTreeMap::new(),
             by_slot: LiteMap::new(),
@@ -223,6 +227,7 @@ impl NodeReport {
             ItemKey::Conditions => !self.conditions.is_empty(),
             ItemKey::Listeners(id) => self.listening.contains_key(id),
             ItemKey::HostAddresses => self.host_addresses.is_some(),
+            ItemKey::Plugins => !self.plugins.is_empty(),
             ItemKey::Other(kind, key) => self.others.contains_key(&(*kind, key.clone())),
         }
     }
@@ -241,7 +246,11 @@ impl NodeReport {
                 ItemBody::Attempts(_) => self.attempts.len() < ATTEMPTS_PER_NODE_MAX,
                 ItemBody::Other(_) => self.others.len() < IMAGES_PER_NODE_MAX,
                 ItemBody::Listeners(_) => self.listening.len() < LISTENING_TASKS_MAX,
-                ItemBody::Usage(_) | ItemBody::Conditions(_) | ItemBody::HostAddresses(_) | ItemBody::Withdrawn => true,
+                ItemBody::Usage(_)
+                | ItemBody::Conditions(_)
+                | ItemBody::HostAddresses(_)
+                | ItemBody::Plugins(_)
+                | ItemBody::Withdrawn => true,
             }
     }
 
@@ -260,6 +269,7 @@ impl NodeReport {
             ItemKey::Conditions => (!self.conditions.is_empty()).then(|| wire::encode(&self.conditions)),
             ItemKey::Listeners(id) => self.listening.get(id).map(wire::encode),
             ItemKey::HostAddresses => self.host_addresses.as_ref().map(wire::encode),
+            ItemKey::Plugins => (!self.plugins.is_empty()).then(|| wire::encode(&self.plugins)),
             ItemKey::Other(kind, key) => self.others.get(&(*kind, key.clone())).cloned(),
         }
     }
@@ -281,7 +291,8 @@ impl NodeReport {
         let pinned_after = self.pinned_by(&key);
         let affects_rollout = self.rollout_signal(&key) != signal_before;
 
-        let mut services = Touched { blocked: key == ItemKey::Conditions, ..Touched::default() };
+        let mut services =
+            Touched { blocked: matches!(key, ItemKey::Conditions | ItemKey::Plugins), ..Touched::default() };
         if running_after != running_before {
             services.answers = [running_before, running_after].into_iter().flatten().map(|task| task.service).collect();
         }
@@ -343,6 +354,8 @@ impl NodeReport {
             }
             (ItemKey::HostAddresses, ItemBody::HostAddresses(addresses)) => self.host_addresses = Some(addresses),
             (ItemKey::HostAddresses, ItemBody::Withdrawn) => self.host_addresses = None,
+            (ItemKey::Plugins, ItemBody::Plugins(plugins)) => self.plugins = plugins,
+            (ItemKey::Plugins, ItemBody::Withdrawn) => self.plugins.clear(),
             (ItemKey::Other(kind, name), ItemBody::Other(value)) => {
                 self.others.insert((*kind, name.clone()), value);
             }
@@ -358,6 +371,7 @@ impl NodeReport {
                 | ItemKey::Conditions
                 | ItemKey::Listeners(_)
                 | ItemKey::HostAddresses
+                | ItemKey::Plugins
                 | ItemKey::Other(..),
                 _,
             ) => {
@@ -393,6 +407,11 @@ impl NodeReport {
         self.conditions.iter().flat_map(|condition| condition.blocks.iter().copied())
     }
 
+    /// Returns `true` if the report affects which services the node may run.
+    pub(super) fn restricts_placement(&self) -> bool {
+        self.blocked().next().is_some() || !self.plugins.is_empty()
+    }
+
     pub(super) fn running(&self) -> impl Iterator<Item = Running> {
         self.tasks.values().filter_map(running)
     }
@@ -416,6 +435,7 @@ impl NodeReport {
             | ItemKey::Conditions
             | ItemKey::Listeners(_)
             | ItemKey::HostAddresses
+            | ItemKey::Plugins
             | ItemKey::Other(..) => None,
         }
     }

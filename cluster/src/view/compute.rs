@@ -24,10 +24,12 @@ use crate::plan::{self, StateRef};
 use crate::reports::attempts::{Attempts, AttemptsKey};
 use crate::reports::condition::NodeCondition;
 use crate::reports::listening::Listeners;
+use crate::reports::plugins::PluginStates;
 use crate::reports::usage::Usage;
 
 pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts: Vec<Conflict>) -> Views {
-    let affinities = plan::volumes::Affinities::of(cluster.intent);
+    let scopes = plan::plugins::Plugins::new(cluster.membership, cluster.reports);
+    let affinities = plan::volumes::Affinities::with_plugins(cluster.intent, scopes);
 
     Views {
         pool: cluster.plan.pool,
@@ -45,6 +47,8 @@ pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts:
         completed: cluster.intent.jobs().map(|job| (job.id, cluster.intent.completed(job))).collect(),
         volumes: cluster.intent.volumes().clone(),
         shares: cluster.intent.shares(),
+        plugin_volumes: cluster.intent.plugin_volumes(),
+        plugins: plugins(cluster),
         volume_affinities: affinities.services,
         slot_affinities: affinities.slots,
         networks: Arc::clone(cluster.intent.networks()),
@@ -178,6 +182,12 @@ fn conditions(cluster: StateRef<'_>) -> BTreeMap<NodeId, Vec<NodeCondition>> {
     let reports =
         cluster.reports.iter().filter(|(node, report)| !report.conditions.is_empty() && cluster.membership.is_up(node));
     reports.map(|(node, report)| (*node, report.conditions.clone())).collect()
+}
+
+fn plugins(cluster: StateRef<'_>) -> BTreeMap<NodeId, PluginStates> {
+    let reports =
+        cluster.reports.iter().filter(|(node, report)| !report.plugins.is_empty() && cluster.membership.is_up(node));
+    reports.map(|(node, report)| (*node, report.plugins.clone())).collect()
 }
 
 /// Returns the listeners of live tasks. A node can only describe the tasks that it reports itself.

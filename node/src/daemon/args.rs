@@ -110,6 +110,14 @@ pub struct UpArgs {
     /// Ignore resource limits that this host's cgroups do not support [default: tasks with such limits fail].
     #[arg(long, env = "SHOAL_LIMITS_WHERE_POSSIBLE")]
     pub limits_where_possible: bool,
+    /// Directory with the sockets and spec files of volume plugins (repeatable).
+    #[arg(long, env = "SHOAL_PLUGIN_DIR", value_name = "DIRECTORY", value_delimiter = ',',
+          default_values = crate::volumes::plugins::DIRECTORIES)]
+    pub plugin_dir: Vec<PathBuf>,
+    /// Time that a volume plugin may take to create, mount, unmount or remove a volume.
+    #[arg(long, env = "SHOAL_PLUGIN_TIMEOUT", value_name = "DURATION", default_value = "2m",
+          value_parser = parse_duration)]
+    pub plugin_timeout: Duration,
     /// Mirror of Docker Hub (repeatable).
     #[arg(long, env = "SHOAL_REGISTRY_MIRROR", value_name = "URL", value_delimiter = ',')]
     pub registry_mirror: Vec<String>,

@@ -16,6 +16,8 @@ use crate::executor;
 use crate::identity::authority::{node_id_of, pool_of};
 use crate::identity::{self, Identity};
 use crate::network::ports::Ports;
+use crate::volumes::Volumes;
+use crate::volumes::plugins::PluginConfig;
 
 /// The components that a node has whether or not it is in a cluster.
 pub(super) struct Stores {
@@ -44,6 +46,13 @@ async fn open_images(data: &std::path::Path) -> anyhow::Result<Arc<ImageStore>> 
     let path = data.join("images");
     let opened = tokio::task::spawn_blocking(move || ImageStore::open(&path)).await?;
     Ok(Arc::new(opened?))
+}
+
+pub(super) fn open_volumes(args: &UpArgs, data: &std::path::Path) -> anyhow::Result<Arc<Volumes>> {
+    anyhow::ensure!(!args.plugin_timeout.is_zero(), "--plugin-timeout must be longer than 0s");
+    let directories = args.plugin_dir.iter().map(std::path::absolute).collect::<Result<_, _>>()?;
+    let plugins = PluginConfig { directories, timeout: args.plugin_timeout };
+    Ok(Arc::new(Volumes::open_with_plugins(data.join("volumes"), plugins).context("cannot open the volumes")?))
 }
 
 /// Opens the container runtime. Its shims are processes of this executable.

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use super::components::Stores;
 use super::node::HandleParts;
-use super::{UpArgs, bootstrap, node, restart, stop};
+use super::{UpArgs, bootstrap, components, node, restart, stop};
 use crate::api::{ApiSocket, Endpoints, JoinRequest, MembershipState, NodeHandle, NodeInfo, Server};
 use crate::driver::Clock;
 use crate::driver::commands;
@@ -32,7 +32,6 @@ use crate::store::file;
 use crate::sys::host;
 use crate::sys::random::random;
 use crate::tasks::{LocalTasks, Tasks};
-use crate::volumes::Volumes;
 use shoal_api::timestamp::now_ms;
 
 /// The timeout for admission, as in Docker. The same timeout then applies to the wait for the node to settle.
@@ -194,7 +193,7 @@ pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: MembershipState) 
     let image_list = watch::Sender::default();
     let images = Arc::new(Images::new(id, Arc::clone(&stores.images), None, registries, views.clone(), image_list));
     let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the health check state")?);
-    let volumes = Arc::new(Volumes::open(data.join("volumes")).context("cannot open the volumes")?);
+    let volumes = components::open_volumes(args, data)?;
     let tasks: Arc<dyn Tasks> =
         Arc::new(LocalTasks::new(stores.runtime.clone(), Arc::clone(&health), Arc::clone(&volumes), None));
 

@@ -114,7 +114,7 @@ impl Node {
         let images = Arc::new(images.with_tag_writer(tag_writer));
         run_images(&images, args.image_high_water);
         let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the health check state")?);
-        let volumes = Arc::new(Volumes::open(data.join("volumes")).context("cannot open the volumes")?);
+        let volumes = components::open_volumes(args, data)?;
         let (listening_sender, listening) = watch::channel(Default::default());
         let executor = Arc::new(Executor {
             node: own,
@@ -162,6 +162,7 @@ impl Node {
             conditions: conditions::watch(&executor, data, &transport, &ports),
             listening,
             host_addresses: host_addresses::watch(args.interface.clone()),
+            plugins: volumes.plugins.watch(),
             commands: command_requests,
         };
         let view_refresh = driver.view_refresh();

@@ -12,7 +12,7 @@ use shoal_containers::Exit;
 use tokio_util::sync::CancellationToken;
 
 use super::listening::Observer;
-use super::{Executor, files, forget_dns_clients, health, history, retry, spec};
+use super::{Executor, files, forget_dns_clients, health, history, plugins, retry, spec};
 use crate::sys::error_chain::chain;
 
 /// Docker's error message for a task that failed its health check.
@@ -43,11 +43,18 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
 
     let mut unhealthy = false;
     let mut acknowledged = false;
+    let mut disconnected = None;
     let exit = tokio::select! {
             exit = executor.runtime.wait(&key) => exit,
             () = stop.cancelled() => {
                 acknowledge_exit(executor, &key);
                 acknowledged = true;
+                plugins::wait_for_users(executor, order).await;
+                end().await
+            }
+            reason = plugins::disconnected(executor, order) => {
+                disconnected = Some(reason);
+                executor.emit(TaskEvent::Unhealthy(order.id));
                 end().await
             }
             never = files::reload(executor, order) => match never {},
@@ -64,11 +71,12 @@ pub(super) async fn supervise(executor: &Executor, order: &TaskOrder, observer: 
     }
     forget_dns_clients(executor, order);
     files::release(executor, &order.id);
+    plugins::unmount(executor, order.id).await;
 
-    let is_kept = exit.as_ref().is_ok_and(|exit| !unhealthy && is_complete(order, exit));
+    let is_kept = exit.as_ref().is_ok_and(|exit| !unhealthy && disconnected.is_none() && is_complete(order, exit));
     let (exit_code, error) = match exit {
         Ok(exit) if unhealthy => (Some(exit.code), UNHEALTHY.to_owned()),
-        Ok(exit) => (Some(exit.code), describe_exit(&exit)),
+        Ok(exit) => (Some(exit.code), disconnected.unwrap_or_else(|| describe_exit(&exit))),
         Err(error) => (None, chain(&error)),
     };
     executor.emit(TaskEvent::Ended { id: order.id, exit_code, error });

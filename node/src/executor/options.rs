@@ -83,6 +83,8 @@ pub(super) fn apply(
     let mounts = options.mounts.iter().enumerate().filter(|(_, mount)| shared_memory(mount).is_none());
     spec.mounts = mounts.map(|(number, mount)| runtime_mount(options, mount, |name| directory(number, name))).collect();
     spec.mounts.extend(files::mounts(&options.files, secrets));
+    let shared = options.propagation.iter().filter(|(_, mode)| mode.is_shared());
+    spec.shared_mounts = shared.map(|(target, _)| target.clone()).collect();
 
     spec.ulimits = options.ulimits.iter().map(ulimit).collect();
     spec.sysctls.clone_from(&options.sysctls);

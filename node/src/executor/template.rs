@@ -129,6 +129,14 @@ pub(super) fn expand(order: &mut TaskOrder, context: Context<'_>) -> Result<(), 
         }
     }
 
+    // Drivers and propagation modes are stored by mount target, so their keys change with the targets.
+    let container = &mut order.spec.container;
+    let expanded = |target: String| replace(&target, value).unwrap_or(target);
+    let drivers = std::mem::take(&mut container.volume_drivers).into_iter();
+    container.volume_drivers = drivers.map(|(target, driver)| (expanded(target), driver)).collect();
+    let modes = std::mem::take(&mut container.propagation).into_iter();
+    container.propagation = modes.map(|(target, mode)| (expanded(target), mode)).collect();
+
     match order.spec.hostname.as_ref().filter(|name| name.len() > HOSTNAME_BYTES_MAX) {
         Some(name) => {
             Err(format!("the hostname {name} is longer than {HOSTNAME_BYTES_MAX} bytes: use a shorter template"))
@@ -143,7 +151,8 @@ fn templates(task: &mut TaskSpec) -> impl Iterator<Item = &mut String> {
         MountSource::Bind(path) | MountSource::BindSlave(path) => Some(path),
         MountSource::Volume { .. } | MountSource::Tmpfs { .. } => None,
     });
-    task.env.iter_mut().chain(&mut task.hostname).chain(paths)
+    let options = task.container.volume_drivers.values_mut().flat_map(|driver| driver.options.values_mut());
+    task.env.iter_mut().chain(&mut task.hostname).chain(paths).chain(options)
 }
 
 /// Returns the mount targets, volume labels and driver options of a task. Earlier releases accepted any text in these
@@ -268,6 +277,9 @@ mod tests {
             spec.container.mounts = vec![Mount { target: format!("/data/{slot}"), read_only: false, source }];
             let share = VolumeOptions { device: format!(":/export/{slot}"), ..VolumeOptions::default() };
             spec.container.volume_options = [(name, share)].into();
+            let mut driver = shoal_cluster::intent::model::service::driver::VolumeDriver::default();
+            driver.options.insert("path".to_owned(), slot.to_owned());
+            spec.container.volume_drivers = [(format!("/data/{slot}"), driver)].into();
         };
 
         let expanded = expanded_spec(Mode::Replicated, |spec| with("{{.Task.Slot}}", spec)).unwrap();

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use shoal_cluster::intent::model::service::container::MountSource;
+use shoal_cluster::intent::model::service::container::{ContainerOptions, MountSource};
 use shoal_cluster::{NodeId, TaskOrder, Views};
 
 use super::Executor;
 use crate::sys::error_chain::chain;
-use crate::volumes::VolumeError;
+use crate::volumes::{VolumeError, Volumes};
 
 /// Creates the volumes that a task mounts, unless they exist.
 ///
@@ -16,6 +16,8 @@ use crate::volumes::VolumeError;
 pub(super) async fn create(executor: &Executor, order: &TaskOrder) -> Result<(), String> {
     check(&executor.views.borrow(), executor.node, order)?;
 
+    check_drivers(&executor.volumes, &order.spec.container)?;
+
     let volumes = Arc::clone(&executor.volumes);
     let id = order.id;
     let container = order.spec.container.clone();
@@ -23,6 +25,7 @@ pub(super) async fn create(executor: &Executor, order: &TaskOrder) -> Result<(),
         for (number, mount) in container.mounts.iter().enumerate() {
             match &mount.source {
                 MountSource::Volume { name: Some(name), .. } if container.volume_options.contains_key(name) => {}
+                MountSource::Volume { .. } if container.volume_drivers.contains_key(&mount.target) => {}
                 MountSource::Volume { name: Some(name), labels, .. } => {
                     volumes.ensure(name, labels)?;
                 }
@@ -35,6 +38,24 @@ pub(super) async fn create(executor: &Executor, order: &TaskOrder) -> Result<(),
         Ok(())
     });
     created.await.map_err(|error| chain(&error))?.map_err(|error| chain(&error))
+}
+
+/// Rejects a task whose volume exists on this node with another driver, because the task would not find its data.
+fn check_drivers(volumes: &Volumes, container: &ContainerOptions) -> Result<(), String> {
+    for name in container.volumes() {
+        let wanted = container.driver_of(name).map_or("local", |driver| driver.plugin());
+        let recorded = volumes.plugins.find(name).map(|volume| volume.driver.plugin().to_owned());
+        let existing =
+            recorded.or_else(|| (wanted != "local" && volumes.has_contents(name)).then(|| "local".to_owned()));
+
+        if let Some(existing) = existing.filter(|existing| existing != wanted) {
+            return Err(format!(
+                "volume {name} exists on this node with the driver {existing}, not {wanted}: use another name, or \
+                 remove the volume with `shoal volume rm {name}`"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Rejects a task whose volume is placed on another node, because it would start with an empty volume here.
@@ -65,6 +86,19 @@ mod tests {
     use shoal_cluster::intent::model::service::container::{Mount, VolumeName};
 
     use super::*;
+
+    #[test]
+    fn local_data_is_not_hidden_by_a_plugin() {
+        let top = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(top.path().to_owned()).unwrap();
+        let name = VolumeName::new("data").unwrap();
+        let mut container = ContainerOptions { mounts: vec![Mount::volume(name.clone())], ..Default::default() };
+        container.volume_drivers.entry("/data".to_owned()).or_default().name = "rclone".to_owned();
+        assert_eq!(check_drivers(&volumes, &container), Ok(()));
+
+        std::fs::write(volumes.ensure(&name, &BTreeMap::new()).unwrap().data.join("file"), "kept").unwrap();
+        assert!(check_drivers(&volumes, &container).unwrap_err().contains("with the driver local, not rclone"));
+    }
 
     #[test]
     fn volume_on_another_node_is_rejected() {

@@ -127,6 +127,8 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         image_tags: Default::default(),
         listening: Default::default(),
         host_addresses: Default::default(),
+        plugins: Default::default(),
+        plugin_volumes: Default::default(),
         conditions: BTreeMap::new(),
         shares: BTreeMap::new(),
         usage: BTreeMap::new(),

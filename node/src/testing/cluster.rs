@@ -165,6 +165,8 @@ pub(crate) fn views() -> Views {
         image_tags: Default::default(),
         listening: Default::default(),
         host_addresses: Default::default(),
+        plugins: Default::default(),
+        plugin_volumes: Default::default(),
         conditions: BTreeMap::new(),
         shares: BTreeMap::new(),
         usage: BTreeMap::new(),

@@ -25,6 +25,7 @@ use nix::sys::socket::{Backlog, listen};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{dup2_stdin, dup2_stdout, setgroups, setsid};
 
+use self::shared_mounts::SharedMounts;
 use super::cgroup::{self, Cgroup};
 use super::oci_runtime::OciRuntime;
 use super::protocol::{Failure, Greeting, line};
@@ -40,6 +41,7 @@ mod freeze;
 mod lease;
 mod serve;
 mod share;
+mod shared_mounts;
 mod taps;
 
 /// Runs the shim. Call this with the arguments after `shim`, before the process starts any thread, async runtime or
@@ -85,6 +87,10 @@ fn run(bundle: &Path, oci_runtime: &OciRuntime) -> io::Result<()> {
     let spec: ContainerSpec = bundle::read(Path::new(""), bundle::SPEC)?;
     fs::write(bundle::RESERVE, [0; RESERVE_BYTES])?;
 
+    let shared = match SharedMounts::copy(&spec) {
+        Ok(shared) => shared,
+        Err(failure) => return report_failure(&daemon, failure),
+    };
     let outcome = enter_private_namespace().map_err(|failure| failure.message).and_then(|()| {
         Cgroup::locate(cgroup_path(&spec)).map_err(|error| format!("cannot read the cgroup mounts: {error}"))
     });
@@ -93,7 +99,7 @@ fn run(bundle: &Path, oci_runtime: &OciRuntime) -> io::Result<()> {
         Err(message) => return report_failure(&daemon, Failure::host(message)),
     };
 
-    match create::create(&spec, &cgroup, oci_runtime) {
+    match create::create(&spec, shared, &cgroup, oci_runtime) {
         Ok(container) => {
             release_unused_memory();
             let served = serve::serve(container, &listener, daemon, &cgroup, oci_runtime)?;

@@ -44,6 +44,10 @@ pub struct ContainerSpec {
     pub stdin: bool,
     /// Mounts, in the order in which they are created.
     pub mounts: Vec<Mount>,
+    /// The targets of [`MountSource::BindSlave`] mounts through which the container's own mounts also reach the host
+    /// (`rshared` propagation).
+    #[serde(with = "named")]
+    pub shared_mounts: Vec<String>,
     /// The size of `/dev/shm` in bytes. The default is 64 MiB, as in Docker.
     pub shm_bytes: Option<u64>,
     /// Host devices that the container may use.

@@ -6,6 +6,7 @@ use crate::control::upgrade::check_format;
 use crate::control::volumes::PLACEMENT_FORMAT;
 use crate::id::NodeId;
 use crate::intent::model::service::container::{VolumeName, VolumeOptions};
+use crate::intent::model::service::driver::{DRIVERS_FORMAT, VolumeDriver};
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::intent::model::share::SHARES_FORMAT;
 use crate::io::{CommandError, Receipt};
@@ -71,6 +72,22 @@ pub(super) fn write_share(
     }
 
     let entry = ctx.intent.write_share(ctx.now.wall_ms, name, options);
+    ctx.publish(entry);
+    Ok(Receipt::Done)
+}
+
+pub(super) fn write_plugin_volume(
+    ctx: &mut Context,
+    name: &VolumeName,
+    driver: VolumeDriver,
+) -> Result<Receipt, CommandError> {
+    check_format(ctx, DRIVERS_FORMAT)?;
+    driver.check()?;
+    if ctx.intent.plugin_volumes().len() >= SHARES_MAX {
+        return Err(CommandError::TooManyObjects { what: "plugin volume", max: SHARES_MAX });
+    }
+
+    let entry = ctx.intent.write_plugin_volume(ctx.now.wall_ms, name, driver);
     ctx.publish(entry);
     Ok(Receipt::Done)
 }

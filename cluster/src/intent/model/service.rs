@@ -19,6 +19,7 @@ use crate::wire::extension::{Extensible, Field, extension_field};
 
 pub mod container;
 mod digest;
+pub mod driver;
 pub mod file;
 pub mod health;
 pub mod network;

@@ -1,5 +1,6 @@
 //! Ties each slot that has its own volumes, such as `data-{{.Task.Slot}}`, to the node that holds them.
 
+use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
@@ -7,20 +8,23 @@ use super::{Makers, VolumeAffinity};
 use crate::id::{NodeId, ServiceId};
 use crate::intent::Intent;
 use crate::intent::model::service::Service;
-use crate::intent::model::service::container::VolumeName;
+use crate::intent::model::service::container::{ContainerOptions, VolumeName};
 use crate::plan::placement::Binding;
 
 /// The affinity of each slot that has its own volumes.
 pub type SlotAffinities = BTreeMap<(ServiceId, u32), VolumeAffinity>;
 
 /// Returns the affinities of the slots of these services, and records which service creates each new volume.
-pub(super) fn affinities(intent: &Intent, services: &[&Service], makers: &mut Makers) -> SlotAffinities {
+pub(super) fn affinities(
+    intent: &Intent,
+    services: &[(&Service, Cow<'_, ContainerOptions>)],
+    makers: &mut Makers,
+) -> SlotAffinities {
     let mut affinities = SlotAffinities::new();
     let mut without_node = Vec::new();
 
     // Slots that an existing volume ties to a node have priority in creating new volumes.
-    for service in services {
-        let container = &service.effective(intent.verdict(service)).1.container;
+    for (service, container) in services {
         for slot in placed_slots(intent, service) {
             // The slot's own volumes come first, so that explanations name one of them.
             let volumes: Vec<VolumeName> = container.slot_volumes(slot).chain(container.volumes().cloned()).collect();

@@ -16,6 +16,7 @@ use shoal_cluster::{CommandError, Views};
 use super::containers;
 use crate::api::NodeHandle;
 use crate::api::swarm::nodes::machine;
+use crate::api::swarm::plugins;
 use crate::api::swarm::settings;
 use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_api::{API_VERSION, API_VERSION_MIN};
@@ -101,7 +102,11 @@ pub(crate) async fn info(State(node): State<NodeHandle>) -> Json<SystemInfo> {
         driver: Some("overlayfs".to_owned()),
         driver_status: Some(Vec::new()),
         docker_root_dir: Some(about.data_dir.display().to_string()),
-        plugins: Some(PluginsInfo { network: Some(vec!["overlay".to_owned()]), ..PluginsInfo::default() }),
+        plugins: Some(PluginsInfo {
+            network: Some(vec!["overlay".to_owned()]),
+            volume: Some(plugins::drivers(views.plugins.get(&about.id))),
+            ..PluginsInfo::default()
+        }),
         memory_limit: Some(true),
         cpu_cfs_period: Some(true),
         cpu_cfs_quota: Some(true),

@@ -6,6 +6,7 @@ mod hold;
 mod inventories;
 mod move_plan;
 pub(crate) mod place;
+mod plugin;
 pub(crate) mod relocate;
 pub(crate) mod remove;
 
@@ -33,7 +34,7 @@ use crate::volumes::{About, Volume, VolumeError, Volumes};
 use shoal_api::timestamp::rfc3339;
 
 const FILTERS: &[&str] = &["name", "label", "driver", "dangling"];
-/// The only supported volume driver.
+/// The built-in volume driver.
 const DRIVER: &str = "local";
 
 /// `GET /volumes`
@@ -45,15 +46,18 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
     let views = node.views();
     let used = if dangling.is_some() { used(&node).await? } else { BTreeSet::new() };
 
-    let chosen = volumes.iter().filter(|volume| {
-        let labels = volume.about.labels.clone().into_iter().collect();
-        named(volume.name.as_str())
-            && filters.any("driver", |driver| driver == DRIVER)
-            && filters.labels("label", in_map(&labels))
-            && dangling.is_none_or(|dangling| dangling != used.contains(&volume.name))
+    let mut all: BTreeMap<VolumeName, ShownVolume> =
+        volumes.iter().map(|volume| (volume.name.clone(), show(&views, &node, volume))).collect();
+    all.extend(plugin::list(&node));
+
+    let chosen = all.into_iter().filter(|(name, volume)| {
+        named(name.as_str())
+            && filters.any("driver", |driver| driver == volume.driver)
+            && filters.labels("label", in_map(&volume.labels))
+            && dangling.is_none_or(|dangling| dangling != used.contains(name))
     });
 
-    let volumes = chosen.map(|volume| show(&views, &node, volume)).collect();
+    let volumes = chosen.map(|(_, volume)| volume).collect();
     Ok(Json(VolumeList { volumes, warnings: Vec::new() }))
 }
 
@@ -65,6 +69,10 @@ pub(crate) async fn inspect(
     // `docker inspect` tries any argument as a volume name, and continues with other types only after a 404.
     let missing = |error: ApiError| ApiError::NotFound(error.to_string());
     let name = parse(&name).map_err(missing)?;
+    if let Some(volume) = plugin::find(&node, &name) {
+        return Ok(Json(plugin::inspect(&node, &name, volume).await));
+    }
+
     let found = blocking(&node, {
         let name = name.clone();
         move |node| Ok(node.volumes.find(&name))
@@ -81,9 +89,6 @@ pub(crate) async fn create(
     State(node): State<NodeHandle>,
     Parsed(request): Parsed<VolumeCreateRequest>,
 ) -> Result<(StatusCode, Json<ShownVolume>), ApiError> {
-    if !matches!(request.driver.as_deref().unwrap_or_default(), "" | DRIVER) {
-        return Err(ApiError::NotSupported("volume drivers other than local (Driver)".to_owned()));
-    }
     if request.cluster_volume_spec.is_some() {
         return Err(ApiError::NotSupported("cluster volumes (ClusterVolumeSpec)".to_owned()));
     }
@@ -94,6 +99,12 @@ pub(crate) async fn create(
     };
 
     let labels: BTreeMap<String, String> = request.labels.unwrap_or_default().into_iter().collect();
+    if spec::names_plugin(request.driver.as_deref()) {
+        let driver = spec::accept_driver(request.driver, request.driver_opts)?;
+        return Ok((StatusCode::CREATED, Json(plugin::create(&node, &name, driver, &labels).await?)));
+    }
+
+    plugin::reject(&node, &name)?;
     if let Some(options) = spec::share_options(request.driver_opts)? {
         create_share(&node, &name, options).await?;
     }

@@ -222,7 +222,7 @@ fn show(views: &Views, member: &Member, leader: Option<NodeId>, root: &TlsInfo) 
             engine: Some(EngineDescription {
                 engine_version: Some(meta.software.clone()),
                 labels: Some(meta.labels.clone().into_iter().collect()),
-                ..Default::default()
+                plugins: Some(super::plugins::describe(views, &member.id)),
             }),
             tls_info: ca::tls_info_of(root, views, &member.id),
         }),

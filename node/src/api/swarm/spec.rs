@@ -6,6 +6,7 @@
 mod accept;
 mod answer;
 mod container;
+mod driver;
 mod health;
 mod mode;
 mod mount;
@@ -23,6 +24,7 @@ mod volume_names;
 pub(crate) use accept::{AcceptError, accept};
 pub use accept::{accept_outline, validate_offline};
 pub(crate) use answer::{answer, answer_each, reject_redacted};
+pub(crate) use driver::{accept_driver, names_plugin};
 pub(crate) use mode::word as mode_word;
 pub(crate) use mount::{share_options, show_share};
 pub(crate) use place::without_effect;

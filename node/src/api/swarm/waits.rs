@@ -28,6 +28,10 @@ pub(crate) fn fence_of(views: &Views, service: &Service) -> Option<&'static str>
 
 /// Explains why a volume keeps a slot from starting. Returns `None` if the slot does not depend on a volume.
 pub(crate) fn waits_for(views: &Views, service: &Service, slot: u32) -> Option<String> {
+    if let Some(reason) = super::plugins::waits_for(views, service) {
+        return Some(reason);
+    }
+
     let affinity = match views.slot_affinities.get(&(service.id, slot)) {
         Some(VolumeAffinity::Makes(_)) => return None,
         Some(VolumeAffinity::At { volume, node }) => return waits_for_own(views, service, slot, volume, node),

@@ -197,6 +197,7 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         | Command::HoldVolumes(_)
         | Command::WriteShare { .. }
         | Command::TagImage(_)
+        | Command::WritePluginVolume { .. }
         | Command::Move { .. }
         | Command::Leave
         | Command::Retire

@@ -288,7 +288,7 @@ async fn docker_cli_manages_volumes() {
         docker.out("service rm uses").await;
         docker.out("volume rm mine").await;
         for (line, part) in [
-            ("volume create --driver nfs x1", "volume drivers"),
+            ("volume create --driver nfs x1", "volume plugin nfs is not installed"),
             ("volume create --opt type=nfs x1", "name no device"),
             ("volume create .x", "not a valid name"),
             ("volume inspect mine", if is_old { "No such volume" } else { "no such volume" }),
@@ -331,7 +331,7 @@ async fn docker_cli_manages_services() {
             ("service create -d --name web far:1", "name conflicts with an existing object"),
             ("service create -d --name a.b far:1", "not a valid name"),
             ("service create -d --name x nowhere:1", "is on no node of this cluster"),
-            ("service create -d --name x --mount type=volume,target=/a,volume-driver=nfs far:1", "volume drivers"),
+            ("service create -d --name x --mount type=volume,target=/a,volume-driver=nfs far:1", "only named volumes"),
             ("service create -d --name x --cap-add FLY far:1", "FLY"),
             ("service create -d --name x --sysctl kernel.panic=1 far:1", "kernel.panic"),
             ("service create -d --name x --log-driver syslog far:1", "json-file"),

@@ -41,13 +41,14 @@ pub(super) fn spec(spec: &ContainerSpec) -> Result<(), String> {
     for requested in &spec.mounts {
         mount(requested)?;
     }
+    shared_mounts(spec)?;
     let slave_mount = spec.mounts.iter().find(|mount| matches!(mount.source, MountSource::BindSlave(_)));
     if let Some(mount) = slave_mount
         && spec.user_namespace.is_some()
     {
         return Err(format!(
-            "the bind mount at {} uses bind-propagation=rslave, but propagated mounts cannot be mapped into a user \
-             namespace; remove either rslave or --userns private",
+            "the bind mount at {} uses rslave or rshared propagation, but propagated mounts cannot be mapped into a user \
+             namespace; remove either bind-propagation or --userns private",
             mount.target
         ));
     }
@@ -80,6 +81,21 @@ fn command(args: &[String], env: &[String], cwd: &str, bytes_max: usize) -> Resu
     }
     if !(cwd.is_empty() || cwd.starts_with('/')) || cwd.contains('\0') {
         return Err(format!("the working directory {cwd:?} is not an absolute path"));
+    }
+    Ok(())
+}
+
+/// A shared mount is attached last, so it would hide the mounts below it and could not make its submounts read-only.
+fn shared_mounts(spec: &ContainerSpec) -> Result<(), String> {
+    for target in &spec.shared_mounts {
+        for mount in spec.mounts.iter().filter(|mount| std::path::Path::new(&mount.target).starts_with(target)) {
+            if mount.target != *target {
+                return Err(format!("{} is below {target}, which has shared propagation; move it", mount.target));
+            }
+            if mount.readonly {
+                return Err(format!("the shared bind mount at {target} cannot be read-only; use rslave instead"));
+            }
+        }
     }
     Ok(())
 }

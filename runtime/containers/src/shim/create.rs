@@ -26,6 +26,7 @@ use super::super::user::{self, User};
 use super::super::user_namespace::{self, UserNamespace};
 use super::super::{ContainerSpec, Device, FailureKind, MountSource, bundle, classic_mounts, copy_up, network};
 use super::share;
+use super::shared_mounts::SharedMounts;
 
 /// A created container and the resources that the shim holds for it.
 pub(super) struct Container {
@@ -40,7 +41,12 @@ pub(super) struct Container {
     pub(super) terminal: Option<OwnedFd>,
 }
 
-pub(super) fn create(spec: &ContainerSpec, cgroup: &Cgroup, oci_runtime: &OciRuntime) -> Result<Container, Failure> {
+pub(super) fn create(
+    spec: &ContainerSpec,
+    shared: SharedMounts,
+    cgroup: &Cgroup,
+    oci_runtime: &OciRuntime,
+) -> Result<Container, Failure> {
     oci_runtime.check(spec)?;
     let mut spec = spec.clone();
     share::mount_all(&mut spec)?;
@@ -92,6 +98,7 @@ pub(super) fn create(spec: &ContainerSpec, cgroup: &Cgroup, oci_runtime: &OciRun
     let _ = fs::write("/proc/self/oom_score_adj", host.oom_score_adj.to_string());
     let (init_process, terminal) = created?;
 
+    shared.attach(init_process.pid.as_raw())?;
     network::bring_up_loopback(init_process.pid.as_raw())
         .map_err(Failure::doing(FailureKind::Host, "bring up the loopback interface"))?;
     let container = assemble(spec, host, init_process, ends, terminal)

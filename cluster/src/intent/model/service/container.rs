@@ -13,6 +13,7 @@ use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::SpecError;
+use super::driver::{Propagation, VolumeDriver};
 use super::file::{self, FileMount};
 use super::volume_template::VolumeTemplate;
 use crate::limits::{CONTAINER_OPTIONS_MAX, VALUE_BYTES_MAX, VOLUME_NAME_BYTES_MAX};
@@ -53,6 +54,12 @@ pub struct ContainerOptions {
     /// The templates of volume names, such as `data-{{.Task.Slot}}`, by the name that stands for each in `mounts`.
     #[serde(with = "crate::wire::extension::outside_base", default)]
     pub volume_templates: BTreeMap<VolumeName, VolumeTemplate>,
+    /// The drivers of the volumes that plugins provide, by mount target.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub volume_drivers: BTreeMap<String, VolumeDriver>,
+    /// The propagation modes of bind mounts other than `rprivate` and `rslave`, by mount target.
+    #[serde(with = "crate::wire::extension::outside_base", default)]
+    pub propagation: BTreeMap<String, Propagation>,
 }
 
 /// The arguments of `mount -t TYPE -o OPTIONS DEVICE` for a volume that is mounted from elsewhere.
@@ -227,6 +234,7 @@ impl ContainerOptions {
 
         self.check_mounts()?;
         self.check_volume_options()?;
+        self.check_drivers()?;
         file::check(&self.files)?;
         self.check_names()?;
 
@@ -324,6 +332,7 @@ impl ContainerOptions {
             + self.ulimits.iter().map(|ulimit| ulimit.name.len() + 32).sum::<usize>()
             + map(&self.sysctls)
             + self.volume_templates.values().map(VolumeTemplate::weight).sum::<usize>()
+            + self.drivers_weight()
             + self.volume_options.iter().map(|(name, options)| name.as_str().len() + options.weight()).sum::<usize>()
     }
 

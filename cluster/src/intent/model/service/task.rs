@@ -53,6 +53,8 @@ impl Extensible for TaskSpec {
     const EXTENSIONS: &'static [Field<Self>] = &[
         extension_field!(1, since 2, container.volume_options),
         extension_field!(3, since 6, container.volume_templates),
+        extension_field!(4, since 6, container.volume_drivers),
+        extension_field!(5, since 6, container.propagation),
     ];
 }
 

@@ -8,9 +8,12 @@ use crate::intent::model::update::UpdateOrder;
 
 impl TaskSpec {
     /// Returns `true` if a mount is a writable volume whose data other nodes can also mount.
+    ///
+    /// This includes the volumes of all plugins, because intent does not record their scope.
     pub fn is_writable_share(&self, mount: &Mount) -> bool {
         let MountSource::Volume { name: Some(name), .. } = &mount.source else { return false };
-        !mount.read_only && self.container.volume_options.contains_key(name)
+        let container = &self.container;
+        !mount.read_only && (container.volume_options.contains_key(name) || container.driver_of(name).is_some())
     }
 }
 

@@ -36,6 +36,7 @@ pub(crate) async fn export(
     params: Params,
 ) -> Result<Response, ApiError> {
     let name = parse(&name)?;
+    super::plugin::reject(&node, &name)?;
     let views = node.views();
     let at = named(&node, &params)?.or(views.volumes.get(&name).copied()).unwrap_or(node.about.id);
     let pause_ms = pause_limit(&params)?.map(|limit| limit.as_millis() as u64);
@@ -101,6 +102,7 @@ pub(crate) async fn import(
     let mut archive = body.into_data_stream();
     let imported = async {
         let name = parse(&name)?;
+        super::plugin::reject(&node, &name)?;
         let views = node.views();
         let holder = views.volumes.get(&name).copied();
         let live = holder.filter(|holder| views.member(holder).is_some_and(|member| member.state.is_up()));

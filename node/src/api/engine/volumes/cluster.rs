@@ -100,7 +100,8 @@ fn merge(views: &Views, own: NodeId, inventories: &Inventories, local: &[ShownVo
     let services = services_by_volume(views);
     for volume in &mut volumes {
         volume.services = services.get(&volume.name).into_iter().flatten().cloned().collect();
-        if let Some(shown) = local.get(volume.name.as_str()).filter(|_| volume.here || volume.node.is_none()) {
+        let shown = local.get(volume.name.as_str());
+        if let Some(shown) = shown.filter(|shown| volume.here || volume.node.is_none() || shown.driver != DRIVER) {
             volume.driver.clone_from(&shown.driver);
             volume.mountpoint.clone_from(&shown.mountpoint);
         }

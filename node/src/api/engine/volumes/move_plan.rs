@@ -9,6 +9,7 @@ use shoal_cluster::{NodeId, ServiceId, Views};
 
 use super::inventories::{Inventories, is_up};
 use crate::api::lookup::node_name;
+use crate::api::swarm::plugins;
 use crate::api::swarm::waits;
 use crate::executor;
 use crate::volumes::inventory::StoredCopy;
@@ -82,7 +83,11 @@ impl MovePlan {
             }
         }
 
+        let drivers = plugins::volumes(views);
         for name in self.volumes.keys() {
+            if let Some(driver) = drivers.get(name) {
+                problems.push(format!("volume {name} belongs to the volume plugin {}", driver.plugin()));
+            }
             if let Some(global) = users::global_service(views, name) {
                 problems.push(format!("the global service {} uses a volume {name} on every node", global.spec.name));
             }
@@ -292,6 +297,9 @@ mod tests {
             views.services[1].spec.reserved.memory_bytes = 1 << 30;
         });
         check("node-c is down", &|views| views.volumes.extend([(name("logs"), node(3))]));
+        check("volume logs belongs to the volume plugin", &|views| {
+            views.plugin_volumes.insert(name("logs"), Default::default());
+        });
         check("global service web", &|views| views.services[1].spec.mode = Mode::Global);
         check("job web is running", &|views| views.services[1].spec.mode = Mode::ReplicatedJob { concurrent: 1 });
     }

@@ -25,6 +25,7 @@ pub(crate) async fn place(
     node.check_manager()?;
     let to = lookup::node(&node.views(), node.about.id, &text)?.id;
     let name = parse(&name)?;
+    super::plugin::reject(&node, &name)?;
 
     if !params.flag("force") {
         let request = InventoryRequest { names: [name.clone()].into(), ..Default::default() };

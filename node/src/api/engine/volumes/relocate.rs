@@ -109,6 +109,7 @@ pub(crate) async fn relocate(
 async fn prepare(node: &NodeHandle, name: &str, to: Option<&str>, force: bool) -> Result<Checked, ApiError> {
     node.check_manager()?;
     let name = parse(name)?;
+    super::plugin::reject(node, &name)?;
     let views = node.views();
     if views.shares.contains_key(&name) {
         return Err(ApiError::Conflict(format!("volume {name} is a share: its data is not stored on a node")));

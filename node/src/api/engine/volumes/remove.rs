@@ -9,7 +9,7 @@ use shoal_cluster::{Command, NodeId, Views};
 
 use super::archive::{finish, open};
 use super::inventories::{self, is_supported, is_up};
-use super::{blocking, local, not_here, parse, used};
+use super::{blocking, local, not_here, parse, plugin, used};
 use crate::api::http::error::ApiError;
 use crate::api::http::filters::Filters;
 use crate::api::http::params::{Params, Segment};
@@ -28,7 +28,10 @@ pub(crate) async fn remove(
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let name = parse(&name)?;
-    remove_one(&node, name, params.flag("force")).await?;
+    match plugin::find(&node, &name) {
+        Some(volume) => plugin::remove(&node, &name, &volume.driver, params.flag("force")).await?,
+        None => remove_one(&node, name, params.flag("force")).await?,
+    }
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -42,6 +45,9 @@ pub(crate) async fn remove_copy(
     let views = node.views();
     let at = lookup::node(&views, node.about.id, params.text("node").unwrap_or_default())?.id;
     let holder = views.volumes.get(&name).copied();
+    if holder == Some(at) {
+        plugin::reject(&node, &name)?;
+    }
 
     let is_spare = holder.is_some_and(|holder| holder != at) && users::global_service(&views, &name).is_none();
     let has_task = users::live_tasks(&views, &name).iter().any(|task| task.node == at);

@@ -16,7 +16,7 @@ use shoal_images::{Reference, ReferenceError};
 
 use super::uses::{self, KnownObjects};
 use super::{
-    NS_PER_MS, container as options, health, mode, mount, place, refuse, rolling, show, verbatim, volume_names,
+    NS_PER_MS, container as options, driver, health, mode, mount, place, refuse, rolling, show, verbatim, volume_names,
 };
 use crate::executor;
 use crate::executor::template::{self, HOSTNAME_BYTES_MAX};
@@ -93,6 +93,7 @@ pub(crate) fn accept(known: &KnownObjects, mut spec: DockerSpec) -> Result<Servi
     let shares = task.container.volumes().filter_map(|name| Some((name.clone(), known.shares.get(name)?.clone())));
     let shares: Vec<_> = shares.collect();
     task.container.volume_options.extend(shares);
+    driver::inherit(&mut task.container, &known.plugin_volumes);
 
     let mut spec = ServiceSpec { networks, endpoint, update, rollback, task, ..outline };
     if known.format >= VERBATIM_FORMAT {

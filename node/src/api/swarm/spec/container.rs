@@ -14,7 +14,7 @@ use shoal_cluster::intent::model::service::container::{
 
 use super::accept::{AcceptError, map, texts};
 use super::uses::{self, KnownObjects};
-use super::{mount, volume_names};
+use super::{driver, mount, volume_names};
 use crate::api::http::error::abbreviate;
 use shoal_api::extra_hosts::parse_address;
 
@@ -36,6 +36,8 @@ pub(super) fn options(
     let seccomp = privileges.seccomp.and_then(|seccomp| seccomp.mode);
     let mounts = spec.mounts.take().unwrap_or_default();
     let volume_options = volume_options(&mounts)?;
+    let volume_drivers = driver::drivers(&mounts)?;
+    let propagation = driver::propagation(&mounts);
     let mounts = mounts.into_iter().map(mount::accept);
 
     Ok(ContainerOptions {
@@ -56,6 +58,8 @@ pub(super) fn options(
         log: log_driver.map(log).transpose()?,
         volume_options,
         volume_templates: BTreeMap::new(),
+        volume_drivers,
+        propagation,
     })
 }
 
@@ -168,7 +172,8 @@ pub(super) fn show(options: &ContainerOptions, shown: &mut TaskSpecContainerSpec
     let list = |items: &[String]| (!items.is_empty()).then(|| items.to_vec());
     let host = |host: &ExtraHost| format!("{} {}", host.address, host.names.join(" "));
     let hosts: Vec<String> = options.hosts.iter().map(host).collect();
-    let mut mounts: Vec<_> = options.mounts.iter().map(|mount| mount::show(mount, &options.volume_options)).collect();
+    let mut mounts: Vec<_> =
+        options.mounts.iter().map(|mount| driver::show(options, mount::show(mount, &options.volume_options))).collect();
     volume_names::restore(&mut mounts, &options.volume_templates);
     let ulimits: Vec<_> = options.ulimits.iter().map(show_ulimit).collect();
 

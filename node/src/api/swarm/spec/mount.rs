@@ -9,6 +9,7 @@ use bollard::models::{
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName, VolumeOptions};
 
 use super::accept::{AcceptError, map, sample, text};
+use super::driver::names_plugin;
 use super::refuse::{check, some};
 use crate::api::http::error::abbreviate;
 
@@ -26,7 +27,9 @@ pub(super) fn accept(mount: DockerMount) -> Result<Mount, AcceptError> {
             let path = source.unwrap_or_default();
             sample("Mounts.Source", &path)?;
             match mount.bind_options.and_then(|options| options.propagation) {
-                Some(Propagation::RSLAVE) => MountSource::BindSlave(path),
+                Some(Propagation::RSLAVE | Propagation::SLAVE | Propagation::RSHARED | Propagation::SHARED) => {
+                    MountSource::BindSlave(path)
+                }
                 _ => MountSource::Bind(path),
             }
         }
@@ -61,10 +64,7 @@ fn tmpfs(options: &MountTmpfsOptions) -> Result<MountSource, AcceptError> {
 fn refuse(mount: &DockerMount) -> Result<(), AcceptError> {
     let bind = mount.bind_options.clone().unwrap_or_default();
     let volume = mount.volume_options.clone().unwrap_or_default();
-    let driver = volume.driver_config.unwrap_or_default();
     let tmpfs = mount.tmpfs_options.clone().unwrap_or_default();
-    let one_way =
-        matches!(bind.propagation, None | Some(Propagation::EMPTY | Propagation::RPRIVATE | Propagation::RSLAVE));
     let consistency = mount.consistency.as_deref().unwrap_or_default();
     let is = |kind| mount.typ == Some(kind);
     check(&[
@@ -72,7 +72,6 @@ fn refuse(mount: &DockerMount) -> Result<(), AcceptError> {
         (is(MountType::IMAGE), "--mount type=image", "Mounts.Type"),
         (is(MountType::NPIPE), "--mount type=npipe", "Mounts.Type"),
         (!matches!(consistency, "" | "default"), "--mount consistency", "Mounts.Consistency"),
-        (!one_way, "--mount bind-propagation other than rprivate and rslave", "BindOptions.Propagation"),
         (bind.non_recursive == Some(true), "--mount bind-recursive=disabled", "BindOptions.NonRecursive"),
         (bind.create_mountpoint == Some(true), "creating the source of a bind mount", "BindOptions.CreateMountpoint"),
         (
@@ -86,11 +85,6 @@ fn refuse(mount: &DockerMount) -> Result<(), AcceptError> {
             "BindOptions.ReadOnlyForceRecursive",
         ),
         (volume.subpath.is_some_and(|path| !path.is_empty()), "--mount volume-subpath", "VolumeOptions.Subpath"),
-        (
-            !matches!(driver.name.as_deref().unwrap_or_default(), "" | "local"),
-            "volume drivers other than local",
-            "DriverConfig.Name",
-        ),
         (some(&tmpfs.options), "--mount tmpfs-options", "TmpfsOptions.Options"),
         (mount.image_options.is_some(), "--mount image-subpath", "ImageOptions"),
     ])?;
@@ -112,6 +106,7 @@ fn refuse(mount: &DockerMount) -> Result<(), AcceptError> {
 pub(super) fn volume_options(mount: &DockerMount) -> Result<Option<(VolumeName, VolumeOptions)>, AcceptError> {
     let invalid = |reason: String| AcceptError::Invalid { field: OPTIONS, reason };
     let driver = mount.volume_options.as_ref().and_then(|options| options.driver_config.as_ref());
+    let driver = driver.filter(|driver| !names_plugin(driver.name.as_deref()));
     let Some(options) = share_options(driver.and_then(|driver| driver.options.clone()))? else { return Ok(None) };
     let name = mount.source.as_deref().ok_or_else(|| invalid("only named volumes can have options".to_owned()))?;
     Ok(Some((VolumeName::new(name).map_err(|error| invalid(error.to_string()))?, options)))

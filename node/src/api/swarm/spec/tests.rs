@@ -160,17 +160,41 @@ fn unsupported_mount_options_are_named() {
         (json!({ "Type": "image" }), "type=image"),
         (json!({ "Type": "cluster" }), "type=cluster"),
         (json!({ "Type": "bind", "Consistency": "cached" }), "consistency"),
-        (json!({ "Type": "bind", "BindOptions": { "Propagation": "rshared" } }), "bind-propagation"),
         (json!({ "Type": "bind", "BindOptions": { "NonRecursive": true } }), "bind-recursive"),
         (json!({ "Type": "bind", "BindOptions": { "CreateMountpoint": true } }), "creating the source"),
         (json!({ "Type": "volume", "VolumeOptions": { "Subpath": "a" } }), "volume-subpath"),
-        (json!({ "Type": "volume", "VolumeOptions": { "DriverConfig": { "Name": "nfs" } } }), "volume drivers"),
         (json!({ "Type": "tmpfs", "TmpfsOptions": { "Options": [["exec"]] } }), "tmpfs-options"),
     ] {
         let mut mount = mount;
         mount["Target"] = json!("/a");
         let error = accepted(with("TaskTemplate/ContainerSpec/Mounts", json!([mount]))).unwrap_err();
         assert!(error.is_unsupported() && error.to_string().contains(option), "{option}: {error}");
+    }
+}
+
+#[test]
+fn drivers_and_propagation_read_back_as_written() {
+    let accept_mounts =
+        |mounts: &serde_json::Value| accepted(with("TaskTemplate/ContainerSpec/Mounts", mounts.clone()));
+    let volume = |driver| json!({ "Type": "volume", "Source": "data", "Target": "/a", "VolumeOptions": { "DriverConfig": driver } });
+    let bind = |mode| json!({ "Type": "bind", "Source": "/b", "Target": "/b", "BindOptions": { "Propagation": mode } });
+
+    let volumes = [json!({ "Name": "a/b:latest" }), json!({ "Name": "b", "Options": { "path": "/{{.Task.Slot}}" } })];
+    for mount in volumes.map(volume).into_iter().chain(["private", "slave", "rslave", "shared", "rshared"].map(bind)) {
+        let mounts = json!([mount]);
+        let shown = serde_json::to_value(show(&accept_mounts(&mounts).unwrap())).unwrap();
+        assert_eq!(shown["TaskTemplate"]["ContainerSpec"]["Mounts"], mounts);
+    }
+
+    let mut read_only = bind("rshared");
+    read_only["ReadOnly"] = json!(true);
+    for (mounts, reason) in [
+        (json!([read_only]), "cannot be read-only"),
+        (json!([bind("rshared"), { "Type": "tmpfs", "Target": "/b/c" }]), "is below /b"),
+        (json!([volume(json!({ "Name": "a/.." }))]), "not a plugin name"),
+    ] {
+        let error = accept_mounts(&mounts).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
     }
 }
 
@@ -437,6 +461,8 @@ prop_compose! {
             log: log.map(|(file_bytes_max, files_max)| Log { file_bytes_max, files_max }),
             volume_options: BTreeMap::new(),
             volume_templates: BTreeMap::new(),
+            volume_drivers: BTreeMap::new(),
+            propagation: BTreeMap::new(),
         }
     }
 }

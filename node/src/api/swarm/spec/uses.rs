@@ -13,6 +13,7 @@ use bollard::models::{
 };
 use shoal_cluster::intent::model::object::{DataKind, DataSpec, Encrypted, NetworkSpec, ObjectName, Objects};
 use shoal_cluster::intent::model::service::container::{VolumeName, VolumeOptions};
+use shoal_cluster::intent::model::service::driver::VolumeDriver;
 use shoal_cluster::intent::model::service::file::FileMount;
 use shoal_cluster::intent::model::service::network::{Attachment, Endpoint, EndpointMode, Port, Protocol, PublishMode};
 use shoal_cluster::name::Name;
@@ -21,6 +22,7 @@ use shoal_cluster::{ObjectId, Views, hash};
 use super::accept::AcceptError;
 use super::refuse::check;
 use crate::api::engine::networks;
+use crate::api::swarm::plugins;
 
 /// Docker's name for the host network.
 const HOST: &str = "host";
@@ -38,6 +40,8 @@ pub(crate) struct KnownObjects {
     pub(super) format: u16,
     /// The network shares, which are volumes that were created with options.
     pub(super) shares: BTreeMap<VolumeName, VolumeOptions>,
+    /// The volumes that plugins provide.
+    pub(super) plugin_volumes: BTreeMap<VolumeName, VolumeDriver>,
     /// Whether to assume that every referenced object exists.
     has_everything: bool,
 }
@@ -47,6 +51,7 @@ impl KnownObjects {
         Self {
             format: views.upgrade.in_force,
             shares: views.shares.clone(),
+            plugin_volumes: plugins::volumes(views),
             ..Self::new(&views.networks, &views.secrets, &views.configs, &views.encrypted)
         }
     }

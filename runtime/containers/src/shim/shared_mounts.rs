@@ -1,0 +1,95 @@
+//! Creates bind mounts with `rshared` propagation, through which a container's mounts reach the host.
+//!
+//! The shim's mount namespace is a slave of the host's, so the OCI runtime cannot create such a mount. The shim
+//! therefore copies the source before it leaves the host's namespace, and later attaches the copy in the container, on
+//! top of the runtime's ordinary bind mount. Nothing else in the container can propagate to the host.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::path::Path;
+
+use libcontainer::syscall::linux::{AT_RECURSIVE, MOVE_MOUNT_F_EMPTY_PATH, MOVE_MOUNT_T_EMPTY_PATH};
+use libcontainer::syscall::syscall::create_syscall;
+use nix::fcntl::{OFlag, open};
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::stat::Mode;
+
+use super::super::protocol::Failure;
+use super::super::{ContainerSpec, FailureKind, MountSource};
+
+/// Detached copies of mounts of the host, each with its target in the container.
+pub(super) struct SharedMounts(Vec<(OwnedFd, String)>);
+
+impl SharedMounts {
+    /// Copies the sources of the shared mounts. The shim must still be in the host's mount namespace.
+    pub(super) fn copy(spec: &ContainerSpec) -> Result<Self, Failure> {
+        let mut trees = Vec::new();
+        for mount in spec.mounts.iter().filter(|mount| spec.shared_mounts.contains(&mount.target)) {
+            let MountSource::BindSlave(source) = &mount.source else { continue };
+            let tree = copy_tree(source).map_err(|error| {
+                let message = format!("cannot mount {} with shared propagation: {error}", source.display());
+                Failure::new(FailureKind::Mount, message)
+            })?;
+            trees.push((tree, mount.target.clone()));
+        }
+        Ok(Self(trees))
+    }
+
+    /// Attaches the copies in the container of process `pid`, which has been created but not started.
+    pub(super) fn attach(self, pid: i32) -> Result<(), Failure> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+
+        // The shim must stay in its own mount namespace, so a short-lived thread enters the container's.
+        let attached = std::thread::Builder::new()
+            .spawn(move || self.attach_inside(pid))
+            .and_then(|thread| thread.join().map_err(|_| io::Error::other("the thread panicked"))?);
+        attached.map_err(Failure::doing(FailureKind::Mount, "attach a bind mount with shared propagation"))
+    }
+
+    fn attach_inside(&self, pid: i32) -> io::Result<()> {
+        let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
+        unshare(CloneFlags::CLONE_FS)?;
+        setns(namespace, CloneFlags::CLONE_NEWNS)?;
+
+        for (tree, target) in &self.0 {
+            let mount_point = open(Path::new(target), OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+            let flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH;
+            let moved = create_syscall().move_mount(tree.as_fd(), None, mount_point.as_fd(), None, flags);
+            moved.map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns a detached copy of the mounts at `source`. The copy of a shared mount is a peer of the original.
+fn copy_tree(source: &Path) -> io::Result<OwnedFd> {
+    let directory = open(source, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+    let about = fs::read_to_string(format!("/proc/self/fdinfo/{}", directory.as_raw_fd()))?;
+    let id = about.lines().find_map(|line| line.strip_prefix("mnt_id:")).unwrap_or_default();
+    if !is_shared(&String::from_utf8_lossy(&fs::read("/proc/self/mountinfo")?), id.trim()) {
+        return Err(io::Error::other("it is not on a shared mount; run `mount --make-rshared /` on this node"));
+    }
+
+    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | AT_RECURSIVE;
+    create_syscall().open_tree(libc::AT_FDCWD, source.to_str(), flags).map_err(io::Error::other)
+}
+
+/// Returns `true` if the mount with this id belongs to a peer group. See proc_pid_mountinfo(5).
+fn is_shared(mountinfo: &str, id: &str) -> bool {
+    let line = mountinfo.lines().find(|line| line.split(' ').next() == Some(id)).unwrap_or_default();
+    line.split(' ').skip(6).take_while(|field| *field != "-").any(|field| field.starts_with("shared:"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_peer_groups_are_shared() {
+        let mounts = "2 1 8:1 / / rw master:3 shared:1 - ext4 /dev/a rw\n21 2 0:5 / /b rw master:1 - tmpfs shared:1 rw";
+        assert_eq!(["2", "21", "3"].map(|id| is_shared(mounts, id)), [true, false, false]);
+    }
+}
