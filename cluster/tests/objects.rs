@@ -294,7 +294,7 @@ fn split_volumes_allow_update_and_rollback() {
 
 #[test]
 fn oldest_unused_image_tag_makes_room() {
-    let mut world = World::new(1);
+    let mut world = World::tuned(1, |config| config.meta.wire_version = shoal_cluster::wire::extension::FORMAT);
     world.run(Duration::from_secs(1));
     world.input(0, Input::Images(["app:0@a".to_owned()].into()));
 
