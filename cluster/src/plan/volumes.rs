@@ -85,7 +85,7 @@ impl Affinities {
             !service.spec.mode.is_global() && service.spec.replicas > 0 && !service.is_idle() && mounts_volumes(service)
         };
 
-        // First handle the services that an existing volume ties to a node. They have priority in creating new volumes.
+        // First handle the services that an existing volume ties to a node. They create new volumes first.
         for service in intent.services().filter(is_affected) {
             let container = tied(&service.effective(intent.verdict(service)).1.container);
             if container.volumes().next().is_some() {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_cluster::plan::placement::{Inputs, Placement};
+use shoal_cluster::plan::placement::{Inputs, Job, Placement};
 use shoal_cluster::{NodeId, Views};
 use shoal_images::Digest;
 
@@ -84,9 +84,38 @@ async fn fetch(images: &Arc<Images>, digest: &Digest, reference: &str, high_wate
     }
 }
 
-/// Returns the digests and names of the images that node `own` would run if any single other node went down.
+/// Returns the digests and names of the images that node `own` would run if any single other node went down, or if
+/// the scheduled jobs started.
 pub(super) fn failover_images(views: &Views, own: NodeId) -> BTreeMap<Digest, String> {
-    let placement_now = Placement::of(Inputs::clone(&views.inputs));
+    let mut images = images_after_a_loss(views, &Placement::of(Inputs::clone(&views.inputs)), own);
+
+    if let Some(inputs) = with_scheduled_runs(views) {
+        let placement = Placement::of(inputs);
+        add_images(&mut images, views, &placement, own);
+        images.extend(images_after_a_loss(views, &placement, own));
+    }
+    images
+}
+
+/// Returns the inputs of placement as if every idle job had started a run, or `None` if no job is idle.
+fn with_scheduled_runs(views: &Views) -> Option<Inputs> {
+    let idle: BTreeMap<_, _> = views.services.iter().filter(|job| job.is_idle()).map(|job| (job.id, job)).collect();
+    if idle.is_empty() {
+        return None;
+    }
+
+    let mut inputs = Inputs::clone(&views.inputs);
+    for input in Arc::make_mut(&mut inputs.services) {
+        if let Some(job) = idle.get(&input.id) {
+            input.replicas = job.spec.runners();
+            input.global = job.spec.mode.is_global();
+            input.job = Some(Job { slots: job.spec.replicas, ..Job::default() });
+        }
+    }
+    Some(inputs)
+}
+
+fn images_after_a_loss(views: &Views, placement_now: &Placement, own: NodeId) -> BTreeMap<Digest, String> {
     let busy_nodes: BTreeSet<NodeId> = placement_now.assignments().iter().map(|(_, node)| node).collect();
     let work = placement_now.assignments().len().saturating_mul(views.inputs.nodes.len()).max(1);
 
@@ -94,15 +123,19 @@ pub(super) fn failover_images(views: &Views, own: NodeId) -> BTreeMap<Digest, St
     for lost in busy_nodes.iter().filter(|node| **node != own).take(WORK_MAX / work) {
         let mut placement = placement_now.clone();
         placement.without(lost);
-
-        let assignments = placement.assignments();
-        for service in views.services.iter() {
-            let digest = service.spec.task.image.digest.as_ref().and_then(|digest| digest.parse().ok());
-            let Some(digest) = digest.filter(|digest| !images.contains_key(digest)) else { continue };
-            if assignments.slots(&service.id).any(|(_, node)| node == own) {
-                images.insert(digest, service.spec.task.image.reference.clone());
-            }
-        }
+        add_images(&mut images, views, &placement, own);
     }
     images
+}
+
+/// Adds the images of the slots that a placement assigns to node `own`.
+fn add_images(images: &mut BTreeMap<Digest, String>, views: &Views, placement: &Placement, own: NodeId) {
+    let assignments = placement.assignments();
+    for service in views.services.iter() {
+        let digest = service.spec.task.image.digest.as_ref().and_then(|digest| digest.parse().ok());
+        let Some(digest) = digest.filter(|digest| !images.contains_key(digest)) else { continue };
+        if assignments.slots(&service.id).any(|(_, node)| node == own) {
+            images.insert(digest, service.spec.task.image.reference.clone());
+        }
+    }
 }

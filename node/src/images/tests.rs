@@ -261,6 +261,18 @@ fn failover_target_has_prefetched() {
 }
 
 #[test]
+fn image_of_an_idle_job_is_prefetched() {
+    let mut views = views(0, &[1]);
+    let job = &mut views.services[0];
+    job.spec.mode = shoal_cluster::intent::model::service::Mode::ReplicatedJob { concurrent: 1 };
+    job.spec.replicas = 1;
+    job.scheduled = Some(Default::default());
+
+    let nodes = (1..=10).map(node).filter(|own| prefetch::failover_images(&views, *own).contains_key(&image()));
+    assert_eq!(nodes.count(), 2, "the node of the next run and its failover target");
+}
+
+#[test]
 fn pruning_keeps_needed_and_last_copies() {
     let folder = tempfile::tempdir().unwrap();
     let store = Arc::new(ImageStore::open(folder.path()).unwrap());
