@@ -51,15 +51,16 @@ pub(crate) fn each_slot_stays_with_its_volume(hosts: &mut Hosts) -> Result<()> {
     wait_for_output(first, "shoal status", &[&waits])?;
     ensure!(first.node.running("kv_db")?.len() == 2);
 
+    // A new volume contains only the file that the image has at this path.
     shell(first, &give_up)?;
     let list = format!("shoal exec kv_db.{slot} sh -c 'echo files: /data/*'");
-    wait_for_output(first, &list, &["files: /data/*"])?;
+    wait_for_output(first, &list, &["files: /data/seed"])?;
 
     // The node that returns does not take the slot back to its old data.
     hosts.set_link(2, "up")?;
     hosts.agree()?;
     hosts.settle("kv_db", 3)?;
-    wait_for_output(first, &list, &["files: /data/*"])?;
+    wait_for_output(first, &list, &["files: /data/seed"])?;
 
     first.ok("stack rm kv")?;
     until("the tasks have stopped", || {

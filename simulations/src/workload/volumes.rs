@@ -81,7 +81,7 @@ pub(super) fn draw_share(command: &mut Command, roll: u64) {
     }
 }
 
-/// Gives two thirds of the replicated services and jobs a volume for each slot. Some updates add, replace or remove it.
+/// Gives two thirds of the replicated services and jobs a volume per slot. Some updates add, replace or remove it.
 ///
 /// Half of those services use the names of the ordinary volumes, which other services mount and operators release.
 pub(super) fn draw_per_slot(command: &mut Command, roll: u64) {

@@ -101,8 +101,8 @@ mod tests {
     use crate::intent::model::constraint::Constraint;
     use crate::intent::model::history::{Ended, Kept};
     use crate::intent::model::node::{Availability, NodeIntent, NodeSpec};
-    use crate::intent::model::service::Mode;
     use crate::intent::model::service::volume_template::tests::mount;
+    use crate::intent::model::service::{Mode, RestartCondition};
     use crate::intent::model::update::{Rollout, Ruling, Verdict};
     use crate::membership::member::MemberState;
     use crate::plan::forecast::{Change, Forecast};
@@ -246,6 +246,7 @@ mod tests {
     fn job_runner_follows_the_volume_of_each_slot() {
         let mut job = mounting(1, 3, &["data-#"]);
         job.spec.mode = Mode::ReplicatedJob { concurrent: 1 };
+        job.spec.task.restart.condition = RestartCondition::OnFailure;
         let mut intent = intent(&[job], &[(2, "data-0"), (1, "data-1")]);
         assert_eq!(nodes_of(&planned(&intent, &THREE), 1), slots(&[(0, 2)]));
 

@@ -1,7 +1,8 @@
 //! Volume names with templates, such as `data-{{.Task.Slot}}`, which give each slot its own volume.
 //!
 //! The mount of such a volume has a stand-in name, and [`ContainerOptions::volume_templates`] maps that name to the
-//! template. The agent expands the names before it starts a task. See `docs/internals/design/0061-volumes-per-slot.md`.
+//! template. The agent expands the names before it starts a task. See
+//! `docs/internals/design/0061-volumes-per-slot.md`.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
