@@ -137,7 +137,7 @@ pub enum VolumeRequest {
         replace: bool,
     },
     Remove(VolumeName),
-    /// Returns a report as JSON in the first piece, and then a snapshot of the volume as a tar archive. Since format 6.
+    /// Returns a report as JSON in the first piece, and then a snapshot as a tar archive. Since format 6.
     Snapshot {
         name: VolumeName,
         /// Allows the node to pause the tasks that write to the volume for this many milliseconds.
