@@ -254,7 +254,7 @@ fn volumes_on_two_nodes_are_rejected() {
 
 #[test]
 fn share_can_be_changed_at_the_limit() {
-    let mut world = World::new(1);
+    let mut world = World::tuned(1, |config| config.meta.wire_version = shoal_cluster::wire::extension::FORMAT);
     world.run(Duration::from_secs(5));
     let write = |number: usize, device: &str| Command::WriteShare {
         name: VolumeName::new(&format!("share{number}")).unwrap(),

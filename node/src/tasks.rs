@@ -175,7 +175,8 @@ pub enum StorageRequest {
 pub enum HoldMessage {
     /// The manager is still working on the move.
     Renew,
-    /// The manager is about to record the new location. The hold then outlasts the session until the node learns of it.
+    /// The manager is about to record the new location. The hold then outlasts the session until the node learns of
+    /// it.
     Commit,
     /// The volumes stay on the node, and the hold ends immediately.
     Cancel,

@@ -1,8 +1,8 @@
 //! Keeps tasks from starting on an outdated copy of a volume.
 //!
-//! A node still has the directory of a volume that was given up or restored elsewhere while the node was down. The node
-//! marks such a copy as outdated. If the volume is later removed from the cluster, the node renames the copy, so that a
-//! new volume with the same name starts empty. A copy is never deleted here.
+//! A node still has the directory of a volume that was given up or restored elsewhere while the node was down. The
+//! node marks such a copy as outdated. If the volume is later removed from the cluster, the node renames the copy, so
+//! that a new volume with the same name starts empty. A copy is never deleted here.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -163,7 +163,7 @@ async fn old_copy_survives_until_it_is_named() {
 
         cli.fails_with("shoal volume rm data", "may be the last one").await;
         cli.fails_with("shoal volume rm --node node-a data", "may be the last one").await;
-        cli.fails_with("shoal volume import data data.tar", "may have newer data").await;
+        cli.fails_with("shoal volume import data DIR/data.tar", "may have newer data").await;
         cli.succeeds("shoal volume prune --all").await;
         assert_eq!(cli.get("/shoal/volumes").await["volumes"][0]["copies"][0]["node"], "node-a");
 

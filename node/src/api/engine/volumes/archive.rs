@@ -176,7 +176,8 @@ async fn write(
     Ok(())
 }
 
-/// Sends an archive to an import session. The import is completed only if `confirm` succeeds at the end of the archive.
+/// Sends an archive to an import session. The import is completed only if `confirm` succeeds at the end of the
+/// archive.
 pub(super) async fn send(
     session: Session,
     archive: impl Stream<Item = io::Result<Bytes>>,
