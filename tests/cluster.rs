@@ -58,7 +58,7 @@ const ALONE: &[(&str, Alone)] = named_by_function![
     options::unenforceable_limit_needs_opt_in,
     stacks::ordering::migration_runs_before_the_new_version,
     stacks::ordering::failures_are_reported_and_end_the_wait,
-    stacks::ordering::renamed_service_takes_over_its_data,
+    stacks::ordering::renames_and_edits_are_applied,
 ];
 
 const IN_LAB: &[(&str, InLab)] = named_by_function![

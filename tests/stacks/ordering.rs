@@ -122,7 +122,7 @@ services:
     wait_for_events(&node, &["setup 1", "app", "setup 2"])
 }
 
-pub(crate) fn renamed_service_takes_over_its_data() -> Result<()> {
+pub(crate) fn renames_and_edits_are_applied() -> Result<()> {
     let node = Lone::start()?;
     let file = r#"
 services:
@@ -136,5 +136,43 @@ services:
     wait_for_events(&node, &["old"])?;
 
     node.ok(&deploy(&node, &file.replace("NAME", "new"))?)?;
-    wait_for_events(&node, &["old", "stop", "new"])
+    wait_for_events(&node, &["old", "stop", "new"])?;
+
+    check_ports_move(&node)?;
+    check_secret_is_edited(&node)
+}
+
+/// The second file swaps the ports, and the third file renames a service. The services need no tasks.
+fn check_ports_move(node: &Lone) -> Result<()> {
+    for services in [[("a", 81), ("b", 82)], [("a", 82), ("b", 81)], [("a", 81), ("c", 82)]] {
+        let entries =
+            services.map(|(name, port)| format!("{name}: {{ image: tiny:1, scale: 0, ports: ['{port}:80'] }}"));
+        node.ok(&deploy(node, &format!("services: {{ {} }}", entries.join(", ")))?.replace("--prune", "--prune -d"))?;
+
+        for (name, port) in services {
+            let service = node.api("GET", &format!("/services/shop_{name}"))?;
+            ensure!(service["Endpoint"]["Ports"][0]["PublishedPort"] == port, "{services:?}: {service}");
+        }
+    }
+    Ok(())
+}
+
+fn check_secret_is_edited(node: &Lone) -> Result<()> {
+    for (contents, version, option, restarts) in [
+        ("first", 1, "-d", 0),
+        ("second", 1, "--dry-run", 0),
+        ("second", 1, "-d", 1),
+        ("second", 1, "-d", 1),
+        ("third", 2, "-d", 2),
+    ] {
+        let service = format!("image: tiny:1, scale: 0, secrets: [key], environment: [VERSION={version}]");
+        let file = format!("services: {{ a: {{ {service} }} }}\nsecrets: {{ key: {{ content: {contents} }} }}");
+        let printed = node.ok(&deploy(node, &file)?.replace("--prune", option))?;
+        ensure!(!printed.contains(contents), "the output shows the secret: {printed}");
+        ensure!(option != "--dry-run" || printed.contains("shop_key  (contents)"), "{printed}");
+
+        let service = node.api("GET", "/services/shop_a")?;
+        ensure!(service["Spec"]["TaskTemplate"]["ForceUpdate"] == restarts, "{printed}{service}");
+    }
+    Ok(())
 }

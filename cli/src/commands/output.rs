@@ -2,6 +2,7 @@
 //!
 //! Control characters are escaped here, so commands can print text from images and other nodes as it is.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
@@ -22,11 +23,18 @@ pub(super) struct Output {
     terminal: bool,
     /// The last progress line and when it was written. Only used without a terminal.
     logged: (String, Instant),
+    /// The warnings of the node that have been printed.
+    warned: BTreeSet<String>,
 }
 
 impl Output {
     pub(super) fn new() -> Self {
-        Self { shown_lines: 0, terminal: io::stderr().is_terminal(), logged: (String::new(), Instant::now()) }
+        Self {
+            shown_lines: 0,
+            terminal: io::stderr().is_terminal(),
+            logged: (String::new(), Instant::now()),
+            warned: BTreeSet::new(),
+        }
     }
 
     /// Writes one line to standard output. A line break in the text is escaped.
@@ -81,7 +89,14 @@ impl Output {
     /// Prints the node's warnings about a write, for example that no other node has stored the change yet.
     pub(super) fn stored(&mut self, stored: &Stored) {
         for warning in stored.warnings.iter().flatten() {
-            self.warning(warning);
+            self.warning_once(warning);
+        }
+    }
+
+    /// Prints a warning of the node, unless an earlier request of this command has caused the same warning.
+    pub(super) fn warning_once(&mut self, text: &str) {
+        if self.warned.insert(text.to_owned()) {
+            self.warning(text);
         }
     }
 

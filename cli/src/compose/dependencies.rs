@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bollard::models::{ServiceSpec, TaskSpecRestartPolicyConditionEnum as Restart};
 use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
+use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
 
 use super::ReadContext;
 use super::tree::{ComposeError, Located, invalid};
@@ -48,7 +49,7 @@ pub fn is_scheduled(spec: &ServiceSpec) -> bool {
     is_job(spec) && spec.labels.as_ref().is_some_and(|labels| labels.contains_key(SCHEDULE_LABEL))
 }
 
-/// Reads the dependencies of all services. `entries` is the `services` section, and `specs` are its converted services.
+/// Reads the dependencies of all services. `entries` is the `services` section, and `specs` are its services.
 pub(super) fn read(
     entries: &[(&str, Located<'_>)],
     specs: &[ServiceSpec],

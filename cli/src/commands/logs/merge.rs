@@ -15,8 +15,10 @@ use super::{FRAME_BYTES_MAX, Frames, LogsArgs, TaskLogsArgs, TaskNames, is_raw};
 use crate::client::{Client, encoded};
 use crate::commands::output::Output;
 
-/// How long a followed log may be silent before the other logs continue without it.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+/// How long to wait for the first line of each followed log.
+const FIRST_LINE_WAIT: Duration = Duration::from_secs(1);
+/// How long to wait for further old lines of a followed log, after the last line that any log has sent.
+const NEXT_LINE_WAIT: Duration = Duration::from_millis(300);
 
 /// A stream number and a line in the form `TIMESTAMP LABELS TEXT`. Timestamps have a fixed width.
 type Line = (u8, Vec<u8>);
@@ -102,12 +104,14 @@ impl Source {
 struct Merger {
     sources: Vec<Source>,
     follow: bool,
+    /// The time after which the other logs continue without a followed log that is silent.
+    deadline: Instant,
 }
 
 impl Merger {
     fn new(logs: Vec<Lines>, follow: bool) -> Self {
         let source = |lines| Source { lines, head: None, has_ended: false, is_live: false };
-        Self { sources: logs.into_iter().map(source).collect(), follow }
+        Self { sources: logs.into_iter().map(source).collect(), follow, deadline: Instant::now() + FIRST_LINE_WAIT }
     }
 
     /// Returns the oldest line, or `None` when all logs have ended.
@@ -131,18 +135,20 @@ impl Merger {
     }
 
     async fn read_heads(&mut self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + SILENCE_MAX;
         for source in self.sources.iter_mut().filter(|source| source.head.is_none() && !source.has_ended) {
             let next = if !self.follow {
                 Some(source.lines.next().await)
             } else if source.is_live {
                 source.lines.next().now_or_never()
             } else {
-                timeout_at(deadline, source.lines.next()).await.ok()
+                timeout_at(self.deadline, source.lines.next()).await.ok()
             };
 
             match next {
-                Some(next) => source.accept(next)?,
+                Some(next) => {
+                    source.accept(next)?;
+                    self.deadline = self.deadline.max(Instant::now() + NEXT_LINE_WAIT);
+                }
                 None => source.is_live = true,
             }
         }

@@ -194,14 +194,19 @@ impl Progress {
         self.error = failed.and_then(|task| task.status.as_ref()?.err.clone());
         self.failed_task = failed.and_then(|task| task.id.clone());
 
-        // A rollout decides by itself whether a failure stops it. A global service does not miss a slot that has ended.
+        // A rollout decides by itself whether a failure stops it. A global service does not count a slot that has
+        // ended, so it appears to be done even if no task runs.
         let is_given_up = |task: &&Task| failure::has_failed(task) && failure::error_of(task).contains(GIVEN_UP);
         let is_incomplete = !self.is_done() || self.running == 0;
         self.has_given_up = ended.iter().any(is_given_up) && !self.is_rolling_out && is_incomplete;
 
         let completed = ended.iter().filter(|task| state(task) == Some(TaskState::COMPLETE)).count();
-        self.has_completed =
-            if self.job { self.is_done() } else { completed == ended.len() && completed >= self.wanted };
+        self.has_completed = if self.job {
+            // A global job without an eligible node is done, but it has not done its work.
+            self.is_done() && self.running > 0
+        } else {
+            completed == ended.len() && completed >= self.wanted.max(1)
+        };
     }
 
     pub(in crate::commands) fn is_done(&self) -> bool {
@@ -215,7 +220,8 @@ impl Progress {
 
     /// Returns `true` if a task with the current spec has failed, or if no node can run a task.
     pub(in crate::commands) fn is_failing(&self) -> bool {
-        self.error.is_some() || self.pending_reason.as_ref().is_some_and(|reason| reason.contains("no suitable node"))
+        let is_unplaced = self.pending_reason.as_ref().is_some_and(|reason| reason.contains("no suitable node"));
+        self.error.is_some() || is_unplaced || self.wanted == 0
     }
 
     /// Returns `true` if a task waits because the nodes are full.
@@ -418,6 +424,17 @@ mod tests {
         job.spec.as_mut().unwrap().labels = Some([("shoal.schedule".to_owned(), "@daily".to_owned())].into());
         let scheduled = Progress::of(&job, &[failed(2, given_up)]);
         assert!(scheduled.is_done() && !scheduled.has_given_up);
+    }
+
+    #[test]
+    fn global_job_without_a_node_has_not_completed() {
+        let job = |nodes: u64| -> Service {
+            let status = serde_json::json!({ "DesiredTasks": nodes, "CompletedTasks": nodes });
+            let job = serde_json::json!({ "Spec": { "Mode": { "GlobalJob": {} } }, "ServiceStatus": status });
+            serde_json::from_value(job).unwrap()
+        };
+        assert!(Progress::of(&job(2), &[]).has_completed);
+        assert!(!Progress::of(&job(0), &[]).has_completed);
     }
 
     /// Peers may become healthy only after the services that depend on them have been deployed.

@@ -251,8 +251,8 @@ fn reloads_files(spec: &ServiceSpec) -> bool {
     labels.is_some_and(|labels| labels.contains_key(RELOAD_LABEL))
 }
 
-/// Plans one service. `edited` has the steps that replace the contents of secrets and configs, and `one_shot` means that
-/// other services wait for this service to complete.
+/// Plans one service. `edited` has the steps that replace the contents of secrets and configs, and `one_shot` means
+/// that other services wait for this service to complete.
 fn service(
     mut spec: ServiceSpec,
     stack: &str,

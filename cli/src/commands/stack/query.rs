@@ -110,7 +110,7 @@ pub(super) async fn images(
     let mut digests = BTreeMap::new();
     for (name, found) in found {
         if let Some(warning) = found.as_ref().ok().and_then(|found| found["Warning"].as_str()) {
-            output.warning(warning);
+            output.warning_once(warning);
         }
         let digest = found.map(|found| found["Descriptor"]["digest"].as_str().unwrap_or_default().to_owned());
         digests.insert(name.clone(), digest.map_err(|why| why.to_string()));

@@ -178,8 +178,8 @@ impl<'a> Rollout<'a> {
         Ok(())
     }
 
-    /// Returns `true` for a service that has given up, unless the files declare it as optional. Other services may need
-    /// it without saying so, and waiting for them would never end.
+    /// Returns `true` for a service that has given up, unless the files declare it as optional. Other services may
+    /// need it without saying so, and waiting for them would never end.
     fn stops_deployment(&self, watch: &Watch<'_>) -> bool {
         let all = self.stack.dependencies.values().flatten();
         let mut dependents = all.filter(|dependency| dependency.service == watch.name).peekable();

@@ -191,28 +191,12 @@ async fn stack_lifecycle() {
         cli.succeeds("shoal stack deploy -c DIR/shop.yml -d shop").await;
         assert_eq!(cli.get("/services/shop_web").await, web, "an unchanged service is not written again");
 
-        // Each edit replaces the tasks once. The last edit also changes the service itself, further below.
-        let restarts = async || cli.get("/services/shop_web").await["Spec"]["TaskTemplate"]["ForceUpdate"].as_u64();
-        cli.write("key.txt", "other");
-        cli.succeeds("shoal stack deploy -c DIR/shop.yml --dry-run shop").await;
-        assert_eq!(cli.get("/services/shop_web").await, web, "a dry run changes nothing");
-        for _ in 0..2 {
-            cli.succeeds("shoal stack deploy -c DIR/shop.yml -d shop").await;
-            assert_eq!(restarts().await, Some(1));
-        }
-
-        cli.write("shop.yml", &SHOP.replace("a = 1", "a = 2"));
-        cli.succeeds("shoal stack deploy -c DIR/shop.yml -d shop").await;
-        assert_eq!(cli.get("/configs/shop_conf").await["Spec"]["Data"], "YSA9IDI=");
-        assert_eq!(restarts().await, Some(2));
-
         cli.write(
             "shop.yml",
             &SHOP.replace("LEVEL: 3", "LEVEL: 4").replace("key.txt }", "key.txt, labels: { c: d } }"),
         );
 
         cli.succeeds("shoal stack deploy -c DIR/shop.yml -d shop").await;
-        assert_eq!(restarts().await, Some(3));
         let changed = cli.get("/services/shop_web").await;
         assert_eq!(changed["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"][0], "LEVEL=4");
         assert_eq!(cli.get("/secrets/shop_key").await["Spec"]["Labels"]["c"], "d");
@@ -235,25 +219,6 @@ async fn stack_lifecycle() {
         }
         assert_eq!(cli.get("/services/shop_db").await["ID"], Value::Null);
         assert_eq!(names(&cli.get("/networks").await, "/Name"), ["shoal"]);
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn stack_ports_move_between_services() {
-    served(async |cli| {
-        // The second file swaps the ports, and the third file renames a service.
-        for services in [[("a", 81), ("b", 82)], [("a", 82), ("b", 81)], [("a", 81), ("c", 82)]] {
-            let entries = services.map(|(name, port)| format!("{name}: {{ image: far:1, ports: ['{port}:80'] }}"));
-            cli.write("shop.yml", &format!("services: {{ {} }}", entries.join(", ")));
-            cli.succeeds("shoal stack deploy -c DIR/shop.yml -d --prune shop").await;
-
-            for (name, port) in services {
-                let service = cli.get(&format!("/services/shop_{name}")).await;
-                assert_eq!(service["Endpoint"]["Ports"][0]["PublishedPort"], port, "{services:?}");
-            }
-        }
-        assert_eq!(cli.get("/services/shop_b").await["ID"], Value::Null);
     })
     .await;
 }
