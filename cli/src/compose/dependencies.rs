@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bollard::models::{ServiceSpec, TaskSpecRestartPolicyConditionEnum as Restart};
 use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
-use shoal_cluster::intent::model::schedule::SCHEDULE_LABEL;
 
 use super::ReadContext;
 use super::tree::{ComposeError, Located, invalid};
