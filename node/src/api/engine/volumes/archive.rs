@@ -28,6 +28,8 @@ use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, Volume
 const FORMAT_MIN: u16 = 4;
 /// Nodes with an older format cannot take snapshots.
 const SNAPSHOT_FORMAT: u16 = 6;
+/// The headers and files of a tar archive start at multiples of this size.
+const TAR_BLOCK_BYTES: usize = 512;
 
 /// `GET /shoal/volumes/{name}/archive?node=NODE&pause=MS`. The default source is the node that holds the volume.
 pub(crate) async fn export(
@@ -187,12 +189,16 @@ pub(super) async fn send(
 
     // Hold back the last bytes, so that an archive whose source fails at the very end is not accepted as complete.
     let mut held = Bytes::new();
+    // The receiver cannot distinguish an interruption from the end of the input, and an archive that stops after a file
+    // that ends in zeros looks complete. Every piece therefore ends one byte into a block, where no archive can end.
+    let mut length = PIECE_BYTES_MAX - TAR_BLOCK_BYTES + 1;
     while let Some(piece) = archive.try_next().await.map_err(|why| ApiError::Conflict(why.to_string()))? {
         held = [held, piece].concat().into();
         while held.len() >= 2 * PIECE_BYTES_MAX {
-            if session.input.send(SessionInput::Data(held.split_to(PIECE_BYTES_MAX))).await.is_err() {
+            if session.input.send(SessionInput::Data(held.split_to(length))).await.is_err() {
                 return finish(session).await;
             }
+            length = PIECE_BYTES_MAX;
         }
     }
 
@@ -242,4 +248,27 @@ pub(super) fn output(session: Session) -> impl Stream<Item = io::Result<Bytes>> 
         Some(SessionOutput::Exit(_)) | None => Err(io::Error::other("lost the connection to the volume's node")),
     };
     futures::stream::try_unfold(session, next).boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn interrupted_archive_never_ends_between_blocks() {
+        let (input, mut received) = mpsc::channel(16);
+        let (_sender, output) = mpsc::channel(1);
+        let pieces = [Ok(Bytes::from(vec![0_u8; 4 * PIECE_BYTES_MAX])), Err(io::Error::other("disconnected"))];
+        let sent = send(Session { pid: 0, input, output }, futures::stream::iter(pieces), || Ok(())).await;
+        assert!(sent.is_err());
+
+        let mut total = 0;
+        while let Some(SessionInput::Data(piece)) = received.recv().await {
+            total += piece.len();
+            assert_eq!(total % TAR_BLOCK_BYTES, 1);
+        }
+        assert!(total > 0);
+    }
 }
