@@ -45,6 +45,18 @@ pub(crate) fn volumes_move_together_and_survive_a_drain(hosts: &mut Hosts) -> Re
     shell(first, &format!("data={}; touch $data/slow; {kill}; rm $data/slow $data/stopping", data.display()))?;
     runs_on(first, "node2")?;
 
+    // The first copy is removed while the second volume is being copied. If the removal comes too late, it is refused,
+    // and the volumes move back.
+    let large = second.node.directory.join("data/volumes/keys/_data/large");
+    std::fs::write(&large, vec![1_u8; 32 << 20])?;
+    let arrived = third.node.directory.join("data/volumes/books/_data/page");
+    let wait = format!("until [ -e {} ] || ! kill -0 $!; do sleep 0.01; done", arrived.display());
+    let remove = format!("shoal volume move books node3 & {wait}; shoal volume rm --node node3 books; wait");
+    prints(first, &format!("{remove}; shoal volume move books node2"), &["status 0"])?;
+    ensure!(data.join("page").exists(), "the move removed the last copy");
+    std::fs::remove_file(large)?;
+    runs_on(first, "node2")?;
+
     let drained = ["books lives on node3", "keys lives on node3", "safe to reboot", "status 0"];
     prints(first, "shoal node drain --move-volumes node2", &drained)?;
     prints(first, "shoal exec ledger.1 cat /data/page", &["kept"])?;

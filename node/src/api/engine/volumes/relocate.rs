@@ -254,6 +254,7 @@ impl Move {
         let problems = plan.problems(&views);
         ensure!(problems.is_empty(), "{}", problems.join("; "));
         self.check_unheld_are_unused(plan)?;
+        self.check_arrived(plan).await?;
 
         for hold in &mut self.holds {
             hold.commit().await?;
@@ -266,6 +267,24 @@ impl Move {
         let views = self.node.views();
         let mut unheld = plan.volumes.iter().filter(|(_, from)| !is_supported(&views, from));
         unheld.try_for_each(|(name, _)| check_unused(&views, name))
+    }
+
+    /// Checks that the destination still has all copies. Until the move ends, they look like old copies, which an
+    /// operator may remove.
+    async fn check_arrived(&self, plan: &MovePlan) -> anyhow::Result<()> {
+        let views = self.node.views();
+        if !is_supported(&views, &plan.to) {
+            return Ok(());
+        }
+
+        let to = lookup::node_name(&views, &plan.to);
+        let request = InventoryRequest { names: plan.volumes.keys().cloned().collect(), ..Default::default() };
+        let inventory = inventories::of(&self.node, plan.to, request).await;
+        let inventory = inventory.map_err(|why| anyhow!("node {to} cannot be checked: {why}"))?;
+        for name in plan.volumes.keys() {
+            ensure!(inventory.volumes.contains_key(name), "the new copy of volume {name} on {to} was removed");
+        }
+        Ok(())
     }
 
     async fn copy(&self, name: &VolumeName, from: NodeId, plan: &MovePlan) -> Result<(), ApiError> {
@@ -310,6 +329,7 @@ impl Move {
             hold.complete().await?;
         }
 
+        self.check_arrived(plan).await?;
         for (name, from) in &plan.volumes {
             ensure!(self.node.views().volumes.get(name) == Some(&plan.to), "volume {name} was placed again");
             finish(open(&self.node, *from, VolumeRequest::Remove(name.clone())).await?).await?;
