@@ -169,7 +169,11 @@ impl Progress {
         let is_going_back = matches!(update, Some(UpdateState::ROLLBACK_STARTED | UpdateState::ROLLBACK_PAUSED));
 
         progress.add_results(service, tasks);
-        progress.has_completed &= !progress.is_rolled_back && !is_going_back;
+        if progress.is_rolled_back || is_going_back {
+            // The current spec is the previous version again, so its tasks say nothing about the requested version.
+            progress.has_started = false;
+            progress.has_completed = false;
+        }
         if is_going_back {
             // The failure that explains a rollback belongs to the spec that is no longer current.
             progress.error = failure::newest(tasks).and_then(|task| task.status.as_ref()?.err.clone());
@@ -443,6 +447,16 @@ mod tests {
         let progress = |state| Progress::of(&service(3), &[task(state, TaskState::RUNNING, TaskSpec::default(), "")]);
         assert!(!progress(TaskState::PREPARING).has_started);
         assert!(progress(TaskState::STARTING).has_started && !progress(TaskState::STARTING).is_healthy());
+    }
+
+    #[test]
+    fn restored_version_does_not_count_as_started() {
+        let tasks = [task(TaskState::RUNNING, TaskState::RUNNING, TaskSpec::default(), "")];
+        for state in [UpdateState::ROLLBACK_STARTED, UpdateState::ROLLBACK_PAUSED, UpdateState::ROLLBACK_COMPLETED] {
+            let status = bollard::models::ServiceUpdateStatus { state: Some(state), ..Default::default() };
+            let service = Service { update_status: Some(status), ..service(1) };
+            assert!(!Progress::of(&service, &tasks).has_started, "{state:?}");
+        }
     }
 
     #[test]
