@@ -61,6 +61,12 @@ pub(super) fn deploy(
         }
     }
 
+    if is_ordered(stack, &steps) {
+        for step in &mut steps {
+            pin_image(step, existing);
+        }
+    }
+
     let declared = declared(stack);
     for owned in existing.of_stack(name) {
         if declared.contains(&key(owned.kind, owned.name)) {
@@ -82,6 +88,24 @@ pub(super) fn deploy(
 pub(super) fn is_ordered(stack: &Stack, steps: &[Step]) -> bool {
     let changes = |step: &&Step| step.kind == ObjectKind::Service && !matches!(step.change, Change::Unchanged { .. });
     steps.iter().filter(changes).any(|step| stack.dependencies.contains_key(&step.name))
+}
+
+/// Pins the image of a step to the digest that its tag had when the deployment began. The node would resolve the tag
+/// when the step is executed, so a service could get a newer image than the migration that it has waited for.
+fn pin_image(step: &mut Step, existing: &Existing) {
+    let (Change::CreateService(spec) | Change::UpdateService { spec, .. }) = &mut step.change else { return };
+    let container = spec.task_template.as_mut().and_then(|task| task.container_spec.as_mut());
+    let Some(image) = container.and_then(|container| container.image.as_mut()) else { return };
+
+    if let Some(Ok(digest)) = existing.images.get(image.as_str())
+        && !digest.is_empty()
+        && !image.contains("sha256:")
+    {
+        // The node adds the default tag only to a name without a digest.
+        let has_tag = image.rsplit('/').next().is_some_and(|last| last.contains(':'));
+        let tag = if has_tag { "" } else { ":latest" };
+        *image = format!("{image}{tag}@{digest}");
+    }
 }
 
 /// Adds the dependencies of a service to the note of a step that changes it.

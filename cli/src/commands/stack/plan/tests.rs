@@ -189,6 +189,21 @@ fn changed_name_or_moved_tag_updates_image() {
 }
 
 #[test]
+fn ordered_services_get_the_same_image() {
+    let template = "services: { migrate: { image: 'NAME' }, web: { image: 'NAME', depends_on: [migrate] } }";
+    for (name, pinned) in [("web:1", "web:1@sha256:88"), ("hub:5000/web", "hub:5000/web:latest@sha256:88")] {
+        let file = template.replace("NAME", name);
+        for mut existing in [Existing::default(), deployed(&file)] {
+            existing.images.insert(name.to_owned(), Ok("sha256:88".to_owned()));
+            let steps = plan(&file, &existing).unwrap();
+            for step in &steps[1..=2] {
+                assert_eq!(container(step).image.as_deref(), Some(pinned), "{step}");
+            }
+        }
+    }
+}
+
+#[test]
 fn incomplete_update_is_retried() {
     let db = "services: { db: { image: db } }";
     let again = "update service shop_db (TaskTemplate.ContainerSpec.Image, its last update did not complete)";
