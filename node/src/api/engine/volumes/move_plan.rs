@@ -187,7 +187,10 @@ impl MovePlan {
                 if from == id && !inventory.volumes.contains_key(name) {
                     problems.push(format!("{node} has no data for volume {name}: assign it with `shoal volume place`"));
                 } else if *id == self.to && !force && inventory.data_of(name).is_some() {
-                    problems.push(format!("{node} has another copy of volume {name}: --force replaces it"));
+                    problems.push(format!(
+                        "{node} has another copy of volume {name}: remove it with `shoal volume rm --node {node} \
+                         {name}`, or replace it with `shoal volume move --force {name} {node}`"
+                    ));
                 }
             }
             if *id != self.to {
@@ -317,7 +320,7 @@ mod tests {
 
         assert_eq!(problems(Ok(Inventory::default()), false), "");
         assert_eq!(problems(Ok(source.clone()), true), "");
-        assert!(problems(Ok(source.clone()), false).contains("--force replaces it"));
+        assert!(problems(Ok(source.clone()), false).contains("`shoal volume move --force unrelated node-b`"));
         assert!(problems(Err("it is busy".to_owned()), true).contains("it is busy"));
 
         let unfit = Inventory { free_bytes: Some(1_000), missing_paths: vec!["/srv".to_owned()], ..Default::default() };
