@@ -48,7 +48,8 @@ impl<'a> Plugins<'a> {
 
         let mut tied = container.clone();
         tied.mounts.retain(|mount| {
-            !matches!(&mount.source, MountSource::Volume { name: Some(name), .. } if is_global(name) && !is_claimed(name))
+            let MountSource::Volume { name: Some(name), .. } = &mount.source else { return true };
+            !is_global(name) || is_claimed(name)
         });
         Cow::Owned(tied)
     }

@@ -106,7 +106,7 @@ impl Plugins {
         self.mounts.all().values().any(|record| record.task != *task && record.path.is_some())
     }
 
-    /// Waits for a plugin that is not listening yet. After a reboot, its task starts together with the tasks it serves.
+    /// Waits for a plugin that is not listening yet. After a reboot, its task starts together with its users.
     async fn wait_for(&self, plugin: &str) -> Result<Client, Failure> {
         let deadline = Instant::now() + START_WAIT;
         loop {

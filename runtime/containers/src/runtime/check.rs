@@ -47,8 +47,8 @@ pub(super) fn spec(spec: &ContainerSpec) -> Result<(), String> {
         && spec.user_namespace.is_some()
     {
         return Err(format!(
-            "the bind mount at {} uses rslave or rshared propagation, but propagated mounts cannot be mapped into a user \
-             namespace; remove either bind-propagation or --userns private",
+            "the bind mount at {} uses rslave or rshared propagation, but propagated mounts cannot be mapped into \
+             a user namespace; remove either bind-propagation or --userns private",
             mount.target
         ));
     }

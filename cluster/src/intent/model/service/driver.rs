@@ -57,7 +57,8 @@ impl VolumeDriver {
         let reason = if !is_valid {
             let name: String = self.name.chars().take(DRIVER_NAME_BYTES_MAX).collect();
             format!(
-                "{name:?} is not a plugin name: use up to {DRIVER_NAME_BYTES_MAX} letters, digits, \"_\", \".\" and \"-\""
+                "{name:?} is not a plugin name: use up to {DRIVER_NAME_BYTES_MAX} letters, digits, \"_\", \
+                 \".\" and \"-\""
             )
         } else if self.weight() > VALUE_BYTES_MAX / 4 {
             format!("the options for {} are too long", self.name)

@@ -176,7 +176,10 @@ fn unsupported_mount_options_are_named() {
 fn drivers_and_propagation_read_back_as_written() {
     let accept_mounts =
         |mounts: &serde_json::Value| accepted(with("TaskTemplate/ContainerSpec/Mounts", mounts.clone()));
-    let volume = |driver| json!({ "Type": "volume", "Source": "data", "Target": "/a", "VolumeOptions": { "DriverConfig": driver } });
+    let volume = |driver| {
+        let options = json!({ "DriverConfig": driver });
+        json!({ "Type": "volume", "Source": "data", "Target": "/a", "VolumeOptions": options })
+    };
     let bind = |mode| json!({ "Type": "bind", "Source": "/b", "Target": "/b", "BindOptions": { "Propagation": mode } });
 
     let volumes = [json!({ "Name": "a/b:latest" }), json!({ "Name": "b", "Options": { "path": "/{{.Task.Slot}}" } })];
