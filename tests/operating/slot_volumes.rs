@@ -63,9 +63,18 @@ pub(crate) fn each_slot_stays_with_its_volume(hosts: &mut Hosts) -> Result<()> {
     wait_for_output(first, &list, &["files: /data/seed"])?;
 
     first.ok("stack rm kv")?;
-    until("the tasks have stopped", || {
-        let running = first.ok("container ls")?;
-        ensure!(!running.contains("kv_db"), "{running}");
-        Ok(())
-    })
+    until("the volumes are no longer in use", || remove_volumes(hosts))
+}
+
+/// Removes the stack's volumes, starting with the old copy on the last node.
+fn remove_volumes(hosts: &Hosts) -> Result<()> {
+    for host in hosts.hosts.iter().rev() {
+        for entry in std::fs::read_dir(host.node.directory.join("data/volumes"))? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            if name.starts_with("kv-") {
+                hosts.hosts[0].ok(&format!("volume rm --node {} {name}", host.node.name))?;
+            }
+        }
+    }
+    Ok(())
 }
