@@ -20,8 +20,8 @@ pub(in crate::commands) struct Progress {
     running: usize,
     /// Number of tasks that still have to stop, because they are outdated or exceed the replica count.
     leftover: usize,
-    /// Number of tasks with the current spec that have a container, but have not passed their health check yet.
-    starting: usize,
+    /// The IDs of the tasks with the current spec that are creating their container or waiting for its health check.
+    starting: Vec<String>,
     /// The error of the most recent failed task with the current spec.
     error: Option<String>,
     /// The ID of that task.
@@ -32,7 +32,7 @@ pub(in crate::commands) struct Progress {
     /// The status message of a paused rollout.
     pub(in crate::commands) paused: Option<String>,
     pub(in crate::commands) is_rolled_back: bool,
-    /// Whether a task with the current spec has been started, whatever became of it.
+    /// Whether a task with the current spec is known to have run its command, whatever became of it.
     pub(in crate::commands) has_started: bool,
     /// Whether the last task of every slot had the current spec and exited with code 0.
     pub(in crate::commands) has_completed: bool,
@@ -78,6 +78,13 @@ fn last_ended<'a>(service: &Service, tasks: &'a [Task]) -> Vec<&'a Task> {
     let place = |task: &'a Task| (task.slot, task.node_id.as_deref().filter(|_| task.slot.is_none()));
     let last: BTreeMap<_, &Task> = ended.into_iter().map(|task| (place(task), task)).collect();
     last.into_values().filter(|task| is_current(task, service)).collect()
+}
+
+/// Returns `true` if an ended task has run its command. A container that cannot be created has an exit code too.
+fn has_run(task: &Task) -> bool {
+    let code = task.status.as_ref().and_then(|status| status.container_status.as_ref()?.exit_code);
+    let is_from_command = |code: i64| !(125..=127).contains(&code) || failure::error_of(task).starts_with("task: ");
+    state(task) != Some(TaskState::SHUTDOWN) && code.is_some_and(is_from_command)
 }
 
 /// Counts the tasks of a service that is not a job.
@@ -171,6 +178,7 @@ impl Progress {
         progress.add_results(service, tasks);
         if progress.is_rolled_back || is_going_back {
             // The current spec is the previous version again, so its tasks say nothing about the requested version.
+            progress.starting.clear();
             progress.has_started = false;
             progress.has_completed = false;
         }
@@ -183,16 +191,13 @@ impl Progress {
 
     /// Adds what has become of the tasks with the current spec.
     fn add_results(&mut self, service: &Service, tasks: &[Task]) {
-        let count = |wanted: TaskState| {
-            tasks.iter().filter(|task| state(task) == Some(wanted) && is_current(task, service)).count()
+        let in_state = |wanted: TaskState| {
+            tasks.iter().filter(move |task| state(task) == Some(wanted) && is_current(task, service))
         };
         let ended = last_ended(service, tasks);
-        let has_run = |task: &&Task| {
-            let container = task.status.as_ref().and_then(|status| status.container_status.as_ref());
-            state(task) != Some(TaskState::SHUTDOWN) && container.is_some_and(|container| container.exit_code.is_some())
-        };
-        self.starting = count(TaskState::STARTING);
-        self.has_started = self.starting + count(TaskState::RUNNING) > 0 || ended.iter().any(has_run) || self.is_done();
+        self.starting = in_state(TaskState::STARTING).map(|task| task.id.clone().unwrap_or_default()).collect();
+        self.has_started =
+            in_state(TaskState::RUNNING).count() > 0 || ended.iter().any(|task| has_run(task)) || self.is_done();
 
         let failed = failure::newest(ended.iter().copied());
         self.error = failed.and_then(|task| task.status.as_ref()?.err.clone());
@@ -211,6 +216,11 @@ impl Progress {
         } else {
             completed == ended.len() && completed >= self.wanted.max(1)
         };
+    }
+
+    /// Returns the IDs of the starting tasks. Only its node knows whether such a task already runs its command.
+    pub(in crate::commands) fn starting(&self) -> &[String] {
+        &self.starting
     }
 
     pub(in crate::commands) fn is_done(&self) -> bool {
@@ -241,8 +251,8 @@ impl Progress {
 
         let mut parts =
             vec![format!("{}/{} {}", self.running, self.wanted, if self.job { "completed" } else { "running" })];
-        if self.starting > 0 {
-            parts.push(format!("{} starting", self.starting));
+        if !self.starting.is_empty() {
+            parts.push(format!("{} starting", self.starting.len()));
         }
         if self.leftover > 0 {
             parts.push(format!("{} to stop", self.leftover));
@@ -441,12 +451,17 @@ mod tests {
         assert!(!Progress::of(&job(0), &[]).has_completed);
     }
 
-    /// Peers may become healthy only after the services that depend on them have been deployed.
     #[test]
-    fn started_does_not_require_health() {
+    fn task_without_a_process_has_not_started() {
         let progress = |state| Progress::of(&service(3), &[task(state, TaskState::RUNNING, TaskSpec::default(), "")]);
-        assert!(!progress(TaskState::PREPARING).has_started);
-        assert!(progress(TaskState::STARTING).has_started && !progress(TaskState::STARTING).is_healthy());
+        assert!(!progress(TaskState::PREPARING).has_started && progress(TaskState::RUNNING).has_started);
+        assert!(!progress(TaskState::STARTING).has_started && progress(TaskState::STARTING).starting().len() == 1);
+
+        for (error, has_started) in [("unable to find user app", false), ("task: non-zero exit (125)", true)] {
+            let mut failed = task(TaskState::FAILED, TaskState::SHUTDOWN, TaskSpec::default(), error);
+            failed.status.as_mut().unwrap().container_status.get_or_insert_default().exit_code = Some(125);
+            assert_eq!(Progress::of(&service(1), &[failed]).has_started, has_started, "{error}");
+        }
     }
 
     #[test]

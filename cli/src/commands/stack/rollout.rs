@@ -154,10 +154,14 @@ impl<'a> Rollout<'a> {
         let services = query::states(self.name, self.client).await?;
         let tasks = query::tasks(self.name, self.client).await?;
 
+        let has_waiting = self.watches.values().any(|watch| watch.step.is_some());
         for watch in self.watches.values_mut() {
             let Some(id) = &watch.id else { continue };
             let own = tasks.get(id).map(Vec::as_slice).unwrap_or_default();
             let has_new_outcome = watch.observe(services.get(id), own);
+            if has_waiting && self.stack.is_awaited(&watch.name, Condition::Started) {
+                watch.check_starting_tasks(self.client).await;
+            }
 
             if !self.wait.quiet || watch.has_failed() {
                 watch.report_task(own, &self.earlier_failures, self.client, output).await;

@@ -1,19 +1,26 @@
 //! Follows one service through a deployment: from waiting for its dependencies until it has converged or failed.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bollard::models::{Service, Task};
+use serde_json::Value;
+use tokio::time::timeout;
 
 use super::board::Row;
 use super::order::{self, Failure, Observed};
 use super::step::Step;
-use crate::client::Client;
+use crate::client::{Client, encoded};
 use crate::commands::output::Output;
 use crate::commands::service::{Progress, Stability, failure};
 use crate::compose::{Condition, Dependency};
 
 /// Maximum number of different task errors that are reported for one service.
 const REPORTS_MAX: usize = 3;
+/// Maximum number of starting tasks that are inspected in one poll.
+const INSPECTED_MAX: usize = 3;
+/// How long to wait for a task's node, which may be down.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One service of a deployment.
 #[derive(Debug)]
@@ -67,6 +74,23 @@ impl Watch<'_> {
             self.outcome = outcome;
         }
         has_changed
+    }
+
+    /// Counts the service as started if a task that is not healthy yet runs its command. Peers may become healthy only
+    /// after the services that depend on them have been deployed.
+    pub(super) async fn check_starting_tasks(&mut self, client: &Client) {
+        let Some(progress) = self.progress.as_mut().filter(|progress| !progress.has_started) else { return };
+        let ids: Vec<String> = progress.starting().iter().take(INSPECTED_MAX).cloned().collect();
+
+        for id in ids {
+            let path = format!("/containers/{}/json", encoded(&id));
+            if let Ok(Ok(container)) = timeout(INSPECT_TIMEOUT, client.get_json::<Value>(&path)).await
+                && container["State"]["Running"] == true
+            {
+                progress.has_started = true;
+                return;
+            }
+        }
     }
 
     pub(super) fn has_failed(&self) -> bool {
