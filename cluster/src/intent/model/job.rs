@@ -38,6 +38,11 @@ impl SlotSet {
         *self.0.entry(slot / u64::BITS).or_default() |= 1 << (slot % u64::BITS);
     }
 
+    /// Returns `true` if every slot of this set is also in `other`.
+    pub fn is_subset(&self, other: &Self) -> bool {
+        self.0.iter().all(|(word, bits)| bits & !other.0.get(word).copied().unwrap_or_default() == 0)
+    }
+
     pub fn contains(&self, slot: u32) -> bool {
         self.0.get(&(slot / u64::BITS)).is_some_and(|word| word & (1 << (slot % u64::BITS)) != 0)
     }

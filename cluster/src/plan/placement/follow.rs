@@ -60,11 +60,16 @@ impl PartialEq for Placed {
 impl Eq for Placed {}
 
 /// Returns `true` if only the progress of jobs has changed, which leaves their runners on the same nodes. A global job
-/// with a reservation is an exception, because completing it on a node frees resources there.
+/// is an exception if it has a reservation, because completing it frees resources, and if it starts again, because the
+/// cached placement may have left out the nodes on which it had completed.
 fn only_job_progress_differs(before: &Inputs, now: &Inputs) -> bool {
     let same = |before: &ServiceInput, now: &ServiceInput| {
         let frees_resources = now.global && now.reserved != Amounts::default();
-        before == now || (!frees_resources && ServiceInput { job: before.job.clone(), ..now.clone() } == *before)
+        let jobs = before.job.as_ref().zip(now.job.as_ref());
+        let starts_again = now.global && jobs.is_some_and(|(before, now)| !before.done.is_subset(&now.done));
+
+        before == now
+            || (!frees_resources && !starts_again && ServiceInput { job: before.job.clone(), ..now.clone() } == *before)
     };
 
     before.nodes == now.nodes

@@ -318,3 +318,23 @@ fn slots_are_pending_without_nodes() {
     assert_eq!(why.as_deref(), Some("no suitable node (no node is up)"));
     assert_eq!(placement.why(&service.id, 3), None);
 }
+
+#[test]
+fn completed_global_job_can_run_again() {
+    use crate::plan::placement::{Job, Placed, assignments};
+
+    let nodes = nodes(3);
+    let inputs =
+        |job| Inputs::new([ServiceInput { global: true, job: Some(job), ..service(1, 0) }].into(), nodes.clone());
+    let mut completed = Job::default();
+    for number in assignments::node_numbers(nodes.iter().map(|node| node.id)).into_values() {
+        completed.done.insert(number);
+    }
+
+    let mut placed = Placed::default();
+    placed.follow(inputs(completed));
+    assert_eq!(placed.assignments().iter().count(), 0);
+
+    placed.follow(inputs(Job::default()));
+    assert_eq!(placed.assignments().iter().count(), 3);
+}
