@@ -1,7 +1,7 @@
 //! Captures volumes as they are at one instant, so that they can be archived at the client's speed.
 //!
-//! A copy is consistent only if nothing writes while it is made. This holds for clones too, because each file is cloned
-//! separately. File times prove nothing, because writes through `mmap` need not change them. See
+//! A copy is consistent only if nothing writes while it is made. This holds for clones too, because each file is
+//! cloned separately. File times prove nothing, because writes through `mmap` need not change them. See
 //! `docs/internals/design/0063-consistent-backups.md`.
 
 use std::collections::{BTreeMap, BTreeSet};

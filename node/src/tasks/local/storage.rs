@@ -16,7 +16,8 @@ use crate::volumes::holds::Holds;
 use crate::volumes::inventory::InventoryRequest;
 use crate::volumes::{Volumes, users};
 
-/// A hold ends if the manager sends nothing for this long. The connection to a failed machine can stay open for longer.
+/// A hold ends if the manager sends nothing for this long. The connection to a failed machine can stay open for
+/// longer.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// How long a committed hold waits to learn the new location of its volumes.
 const COMMIT_MAX: Duration = Duration::from_secs(60);

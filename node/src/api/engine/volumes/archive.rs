@@ -189,8 +189,9 @@ pub(super) async fn send(
 
     // Hold back the last bytes, so that an archive whose source fails at the very end is not accepted as complete.
     let mut held = Bytes::new();
-    // The receiver cannot distinguish an interruption from the end of the input, and an archive that stops after a file
-    // that ends in zeros looks complete. Every piece therefore ends one byte into a block, where no archive can end.
+    // The receiver cannot distinguish an interruption from the end of the input, and an archive that stops after a
+    // file that ends in zeros looks complete. Every piece therefore ends one byte into a block, where no archive can
+    // end.
     let mut length = PIECE_BYTES_MAX - TAR_BLOCK_BYTES + 1;
     while let Some(piece) = archive.try_next().await.map_err(|why| ApiError::Conflict(why.to_string()))? {
         held = [held, piece].concat().into();
