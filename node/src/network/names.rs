@@ -139,7 +139,9 @@ fn withheld(
     for task in ports::tasks_of(views, service.id).iter().filter(|task| !task.report.state.is_final()) {
         let listeners = views.listening.get(&task.report.id);
         let accepted = listeners.map(|listeners| accepted_families(listeners, &service.spec.endpoint.ports));
-        tasks.push((task.report.addresses, accepted));
+        // A starting task has names before its ports are first reported.
+        let is_new = task.report.state == TaskState::Starting;
+        tasks.push((task.report.addresses, accepted.or(is_new.then_some(Families::NONE))));
 
         if task.reachable && named.remove(&task.report.addresses) {
             serving.push(accepted);
@@ -285,6 +287,9 @@ mod tests {
         let mut task = TaskView { reachable: true, desired: true, ..views.tasks[1].clone() };
         task.report.state = TaskState::Starting;
         task.report.addresses = views.blocks[&task.node].host(7);
+        views.tasks = vec![task.clone()];
+        assert_eq!(withheld(&views, &service, None, &HashSet::new()), [IpAddr::V6(task.report.addresses.v6)]);
+
         let mut foreign = task.clone();
         foreign.report.addresses = views.blocks[&views.members[2].id].host(7);
         let mut stopping = task.clone();
