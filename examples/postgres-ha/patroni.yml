@@ -17,12 +17,17 @@ bootstrap:
     ttl: 15
     loop_wait: 2
     retry_timeout: 6
-    # A commit is acknowledged only when a replica has it, and only that replica can be promoted.
+    # A commit is acknowledged only when the replicas that can be promoted have it, and never without a replica.
     synchronous_mode: true
     synchronous_mode_strict: true
+    # Both replicas are candidates while they are up, so the one that is further ahead wins. Otherwise writes could
+    # have to wait until the other replica has been rewound.
+    synchronous_node_count: 2
     postgresql:
       # A former primary discards the transactions that it never acknowledged, and becomes a replica.
       use_pg_rewind: true
+      # Patroni drops the replication slot of an absent member anyway, so the primary keeps a fixed amount of WAL.
+      use_slots: false
       parameters:
         wal_keep_size: 1GB
         wal_receiver_timeout: 10s
