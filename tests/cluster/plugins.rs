@@ -18,7 +18,7 @@ const STACK: &str = r#"
 services:
   rclone:
     image: box:1
-    command: [/rclone, serve, docker, --base-dir, TOP/host/mounts, --cache-dir, /state, --config, ""]
+    command: [/rclone, serve, docker, --base-dir, TOP/host/mounts, --cache-dir, /state, --config, "", --forget-state]
     cap_add: [SYS_ADMIN]
     devices: [/dev/fuse]
     volumes:
