@@ -130,7 +130,7 @@ pub(crate) fn write(world: &mut World, service: u64, node: usize, roll: u64) {
         volumes::draw(&mut command, roll);
     }
     if world.options.has(Fault::MixedVersions) {
-        volumes::draw_nfs(&mut command, roll);
+        volumes::draw_nfs(&mut command, roll, world.options.shares);
     }
     if world.options.slot_volumes {
         volumes::draw_per_slot(&mut command, roll);

@@ -18,9 +18,10 @@ pub(crate) const LEASE: Duration = Duration::from_secs(20);
 pub(crate) struct Fenced(BTreeSet<ServiceId>);
 
 impl Fenced {
-    /// Records that a node starts a container.
-    pub(crate) fn starts(&mut self, order: &TaskOrder) {
-        if order.fenced {
+    /// Records that a node starts a container. A task on a share also has a lease, but its service is not fenced.
+    pub(crate) fn starts(&mut self, node: &Node, order: &TaskOrder) {
+        let service = node.core().and_then(|core| core.intent().service(&order.service));
+        if order.fenced && service.is_none_or(|service| service.spec.is_fenced()) {
             self.0.insert(order.service);
         }
     }
@@ -29,9 +30,13 @@ impl Fenced {
         self.0.contains(service)
     }
 
-    /// Returns the containers of fenced services that run on a node.
+    /// Returns the running containers on a node that have a lease.
     pub(crate) fn running(&self, node: &Node) -> Vec<TaskId> {
-        node.containers.running().filter(|order| self.contains(&order.service)).map(|order| order.id).collect()
+        node.containers
+            .running()
+            .filter(|order| order.fenced || self.contains(&order.service))
+            .map(|order| order.id)
+            .collect()
     }
 
     /// Checks that no other node runs the slot of a fenced container that has just started on node `at`.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use shoal_cluster::intent::key::Key;
+use shoal_cluster::intent::model::service::PARTITION_LABEL;
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::container::{Mount, MountSource, VolumeName, VolumeOptions};
 use shoal_cluster::intent::model::service::volume_template::VolumeTemplate;
@@ -42,7 +43,9 @@ fn mount(spec: &mut ServiceSpec, random: &mut Stream) {
 }
 
 /// Adds an NFS volume to some services. Format 1 does not support such volumes.
-pub(super) fn draw_nfs(command: &mut Command, roll: u64) {
+///
+/// Unless `leased` is set, the service accepts two writers and fails over at once.
+pub(super) fn draw_nfs(command: &mut Command, roll: u64, leased: bool) {
     let mut random = Stream::new(&seed_bytes(roll), "elsewhere");
     let (spec, draws) = match command {
         Command::CreateService(spec) => (spec, true),
@@ -55,6 +58,9 @@ pub(super) fn draw_nfs(command: &mut Command, roll: u64) {
     if draws && random.below(USERS_OF) == 0 {
         let options = VolumeOptions { kind: "nfs".to_owned(), device: ":/data".to_owned(), options: String::new() };
         container.volume_options.insert(name(VOLUMES), options);
+        if !leased {
+            spec.labels.entry(PARTITION_LABEL.to_owned()).or_insert_with(|| "available".to_owned());
+        }
     }
 
     // `draw` may have replaced the list of mounts.
