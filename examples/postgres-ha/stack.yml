@@ -27,6 +27,8 @@ services:
   db:
     image: postgres-ha.test/patroni:1
     hostname: "db-{{.Task.Slot}}"
+    # As process 1, Patroni logs from its SIGCHLD handler, which can deadlock it during a promotion.
+    init: true
     environment:
       PATRONI_NAME: "db-{{.Task.Slot}}"
       PATRONI_RESTAPI_CONNECT_ADDRESS: "db-{{.Task.Slot}}:8008"
