@@ -10,7 +10,7 @@ use super::{Reports, truncate};
 use crate::limits::{DRIVER_NAME_BYTES_MAX, PLUGIN_ERROR_BYTES_MAX, PLUGINS_MAX};
 use crate::wire;
 
-/// The state of each volume plugin of a node, by name.
+/// Maps the name of each volume plugin on a node to the plugin's state.
 pub type PluginStates = BTreeMap<String, PluginState>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -48,7 +48,7 @@ pub struct PluginConfig {
 #[derive(Debug)]
 pub struct Plugins {
     config: PluginConfig,
-    /// The volumes that this node has created or mounted, by name.
+    /// The volumes that this node has created or mounted, keyed by volume name.
     volumes: Records<PluginVolume>,
     /// The mounts that have not been unmounted yet, by the id that the plugin was given.
     mounts: Records<MountRecord>,

@@ -32,7 +32,7 @@ pub(super) struct Rollout<'a> {
     stack: &'a Stack,
     wait: WaitArgs,
     client: &'a Client,
-    /// The services, by name.
+    /// The services of the deployment, keyed by service name.
     watches: BTreeMap<String, Watch<'a>>,
     /// The IDs of the tasks that had failed before the deployment.
     earlier_failures: BTreeSet<String>,

@@ -51,7 +51,7 @@ impl Extensible for Runs {}
 pub struct Run {
     /// Identifies the run, and is the revision of its tasks. All managers derive the same revision for a tick.
     pub revision: u64,
-    /// Orders the runs. It is the time at which the run was due, but always greater than that of the previous run.
+    /// The sequence number of the run. This is its due time, increased if necessary to exceed the previous number.
     pub order: u64,
     /// The revision of the task spec when the run started.
     pub spec: u64,

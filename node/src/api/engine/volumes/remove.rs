@@ -189,7 +189,7 @@ pub(crate) async fn prune(
 }
 
 /// Returns `false` for shares, for the volumes of slots that were scaled down, and for old copies. An old copy may be
-/// all that is left of a volume that was given up, so it is removed only by name.
+/// the last copy of a lost volume, so only an explicit `volume rm` removes it.
 fn may_prune(views: &Views, own: NodeId, volume: &Volume) -> bool {
     let name = &volume.name;
     let is_copy = match views.volumes.get(name) {
