@@ -13,6 +13,16 @@ pub fn lines(text: &str) -> String {
     escape(text, &['\n', '\t'])
 }
 
+/// Like [`line()`], but also shortens the result to `bytes_max` bytes plus an ellipsis.
+pub fn short_line(text: &str, bytes_max: usize) -> String {
+    let mut escaped = line(&text[..text.ceil_char_boundary(bytes_max.saturating_add(1).min(text.len()))]);
+    if escaped.len() > bytes_max {
+        escaped.truncate(escaped.floor_char_boundary(bytes_max));
+        escaped.push('…');
+    }
+    escaped
+}
+
 fn escape(text: &str, kept: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
@@ -43,6 +53,13 @@ mod tests {
         assert_eq!(line(HOSTILE), r"é\u001b]0;x\u0007\r\n\t\u009b\u202e\");
         assert_eq!(line(&line(HOSTILE)), line(HOSTILE));
         assert_eq!(lines("a\n\tb\r\x1b"), "a\n\tb\\r\\u001b");
+    }
+
+    #[test]
+    fn long_lines_are_shortened_between_characters() {
+        assert_eq!(short_line("abc", 3), "abc");
+        assert_eq!(short_line("ééé", 3), "é…");
+        assert_eq!(short_line("\x1bab", 4), r"\u00…");
     }
 
     #[test]

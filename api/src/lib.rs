@@ -1,10 +1,15 @@
 //! Types and text formats of the API, shared by the daemon and its clients.
 
+pub mod alerts;
+pub mod audit;
 pub mod ca;
+pub mod dashboard;
 pub mod escape;
 pub mod extra_hosts;
 pub mod lenient;
 pub mod paths;
+pub mod problems;
+pub mod resources;
 pub mod schedules;
 pub mod services;
 pub mod snapshot;

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// The label that names the stack of a service.
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+
 /// The label on log lines that shoal itself inserts into a task's log stream.
 pub const NOTE_LABEL: &str = "shoal.note";
 
@@ -25,9 +28,15 @@ pub struct ServiceVersion {
     pub written_at: String,
     /// Name of the node that wrote this version, or its ID if the node is no longer known.
     pub author: String,
+    /// The user who wrote this version. Absent if the version was written before format 8.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
     pub image: String,
     /// Number of replicas. Absent for global services.
     pub replicas: Option<u32>,
     /// The rollout state. For an earlier version, this is the state at the time it was replaced.
     pub state: String,
+    /// The spec in Docker's format. Only present if the request has the parameter `specs`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spec: Option<serde_json::Value>,
 }

@@ -6,9 +6,12 @@
 //! Doc comments on clap types are help text. After changing them, update `docs/reference/cli.md` by running this
 //! crate's unit tests with `SHOAL_UPDATE_DOCS=1`.
 
+mod alert;
+mod audit;
 mod backup;
 mod ca;
 mod conflicts;
+pub mod dashboard;
 mod data;
 mod doctor;
 pub mod enter;
@@ -98,6 +101,9 @@ pub struct DemoArgs {
     /// Leave the three nodes running afterwards, and print how to use them.
     #[arg(long, conflicts_with = "clean")]
     pub keep: bool,
+    /// Start the nodes with a few services, and open the dashboard. You can then kill nodes and watch.
+    #[arg(long, conflicts_with_all = ["clean", "keep"])]
+    pub dashboard: bool,
     /// Stop an earlier demo and remove its containers, namespaces and files.
     #[arg(long)]
     pub clean: bool,
@@ -148,6 +154,17 @@ pub enum ClientCommand {
     /// Show whether all nodes agree on the cluster state, and which nodes are behind.
     #[command(after_help = examples::STATUS)]
     Status(status::StatusArgs),
+    /// Open the web dashboard.
+    ///
+    /// This command prints a link that signs in one browser. The link works once, within five minutes.
+    #[command(after_help = examples::DASHBOARD)]
+    Dashboard(dashboard::DashboardArgs),
+    /// Manage the webhooks that receive alerts.
+    #[command(subcommand)]
+    Alert(alert::AlertCommand),
+    /// Show who changed the cluster, ran commands or read logs.
+    #[command(after_help = examples::AUDIT)]
+    Audit(audit::AuditArgs),
     /// Show the progress of an upgrade, and control whether nodes can still be downgraded.
     #[command(after_help = examples::UPGRADE)]
     Upgrade(upgrade::UpgradeArgs),
@@ -252,6 +269,9 @@ async fn execute(command: ClientCommand, socket: &Path) -> anyhow::Result<ExitCo
         ClientCommand::Plan(args) => plan::plan(args, &client, &mut output).await,
         ClientCommand::Why(args) => plan::why(args, &client, &mut output).await,
         ClientCommand::Status(args) => status::run(args, &client, &mut output).await,
+        ClientCommand::Dashboard(args) => dashboard::run(&args, &client, &mut output).await,
+        ClientCommand::Alert(command) => alert::run(command, &client, &mut output).await,
+        ClientCommand::Audit(args) => audit::run(&args, &client, &mut output).await,
         ClientCommand::Upgrade(args) => upgrade::run(&args, &client, &mut output).await,
         ClientCommand::Login(args) => login::run(args, &client, &mut output).await,
         ClientCommand::Leave { force } => node::leave(force, &client, &mut output).await,

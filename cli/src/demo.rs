@@ -6,6 +6,7 @@
 
 mod dns;
 pub mod image_builder;
+mod interactive;
 mod lab;
 mod leftovers;
 mod namespace;
@@ -80,8 +81,11 @@ async fn demonstrate(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     }
 
     let mut lab = Lab::new(directory);
+    let work = async {
+        if args.dashboard { interactive::run(&mut lab, &printer).await } else { steps::run(&mut lab, &printer).await }
+    };
     let end = tokio::select! {
-        done = steps::run(&mut lab, &printer) => Outcome::Done(done),
+        done = work => Outcome::Done(done),
         () = stop.received() => Outcome::Interrupted,
     };
     finish(args, &printer, end, &mut lab, leftovers)

@@ -2,6 +2,7 @@
 
 mod command;
 mod error;
+mod monitoring;
 mod trust;
 
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 pub use command::{Command, NewObject, Receipt};
 pub use error::CommandError;
+pub use monitoring::{MonitoringCommand, NewReceiver};
 pub use trust::{TrustCommand, TrustError};
 
 use crate::address::Addresses;

@@ -67,8 +67,8 @@ pub use clock::{Instant, Now};
 pub use config::Config;
 pub use id::{NodeId, ObjectId, ServiceId, TaskId};
 pub use io::{
-    Action, Command, CommandError, Event, Input, NewObject, Receipt, TaskCommand, TaskEvent, TaskOrder, TaskOutcome,
-    TrustCommand,
+    Action, Command, CommandError, Event, Input, MonitoringCommand, NewObject, Receipt, TaskCommand, TaskEvent,
+    TaskOrder, TaskOutcome, TrustCommand,
 };
 pub use view::Views;
 
@@ -175,8 +175,18 @@ impl Cluster {
         let mut agent = Agent::new(own, epoch);
         agent.avoided_blocks.clone_from(&config.avoided_blocks);
 
-        let mut ctx =
-            Context { own, config, now, intent, membership, reports, plan, gossip, outbox: Outbox::default() };
+        let mut ctx = Context {
+            own,
+            config,
+            now,
+            intent,
+            membership,
+            reports,
+            plan,
+            gossip,
+            outbox: Outbox::default(),
+            user: None,
+        };
         ctx.outbox.persist(&Record::Start(epoch));
         removal::restore(&mut ctx);
         if alone {

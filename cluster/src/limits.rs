@@ -50,6 +50,12 @@ pub const OBJECTS_MAX: usize = 10_000;
 pub const SHARES_MAX: usize = 1_000;
 /// The maximum number of image tags that the cluster records. Beyond that, the oldest records are removed.
 pub const IMAGE_TAGS_MAX: usize = 2_000;
+/// The maximum number of webhooks that receive alerts.
+pub const RECEIVERS_MAX: usize = 16;
+/// The maximum number of browsers that are signed in to the dashboard.
+pub const LOGINS_MAX: usize = 256;
+/// The maximum length of a user's name in the history of a service.
+pub const USER_BYTES_MAX: usize = 96;
 /// The maximum length of a volume driver's name.
 pub const DRIVER_NAME_BYTES_MAX: usize = 64;
 /// The maximum number of plugins that one node watches and reports.

@@ -16,6 +16,7 @@ use crate::intent::conflict::Conflict;
 use crate::intent::format::Upgrade;
 use crate::intent::model::image_tag::ImageTags;
 use crate::intent::model::job::SlotSet;
+use crate::intent::model::monitoring::Monitoring;
 use crate::intent::model::node::{NodeIntent, NodeTimes};
 use crate::intent::model::object::{DataKind, DataSpec, Encrypted, NetworkSpec, Objects};
 use crate::intent::model::service::container::{VolumeName, VolumeOptions};
@@ -101,6 +102,8 @@ pub struct Views {
     pub images_away: BTreeMap<String, BTreeSet<NodeId>>,
     /// The image that a manager last loaded, pulled or tagged under each name.
     pub image_tags: ImageTags,
+    /// The receivers of alerts, the alerts that they have been sent, and the logins of the dashboard.
+    pub monitoring: Monitoring,
     /// The last reported resource usage of each task, even if its node is down.
     pub usage: BTreeMap<TaskId, Usage>,
     /// The conditions of the nodes that are up. Nodes without conditions are omitted.
@@ -254,6 +257,13 @@ impl Views {
         let live = self.tasks.iter().filter(|task| task.node == *at && task.reachable && !task.report.state.is_final());
         let slots: BTreeSet<(ServiceId, u32)> = live.map(|task| (task.report.service, task.report.slot)).collect();
         !slots.contains(slot) && slots.iter().any(|other| assignments.get(other).is_none())
+    }
+
+    /// Returns the tasks of one service, including its finished tasks.
+    pub fn tasks_of(&self, service: &ServiceId) -> &[TaskView] {
+        let start = self.tasks.partition_point(|task| task.report.service < *service);
+        let end = self.tasks.partition_point(|task| task.report.service <= *service);
+        &self.tasks[start..end]
     }
 
     pub fn task(&self, id: &TaskId) -> Option<&TaskView> {

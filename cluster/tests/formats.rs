@@ -102,6 +102,51 @@ fn image_tags_need_format_6_and_survive_restarts() {
 }
 
 #[test]
+fn alerts_and_users_need_format_8_but_logins_do_not() {
+    use shoal_cluster::intent::model::monitoring::Login;
+    use shoal_cluster::intent::model::object::ObjectName;
+    use shoal_cluster::io::NewReceiver;
+    use shoal_cluster::signer::vault::Plain;
+    use shoal_cluster::{MonitoringCommand, ObjectId};
+
+    let id = ObjectId([1; 16]);
+    let name = ObjectName::new("hook").unwrap();
+    let url = Plain(b"http://example.com".to_vec());
+    let receiver = NewReceiver { id, name: name.clone(), format: "json".into(), host: "a".into(), url, delay_ms: 1 };
+    let add_receiver = Command::Monitoring(MonitoringCommand::AddReceiver(receiver));
+    let create = |name: &str| {
+        let mut spec = with_nfs(name);
+        spec.task.container = Default::default();
+        Command::ByUser { user: "ada".into(), command: Box::new(Command::CreateService(spec)) }
+    };
+
+    let mut world = World::tuned(2, |config| config.meta.wire_version = if config.epoch == 1 { 7 } else { FORMAT });
+    world.run_until("the format is 7", |world| in_force(world) == [7; 2]);
+    assert!(matches!(world.apply(0, add_receiver.clone()), Err(CommandError::FormatBehind { .. })));
+    let login = Login { id, user: "ada".into(), is_read_only: false, until_ms: u64::MAX };
+    world.apply(0, Command::Monitoring(MonitoringCommand::AddLogin(login))).unwrap();
+    world.apply(0, create("early")).unwrap();
+
+    replace(&mut world, 0);
+    replace(&mut world, 1);
+    world.run_until("the format is raised", |world| in_force(world) == [FORMAT; 2]);
+    world.apply(0, create("late")).unwrap();
+    world.apply(0, add_receiver).unwrap();
+    let failure = MonitoringCommand::RecordDelivery { receiver: id, error: Some("refused".into()) };
+    world.apply(0, Command::Monitoring(failure)).unwrap();
+    world.run_until("the records arrive", |world| world.views(1).monitoring.deliveries.len() == 1 && world.agreed());
+
+    world.crash(0);
+    replace(&mut world, 1);
+    let views = world.views(1).clone();
+    assert_eq!(views.services.iter().map(|service| service.users.len()).collect::<Vec<_>>(), [0, 1]);
+    assert_eq!([views.monitoring.logins.len(), views.monitoring.receivers.len()], [1, 1]);
+
+    world.apply(1, Command::Monitoring(MonitoringCommand::RemoveReceiver(name))).unwrap();
+    assert!(world.views(1).monitoring.deliveries.is_empty());
+}
+
+#[test]
 fn operator_can_hold_the_format() {
     let mut world = World::tuned(2, replaced_at_restart);
     world.run_until("all agree", World::agreed);

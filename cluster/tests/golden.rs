@@ -186,6 +186,7 @@ impl IntoService for ServiceSpec {
             ports_ms: BTreeMap::new(),
             contents: BTreeMap::new(),
             scheduled: None,
+            users: Default::default(),
             spec: self,
         }
     }
@@ -325,6 +326,7 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         runtime_option_vectors(),
         networking_vectors(),
         start_failure_vectors(),
+        monitoring_vectors(),
     ]
     .concat()
 }
@@ -467,6 +469,37 @@ fn listening_vectors() -> Vec<(&'static str, Vec<u8>)> {
 fn image_tag_vectors() -> Vec<(&'static str, Vec<u8>)> {
     let tag = ImageTag { reference: "web:1".into(), digest: "a".into(), in_registry: Some("b".into()) };
     vec![("value image tag", extension::encode(&tag))]
+}
+
+fn monitoring_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    use shoal_cluster::intent::model::monitoring::{Delivery, Login, Receiver, SentAlert};
+
+    let id = ObjectId([0x44; 16]);
+    let url = shoal_cluster::intent::trust::keyring::Wrapped { ring: id, encrypted: vec![1] };
+    let name = ObjectName::new("a").unwrap();
+    let receiver = Receiver { id, name, format: "b".into(), host: "c".into(), url, delay_ms: 2 };
+    let delivery =
+        Delivery { receiver: id, failures: 2, in_a_row: 1, failed_on: NodeId([0x11; 32]), error: "a".into() };
+    let login = Login { id, user: "a".into(), is_read_only: true, until_ms: 2 };
+    let alert = SentAlert {
+        receiver: id,
+        kind: "a".into(),
+        subject: "b".into(),
+        summary: "c".into(),
+        occurrence: 2,
+        is_resolved: true,
+        since_ms: 3,
+        sent_ms: 4,
+    };
+    let with_users = Service { users: [(2, "ada".into())].into(), ..service() };
+
+    vec![
+        ("value receiver", extension::encode(&receiver)),
+        ("value delivery", extension::encode(&delivery)),
+        ("value sent alert", extension::encode(&alert)),
+        ("value login", extension::encode(&login)),
+        ("value users of a service", extension::encode(&with_users).split_off(wire::encode(&with_users).len())),
+    ]
 }
 
 fn schedule_vectors() -> Vec<(&'static str, Vec<u8>)> {

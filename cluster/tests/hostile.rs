@@ -16,6 +16,7 @@ use shoal_cluster::id::RolloutId;
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::key::{Key, Kind};
 use shoal_cluster::intent::model::job::Completions;
+use shoal_cluster::intent::model::monitoring::SentAlert;
 use shoal_cluster::intent::model::object::{ObjectName, Part};
 use shoal_cluster::limits::{MESSAGE_BYTES_MAX, RECORD_BYTES_MAX};
 use shoal_cluster::name::Name;
@@ -61,6 +62,7 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
     let volume: (Key, NodeId) = wire::decode(&value("volume claim")).unwrap();
     let completions: (Key, Completions) = wire::decode(&value("completions")).unwrap();
     let id = shoal_cluster::ObjectId([0x55; 16]);
+    let receiver = shoal_cluster::ObjectId([0x44; 16]);
     let object = |kind, name| Key::object(kind, &ObjectName::new(name).unwrap());
 
     vec![
@@ -97,6 +99,10 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (shoal_cluster::intent::model::image_tag::key("web:1"), value("value image tag")),
         (Key::service(&web), value("value scheduled job")),
         (Key::runs(&ServiceId([0x22; 16])), value("value runs")),
+        (Key::of(Kind::Receiver, "a"), value("value receiver")),
+        (Key::of(Kind::Delivery, receiver), value("value delivery")),
+        (Key::of(Kind::SentAlert, SentAlert::name_of(&receiver, "a", "b")), value("value sent alert")),
+        (Key::of(Kind::Login, receiver), value("value login")),
     ]
 }
 

@@ -14,6 +14,7 @@ mod lookup;
 mod scopes;
 mod server;
 mod short;
+mod stats;
 mod table;
 
 use std::collections::HashMap;
@@ -38,6 +39,7 @@ use crate::server::Shared;
 pub use crate::clients::Network;
 pub use crate::details::{Details, SHORT_ID_CHARS, ServiceDetails};
 pub use crate::filters::Filters;
+pub use crate::stats::Stats;
 
 /// The size of the UDP socket buffers. With the kernel's default, half of a burst of 1,000 queries is lost.
 const BUFFER_BYTES: usize = 1 << 20;
@@ -109,6 +111,10 @@ impl DnsServer {
         let forwarder = Forwarder::new(config.upstreams, config.resolv_conf, timeout);
         let shared = Arc::new(Shared::new(forwarder, config.forwards_max, Clients::new(config.allowed)));
         Self { shared, listeners: Mutex::default(), reading: TaskTracker::new() }
+    }
+
+    pub fn stats(&self) -> Stats {
+        self.shared.counters.read()
     }
 
     /// Starts listening on `address` over UDP and TCP, in the network namespace of the calling thread.

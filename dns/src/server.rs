@@ -25,6 +25,7 @@ use crate::clients::Clients;
 use crate::forward::{Forwarder, Question};
 use crate::handler::{ZoneHandler, bytes_max, encode, udp_bytes_max};
 use crate::short;
+use crate::stats::Counters;
 
 /// The maximum size of a query. The kernel truncates longer datagrams, which then fail to parse.
 const QUESTION_BYTES_MAX: usize = 4096;
@@ -40,6 +41,7 @@ pub(crate) struct Shared {
     pub(crate) own: Mutex<Vec<SocketAddr>>,
     /// Cancelled when the listeners must stop reading queries.
     pub(crate) finishing: CancellationToken,
+    pub(crate) counters: Counters,
     clients: Clients,
 }
 
@@ -70,6 +72,7 @@ impl Shared {
             forwards: Arc::new(Semaphore::new(forwards_max)),
             own: Mutex::default(),
             finishing: CancellationToken::new(),
+            counters: Counters::default(),
             clients,
         }
     }
@@ -84,15 +87,17 @@ impl Shared {
         let client = from.ip().to_canonical();
         let table = &self.handler.table;
         let is_allowed = client.is_loopback() || table.is_of_overlay(client) || self.clients.allows(client);
-        let answer = if !is_allowed {
-            header_only_answer(bytes, ResponseCode::Refused)
+        let counters = &self.counters;
+        let (counter, answer) = if !is_allowed {
+            (&counters.rejected, header_only_answer(bytes, ResponseCode::Refused))
         } else if short::answer(table, client, bytes, protocol == Protocol::Tcp, out).is_some() {
+            counters.local.increment();
             return Outcome::Answered;
         } else if let Some(code) = header_error(bytes) {
-            header_only_answer(bytes, code)
+            (&counters.rejected, header_only_answer(bytes, code))
         } else if let Ok(request) = Request::from_bytes(bytes.to_vec(), from, protocol) {
             match self.handler.decide(&request) {
-                Decision::Answer(answer) => encode(&request, answer),
+                Decision::Answer(answer) => (&counters.local, encode(&request, answer)),
                 Decision::Forward => match question(&request).zip(self.forwards.clone().try_acquire_owned().ok()) {
                     Some((question, permit)) => {
                         return Outcome::Forward(Box::new(Forward {
@@ -101,12 +106,13 @@ impl Shared {
                             permit,
                         }));
                     }
-                    None => encode(&request, Answer::error(ResponseCode::ServFail)),
+                    None => (&counters.failed, encode(&request, Answer::error(ResponseCode::ServFail))),
                 },
             }
         } else {
-            header_only_answer(bytes, ResponseCode::FormErr)
+            (&counters.rejected, header_only_answer(bytes, ResponseCode::FormErr))
         };
+        counter.increment();
 
         let Some(answer) = answer else { return Outcome::Ignore };
         out.extend(answer);
@@ -119,6 +125,9 @@ impl Shared {
         let own = self.own.lock().clone();
         let answer = self.forwarder.forward(&question, &own).await;
         drop(permit);
+
+        let counter = if answer.is_some() { &self.counters.forwarded } else { &self.counters.failed };
+        counter.increment();
 
         match answer {
             Some(bytes) if bytes.len() <= bytes_max => bytes,

@@ -8,6 +8,7 @@
 mod engine;
 mod http;
 mod lookup;
+mod monitoring;
 mod router;
 pub mod shoal;
 mod swarm;
@@ -33,6 +34,7 @@ use crate::driver::commands::{self, Applied, ApplyError, CommandRequest};
 use crate::driver::view_throttle::ViewRefresh;
 use crate::executor::health::HealthStates;
 use crate::images::sources::Sources;
+use crate::monitoring::{MemberSources, Monitoring};
 use crate::network::ports::Ports;
 use crate::tasks::TaskRouter;
 use crate::transport::duplicates::DuplicateNodes;
@@ -43,6 +45,8 @@ pub use engine::events::{Events, watch as watch_events};
 pub use engine::exec::Instances as Execs;
 pub use http::server::Server;
 pub use http::socket::{ApiSocket, SocketError};
+pub use monitoring::alerts::send as send_alerts;
+pub use monitoring::dashboard::{DashboardConfig, parse_url as parse_dashboard_url};
 pub use swarm::lock::Unlock;
 pub use swarm::membership::{Endpoints, JoinRequest, MembershipState};
 pub use swarm::spec::{APPARMOR, accept_outline, to_model_spelling, validate_offline};
@@ -76,6 +80,8 @@ pub struct NodeHandle {
     pub copies: Arc<DuplicateNodes>,
     /// The published ports of this node.
     pub ports: Arc<Ports>,
+    /// The audit log, and the sources of metrics and resource usage.
+    pub monitoring: Arc<Monitoring>,
 }
 
 /// Facts about the node that do not change while it runs, and accessors for its counters.
@@ -162,7 +168,16 @@ impl NodeHandle {
     /// Sends a command to the core and waits until the change is on this node's disk. If another node is up, this also
     /// waits briefly for that node to confirm its copy.
     async fn apply(&self, command: Command) -> Result<Applied, ApplyError> {
+        let command = match monitoring::audit::current_user() {
+            Some(user) => Command::ByUser { user, command: Box::new(command) },
+            None => command,
+        };
         commands::apply(&self.commands, command).await
+    }
+
+    /// Returns the sources that only a running member has.
+    fn member_sources(&self) -> Result<&MemberSources, ApiError> {
+        self.monitoring.member.as_ref().ok_or(if self.is_locked() { ApiError::Locked } else { ApiError::NotInCluster })
     }
 }
 

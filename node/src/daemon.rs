@@ -13,6 +13,7 @@ mod engine;
 mod generic_resources;
 mod ingress_cache;
 mod members;
+mod monitoring;
 mod node;
 mod node_info;
 mod restart;
@@ -38,6 +39,7 @@ use self::tunnel_cache::LastTunnels;
 use self::unlock::UnlockOutcome;
 use crate::api::{self, ApiSocket, Server};
 use crate::identity::{Identity, IdentityError};
+use crate::monitoring::audit::AuditLog;
 use crate::network::ports::Ports;
 use crate::store::DataDirectory;
 use crate::sys::host;
@@ -103,12 +105,23 @@ async fn run_node(args: &mut UpArgs) -> anyhow::Result<()> {
         }
         None => api::bind(&args.socket).await?,
     };
-    let server = Server::start(socket.clone());
+    if let Some(group) = &args.socket_group {
+        socket.share_with(group)?;
+    }
+    let server = Server::start(socket.clone(), args.dashboard());
+    server.open_ports(args.metrics_listen).await?;
 
-    let has_left = enter_and_run(args, &directory, identity, early, &server).await;
+    let audit = Arc::new(AuditLog::open(directory.path()));
+    let has_left = enter_and_run(args, &directory, identity, early, Arc::clone(&audit), &server).await;
     server.finish().await;
+    if !has_left? {
+        return Ok(());
+    }
 
-    if has_left? && args.engine { Err(engine::re_execute(&socket)) } else { Ok(()) }
+    if let Err(error) = audit.set_aside() {
+        tracing::warn!(%error, "cannot move the audit log of the old cluster to audit.old");
+    }
+    if args.engine { Err(engine::re_execute(&socket)) } else { Ok(()) }
 }
 
 /// Obtains an identity, starts the node and runs it. Returns `true` if the node has permanently left its cluster.
@@ -117,9 +130,10 @@ async fn enter_and_run(
     directory: &DataDirectory,
     loaded: Option<Identity>,
     early: EarlyServices,
+    audit: Arc<AuditLog>,
     server: &Server,
 ) -> anyhow::Result<bool> {
-    let stores = Stores::open(args, directory.path()).await?;
+    let stores = Stores::open(args, directory.path(), audit).await?;
 
     let (identity, entered) = match bootstrap::from_flags(args, loaded).await {
         Ok(Some(found)) => found,

@@ -5,7 +5,7 @@
 //!
 //! The modules form layers, and a module only imports from the layers below it. From the bottom, they are `sys`,
 //! `store`, `telemetry`, `identity`, `transport`, `driver`, `volumes`, `images`, `network`, `executor`, `tasks`,
-//! `diagnostics`, `api` and `daemon`.
+//! `diagnostics`, `monitoring`, `api` and `daemon`.
 
 #![allow(unreachable_pub, reason = "`pub` marks the items that a module offers to the other modules")]
 
@@ -16,6 +16,7 @@ mod driver;
 mod executor;
 mod identity;
 mod images;
+mod monitoring;
 mod network;
 mod store;
 mod sys;

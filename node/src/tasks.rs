@@ -32,7 +32,7 @@ use crate::volumes::inventory::InventoryRequest;
 
 pub use access::check as check_access;
 pub use local::{Examine, LocalTasks};
-pub use remote::{clock_of, router};
+pub use remote::{clock_of, querier, router};
 pub use serve::serve;
 
 /// The maximum number of tasks in one log request.
@@ -44,6 +44,12 @@ const WAITING_MAX: usize = 4;
 
 /// Returns access to the tasks of a node.
 pub type TaskRouter = Arc<dyn Fn(NodeId) -> Arc<dyn Tasks> + Send + Sync>;
+
+/// Exchanges one request and one response, both in JSON.
+///
+/// To send a query, the first argument is the node to ask. To handle a query, it is the node that asks. That node can
+/// be a worker, so the handler must check its role.
+pub type QueryFn = Arc<dyn Fn(NodeId, Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, TaskError>> + Send + Sync>;
 
 /// The tasks of one node.
 pub trait Tasks: Send + Sync {

@@ -3,14 +3,15 @@
 use crate::sources::{self, Module, production_modules, read, root};
 
 /// The folder of each crate, and the shoal crates that it may depend on.
-pub(crate) const CRATES: [(&str, &[&str]); 9] = [
+pub(crate) const CRATES: [(&str, &[&str]); 10] = [
     ("cluster", &[]),
     ("api", &["cluster"]),
+    ("dashboard", &["api", "cluster"]),
     ("dns", &["cluster"]),
     ("overlay", &["cluster"]),
     ("runtime/images", &[]),
     ("runtime/containers", &[]),
-    ("node", &["api", "cluster", "dns", "overlay", "images", "containers"]),
+    ("node", &["api", "cluster", "dashboard", "dns", "overlay", "images", "containers"]),
     ("cli", &["api", "cluster", "overlay", "images", "containers", "node", "simulations"]),
     ("simulations", &["cluster"]),
 ];
@@ -47,7 +48,7 @@ const CORE_LAYERS: [(&str, &[&str]); 5] = [
 ];
 
 /// The modules of the daemon, from the bottom up. A module may import only the modules before it.
-const NODE_LAYERS: [&str; 14] = [
+const NODE_LAYERS: [&str; 15] = [
     "sys",
     "store",
     "telemetry",
@@ -60,6 +61,7 @@ const NODE_LAYERS: [&str; 14] = [
     "executor",
     "tasks",
     "diagnostics",
+    "monitoring",
     "api",
     "daemon",
 ];

@@ -24,6 +24,9 @@ Examples:
   # Start three nodes, deploy a service, kill a node, and clean up
   shoal demo
 
+  # Open the dashboard, kill nodes and watch
+  shoal demo --dashboard
+
   # Keep the cluster running to experiment with it, and remove it later
   shoal demo --keep
   shoal demo --clean";
@@ -38,6 +41,36 @@ Examples:
 
   # Check that two specific nodes can be drained together
   shoal simulate --stack compose.yaml --nodes nodes.toml --drain node1,node2";
+
+pub(super) const DASHBOARD: &str = "\
+Examples:
+  # Print a link and open it
+  shoal dashboard
+
+  # Sign in a wall display for 30 days, without the right to change anything
+  shoal dashboard --read-only --ttl 720h --no-open
+
+  # Sign out all browsers
+  shoal dashboard --revoke";
+
+pub(super) const ALERT_ADD: &str = "\
+Examples:
+  # Send alerts to a phone through ntfy
+  shoal alert add https://ntfy.sh/my-secret-topic
+
+  # Send alerts to Slack after two minutes, and keep the URL out of the shell's history
+  shoal alert add --name team --delay 2m - < slack-url.txt";
+
+pub(super) const AUDIT: &str = "\
+Examples:
+  # Show the last 100 entries of all nodes
+  shoal audit
+
+  # Show what one user did in the last day
+  shoal audit --user ada --since 24h --tail all
+
+  # Find out who changed a service
+  shoal audit web";
 
 pub(super) const COMPLETION: &str = "\
 Examples:

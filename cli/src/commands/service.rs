@@ -96,7 +96,7 @@ pub enum ServiceCommand {
     /// Run a scheduled job now, and wait until the run has ended.
     #[command(after_help = examples::SERVICE_RUN)]
     Run(schedule::RunArgs),
-    /// List the versions of a service, with the time and node of each change.
+    /// List the versions of a service, with the time, node and user of each change.
     History {
         /// Service name or ID.
         #[arg(value_name = "SERVICE")]

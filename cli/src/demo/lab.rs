@@ -6,7 +6,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -22,6 +22,8 @@ use super::process::ProcessFilter;
 pub(super) const HOSTS: u8 = 3;
 /// The port on which nodes listen.
 const PORT: u16 = 7946;
+/// The address of each node's dashboard.
+pub(super) const DASHBOARD: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 7980);
 /// Number of log lines that are shown for each node after a failure.
 const LOG_LINES: usize = 15;
 
@@ -184,6 +186,8 @@ impl Host {
         let mut command = Command::new(std::env::current_exe().context("cannot find the shoal executable")?);
         command.arg("--socket").arg(&self.socket).args(["up", "--name", &self.name, "--listen", &self.seed()]);
         command.arg("--data-dir").arg(self.directory.join("data"));
+        // The address exists only in the host's own namespace.
+        command.args(["--dashboard-listen", &DASHBOARD.to_string()]);
         if let Some((seed, token)) = join {
             // Pass the token in the environment, because every user can read a command line.
             command.args(["--seed", seed]).env("SHOAL_TOKEN", token);
@@ -204,6 +208,8 @@ impl Host {
             "DNS_ALLOW",
             "UPSTREAM",
             "INTERFACE",
+            "METRICS_LISTEN",
+            "DASHBOARD_URL",
             "LOG_FORMAT",
             "LOG",
         ] {

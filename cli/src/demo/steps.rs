@@ -20,7 +20,7 @@ use super::whoami;
 const SERVICE_NAME: &str = "web.shoal.internal.";
 /// The URL of the service from inside a container.
 const SERVICE_URL: &str = "http://web/";
-const IMAGE: &str = "whoami:latest";
+pub(super) const IMAGE: &str = "whoami:latest";
 const REPLICAS: i64 = 3;
 /// The published port of the service.
 const PORT: u16 = 8080;
@@ -50,9 +50,7 @@ struct Figures {
 
 pub(super) async fn run(lab: &mut Lab, printer: &Printer) -> anyhow::Result<()> {
     let mut figures = Figures::default();
-    create_hosts(lab, printer)?;
-    start_nodes(lab, printer).await?;
-    load_image(lab, printer).await?;
+    start_cluster(lab, printer).await?;
     figures.created = create_service(lab, printer).await?;
     resolve_everywhere(lab, printer).await?;
     fetch_across(lab, printer).await?;
@@ -62,6 +60,13 @@ pub(super) async fn run(lab: &mut Lab, printer: &Printer) -> anyhow::Result<()> 
     figures.rejoined = start_again(lab, printer).await?;
     print(printer, &figures);
     Ok(())
+}
+
+/// Starts three nodes, and loads the image.
+pub(super) async fn start_cluster(lab: &mut Lab, printer: &Printer) -> anyhow::Result<()> {
+    create_hosts(lab, printer)?;
+    start_nodes(lab, printer).await?;
+    load_image(lab, printer).await
 }
 
 fn create_hosts(lab: &Lab, printer: &Printer) -> anyhow::Result<()> {
@@ -97,7 +102,7 @@ async fn start_nodes(lab: &mut Lab, printer: &Printer) -> anyhow::Result<()> {
 }
 
 /// Waits until a host's node responds, and records its ID.
-async fn wait_for_api(lab: &mut Lab, index: usize) -> anyhow::Result<()> {
+pub(super) async fn wait_for_api(lab: &mut Lab, index: usize) -> anyhow::Result<()> {
     let deadline = Instant::now() + TIMEOUT;
     let id = loop {
         match observe::id(&lab.hosts[index]).await {

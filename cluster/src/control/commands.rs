@@ -1,8 +1,10 @@
 //! Validates operator commands against the replicated state and writes the results to intent.
 
 mod image_tags;
+mod monitoring;
 mod objects;
 mod ports;
+mod rows;
 mod services;
 mod trust;
 mod volumes;
@@ -19,6 +21,13 @@ use crate::mutation::{self, Mutation};
 
 /// Runs a command. If the command is rejected, nothing is changed.
 pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, CommandError> {
+    if let Command::ByUser { user, command } = command {
+        ctx.user = Some(user);
+        let receipt = run(ctx, *command);
+        ctx.user = None;
+        return receipt;
+    }
+
     if mutation::on(Mutation::LoneNodeRefuses) && ctx.others_count() > 0 && ctx.others_up_count() == 0 {
         return Err(CommandError::TooManyServices(0));
     }
@@ -59,6 +68,8 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
         Command::RemoveData { kind, id } => objects::remove_data(ctx, kind, &id),
         Command::UpdateSettings { version, verbatim } => objects::update_settings(ctx, version, verbatim),
         Command::Trust(command) => trust::run(ctx, command).map(|()| Receipt::Done),
+        Command::Monitoring(command) => monitoring::run(ctx, command).map(|()| Receipt::Done),
+        Command::ByUser { .. } => unreachable!("handled above"),
         Command::HoldFormat(hold) => {
             upgrade::hold_format(ctx, hold);
             Ok(Receipt::Done)

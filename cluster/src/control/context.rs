@@ -1,5 +1,7 @@
 //! The state that all controllers work on.
 
+use alloc::string::String;
+
 use crate::clock::Now;
 use crate::config::Config;
 use crate::gossip::{Gossip, Replica};
@@ -27,6 +29,8 @@ pub(crate) struct Context {
     pub(crate) plan: Plan,
     pub(crate) gossip: Gossip,
     pub(crate) outbox: Outbox,
+    /// The user whose command is being run, if the command names one.
+    pub(crate) user: Option<String>,
 }
 
 impl Context {

@@ -113,7 +113,8 @@ fn is_conflict(key: &Key, register: &Register) -> bool {
     let differ = values.next().is_some_and(|first| values.any(|value| value != first));
 
     let resolves_itself =
-        matches!(key.kind(), Some(Kind::Block | Kind::Verdict | Kind::Format | Kind::ImageTag | Kind::Runs));
+        matches!(key.kind(), Some(Kind::Block | Kind::Verdict | Kind::Format | Kind::ImageTag | Kind::Runs))
+            || key.kind().is_some_and(Kind::is_table);
     differ && !resolves_itself && !key.kind().is_some_and(Kind::is_trust_data) && !removal::has_removal(key, register)
 }
 

@@ -66,10 +66,18 @@ pub enum Kind {
     ImageTag,
     /// Maps the service id of a scheduled job to its [`Runs`](super::model::runs::Runs).
     Runs,
+    /// Maps the name of an alert receiver to its [`Receiver`](super::model::monitoring::Receiver).
+    Receiver,
+    /// Maps the id of a receiver to its [`Delivery`](super::model::monitoring::Delivery).
+    Delivery,
+    /// Maps the id of a receiver and the hash of a problem to a [`SentAlert`](super::model::monitoring::SentAlert).
+    SentAlert,
+    /// Maps the hash of a dashboard cookie to its [`Login`](super::model::monitoring::Login).
+    Login,
 }
 
 impl Kind {
-    const ALL: [Self; 21] = [
+    const ALL: [Self; 25] = [
         Self::Service,
         Self::Block,
         Self::Node,
@@ -91,6 +99,10 @@ impl Kind {
         Self::Content,
         Self::ImageTag,
         Self::Runs,
+        Self::Receiver,
+        Self::Delivery,
+        Self::SentAlert,
+        Self::Login,
     ];
 
     /// Returns `true` if operators write objects of this kind directly.
@@ -102,6 +114,11 @@ impl Kind {
     /// Returns `true` if this kind holds roles, credentials or encryption keys.
     pub fn is_trust_data(self) -> bool {
         matches!(self, Self::RoleLog | Self::Trust | Self::Certificate | Self::Shown | Self::Handed | Self::Content)
+    }
+
+    /// Returns `true` if this kind holds the records of a [table](super::model::table).
+    pub fn is_table(self) -> bool {
+        matches!(self, Self::Receiver | Self::Delivery | Self::SentAlert | Self::Login)
     }
 
     /// Returns the number of this kind on the wire.
@@ -128,6 +145,10 @@ impl Kind {
             Self::Content => 19,
             Self::ImageTag => 20,
             Self::Runs => 21,
+            Self::Receiver => 22,
+            Self::Delivery => 23,
+            Self::SentAlert => 24,
+            Self::Login => 25,
         }
     }
 }

@@ -9,6 +9,7 @@ use super::index::index;
 use super::key::{Key, Kind};
 use super::model::image_tag::ImageTags;
 use super::model::job::Completions;
+use super::model::monitoring::Monitoring;
 use super::model::node::{NodeIntent, NodeTimes};
 use super::model::object::ServedObjects;
 use super::model::runs::Runs;
@@ -56,6 +57,7 @@ pub(super) struct Served {
     back: BTreeSet<ServiceId>,
     pub(super) formats: Formats,
     pub(super) image_tags: ImageTags,
+    pub(super) monitoring: Monitoring,
     pub(super) trust: Arc<Trust>,
 }
 
@@ -154,6 +156,10 @@ impl Served {
             Some(Kind::Handed) => return self.objects.encrypted.refresh_handed(key, register),
             Some(Kind::Content) => return self.objects.encrypted.refresh_content(key, register),
             Some(Kind::ImageTag) => return self.image_tags.refresh(key, register),
+            Some(Kind::Receiver) => return self.monitoring.receivers.refresh(key, register),
+            Some(Kind::Delivery) => return self.monitoring.deliveries.refresh(key, register),
+            Some(Kind::SentAlert) => return self.monitoring.alerts.refresh(key, register),
+            Some(Kind::Login) => return self.monitoring.logins.refresh(key, register),
             Some(Kind::Share | Kind::RoleLog) | None => return,
         };
 

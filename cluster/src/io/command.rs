@@ -1,9 +1,10 @@
 //! The commands that operators send to the core.
 
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 
-use super::TrustCommand;
+use super::{MonitoringCommand, TrustCommand};
 use crate::id::{NodeId, ObjectId, ServiceId};
 use crate::intent::model::node::NodeSpec;
 use crate::intent::model::object::{DataKind, NetworkSpec, ObjectName};
@@ -88,6 +89,12 @@ pub enum Command {
         plain: Plain,
     },
     Trust(TrustCommand),
+    Monitoring(MonitoringCommand),
+    /// Run a command, and name `user` in the history of the services that it writes.
+    ByUser {
+        user: String,
+        command: Box<Command>,
+    },
     /// Replace the labels of a secret or config.
     LabelData {
         kind: DataKind,

@@ -76,6 +76,7 @@ pub(crate) fn service(number: u8, name: &str, replicas: u32, revision: u64) -> S
         ports_ms: BTreeMap::new(),
         contents: BTreeMap::new(),
         scheduled: None,
+        users: Default::default(),
         spec,
     }
 }

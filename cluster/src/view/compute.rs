@@ -61,6 +61,7 @@ pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts:
         images: images(cluster, true),
         images_away: images(cluster, false),
         image_tags: cluster.intent.image_tags().clone(),
+        monitoring: cluster.intent.monitoring().clone(),
         usage: usage(cluster),
         conditions: conditions(cluster),
         listening: listening(cluster),

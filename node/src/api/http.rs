@@ -8,4 +8,5 @@ pub(crate) mod params;
 pub(crate) mod peer;
 pub(crate) mod server;
 pub(crate) mod socket;
+pub(crate) mod tcp;
 pub(crate) mod unsupported;

@@ -19,6 +19,7 @@ use super::engine::{attach, containers, disk, distribution, events, exec, images
 use super::http::body::drain;
 use super::http::error::{ApiError, abbreviate};
 use super::http::unsupported;
+use super::monitoring::{alerts, audit, dashboard, metrics, problems, resources};
 use super::shoal::{backup, ca, conflicts, doctor, plan, status, tokens};
 use super::swarm::{data, lock, membership, nodes, ports, rollouts, schedules, services, settings, tasks};
 use crate::driver::commands::ApplyError;
@@ -44,7 +45,8 @@ pub(super) fn router(node: NodeHandle) -> Router {
                 }
                 Ok(uri) => {
                     *request.uri_mut() = uri;
-                    paths.oneshot(request).await.unwrap_or_else(|never| match never {})
+                    let handle = async |request| paths.oneshot(request).await.unwrap_or_else(|never| match never {});
+                    audit::record(&node, request, handle).await
                 }
                 Err(error) => {
                     drain(request.into_body()).await;
@@ -61,7 +63,7 @@ pub(super) fn router(node: NodeHandle) -> Router {
 /// because its copy of the state is out of date.
 fn is_cluster_path(path: &str) -> bool {
     const PREFIXES: [&str; 7] = ["nodes", "services", "tasks", "networks", "secrets", "configs", "shoal"];
-    const EXCEPTIONS: [&str; 2] = ["/shoal/status", "/swarm/leave"];
+    const EXCEPTIONS: [&str; 3] = ["/shoal/audit", "/shoal/status", "/swarm/leave"];
 
     let has_prefix = path.split('/').nth(1).is_some_and(|first| PREFIXES.contains(&first));
     path == "/swarm" || has_prefix && !EXCEPTIONS.contains(&path)
@@ -128,6 +130,13 @@ fn cluster_routes() -> Router<NodeHandle> {
         .route("/shoal/services/{id}/history", get(rollouts::history))
         .route("/shoal/services/{id}/run", post(schedules::run))
         .route("/shoal/why", get(plan::why))
+        .route("/shoal/problems", get(problems::list))
+        .route("/shoal/resources", get(resources::list))
+        .route("/shoal/audit", get(audit::list))
+        .route("/shoal/alerts", get(alerts::list).merge(post(alerts::add)))
+        .route("/shoal/alerts/{name}", delete(alerts::remove))
+        .route("/shoal/alerts/{name}/test", post(alerts::test))
+        .route("/shoal/dashboard", post(dashboard::create_link).merge(delete(dashboard::sign_out_all)))
 }
 
 fn local_routes() -> Router<NodeHandle> {
@@ -135,6 +144,7 @@ fn local_routes() -> Router<NodeHandle> {
         .route("/_ping", get(system::ping))
         .route("/version", get(system::version))
         .route("/info", get(system::info))
+        .route("/metrics", get(metrics::show))
         .route("/events", get(events::events))
         .route("/system/df", get(disk::usage))
         .route("/images/json", get(images::list))

@@ -7,6 +7,7 @@ pub(crate) mod jobs;
 pub(crate) mod lock;
 pub(crate) mod membership;
 pub(crate) mod nodes;
+pub(crate) mod pending;
 pub(crate) mod plugins;
 pub(crate) mod ports;
 pub mod rollouts;

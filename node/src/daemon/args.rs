@@ -136,6 +136,22 @@ pub struct UpArgs {
     #[arg(long, env = "SHOAL_IMAGE_HIGH_WATER", value_name = "PERCENT", default_value_t = 85,
           value_parser = clap::value_parser!(u8).range(1..=100))]
     pub image_high_water: u8,
+    /// Let the members of this group use the API socket. They can then do everything that root can do on any node
+    /// [default: only root].
+    #[arg(long, env = "SHOAL_SOCKET_GROUP", value_name = "GROUP")]
+    pub socket_group: Option<String>,
+    /// Also serve /metrics on this address, without authentication [default: only on the API socket].
+    #[arg(long, env = "SHOAL_METRICS_LISTEN", value_name = "ADDRESS:PORT")]
+    pub metrics_listen: Option<SocketAddr>,
+    /// Serve the dashboard on this address, without TLS [default: 127.0.0.1:7980, once `shoal dashboard` has run].
+    #[arg(long, env = "SHOAL_DASHBOARD_LISTEN", value_name = "ADDRESS:PORT")]
+    pub dashboard_listen: Option<SocketAddr>,
+    /// URL under which browsers reach the dashboard, if they use a host name or a proxy.
+    #[arg(long, env = "SHOAL_DASHBOARD_URL", value_name = "URL", value_parser = api::parse_dashboard_url)]
+    pub dashboard_url: Option<String>,
+    /// Allow no changes through this node's dashboard.
+    #[arg(long, env = "SHOAL_DASHBOARD_READ_ONLY")]
+    pub dashboard_read_only: bool,
     /// Log format.
     #[arg(long, env = "SHOAL_LOG_FORMAT", value_enum, default_value_t = LogFormat::Human)]
     pub log_format: LogFormat,
@@ -163,6 +179,15 @@ impl UpArgs {
     pub fn ca(&self) -> anyhow::Result<Option<[String; 2]>> {
         let Some((certificate, key)) = self.ca_cert.as_ref().zip(self.ca_key.as_ref()) else { return Ok(None) };
         Ok(Some([text::read_pem(certificate)?, text::read_pem(key)?]))
+    }
+
+    pub fn dashboard(&self) -> api::DashboardConfig {
+        api::DashboardConfig {
+            listen: self.dashboard_listen,
+            url: self.dashboard_url.clone(),
+            is_read_only: self.dashboard_read_only,
+            data_dir: self.data_dir.clone(),
+        }
     }
 
     /// Returns the configuration for image registries.
@@ -235,6 +260,8 @@ mod tests {
             "--listen 1.2.3.4",
             "--interface abcdefghijklmnop",
             "--log-format xml",
+            "--dashboard-url shoal.example.com",
+            "--dashboard-url https://example.com/shoal",
         ] {
             assert!(up(line).is_err(), "{line}");
         }

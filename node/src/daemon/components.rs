@@ -15,6 +15,7 @@ use super::{UpArgs, ingress_cache, restart};
 use crate::executor;
 use crate::identity::authority::{node_id_of, pool_of};
 use crate::identity::{self, Identity};
+use crate::monitoring::audit::AuditLog;
 use crate::network::ports::Ports;
 use crate::volumes::Volumes;
 use crate::volumes::plugins::PluginConfig;
@@ -23,6 +24,7 @@ use crate::volumes::plugins::PluginConfig;
 pub(super) struct Stores {
     pub(super) images: Arc<ImageStore>,
     pub(super) runtime: Runtime,
+    pub(super) audit: Arc<AuditLog>,
 }
 
 /// The services that start before the rest of the node, so that a restart does not interrupt their clients.
@@ -35,10 +37,10 @@ pub(super) struct EarlyServices {
 }
 
 impl Stores {
-    pub(super) async fn open(args: &UpArgs, data: &std::path::Path) -> anyhow::Result<Self> {
+    pub(super) async fn open(args: &UpArgs, data: &std::path::Path, audit: Arc<AuditLog>) -> anyhow::Result<Self> {
         let images = open_images(data).await?;
         let runtime = open_runtime(args, data).await?;
-        Ok(Self { images, runtime })
+        Ok(Self { images, runtime, audit })
     }
 }
 

@@ -28,6 +28,7 @@ use crate::driver::view_throttle::ViewThrottle;
 use crate::executor::health::HealthStates;
 use crate::identity::{Identity, NodeKey, admission, authority};
 use crate::images::Images;
+use crate::monitoring::Monitoring;
 use crate::store::file;
 use crate::sys::host;
 use crate::sys::random::random;
@@ -225,6 +226,7 @@ pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: MembershipState) 
         duplicates: Arc::default(),
         ports: Arc::default(),
         task_router: Arc::new(move |_| Arc::clone(&tasks)),
+        monitoring: Monitoring { audit: Arc::clone(&stores.audit), member: None },
     };
     Ok(parts.into_handle())
 }

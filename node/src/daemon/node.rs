@@ -19,7 +19,7 @@ use super::components::{EarlyServices, Stores};
 use super::duplicate::RunsElsewhere;
 use super::members::ViewsDirectory;
 use super::seeds::Seeds;
-use super::{UpArgs, address, components, node_info, restart, stop};
+use super::{UpArgs, address, components, monitoring, node_info, restart, stop};
 use crate::api::{self, MembershipState, NodeHandle, NodeInfo};
 use crate::diagnostics::conditions;
 use crate::diagnostics::doctor::Doctor;
@@ -33,6 +33,7 @@ use crate::executor::{self, Executor};
 use crate::identity::follow::Follower;
 use crate::identity::{Identity, admission, authority};
 use crate::images::{self, ImageSources, Images};
+use crate::monitoring::Monitoring;
 use crate::network::host_addresses;
 use crate::network::ports::Ports;
 use crate::network::reconcile::{self, Targets};
@@ -40,7 +41,7 @@ use crate::network::silence;
 use crate::store::{DataDirectory, Store};
 use crate::sys::host;
 use crate::sys::random::random;
-use crate::tasks::{self, TaskRouter, Tasks};
+use crate::tasks::{self, QueryFn, TaskRouter, Tasks};
 use crate::transport::duplicates::DuplicateNodes;
 use crate::transport::{Transport, TransportEvent};
 use crate::volumes::holds::Holds;
@@ -141,7 +142,8 @@ impl Node {
 
         // Serve requests from other nodes.
         transport.serve_blobs(images.blob_source());
-        let task_router = serve_tasks(&executor, &transport, commands.clone());
+        let (monitoring, query_handler) = monitoring::start(&executor, &transport, data, stores.audit);
+        let task_router = serve_tasks(&executor, &transport, commands.clone(), query_handler);
         let members = ViewsDirectory { own, views: views.clone(), commands: commands.clone(), vault: vault.clone() };
         serve_identity(data, &identity, members, listeners.joiners)?;
 
@@ -185,14 +187,12 @@ impl Node {
             duplicates,
             ports,
             task_router,
+            monitoring,
         }
         .into_handle();
-        let runtime = executor.runtime.clone();
-        tokio::spawn(api::watch_events(handle.events.clone(), own, runtime, handle.views.clone(), started_ms));
+        follow_views(&handle, &executor, started_ms);
 
-        let driver = tokio::sync::Mutex::new(driver);
-        let leaves = tokio::sync::Mutex::new(leaves);
-        Ok(Self { handle, executor, driver, leaves, transport })
+        Ok(Self { handle, executor, driver: driver.into(), leaves: leaves.into(), transport })
     }
 
     /// Waits until the node must stop. Returns an error if the driver fails, for example because of the disk.
@@ -246,6 +246,13 @@ impl PeerListeners {
         let advertised = SocketAddr::new(addresses.advertise, transport.listen_address().port());
         Ok(Self { transport, events, joiners, duplicates, overlay, advertised })
     }
+}
+
+/// Starts the tasks that derive events and alerts from the views.
+fn follow_views(handle: &NodeHandle, executor: &Executor, started_ms: u64) {
+    let runtime = executor.runtime.clone();
+    tokio::spawn(api::watch_events(handle.events.clone(), executor.node, runtime, handle.views.clone(), started_ms));
+    tokio::spawn(api::send_alerts(handle.clone()));
 }
 
 /// Opens the store and checks that this release can read all its records.
@@ -332,7 +339,12 @@ fn run_images(images: Images, high_water: u8) -> Arc<Images> {
 }
 
 /// Serves managers' requests about this node's tasks, and returns a router to the tasks of all nodes.
-fn serve_tasks(executor: &Executor, transport: &Transport, commands: mpsc::Sender<CommandRequest>) -> TaskRouter {
+fn serve_tasks(
+    executor: &Executor,
+    transport: &Transport,
+    commands: mpsc::Sender<CommandRequest>,
+    query_handler: QueryFn,
+) -> TaskRouter {
     let holds = Holds::new(executor.node, executor.views.clone(), commands);
     tokio::spawn(copies::watch(Arc::clone(&executor.volumes), holds.clone()));
 
@@ -344,7 +356,7 @@ fn serve_tasks(executor: &Executor, transport: &Transport, commands: mpsc::Sende
     let local: Arc<dyn Tasks> =
         Arc::new(tasks::LocalTasks::new(runtime, health, volumes, Some(examine)).with_holds(holds));
 
-    tasks::serve(executor.node, transport, Arc::clone(&local), executor.views.clone());
+    tasks::serve(executor.node, transport, Arc::clone(&local), query_handler, executor.views.clone());
     tasks::router(executor.node, local, transport.clone(), executor.views.clone())
 }
 
@@ -361,6 +373,7 @@ pub(super) struct HandleParts {
     pub(super) duplicates: Arc<DuplicateNodes>,
     pub(super) ports: Arc<Ports>,
     pub(super) task_router: TaskRouter,
+    pub(super) monitoring: Monitoring,
 }
 
 impl HandleParts {
@@ -392,6 +405,7 @@ impl HandleParts {
             standing: self.standing,
             copies: self.duplicates,
             ports: self.ports,
+            monitoring: Arc::new(self.monitoring),
         }
     }
 }

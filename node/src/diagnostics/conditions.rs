@@ -29,6 +29,9 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The usage in percent at which the conntrack table is reported as nearly full.
 const NEARLY_FULL: u64 = 95;
 
+/// Identifies the condition of a nearly full disk. Earlier releases report the same words, so they must not change.
+pub const DISK_NEARLY_FULL: &str = " is nearly full";
+
 /// Checks the host for conditions.
 struct Watcher {
     own: NodeId,
@@ -104,7 +107,7 @@ impl Watcher {
         let mut warnings = Vec::new();
         if DiskSpace::of(&self.data).as_ref().is_some_and(DiskSpace::is_nearly_full) {
             warnings.push(format!(
-                "the disk of {} is nearly full: free some space, for example with `shoal image prune --all`",
+                "the disk of {}{DISK_NEARLY_FULL}: free some space, for example with `shoal image prune --all`",
                 self.data.display()
             ));
         }

@@ -91,6 +91,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         ports_ms: BTreeMap::new(),
         contents: BTreeMap::new(),
         scheduled: None,
+        users: Default::default(),
         spec,
     };
 
@@ -125,6 +126,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         images,
         images_away: Default::default(),
         image_tags: Default::default(),
+        monitoring: Default::default(),
         listening: Default::default(),
         host_addresses: Default::default(),
         plugins: Default::default(),

@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use shoal_api::services::STACK_LABEL;
 use shoal_cluster::Views;
 use shoal_cluster::address::{Addresses, Block};
 use shoal_cluster::intent::model::service::Service;
@@ -21,8 +22,6 @@ use crate::network::ports;
 
 /// The ports that the kernel assigns to sockets that ask for none, by default.
 pub const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
-/// The label that `stack deploy` sets on every service.
-const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// Returns the host name of a task, or `None` if it has the default host name.
 pub type HostnameOf = fn(&Views, &Service, &TaskView) -> Option<String>;

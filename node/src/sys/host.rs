@@ -26,10 +26,60 @@ pub fn memory_bytes() -> u64 {
     nix::sys::sysinfo::sysinfo().map_or(0, |info| info.ram_total())
 }
 
+/// Returns the memory that is available for new processes, including caches that the kernel can reclaim.
+pub fn available_memory_bytes() -> Option<u64> {
+    kibibytes_in("/proc/meminfo", "MemAvailable:")
+}
+
+/// Returns this process's resident memory.
+pub fn resident_bytes() -> Option<u64> {
+    kibibytes_in("/proc/self/status", "VmRSS:")
+}
+
+/// Reads a size from a file in `/proc`, and converts it to bytes.
+fn kibibytes_in(path: &str, field: &str) -> Option<u64> {
+    let text = std::fs::read_to_string(path).ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix(field))?;
+    let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    kibibytes.checked_mul(1024)
+}
+
+/// The time that all CPUs of the host have spent since boot.
+#[derive(Clone, Copy, Debug)]
+pub struct CpuTimes {
+    pub cpus: u32,
+    pub total_ns: u64,
+    /// The part of the total in which a CPU was idle or waited for a disk.
+    pub idle_ns: u64,
+}
+
+impl CpuTimes {
+    pub fn read() -> Self {
+        /// The length of a tick in `/proc/stat`. `USER_HZ` is 100 on all Linux platforms.
+        const TICK_NS: u64 = 10_000_000;
+        /// The number of fields to sum. The later `guest` fields are already included in `user` and `nice`.
+        const FIELDS: usize = 8;
+        const IDLE_FIELDS: std::ops::Range<usize> = 3..5;
+
+        let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+        let fields = stat.lines().next().unwrap_or_default().split_whitespace().skip(1).take(FIELDS);
+        let ticks: Vec<u64> = fields.filter_map(|field| field.parse().ok()).collect();
+        let nanoseconds = |ticks: &[u64]| ticks.iter().sum::<u64>().saturating_mul(TICK_NS);
+
+        let is_cpu = |line: &&str| line.strip_prefix("cpu").is_some_and(|rest| !rest.starts_with(' '));
+        Self {
+            cpus: u32::try_from(stat.lines().filter(is_cpu).count()).unwrap_or(1).max(1),
+            total_ns: nanoseconds(&ticks),
+            idle_ns: nanoseconds(ticks.get(IDLE_FIELDS).unwrap_or_default()),
+        }
+    }
+}
+
 /// The usage of a file system. As in `df`, reserved blocks are neither used nor free.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskSpace {
     pub used_percent: u8,
+    pub used_bytes: u64,
     pub free_bytes: u64,
 }
 
@@ -39,13 +89,14 @@ impl DiskSpace {
         let stat = nix::sys::statvfs::statvfs(path).ok()?;
         let used = u128::from(stat.blocks().saturating_sub(stat.blocks_free()));
         let percent = (used * 100).checked_div(used + u128::from(stat.blocks_available()))?;
+        let used_bytes = u64::try_from(used).unwrap_or(u64::MAX).saturating_mul(stat.fragment_size());
         let has_inodes = stat.files() == 0 || stat.files_available() > 0;
         if !has_inodes {
-            return Some(Self { used_percent: 100, free_bytes: 0 });
+            return Some(Self { used_percent: 100, used_bytes, free_bytes: 0 });
         }
 
         let free_bytes = stat.blocks_available().saturating_mul(stat.fragment_size());
-        Some(Self { used_percent: u8::try_from(percent).unwrap_or(100), free_bytes })
+        Some(Self { used_percent: u8::try_from(percent).unwrap_or(100), used_bytes, free_bytes })
     }
 
     /// Returns `true` if the operator should free some space soon.

@@ -49,6 +49,8 @@ pub(super) enum StreamRequest {
     Clock,
     /// Since format 6.
     Storage(StorageRequest),
+    /// A request in JSON. The response follows in output frames and ends with an exit frame. Since format 8.
+    Query(Vec<u8>),
 }
 
 /// The response to a [`StreamRequest`]. Log requests have no reply: their events start immediately.

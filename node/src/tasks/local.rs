@@ -9,7 +9,7 @@ mod volume;
 
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -28,10 +28,6 @@ use crate::sys::host;
 use crate::volumes::Volumes;
 use crate::volumes::holds::Holds;
 
-/// The length of a tick in `/proc/stat`. `USER_HZ` is 100 on all Linux platforms.
-const TICK_NS: u64 = 10_000_000;
-/// The number of fields to sum in the `cpu` line. The later `guest` fields are already included in `user` and `nice`.
-const CPU_FIELDS: usize = 8;
 /// The longest stop grace period that a client may request.
 const GRACE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -198,19 +194,6 @@ fn task_error(task: TaskId, error: &RuntimeError) -> TaskError {
 
 /// Returns a sample that contains only the host's totals.
 fn host_sample() -> Sample {
-    let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
-    let line = stat.lines().next().unwrap_or_default();
-    let ticks = line.split_whitespace().skip(1).take(CPU_FIELDS).filter_map(|field| field.parse::<u64>().ok());
-
-    Sample {
-        machine_cpu_ns: ticks.sum::<u64>().saturating_mul(TICK_NS),
-        cpus: u32::try_from(stat.lines().filter(|line| is_processor(line)).count()).unwrap_or(1).max(1),
-        memory_bytes: host::memory_bytes(),
-        ..Sample::default()
-    }
-}
-
-/// Returns `true` if a line of `/proc/stat` describes a single CPU.
-fn is_processor(line: &str) -> bool {
-    line.strip_prefix("cpu").is_some_and(|rest| rest.starts_with(|character: char| character.is_ascii_digit()))
+    let times = host::CpuTimes::read();
+    Sample { machine_cpu_ns: times.total_ns, cpus: times.cpus, memory_bytes: host::memory_bytes(), ..Sample::default() }
 }

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 use super::frame::{self, Frame, Reply, StreamRequest};
 use super::{
-    AttachRequest, ExecRequest, LogEvent, LogRequest, Session, SessionInput, SessionOutput, StorageRequest, TaskError,
-    TaskRequest, TaskResponse, TaskRouter, Tasks, VolumeRequest, WAITING_MAX, check_access,
+    AttachRequest, ExecRequest, LogEvent, LogRequest, QueryFn, Session, SessionInput, SessionOutput, StorageRequest,
+    TaskError, TaskRequest, TaskResponse, TaskRouter, Tasks, VolumeRequest, WAITING_MAX, check_access,
 };
 use crate::transport::Transport;
 
@@ -23,6 +23,8 @@ use crate::transport::Transport;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a response, in addition to any grace period in the request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
+/// The maximum size of the response to a query.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// Returns a router that uses `local` for this node's tasks and the transport for all other nodes.
 pub fn router(
@@ -37,6 +39,16 @@ pub fn router(
         } else {
             Arc::new(RemoteTasks { own, node, transport: transport.clone(), views: views.clone() })
         }
+    })
+}
+
+/// Returns a function that sends queries to other nodes, and passes queries for this node to `local`.
+pub fn querier(own: NodeId, local: QueryFn, transport: Transport, views: watch::Receiver<Arc<Views>>) -> QueryFn {
+    Arc::new(move |node, query| {
+        if node == own {
+            return local(own, query);
+        }
+        RemoteTasks { own, node, transport: transport.clone(), views: views.clone() }.query(query).boxed()
     })
 }
 
@@ -64,7 +76,9 @@ struct RemoteTasks {
 impl RemoteTasks {
     /// Checks that this node may access the tasks, then opens a stream and sends the request.
     async fn open(&self, request: StreamRequest) -> Result<(ReadHalf<Stream>, WriteHalf<Stream>), TaskError> {
-        check_access(&self.views.borrow(), &self.own, &self.node)?;
+        if !matches!(request, StreamRequest::Query(_)) {
+            check_access(&self.views.borrow(), &self.own, &self.node)?;
+        }
 
         let opened = async {
             let stream = self.transport.open_task_stream(self.node).await?;
@@ -132,6 +146,25 @@ impl RemoteTasks {
             Reply::Response(response) => Ok(response),
             Reply::Failed(error) => Err(error),
             _ => Err(unreachable_error(io::ErrorKind::InvalidData.into())),
+        }
+    }
+
+    /// Sends a query. The caller must limit the time.
+    async fn query(self, query: Vec<u8>) -> Result<Vec<u8>, TaskError> {
+        let (mut reading, _writing) = self.open(StreamRequest::Query(query)).await?;
+        let invalid = || unreachable_error(io::ErrorKind::InvalidData.into());
+
+        let mut response = Vec::new();
+        loop {
+            match frame::read(&mut reading).await.map_err(unreachable_error)? {
+                Some(Frame::Out(piece)) if response.len() < RESPONSE_BYTES_MAX => response.extend_from_slice(&piece),
+                Some(Frame::Exit(_)) => return Ok(response),
+                Some(Frame::Reply(reply)) => {
+                    return Err(if let Reply::Failed(error) = *reply { error } else { invalid() });
+                }
+                Some(_) => return Err(invalid()),
+                None => return Err(unreachable_error(io::ErrorKind::UnexpectedEof.into())),
+            }
         }
     }
 

@@ -1,12 +1,14 @@
 //! Serves requests from other nodes for this node's tasks.
 //!
-//! Requests from workers are rejected. The number of concurrent requests is limited, and further requests get
-//! [`TaskError::Busy`].
+//! Workers can only read the clock and send queries. The number of concurrent requests is limited, and further
+//! requests get [`TaskError::Busy`].
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::io::{ReadHalf, WriteHalf};
 use futures::{AsyncReadExt, AsyncWriteExt};
 use libp2p::Stream;
@@ -16,8 +18,8 @@ use tokio::time::timeout;
 
 use super::frame::{self, Frame, Reply, StreamRequest};
 use super::{
-    LOG_TASKS_MAX, LogEvent, LogRequest, Session, SessionInput, SessionOutput, TaskError, TaskRequest, Tasks,
-    check_access,
+    LOG_TASKS_MAX, LogEvent, LogRequest, PIECE_BYTES_MAX, QueryFn, Session, SessionInput, SessionOutput, TaskError,
+    TaskRequest, Tasks, check_access,
 };
 use crate::transport::{Transport, serve_streams};
 use shoal_api::timestamp::now_ms;
@@ -35,16 +37,24 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Reading = ReadHalf<Stream>;
 type Writing = WriteHalf<Stream>;
+type QueryResponse = BoxFuture<'static, Result<Vec<u8>, TaskError>>;
 
 /// Serves the tasks of this node (`own`) to managers until the transport shuts down.
-pub fn serve(own: NodeId, transport: &Transport, tasks: Arc<dyn Tasks>, views: watch::Receiver<Arc<Views>>) {
+pub fn serve(
+    own: NodeId,
+    transport: &Transport,
+    tasks: Arc<dyn Tasks>,
+    queries: QueryFn,
+    views: watch::Receiver<Arc<Views>>,
+) {
     let streams = transport.accept_task_streams(REFUSALS_MAX);
     tokio::spawn(serve_streams(streams, SERVES_MAX, SERVES_EACH_MAX, REFUSALS_MAX, move |asker, stream, has_slot| {
         let tasks = Arc::clone(&tasks);
+        let queries = Arc::clone(&queries);
         let mut views = views.clone();
         async move {
             let refusal = if has_slot { refusal(&mut views, asker, own).await } else { Some(TaskError::Busy) };
-            serve_request(stream, tasks.as_ref(), refusal).await
+            serve_request(stream, tasks.as_ref(), |query| queries(asker, query), refusal).await
         }
     }));
 }
@@ -57,13 +67,23 @@ async fn refusal(views: &mut watch::Receiver<Arc<Views>>, asker: NodeId, own: No
     Some(TaskError::Refused(refused.to_string()))
 }
 
-async fn serve_request(stream: Stream, tasks: &dyn Tasks, refusal: Option<TaskError>) -> io::Result<()> {
+async fn serve_request(
+    stream: Stream,
+    tasks: &dyn Tasks,
+    answer_query: impl FnOnce(Vec<u8>) -> QueryResponse,
+    refusal: Option<TaskError>,
+) -> io::Result<()> {
     let (mut reading, mut writing) = stream.split();
     let Some(Frame::Request(request)) = timeout(STEP_TIMEOUT, frame::read(&mut reading)).await?? else {
         return Err(io::ErrorKind::InvalidData.into());
     };
 
-    if let Some(error) = refusal.filter(|_| request != StreamRequest::Clock) {
+    let applies = |error: &TaskError| match request {
+        StreamRequest::Clock => false,
+        StreamRequest::Query(_) => *error == TaskError::Busy,
+        _ => true,
+    };
+    if let Some(error) = refusal.filter(applies) {
         let refused = match request {
             StreamRequest::Logs(_) => Frame::Log(LogEvent::Failed(error)),
             _ => Frame::Reply(Box::new(Reply::Failed(error))),
@@ -79,6 +99,10 @@ async fn serve_request(stream: Stream, tasks: &dyn Tasks, refusal: Option<TaskEr
                 serve_session(tasks.storage(request).await, reading, &mut writing).await?
             }
             StreamRequest::Clock => frame::write(&mut writing, &Frame::Reply(Box::new(Reply::Clock(now_ms())))).await?,
+            StreamRequest::Query(query) => {
+                let response = answer_query(query).await;
+                timeout(STEP_TIMEOUT, send_response(response, &mut writing)).await??;
+            }
             StreamRequest::Examine => {
                 let reply = tasks.examine().await.map_or_else(Reply::Failed, Reply::Findings);
                 frame::write(&mut writing, &Frame::Reply(Box::new(reply))).await?;
@@ -98,6 +122,18 @@ async fn serve_request(stream: Stream, tasks: &dyn Tasks, refusal: Option<TaskEr
     }
 
     timeout(STEP_TIMEOUT, writing.close()).await?
+}
+
+async fn send_response(response: Result<Vec<u8>, TaskError>, writing: &mut Writing) -> io::Result<()> {
+    let bytes = match response {
+        Ok(bytes) => bytes,
+        Err(error) => return frame::write(writing, &Frame::Reply(Box::new(Reply::Failed(error)))).await,
+    };
+
+    for piece in bytes.chunks(PIECE_BYTES_MAX) {
+        frame::write(writing, &Frame::Out(Bytes::copy_from_slice(piece))).await?;
+    }
+    frame::write(writing, &Frame::Exit(0)).await
 }
 
 /// Waits until the requester closes the stream, discarding any frames.

@@ -218,7 +218,8 @@ impl Pair {
         views.members[1].id = two.id();
 
         let (views, watched) = watch::channel(Arc::new(views));
-        serve(one.id(), &one.transport, Arc::new(scripted()), watched.clone());
+        let repeat: super::QueryFn = Arc::new(|_, query| Box::pin(async move { Ok(query.repeat(100_000)) }));
+        serve(one.id(), &one.transport, Arc::new(scripted()), repeat, watched.clone());
         let local = Arc::new(Scripted::default());
         let tasks = router(two.id(), local, two.transport.clone(), watched)(one.id());
         Self { tasks, views, one, two }
@@ -424,4 +425,14 @@ async fn garbage_closes_only_its_own_stream() {
         .await
         .expect("no timeout")
         .expect("request succeeds");
+}
+
+#[tokio::test]
+async fn long_response_to_a_query_arrives_completely() {
+    let pair = Pair::new().await;
+    let unused: super::QueryFn = Arc::new(|_, _| Box::pin(async { Err(TaskError::Busy) }));
+    let query = super::querier(pair.two.id(), unused, pair.two.transport.clone(), pair.views.subscribe());
+
+    let response = timeout(TIMEOUT, query(pair.one.id(), b"0123456789".to_vec())).await.expect("no timeout");
+    assert!(response == Ok(b"0123456789".repeat(100_000)));
 }

@@ -40,6 +40,7 @@ pub(crate) fn new_service(id: ServiceId, spec: ServiceSpec) -> Service {
         ports_ms: BTreeMap::new(),
         contents: BTreeMap::new(),
         scheduled: None,
+        users: Default::default(),
         spec,
     }
 }
@@ -163,6 +164,7 @@ pub(crate) fn views() -> Views {
         images: BTreeMap::from([(format!("far:1@{FAR_DIGEST}"), BTreeSet::from([node(2)]))]),
         images_away: Default::default(),
         image_tags: Default::default(),
+        monitoring: Default::default(),
         listening: Default::default(),
         host_addresses: Default::default(),
         plugins: Default::default(),

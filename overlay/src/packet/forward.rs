@@ -54,6 +54,23 @@ impl DropReason {
         Self::Stranger,
         Self::Replayed,
     ];
+
+    /// Returns the label of this reason in metrics.
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Malformed => "malformed",
+            Self::NoRoute => "no_route",
+            Self::NoTask => "no_task",
+            Self::ForeignSource => "foreign_source",
+            Self::ForeignDestination => "foreign_destination",
+            Self::NotConnected => "not_connected",
+            Self::TooBig => "too_big",
+            Self::QueueFull => "queue_full",
+            Self::InterfaceFull => "interface_full",
+            Self::Stranger => "undecryptable",
+            Self::Replayed => "replayed",
+        }
+    }
 }
 
 impl From<Malformed> for DropReason {

@@ -173,11 +173,12 @@ pub(super) async fn history(name: &str, client: &Client, output: &mut Output) ->
             past.state,
             ago(Some(&past.written_at)),
             past.author,
+            past.user.unwrap_or_default(),
         ]
     };
 
-    let rows: Vec<[String; 6]> = past.into_iter().enumerate().map(row).collect();
-    output.lines(&table(["VERSION", "IMAGE", "REPLICAS", "STATE", "WRITTEN", "ON"], &rows))?;
+    let rows: Vec<[String; 7]> = past.into_iter().enumerate().map(row).collect();
+    output.lines(&table(["VERSION", "IMAGE", "REPLICAS", "STATE", "WRITTEN", "ON", "USER"], &rows))?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -11,13 +11,14 @@ use crate::control::upgrade::{check_format, check_understood};
 use crate::hash;
 use crate::id::{RolloutId, ServiceId};
 use crate::intent::key::Key;
+use crate::intent::model::monitoring::MONITORING_FORMAT;
 use crate::intent::model::runs::{Runs, SCHEDULE_FORMAT, Scheduled};
 use crate::intent::model::schedule::{self, Schedule};
 use crate::intent::model::service::{Service, ServiceSpec};
 use crate::intent::model::update::{Rollout, Verdict};
 use crate::io::{CommandError, Receipt};
-use crate::limits::{BASE_PORTS_MAX, SERVICES_MAX};
-use crate::wire::extension::Extensible;
+use crate::limits::{BASE_PORTS_MAX, SERVICES_MAX, USER_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::wire::extension::{self, Extensible};
 
 pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt, CommandError> {
     spec.check()?;
@@ -46,6 +47,7 @@ pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt
         ports_ms: BTreeMap::new(),
         contents: objects::content_revisions(ctx, &spec),
         scheduled: scheduled(ctx, None, &spec),
+        users: BTreeMap::new(),
         spec,
     };
     write(ctx, service)
@@ -165,6 +167,7 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
         ports_ms: ports::published_since(ctx, current, &spec),
         contents: objects::content_revisions(ctx, &spec),
         scheduled,
+        users: current.users.clone(),
         spec,
     }
 }
@@ -202,12 +205,13 @@ fn retries_rollout(current: &Service, verdict: Verdict, spec: &ServiceSpec) -> b
 }
 
 /// Writes a service, and deletes the verdict on its previous rollout if a new rollout starts.
-pub(super) fn write(ctx: &mut Context, service: Service) -> Result<Receipt, CommandError> {
+pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, CommandError> {
     // Ports that were assigned automatically may no longer form ranges, and then need more space.
     if service.spec.endpoint.ports.len() > BASE_PORTS_MAX {
         service.spec.check()?;
     }
 
+    record_user(ctx, &mut service);
     check_format(ctx, service.format())?;
     if !service.spec.placement.spread.iter().all(|spread| spread.attribute().is_plain()) {
         check_format(ctx, 4)?;
@@ -220,6 +224,20 @@ pub(super) fn write(ctx: &mut Context, service: Service) -> Result<Receipt, Comm
     ctx.publish(entry);
     delete_verdict(ctx, obsolete_verdict);
     Ok(Receipt::Service { id: service.id, version: service.version })
+}
+
+/// Records who wrote a new version, and forgets the users of the versions that have left the history.
+fn record_user(ctx: &Context, service: &mut Service) {
+    let Service { users, history, version, .. } = service;
+    users.retain(|version, _| history.iter().any(|kept| kept.version == *version));
+    if let Some(user) = ctx.user.as_ref().filter(|_| ctx.intent.format() >= MONITORING_FORMAT) {
+        users.insert(*version, user[..user.floor_char_boundary(USER_BYTES_MAX)].to_string());
+    }
+
+    // The history can fill the whole value, and it is more important than the users.
+    while !service.users.is_empty() && extension::encode(service).len() > VALUE_BYTES_MAX {
+        service.users.pop_first();
+    }
 }
 
 /// Returns the services whose current spec, or the spec that a rollback would restore, matches `uses`.

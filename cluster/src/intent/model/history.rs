@@ -214,6 +214,7 @@ impl Extensible for Service {
         extension_field!(2, since 3, ports_ms),
         extension_field!(3, since 5, contents),
         extension_field!(4, since 6, scheduled),
+        extension_field!(5, since 8, users),
     ];
 }
 
@@ -260,6 +261,7 @@ impl From<Service> for Packed {
             ports_ms: _,
             contents: _,
             scheduled: _,
+            users: _,
             spec,
         } = service;
 
@@ -306,6 +308,7 @@ impl TryFrom<Packed> for Service {
             ports_ms: Default::default(),
             contents: Default::default(),
             scheduled: None,
+            users: Default::default(),
             spec,
         })
     }

@@ -80,6 +80,8 @@ pub struct Service {
     pub contents: BTreeMap<ObjectId, u64>,
     /// The state of a job's schedule. While it is set, `revision` is the revision of the newest run.
     pub scheduled: Option<Scheduled>,
+    /// The user who wrote the current version and each version in the history, as far as they are known.
+    pub users: BTreeMap<u64, String>,
     pub spec: ServiceSpec,
 }
 

@@ -103,6 +103,10 @@ impl Entry {
                 | Kind::Settings
                 | Kind::Share
                 | Kind::ImageTag
+                | Kind::Receiver
+                | Kind::Delivery
+                | Kind::SentAlert
+                | Kind::Login
                 | Kind::RoleLog
                 | Kind::Trust
                 | Kind::Certificate

@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::error::{ApiError, abbreviate};
+use crate::api::monitoring::audit::NamedObject;
 use crate::api::swarm::spec::reject_redacted;
 
 /// Maximum size of a JSON body. The largest legitimate body is a base64-encoded config.
@@ -30,9 +31,15 @@ where
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &S) -> Result<Self, ApiError> {
+        let object = request.extensions().get::<NamedObject>().cloned();
         let read = tokio::time::timeout(ARRIVAL_MAX, read(request.into_body()));
         let bytes = read.await.map_err(|_| ApiError::TooSlow(ARRIVAL_MAX))??;
-        parse(&bytes).map(Self)
+
+        let given = to_value(&bytes)?;
+        if let Some(object) = object {
+            object.read_from(&given);
+        }
+        from_value(given).map(Self)
     }
 }
 
@@ -68,12 +75,18 @@ pub(crate) async fn drain(body: Body) {
 }
 
 /// Parses JSON. An empty body and `null` are treated as `{}`.
-fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
-    let malformed = |error: String| ApiError::BadRequest(format!("malformed JSON: {}", abbreviate(&error)));
+fn to_value(bytes: &[u8]) -> Result<Value, ApiError> {
     let bytes = if matches!(bytes.trim_ascii(), b"" | b"null") { b"{}" } else { bytes };
-    let mut given: Value = serde_json::from_slice(bytes).map_err(|error| malformed(error.to_string()))?;
+    serde_json::from_slice(bytes).map_err(malformed)
+}
+
+fn from_value<T: DeserializeOwned>(mut given: Value) -> Result<T, ApiError> {
     reject_redacted(&mut given)?;
-    read_model(given).map_err(|error| malformed(error.to_string()))
+    read_model(given).map_err(malformed)
+}
+
+fn malformed(error: impl ToString) -> ApiError {
+    ApiError::BadRequest(format!("malformed JSON: {}", abbreviate(&error.to_string())))
 }
 
 #[cfg(test)]
@@ -81,6 +94,10 @@ mod tests {
     use bollard::models::ServiceSpec;
 
     use super::*;
+
+    fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
+        from_value(to_value(bytes)?)
+    }
 
     fn error(text: &str) -> String {
         parse::<ServiceSpec>(text.as_bytes()).unwrap_err().to_string()

@@ -2,7 +2,11 @@
 
 use std::fs;
 
+use nix::unistd::User;
 use tokio::net::UnixStream;
+
+/// The login ID of a process that does not descend from a login session.
+const NO_LOGIN: u32 = u32::MAX;
 
 /// The credentials of a client, as the kernel recorded them when the client connected.
 #[derive(Clone, Copy, Debug)]
@@ -19,10 +23,38 @@ impl Peer {
 
     /// Returns `true` if the client runs as root, and not in a container that has the socket mounted.
     pub(crate) fn is_host_root(self) -> bool {
-        let (Some(0), Some(pid)) = (self.uid, self.pid) else { return false };
-        let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/pid")).ok();
-        namespace(&pid.to_string()).is_some_and(|theirs| Some(theirs) == namespace("self"))
+        self.uid == Some(0) && self.is_on_host()
     }
+
+    fn is_on_host(self) -> bool {
+        let namespace = |process: &str| fs::read_link(format!("/proc/{process}/ns/pid")).ok();
+        self.pid.and_then(|pid| namespace(&pid.to_string())).is_some_and(|theirs| Some(theirs) == namespace("self"))
+    }
+
+    /// Returns the client's user, such as `ada`. After `sudo` or `su`, this is `ada as root`. The call can block.
+    pub(crate) fn user(self) -> String {
+        let Some(uid) = self.uid else { return "unknown".to_owned() };
+        let login = self.read("loginuid").and_then(|text| text.trim().parse().ok());
+
+        match login.filter(|login| *login != uid && *login != NO_LOGIN) {
+            Some(login) => format!("{} as {}", user_name(login), user_name(uid)),
+            None => user_name(uid),
+        }
+    }
+
+    /// Returns the paths of the client's cgroups if the client runs in a container.
+    pub(crate) fn container_cgroups(self) -> Option<String> {
+        self.read("cgroup").filter(|_| !self.is_on_host())
+    }
+
+    fn read(self, file: &str) -> Option<String> {
+        fs::read_to_string(format!("/proc/{}/{file}", self.pid?)).ok()
+    }
+}
+
+fn user_name(uid: u32) -> String {
+    let user = User::from_uid(uid.into()).ok().flatten();
+    user.map_or_else(|| format!("uid:{uid}"), |user| user.name)
 }
 
 #[cfg(test)]

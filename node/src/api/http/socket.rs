@@ -16,7 +16,7 @@ const MODE: u32 = 0o660;
 #[derive(Clone, Debug)]
 pub struct ApiSocket {
     listener: Arc<UnixListener>,
-    _file: Arc<Remove>,
+    file: Arc<Remove>,
 }
 
 /// The API socket could not be bound.
@@ -26,6 +26,8 @@ pub enum SocketError {
     InUse(PathBuf),
     #[error("{} exists and is not a socket: remove it, or choose a different --socket", .0.display())]
     NotASocket(PathBuf),
+    #[error("group {0} does not exist: create it with `groupadd {0}`, or choose a different --socket-group")]
+    NoSuchGroup(String),
     #[error("cannot create the socket {}: run as root, or choose a different --socket", path.display())]
     Io {
         path: PathBuf,
@@ -60,7 +62,7 @@ impl ApiSocket {
 
         let file = Remove(path.to_owned());
         fs::set_permissions(path, fs::Permissions::from_mode(MODE)).map_err(failed)?;
-        Ok(Self { listener: Arc::new(listener), _file: Arc::new(file) })
+        Ok(Self { listener: Arc::new(listener), file: Arc::new(file) })
     }
 
     /// Returns the socket at `path` if it was passed as standard input. After a node leaves its cluster, the daemon
@@ -73,7 +75,16 @@ impl ApiSocket {
         // Replace standard input, so that child processes do not keep the socket open.
         nix::unistd::dup2_stdin(fs::File::open("/dev/null").ok()?).ok()?;
         let listener = Arc::new(UnixListener::from_std(listener).ok()?);
-        Some(Self { listener, _file: Arc::new(Remove(path.to_owned())) })
+        Some(Self { listener, file: Arc::new(Remove(path.to_owned())) })
+    }
+
+    /// Lets the members of a group use the socket. `group` is a name or a numeric ID.
+    pub fn share_with(&self, group: &str) -> Result<(), SocketError> {
+        let named = || Some(nix::unistd::Group::from_name(group).ok()??.gid.as_raw());
+        let id = named().or_else(|| group.parse().ok()).ok_or_else(|| SocketError::NoSuchGroup(group.to_owned()))?;
+
+        let path = &self.file.0;
+        std::os::unix::fs::chown(path, None, Some(id)).map_err(|source| SocketError::Io { path: path.clone(), source })
     }
 
     /// Duplicates the socket's descriptor, so that another process can [inherit](Self::inherited) it.

@@ -130,15 +130,20 @@ pub(crate) fn tls_info_of(current: &TlsInfo, views: &Views, node: &NodeId) -> Op
 
 /// Returns a warning if the root certificate expires soon.
 pub(crate) fn warning(views: &Views) -> Option<String> {
-    let until_ms = until_ms(&views.trust.root()?.certificate);
-    (until_ms < now_ms().saturating_add(EXPIRY_WARNING_MS))
-        .then(|| format!("the root certificate expires at {}: run `shoal ca rotate` to replace it", rfc3339(until_ms)))
+    let until = rfc3339(root_expires_soon(views, now_ms())?);
+    Some(format!("the root certificate expires at {until}: run `shoal ca rotate` to replace it"))
+}
+
+/// Returns the expiry time of the root certificate if that time is near.
+pub(crate) fn root_expires_soon(views: &Views, now_ms: u64) -> Option<u64> {
+    Some(until_ms(&views.trust.root()?.certificate)).filter(|until| *until < now_ms.saturating_add(EXPIRY_WARNING_MS))
 }
 
 fn members(views: &Views) -> impl Iterator<Item = &Member> {
     views.members.iter().filter(|member| !views.removed.contains_key(&member.id))
 }
 
-fn until_ms(certificate: &[u8]) -> u64 {
+/// Returns the expiry time of a certificate in DER format.
+pub(crate) fn until_ms(certificate: &[u8]) -> u64 {
     authority::validity(&certificate.into()).and_then(|(_, until)| u64::try_from(until).ok()).unwrap_or(0) * 1_000
 }

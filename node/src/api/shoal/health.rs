@@ -59,14 +59,7 @@ fn describe(task: &TaskView, health: &Health) -> Option<FailedProbe> {
 /// Returns the end of a probe's output as escaped lines of limited length.
 fn last_lines(output: &str) -> Vec<String> {
     let lines: Vec<&str> = output.lines().filter(|line| !line.trim().is_empty()).collect();
-    let shorten = |line: &&str| {
-        let mut line = escape::line(line);
-        if line.len() > LINE_BYTES_MAX {
-            line.truncate(line.floor_char_boundary(LINE_BYTES_MAX));
-            line.push('…');
-        }
-        line
-    };
+    let shorten = |line: &&str| escape::short_line(line, LINE_BYTES_MAX);
     lines[lines.len().saturating_sub(LINES_MAX)..].iter().map(shorten).collect()
 }
 

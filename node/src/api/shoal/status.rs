@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +20,7 @@ use tokio::time::timeout;
 use super::{ca, drain};
 use crate::api::http::body::Parsed;
 use crate::api::http::error::ApiError;
+use crate::api::monitoring::alerts;
 use crate::api::swarm::nodes::role_word;
 use crate::api::swarm::services::{running, wanted};
 use crate::api::swarm::{conditions, ports, schedules, tasks};
@@ -70,6 +70,16 @@ fn wanted_now(views: &Views, service: &Service) -> u64 {
 }
 
 fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
+    let mut warnings = local_warnings(views, node);
+    warnings.extend(conditions::warnings(views));
+    warnings.extend(schedules::warnings(views));
+    warnings.extend(drain::stranded_volumes(views));
+    warnings.extend(ca::warning(views));
+    warnings
+}
+
+/// Returns the warnings that are not among the [problems](crate::api::monitoring::problems) that cause alerts.
+pub(crate) fn local_warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
     let mut warnings = Vec::new();
     if node.is_removed() {
         warnings.push(CommandError::Removed.to_string());
@@ -86,9 +96,11 @@ fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
 
     warnings.extend(unanswered(views, &node.about));
     warnings.extend(ports::warnings(views, node));
-    warnings.extend(conditions::warnings(views));
-    warnings.extend(schedules::warnings(views));
-    warnings.extend(drain::stranded_volumes(views));
+    warnings.extend(alerts::warnings(views));
+    if node.monitoring.audit.failures() > 0 {
+        warnings
+            .push("the audit log is incomplete: the daemon's log has the entries that could not be written".to_owned());
+    }
 
     for id in (node.about.throttled)() {
         let name = lookup::node_name(views, &id);
@@ -97,8 +109,6 @@ fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
              `shoal node rm --force {name}` to remove it"
         ));
     }
-
-    warnings.extend(ca::warning(views));
     warnings
 }
 
@@ -192,7 +202,7 @@ fn agreed(views: &Views, about: &NodeInfo) -> bool {
     views.settled && !is_removed && others.into_iter().all(agrees)
 }
 
-fn agrees(views: &Views, peer: &PeerAgreement) -> bool {
+pub(crate) fn agrees(views: &Views, peer: &PeerAgreement) -> bool {
     peer.intent == views.agreement.intent && peer.plan == views.agreement.plan
 }
 
@@ -205,7 +215,7 @@ fn own(views: &Views, node: &NodeHandle) -> NodeStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         settled: views.settled,
         started_ms: about.started_ms,
-        rss_bytes: rss_bytes(),
+        rss_bytes: crate::sys::host::resident_bytes(),
         traffic: (about.traffic)(),
         data_dir: about.data_dir.display().to_string(),
         advertised: advertised(views, about),
@@ -242,14 +252,6 @@ fn member(views: &Views, member: &Member, tunnel: Option<&str>) -> MemberStatus 
         said,
         tunnel: tunnel.map(str::to_owned),
     }
-}
-
-/// Returns this process's resident memory.
-fn rss_bytes() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    kib.checked_mul(1024)
 }
 
 /// Encodes bytes as lowercase hexadecimal.

@@ -61,7 +61,7 @@ fn counted(number: u64, what: &str) -> String {
 }
 
 fn last_of<'a>(views: &'a Views, slot: (ServiceId, u32), past: &Attempts) -> Option<&'a TaskReport> {
-    let mut here = views.tasks.iter().map(|task| &task.report).filter(|task| (task.service, task.slot) == slot);
+    let mut here = views.tasks_of(&slot.0).iter().map(|task| &task.report).filter(|task| task.slot == slot.1);
     here.find(|task| is_last(past, task))
 }
 

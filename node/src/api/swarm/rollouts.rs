@@ -13,10 +13,10 @@ use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, Views};
 
-use super::spec::image_text;
+use super::spec::{answer, image_text, show};
 use super::tasks::numbers;
 use crate::api::http::error::ApiError;
-use crate::api::http::params::Segment;
+use crate::api::http::params::{Params, Segment};
 use crate::api::{NodeHandle, lookup};
 use shoal_api::timestamp::rfc3339;
 
@@ -37,7 +37,7 @@ pub(crate) fn update_status(views: &Views, service: &Service) -> Option<ServiceU
 
 /// Returns `true` if some slots have no running task and all of those slots have a failed task.
 fn is_held_up(views: &Views, service: &Service) -> bool {
-    let tasks = || views.tasks.iter().filter(|task| task.report.service == service.id);
+    let tasks = || views.tasks_of(&service.id).iter();
     let runs = |task: &&TaskView| task.reachable && task.desired && task.report.state == TaskState::Running;
     let running: BTreeSet<u32> = tasks().filter(runs).map(|task| task.report.slot).collect();
     let failed = tasks().filter(|task| task.report.state == TaskState::Failed);
@@ -58,7 +58,7 @@ pub(crate) fn still_paused(views: &Views, service: &ServiceId) -> Option<String>
 }
 
 /// Returns the progress of a service's rollout in Docker's format, or `None` if it never had a rollout.
-fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
+pub(crate) fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
     let rollout = service.rollout?;
     let view = views.rollouts.get(&service.id)?;
     let task = view.task.map(|task| format!(" due to failure or early termination of task {task}"));
@@ -87,10 +87,11 @@ fn status(views: &Views, service: &Service) -> Option<ServiceUpdateStatus> {
     })
 }
 
-/// `GET /shoal/services/{id or name}/history`: lists the versions, starting with the current version.
+/// `GET /shoal/services/{id or name}/history?specs=1`: lists the versions, starting with the current version.
 pub(crate) async fn history(
     State(node): State<NodeHandle>,
     Segment(id): Segment,
+    params: Params,
 ) -> Result<Json<Vec<ServiceVersion>>, ApiError> {
     let views = node.views();
     let service = lookup::service(&views, &id)?;
@@ -101,9 +102,11 @@ pub(crate) async fn history(
         version,
         written_at: rfc3339(written_ms),
         author: author(by),
+        user: service.users.get(&version).cloned(),
         image: image_text(&spec.task.image),
         replicas: (!spec.mode.is_global()).then_some(spec.replicas),
         state,
+        spec: params.flag("specs").then(|| answer(&node, &show(spec)).ok()).flatten().map(|Json(spec)| spec),
     };
 
     let current = past(service.version, service.updated_ms, &service.author, &service.spec, state);

@@ -16,7 +16,7 @@ use crate::api::http::params::Segment;
 use crate::api::{NodeHandle, lookup};
 
 /// How long a tick may be due before it is reported. A failover to another manager takes less time.
-const OVERDUE_MS: u64 = 60_000;
+pub(crate) const OVERDUE_MS: u64 = 60_000;
 
 /// `POST /shoal/services/{id or name}/run`
 pub(crate) async fn run(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<RunStarted>, ApiError> {

@@ -1,9 +1,9 @@
 //! Handles `/services`.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use axum::{Extension, Json};
 use bollard::models::{
     ObjectVersion, Service as DockerService, ServiceEndpoint, ServiceServiceStatus, ServiceSpec as DockerSpec,
 };
@@ -28,6 +28,7 @@ use crate::api::http::body::Parsed;
 use crate::api::http::error::ApiError;
 use crate::api::http::filters::{Filters, in_map};
 use crate::api::http::params::{Params, Segment};
+use crate::api::monitoring::audit;
 use crate::api::shoal::conflicts;
 use crate::api::{NodeHandle, lookup};
 use crate::executor::is_docker_socket;
@@ -130,7 +131,7 @@ pub(crate) async fn create(
     State(node): State<NodeHandle>,
     headers: HeaderMap,
     Parsed(mut spec): Parsed<DockerSpec>,
-) -> Result<(StatusCode, Json<Created>), ApiError> {
+) -> Result<(StatusCode, Extension<audit::Created>, Json<Created>), ApiError> {
     if spec.name.as_deref().unwrap_or_default().is_empty() {
         spec.name = Some(generate_name(&spec));
     }
@@ -152,7 +153,7 @@ pub(crate) async fn create(
                 id: id.to_string(),
                 stored: Stored::from(applied).and(image_warning).and(warning).and(ignored).and(socket).and(writers),
             };
-            Ok((StatusCode::CREATED, Json(created)))
+            Ok((StatusCode::CREATED, Extension(audit::Created(name.to_string())), Json(created)))
         }
         Receipt::Done => Err(ApiError::Internal(format!("service {name} was created, but its ID is unknown"))),
     }
@@ -285,10 +286,8 @@ pub(crate) fn wanted(views: &Views, service: &Service) -> u64 {
 
 /// Returns the number of a service's desired tasks that are running on reachable nodes.
 pub(crate) fn running(views: &Views, service: ServiceId) -> u64 {
-    let tasks = views.tasks.iter().filter(|task| {
-        task.report.service == service && task.reachable && task.desired && task.report.state == TaskState::Running
-    });
-    tasks.count() as u64
+    let tasks = views.tasks_of(&service).iter();
+    tasks.filter(|task| task.reachable && task.desired && task.report.state == TaskState::Running).count() as u64
 }
 
 /// Generates a name for an unnamed service from its image name and six random characters.

@@ -15,19 +15,19 @@ use bollard::models::{
 use serde::Serialize;
 use serde_json::Value;
 use shoal_cluster::intent::model::service::{Mode, Service, TaskSpec};
-use shoal_cluster::plan::placement::Obstacles;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, TaskId, Views, hash};
 
+use super::pending::PendingReasons;
 use super::spec::{answer, answer_each, show_spec_of_task};
-use super::{attempts, conditions, jobs, ports, waits};
+use super::{attempts, jobs, ports};
 use crate::api::engine::attachments;
 use crate::api::http::error::ApiError;
 use crate::api::http::filters::{Filters, in_map};
 use crate::api::http::params::{Params, Segment};
 use crate::api::{NodeHandle, lookup};
-use shoal_api::timestamp::{now_ms, rfc3339};
+use shoal_api::timestamp::rfc3339;
 
 const FILTERS: &[&str] = &["id", "name", "label", "service", "node", "desired-state", "_up-to-date", "runtime"];
 /// Maximum number of pending slots in one response. This keeps the list readable if a service cannot be placed.
@@ -270,16 +270,8 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
         TaskState::Shutdown => (DockerState::SHUTDOWN, "shutdown"),
     };
 
-    let error = match (report.error.as_str(), report.exit_code) {
-        _ if !task.reachable && !report.state.is_final() => Some("its node is down".to_owned()),
-        ("", Some(code)) if report.state == TaskState::Failed => Some(format!("task: non-zero exit ({code})")),
-        ("", _) => None,
-        // The error can quote an image, and the Docker CLI prints it as it is.
-        (error, _) => Some(shoal_api::escape::line(error)),
-    };
-
     let last = attempts::end_of(views, report);
-    let error = error.into_iter().chain(last).reduce(|error, last| format!("{error}; {last}"));
+    let error = error_of(task).into_iter().chain(last).reduce(|error, last| format!("{error}; {last}"));
     let started = report.state >= TaskState::Running;
 
     TaskStatus {
@@ -295,6 +287,18 @@ fn status(views: &Views, task: &TaskView, service: Option<&Service>) -> TaskStat
         port_status: service
             .filter(|_| is_live(task) && report.state == TaskState::Running)
             .and_then(|of| ports::of_task(views, of)),
+    }
+}
+
+/// Returns the reason why a task has failed or is lost.
+pub(crate) fn error_of(task: &TaskView) -> Option<String> {
+    let report = &task.report;
+    match (report.error.as_str(), report.exit_code) {
+        _ if !task.reachable && !report.state.is_final() => Some("its node is down".to_owned()),
+        ("", Some(code)) if report.state == TaskState::Failed => Some(format!("task: non-zero exit ({code})")),
+        ("", _) => None,
+        // The error can quote an image, and the Docker CLI prints it as it is.
+        (error, _) => Some(shoal_api::escape::line(error)),
     }
 }
 
@@ -328,29 +332,13 @@ fn visit_pending(views: &Views, filter: &TaskFilter, shown: &mut Show<'_>) {
     let slots = services.flat_map(|service| numbers(views, service).into_iter().map(move |slot| (service, slot)));
     let free = slots.filter(|(service, slot)| !taken.contains(&(service.id, *slot)));
     let free = free.filter(|(service, slot)| !attempts::is_finished_with_task(views, (service.id, *slot)));
-    let now_ms = now_ms();
-    let full = waits::full_nodes(views);
 
-    // Obstacles are the same for all slots of a service, and a service can have thousands of slots.
-    let mut obstacles: HashMap<ServiceId, Option<String>> = HashMap::new();
+    let mut reasons = PendingReasons::new(views);
     for (service, slot) in free.take(PENDING_MAX) {
-        let past = attempts::words(views, service, slot, now_ms);
-        let state = past.as_ref().and_then(|_| attempts::state(views, (service.id, slot)));
+        let state = attempts::state(views, (service.id, slot));
         let over = matches!(state, Some(DockerState::FAILED | DockerState::COMPLETE));
         let at = views.assignments.get(&(service.id, slot));
-
-        let nowhere = || {
-            let obstacles = Obstacles::of(&views.inputs, &views.assignments, &service.id)?;
-            let why = format!("{obstacles}{}", waits::exclusive_note(views, service));
-            Some(conditions::blocking(views, service.id).fold(why, |why, node| format!("{why}; {node}")))
-        };
-
-        let nowhere = (at.is_none() && !over).then(|| obstacles.entry(service.id).or_insert_with(nowhere).clone());
-        let fence = || waits::fence_of(views, service).map(str::to_owned);
-        let address = || Some(waits::address_at(views, at.filter(|at| full.contains(at))?));
-        let volume = waits::waits_for(views, service, slot).filter(|_| at.is_none());
-        let reason = volume.or(nowhere.flatten()).or_else(address);
-        let error = reason.or(past).or_else(fence);
+        let error = reasons.of(service, slot);
         let since = since_ms(service, slot);
         let task = pending_task(views, service, slot, since);
 

@@ -22,6 +22,8 @@ use tokio::sync::{Notify, mpsc, watch};
 use crate::api::{NodeHandle, NodeInfo, Tokens};
 use crate::executor::health::HealthStates;
 use crate::images::sources::{Found, PullError, Sources};
+use crate::monitoring::Monitoring;
+use crate::monitoring::audit::AuditLog;
 use crate::tasks::tests::{Scripted, line};
 use crate::testing::cluster::{CLUSTER_ID, FAR_DIGEST, NOW_MS, new_service, node, views};
 use crate::volumes::Volumes;
@@ -62,6 +64,7 @@ impl TestCluster {
             standing: crate::api::MembershipState::Member(mpsc::channel(1).0),
             copies: Arc::default(),
             ports: Arc::default(),
+            monitoring: Arc::new(Monitoring { audit: Arc::new(AuditLog::open(directory.path())), member: None }),
         };
 
         Self { handle, _images: directory }
@@ -138,6 +141,7 @@ async fn run_commands(publish: watch::Sender<Arc<Views>>, mut requests: mpsc::Re
 
 fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Receipt, CommandError> {
     match command {
+        Command::ByUser { command, .. } => apply(views, intent, *command),
         Command::CreateService(spec) => create_service(views, spec),
         Command::ClaimVolume(name) => {
             let holder = *views.volumes.entry(name.clone()).or_insert(node(1));
@@ -193,6 +197,7 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         }
         Command::UpdateData { .. }
         | Command::Trust(_)
+        | Command::Monitoring(_)
         | Command::RunJob(_)
         | Command::HoldFormat(_)
         | Command::HandOver

@@ -83,6 +83,11 @@ impl Instances {
         Ok(id)
     }
 
+    /// Returns the task in which an instance runs.
+    pub(crate) fn task(&self, id: &str) -> Option<shoal_cluster::TaskId> {
+        self.lock().get(id).map(|entry| entry.instance.ask.task)
+    }
+
     /// Marks an instance as starting and returns its configuration.
     pub(super) fn take(&self, id: &str) -> Result<Instance, ApiError> {
         let mut all = self.lock();

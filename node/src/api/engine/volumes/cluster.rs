@@ -111,7 +111,8 @@ fn merge(views: &Views, own: NodeId, inventories: &Inventories, local: &[ShownVo
     volumes
 }
 
-fn services_by_volume(views: &Views) -> BTreeMap<String, BTreeSet<String>> {
+/// Returns the names of the services that mount each volume.
+pub(crate) fn services_by_volume(views: &Views) -> BTreeMap<String, BTreeSet<String>> {
     let mut services: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for spec in views.services.iter().flat_map(|service| users::specs(views, service)) {
         for name in spec.volumes().iter().chain(spec.task.container.volume_options.keys()) {

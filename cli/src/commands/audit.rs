@@ -1,0 +1,76 @@
+//! `shoal audit` shows the audit log of the whole cluster.
+
+use std::process::ExitCode;
+
+use clap::Args;
+use shoal_api::audit::{AuditEntries, AuditEntry, ENTRIES_MAX};
+use shoal_api::timestamp::rfc3339;
+
+use super::format::FormatArgs;
+use super::output::Output;
+use crate::client::{Client, encoded};
+
+#[derive(Debug, Args)]
+pub struct AuditArgs {
+    /// Number of entries to show from the end, or `all` for up to 10,000.
+    #[arg(short = 'n', long, value_name = "COUNT", default_value = "100", value_parser = count)]
+    tail: usize,
+    /// Show entries since a timestamp (RFC 3339) or a relative time such as 10m.
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// Show entries before a timestamp or a relative time.
+    #[arg(long, value_name = "TIME")]
+    until: Option<String>,
+    /// Only show the requests of this user.
+    #[arg(long)]
+    user: Option<String>,
+    /// Only show the requests that this node received.
+    #[arg(long)]
+    node: Option<String>,
+    #[command(flatten)]
+    format: FormatArgs,
+    /// Only show entries that contain this text, such as the name of a service.
+    text: Option<String>,
+}
+
+fn count(text: &str) -> Result<usize, &'static str> {
+    if text == "all" { Ok(ENTRIES_MAX) } else { text.parse().map_err(|_| "expected a number or `all`") }
+}
+
+pub(super) async fn run(args: &AuditArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let mut path = format!("/shoal/audit?tail={}", args.tail);
+    let filters = [
+        ("since", &args.since),
+        ("until", &args.until),
+        ("user", &args.user),
+        ("node", &args.node),
+        ("text", &args.text),
+    ];
+    for (name, value) in filters {
+        path.extend(value.as_ref().map(|value| format!("&{name}={}", encoded(value))));
+    }
+    let found: AuditEntries = client.get_json(&path).await?;
+
+    let row = |entry: AuditEntry| {
+        let result = entry.result();
+        [rfc3339(entry.time_ms), entry.node, entry.user, entry.action, entry.target, result]
+    };
+    let columns = [
+        ("TIME", "Time"),
+        ("NODE", "Node"),
+        ("USER", "User"),
+        ("ACTION", "Action"),
+        ("TARGET", "Target"),
+        ("RESULT", "Result"),
+    ];
+    let rows: Vec<_> = found.entries.into_iter().map(row).collect();
+    args.format.table(columns, &rows, output)?;
+
+    if rows.len() == ENTRIES_MAX {
+        output.note("There may be earlier entries. Use --until to see them.");
+    }
+    for (node, reason) in &found.unanswered {
+        output.warning(format_args!("entries of node {node} may be missing: {reason}"));
+    }
+    Ok(ExitCode::SUCCESS)
+}

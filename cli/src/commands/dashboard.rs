@@ -1,0 +1,73 @@
+//! `shoal dashboard` prints a link to the web dashboard and opens it in a browser.
+
+use std::env;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode, Stdio};
+use std::time::Duration;
+
+use clap::Args;
+use nix::unistd::{User, geteuid};
+use shoal_api::dashboard::{Link, NewLink};
+use shoal_api::units::parse_duration;
+
+use super::output::Output;
+use crate::client::Client;
+
+#[derive(Debug, Args)]
+pub struct DashboardArgs {
+    /// Only print the link.
+    #[arg(long)]
+    no_open: bool,
+    /// Do not let this browser change the cluster. It can still read logs.
+    #[arg(long)]
+    read_only: bool,
+    /// Time for which the browser stays signed in.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "12h")]
+    ttl: Duration,
+    /// Sign out all browsers on all managers, instead of printing a link.
+    #[arg(long, conflicts_with_all = ["no_open", "read_only", "ttl"])]
+    revoke: bool,
+}
+
+pub(super) async fn run(args: &DashboardArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    if args.revoke {
+        output.stored(&client.delete("/shoal/dashboard").await?);
+        output.line("All browsers are signed out.")?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    let request = NewLink { read_only: args.read_only, valid_ms: Some(args.ttl.as_millis() as u64) };
+    let link: Link = client.post("/shoal/dashboard", &request).await?;
+    output.line(&link.url)?;
+    output.note("The link works once, within five minutes.");
+
+    let is_open = !args.no_open && open_browser(&link.url);
+    if !is_open && link.url.starts_with(&format!("http://{}/", link.address)) && link.address.ip().is_loopback() {
+        let host = nix::unistd::gethostname().unwrap_or_default();
+        output.note(&format!(
+            "To open it on another machine, run this there first: ssh -N -L {}:{} {}",
+            link.address.port(),
+            link.address,
+            host.to_string_lossy()
+        ));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Starts the user's browser. Returns `false` if there is no desktop or the browser cannot be started.
+pub fn open_browser(url: &str) -> bool {
+    let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
+    let has_desktop = variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).is_some();
+    let Some(program) = variable("BROWSER").or(has_desktop.then(|| "xdg-open".into())) else { return false };
+
+    let mut command = Command::new(program);
+    command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
+
+    // After sudo, the browser belongs to the user who ran sudo. It must not run as root.
+    let caller = env::var("SUDO_USER").ok().filter(|_| geteuid().is_root());
+    if let Some(user) = caller.and_then(|name| User::from_name(&name).ok().flatten()) {
+        command.uid(user.uid.as_raw()).gid(user.gid.as_raw());
+        command.env("HOME", &user.dir).env("XDG_RUNTIME_DIR", format!("/run/user/{}", user.uid));
+    }
+    command.spawn().is_ok()
+}

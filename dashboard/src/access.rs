@@ -1,0 +1,185 @@
+//! Decides who may use the dashboard: one-time links, login cookies, and the checks of `Host` and `Origin`.
+
+use std::collections::VecDeque;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::time::{Duration, Instant};
+
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, Method, header};
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use parking_lot::Mutex;
+use shoal_api::timestamp::now_ms;
+use shoal_cluster::intent::model::monitoring::Login;
+use shoal_cluster::{ObjectId, hash};
+
+use crate::{Dashboard, Settings};
+
+/// How long a link can be used.
+const LINK_LIFETIME: Duration = Duration::from_secs(300);
+/// The maximum number of unused links. The oldest link makes room.
+const LINKS_MAX: usize = 64;
+
+/// The access that a link gives.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Grant {
+    /// The user who created the link.
+    pub user: String,
+    pub is_read_only: bool,
+    /// How long the browser stays signed in.
+    pub valid: Duration,
+}
+
+/// The unused links. They exist only in this node's memory, which is why each can be used exactly once.
+#[derive(Debug, Default)]
+pub(crate) struct Links(Mutex<VecDeque<(ObjectId, Instant, Grant)>>);
+
+impl Links {
+    /// Returns the token of a new link.
+    pub(crate) fn create(&self, grant: Grant, now: Instant) -> String {
+        let token = random_token();
+        let mut links = self.0.lock();
+        if links.len() == LINKS_MAX {
+            links.pop_front();
+        }
+        links.push_back((id_of(&token), now, grant));
+        token
+    }
+
+    pub(crate) fn redeem(&self, token: &str, now: Instant) -> Option<Grant> {
+        let mut links = self.0.lock();
+        let position = links.iter().position(|(id, ..)| *id == id_of(token))?;
+        let (_, created, grant) = links.remove(position)?;
+        (now.duration_since(created) < LINK_LIFETIME).then_some(grant)
+    }
+
+    pub(crate) fn clear(&self) {
+        self.0.lock().clear();
+    }
+}
+
+impl Dashboard {
+    /// Creates a login, and returns the `Set-Cookie` header for it.
+    pub(crate) async fn sign_in(&self, cluster: &str, grant: Grant) -> Result<String, String> {
+        let token = random_token();
+        let until_ms = now_ms().saturating_add(grant.valid.as_millis() as u64);
+        let login = Login { id: id_of(&token), user: grant.user, is_read_only: grant.is_read_only, until_ms };
+
+        self.backend.add_login(login).await?;
+        Ok(self.cookie(cluster, &token, grant.valid))
+    }
+
+    /// Returns a `Set-Cookie` header. Browsers ignore the port of a cookie, so its name identifies the cluster.
+    pub(crate) fn cookie(&self, cluster: &str, token: &str, valid: Duration) -> String {
+        let is_https = self.settings.origin.as_ref().is_some_and(|origin| origin.starts_with("https:"));
+        let secure = if is_https { "; Secure" } else { "" };
+        let seconds = valid.as_millis().div_ceil(1_000);
+        format!("shoal-{cluster}={token}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}")
+    }
+
+    /// Returns the login that a request's cookie belongs to.
+    pub(crate) fn login_of(&self, cluster: &str, headers: &HeaderMap) -> Option<Login> {
+        let prefix = format!("shoal-{cluster}=");
+        let lines = headers.get_all(header::COOKIE).iter().map(|line| String::from_utf8_lossy(line.as_bytes()));
+        let cookies = lines.collect::<Vec<_>>().join(";");
+
+        let mut tokens = cookies.split(';').filter_map(|cookie| cookie.trim().strip_prefix(&prefix));
+        tokens.find_map(|token| self.valid_login(&id_of(token)))
+    }
+
+    /// Returns a login unless it has expired or was revoked.
+    pub(crate) fn valid_login(&self, id: &ObjectId) -> Option<Login> {
+        let login = self.backend.login(id).filter(|login| login.until_ms > now_ms())?;
+        Some(Login { is_read_only: login.is_read_only || self.settings.is_read_only, ..login })
+    }
+}
+
+/// Rejects a request that another site may have caused. The error is a message for the client.
+pub(crate) fn check_site(settings: &Settings, method: &Method, headers: &HeaderMap) -> Result<(), &'static str> {
+    let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    let host = text(header::HOST).unwrap_or_default();
+    if !is_known_host(settings, host) {
+        return Err("unknown host name: use an IP address, or start the node with --dashboard-url");
+    }
+
+    let is_own =
+        |origin: &str| origin.strip_prefix("http://") == Some(host) || settings.origin.as_deref() == Some(origin);
+    match text(header::ORIGIN) {
+        Some(origin) if is_own(origin) => Ok(()),
+        None if matches!(*method, Method::GET | Method::HEAD) => Ok(()),
+        _ => Err("the request comes from another origin: behind a proxy, start the node with --dashboard-url"),
+    }
+}
+
+/// Another site can point its own name at this node, but it cannot own an IP address or `localhost`. Any port is
+/// accepted, because SSH tunnels change it.
+fn is_known_host(settings: &Settings, host: &str) -> bool {
+    let name_of =
+        |text: &str| Some(text.parse::<Authority>().ok().filter(|_| !text.contains('@'))?.host().to_ascii_lowercase());
+    let Some(name) = name_of(host) else { return false };
+    let configured = settings.origin.as_ref().and_then(|origin| name_of(origin.split_once("://")?.1));
+
+    name == "localhost"
+        || name.parse::<Ipv4Addr>().is_ok()
+        || name.trim_matches(['[', ']']).parse::<Ipv6Addr>().is_ok()
+        || configured == Some(name)
+}
+
+fn random_token() -> String {
+    let mut bytes = [0; 32];
+    aws_lc_rs::rand::fill(&mut bytes).expect("the system's random number generator works");
+    BASE64_URL_SAFE_NO_PAD.encode(bytes)
+}
+
+/// Only hashes are stored and compared, so neither the cluster's state nor the response time reveals a token.
+fn id_of(token: &str) -> ObjectId {
+    ObjectId(hash::id128("dashboard", &[token.as_bytes()]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_allowed(method: Method, host: &str, origin: Option<&str>) -> bool {
+        let settings = Settings { origin: Some("https://shoal.example.com".to_owned()), is_read_only: false };
+        let mut headers = HeaderMap::new();
+        headers.insert(header::HOST, host.parse().unwrap());
+        headers.extend(origin.map(|origin| (header::ORIGIN, origin.parse().unwrap())));
+        check_site(&settings, &method, &headers).is_ok()
+    }
+
+    #[test]
+    fn only_addresses_and_the_configured_name_are_hosts() {
+        for host in ["127.0.0.1:7980", "localhost:9000", "[::1]:7980", "192.0.2.1", "Shoal.Example.com"] {
+            assert!(is_allowed(Method::GET, host, None), "{host}");
+        }
+        for host in ["", "example.com", "127.0.0.1.example.com", "localhost.example.com", "example.com@127.0.0.1"] {
+            assert!(!is_allowed(Method::GET, host, None), "{host}");
+        }
+    }
+
+    #[test]
+    fn changes_need_the_own_origin() {
+        assert!(is_allowed(Method::POST, "127.0.0.1:7980", Some("http://127.0.0.1:7980")));
+        assert!(is_allowed(Method::POST, "127.0.0.1:7980", Some("https://shoal.example.com")));
+        for origin in [None, Some("null"), Some("http://127.0.0.1:8080"), Some("http://example.com")] {
+            assert!(!is_allowed(Method::POST, "127.0.0.1:7980", origin), "{origin:?}");
+        }
+        assert!(!is_allowed(Method::GET, "127.0.0.1:7980", Some("http://127.0.0.1:8080")));
+    }
+
+    #[test]
+    fn link_works_once_and_expires() {
+        let links = Links::default();
+        let now = Instant::now();
+        let grant = Grant { user: "ada".to_owned(), is_read_only: true, valid: Duration::from_secs(1) };
+
+        let token = links.create(grant.clone(), now);
+        assert_eq!(links.redeem("other", now), None);
+        assert_eq!(links.redeem(&token, now), Some(grant.clone()));
+        assert_eq!(links.redeem(&token, now), None);
+
+        let token = links.create(grant, now);
+        assert_eq!(links.redeem(&token, now + LINK_LIFETIME), None);
+    }
+}

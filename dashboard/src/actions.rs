@@ -1,0 +1,245 @@
+//! The changes that the dashboard can make. Each has a confirmation page at `/confirm/ACTION/NAME`.
+//!
+//! The form contains the version of the object that the user saw. Submitting it twice, or after someone else has
+//! changed the object, therefore changes nothing.
+
+use askama::Template;
+use axum::http::StatusCode;
+use serde_json::{Value, json};
+use shoal_api::services::ServiceVersion;
+use shoal_api::status::Stored;
+use shoal_api::storage::{BlockedService, DrainStatus};
+use shoal_cluster::limits::REPLICAS_MAX;
+
+use crate::address::Address;
+use crate::format::{capitalised, counted};
+use crate::pages::{Content, Context};
+use crate::specs::{Changes, Fields};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    Scale,
+    Restart,
+    Rollback,
+    Drain,
+    Activate,
+}
+
+/// An action with the service or node that it applies to.
+struct Request<'a> {
+    action: Action,
+    name: &'a str,
+    /// The object's path in the API.
+    api_path: String,
+    /// The path of the object's page.
+    page: String,
+    section: &'static str,
+}
+
+pub(crate) enum Outcome {
+    Redirect(String),
+    Page(Content),
+}
+
+#[derive(Template)]
+#[template(path = "confirm.html")]
+struct Confirmation {
+    title: String,
+    text: String,
+    button: &'static str,
+    version: u64,
+    /// The current number of replicas, if the action changes it.
+    replicas: Option<u32>,
+    changes: Option<Changes>,
+    warnings: Vec<String>,
+    back: String,
+}
+
+#[derive(Template)]
+#[template(path = "outcome.html")]
+struct Report<'a> {
+    title: &'a str,
+    tone: &'a str,
+    messages: Vec<String>,
+    back: &'a str,
+}
+
+impl<'a> Request<'a> {
+    fn of(context: &Context<'a>) -> Result<Self, Content> {
+        if context.login.is_read_only {
+            let text = "This login cannot change the cluster.";
+            return Err(Content::message(StatusCode::FORBIDDEN, "Read-only access", text));
+        }
+
+        let snapshot = context.snapshot;
+        let (action, name) = match context.address.segments().as_slice() {
+            ["confirm", "scale", name] => (Action::Scale, *name),
+            ["confirm", "restart", name] => (Action::Restart, *name),
+            ["confirm", "rollback", name] => (Action::Rollback, *name),
+            ["confirm", "drain", name] => (Action::Drain, *name),
+            ["confirm", "activate", name] => (Action::Activate, *name),
+            _ => return Err(Content::not_found("This page")),
+        };
+
+        if matches!(action, Action::Drain | Action::Activate) {
+            let node = &snapshot.nodes[snapshot.node_position(name).ok_or_else(|| Content::not_found("This node"))?];
+            let page = format!("/nodes/{}", node.name);
+            return Ok(Self {
+                action,
+                name: &node.name,
+                api_path: format!("/nodes/{}", node.id),
+                page,
+                section: "Nodes",
+            });
+        }
+
+        let service = snapshot.service(name).ok_or_else(|| Content::not_found("This service"))?;
+        if !offered(service).iter().any(|(word, _)| *word == action.word()) {
+            let text = "This action does not apply to this service.";
+            return Err(Content::message(StatusCode::CONFLICT, "Not possible", text));
+        }
+        let page = format!("/services/{}", service.name);
+        Ok(Self {
+            action,
+            name: &service.name,
+            api_path: format!("/services/{}", service.id),
+            page,
+            section: "Services",
+        })
+    }
+
+    fn report(&self, status: StatusCode, messages: Vec<String>) -> Content {
+        let (title, tone) =
+            if status.is_success() { ("Done, with warnings", "warn") } else { ("Nothing was changed", "bad") };
+        let messages = messages.iter().map(|message| capitalised(message)).collect();
+        let report = Report { title, tone, messages, back: &self.page };
+        Content { status, is_live: false, ..Content::new(self.section, title, &report) }
+    }
+}
+
+impl Action {
+    fn word(self) -> &'static str {
+        match self {
+            Self::Scale => "scale",
+            Self::Restart => "restart",
+            Self::Rollback => "rollback",
+            Self::Drain => "drain",
+            Self::Activate => "activate",
+        }
+    }
+
+    fn label(self) -> &'static str {
+        match self {
+            Self::Scale => "Scale",
+            Self::Restart => "Restart",
+            Self::Rollback => "Roll back",
+            Self::Drain => "Drain",
+            Self::Activate => "Activate",
+        }
+    }
+}
+
+/// Returns the word in the path and the label of each action that applies to a service.
+pub(crate) fn offered(service: &crate::snapshot::Service) -> Vec<(&'static str, &'static str)> {
+    let all = [
+        (Action::Scale, !service.is_global && !service.is_job),
+        (Action::Restart, service.schedule.is_none()),
+        (Action::Rollback, service.has_history),
+    ];
+    all.into_iter().filter(|(_, applies)| *applies).map(|(action, _)| (action.word(), action.label())).collect()
+}
+
+/// Renders the confirmation page.
+pub(crate) async fn confirm(context: &Context<'_>) -> Content {
+    let request = match Request::of(context) {
+        Ok(request) => request,
+        Err(refusal) => return refusal,
+    };
+
+    match confirmation(context, &request).await {
+        Ok(page) => Content { is_live: false, ..Content::new(request.section, &page.title, &page) },
+        Err(error) => request.report(StatusCode::CONFLICT, vec![error]),
+    }
+}
+
+async fn confirmation(context: &Context<'_>, request: &Request<'_>) -> Result<Confirmation, String> {
+    let Request { action, name, api_path, .. } = request;
+    let object: Value = context.api.get(api_path).await?;
+    let mut page = Confirmation {
+        title: format!("{} {name}?", action.label()),
+        text: String::new(),
+        button: action.label(),
+        version: object["Version"]["Index"].as_u64().unwrap_or_default(),
+        replicas: None,
+        changes: None,
+        warnings: Vec::new(),
+        back: request.page.clone(),
+    };
+
+    page.text = match action {
+        Action::Scale => {
+            page.replicas = context.snapshot.service(name).map(|service| service.replicas);
+            "Tasks are added or removed at once. The other tasks keep running.".to_owned()
+        }
+        Action::Restart => "All tasks are replaced, following the update settings of the service.".to_owned(),
+        Action::Rollback => {
+            let versions: Vec<ServiceVersion> = context.api.get(&format!("/shoal{api_path}/history?specs=1")).await?;
+            let (current, earlier) = versions.split_first().ok_or("the service has no versions")?;
+            // A version that was rolled back automatically has never worked, so a rollback skips it.
+            let has_failed = earlier.first().is_some_and(|last| last.state == "rolled back");
+            let target = earlier.iter().find(|old| !has_failed || old.state == "completed").or(earlier.first());
+            let target = target.ok_or("the service has no earlier version")?;
+
+            page.changes = Some(Fields::of(target.spec.as_ref()).changes_since(&Fields::of(current.spec.as_ref())));
+            format!("The service returns to version {}.", target.version)
+        }
+        Action::Drain => {
+            let status: DrainStatus = context.api.get(&format!("/shoal{api_path}/drain")).await?;
+            page.warnings =
+                status.blocked.iter().map(BlockedService::describe).map(|text| capitalised(&text)).collect();
+            format!("The node stops accepting tasks, and gives up its {}.", counted(status.running.len(), "task"))
+        }
+        Action::Activate => "The node accepts tasks again, and some tasks may move to it.".to_owned(),
+    };
+    Ok(page)
+}
+
+/// Carries out a confirmed action.
+pub(crate) async fn submit(context: &Context<'_>, form: &Address) -> Outcome {
+    let request = match Request::of(context) {
+        Ok(request) => request,
+        Err(refusal) => return Outcome::Page(refusal),
+    };
+
+    match apply(context, &request, form).await.map(|stored| stored.warnings.unwrap_or_default()) {
+        Ok(warnings) if warnings.is_empty() => Outcome::Redirect(request.page),
+        Ok(warnings) => Outcome::Page(request.report(StatusCode::OK, warnings)),
+        Err(error) => Outcome::Page(request.report(StatusCode::CONFLICT, vec![error])),
+    }
+}
+
+async fn apply(context: &Context<'_>, request: &Request<'_>, form: &Address) -> Result<Stored, String> {
+    let version: u64 = form.get("version").parse().map_err(|_| "the form has no version")?;
+    let mut object: Value = context.api.get(&request.api_path).await?;
+    if object["Version"]["Index"] != version {
+        return Err(format!("{} has changed since you opened the confirmation: check it and try again", request.name));
+    }
+
+    let mut path = format!("{}/update?version={version}", request.api_path);
+    let spec = &mut object["Spec"];
+    match request.action {
+        Action::Scale => {
+            let replicas = form.get("replicas").trim().parse::<u32>().ok().filter(|replicas| *replicas <= REPLICAS_MAX);
+            let replicas = replicas.ok_or(format!("the number of replicas must be between 0 and {REPLICAS_MAX}"))?;
+            spec["Mode"]["Replicated"]["Replicas"] = json!(replicas);
+        }
+        Action::Restart => {
+            let counter = &mut spec["TaskTemplate"]["ForceUpdate"];
+            *counter = json!(counter.as_u64().unwrap_or_default().wrapping_add(1));
+        }
+        Action::Rollback => path.push_str("&rollback=previous"),
+        Action::Drain => spec["Availability"] = json!("drain"),
+        Action::Activate => spec["Availability"] = json!("active"),
+    }
+    context.api.post(&path, spec).await
+}

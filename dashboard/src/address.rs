@@ -1,0 +1,51 @@
+//! The path and the query of a page.
+
+use axum::http::Uri;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Address {
+    pub(crate) path: String,
+    query: Vec<(String, String)>,
+}
+
+impl Address {
+    pub(crate) fn of(uri: &Uri) -> Self {
+        Self::new(uri.path(), uri.query().unwrap_or_default().as_bytes())
+    }
+
+    /// `query` can also be the body of a form.
+    pub(crate) fn new(path: &str, query: &[u8]) -> Self {
+        Self { path: path.to_owned(), query: form_urlencoded::parse(query).into_owned().collect() }
+    }
+
+    pub(crate) fn segments(&self) -> Vec<&str> {
+        self.path.split('/').filter(|segment| !segment.is_empty()).collect()
+    }
+
+    /// Returns the first value of a parameter, or an empty string.
+    pub(crate) fn get(&self, name: &str) -> &str {
+        self.query.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
+    }
+
+    pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        self.query.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
+    }
+
+    /// Returns a relative link to this page with one parameter replaced.
+    pub(crate) fn with(&self, name: &str, value: &str) -> String {
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        query.extend_pairs(self.query.iter().filter(|(key, _)| key != name)).append_pair(name, value);
+        format!("?{}", query.finish())
+    }
+}
+
+/// Encodes text for a query.
+pub(crate) fn encoded(text: &str) -> String {
+    form_urlencoded::byte_serialize(text.as_bytes()).collect()
+}
+
+/// Returns `true` if one of the texts contains a search term, in any ASCII letter case.
+pub(crate) fn matches<'a>(term: &str, texts: impl IntoIterator<Item = &'a str>) -> bool {
+    let term = term.trim().to_ascii_lowercase();
+    term.is_empty() || texts.into_iter().any(|text| text.to_ascii_lowercase().contains(&term))
+}

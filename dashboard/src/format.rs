@@ -1,0 +1,55 @@
+//! Formats numbers for people.
+
+/// Formats a size with a binary unit, such as `1.5 GiB`.
+pub(crate) fn bytes(bytes: u64) -> String {
+    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
+    let unit = (bytes.checked_ilog2().unwrap_or(0) / 10) as usize;
+    let value = bytes as f64 / (1_u64 << (10 * unit)) as f64;
+    format!("{} {}", number(value, if value < 10.0 { 1 } else { 0 }), UNITS[unit])
+}
+
+/// Formats billionths of a CPU as a number of CPUs, such as `0.25`.
+pub(crate) fn cpus(nano_cpus: u64) -> String {
+    number(nano_cpus as f64 / 1e9, 2)
+}
+
+/// Formats a fraction, such as `2.5%` or `40%`.
+pub(crate) fn percent(fraction: f64) -> String {
+    format!("{}%", number(fraction * 100.0, if fraction < 0.1 { 1 } else { 0 }))
+}
+
+/// Returns `part / whole`, or 0 if there is no whole.
+pub(crate) fn fraction(part: u64, whole: u64) -> f64 {
+    if whole == 0 { 0.0 } else { part as f64 / whole as f64 }
+}
+
+/// Formats a count with its noun, such as `1 task` or `2 tasks`.
+pub(crate) fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Turns a message of the command line into a sentence with a capital letter.
+pub(crate) fn capitalised(text: &str) -> String {
+    let mut characters = text.chars();
+    characters.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(characters).collect()
+}
+
+fn number(value: f64, decimals: usize) -> String {
+    let text = format!("{value:.decimals$}");
+    if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.').to_owned() } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_have_no_trailing_zeros() {
+        assert_eq!(
+            [0, 1_023, 1_536, 100 << 20, u64::MAX].map(bytes),
+            ["0 B", "1023 B", "1.5 KiB", "100 MiB", "16 EiB"]
+        );
+        assert_eq!([0, 250_000_000, 10_000_000_000].map(cpus), ["0", "0.25", "10"]);
+        assert_eq!([0.0, 0.025, 1.0].map(percent), ["0%", "2.5%", "100%"]);
+    }
+}

@@ -1,0 +1,117 @@
+//! The frame around every page, and the pages that are shown without a login.
+
+use askama::Template;
+use axum::http::StatusCode;
+use axum::response::{Html, IntoResponse, Response};
+
+use crate::assets;
+use crate::pages::{Content, Context};
+
+/// The name, the path and the keyboard shortcut of each section. The shortcut follows the key `g`.
+const SECTIONS: [(&str, &str, char); 11] = [
+    ("Overview", "/", 'o'),
+    ("Nodes", "/nodes", 'n'),
+    ("Services", "/services", 's'),
+    ("What if", "/what-if", 'w'),
+    ("Logs", "/logs", 'l'),
+    ("Jobs", "/jobs", 'j'),
+    ("Volumes", "/volumes", 'v'),
+    ("Networks", "/networks", 't'),
+    ("Events", "/events", 'e'),
+    ("Conflicts", "/conflicts", 'c'),
+    ("Audit", "/audit", 'a'),
+];
+
+#[derive(Template)]
+#[template(path = "document.html")]
+struct Document<'a> {
+    title: &'a str,
+    version: &'a str,
+    is_live: bool,
+    /// Whether the page reloads itself after a few seconds.
+    retries: bool,
+    body: &'a str,
+}
+
+/// The part of a page that live updates replace.
+#[derive(Template)]
+#[template(path = "frame.html")]
+struct Frame<'a> {
+    sections: Vec<Section>,
+    served_by: &'a str,
+    user: &'a str,
+    is_read_only: bool,
+    content: &'a str,
+}
+
+struct Section {
+    name: &'static str,
+    path: &'static str,
+    key: char,
+    is_current: bool,
+    /// The number of items that need attention.
+    count: usize,
+}
+
+/// Renders the navigation and the content.
+pub(crate) fn frame(context: &Context<'_>, content: &Content) -> String {
+    let snapshot = context.snapshot;
+    let section = |(name, path, key)| {
+        let count = match name {
+            "Overview" => snapshot.problems.len(),
+            "Conflicts" => snapshot.conflicts,
+            _ => 0,
+        };
+        Section { name, path, key, is_current: name == content.section, count }
+    };
+
+    let frame = Frame {
+        sections: SECTIONS.map(section).into(),
+        served_by: &snapshot.served_by,
+        user: &context.login.user,
+        is_read_only: context.login.is_read_only,
+        content: &content.html,
+    };
+    frame.to_string()
+}
+
+pub(crate) fn page(context: &Context<'_>, content: &Content) -> Response {
+    let body = frame(context, content);
+    let document = Document {
+        title: &content.title,
+        version: &assets::VERSION,
+        is_live: content.is_live,
+        retries: false,
+        body: &body,
+    };
+    (content.status, Html(document.to_string())).into_response()
+}
+
+/// A page that reveals nothing about the cluster.
+#[derive(Template)]
+#[template(path = "notice.html")]
+pub(crate) struct Notice<'a> {
+    title: &'a str,
+    /// The reason why the node cannot serve the dashboard, or `None` if the browser is not signed in.
+    reason: Option<&'a str>,
+}
+
+impl<'a> Notice<'a> {
+    pub(crate) fn signed_out(title: &'a str) -> Self {
+        Self { title, reason: None }
+    }
+
+    pub(crate) fn unavailable(reason: &'a str) -> Self {
+        Self { title: "The dashboard is not available", reason: Some(reason) }
+    }
+}
+
+impl IntoResponse for Notice<'_> {
+    fn into_response(self) -> Response {
+        let retries = self.reason.is_some();
+        let status = if retries { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::UNAUTHORIZED };
+        let body = self.to_string();
+        let document = Document { title: self.title, version: &assets::VERSION, is_live: false, retries, body: &body };
+        (status, Html(document.to_string())).into_response()
+    }
+}

@@ -1,0 +1,113 @@
+//! The web dashboard of shoal. It renders pages on the server and keeps them current with server-sent events.
+//!
+//! The dashboard has no state of its own except for unused links and a few minutes of chart data. It reads the cluster
+//! through a [`Backend`], and makes every change through the node's ordinary API. See
+//! `docs/internals/design/0078-dashboard.md`.
+
+mod access;
+mod actions;
+mod address;
+mod api;
+mod assets;
+mod format;
+mod layout;
+mod live;
+mod logs;
+mod measurements;
+mod pages;
+mod server;
+pub mod snapshot;
+mod specs;
+mod usage;
+mod widgets;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::response::Response;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use shoal_api::timestamp::now_ms;
+use shoal_cluster::intent::model::monitoring::Login;
+use shoal_cluster::{ObjectId, ServiceId};
+use tokio::sync::Semaphore;
+
+pub use crate::access::Grant;
+use crate::access::Links;
+use crate::snapshot::Snapshot;
+pub use crate::usage::Usage;
+use crate::usage::UsageHistory;
+
+/// The maximum number of open tabs on one node.
+const TABS_MAX: usize = 64;
+
+/// The node that serves the dashboard. An error of type `&str` is a sentence that says why the node cannot do so.
+pub trait Backend: Send + Sync {
+    /// Returns a short text that identifies the cluster.
+    fn cluster_id(&self) -> Result<String, &'static str>;
+
+    fn snapshot(&self) -> Result<Snapshot, &'static str>;
+
+    /// Returns a stream with an item whenever the snapshot may have changed.
+    fn changes(&self) -> BoxStream<'static, ()>;
+
+    /// Returns the usage of each service as the nodes last reported it. This sends no requests.
+    fn reported_usage(&self) -> BTreeMap<ServiceId, Usage>;
+
+    /// Sends a request to the node's API on behalf of a user.
+    fn request(&self, user: &str, request: Request) -> BoxFuture<'static, Response>;
+
+    fn login(&self, id: &ObjectId) -> Option<Login>;
+
+    fn add_login(&self, login: Login) -> BoxFuture<'static, Result<(), String>>;
+
+    fn remove_login(&self, login: &Login) -> BoxFuture<'static, Result<(), String>>;
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Settings {
+    /// The origin under which browsers reach the dashboard, such as `https://shoal.example.com`. Without it, they must
+    /// use an IP address or `localhost`.
+    pub origin: Option<String>,
+    /// Whether every login is read-only on this node.
+    pub is_read_only: bool,
+}
+
+pub struct Dashboard {
+    backend: Box<dyn Backend>,
+    settings: Settings,
+    links: Links,
+    history: UsageHistory,
+    tabs: Arc<Semaphore>,
+}
+
+impl Dashboard {
+    pub fn new(backend: Box<dyn Backend>, settings: Settings) -> Arc<Self> {
+        let tabs = Arc::new(Semaphore::new(TABS_MAX));
+        Arc::new(Self { backend, settings, links: Links::default(), history: UsageHistory::default(), tabs })
+    }
+
+    pub fn router(self: Arc<Self>) -> Router {
+        Router::new().fallback(server::handle).with_state(self)
+    }
+
+    /// Returns the path of a link that signs in one browser.
+    pub fn create_link(&self, grant: Grant) -> String {
+        format!("/login?token={}", self.links.create(grant, std::time::Instant::now()))
+    }
+
+    /// Revokes the links that have not been used yet.
+    pub fn revoke_links(&self) {
+        self.links.clear();
+    }
+
+    /// Records the reported usage of all services, so that a chart has a past when it is opened. Never returns.
+    pub async fn record_usage(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(usage::BACKGROUND_INTERVAL).await;
+            self.history.fill(now_ms(), self.backend.reported_usage());
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Chooses and renders the content of a page.
+
+mod audit;
+mod conflicts;
+mod events;
+mod jobs;
+mod logs;
+mod networks;
+mod nodes;
+mod overview;
+mod services;
+mod volumes;
+mod what_if;
+
+use askama::Template;
+use axum::http::StatusCode;
+use shoal_cluster::intent::model::monitoring::Login;
+
+use crate::address::Address;
+use crate::api::Api;
+use crate::measurements::Measurements;
+use crate::snapshot::Snapshot;
+use crate::usage::UsageHistory;
+use crate::widgets::Search;
+use crate::{Dashboard, actions};
+
+/// Everything that a page is rendered from.
+pub(crate) struct Context<'a> {
+    pub(crate) login: &'a Login,
+    pub(crate) address: &'a Address,
+    pub(crate) snapshot: &'a Snapshot,
+    pub(crate) measurements: &'a Measurements,
+    pub(crate) history: &'a UsageHistory,
+    pub(crate) api: Api<'a>,
+}
+
+/// A rendered page without its frame.
+pub(crate) struct Content {
+    pub(crate) status: StatusCode,
+    /// The entry of the navigation that the page belongs to.
+    pub(crate) section: &'static str,
+    pub(crate) title: String,
+    pub(crate) html: String,
+    /// Whether the page receives updates. A confirmation must not change while the user reads it.
+    pub(crate) is_live: bool,
+}
+
+#[derive(Template)]
+#[template(path = "message.html")]
+struct Message<'a> {
+    title: &'a str,
+    text: &'a str,
+}
+
+impl<'a> Context<'a> {
+    pub(crate) fn new(
+        dashboard: &'a Dashboard,
+        login: &'a Login,
+        address: &'a Address,
+        snapshot: &'a Snapshot,
+        measurements: &'a Measurements,
+    ) -> Self {
+        let api = Api { backend: &*dashboard.backend, user: &login.user };
+        Self { login, address, snapshot, measurements, history: &dashboard.history, api }
+    }
+
+    /// Returns the search term.
+    fn term(&self) -> &'a str {
+        self.address.get("q")
+    }
+
+    fn search(&self, label: &'a str) -> Search<'a> {
+        Search { label, term: self.term() }
+    }
+}
+
+impl Content {
+    pub(crate) fn new(section: &'static str, title: &str, page: &impl Template) -> Self {
+        Self { status: StatusCode::OK, section, title: title.to_owned(), html: page.to_string(), is_live: true }
+    }
+
+    pub(crate) fn message(status: StatusCode, title: &str, text: &str) -> Self {
+        Self { status, ..Self::new("", title, &Message { title, text }) }
+    }
+
+    pub(crate) fn not_found(what: &str) -> Self {
+        Self::message(StatusCode::NOT_FOUND, "Not found", &format!("{what} does not exist. It may have been removed."))
+    }
+}
+
+pub(crate) async fn render(context: &Context<'_>) -> Content {
+    let rendered = match context.address.segments().as_slice() {
+        [] => Ok(overview::render(context)),
+        ["nodes"] => Ok(nodes::list(context)),
+        ["nodes", name] => Ok(nodes::show(context, name)),
+        ["services"] => Ok(services::list(context)),
+        ["services", name] => services::show(context, name).await,
+        ["what-if"] => what_if::render(context).await,
+        ["logs"] => Ok(logs::render(context)),
+        ["jobs"] => Ok(jobs::render(context)),
+        ["volumes"] => Ok(volumes::render(context)),
+        ["networks"] => Ok(networks::render(context)),
+        ["events"] => events::render(context).await,
+        ["conflicts"] => conflicts::render(context).await,
+        ["audit"] => Ok(audit::render(context)),
+        ["confirm", ..] => Ok(actions::confirm(context).await),
+        _ => Ok(Content::not_found("This page")),
+    };
+    rendered.unwrap_or_else(|error| Content::message(StatusCode::SERVICE_UNAVAILABLE, "Cannot show this page", &error))
+}

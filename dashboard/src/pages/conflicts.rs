@@ -1,0 +1,64 @@
+//! The objects that were changed on several nodes at the same time.
+
+use askama::Template;
+use shoal_api::status::Conflict;
+
+use super::{Content, Context};
+use crate::specs::{Changes, Fields};
+use crate::widgets::{Badge, Empty, Pager, Time};
+
+#[derive(Template)]
+#[template(path = "conflicts.html")]
+struct Conflicts {
+    conflicts: Vec<ShownConflict>,
+    pager: Pager,
+    empty: Empty,
+}
+
+struct ShownConflict {
+    kind: String,
+    name: String,
+    writes: Vec<Write>,
+}
+
+struct Write {
+    badge: Badge,
+    description: String,
+    time: Time,
+    /// The differences from the write that applies.
+    changes: Option<Changes>,
+}
+
+pub(super) async fn render(context: &Context<'_>) -> Result<Content, String> {
+    let mut conflicts: Vec<Conflict> = context.api.get("/shoal/conflicts").await?;
+    let pager = Pager::cut(&mut conflicts, context.address);
+    let empty =
+        Empty::new("No conflicts", "A conflict arises when nodes that cannot reach each other change one object.");
+
+    let page = Conflicts { conflicts: conflicts.into_iter().map(show).collect(), pager, empty };
+    Ok(Content::new("Conflicts", "Conflicts", &page))
+}
+
+fn show(conflict: Conflict) -> ShownConflict {
+    let applied = conflict.versions.first().and_then(|write| write.spec.as_ref()).map(|spec| Fields::of(Some(spec)));
+
+    let writes = conflict.versions.iter().enumerate().map(|(index, write)| {
+        let author = write.author_name.as_ref().unwrap_or(&write.author);
+        let differing = write.spec.as_ref().zip(applied.as_ref()).filter(|_| index > 0);
+        Write {
+            badge: match index {
+                _ if conflict.set_aside => Badge::new("bad", "Revoked"),
+                0 => Badge::new("ok", "Applies"),
+                _ => Badge::new("warn", "Overridden"),
+            },
+            description: match &write.service {
+                Some(service) => format!("Published by service {service}"),
+                None if write.removed => format!("Removed on {author}"),
+                None => format!("Written on {author}"),
+            },
+            time: Time::at(write.written_ms),
+            changes: differing.map(|(spec, applied)| Fields::of(Some(spec)).changes_since(applied)),
+        }
+    });
+    ShownConflict { writes: writes.collect(), kind: conflict.kind, name: conflict.name }
+}

@@ -1,0 +1,105 @@
+//! The recent events of the cluster, and the task failures on all nodes.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use askama::Template;
+use serde::Deserialize;
+use shoal_api::escape::short_line;
+use shoal_api::timestamp::{now_ms, rfc3339};
+
+use super::{Content, Context};
+use crate::address::{encoded, matches};
+use crate::snapshot::State;
+use crate::widgets::{DETAIL_BYTES_MAX, Empty, Pager, Search, Time};
+
+#[derive(Template)]
+#[template(path = "events.html")]
+struct Events<'a> {
+    search: Search<'a>,
+    rows: Vec<(Time, Row)>,
+    pager: Pager,
+    empty: Empty,
+}
+
+struct Row {
+    at_ms: u64,
+    tone: &'static str,
+    /// The kind of object and what happened to it, such as `service update`.
+    action: String,
+    name: String,
+    detail: String,
+}
+
+/// An event in Docker's format.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Event {
+    r#type: String,
+    action: String,
+    actor: Actor,
+    #[serde(rename = "timeNano")]
+    time_ns: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Actor {
+    attributes: BTreeMap<String, String>,
+}
+
+pub(super) async fn render(context: &Context<'_>) -> Result<Content, String> {
+    let filters = encoded(r#"{"scope":["swarm"]}"#);
+    let path = format!("/events?since=1&until={}&filters={filters}", rfc3339(now_ms()));
+    let events: Vec<Event> = context.api.get_lines(&path).await?;
+
+    let snapshot = context.snapshot;
+    let failures = snapshot.tasks().filter(|(_, task)| task.state == State::Failed).map(|(service, task)| Row {
+        at_ms: task.since_ms.unwrap_or_default(),
+        tone: "bad",
+        action: "task failed".to_owned(),
+        name: snapshot.task_name(service, task),
+        detail: short_line(&task.detail, DETAIL_BYTES_MAX),
+    });
+
+    let mut rows: Vec<Row> = events.into_iter().rev().map(show).chain(failures).collect();
+    let empty = if rows.is_empty() {
+        Empty::new("No events yet", "This node lists the changes that it has seen since it started.")
+    } else {
+        Empty::no_matches()
+    };
+    rows.retain(|row| matches(context.term(), [row.action.as_str(), &row.name, &row.detail]));
+    rows.sort_by_key(|row| Reverse(row.at_ms));
+    let pager = Pager::cut(&mut rows, context.address);
+
+    let rows = rows.into_iter().map(|row| (Time::at(row.at_ms), row)).collect();
+    Ok(Content::new("Events", "Events", &Events { search: context.search("Search events"), rows, pager, empty }))
+}
+
+fn show(event: Event) -> Row {
+    let attributes = &event.actor.attributes;
+    let without_digest = |value: &str| value.split('@').next().unwrap_or_default().to_owned();
+    let changes = attributes.iter().filter_map(|(key, new)| {
+        let field = key.strip_suffix(".new")?;
+        let old = attributes.get(&format!("{field}.old")).map(|old| format!("{} → ", without_digest(old)));
+        Some(format!("{field}: {}{}", old.unwrap_or_default(), without_digest(new)))
+    });
+
+    let is_new =
+        |field: &str, values: &[&str]| attributes.get(field).is_some_and(|value| values.contains(&value.as_str()));
+    let tone = match event.action.as_str() {
+        _ if is_new("state.new", &["down", "disconnected"]) => "bad",
+        _ if is_new("updatestate.new", &["paused", "rollback_paused", "rollback_started"]) => "warn",
+        "create" => "ok",
+        "remove" => "idle",
+        _ => "info",
+    };
+
+    Row {
+        at_ms: event.time_ns / 1_000_000,
+        tone,
+        action: format!("{} {}", event.r#type, event.action),
+        name: attributes.get("name").cloned().unwrap_or_default(),
+        detail: short_line(&changes.collect::<Vec<_>>().join(", "), DETAIL_BYTES_MAX),
+    }
+}

@@ -1,0 +1,106 @@
+//! The overview, which says whether everything is fine.
+
+use askama::Template;
+use shoal_cluster::intent::model::node::Availability;
+
+use super::{Content, Context};
+use crate::format::counted;
+use crate::snapshot::{Amounts, Node, Service, Snapshot};
+use crate::widgets::{Badge, Empty, Meter, Problems, ServiceTable, Squares};
+
+/// The number of services that the overview lists.
+const SERVICES_SHOWN: usize = 8;
+
+#[derive(Template)]
+#[template(path = "overview.html")]
+struct Overview<'a> {
+    tone: &'static str,
+    headline: String,
+    subtitle: String,
+    counts: [Count; 3],
+    meters: [Meter; 2],
+    problems: Problems,
+    nodes: Vec<NodeCard<'a>>,
+    services: Result<ServiceTable<'a>, Empty>,
+    service_count: usize,
+}
+
+struct Count {
+    name: &'static str,
+    link: &'static str,
+    good: u64,
+    total: u64,
+    word: &'static str,
+}
+
+struct NodeCard<'a> {
+    node: &'a Node,
+    badge: Badge,
+    squares: Squares,
+    tasks: String,
+}
+
+pub(super) fn render(context: &Context<'_>) -> Content {
+    let snapshot = context.snapshot;
+    let problems = &snapshot.problems;
+    let (tone, headline) = match problems.len() {
+        0 => ("ok", "Everything is running".to_owned()),
+        count => {
+            let tone = if problems.iter().any(|problem| problem.kind.is_critical()) { "bad" } else { "warn" };
+            (tone, format!("{} need{} attention", counted(count, "problem"), if count == 1 { "s" } else { "" }))
+        }
+    };
+
+    let mut services: Vec<&Service> = snapshot.services.iter().filter(|service| !service.is_job).collect();
+    let counts = counts(snapshot, &services);
+    services.sort_by_cached_key(|service| matches!(Badge::of_service(service).tone, "ok" | "idle"));
+    services.truncate(SERVICES_SHOWN);
+
+    let limit = Squares::limit_for(snapshot.nodes.len());
+    let nodes = snapshot.nodes.iter().zip(snapshot.tasks_by_node()).map(|(node, tasks)| NodeCard {
+        node,
+        badge: Badge::of_node(node),
+        tasks: counted(tasks.len(), "task"),
+        squares: Squares::of_tasks(snapshot, tasks.into_iter(), limit),
+    });
+
+    let managers = snapshot.nodes.iter().filter(|node| node.is_manager && node.state.is_up()).count();
+    let page = Overview {
+        tone,
+        headline,
+        subtitle: format!("{} up. The cluster accepts changes as long as one is.", counted(managers, "manager")),
+        service_count: counts[1].total as usize,
+        counts,
+        meters: reservations(snapshot),
+        problems: Problems::new(problems.iter()),
+        nodes: nodes.collect(),
+        services: if services.is_empty() {
+            Err(super::services::none_yet())
+        } else {
+            Ok(ServiceTable::new(snapshot, &services))
+        },
+    };
+    Content::new("Overview", "Overview", &page)
+}
+
+fn counts(snapshot: &Snapshot, services: &[&Service]) -> [Count; 3] {
+    let up = snapshot.nodes.iter().filter(|node| node.state.is_up()).count();
+    let working = services.iter().filter(|service| !matches!(Badge::of_service(service).tone, "warn" | "bad")).count();
+    let running = services.iter().map(|service| service.running).sum();
+    let wanted = services.iter().map(|service| service.wanted).sum();
+
+    [
+        Count { name: "Nodes", link: "/nodes", good: up as u64, total: snapshot.nodes.len() as u64, word: "up" },
+        Count { name: "Services", link: "/services", good: working as u64, total: services.len() as u64, word: "fine" },
+        Count { name: "Tasks", link: "/nodes", good: running, total: wanted, word: "running" },
+    ]
+}
+
+fn reservations(snapshot: &Snapshot) -> [Meter; 2] {
+    let active = || snapshot.nodes.iter().filter(|node| node.state.is_up() && node.availability != Availability::Drain);
+    let sum = |of: fn(&Node) -> Amounts| Amounts {
+        nano_cpus: active().map(|node| of(node).nano_cpus).fold(0, u64::saturating_add),
+        memory_bytes: active().map(|node| of(node).memory_bytes).fold(0, u64::saturating_add),
+    };
+    Meter::of_reservations(sum(|node| node.reserved), sum(|node| node.capacity))
+}

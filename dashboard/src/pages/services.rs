@@ -1,0 +1,154 @@
+//! The list of services by stack, and the page of one service or job.
+
+use askama::Template;
+use shoal_api::escape::short_line;
+use shoal_api::services::ServiceVersion;
+use shoal_api::status::FailedProbe;
+
+use super::jobs::ShownSchedule;
+use super::{Content, Context};
+use crate::actions;
+use crate::address::matches;
+use crate::format::{capitalised, counted};
+use crate::snapshot::Service;
+use crate::specs::{Changes, Fields};
+use crate::widgets::{Badge, Chart, Empty, Pager, Problems, Search, ServiceTable, Squares, TaskTable, Time};
+
+const STACK_NAME_BYTES_MAX: usize = 200;
+
+#[derive(Template)]
+#[template(path = "services.html")]
+struct List<'a> {
+    search: Search<'a>,
+    stacks: Vec<Stack<'a>>,
+    pager: Pager,
+    empty: Empty,
+}
+
+struct Stack<'a> {
+    /// `None` for the services that belong to no stack.
+    label: Option<&'a str>,
+    name: String,
+    summary: String,
+    table: ServiceTable<'a>,
+}
+
+#[derive(Template)]
+#[template(path = "service.html")]
+struct Detail<'a> {
+    service: &'a Service,
+    badge: Badge,
+    actions: Vec<(&'static str, &'static str)>,
+    problems: Problems,
+    probe: Option<&'a FailedProbe>,
+    /// The state of the rollout, or the number of running tasks.
+    progress: String,
+    /// The percentage of updated tasks during a rollout.
+    rollout_percent: Option<u64>,
+    squares: Squares,
+    schedule: Option<ShownSchedule<'a>>,
+    charts: [Chart; 2],
+    tasks: TaskTable<'a>,
+    versions: Vec<Version>,
+    fields: Vec<(String, String)>,
+}
+
+struct Version {
+    number: u64,
+    state: String,
+    author: String,
+    written: Time,
+    /// The names of the changed fields.
+    summary: String,
+    /// `None` for the oldest version.
+    changes: Option<Changes>,
+}
+
+pub(super) fn none_yet() -> Empty {
+    Empty::new("No services yet", "Create a service, or deploy a Compose file with shoal stack deploy.")
+        .with_command("shoal service create --name web --replicas 3 -p 8080:80 nginx:alpine")
+}
+
+pub(super) fn list(context: &Context<'_>) -> Content {
+    let snapshot = context.snapshot;
+    let mut services: Vec<&Service> = snapshot.services.iter().filter(|service| !service.is_job).collect();
+    let empty = if services.is_empty() { none_yet() } else { Empty::no_matches() };
+
+    services.retain(|service| {
+        matches(context.term(), [&service.name, &service.image].into_iter().chain(&service.stack).map(String::as_str))
+    });
+    services.sort_by_key(|service| (service.stack.is_none(), &service.stack));
+    let pager = Pager::cut(&mut services, context.address);
+
+    let stacks = services.chunk_by(|one, other| one.stack == other.stack).map(|services| {
+        let label = services[0].stack.as_deref();
+        let running: u64 = services.iter().map(|service| service.running).sum();
+        let wanted: u64 = services.iter().map(|service| service.wanted).sum();
+        Stack {
+            label,
+            name: short_line(label.unwrap_or("Without a stack"), STACK_NAME_BYTES_MAX),
+            summary: format!(
+                "{} · {running} of {} running",
+                counted(services.len(), "service"),
+                counted(wanted as usize, "task")
+            ),
+            table: ServiceTable::new(snapshot, services),
+        }
+    });
+
+    let page = List { search: context.search("Search services"), stacks: stacks.collect(), pager, empty };
+    Content::new("Services", "Services", &page)
+}
+
+pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Content, String> {
+    let snapshot = context.snapshot;
+    let Some(service) = snapshot.service(name) else { return Ok(Content::not_found("This service")) };
+    let history: Vec<ServiceVersion> =
+        context.api.get(&format!("/shoal/services/{}/history?specs=1", service.id)).await?;
+    let specs: Vec<Fields> = history.iter().map(|version| Fields::of(version.spec.as_ref())).collect();
+
+    let progress = match service.active_rollout() {
+        Some(rollout) => capitalised(&rollout.message),
+        None if service.is_job => format!("{} running, {} completed", service.running, service.completed),
+        None => format!("{} of {} running", service.running, counted(service.wanted as usize, "task")),
+    };
+    let open_rollout = service.active_rollout().filter(|rollout| rollout.verdict.is_open());
+
+    let page = Detail {
+        service,
+        badge: Badge::of_service(service),
+        actions: if context.login.is_read_only { Vec::new() } else { actions::offered(service) },
+        problems: Problems::of_page(&snapshot.problems, &format!("/services/{}", service.name)),
+        probe: context.measurements.probe.as_ref(),
+        progress,
+        rollout_percent: open_rollout.map(|rollout| 100 * u64::from(rollout.updated) / u64::from(rollout.total.max(1))),
+        squares: Squares::of_service(snapshot, service, Squares::limit_for(1)),
+        schedule: service.schedule.as_ref().map(ShownSchedule::new),
+        charts: Chart::of_usage(&context.history.of(&service.id)),
+        tasks: TaskTable::new(context, service.tasks.iter().map(|task| (service, task)).collect()),
+        versions: history
+            .iter()
+            .enumerate()
+            .map(|(index, version)| show_version(version, &specs[index], specs.get(index + 1)))
+            .collect(),
+        fields: specs.first().map(Fields::rows).unwrap_or_default(),
+    };
+    Ok(Content::new(if service.is_job { "Jobs" } else { "Services" }, &service.name, &page))
+}
+
+fn show_version(version: &ServiceVersion, fields: &Fields, previous: Option<&Fields>) -> Version {
+    let changes = previous.map(|previous| fields.changes_since(previous));
+    let names: Vec<&str> = changes.iter().flat_map(|changes| &changes.rows).map(|row| row.field.as_str()).collect();
+
+    Version {
+        number: version.version,
+        state: capitalised(&version.state.replace('_', " ")),
+        author: match &version.user {
+            Some(user) => format!("{user} on {}", version.author),
+            None => format!("on {}", version.author),
+        },
+        written: Time::parse(&version.written_at),
+        summary: short_line(&names.join(", "), 80),
+        changes,
+    }
+}

@@ -1,0 +1,205 @@
+//! The state of the cluster from which pages are rendered. All text in it is untrusted.
+
+use shoal_api::problems::Problem;
+use shoal_api::schedules::ScheduleStatus;
+use shoal_cluster::intent::model::node::Availability;
+use shoal_cluster::intent::model::service::Reserved;
+use shoal_cluster::intent::model::update::Verdict;
+use shoal_cluster::membership::member::MemberState;
+use shoal_cluster::{NodeId, ServiceId, TaskId};
+
+/// Live pages are rendered again only if their snapshot differs from the previous snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Snapshot {
+    /// The name of the node that serves the dashboard.
+    pub served_by: String,
+    /// The digest of the plan. Like `intent`, it reveals changes to data that pages read through the API.
+    pub plan: [u8; 32],
+    pub intent: [u8; 32],
+    pub conflicts: usize,
+    pub problems: Vec<Problem>,
+    pub nodes: Vec<Node>,
+    /// The services and jobs, in order of name.
+    pub services: Vec<Service>,
+    /// The volumes that are tied to a node.
+    pub volumes: Vec<Volume>,
+    pub networks: Vec<Network>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Node {
+    pub id: NodeId,
+    pub name: String,
+    pub state: MemberState,
+    pub is_manager: bool,
+    pub counts_for_majority: bool,
+    pub availability: Availability,
+    pub address: String,
+    pub version: String,
+    pub platform: String,
+    pub capacity: Amounts,
+    pub reserved: Amounts,
+    /// The node labels and the engine labels, as `KEY=VALUE`.
+    pub labels: Vec<String>,
+    pub conditions: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Amounts {
+    pub nano_cpus: u64,
+    pub memory_bytes: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Service {
+    pub id: ServiceId,
+    pub name: String,
+    pub stack: Option<String>,
+    /// Docker's word for the mode, such as `replicated`.
+    pub mode: &'static str,
+    pub is_job: bool,
+    pub is_global: bool,
+    pub is_fenced: bool,
+    pub has_health_check: bool,
+    pub image: String,
+    pub updated_ms: u64,
+    /// Whether there is an earlier version to roll back to.
+    pub has_history: bool,
+    pub replicas: u32,
+    /// The number of tasks that should be running now.
+    pub wanted: u64,
+    pub running: u64,
+    /// The number of completed tasks of a job.
+    pub completed: u64,
+    /// The reservation of each task.
+    pub reserved: Reserved,
+    pub ports: Vec<String>,
+    pub rollout: Option<Rollout>,
+    pub schedule: Option<ScheduleStatus>,
+    /// The tasks and the waiting slots, in order of slot. The history of a slot follows its current task.
+    pub tasks: Vec<Task>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rollout {
+    pub verdict: Verdict,
+    pub message: String,
+    pub updated: u32,
+    pub total: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Task {
+    /// `None` for a slot that has no task.
+    pub id: Option<TaskId>,
+    pub slot: u32,
+    /// The position in [`Snapshot::nodes`].
+    pub node: Option<usize>,
+    pub state: State,
+    /// Whether the task runs another version than the service should.
+    pub is_outdated: bool,
+    pub since_ms: Option<u64>,
+    /// The task's error, or the reason why the slot waits.
+    pub detail: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum State {
+    /// The restart policy allows no further task in the slot.
+    GivenUp,
+    /// The slot waits for its restart delay.
+    Restarting,
+    Pending,
+    Preparing,
+    Starting,
+    Stopping,
+    Running,
+    Failed,
+    /// The task's node is down.
+    Lost,
+    Complete,
+    Stopped,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Volume {
+    pub name: String,
+    /// The position in [`Snapshot::nodes`], or `None` if the node was removed.
+    pub node: Option<usize>,
+    pub services: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Network {
+    pub name: String,
+    pub is_internal: bool,
+    pub services: Vec<String>,
+}
+
+impl Snapshot {
+    pub(crate) fn service(&self, name: &str) -> Option<&Service> {
+        self.services.iter().find(|service| service.name.eq_ignore_ascii_case(name))
+    }
+
+    /// Returns the position of a node. If two nodes have the name, the node that is up is chosen.
+    pub(crate) fn node_position(&self, name: &str) -> Option<usize> {
+        let named = self.nodes.iter().enumerate().filter(|(_, node)| node.name.eq_ignore_ascii_case(name));
+        named.max_by_key(|(_, node)| node.state.is_up()).map(|(position, _)| position)
+    }
+
+    /// Returns the name of a task, such as `web.1`. The task of a global service is named after its node.
+    pub(crate) fn task_name(&self, service: &Service, task: &Task) -> String {
+        match task.node.filter(|_| service.is_global) {
+            Some(node) => format!("{}.{}", service.name, self.nodes[node].name),
+            None => format!("{}.{}", service.name, task.slot),
+        }
+    }
+
+    /// Returns the tasks of all services, including their history.
+    pub(crate) fn tasks(&self) -> impl Iterator<Item = (&Service, &Task)> {
+        self.services.iter().flat_map(|service| service.tasks.iter().map(move |task| (service, task)))
+    }
+
+    /// Returns the current tasks of each node, in the order of [`Self::nodes`].
+    pub(crate) fn tasks_by_node(&self) -> Vec<Vec<(&Service, &Task)>> {
+        let mut by_node = vec![Vec::new(); self.nodes.len()];
+        for (service, task) in self.tasks().filter(|(_, task)| !task.state.is_history()) {
+            if let Some(node) = task.node {
+                by_node[node].push((service, task));
+            }
+        }
+        by_node
+    }
+}
+
+impl Service {
+    /// Returns the tasks that are not history.
+    pub(crate) fn current_tasks(&self) -> impl Iterator<Item = &Task> {
+        self.tasks.iter().filter(|task| !task.state.is_history())
+    }
+
+    /// Returns the rollout while it is running or paused.
+    pub(crate) fn active_rollout(&self) -> Option<&Rollout> {
+        self.rollout.as_ref().filter(|rollout| rollout.verdict.is_open() || rollout.verdict.is_paused())
+    }
+}
+
+impl Amounts {
+    pub fn add(&mut self, reserved: Reserved) {
+        self.nano_cpus = self.nano_cpus.saturating_add(reserved.nano_cpus);
+        self.memory_bytes = self.memory_bytes.saturating_add(reserved.memory_bytes);
+    }
+}
+
+impl State {
+    /// Returns `true` if the task no longer stands for its slot.
+    pub fn is_history(self) -> bool {
+        self >= Self::Failed
+    }
+}
+
+/// Returns a key that sorts `node2` before `node10`.
+pub fn natural_order(name: &str) -> (String, usize, String) {
+    let stem = name.trim_end_matches(|character: char| character.is_ascii_digit());
+    (stem.to_ascii_lowercase(), name.len(), name.to_owned())
+}

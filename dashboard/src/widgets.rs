@@ -1,0 +1,138 @@
+//! Small pieces that several pages show.
+
+mod chart;
+mod meter;
+mod pager;
+mod squares;
+mod status;
+mod tables;
+
+use std::time::Duration;
+
+use askama::Template;
+use askama::filters::HtmlSafe;
+use shoal_api::escape::short_line;
+use shoal_api::problems::Problem;
+use shoal_api::timestamp::{now_ms, parse_rfc3339, rfc3339};
+use shoal_api::units::duration;
+
+pub(crate) use self::chart::Chart;
+pub(crate) use self::meter::Meter;
+pub(crate) use self::pager::Pager;
+pub(crate) use self::squares::{Square, Squares};
+pub(crate) use self::status::Badge;
+pub(crate) use self::tables::{ServiceTable, TaskTable};
+
+/// The maximum length of an error or an explanation.
+pub(crate) const DETAIL_BYTES_MAX: usize = 1_000;
+
+/// A time, relative to now.
+#[derive(Template)]
+#[template(source = r#"<time datetime="{{ exact }}" title="{{ exact }}">{{ text }}</time>"#, ext = "html")]
+pub(crate) struct Time {
+    exact: String,
+    text: String,
+}
+
+impl Time {
+    pub(crate) fn at(ms: u64) -> Self {
+        let now_ms = now_ms();
+        let span = duration(Duration::from_millis(now_ms.abs_diff(ms))).to_lowercase();
+        let text = match now_ms.abs_diff(ms) {
+            ..5_000 => "just now".to_owned(),
+            _ if ms > now_ms => format!("in {span}"),
+            _ => format!("{span} ago"),
+        };
+        Self { exact: rfc3339(ms), text }
+    }
+
+    pub(crate) fn parse(text: &str) -> Self {
+        Self::at(parse_rfc3339(text).unwrap_or_default())
+    }
+}
+
+/// A command with a button that copies it.
+#[derive(Template)]
+#[template(
+    source = r#"<div class="command"><code>{{ self.0 }}</code><button type="button" data-copy>Copy</button></div>"#,
+    ext = "html"
+)]
+pub(crate) struct Command(pub(crate) String);
+
+/// Takes the place of a list without items.
+#[derive(Template)]
+#[template(path = "widgets/empty.html")]
+pub(crate) struct Empty {
+    title: &'static str,
+    text: &'static str,
+    command: Option<Command>,
+}
+
+impl Empty {
+    pub(crate) fn new(title: &'static str, text: &'static str) -> Self {
+        Self { title, text, command: None }
+    }
+
+    /// Suggests the command that creates the first item.
+    pub(crate) fn with_command(self, command: &str) -> Self {
+        Self { command: Some(Command(command.to_owned())), ..self }
+    }
+
+    pub(crate) fn no_matches() -> Self {
+        Self::new("Nothing matches", "Change the search, or clear it to see everything.")
+    }
+}
+
+/// A search field that updates the page while the user types.
+#[derive(Template)]
+#[template(path = "widgets/search.html")]
+pub(crate) struct Search<'a> {
+    pub(crate) label: &'a str,
+    pub(crate) term: &'a str,
+}
+
+/// Problems, each with its cause and its command.
+#[derive(Template)]
+#[template(path = "widgets/problems.html")]
+pub(crate) struct Problems {
+    items: Vec<ShownProblem>,
+    more: usize,
+}
+
+struct ShownProblem {
+    tone: &'static str,
+    summary: String,
+    /// The page of the affected object.
+    link: String,
+    cause: String,
+    advice: String,
+    command: Command,
+}
+
+impl Problems {
+    pub(crate) fn new<'a>(problems: impl Iterator<Item = &'a Problem>) -> Self {
+        const SHOWN_MAX: usize = 20;
+
+        let mut problems = problems.fuse();
+        let items = problems.by_ref().take(SHOWN_MAX).map(|problem| ShownProblem {
+            tone: if problem.kind.is_critical() { "bad" } else { "warn" },
+            summary: problem.summary.clone(),
+            link: status::page_of(problem).unwrap_or_default(),
+            cause: short_line(&problem.cause, DETAIL_BYTES_MAX),
+            advice: problem.advice.clone(),
+            command: Command(problem.command.clone()),
+        });
+        Self { items: items.collect(), more: problems.count() }
+    }
+
+    /// Returns the problems of the object that has this page.
+    pub(crate) fn of_page(problems: &[Problem], page: &str) -> Self {
+        Self::new(problems.iter().filter(|problem| status::page_of(problem).as_deref() == Some(page)))
+    }
+}
+
+impl HtmlSafe for Command {}
+impl HtmlSafe for Empty {}
+impl HtmlSafe for Problems {}
+impl HtmlSafe for Search<'_> {}
+impl HtmlSafe for Time {}

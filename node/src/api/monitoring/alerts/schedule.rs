@@ -1,0 +1,186 @@
+//! Decides which alert is due and which manager sends it. This module has no side effects.
+//!
+//! Every manager keeps a schedule, so that it can take over at once. All waits use the local monotonic clock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use shoal_api::problems::Problem;
+use shoal_cluster::intent::model::monitoring::{Delivery, Monitoring, Receiver, SentAlert};
+use shoal_cluster::{NodeId, ObjectId, hash};
+
+use super::webhook::TIMEOUT;
+
+/// The pause after a manager has appeared. The previous sender may be in the middle of a request.
+const HANDOVER: Duration = TIMEOUT.saturating_add(Duration::from_secs(2));
+/// The pause after a manager has disappeared, in which its last record can still arrive.
+const TAKEOVER: Duration = Duration::from_secs(1);
+/// A longer gap between two observations means that this process was suspended, and that its views are out of date.
+const GAP_MAX: Duration = Duration::from_secs(5);
+const RETRY_FIRST: Duration = Duration::from_secs(2);
+const RETRY_MAX: Duration = Duration::from_secs(300);
+/// The maximum number of unresolved alerts for each receiver. Further problems wait until others are resolved.
+const FIRING_MAX: usize = 500;
+
+/// The kind and the subject of a problem.
+type ProblemKey = (String, String);
+
+/// The state of the cluster at one moment.
+pub(super) struct Observation<'a> {
+    pub(super) now: Instant,
+    pub(super) now_ms: u64,
+    /// The managers that are up and can send alerts.
+    pub(super) managers: BTreeSet<NodeId>,
+    pub(super) problems: &'a [Problem],
+    pub(super) records: &'a Monitoring,
+    /// Returns `true` if nothing is known about the problem of an alert at the moment.
+    pub(super) is_hidden: &'a (dyn Fn(&SentAlert) -> bool + Sync),
+}
+
+/// A message that must be sent.
+#[derive(Debug)]
+pub(super) struct Due<'a> {
+    /// The record to write once the receiver has accepted the message.
+    pub(super) alert: SentAlert,
+    /// `None` if the problem is resolved.
+    pub(super) problem: Option<&'a Problem>,
+}
+
+#[derive(Debug)]
+pub(super) struct Schedule {
+    own: NodeId,
+    observed_at: Option<Instant>,
+    managers: BTreeSet<NodeId>,
+    paused_until: Instant,
+    present_since: BTreeMap<ProblemKey, Instant>,
+    /// Only has the problems with an unresolved alert.
+    absent_since: BTreeMap<ProblemKey, Instant>,
+    /// The number of failures of each receiver, and the time at which this node learned of the last failure.
+    failures: BTreeMap<ObjectId, (u64, Instant)>,
+}
+
+impl Schedule {
+    pub(super) fn new(own: NodeId, now: Instant) -> Self {
+        Self {
+            own,
+            observed_at: None,
+            managers: BTreeSet::from([own]),
+            paused_until: now,
+            present_since: BTreeMap::new(),
+            absent_since: BTreeMap::new(),
+            failures: BTreeMap::new(),
+        }
+    }
+
+    fn observe_managers(&mut self, now: Instant, managers: &BTreeSet<NodeId>) {
+        let was_suspended = self.observed_at.replace(now).is_some_and(|last| now.duration_since(last) > GAP_MAX);
+        if was_suspended || !managers.is_subset(&self.managers) {
+            self.paused_until = now + HANDOVER;
+        } else if *managers != self.managers {
+            self.paused_until = self.paused_until.max(now + TAKEOVER);
+        }
+        self.managers.clone_from(managers);
+    }
+
+    /// Updates the timers. Call this about once a second.
+    pub(super) fn observe(&mut self, observed: &Observation<'_>) {
+        let now = observed.now;
+        self.observe_managers(now, &observed.managers);
+        let since = |known: &BTreeMap<ProblemKey, Instant>, key| (known.get(&key).copied().unwrap_or(now), key);
+
+        let present = observed.problems.iter().map(|problem| since(&self.present_since, key_of(problem)));
+        self.present_since = present.map(|(since, key)| (key, since)).collect();
+
+        let firing = observed.records.alerts.iter().filter(|alert| !alert.is_resolved && !(observed.is_hidden)(alert));
+        let keys = firing.map(|alert| (alert.kind.clone(), alert.subject.clone()));
+        let absent = keys.filter(|key| !self.present_since.contains_key(key)).map(|key| since(&self.absent_since, key));
+        self.absent_since = absent.map(|(since, key)| (key, since)).collect();
+
+        let failures = observed.records.deliveries.iter().map(|Delivery { receiver, failures, .. }| {
+            let known = self.failures.get(receiver).filter(|(count, _)| count == failures);
+            (*receiver, known.copied().unwrap_or((*failures, now)))
+        });
+        self.failures = failures.collect();
+    }
+
+    /// Returns the message that this node must send to a receiver now. Call [`Self::observe`] first.
+    pub(super) fn due<'a>(&self, observed: &Observation<'a>, receiver: &Receiver) -> Option<Due<'a>> {
+        let delivery = observed.records.deliveries.get(&receiver.id.to_string());
+        let may_send = observed.now >= self.paused_until
+            && self.sender(receiver, delivery) == Some(self.own)
+            && !self.is_backing_off(observed.now, delivery);
+
+        if !may_send {
+            return None;
+        }
+
+        // Each retry takes the next message, so that a message which the receiver rejects does not block the others.
+        let mut due = self.resolved(observed, receiver);
+        due.extend(self.firing(observed, receiver));
+        let position = delivery.map_or(0, |delivery| delivery.in_a_row as usize).checked_rem(due.len())?;
+        Some(due.swap_remove(position))
+    }
+
+    /// Chooses the sender. After a failure another manager tries, because the cause may be one manager's network.
+    fn sender(&self, receiver: &Receiver, delivery: Option<&Delivery>) -> Option<NodeId> {
+        let failures = delivery.map_or(0, |delivery| delivery.failures).to_be_bytes();
+        let has_failed = |id: &NodeId| delivery.is_some_and(|delivery| delivery.failed_on == *id);
+        let rank = |id: &NodeId| (has_failed(id), hash::rank64("alert-sender", &[&receiver.id.0, &failures, &id.0]));
+        self.managers.iter().copied().min_by_key(rank)
+    }
+
+    fn is_backing_off(&self, now: Instant, delivery: Option<&Delivery>) -> bool {
+        let Some(delivery) = delivery.filter(|delivery| delivery.in_a_row > 0) else { return false };
+        let pause = RETRY_FIRST.saturating_mul(2_u32.saturating_pow(delivery.in_a_row - 1)).min(RETRY_MAX);
+        self.failures.get(&delivery.receiver).is_some_and(|(_, since)| now.duration_since(*since) < pause)
+    }
+
+    fn resolved<'a>(&self, observed: &Observation<'a>, receiver: &Receiver) -> Vec<Due<'a>> {
+        let alerts = self.absent_since.iter().filter_map(|((kind, subject), since)| {
+            let alert = observed.records.alerts.get(&SentAlert::name_of(&receiver.id, kind, subject))?;
+            (!alert.is_resolved && has_lasted(observed, *since, receiver)).then_some(alert)
+        });
+        let resolved = alerts.map(|alert| SentAlert { is_resolved: true, sent_ms: observed.now_ms, ..alert.clone() });
+        resolved.map(|alert| Due { alert, problem: None }).collect()
+    }
+
+    fn firing<'a>(&self, observed: &Observation<'a>, receiver: &Receiver) -> Vec<Due<'a>> {
+        let sent = &observed.records.alerts;
+        if sent.iter().filter(|alert| alert.receiver == receiver.id && !alert.is_resolved).count() >= FIRING_MAX {
+            return Vec::new();
+        }
+
+        let due = observed.problems.iter().filter_map(|problem| {
+            let (kind, subject) = key_of(problem);
+            let since = *self.present_since.get(&(kind.clone(), subject.clone()))?;
+            let last = sent.get(&SentAlert::name_of(&receiver.id, &kind, &subject));
+            if !has_lasted(observed, since, receiver) || last.is_some_and(|last| !last.is_resolved) {
+                return None;
+            }
+
+            let alert = SentAlert {
+                receiver: receiver.id,
+                kind,
+                subject,
+                summary: problem.summary.clone(),
+                occurrence: last.map_or(0, |last| last.occurrence).saturating_add(1),
+                is_resolved: false,
+                since_ms: observed.now_ms.saturating_sub(observed.now.duration_since(since).as_millis() as u64),
+                sent_ms: observed.now_ms,
+            };
+            Some(Due { alert, problem: Some(problem) })
+        });
+        due.collect()
+    }
+}
+
+fn has_lasted(observed: &Observation<'_>, since: Instant, receiver: &Receiver) -> bool {
+    observed.now.duration_since(since) >= Duration::from_millis(receiver.delay_ms)
+}
+
+fn key_of(problem: &Problem) -> ProblemKey {
+    (problem.kind.word().to_owned(), problem.subject.clone())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,45 @@
+//! Starts the monitoring of a cluster member.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use shoal_api::timestamp::now_ms;
+
+use crate::executor::Executor;
+use crate::monitoring::audit::{AuditLog, copier};
+use crate::monitoring::queries::{Queries, QueryHandler};
+use crate::monitoring::task_counts::TaskCounts;
+use crate::monitoring::{MemberSources, Monitoring};
+use crate::tasks::{self, QueryFn};
+use crate::transport::Transport;
+
+/// Starts copying the audit log and counting tasks. Also returns the handler for queries from other nodes.
+pub(super) fn start(
+    executor: &Executor,
+    transport: &Transport,
+    data: &Path,
+    audit: Arc<AuditLog>,
+) -> (Monitoring, QueryFn) {
+    let own = executor.node;
+    let views = &executor.views;
+    let runtime = executor.runtime.clone();
+
+    let handler = QueryHandler {
+        own,
+        data: data.to_owned(),
+        runtime: runtime.clone(),
+        audit: Arc::clone(&audit),
+        views: views.clone(),
+    };
+    let handler = handler.into_fn();
+    let send = tasks::querier(own, Arc::clone(&handler), transport.clone(), views.clone());
+    let queries = Queries { own, send, views: views.clone() };
+    tokio::spawn(copier::run(Arc::clone(&audit), queries.clone()));
+
+    let task_counts = Arc::new(TaskCounts::default());
+    tokio::spawn(Arc::clone(&task_counts).follow(own, views.clone(), now_ms()));
+
+    let overlay = Arc::downgrade(&executor.overlay);
+    let member = MemberSources { queries, runtime, overlay, dns: Arc::clone(&executor.dns), task_counts };
+    (Monitoring { audit, member: Some(member) }, handler)
+}

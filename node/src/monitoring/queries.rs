@@ -1,0 +1,121 @@
+//! Short requests between nodes for data that is not replicated. See `docs/internals/protocol.md#queries`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{FutureExt, Stream, StreamExt};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use shoal_cluster::intent::model::monitoring::MONITORING_FORMAT;
+use shoal_cluster::{NodeId, TaskId, Views};
+use shoal_containers::Runtime;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::audit::{AuditLog, Filter, Line};
+use super::resources;
+use crate::tasks::{QueryFn, TaskError};
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of nodes that are asked at the same time.
+const ASKED_MAX: usize = 64;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Query {
+    /// Returns the usage of the host and of these tasks.
+    Resources(Vec<TaskId>),
+    /// Returns entries of the node's own audit log and of its copies of other logs.
+    Audit(Filter),
+    /// Appends the lines that follow the line `after` to the copy of the sender's audit log. Returns the sequence
+    /// number of the copy's last line. Workers may send this query too.
+    CopyAudit { after: u64, lines: Vec<Line> },
+}
+
+/// Sends queries to any node, including this node.
+#[derive(Clone)]
+pub struct Queries {
+    pub own: NodeId,
+    pub send: QueryFn,
+    pub views: watch::Receiver<Arc<Views>>,
+}
+
+impl Queries {
+    /// Asks one node. The error is a phrase about that node, such as "it is down".
+    pub async fn ask<T: DeserializeOwned>(&self, node: NodeId, query: &Query) -> Result<T, String> {
+        if node != self.own {
+            check_reachable(&self.views.borrow(), &node)?;
+        }
+
+        let query = serde_json::to_vec(query).map_err(|error| error.to_string())?;
+        let response = match timeout(TIMEOUT, (self.send)(node, query)).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(TaskError::Unreachable(reason))) => return Err(reason),
+            Ok(Err(error)) => return Err(error.to_string()),
+            Err(_) => return Err("it did not respond in time".to_owned()),
+        };
+        serde_json::from_slice(&response).map_err(|_| "it sent an invalid response".to_owned())
+    }
+
+    /// Asks several nodes, and yields their responses in order of arrival.
+    pub fn ask_each<T: DeserializeOwned>(
+        &self,
+        queries: BTreeMap<NodeId, Query>,
+    ) -> impl Stream<Item = (NodeId, Result<T, String>)> {
+        let ask = move |(node, query): (NodeId, Query)| async move { (node, self.ask(node, &query).await) };
+        futures::stream::iter(queries).map(ask).buffer_unordered(ASKED_MAX)
+    }
+}
+
+/// Returns an error unless a node is up and its release supports queries.
+pub fn check_reachable(views: &Views, node: &NodeId) -> Result<(), &'static str> {
+    match views.member(node).filter(|member| member.state.is_up() && !views.removed.contains_key(node)) {
+        None => Err("it is down"),
+        Some(member) if member.meta.wire_version < MONITORING_FORMAT => Err("it runs an earlier release"),
+        Some(_) => Ok(()),
+    }
+}
+
+/// Handles the queries that this node receives.
+pub struct QueryHandler {
+    pub own: NodeId,
+    pub data: PathBuf,
+    pub runtime: Runtime,
+    pub audit: Arc<AuditLog>,
+    pub views: watch::Receiver<Arc<Views>>,
+}
+
+impl QueryHandler {
+    pub fn into_fn(self) -> QueryFn {
+        let handler = Arc::new(self);
+        Arc::new(move |asker, query| {
+            let handler = Arc::clone(&handler);
+            async move { handler.handle(asker, &query).await.map_err(|error| TaskError::Refused(format!("{error:#}"))) }
+                .boxed()
+        })
+    }
+
+    async fn handle(&self, asker: NodeId, query: &[u8]) -> anyhow::Result<Vec<u8>> {
+        let query: Query = serde_json::from_slice(query)?;
+        let is_trusted = asker == self.own || self.views.borrow().is_manager(&asker);
+        anyhow::ensure!(is_trusted || matches!(query, Query::CopyAudit { .. }), "only a manager can ask other nodes");
+
+        let audit = Arc::clone(&self.audit);
+        let own = self.own;
+        let response = match query {
+            Query::Resources(tasks) => serde_json::to_vec(&resources::read(&self.runtime, &self.data, tasks).await),
+            Query::Audit(filter) => {
+                serde_json::to_vec(&tokio::task::spawn_blocking(move || audit.search(own, &filter)).await??)
+            }
+            Query::CopyAudit { after, lines } => {
+                let name = self.views.borrow().member(&asker).map(|member| member.meta.name.to_string());
+                let name = name.ok_or_else(|| anyhow::anyhow!("the sender is not a member"))?;
+                let stored = tokio::task::spawn_blocking(move || audit.store_copy(asker, &name, after, lines));
+                serde_json::to_vec(&stored.await??)
+            }
+        };
+        Ok(response?)
+    }
+}
