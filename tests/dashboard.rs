@@ -37,6 +37,7 @@ const PASSWORD: &str = "t0psecret";
 
 const TESTS: &[(&str, harness::Test<Fixture>)] = named_by_function![
     views::empty_cluster_suggests_commands,
+    views::missing_certificate_is_explained,
     views::every_view_fits_and_escapes,
     views::logs_are_merged_live_and_searchable,
     views::forecast_leaves_out_services_that_have_ended,

@@ -9,6 +9,8 @@ mod backups;
 #[allow(dead_code, reason = "other suites use the remaining helpers")]
 #[path = "support/hosts.rs"]
 mod hosts;
+#[path = "operating/rebalancing.rs"]
+mod rebalancing;
 #[path = "operating/slot_volumes.rs"]
 mod slot_volumes;
 #[path = "operating/start_failures.rs"]
@@ -53,6 +55,7 @@ const TESTS: &[(&str, harness::Test<Hosts>)] = named_by_function![
     shared_volume_mounts_on_all_nodes,
     writers::killed_daemon_leaves_one_writer,
     slot_volumes::each_slot_stays_with_its_volume,
+    rebalancing::only_the_tasks_of_a_lost_node_move,
     wait_times_out_with_reason,
     listed_names_and_formats_work,
     docker_socket_maps_to_node_socket,

@@ -3,6 +3,7 @@
 pub mod alerts;
 pub mod audit;
 pub mod ca;
+pub mod certificates;
 pub mod dashboard;
 pub mod escape;
 pub mod extra_hosts;

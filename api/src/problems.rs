@@ -24,27 +24,33 @@ pub struct Problem {
 pub enum ProblemKind {
     NodeDown,
     ServiceDegraded,
+    /// A host name has no valid certificate.
+    HttpsCertificateMissing,
     UpdatePaused,
     JobFailed,
     JobMissed,
     DiskFull,
     NodeCondition,
     CertificateExpiring,
+    /// The renewal of a host name's certificate is failing, or a user's own certificate expires soon.
+    HttpsCertificateExpiring,
     /// Any other problem, such as a conflict. It causes no alert.
     #[serde(other)]
     Warning,
 }
 
 impl ProblemKind {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::NodeDown,
         Self::ServiceDegraded,
+        Self::HttpsCertificateMissing,
         Self::UpdatePaused,
         Self::JobFailed,
         Self::JobMissed,
         Self::DiskFull,
         Self::NodeCondition,
         Self::CertificateExpiring,
+        Self::HttpsCertificateExpiring,
         Self::Warning,
     ];
 
@@ -58,13 +64,15 @@ impl ProblemKind {
             Self::DiskFull => "disk-full",
             Self::NodeCondition => "node-condition",
             Self::CertificateExpiring => "certificate-expiring",
+            Self::HttpsCertificateMissing => "https-certificate-missing",
+            Self::HttpsCertificateExpiring => "https-certificate-expiring",
             Self::Warning => "warning",
         }
     }
 
     /// Returns `true` if the problem means that something is not running.
     pub fn is_critical(self) -> bool {
-        matches!(self, Self::NodeDown | Self::ServiceDegraded | Self::JobFailed)
+        matches!(self, Self::NodeDown | Self::ServiceDegraded | Self::HttpsCertificateMissing | Self::JobFailed)
     }
 }
 

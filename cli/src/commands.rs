@@ -10,6 +10,7 @@ mod alert;
 mod audit;
 mod backup;
 mod ca;
+mod cert;
 mod conflicts;
 pub mod dashboard;
 mod data;
@@ -148,6 +149,9 @@ pub enum ClientCommand {
     /// Manage configs: configuration files for tasks.
     #[command(subcommand)]
     Config(data::DataCommand),
+    /// Manage the certificates of services that are served over HTTPS.
+    #[command(subcommand)]
+    Cert(cert::CertCommand),
     /// Manage the nodes of the cluster.
     #[command(subcommand)]
     Node(node::NodeCommand),
@@ -179,7 +183,7 @@ pub enum ClientCommand {
     /// Show where tasks run, and which would move if nodes failed, joined or were drained.
     #[command(after_help = examples::PLAN)]
     Plan(plan::PlanArgs),
-    /// Explain why a task runs on its node, or why it is pending.
+    /// Explain why a task runs on its node, why it is pending, or why a host name has no certificate.
     #[command(after_help = examples::WHY)]
     Why(plan::WhyArgs),
     /// Show the versions of the client and the node.
@@ -263,6 +267,7 @@ async fn execute(command: ClientCommand, socket: &Path) -> anyhow::Result<ExitCo
         ClientCommand::Network(command) => network::run(command, &client, &mut output).await,
         ClientCommand::Secret(command) => data::run(ObjectKind::Secret, command, &client, &mut output).await,
         ClientCommand::Config(command) => data::run(ObjectKind::Config, command, &client, &mut output).await,
+        ClientCommand::Cert(command) => cert::run(command, &client, &mut output).await,
         ClientCommand::Node(command) => node::run(command, &client, &mut output).await,
         ClientCommand::Doctor => doctor::run(&client, &mut output).await,
         ClientCommand::Conflicts(args) => conflicts::run(&args, &client, &mut output).await,

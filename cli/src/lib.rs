@@ -32,6 +32,9 @@ pub fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|word| word == shoal_node::FINISHER) {
         return shoal_node::finisher_main();
     }
+    if std::env::args_os().nth(1).is_some_and(|word| word == shoal_node::https_proxy::ARGUMENT) {
+        return shoal_node::https_proxy::main();
+    }
     if let Some(arguments) = whoami::arguments(std::env::args_os()) {
         return whoami::run(&arguments);
     }

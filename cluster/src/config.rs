@@ -52,6 +52,11 @@ pub struct Config {
     /// A member that is down for longer needs a repair to learn of removals. A longer horizon costs memory and disk
     /// space for each removal. The default is 3 days.
     pub tombstone_horizon: Duration,
+    /// How long this node must have been active and connected before running tasks are moved to it.
+    ///
+    /// A longer delay protects against nodes that fail again soon, but leaves a new node idle for longer. The default
+    /// is 30 s.
+    pub rebalance_delay: Duration,
     /// Whether this node computes the plan and acts on it. Otherwise it only replicates state. The default is `true`.
     pub plans: bool,
     /// The network from which IPv4 addresses are allocated. It must be the same on all nodes.
@@ -159,6 +164,7 @@ impl Config {
             batch_bytes: BATCH_BYTES_MAX,
             settle_timeout: Duration::from_secs(4),
             tombstone_horizon: TOMBSTONE_HORIZON,
+            rebalance_delay: Duration::from_secs(30),
             plans: true,
             pool: Pool::default(),
             avoided_blocks: BTreeSet::new(),

@@ -10,6 +10,7 @@ pub(crate) mod planning;
 pub(crate) mod removal;
 pub(crate) mod rollouts;
 pub(crate) mod schedules;
+pub(crate) mod stability;
 pub(crate) mod tasks;
 pub(crate) mod trust;
 pub(crate) mod upgrade;

@@ -1,5 +1,6 @@
 //! The inputs and outputs of the core. They are plain values that can be compared, recorded and replayed.
 
+mod certificates;
 mod command;
 mod error;
 mod monitoring;
@@ -13,6 +14,7 @@ use core::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use certificates::CertificateCommand;
 pub use command::{Command, NewObject, Receipt};
 pub use error::CommandError;
 pub use monitoring::{MonitoringCommand, NewReceiver};

@@ -44,6 +44,7 @@ use crate::agent::Agent;
 use crate::control::planning::{PlanController, PlanUpdate};
 use crate::control::rollouts::{self, RolloutController};
 use crate::control::schedules::ScheduleController;
+use crate::control::stability::StabilityController;
 use crate::control::tasks::TaskController;
 use crate::control::trust::TrustController;
 use crate::control::upgrade::FormatController;
@@ -67,8 +68,8 @@ pub use clock::{Instant, Now};
 pub use config::Config;
 pub use id::{NodeId, ObjectId, ServiceId, TaskId};
 pub use io::{
-    Action, Command, CommandError, Event, Input, MonitoringCommand, NewObject, Receipt, TaskCommand, TaskEvent,
-    TaskOrder, TaskOutcome, TrustCommand,
+    Action, CertificateCommand, Command, CommandError, Event, Input, MonitoringCommand, NewObject, Receipt,
+    TaskCommand, TaskEvent, TaskOrder, TaskOutcome, TrustCommand,
 };
 pub use view::Views;
 
@@ -99,6 +100,7 @@ pub struct Cluster {
     moved_from: Option<SocketAddr>,
     plan_controller: PlanController,
     task_controller: TaskController,
+    stability_controller: StabilityController,
     rollout_controller: RolloutController,
     schedule_controller: ScheduleController,
     format_controller: FormatController,
@@ -198,6 +200,7 @@ impl Cluster {
             moved_from,
             plan_controller: PlanController::new(now.mono),
             task_controller: TaskController::new(agent),
+            stability_controller: StabilityController::new(now.mono),
             rollout_controller: RolloutController::default(),
             schedule_controller: ScheduleController::default(),
             format_controller: FormatController::default(),
@@ -429,6 +432,7 @@ impl Cluster {
 
         let mut changed = plan_changed || agent_ran;
         changed |= self.rollout_controller.reconcile(ctx, changed);
+        changed |= self.stability_controller.reconcile(ctx, plan_changed);
         changed |= self.schedule_controller.reconcile(ctx);
         changed |= self.format_controller.reconcile(ctx);
         changed |= volumes::confirm(ctx);

@@ -128,11 +128,15 @@ pub enum Mutation {
     NeverRenewed,
     /// A service that writes to a volume moves like a stateless one, so its old and new tasks overlap.
     WritersOverlap,
+    /// Placement ignores where tasks run, so a failure also moves the tasks of other nodes.
+    LocationsIgnored,
+    /// Rebalancing ignores the update parallelism.
+    RebalancedAtOnce,
 }
 
 impl Mutation {
     /// All mutations that the simulator must catch.
-    pub const ALL: [Self; 60] = [
+    pub const ALL: [Self; 62] = [
         Self::DroppedDelta,
         Self::ReusedDot,
         Self::VectorOverHole,
@@ -193,6 +197,8 @@ impl Mutation {
         Self::StandbyForgotten,
         Self::NeverRenewed,
         Self::WritersOverlap,
+        Self::LocationsIgnored,
+        Self::RebalancedAtOnce,
     ];
 }
 

@@ -8,8 +8,11 @@
 //! plan.
 
 pub mod attempts;
+pub mod certificates;
 pub mod forecast;
+pub mod https;
 mod inputs;
+mod locations;
 pub mod names;
 pub mod placement;
 pub mod plugins;
@@ -41,6 +44,7 @@ use crate::membership::Membership;
 use crate::membership::member::Member;
 use crate::mutation::{self, Mutation};
 use crate::reports::Reports;
+use crate::reports::stability::STABILITY_FORMAT;
 use crate::wire;
 use crate::wire::extension::FORMAT;
 
@@ -114,6 +118,16 @@ impl Plan {
         service.spec.is_pinned() || (service.spec.mode == Mode::Replicated && self.exclusive(&service.id).is_some())
     }
 
+    /// Returns `true` if a slot of the service stays on its node between two tasks.
+    pub(crate) fn holds_slots(&self, service: &Service) -> bool {
+        self.pins(service) || (self.version >= STABILITY_FORMAT && service.spec.mode == Mode::Replicated)
+    }
+
+    /// Returns `true` if rebalancing is moving a slot to this node, or will do so after earlier moves.
+    pub fn is_receiving(&self, node: &NodeId) -> bool {
+        self.placed.placement().is_receiving(node)
+    }
+
     /// Like [`Self::may_run`], but also returns `false` if one of the slot's own volumes is on another node.
     pub fn may_run_slot(&self, node: &NodeId, slot: &(ServiceId, u32)) -> bool {
         let services = &self.inputs().services;
@@ -182,8 +196,44 @@ fn follow_services(
     let services =
         inputs::with_avoided_nodes(services, &nodes, version(intent), reports, plugins.missing(intent, &nodes));
 
-    let placement_changed = placed.follow(Inputs { services, nodes, pinned, tasks_per_node_max });
-    let mut plan = with_blocks(Plan { placed, ..earlier }, placement_changed, shoal, intent, membership);
+    let locations = locations::locations(membership, reports, &services);
+    let stability = locations::stability(membership, reports);
+
+    let inputs = Inputs { services, nodes, pinned, tasks_per_node_max, locations, stability, moves_at_once: false };
+    let placement_changed = placed.follow(inputs);
+    with_placement(Plan { placed, ..earlier }, placement_changed, shoal, intent, membership, reports)
+}
+
+/// Updates the locations of the tasks in a plan, and returns `true` if that has changed the assignments. Otherwise the
+/// rest of the plan is left as it is, and the caller must still update it.
+pub fn follow_locations(
+    plan: &mut Plan,
+    shoal: &[u8; 32],
+    intent: &Intent,
+    membership: &Membership,
+    reports: &Reports,
+) -> bool {
+    let locations = locations::locations(membership, reports, &plan.inputs().services);
+    let digest = plan.placed.digest();
+    plan.placed.follow(Inputs { locations, ..Inputs::clone(plan.inputs()) });
+    if plan.placed.digest() == digest {
+        return false;
+    }
+
+    *plan = with_placement(core::mem::take(plan), true, shoal, intent, membership, reports);
+    true
+}
+
+/// Updates everything else in a plan whose placement is already up to date.
+fn with_placement(
+    plan: Plan,
+    placement_changed: bool,
+    shoal: &[u8; 32],
+    intent: &Intent,
+    membership: &Membership,
+    reports: &Reports,
+) -> Plan {
+    let mut plan = with_blocks(plan, placement_changed, shoal, intent, membership);
 
     let names = names::names(intent, membership, reports, owners(plan.version, &plan.blocks, &plan.assignments));
     let names_changed = names != plan.names;
@@ -240,8 +290,9 @@ fn nodes_dropped_by_mutation(intent: &Intent) -> usize {
     usize::from(mutation::on(Mutation::PlanByOwner) && intent.actor().node.0[0] % 2 == 1)
 }
 
-/// Updates an earlier plan when only reports have changed and [`pins_changed`] is `false`, so that only DNS names are
-/// affected. `touched` lists the services whose tasks have started or stopped running.
+/// Updates an earlier plan when only reports have changed, and [`pins_changed`] and [`follow_locations`] return
+/// `false`, so that only DNS names are affected. `touched` lists the services whose tasks have started or stopped
+/// running.
 pub fn follow_reports(
     mut earlier: Plan,
     intent: &Intent,

@@ -13,6 +13,7 @@ pub mod item;
 pub mod listening;
 pub mod node;
 pub mod plugins;
+pub mod stability;
 pub mod start_failures;
 pub mod task;
 pub mod usage;

@@ -14,6 +14,7 @@ use crate::address::Block;
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::intent::conflict::Conflict;
 use crate::intent::format::Upgrade;
+use crate::intent::model::certificates::Certificates;
 use crate::intent::model::image_tag::ImageTags;
 use crate::intent::model::job::SlotSet;
 use crate::intent::model::monitoring::Monitoring;
@@ -27,6 +28,7 @@ use crate::intent::trust::credentials::Trust;
 use crate::intent::trust::role_log::Signatory;
 use crate::membership::member::{Member, MemberState, Role};
 use crate::name::Name;
+use crate::plan::https::{self, Https};
 use crate::plan::names::Names;
 use crate::plan::placement::{Assignments, Inputs};
 use crate::plan::ports::Ports;
@@ -104,6 +106,8 @@ pub struct Views {
     pub image_tags: ImageTags,
     /// The receivers of alerts, the alerts that they have been sent, and the logins of the dashboard.
     pub monitoring: Monitoring,
+    /// The certificates of the HTTPS proxy, and the state of ACME.
+    pub certificates: Certificates,
     /// The last reported resource usage of each task, even if its node is down.
     pub usage: BTreeMap<TaskId, Usage>,
     /// The conditions of the nodes that are up. Nodes without conditions are omitted.
@@ -116,6 +120,8 @@ pub struct Views {
     pub names: Names,
     /// The services that claim each published port. The first claim holds the port.
     pub ports: Ports,
+    /// The services that claim each route of the HTTPS proxy. The first claim holds the route.
+    pub https: Https,
     /// The routes of the overlay.
     pub routes: Routes,
     /// The comparison of this node's state with the state of its peers.
@@ -232,6 +238,11 @@ impl Views {
     pub fn is_manager(&self, id: &NodeId) -> bool {
         let manages = |member: &Member| member.meta.role == Role::Manager;
         !self.removed.contains_key(id) && self.member(id).is_some_and(manages)
+    }
+
+    /// Returns `true` if a node terminates TLS for the HTTPS routes, and may therefore have private keys.
+    pub fn terminates_tls(&self, id: &NodeId) -> bool {
+        !self.removed.contains_key(id) && https::terminates_tls(self.is_manager(id), self.nodes.get(id))
     }
 
     /// Returns the verdict on a service's rollout, or `Completed` if the service has never had one.

@@ -325,3 +325,22 @@ fn restore_rejects_a_newer_format() {
     let found = restore([disk, vec![later]].concat());
     assert_eq!(found, Err(RestoreError::Format { needs: FORMAT + 1 }));
 }
+
+#[test]
+fn certificates_wait_for_their_format() {
+    use shoal_cluster::CertificateCommand;
+    use shoal_cluster::intent::model::certificates::AcmeSettings;
+
+    let settings = AcmeSettings { is_enabled: false, ..AcmeSettings::default() };
+    let configure = || Command::Certificate(CertificateCommand::Configure(settings.clone()));
+    let mut world = World::tuned(2, replaced_at_restart);
+    world.run_until("all agree", World::agreed);
+
+    replace(&mut world, 0);
+    assert!(matches!(world.apply(0, configure()), Err(CommandError::FormatBehind { needs: 9, .. })));
+
+    replace(&mut world, 1);
+    world.run(Duration::from_secs(10));
+    world.apply(0, configure()).unwrap();
+    world.run_until("the settings arrive", |world| world.views(1).certificates.acme() == settings);
+}

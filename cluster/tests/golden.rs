@@ -187,6 +187,7 @@ impl IntoService for ServiceSpec {
             contents: BTreeMap::new(),
             scheduled: None,
             users: Default::default(),
+            https_ms: Default::default(),
             spec: self,
         }
     }
@@ -327,6 +328,8 @@ fn vectors() -> Vec<(&'static str, Vec<u8>)> {
         networking_vectors(),
         start_failure_vectors(),
         monitoring_vectors(),
+        certificate_vectors(),
+        stability_vectors(),
     ]
     .concat()
 }
@@ -584,6 +587,67 @@ fn start_failure_vectors() -> Vec<(&'static str, Vec<u8>)> {
     let failure =
         StartFailure { cause: Cause::Host, avoid: true, restoring: false, is_condition: true, error: "x".into() };
     vec![("value start failure", extension::encode(&failure))]
+}
+
+fn stability_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    use shoal_cluster::reports::stability::Stability;
+
+    vec![("value stability", wire::encode(&[Stability::Stable, Stability::WantsShare]))]
+}
+
+fn certificate_vectors() -> Vec<(&'static str, Vec<u8>)> {
+    use shoal_cluster::intent::model::certificates::{
+        AcmeAccount, AcmeSettings, Certificate, Challenge, History, OpenOrder, Order, OrderWrite, Source,
+    };
+    use shoal_cluster::intent::model::table::Row;
+
+    let key = Wrapped { ring: ObjectId([1; 16]), encrypted: vec![2] };
+    let settings = AcmeSettings {
+        is_enabled: true,
+        directory: "d".into(),
+        email: Some("e".into()),
+        trusted_pem: Some("t".into()),
+    };
+    let account = AcmeAccount { thumbprint: "t".into(), key: key.clone(), revocations: 3 };
+    let order = Order {
+        write: OrderWrite { sequence: 4, author: NodeId([5; 32]), at_ms: 6 },
+        is_running: true,
+        attempts: 7,
+        turn: 8,
+        next_ms: 9,
+        retry_after_ms: 10,
+        open: Some(OpenOrder {
+            url: "u".into(),
+            thumbprint: "t".into(),
+            alpn_digest: Some([11; 32]),
+            is_counted: true,
+        }),
+        key: Some(key),
+        error: Some("e".into()),
+        diagnosis: Some("g".into()),
+        history: History { ordered_ms: vec![12], failed_ms: vec![13], issued_ms: vec![14], first_issued_ms: Some(15) },
+        replaces: Some(ObjectId([23; 16])),
+        ..Order::new("d", "h", Challenge::TlsAlpn)
+    };
+
+    let source = Source::Acme { host: "h".into(), directory: "d".into(), challenge: Challenge::Http, received_ms: 16 };
+    let contents = ObjectId([17; 16]);
+    let issued =
+        Certificate { source, contents, names: vec!["h".into()], issuer: "i".into(), from_ms: 18, until_ms: 19 };
+    let name = ObjectName::new("s").unwrap();
+    let source = Source::Secret { name, parts: ObjectId([20; 16]), error: Some("e".into()) };
+    let own = Certificate { source, ..issued.clone() };
+    let routed = Service { https_ms: vec![21, 22], ..service() };
+
+    vec![
+        ("value acme settings", extension::encode(&settings)),
+        ("value acme account", extension::encode(&account)),
+        ("value acme order", extension::encode(&order)),
+        ("value issued certificate", extension::encode(&issued)),
+        ("value own certificate", extension::encode(&own)),
+        ("keys of certificates", wire::encode(&[settings.key(), account.key(), order.key(), issued.key(), own.key()])),
+        ("value https claims", extension::encode(&routed).split_off(wire::encode(&routed).len())),
+    ]
 }
 
 #[test]

@@ -103,6 +103,11 @@ fn golden_values() -> Vec<(Key, Vec<u8>)> {
         (Key::of(Kind::Delivery, receiver), value("value delivery")),
         (Key::of(Kind::SentAlert, SentAlert::name_of(&receiver, "a", "b")), value("value sent alert")),
         (Key::of(Kind::Login, receiver), value("value login")),
+        (Key::of(Kind::AcmeSettings, "acme"), value("value acme settings")),
+        (Key::of(Kind::AcmeAccount, "acme"), value("value acme account")),
+        (Key::of(Kind::AcmeOrder, "8wpusfegimbd1i23wc54lwu5a"), value("value acme order")),
+        (Key::of(Kind::HttpsCertificate, "h"), value("value issued certificate")),
+        (Key::of(Kind::HttpsCertificate, "secret:10dgnsxljkws1v3zd3tzz4b9t"), value("value own certificate")),
     ]
 }
 
@@ -127,6 +132,7 @@ fn golden_messages() -> Vec<Vec<u8>> {
         "share",
         "listeners",
         "host addresses",
+        "keys of certificates",
     ];
     let is_other = |name: &&str| name.starts_with("record") || name.starts_with("value") || values.contains(name);
     let messages = golden().into_iter().filter(|(name, _)| !is_other(name));

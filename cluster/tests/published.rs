@@ -4,6 +4,8 @@
 
 #[path = "published/exclusive.rs"]
 mod exclusive;
+#[path = "published/https.rs"]
+mod https;
 mod support;
 
 use std::collections::BTreeSet;

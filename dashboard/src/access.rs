@@ -19,6 +19,10 @@ use crate::{Dashboard, Settings};
 const LINK_LIFETIME: Duration = Duration::from_secs(300);
 /// The maximum number of unused links. The oldest link makes room.
 const LINKS_MAX: usize = 64;
+/// The id of the entry among the logins that marks the last revocation. No token has this hash.
+const REVOCATION: ObjectId = ObjectId([0; 16]);
+/// How long that entry is kept. It must outlive the links of managers whose clocks differ.
+const REVOCATION_LIFETIME_MS: u64 = 24 * 3_600_000;
 
 /// The access that a link gives.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,25 +36,36 @@ pub struct Grant {
 
 /// The unused links. They exist only in this node's memory, which is why each can be used exactly once.
 #[derive(Debug, Default)]
-pub(crate) struct Links(Mutex<VecDeque<(ObjectId, Instant, Grant)>>);
+pub(crate) struct Links(Mutex<VecDeque<Link>>);
+
+#[derive(Debug)]
+struct Link {
+    id: ObjectId,
+    created: Instant,
+    /// The last revocation before the link was created.
+    revocation: Option<u64>,
+    grant: Grant,
+}
 
 impl Links {
     /// Returns the token of a new link.
-    pub(crate) fn create(&self, grant: Grant, now: Instant) -> String {
+    pub(crate) fn create(&self, grant: Grant, now: Instant, revocation: Option<u64>) -> String {
         let token = random_token();
         let mut links = self.0.lock();
         if links.len() == LINKS_MAX {
             links.pop_front();
         }
-        links.push_back((id_of(&token), now, grant));
+        links.push_back(Link { id: id_of(&token), created: now, revocation, grant });
         token
     }
 
-    pub(crate) fn redeem(&self, token: &str, now: Instant) -> Option<Grant> {
+    pub(crate) fn redeem(&self, token: &str, now: Instant, revocation: Option<u64>) -> Option<Grant> {
         let mut links = self.0.lock();
-        let position = links.iter().position(|(id, ..)| *id == id_of(token))?;
-        let (_, created, grant) = links.remove(position)?;
-        (now.duration_since(created) < LINK_LIFETIME).then_some(grant)
+        let position = links.iter().position(|link| link.id == id_of(token))?;
+        let link = links.remove(position)?;
+
+        let is_revoked = revocation.is_some() && revocation != link.revocation;
+        (now.duration_since(link.created) < LINK_LIFETIME && !is_revoked).then_some(link.grant)
     }
 
     pub(crate) fn clear(&self) {
@@ -58,7 +73,16 @@ impl Links {
     }
 }
 
+pub(crate) fn new_revocation() -> Login {
+    Login { id: REVOCATION, user: String::new(), is_read_only: true, until_ms: now_ms() + REVOCATION_LIFETIME_MS }
+}
+
 impl Dashboard {
+    /// Returns a number that changes whenever any manager revokes all access.
+    pub(crate) fn last_revocation(&self) -> Option<u64> {
+        self.backend.login(&REVOCATION).map(|revocation| revocation.until_ms)
+    }
+
     /// Creates a login, and returns the `Set-Cookie` header for it.
     pub(crate) async fn sign_in(&self, cluster: &str, grant: Grant) -> Result<String, String> {
         let token = random_token();
@@ -174,12 +198,12 @@ mod tests {
         let now = Instant::now();
         let grant = Grant { user: "ada".to_owned(), is_read_only: true, valid: Duration::from_secs(1) };
 
-        let token = links.create(grant.clone(), now);
-        assert_eq!(links.redeem("other", now), None);
-        assert_eq!(links.redeem(&token, now), Some(grant.clone()));
-        assert_eq!(links.redeem(&token, now), None);
+        let token = links.create(grant.clone(), now, None);
+        assert_eq!(links.redeem("other", now, None), None);
+        assert_eq!(links.redeem(&token, now, None), Some(grant.clone()));
+        assert_eq!(links.redeem(&token, now, None), None);
 
-        let token = links.create(grant, now);
-        assert_eq!(links.redeem(&token, now + LINK_LIFETIME), None);
+        let token = links.create(grant, now, None);
+        assert_eq!(links.redeem(&token, now + LINK_LIFETIME, None), None);
     }
 }

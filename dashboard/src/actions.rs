@@ -181,6 +181,9 @@ async fn confirmation(context: &Context<'_>, request: &Request<'_>) -> Result<Co
             page.replicas = context.snapshot.service(name).map(|service| service.replicas);
             "Tasks are added or removed at once. The other tasks keep running.".to_owned()
         }
+        Action::Restart if context.snapshot.service(name).is_some_and(|service| service.is_job) => {
+            "The job runs again from the start. Its running tasks are stopped.".to_owned()
+        }
         Action::Restart => "All tasks are replaced, following the update settings of the service.".to_owned(),
         Action::Rollback => {
             let versions: Vec<ServiceVersion> = context.api.get(&format!("/shoal{api_path}/history?specs=1")).await?;
@@ -191,7 +194,14 @@ async fn confirmation(context: &Context<'_>, request: &Request<'_>) -> Result<Co
             let target = target.ok_or("the service has no earlier version")?;
 
             page.changes = Some(Fields::of(target.spec.as_ref()).changes_since(&Fields::of(current.spec.as_ref())));
-            format!("The service returns to version {}.", target.version)
+            let text = format!("The service returns to version {}.", target.version);
+            if current.state == "rolled back" {
+                format!(
+                    "The last update was already rolled back automatically, but its settings are still stored. {text}"
+                )
+            } else {
+                text
+            }
         }
         Action::Drain => {
             let status: DrainStatus = context.api.get(&format!("/shoal{api_path}/drain")).await?;

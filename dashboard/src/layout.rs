@@ -8,7 +8,7 @@ use crate::assets;
 use crate::pages::{Content, Context};
 
 /// The name, the path and the keyboard shortcut of each section. The shortcut follows the key `g`.
-const SECTIONS: [(&str, &str, char); 11] = [
+const SECTIONS: [(&str, &str, char); 12] = [
     ("Overview", "/", 'o'),
     ("Nodes", "/nodes", 'n'),
     ("Services", "/services", 's'),
@@ -17,6 +17,7 @@ const SECTIONS: [(&str, &str, char); 11] = [
     ("Jobs", "/jobs", 'j'),
     ("Volumes", "/volumes", 'v'),
     ("Networks", "/networks", 't'),
+    ("Certificates", "/certificates", 'h'),
     ("Events", "/events", 'e'),
     ("Conflicts", "/conflicts", 'c'),
     ("Audit", "/audit", 'a'),

@@ -95,12 +95,13 @@ impl Dashboard {
 
     /// Returns the path of a link that signs in one browser.
     pub fn create_link(&self, grant: Grant) -> String {
-        format!("/login?token={}", self.links.create(grant, std::time::Instant::now()))
+        format!("/login?token={}", self.links.create(grant, std::time::Instant::now(), self.last_revocation()))
     }
 
-    /// Revokes the links that have not been used yet.
-    pub fn revoke_links(&self) {
+    /// Revokes the links that have not been used yet. Storing the result revokes the links of all other managers.
+    pub fn revoke_links(&self) -> Login {
         self.links.clear();
+        access::new_revocation()
     }
 
     /// Records the reported usage of all services, so that a chart has a past when it is opened. Never returns.

@@ -1,6 +1,7 @@
 //! Streams the log lines of a service or a stack to the logs page.
 
 mod decoder;
+mod search;
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -27,11 +28,13 @@ const TAIL_LINES: usize = 1_000;
 const SEARCHED_LINES: usize = 100_000;
 /// The time for which lines are collected before they are sent.
 const BATCH_TIME: Duration = Duration::from_millis(200);
+/// After a batch with this many lines, the next batch takes longer, so that the browser has time to show them.
+const FLOOD_LINES: usize = 200;
+const FLOOD_BATCH_TIME: Duration = Duration::from_secs(2);
 /// The time after which a page that has received no lines says so.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 /// The maximum number of lines in one batch. If tasks write more, the oldest lines of the batch are skipped.
 const BATCH_LINES_MAX: usize = 1_000;
-const LINE_BYTES_MAX: usize = 4_096;
 /// The number of colours for task names.
 const COLOURS: usize = 6;
 
@@ -66,11 +69,12 @@ pub(crate) async fn follow(dashboard: &Dashboard, login: &Login, address: &Addre
     }
 
     let api = Api { backend: &*dashboard.backend, user: &login.user };
-    let term = address.get("q").to_ascii_lowercase();
+    let term = search::folded(address.get("q"));
     let mut names = HashMap::new();
     let mut followed = HashSet::new();
     let mut lines = stream::select_all([stream::pending().boxed()]);
     let mut has_sent = false;
+    let mut batch_time = BATCH_TIME;
 
     // A deployment may add services to the stack, or create a service again under the same name.
     while let Ok(snapshot) = dashboard.backend.snapshot() {
@@ -81,10 +85,11 @@ pub(crate) async fn follow(dashboard: &Dashboard, login: &Login, address: &Addre
         lines.extend(open(api, services, !term.is_empty()).await);
         drop(snapshot);
 
-        let (batch, skipped) = collect(&mut lines, &term).await;
+        let (batch, skipped) = collect(&mut lines, &term, batch_time).await;
         if batch.is_empty() && has_sent {
             continue;
         }
+        batch_time = if batch.len() > FLOOD_LINES { FLOOD_BATCH_TIME } else { BATCH_TIME };
         if batch.iter().any(|line| !names.contains_key(&line.task)) {
             names = task_names(dashboard, address);
         }
@@ -120,19 +125,23 @@ async fn open(api: Api<'_>, services: Vec<&Service>, is_search: bool) -> SelectA
 }
 
 /// Returns the next matching lines and the number of skipped lines. The batch is empty after [`QUIET_TIME`].
-async fn collect(lines: &mut SelectAll<BoxStream<'static, Line>>, term: &str) -> (VecDeque<Line>, usize) {
+async fn collect(
+    lines: &mut SelectAll<BoxStream<'static, Line>>,
+    term: &str,
+    batch_time: Duration,
+) -> (VecDeque<Line>, usize) {
     let mut deadline = Instant::now() + QUIET_TIME;
     let mut batch = VecDeque::new();
     let mut skipped = 0;
 
     while Instant::now() < deadline {
         let Ok(Some(line)) = timeout_at(deadline, lines.next()).await else { break };
-        if !term.is_empty() && !line.text.to_ascii_lowercase().contains(term) && !line.is_note {
+        if !term.is_empty() && !search::folded(&line.text).contains(term) && !line.is_note {
             continue;
         }
 
         if batch.is_empty() {
-            deadline = Instant::now() + BATCH_TIME;
+            deadline = Instant::now() + batch_time;
         } else if batch.len() == BATCH_LINES_MAX {
             batch.pop_front();
             skipped += 1;
@@ -160,8 +169,6 @@ fn show(line: Line, names: &HashMap<String, (String, usize)>, term: &str) -> Sho
     let (task, colour) =
         known.unwrap_or_else(|| (if line.is_note { "shoal".to_owned() } else { short_line(&line.task, 12) }, 0));
 
-    let text = short_line(&line.text.replace('\t', "    "), LINE_BYTES_MAX);
-    let (start, end) = text.to_ascii_lowercase().find(term).map_or((0, 0), |start| (start, start + term.len()));
-    let parts = [&text[..start], &text[start..end], &text[end..]].map(str::to_owned);
+    let parts = search::excerpt(&line.text, term);
     ShownLine { time: line.time, task, colour, is_error: line.is_error, parts }
 }

@@ -1,6 +1,7 @@
 //! Chooses and renders the content of a page.
 
 mod audit;
+mod certificates;
 mod conflicts;
 mod events;
 mod jobs;
@@ -100,6 +101,7 @@ pub(crate) async fn render(context: &Context<'_>) -> Content {
         ["jobs"] => Ok(jobs::render(context)),
         ["volumes"] => Ok(volumes::render(context)),
         ["networks"] => Ok(networks::render(context)),
+        ["certificates"] => certificates::render(context).await,
         ["events"] => events::render(context).await,
         ["conflicts"] => conflicts::render(context).await,
         ["audit"] => Ok(audit::render(context)),

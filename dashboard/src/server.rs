@@ -75,7 +75,7 @@ async fn route(
 }
 
 async fn sign_in(dashboard: &Dashboard, cluster: &str, token: &str, is_signed_in: bool) -> Response {
-    let Some(grant) = dashboard.links.redeem(token, Instant::now()) else {
+    let Some(grant) = dashboard.links.redeem(token, Instant::now(), dashboard.last_revocation()) else {
         let refusal = Notice::signed_out("This link has expired or was already used");
         return if is_signed_in { Redirect::to("/").into_response() } else { refusal.into_response() };
     };

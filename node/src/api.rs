@@ -33,6 +33,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use crate::driver::commands::{self, Applied, ApplyError, CommandRequest};
 use crate::driver::view_throttle::ViewRefresh;
 use crate::executor::health::HealthStates;
+use crate::https::Https;
 use crate::images::sources::Sources;
 use crate::monitoring::{MemberSources, Monitoring};
 use crate::network::ports::Ports;
@@ -80,6 +81,7 @@ pub struct NodeHandle {
     pub copies: Arc<DuplicateNodes>,
     /// The published ports of this node.
     pub ports: Arc<Ports>,
+    pub https: Https,
     /// The audit log, and the sources of metrics and resource usage.
     pub monitoring: Arc<Monitoring>,
 }

@@ -43,7 +43,7 @@ use crate::monitoring::audit::AuditLog;
 use crate::network::ports::Ports;
 use crate::store::DataDirectory;
 use crate::sys::host;
-use crate::{executor, telemetry};
+use crate::{executor, https, telemetry};
 
 /// Prepares the process while it has only one thread. Re-executes the process if it must hide a join token.
 pub fn prepare(args: &UpArgs) -> anyhow::Result<()> {
@@ -144,8 +144,11 @@ async fn enter_and_run(
         Err(error) if matches!(error.downcast_ref(), Some(IdentityError::Locked)) => {
             match unlock::wait(args, &stores, server).await? {
                 UnlockOutcome::Unlocked(identity, request) => (*identity, Entered::Unlocked(request)),
-                UnlockOutcome::Left => return Ok(true),
-                UnlockOutcome::Stopped => return Ok(false),
+                UnlockOutcome::Restart => return Ok(false),
+                outcome @ (UnlockOutcome::Left | UnlockOutcome::Stopped) => {
+                    https::end_proxies(directory.path()).await;
+                    return Ok(matches!(outcome, UnlockOutcome::Left));
+                }
             }
         }
         Err(error) => return Err(error),
@@ -210,6 +213,9 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
             return Ok(false);
         }
         Ok(End::Restart) => {
+            // The socket holder would keep these connections open, and pages would look current while they are not.
+            server.close_dashboard().await;
+
             let dns = &node.executor.dns;
             let socket_holder = restart::hand_over(dns, &node.handle.ports).await;
             LastNames::write(directory.path(), &node.handle, dns, socket_holder);
@@ -222,6 +228,7 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
         Ok(End::Duplicate(address)) => {
             // Disconnect first, so that the other members only hear from the original node.
             node.transport.end();
+            node.handle.https.stop().await;
             executor::stop_all(&node.executor).await;
             let members = node.handle.views.borrow().members.iter().map(|member| member.meta.gossip).collect();
             RunsElsewhere::save(directory.path(), address, members).into()

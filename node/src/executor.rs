@@ -3,6 +3,7 @@
 //! Each task has one supervisor for its whole life. Commands are idempotent.
 
 mod docker_paths;
+pub mod drain;
 mod end;
 mod files;
 pub mod health;
@@ -138,7 +139,8 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
                 executor.emit(TaskEvent::Ended { id, exit_code: None, error: String::new() });
             }
             TaskCommand::Drain(id) => {
-                stop_after(&executor, stops[&id].clone(), stop_delay::wait(executor.views.clone(), id));
+                let delay = stop_delay::wait(executor.views.clone(), id);
+                stop_after(&executor, id, stops[&id].clone(), delay, drain::LIMIT_MAX);
             }
             TaskCommand::Stop(id) => {
                 let is_running = |status: ContainerStatus| matches!(status.state, ContainerState::Running { .. });
@@ -146,7 +148,7 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
                 if delay.is_zero() || !executor.runtime.status(&id.to_string()).is_some_and(is_running) {
                     stops[&id].cancel();
                 } else {
-                    stop_after(&executor, stops[&id].clone(), tokio::time::sleep(delay));
+                    stop_after(&executor, id, stops[&id].clone(), tokio::time::sleep(delay), drain::LAST_TASK_LIMIT);
                 }
             }
             TaskCommand::Remove(id) => {
@@ -161,11 +163,25 @@ pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<
     }
 }
 
-/// Cancels `stop` when `delay` completes. This does not hold up a shutdown, which cancels the token earlier.
-fn stop_after(executor: &Executor, stop: CancellationToken, delay: impl Future<Output = ()> + Send + 'static) {
+/// Cancels `stop` when `delay` has completed and the task's HTTPS requests have ended or exceeded `drain_limit`.
+///
+/// This does not hold up a shutdown, which cancels the token earlier.
+fn stop_after(
+    executor: &Arc<Executor>,
+    id: TaskId,
+    stop: CancellationToken,
+    delay: impl Future<Output = ()> + Send + 'static,
+    drain_limit: Duration,
+) {
+    let draining = Arc::clone(executor);
+    let drained = async move {
+        delay.await;
+        drain::wait(&draining, id, drain_limit).await;
+    };
+
     tokio::spawn(executor.supervisors.track_future(async move {
         tokio::select! {
-            () = delay => stop.cancel(),
+            () = drained => stop.cancel(),
             () = stop.cancelled() => {}
         }
     }));

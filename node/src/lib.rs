@@ -5,7 +5,7 @@
 //!
 //! The modules form layers, and a module only imports from the layers below it. From the bottom, they are `sys`,
 //! `store`, `telemetry`, `identity`, `transport`, `driver`, `volumes`, `images`, `network`, `executor`, `tasks`,
-//! `diagnostics`, `monitoring`, `api` and `daemon`.
+//! `diagnostics`, `monitoring`, `https`, `api` and `daemon`.
 
 #![allow(unreachable_pub, reason = "`pub` marks the items that a module offers to the other modules")]
 
@@ -14,6 +14,7 @@ mod daemon;
 mod diagnostics;
 mod driver;
 mod executor;
+mod https;
 mod identity;
 mod images;
 mod monitoring;
@@ -31,4 +32,5 @@ pub use api::{APPARMOR, accept_outline, to_model_spelling, validate_offline};
 pub use daemon::{UpArgs, check_port, prepare, run, token_to_join};
 pub use executor::{DEVICES, USERNS};
 pub use network::ports::{FINISHER, finisher_main};
+pub use shoal_proxy::process as https_proxy;
 pub use sys::host::{apparmor_advice, selinux_advice};

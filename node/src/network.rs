@@ -2,7 +2,7 @@
 
 mod backends;
 pub(crate) mod host_addresses;
-mod labels;
+pub(crate) mod labels;
 mod linger;
 mod load_balancer;
 pub(crate) mod names;

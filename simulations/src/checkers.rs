@@ -22,6 +22,7 @@ mod objects;
 pub(crate) mod outsiders;
 pub(crate) mod over;
 pub(crate) mod overruled;
+pub(crate) mod rebalancing;
 mod relay;
 pub(crate) mod removed;
 pub(crate) mod replicas;
@@ -49,8 +50,9 @@ pub(crate) use tombstones::kept;
 type Checker = (&'static str, fn(&mut World) -> Result<(), String>);
 
 /// The checkers of a healed world, with the cheap checkers first.
-const ALL: [Checker; 20] = [
+const ALL: [Checker; 21] = [
     ("agreement", agreement::check),
+    ("rebalancing", rebalancing::check),
     ("forged", forged::check),
     ("relay", relay::check),
     ("objects", objects::check),

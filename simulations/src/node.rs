@@ -20,6 +20,9 @@ use crate::disk::Disk;
 use crate::options::{Fault, Options};
 use crate::released;
 
+/// Shorter than the default, so that rebalancing also happens between the faults of a run.
+const REBALANCE_DELAY: Duration = Duration::from_secs(4);
+
 /// The fingerprint of the simulated cluster's CA.
 pub(crate) const SHOAL: [u8; 32] = [7; 32];
 
@@ -172,7 +175,7 @@ impl Node {
             Role::Worker => HashSigner::Worker(self.id),
         };
         let config = Config::new(SHOAL, epoch, self.meta.clone(), self.contacts.clone(), Arc::new(signer));
-        let mut config = scale_timers(config, options.pace);
+        let mut config = scale_timers(Config { rebalance_delay: REBALANCE_DELAY, ..config }, options.pace);
         if let Some(horizon_s) = options.horizon_s {
             config.tombstone_horizon = Duration::from_secs(horizon_s);
         }
@@ -306,6 +309,7 @@ fn scale_timers(mut config: Config, pace: u32) -> Config {
         &mut config.sync_interval,
         &mut config.lazy_push_interval,
         &mut config.settle_timeout,
+        &mut config.rebalance_delay,
     ] {
         *time *= pace;
     }

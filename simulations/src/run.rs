@@ -13,7 +13,7 @@ use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::plan::forecast::Change;
 
 use crate::checkers::available::Available;
-use crate::checkers::{self, forecast, kept, over, schedules, survivor};
+use crate::checkers::{self, forecast, kept, over, rebalancing, schedules, survivor};
 use crate::options::Fault;
 use crate::progress;
 use crate::report::{Moved, Outcome, Report};
@@ -162,6 +162,11 @@ fn settle_fresh(world: &mut World) -> Result<Quiet, Outcome> {
     settle_while(world, fresh)
 }
 
+/// Like [`settle_fresh`], but also requires that the plan of node `at` moves only a few slots at a time.
+fn settle_rebalancing(world: &mut World, at: usize) -> Result<Quiet, Outcome> {
+    settle_while(world, |world| fresh(world).and_then(|()| rebalancing::respects_parallelism(world, at)))
+}
+
 /// Checks promise 5, with [`DETECTION_MAX`] as the limit.
 fn fresh(world: &World) -> Result<(), String> {
     checkers::fresh(world, DETECTION_MAX * world.options.pace)
@@ -228,7 +233,7 @@ fn lose(world: &mut World, report: &mut Report) -> Result<(), Outcome> {
     let began = world.at_us;
     let before = started(world);
     let id = world.nodes[gone].id;
-    let stay = kept::note(world);
+    let stay = kept::note_bystanders(world);
     let predicted = forecast::predict(world, Change::Fail(id));
 
     world.unplug(gone);
@@ -296,7 +301,7 @@ fn drain(world: &mut World) -> Result<(), Outcome> {
     let at = world.manager(node + 1);
     let before = availability(world, at, node);
 
-    let stay = kept::note(world);
+    let stay = kept::note_bystanders(world);
     let predicted = forecast::predict(world, Change::Drain(id));
     set_availability(world, at, node, Availability::Drain).map_err(wrong)?;
     settle_fresh(world)?;
@@ -305,7 +310,7 @@ fn drain(world: &mut World) -> Result<(), Outcome> {
 
     let stay = kept::note(world);
     set_availability(world, at, node, before).map_err(wrong)?;
-    settle_fresh(world)?;
+    settle_rebalancing(world, at)?;
     kept::check(world, &stay, Some(id).filter(|_| before == Availability::Drain)).map_err(wrong)
 }
 
@@ -329,7 +334,7 @@ fn join(world: &mut World) -> Result<(), Outcome> {
         world.run_until(world.at_us + micros(LABEL_RETRY));
     }
 
-    settle_fresh(world)?;
+    settle_rebalancing(world, 0)?;
     kept::check(world, &stay, None).map_err(wrong)?;
     forecast::check(world, predicted, "a node that joined").map_err(wrong)
 }

@@ -3,15 +3,16 @@
 use crate::sources::{self, Module, production_modules, read, root};
 
 /// The folder of each crate, and the shoal crates that it may depend on.
-pub(crate) const CRATES: [(&str, &[&str]); 10] = [
+pub(crate) const CRATES: [(&str, &[&str]); 11] = [
     ("cluster", &[]),
     ("api", &["cluster"]),
     ("dashboard", &["api", "cluster"]),
     ("dns", &["cluster"]),
     ("overlay", &["cluster"]),
+    ("proxy", &[]),
     ("runtime/images", &[]),
     ("runtime/containers", &[]),
-    ("node", &["api", "cluster", "dashboard", "dns", "overlay", "images", "containers"]),
+    ("node", &["api", "cluster", "dashboard", "dns", "overlay", "proxy", "images", "containers"]),
     ("cli", &["api", "cluster", "overlay", "images", "containers", "node", "simulations"]),
     ("simulations", &["cluster"]),
 ];
@@ -48,7 +49,7 @@ const CORE_LAYERS: [(&str, &[&str]); 5] = [
 ];
 
 /// The modules of the daemon, from the bottom up. A module may import only the modules before it.
-const NODE_LAYERS: [&str; 15] = [
+const NODE_LAYERS: [&str; 16] = [
     "sys",
     "store",
     "telemetry",
@@ -62,6 +63,7 @@ const NODE_LAYERS: [&str; 15] = [
     "tasks",
     "diagnostics",
     "monitoring",
+    "https",
     "api",
     "daemon",
 ];

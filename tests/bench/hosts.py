@@ -80,8 +80,10 @@ class Hosts(list[str]):
         return self
 
     def __exit__(self, *_: object) -> None:
+        # Kill all before waiting for any, or the remaining nodes would start replacement tasks.
         for process in self.started:
             process.kill()
+        for process in self.started:
             process.wait()
         for number, name in enumerate(self.names):
             if number < len(self):

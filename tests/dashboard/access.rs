@@ -91,8 +91,12 @@ pub(crate) fn revoking_closes_open_pages(fixture: &mut Fixture) -> Result<()> {
     browser.sign_in(office)?;
     browser.open("/nodes")?;
     office.cluster.agree()?;
+    let unused = office.ok(0, &["dashboard", "--no-open"])?;
     office.ok(2, &["dashboard", "--revoke"])?;
     browser.shows("h1", "You are not signed in")?;
+
+    office.cluster.agree()?;
+    ensure!(office.curl(&[unused.trim()])?.status == 401, "the link of another manager still works");
     browser.sign_in(office)
 }
 

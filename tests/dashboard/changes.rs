@@ -121,8 +121,17 @@ pub(crate) fn forecast_comes_true_when_a_node_dies(fixture: &mut Fixture) -> Res
 }
 
 pub(crate) fn page_reconnects_after_a_restart(fixture: &mut Fixture) -> Result<()> {
+    const BROWSER_CONNECTIONS: &str = "ss --no-header --tcp state established sport = :7980";
+
     let (browser, office) = fixture.with_services()?;
     browser.open("/services")?;
+
+    // During a restart, the socket holder must not keep browser connections open.
+    let has_browser = || Ok::<_, anyhow::Error>(!office.cluster.hosts[0].shell(BROWSER_CONNECTIONS)?.is_empty());
+    until("the page is connected", || has_browser()?.then_some(()).ok_or(anyhow::anyhow!("no connection")))?;
+    office.cluster.hosts[0].end()?;
+    ensure!(office.cluster.hosts[0].shell(BROWSER_CONNECTIONS)?.is_empty(), "the page still looks connected");
+    office.start_again(0)?;
 
     office.cluster.hosts[0].die();
     browser.has("#connection:not([hidden])", 1)?;

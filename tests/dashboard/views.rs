@@ -22,6 +22,21 @@ pub(crate) fn empty_cluster_suggests_commands(fixture: &mut Fixture) -> Result<(
     browser.screenshot("empty")
 }
 
+pub(crate) fn missing_certificate_is_explained(fixture: &mut Fixture) -> Result<()> {
+    let Fixture { browser, office, .. } = fixture;
+    until("the cluster has the format", || office.ok(0, &["cert", "config", "--acme", "off"]))?;
+    office.create_service("--name site --replicas 0 --label shoal.https=site.test:80", None)?;
+
+    browser.open("/")?;
+    browser.shows("main", "shoal why site.test")?;
+    browser.open("/certificates")?;
+    browser.shows("table", "ACME is turned off")?;
+    browser.screenshot("certificates")?;
+
+    office.ok(0, &["service", "rm", "site"])?;
+    browser.has(".empty", 1)
+}
+
 pub(crate) fn every_view_fits_and_escapes(fixture: &mut Fixture) -> Result<()> {
     let (browser, office) = fixture.with_services()?;
     office.ok(0, &["service", "update", "--detach", "--label-add", &format!("note={MARKUP}"), "web"])?;

@@ -50,6 +50,10 @@ pub(crate) fn writes_commands_and_logs_name_their_user(office: &mut Office) -> R
 
     ensure!(office.cluster.hosts[2].ok("alert rm https://example.com/t0psecret").is_err());
 
+    for availability in ["pause", "active"] {
+        office.ok(0, &["node", "update", "--availability", availability, "node3"])?;
+    }
+
     fs::set_permissions(office.cluster.path(""), Permissions::from_mode(0o755))?;
     ensure!(!scale_as_nobody(office, "nogroup")?, "a user outside the socket's group has access");
     ensure!(scale_as_nobody(office, "daemon")?, "a member of the socket's group has no access");
@@ -62,6 +66,7 @@ pub(crate) fn writes_commands_and_logs_name_their_user(office: &mut Office) -> R
         "node2|*root|secret create|key|ok",
         r"node3|*root|service rm|a\nb\u001b|failed (404)",
         "node3|*root|alert rm|(invalid name)|failed (404)",
+        "node1|*root|node update|node3 availability=pause|ok",
         "node1|*nobody|service update|shop|ok",
     ] {
         expect(office, 2, entry)?;

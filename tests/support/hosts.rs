@@ -193,6 +193,7 @@ impl Host {
         let mut command = Command::new(&self.program);
         command.arg("--socket").arg(self.node.socket()).args(["up", "--name", &self.node.name]);
         command.env("SHOAL_LISTEN", format!("{}:7946", self.node.address)).args(["--upstream", "127.0.0.1:9"]);
+        command.env("SHOAL_REBALANCE_DELAY", crate::support::REBALANCE_DELAY);
         command.arg("--data-dir").arg(self.node.directory.join("data")).args(arguments);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         self.daemon = Some(inside(&self.node.namespace, move || command.spawn())??);

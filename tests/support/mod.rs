@@ -27,6 +27,9 @@ pub(crate) const RECORD: &str = "/run/shoal-demo";
 /// The program under test.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_shoal");
 
+/// The value of `--rebalance-delay` in tests. Releases without that option ignore its environment variable.
+pub(crate) const REBALANCE_DELAY: &str = "1s";
+
 /// Runs the program and waits until it exits.
 pub(crate) fn shoal(arguments: &[&str]) -> Result<Output> {
     Ok(Command::new(PROGRAM).args(arguments).stdin(Stdio::null()).output()?)
@@ -288,6 +291,7 @@ impl Node {
             .arg("--data-dir")
             .arg(self.directory.join("data"));
 
+        command.env("SHOAL_REBALANCE_DELAY", REBALANCE_DELAY);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let mut child = inside(&self.namespace, move || command.spawn())??;
         thread::spawn(move || child.wait());

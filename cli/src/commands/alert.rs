@@ -18,9 +18,10 @@ use crate::client::{Client, encoded};
 pub enum AlertCommand {
     /// Send alerts to a URL.
     ///
-    /// An alert is sent when a service is below its replicas, an update pauses, a job fails or misses its schedule, a
-    /// node is down or has a problem, a disk is nearly full, or a certificate is about to expire. Another message
-    /// follows when the problem is resolved. The URL is stored like a secret, and is never shown again.
+    /// An alert is sent when a service has too few running tasks, an update pauses, a job fails or misses its
+    /// schedule, a node is down or has a problem, a disk is nearly full, or a certificate is missing or about to
+    /// expire. Another message follows when the problem is resolved. The URL is stored like a secret, and is never
+    /// shown again.
     #[command(after_help = examples::ALERT_ADD)]
     Add(AddArgs),
     /// List the receivers, with their unresolved alerts and their last error.
@@ -55,7 +56,7 @@ pub struct AddArgs {
     /// Request format: json, slack or ntfy [default: slack for hooks.slack.com, ntfy for ntfy.*, or else json].
     #[arg(long, value_name = "FORMAT")]
     format: Option<AlertFormat>,
-    /// Time for which a problem must last before it is reported, and be gone before it is resolved [default: 30s].
+    /// How long a problem must last before it is reported, or be absent before it is resolved [default: 30s].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     delay: Option<Duration>,
     /// URL of the webhook, or `-` to read it from standard input.

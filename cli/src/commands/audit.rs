@@ -66,6 +66,10 @@ pub(super) async fn run(args: &AuditArgs, client: &Client, output: &mut Output) 
     let rows: Vec<_> = found.entries.into_iter().map(row).collect();
     args.format.table(columns, &rows, output)?;
 
+    // The name is not checked, because the log also has the entries of nodes that were removed.
+    if let Some(node) = args.node.as_ref().filter(|_| rows.is_empty()) {
+        output.note(&format!("No entries found for node {node:?}. Run `shoal node ls` to list the current names."));
+    }
     if rows.len() == ENTRIES_MAX {
         output.note("There may be earlier entries. Use --until to see them.");
     }

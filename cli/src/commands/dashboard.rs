@@ -21,7 +21,7 @@ pub struct DashboardArgs {
     /// Do not let this browser change the cluster. It can still read logs.
     #[arg(long)]
     read_only: bool,
-    /// Time for which the browser stays signed in.
+    /// How long the browser stays signed in.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "12h")]
     ttl: Duration,
     /// Sign out all browsers on all managers, instead of printing a link.

@@ -385,7 +385,27 @@ Examples:
 pub(super) const WHY: &str = "\
 Examples:
   # Explain the placement of the third replica of the service web
-  shoal why web.3";
+  shoal why web.3
+
+  # Explain why a host name has no certificate
+  shoal why app.example.com";
+
+pub(super) const CERT_RENEW: &str = "\
+Examples:
+  # Try again after fixing a DNS record or a firewall
+  shoal cert renew app.example.com";
+
+pub(super) const CERT_CONFIG: &str = "\
+Examples:
+  # Use the staging environment of Let's Encrypt, and then return to the default
+  shoal cert config --directory https://acme-staging-v02.api.letsencrypt.org/directory
+  shoal cert config --directory ''
+
+  # Use a private CA
+  shoal cert config --directory https://ca.internal/acme/acme/directory --directory-ca root.pem
+
+  # Serve only the certificates in secrets
+  shoal cert config --acme off";
 
 pub(super) const LOGIN: &str = "\
 Examples:

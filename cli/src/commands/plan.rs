@@ -33,15 +33,15 @@ const TASKS_SHOWN: usize = 50;
 
 #[derive(Debug, Args)]
 pub struct WhyArgs {
-    /// Task name as shown by `shoal service ps`, such as web.3.
-    #[arg(value_name = "SERVICE.SLOT", value_parser = slot)]
-    slot: (String, String),
+    /// Task name as shown by `shoal service ps`, such as web.3, or a host name from a shoal.https label.
+    #[arg(value_name = "SERVICE.SLOT|HOST", value_parser = |text: &str| slot(text).map(|_| text.to_owned()))]
+    name: String,
 }
 
 fn slot(text: &str) -> Result<(String, String), String> {
     let mut parts = text.split('.').map(str::to_owned).take_while(|part| !part.is_empty());
     let parsed = parts.next().zip(parts.next());
-    parsed.ok_or_else(|| "expected SERVICE.SLOT, such as web.3".to_owned())
+    parsed.ok_or_else(|| "expected SERVICE.SLOT, such as web.3, or a host name".to_owned())
 }
 
 pub(super) async fn plan(args: PlanArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
@@ -60,9 +60,27 @@ pub(super) async fn plan(args: PlanArgs, client: &Client, output: &mut Output) -
 }
 
 pub(super) async fn why(args: WhyArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let (service, slot) = args.slot;
-    let answer: WhyAnswer =
-        client.get_json(&format!("/shoal/why?service={}&slot={}", encoded(&service), encoded(&slot))).await?;
+    let (service, slot) = slot(&args.name).map_err(anyhow::Error::msg)?;
+
+    // A name such as `shop.example` can be a host name, or the task of a global service on a node.
+    if args.name.rsplit('.').next().is_some_and(|last| last.parse::<u64>().is_err()) {
+        match client.get_json(&format!("/shoal/certificates/{}", encoded(&args.name))).await {
+            Ok(shown) => {
+                output.lines(&super::cert::explanation(&shown))?;
+                return Ok(ExitCode::SUCCESS);
+            }
+            Err(error) if error.is_status(404) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+
+    let path = format!("/shoal/why?service={}&slot={}", encoded(&service), encoded(&slot));
+    let answer: WhyAnswer = match client.get_json(&path).await {
+        Err(error) if (error.is_status(404) || error.is_status(400)) && slot.parse::<u64>().is_err() => {
+            anyhow::bail!("{error}, and no service has the host name {}", args.name)
+        }
+        answer => answer?,
+    };
 
     let node = answer.node.as_deref().unwrap_or("no node");
     output.line(&format!("{}.{slot} on {node}: {}", answer.service, answer.why))?;

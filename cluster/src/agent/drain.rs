@@ -17,28 +17,20 @@ impl Agent {
         let running = self.tasks.get(&id).filter(|task| task.report.state == TaskState::Running);
         // A fenced task must exit before the majority starts a replacement, so it has no time to drain.
         let may_drain = |task: &&Task| !(fence::is_fenced(cluster, &task.report) && self.fence.is_lost(now.mono));
-        let drains = running
-            .filter(may_drain)
-            .is_some_and(|task| others_answer(cluster, task) || self.is_replaced_here(cluster, task));
+        let drains =
+            running.filter(may_drain).is_some_and(|task| others_answer(cluster, task) || self.is_replaced_here(task));
 
         self.advance(now, id, TaskState::Stopping);
         let command = if drains { TaskCommand::Drain(id) } else { TaskCommand::Stop(id) };
         self.actions.push_back(AgentAction::Task(command));
     }
 
-    /// Returns `true` if the task's service has its own stop delay and a successor runs in the same slot on this node.
-    /// The successor may have started so recently that it is not in DNS yet.
-    fn is_replaced_here(&self, cluster: StateRef<'_>, task: &Task) -> bool {
-        let service = task.report.service;
-        let serves = |other: &Task| {
-            let report = &other.report;
-            report.id != task.report.id
-                && report.slot == task.report.slot
-                && report.service == service
-                && report.state == TaskState::Running
-        };
-        cluster.intent.service(&service).is_some_and(|service| service.spec.has_stop_delay())
-            && self.tasks.values().any(serves)
+    /// Returns `true` if a successor runs in the same slot on this node. It may have started so recently that it is
+    /// not in DNS yet.
+    fn is_replaced_here(&self, task: &Task) -> bool {
+        self.tasks.values().any(|other| {
+            other.report.id != task.report.id && other.slot() == task.slot() && other.report.state == TaskState::Running
+        })
     }
 }
 

@@ -32,6 +32,8 @@ struct Launch<'a> {
     aim: Aim<'a>,
     trial: Option<Trial>,
     resources: Supplies,
+    /// Whether the slot stays on this node when the task exits.
+    pinned: bool,
 }
 
 impl Agent {
@@ -76,7 +78,7 @@ impl Agent {
     pub(super) fn update_pinned(&mut self, cluster: StateRef<'_>) {
         for task in self.tasks.values_mut().filter(|task| !task.report.state.is_final()) {
             let service = cluster.intent.service(&task.report.service);
-            task.pinned = service.is_some_and(|service| cluster.plan.pins(service))
+            task.pinned = service.is_some_and(|service| cluster.plan.holds_slots(service))
                 && cluster.plan.assignments.get(&task.slot()) == Some(&self.own);
         }
     }
@@ -312,7 +314,8 @@ impl Agent {
                 self.claim_volumes(cluster, service, slot.1, aim.task);
                 let trial = goals.trial(service, aim.revision);
                 let task = self.with_volume_names(cluster, slot.1, aim.task);
-                let launch = Launch { aim: Aim { task: &task, ..aim }, trial, resources };
+                let pinned = cluster.plan.holds_slots(service);
+                let launch = Launch { aim: Aim { task: &task, ..aim }, trial, resources, pinned };
                 started = self.start(now, block, service, slot.1, launch);
             }
             if !started && aim.revision == goals.of(service).target.revision {
@@ -363,7 +366,7 @@ impl Agent {
 
     /// Starts a task. Returns `false` if there is no free address or no room in the report.
     fn start(&mut self, now: Now, block: Block, service: &Service, slot: u32, launch: Launch<'_>) -> bool {
-        let Launch { aim, trial, resources } = launch;
+        let Launch { aim, trial, resources, pinned } = launch;
         if self.tasks.len() >= TASKS_PER_NODE_MAX && !self.forget_oldest() {
             return false;
         }
@@ -386,7 +389,7 @@ impl Agent {
         };
         let mut task = Task::new(&order, self.counter, now.wall_ms);
         task.trial = trial;
-        task.pinned = service.spec.is_pinned();
+        task.pinned = pinned;
 
         self.actions.push_back(AgentAction::Report(task.report.clone()));
         self.tasks.insert(order.id, task);

@@ -1,5 +1,7 @@
 //! Validates operator commands against the replicated state and writes the results to intent.
 
+mod certificates;
+mod https;
 mod image_tags;
 mod monitoring;
 mod objects;
@@ -69,6 +71,7 @@ pub(crate) fn run(ctx: &mut Context, command: Command) -> Result<Receipt, Comman
         Command::UpdateSettings { version, verbatim } => objects::update_settings(ctx, version, verbatim),
         Command::Trust(command) => trust::run(ctx, command).map(|()| Receipt::Done),
         Command::Monitoring(command) => monitoring::run(ctx, command).map(|()| Receipt::Done),
+        Command::Certificate(command) => certificates::run(ctx, command).map(|()| Receipt::Done),
         Command::ByUser { .. } => unreachable!("handled above"),
         Command::HoldFormat(hold) => {
             upgrade::hold_format(ctx, hold);

@@ -121,6 +121,13 @@ impl PlanController {
             || !same_members
             || touched.blocked
             || plan::pins_changed(current, intent, membership, reports, &touched.pinned);
+        if !needs_placement
+            && !touched.pinned.is_empty()
+            && plan::follow_locations(current, &config.shoal, intent, membership, reports)
+        {
+            self.planned = Some(changes);
+            return true;
+        }
         if !needs_placement && same_blocks && same_running {
             return false;
         }

@@ -74,10 +74,18 @@ pub enum Kind {
     SentAlert,
     /// Maps the hash of a dashboard cookie to its [`Login`](super::model::monitoring::Login).
     Login,
+    /// Holds the [`AcmeSettings`](super::model::certificates::AcmeSettings).
+    AcmeSettings,
+    /// Holds the [`AcmeAccount`](super::model::certificates::AcmeAccount).
+    AcmeAccount,
+    /// Maps the hash of a directory and a host to its [`Order`](super::model::certificates::Order).
+    AcmeOrder,
+    /// Maps a host or the id of a secret to its [`Certificate`](super::model::certificates::Certificate).
+    HttpsCertificate,
 }
 
 impl Kind {
-    const ALL: [Self; 25] = [
+    const ALL: [Self; 29] = [
         Self::Service,
         Self::Block,
         Self::Node,
@@ -103,6 +111,10 @@ impl Kind {
         Self::Delivery,
         Self::SentAlert,
         Self::Login,
+        Self::AcmeSettings,
+        Self::AcmeAccount,
+        Self::AcmeOrder,
+        Self::HttpsCertificate,
     ];
 
     /// Returns `true` if operators write objects of this kind directly.
@@ -118,7 +130,17 @@ impl Kind {
 
     /// Returns `true` if this kind holds the records of a [table](super::model::table).
     pub fn is_table(self) -> bool {
-        matches!(self, Self::Receiver | Self::Delivery | Self::SentAlert | Self::Login)
+        matches!(
+            self,
+            Self::Receiver
+                | Self::Delivery
+                | Self::SentAlert
+                | Self::Login
+                | Self::AcmeSettings
+                | Self::AcmeAccount
+                | Self::AcmeOrder
+                | Self::HttpsCertificate
+        )
     }
 
     /// Returns the number of this kind on the wire.
@@ -149,6 +171,10 @@ impl Kind {
             Self::Delivery => 23,
             Self::SentAlert => 24,
             Self::Login => 25,
+            Self::AcmeSettings => 26,
+            Self::AcmeAccount => 27,
+            Self::AcmeOrder => 28,
+            Self::HttpsCertificate => 29,
         }
     }
 }

@@ -120,7 +120,7 @@ impl Intent {
         self.tombstones.refresh(key, register);
 
         self.changes += 1;
-        if key.kind().is_some_and(|kind| kind.is_trust_data() || kind == Kind::Part) {
+        if key.kind().is_some_and(|kind| kind.is_trust_data() || matches!(kind, Kind::Part | Kind::HttpsCertificate)) {
             self.trust_changes += 1;
         }
         match key.kind() {

@@ -7,6 +7,7 @@ use alloc::sync::Arc;
 use super::format::Formats;
 use super::index::index;
 use super::key::{Key, Kind};
+use super::model::certificates::Certificates;
 use super::model::image_tag::ImageTags;
 use super::model::job::Completions;
 use super::model::monitoring::Monitoring;
@@ -58,6 +59,7 @@ pub(super) struct Served {
     pub(super) formats: Formats,
     pub(super) image_tags: ImageTags,
     pub(super) monitoring: Monitoring,
+    pub(super) certificates: Certificates,
     pub(super) trust: Arc<Trust>,
 }
 
@@ -160,6 +162,10 @@ impl Served {
             Some(Kind::Delivery) => return self.monitoring.deliveries.refresh(key, register),
             Some(Kind::SentAlert) => return self.monitoring.alerts.refresh(key, register),
             Some(Kind::Login) => return self.monitoring.logins.refresh(key, register),
+            Some(Kind::AcmeSettings) => return self.certificates.settings.refresh(key, register),
+            Some(Kind::AcmeAccount) => return self.certificates.accounts.refresh(key, register),
+            Some(Kind::AcmeOrder) => return self.certificates.orders.refresh(key, register),
+            Some(Kind::HttpsCertificate) => return self.certificates.stored.refresh(key, register),
             Some(Kind::Share | Kind::RoleLog) | None => return,
         };
 

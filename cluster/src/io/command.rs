@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 
-use super::{MonitoringCommand, TrustCommand};
+use super::{CertificateCommand, MonitoringCommand, TrustCommand};
 use crate::id::{NodeId, ObjectId, ServiceId};
 use crate::intent::model::node::NodeSpec;
 use crate::intent::model::object::{DataKind, NetworkSpec, ObjectName};
@@ -90,6 +90,7 @@ pub enum Command {
     },
     Trust(TrustCommand),
     Monitoring(MonitoringCommand),
+    Certificate(CertificateCommand),
     /// Run a command, and name `user` in the history of the services that it writes.
     ByUser {
         user: String,

@@ -9,6 +9,7 @@ use crate::intent::model::object::ObjectName;
 use crate::intent::model::service::SpecError;
 use crate::intent::model::service::container::VolumeName;
 use crate::name::Name;
+use crate::plan::https::HttpsError;
 use crate::plan::ports::PortError;
 
 /// The reason why a command was rejected. Nothing was changed.
@@ -58,6 +59,8 @@ pub enum CommandError {
     Trust(#[from] TrustError),
     #[error(transparent)]
     Port(#[from] PortError),
+    #[error(transparent)]
+    Https(#[from] HttpsError),
     #[error(
         "service {name} does not have {}: run `shoal service history {name}` to list its versions",
         missing_version(*version)

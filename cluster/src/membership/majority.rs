@@ -38,7 +38,7 @@ impl Membership {
     /// others, needs minutes to declare many members down, but only seconds to notice that it reaches almost none of
     /// them.
     pub fn has_majority(&self) -> bool {
-        if self.health.is_worst() || self.recent_probes.is_bad() {
+        if self.is_cut_off() {
             return false;
         }
 
@@ -52,6 +52,11 @@ impl Membership {
         }
 
         2 * alive > all
+    }
+
+    /// Returns `true` if most of this node's probes fail.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.health.is_worst() || self.recent_probes.is_bad()
     }
 
     /// Records the result of a probe. Only random probes are used, because all neighbours may be on this node's side

@@ -5,11 +5,16 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use super::placement::{Amounts, Assignments, Binding, Inputs, NodeInput, Placement, Why};
+use super::placement::{Amounts, Assignments, Binding, Inputs, Location, NodeInput, Phase, Placement, Why};
 use crate::hash;
 use crate::id::{NodeId, ServiceId};
 use crate::limits::NODES_MAX;
 use crate::mutation::{self, Mutation};
+use crate::reports::stability::Stability;
+
+/// The number of times that a forecast lets the moved slots start and places again. A second round of moves is needed
+/// only if the first has freed room for it.
+const ROUNDS_MAX: usize = 8;
 
 /// A hypothetical change to the nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,9 +34,9 @@ pub enum Change {
 pub struct Forecast {
     pub before: Placement,
     pub after: Placement,
-    /// The placement after the changes, but before the moved slots are pinned to their new nodes. It explains the
-    /// moves. `None` if no service pins its slots and no slot creates its own volumes.
-    before_pinning: Option<Placement>,
+    /// The placement after the changes, but before the moved slots run on their new nodes. It explains the moves.
+    /// `None` if it is the same as `after`.
+    before_starting: Option<Placement>,
 }
 
 /// A slot that would move to another node.
@@ -48,29 +53,35 @@ pub struct Move {
 impl Forecast {
     /// Computes the forecast for these changes, applied in order.
     pub fn of(inputs: Inputs, changes: &[Change]) -> Self {
-        let mut changed = inputs.clone();
+        let mut changed = Inputs { moves_at_once: true, ..inputs.clone() };
         for change in changes {
             change.apply(&mut changed);
         }
+        changed.sort();
         let mut after = Placement::of(changed.clone());
 
-        // Once a moved slot of a pinned service runs, it is pinned to its new node. That can affect the other slots.
-        let pinned = changed.services.iter().filter(|service| service.pinned);
-        let pinned: BTreeSet<ServiceId> = pinned.map(|service| service.id).collect();
-        let mut before_pinning = None;
-        let has_new_volumes = bind_new_slots(&mut changed, &after);
-        if !pinned.is_empty() || has_new_volumes {
-            changed.pinned.extend(after.assignments().iter().filter(|((service, _), _)| pinned.contains(service)));
-            before_pinning = Some(after);
-            after = Placement::of(changed);
+        // Once a moved slot runs on its new node, it stays there. That can affect the other slots.
+        let mut before_starting = None;
+        for _ in 0..ROUNDS_MAX {
+            let assignments = after.assignments();
+            start_tasks(&mut changed, &assignments);
+            if changed == **after.inputs() {
+                break;
+            }
+
+            let earlier = core::mem::replace(&mut after, Placement::of(changed.clone()));
+            before_starting.get_or_insert(earlier);
+            if after.assignments() == assignments {
+                break;
+            }
         }
 
-        Self { before: Placement::of(inputs), after, before_pinning }
+        Self { before: Placement::of(inputs), after, before_starting }
     }
 
     /// Explains the new location of a slot that would move. Returns `None` if the slot does not exist.
     pub fn why(&self, moved: &Move) -> Option<Why> {
-        self.before_pinning.as_ref().unwrap_or(&self.after).why(&moved.slot.0, moved.slot.1)
+        self.before_starting.as_ref().unwrap_or(&self.after).why(&moved.slot.0, moved.slot.1)
     }
 
     /// Returns every slot that would move, sorted by service and slot number.
@@ -93,26 +104,32 @@ impl Forecast {
     }
 }
 
-/// Binds each slot that creates its own volumes to its node in `placement`. Returns `true` if there are such slots.
-fn bind_new_slots(inputs: &mut Inputs, placement: &Placement) -> bool {
-    let mut has_bound = false;
-    let mut assignments = None;
+/// Changes sorted inputs as if every assigned slot had started a task on its node, unless the slot has finished.
+fn start_tasks(inputs: &mut Inputs, assignments: &Assignments) {
+    let earlier = inputs.locations.chunk_by(|one, other| one.slot == other.slot);
+    let finished = earlier.filter(|all| all.iter().all(|location| location.phase == Phase::Finished));
+    let finished: BTreeSet<(ServiceId, u32)> = finished.map(|all| all[0].slot).collect();
 
+    let mut locations = Vec::new();
     for index in 0..inputs.services.len() {
-        if !inputs.services[index].bindings.values().any(|binding| *binding == Binding::New) {
-            continue;
-        }
-
-        let service = &mut Arc::make_mut(&mut inputs.services)[index];
-        for (slot, node) in assignments.get_or_insert_with(|| placement.assignments()).slots(&service.id) {
+        let id = inputs.services[index].id;
+        for (slot, node) in assignments.slots(&id) {
+            let service = &inputs.services[index];
+            if service.pinned {
+                inputs.pinned.insert((id, slot), node);
+            }
+            if service.moves_max.is_some() {
+                let phase = if finished.contains(&(id, slot)) { Phase::Finished } else { Phase::Running };
+                locations.push(Location { slot: (id, slot), node, phase });
+            }
             if service.binding(slot) == Some(Binding::New) {
+                let service = &mut Arc::make_mut(&mut inputs.services)[index];
                 service.bindings.insert(service.placed_as(slot), Binding::Node(node));
-                has_bound = true;
             }
         }
     }
 
-    has_bound
+    inputs.locations = Arc::new(locations);
 }
 
 impl Change {
@@ -151,6 +168,7 @@ fn join(inputs: &mut Inputs, count: u32, labels: &BTreeMap<String, String>) {
     let taken: BTreeSet<NodeId> = inputs.nodes.iter().map(|node| node.id).collect();
 
     for number in (1..).filter(|number| !taken.contains(&id(*number))).take((count as usize).min(room)) {
+        inputs.stability.insert(id(number), Stability::WantsShare);
         inputs.nodes.push(Arc::new(NodeInput {
             id: id(number),
             hostname: alloc::format!("new-{number}"),

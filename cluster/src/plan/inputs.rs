@@ -129,6 +129,7 @@ fn service_input(
         exclusive.since_ms = exclusive.since_ms.max(service.created_ms);
     }
 
+    let pinned = is_pinned(service) || (!exclusive.is_empty() && spec.mode == Mode::Replicated);
     let mut input = ServiceInput {
         id: service.id,
         replicas: runners(intent, service),
@@ -139,7 +140,8 @@ fn service_input(
         platforms: placement.platforms.clone(),
         spread: placement.spread.clone(),
         replicas_per_node_max: if is_one_per_node { 1 } else { placement.replicas_per_node_max },
-        pinned: is_pinned(service) || (!exclusive.is_empty() && spec.mode == Mode::Replicated),
+        pinned,
+        moves_max: super::locations::moves_max(intent, service).filter(|_| !pinned),
         avoided: BTreeSet::new(),
         bindings: BTreeMap::new(),
         exclusive,

@@ -1,8 +1,9 @@
 //! Placement decides which node runs each slot, as a pure function of the services and the nodes that are up.
 //!
 //! Every node runs this function on its own, so the result must not depend on the order of the [`Inputs`] or on any
-//! earlier placement. It should also move few slots when a node joins or fails. Both goals are met by hashing: each
-//! slot has its own pseudo-random order of nodes, called its *walk*, and it ends up on the first node that accepts it.
+//! earlier placement. Steps 1 to 6 compute the *target* by hashing: each slot has its own pseudo-random order of
+//! nodes, called its *walk*, and it ends up on the first node that accepts it. The last two steps consider where tasks
+//! run.
 //!
 //! # Steps
 //!
@@ -16,8 +17,10 @@
 //! 5. [`tier`] handles capacity. Slots of similar size form a *tier*, and the tier with the largest slots goes first.
 //!    Each slot makes an *offer* to its home, and then to the next nodes of its walk until one of them keeps it.
 //! 6. [`leftover`] puts the few slots that no node kept on any node that has room. The remaining slots are pending.
+//! 7. [`keep`] leaves each slot where its task is, and gives the other slots the places that are free in the target.
+//! 8. [`rebalance`] moves a few slots at a time towards the target, if that improves the balance.
 //!
-//! When a node fails, [`loss`] updates an existing placement. That is much faster and gives the same result.
+//! When a node fails, [`loss`] updates an existing target. That is much faster and gives the same result.
 //!
 //! For speed, nodes, services and slots are referred to by their index in sorted vectors. The exact rules, and the
 //! proof that they have a unique result, are in `docs/internals/design/0010-placement.md`.
@@ -28,11 +31,14 @@ mod exclusive;
 mod follow;
 mod homes;
 mod input;
+mod keep;
+mod layout;
 mod leftover;
 mod limits;
 mod load;
 mod loss;
 mod number;
+mod rebalance;
 mod ring;
 #[cfg(test)]
 mod tests;
@@ -51,7 +57,8 @@ pub use self::exclusive::Exclusive;
 use self::exclusive::Ledger;
 pub use self::follow::Placed;
 use self::homes::{Skipped, SlotCounts};
-pub use self::input::{Amounts, Inputs, Job, NodeInput, ServiceInput};
+pub use self::input::{Amounts, Inputs, Job, Location, NodeInput, Phase, ServiceInput};
+use self::keep::Adjusted;
 use self::limits::Limits;
 pub use self::load::Load;
 use self::number::mix;
@@ -148,7 +155,7 @@ struct Slots {
     share: Vec<u32>,
     /// The position that the slot has reached in its walk: 0 at home, [`tier::POSITIONS`] if rejected, or [`PINNED`].
     position: Vec<u8>,
-    /// The node that runs the slot, or [`NOWHERE`].
+    /// The slot's node in the target, or [`NOWHERE`].
     node: Vec<u16>,
     skipped: Skipped,
     /// The slots that are pinned to an active node. All other pinned slots are on paused nodes, or are pending.
@@ -204,6 +211,8 @@ pub struct Placement {
     /// The services that limit their replicas per node.
     limited_services: Vec<u16>,
     ledger: Ledger,
+    /// The result of the last two steps, or `None` if every task is on its node in the target.
+    adjusted: Option<Adjusted>,
 }
 
 impl Placement {
@@ -238,6 +247,7 @@ impl Placement {
         placement.set_limits();
         placement.settle_tiers();
         placement.place_leftovers();
+        placement.adjust();
 
         placement
     }
@@ -245,6 +255,11 @@ impl Placement {
     /// Returns the inputs, with services and nodes sorted by id.
     pub fn inputs(&self) -> &Arc<Inputs> {
         &self.inputs
+    }
+
+    /// Returns the node that runs each slot, by slot index.
+    fn slot_nodes(&self) -> &[u16] {
+        self.adjusted.as_ref().map_or(&self.slots.node, |adjusted| &adjusted.nodes)
     }
 
     /// Gives each service its range of slot indices and its tier. `branches` holds the root branch of each service.

@@ -77,6 +77,7 @@ pub(crate) fn service(number: u8, name: &str, replicas: u32, revision: u64) -> S
         contents: BTreeMap::new(),
         scheduled: None,
         users: Default::default(),
+        https_ms: Default::default(),
         spec,
     }
 }
@@ -201,13 +202,17 @@ fn assigned_node_displaces_others_in_dns() {
 
     assert!(answers(&intent, &members, &reports)[2] > 40, "earlier formats accept the false reports");
 
-    intent.raise_format(1, FORMAT);
+    let mut newest = self::intent(&[service(1, "web", 6, 1)], &[(0, 10), (1, 11), (2, 12)]);
+    newest.raise_format(1, FORMAT);
+    intent.raise_format(1, STABILITY_FORMAT - 1);
     let [own, late, liar] = [0, 1, 2].map(|node| slots(node).len());
     // Node 1 has reported nothing yet, so its slots may still be moving away from node 2.
     assert_eq!(answers(&intent, &members, &reports), [own, 0, 2 * liar + 9 * late]);
+    assert_eq!(answers(&newest, &members, &reports), [own, 0, 2 * (liar + late)], "the slots stay on node 2");
 
     report(&mut reports, 1, 1, slots(1).into_iter().map(|slot| honest(1, slot)));
     assert_eq!(answers(&intent, &members, &reports), [own, late, 2 * liar]);
+    assert_eq!(answers(&newest, &members, &reports), [own, late, 2 * liar]);
 
     // Node 1 restarts and has not reported its tasks yet.
     let mut restarted = member(1, MemberState::Alive);
@@ -337,8 +342,11 @@ proptest! {
                 // Start from the plan of a different state: half the services, fewer nodes and no reports.
                 let fewer = self::intent(&services[..services.len() / 2], &[(1, 12)]);
                 let before = plan(&SHOAL, &fewer, &membership(&[(1, MemberState::Down)]), &Reports::new(id(0), 1));
-                let unheard = follow(before, &SHOAL, &intent, &members, &Reports::new(id(0), 1));
+                let mut unheard = follow(before, &SHOAL, &intent, &members, &Reports::new(id(0), 1));
                 let touched = reports.take_touched();
+                if follow_locations(&mut unheard, &SHOAL, &intent, &members, &reports) {
+                    return unheard;
+                }
                 return follow_reports(unheard, &intent, &members, &reports, &touched.answers);
             }
             plan(&SHOAL, &intent, &members, &reports)

@@ -19,9 +19,9 @@ pub(super) struct Effect {
 pub struct Touched {
     /// The services of which a task has started or stopped running, which changes DNS answers.
     pub answers: BTreeSet<ServiceId>,
-    /// The services whose pinned slots may have changed.
+    /// The services whose pinned slots, locations or finished slots may have changed.
     pub pinned: BTreeSet<ServiceId>,
-    /// Whether the set of services that a node cannot start may have changed.
+    /// Whether a node's stability, or the set of services that it cannot start, may have changed.
     pub blocked: bool,
 }
 

@@ -11,6 +11,7 @@ use super::attempts::{Attempts, AttemptsKey};
 use super::condition::NodeCondition;
 use super::listening::Listeners;
 use super::plugins::PluginStates;
+use super::stability::Stability;
 use super::start_failures::{StartFailure, StartFailureKey};
 use super::task::TaskReport;
 use super::usage::Usage;
@@ -59,6 +60,8 @@ pub enum ItemKey {
     Plugins,
     /// Kind 10. The value is a [`StartFailure`].
     StartFailure(StartFailureKey),
+    /// Kind 11. The key is empty, and the value is a [`Stability`].
+    Stability,
     /// A kind that this release does not know.
     Other(u16, Vec<u8>),
 }
@@ -85,6 +88,7 @@ pub(super) enum ItemBody {
     HostAddresses(Vec<IpAddr>),
     Plugins(PluginStates),
     StartFailure(StartFailure),
+    Stability(Stability),
     Other(Vec<u8>),
     Withdrawn,
 }
@@ -99,6 +103,7 @@ const LISTENERS: u16 = 7;
 const HOST_ADDRESSES: u16 = 8;
 const PLUGINS: u16 = 9;
 const START_FAILURE: u16 = 10;
+const STABILITY: u16 = 11;
 
 impl Extensible for TaskReport {}
 impl Extensible for Failures {}
@@ -118,6 +123,7 @@ impl ItemKey {
             Self::HostAddresses => (HOST_ADDRESSES, Vec::new()),
             Self::Plugins => (PLUGINS, Vec::new()),
             Self::StartFailure(key) => (START_FAILURE, wire::encode(key)),
+            Self::Stability => (STABILITY, Vec::new()),
             Self::Other(kind, key) => (*kind, key.clone()),
         }
     }
@@ -135,6 +141,7 @@ impl ItemKey {
             HOST_ADDRESSES if key.is_empty() => Some(Self::HostAddresses),
             PLUGINS if key.is_empty() => Some(Self::Plugins),
             START_FAILURE => wire::decode(key).map(Self::StartFailure).ok(),
+            STABILITY if key.is_empty() => Some(Self::Stability),
             _ => None,
         };
         known.unwrap_or_else(|| Self::Other(kind, key.to_vec()))
@@ -197,6 +204,7 @@ impl ItemBody {
             ItemKey::HostAddresses => (Self::HostAddresses(wire::decode(value)?), None),
             ItemKey::Plugins => (Self::Plugins(wire::decode(value)?), None),
             ItemKey::StartFailure(_) => decode_extensible(value, Self::StartFailure)?,
+            ItemKey::Stability => (Self::Stability(wire::decode(value)?), None),
             ItemKey::Other(..) => (Self::Other(value.to_vec()), None),
         })
     }

@@ -15,6 +15,7 @@ use super::effect::{Effect, RolloutSignal, Touched, rollout_signal};
 use super::item::{DecodedItem, Failures, Item, ItemBody, ItemKey};
 use super::listening::Listeners;
 use super::plugins::PluginStates;
+use super::stability::Stability;
 use super::start_failures::{StartFailure, StartFailureKey};
 use super::task::{PinnedTask, TaskReport, pinned_task, running};
 use super::usage::Usage;
@@ -49,6 +50,8 @@ pub struct NodeReport {
     pub plugins: PluginStates,
     /// The revisions that the node cannot start.
     pub start_failures: LiteMap<StartFailureKey, StartFailure>,
+    /// `None` until the node has been active and connected for the rebalance delay.
+    pub stability: Option<Stability>,
     /// Items of kinds that this release does not know.
     others: BTreeMap<(u16, Vec<u8>), Vec<u8>>,
     /// The original values of items that this release understands only in part, kept for relaying.
@@ -77,6 +80,7 @@ impl NodeReport {
             host_addresses: None,
             plugins: PluginStates::new(),
             start_failures: LiteMap::new(),
+            stability: None,
             others: BTreeMap::new(),
             raw: BTreeMap::new(),
             by_slot: LiteMap::new(),
@@ -233,6 +237,7 @@ impl NodeReport {
             ItemKey::HostAddresses => self.host_addresses.is_some(),
             ItemKey::Plugins => !self.plugins.is_empty(),
             ItemKey::StartFailure(key) => self.start_failures.contains_key(key),
+            ItemKey::Stability => self.stability.is_some(),
             ItemKey::Other(kind, key) => self.others.contains_key(&(*kind, key.clone())),
         }
     }
@@ -256,6 +261,7 @@ impl NodeReport {
                 | ItemBody::Conditions(_)
                 | ItemBody::HostAddresses(_)
                 | ItemBody::Plugins(_)
+                | ItemBody::Stability(_)
                 | ItemBody::Withdrawn => true,
             }
     }
@@ -277,6 +283,7 @@ impl NodeReport {
             ItemKey::HostAddresses => self.host_addresses.as_ref().map(wire::encode),
             ItemKey::Plugins => (!self.plugins.is_empty()).then(|| wire::encode(&self.plugins)),
             ItemKey::StartFailure(key) => self.start_failures.get(key).map(extension::encode),
+            ItemKey::Stability => self.stability.as_ref().map(wire::encode),
             ItemKey::Other(kind, key) => self.others.get(&(*kind, key.clone())).cloned(),
         }
     }
@@ -299,7 +306,10 @@ impl NodeReport {
         let affects_rollout = self.rollout_signal(&key) != signal_before;
 
         let mut services = Touched {
-            blocked: matches!(key, ItemKey::Conditions | ItemKey::Plugins | ItemKey::StartFailure(_)),
+            blocked: matches!(
+                key,
+                ItemKey::Conditions | ItemKey::Plugins | ItemKey::StartFailure(_) | ItemKey::Stability
+            ),
             ..Touched::default()
         };
         if running_after != running_before {
@@ -308,6 +318,9 @@ impl NodeReport {
         if pinned_after != pinned_before {
             services.pinned = [pinned_before, pinned_after].into_iter().flatten().map(|task| task.service).collect();
             self.pinned = self.tasks.values().filter_map(pinned_task).collect();
+        }
+        if affects_rollout && let ItemKey::Attempts((service, ..)) = key {
+            services.pinned.insert(service);
         }
 
         if let Some(previous) = self.seqs.insert(key.clone(), seq) {
@@ -371,6 +384,8 @@ impl NodeReport {
             (ItemKey::StartFailure(key), ItemBody::Withdrawn) => {
                 self.start_failures.remove(key);
             }
+            (ItemKey::Stability, ItemBody::Stability(stability)) => self.stability = Some(stability),
+            (ItemKey::Stability, ItemBody::Withdrawn) => self.stability = None,
             (ItemKey::Other(kind, name), ItemBody::Other(value)) => {
                 self.others.insert((*kind, name.clone()), value);
             }
@@ -388,6 +403,7 @@ impl NodeReport {
                 | ItemKey::HostAddresses
                 | ItemKey::Plugins
                 | ItemKey::StartFailure(_)
+                | ItemKey::Stability
                 | ItemKey::Other(..),
                 _,
             ) => {
@@ -413,9 +429,16 @@ impl NodeReport {
         attempts.iter().take_while(move |((of, slot, _), _)| *of == service && slots.contains(slot))
     }
 
-    /// Returns the services of which the node has tasks.
+    /// Returns the slots that have completed or have no attempts left in some revision.
+    pub(crate) fn finished_slots(&self) -> impl Iterator<Item = (ServiceId, u32)> {
+        let finished = self.attempts.iter().filter(|(_, attempts)| attempts.is_over());
+        finished.map(|((service, slot, _), _)| (*service, *slot))
+    }
+
+    /// Returns the services of which the node has tasks or finished slots. A service can appear twice.
     pub(super) fn services(&self) -> impl Iterator<Item = ServiceId> {
-        self.by_slot.keys().map(|(service, ..)| *service).dedup()
+        let with_tasks = self.by_slot.keys().map(|(service, ..)| *service);
+        with_tasks.chain(self.finished_slots().map(|(service, _)| service)).dedup()
     }
 
     /// Returns the services that the node cannot start.
@@ -425,7 +448,10 @@ impl NodeReport {
 
     /// Returns `true` if the report affects which services the node may run.
     pub(super) fn restricts_placement(&self) -> bool {
-        self.blocked().next().is_some() || !self.plugins.is_empty() || !self.start_failures.is_empty()
+        self.blocked().next().is_some()
+            || !self.plugins.is_empty()
+            || !self.start_failures.is_empty()
+            || self.stability.is_some()
     }
 
     pub(super) fn running(&self) -> impl Iterator<Item = Running> {
@@ -455,6 +481,7 @@ impl NodeReport {
             | ItemKey::Listeners(_)
             | ItemKey::HostAddresses
             | ItemKey::Plugins
+            | ItemKey::Stability
             | ItemKey::Other(..) => None,
         }
     }

@@ -30,7 +30,8 @@ pub struct TaskReport {
     pub proven: Option<RolloutDirection>,
     /// Whether the slot stays pinned to this node although the task has exited.
     ///
-    /// This is set only for services that are not rebalanced, and it is cleared when the slot moves to another node.
+    /// It is cleared when the slot moves to another node. Before format 10, it is set only for services that are not
+    /// rebalanced.
     pub held: bool,
     /// The time of the last state change, in milliseconds since the Unix epoch on the node's clock.
     pub since_ms: u64,

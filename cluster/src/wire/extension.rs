@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::WireError;
 
 /// The newest format that this release reads and writes. Increase it when you add a field, a kind or a rule.
-pub const FORMAT: u16 = 8;
+pub const FORMAT: u16 = 10;
 
 /// The format of the first release, and of any value without extension fields.
 pub const FORMAT_FIRST: u16 = 1;
@@ -232,13 +232,14 @@ mod tests {
     #[test]
     fn newer_value_is_read_in_part() {
         let base = wire::encode(&Before { name: "web".into(), size: 3 });
+        let needs = FORMAT + 3;
         let newer =
-            |fields: Vec<(u16, Vec<u8>)>| [base.clone(), wire::encode(&ExtensionFields { needs: 9, fields })].concat();
+            |fields: Vec<(u16, Vec<u8>)>| [base.clone(), wire::encode(&ExtensionFields { needs, fields })].concat();
         let known = Today { name: "web".into(), size: 3, colour: "red".into(), depth: 0 };
         let red = (1, wire::encode(&"red"));
         let unknown = (7, vec![1, 2, 3]);
 
-        assert_eq!(decode(&newer(vec![red.clone(), unknown.clone()])), Ok((known, Some(9))));
+        assert_eq!(decode(&newer(vec![red.clone(), unknown.clone()])), Ok((known, Some(needs))));
         assert_eq!(decode::<Today>(&newer(vec![unknown, red])), Err(WireError::Malformed), "out of order");
     }
 }

@@ -91,7 +91,13 @@ fn counts(snapshot: &Snapshot, services: &[&Service]) -> [Count; 3] {
 
     [
         Count { name: "Nodes", link: "/nodes", good: up as u64, total: snapshot.nodes.len() as u64, word: "up" },
-        Count { name: "Services", link: "/services", good: working as u64, total: services.len() as u64, word: "fine" },
+        Count {
+            name: "Services",
+            link: "/services",
+            good: working as u64,
+            total: services.len() as u64,
+            word: "healthy",
+        },
         Count { name: "Tasks", link: "/nodes", good: running, total: wanted, word: "running" },
     ]
 }

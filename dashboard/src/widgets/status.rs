@@ -98,6 +98,9 @@ impl Badge {
 pub(super) fn page_of(problem: &Problem) -> Option<String> {
     use ProblemKind::{DiskFull, JobFailed, JobMissed, NodeCondition, NodeDown, ServiceDegraded, UpdatePaused};
     match problem.kind {
+        ProblemKind::HttpsCertificateMissing | ProblemKind::HttpsCertificateExpiring => {
+            Some("/certificates".to_owned())
+        }
         NodeDown | DiskFull | NodeCondition => Some(format!("/nodes/{}", problem.subject)),
         ServiceDegraded | UpdatePaused | JobFailed | JobMissed => Some(format!("/services/{}", problem.subject)),
         ProblemKind::CertificateExpiring | ProblemKind::Warning => None,

@@ -20,7 +20,7 @@ use super::http::body::drain;
 use super::http::error::{ApiError, abbreviate};
 use super::http::unsupported;
 use super::monitoring::{alerts, audit, dashboard, metrics, problems, resources};
-use super::shoal::{backup, ca, conflicts, doctor, plan, status, tokens};
+use super::shoal::{backup, ca, certificates, conflicts, doctor, plan, status, tokens};
 use super::swarm::{data, lock, membership, nodes, ports, rollouts, schedules, services, settings, tasks};
 use crate::driver::commands::ApplyError;
 use axum::routing::{delete, get, post, put};
@@ -111,6 +111,10 @@ fn cluster_routes() -> Router<NodeHandle> {
         .route("/shoal/backup", post(backup::create))
         .route("/shoal/ca", get(ca::show).merge(post(ca::rotate)))
         .route("/shoal/ca/request", post(ca::request))
+        .route("/shoal/certificates", get(certificates::list))
+        .route("/shoal/certificates/{host}", get(certificates::explain))
+        .route("/shoal/certificates/{host}/renew", post(certificates::renew))
+        .route("/shoal/acme", get(certificates::settings).merge(post(certificates::configure)))
         .route("/shoal/secrets/{id}", post(|node, id, spec| data::replace(DataKind::Secret, node, id, spec)))
         .route("/shoal/secrets/{id}/compare", post(data::compare_secret))
         .route("/shoal/configs/{id}", post(|node, id, spec| data::replace(DataKind::Config, node, id, spec)))

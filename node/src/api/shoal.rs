@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub mod ca;
+pub(crate) mod certificates;
 pub(crate) mod conflicts;
 pub(crate) mod doctor;
 pub(crate) mod drain;

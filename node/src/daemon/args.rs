@@ -123,6 +123,10 @@ pub struct UpArgs {
     #[arg(long, env = "SHOAL_PLUGIN_TIMEOUT", value_name = "DURATION", default_value = "2m",
           value_parser = parse_duration)]
     pub plugin_timeout: Duration,
+    /// Time for which this node must be active and connected before running tasks move to it.
+    #[arg(long, env = "SHOAL_REBALANCE_DELAY", value_name = "DURATION", default_value = "30s",
+          value_parser = parse_duration)]
+    pub rebalance_delay: Duration,
     /// Mirror of Docker Hub (repeatable).
     #[arg(long, env = "SHOAL_REGISTRY_MIRROR", value_name = "URL", value_delimiter = ',')]
     pub registry_mirror: Vec<String>,

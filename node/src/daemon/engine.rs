@@ -225,6 +225,7 @@ pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: MembershipState) 
         volumes,
         duplicates: Arc::default(),
         ports: Arc::default(),
+        https: Default::default(),
         task_router: Arc::new(move |_| Arc::clone(&tasks)),
         monitoring: Monitoring { audit: Arc::clone(&stores.audit), member: None },
     };

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::components::{EarlyServices, Stores};
+use super::dns_cache::LastNames;
 use super::duplicate::RunsElsewhere;
 use super::members::ViewsDirectory;
 use super::seeds::Seeds;
@@ -30,6 +31,7 @@ use crate::driver::{Clock, Driver, Inputs};
 use crate::executor::health::HealthStates;
 use crate::executor::usage;
 use crate::executor::{self, Executor};
+use crate::https::{self, Https};
 use crate::identity::follow::Follower;
 use crate::identity::{Identity, admission, authority};
 use crate::images::{self, ImageSources, Images};
@@ -123,9 +125,9 @@ impl Node {
             cgroup_parent: format!("shoal/{own}"),
             limits_where_possible: args.limits_where_possible,
             runtime: stores.runtime,
-            overlay: Arc::clone(&overlay),
+            overlay,
             images: Arc::clone(&images),
-            dns: Arc::clone(&dns),
+            dns,
             volumes: Arc::clone(&volumes),
             health: Arc::clone(&health),
             vault: Arc::clone(&vault),
@@ -149,10 +151,7 @@ impl Node {
 
         // Start the background tasks.
         tokio::spawn(executor::run(Arc::clone(&executor), task_commands));
-        let has_cached_names = !last_names.is_empty();
-        let targets =
-            Targets { own, transport: transport.clone(), overlay, dns, ports: Arc::clone(&ports), has_cached_names };
-        tokio::spawn(reconcile::run(targets, last_names.fill(views.clone()), crate::executor::template::hostname));
+        start_network(&executor, &transport, &ports, last_names);
         tokio::spawn(Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
         tokio::spawn(address::follow(advertised.ip(), transport.clone(), commands.clone()));
 
@@ -176,6 +175,7 @@ impl Node {
         let about = node_info::about(args, &identity, advertised, dns_addresses, &transport, &executor.overlay, vault)?;
         let (leave_sender, leaves) = mpsc::channel(1);
         let handle = HandleParts {
+            https: start_https(&executor, data, commands.clone()),
             views,
             view_refresh,
             commands,
@@ -248,6 +248,29 @@ impl PeerListeners {
     }
 }
 
+/// Starts applying the views to the overlay, the DNS server and the published ports.
+fn start_network(executor: &Executor, transport: &Transport, ports: &Arc<Ports>, last_names: LastNames) {
+    let targets = Targets {
+        own: executor.node,
+        transport: transport.clone(),
+        overlay: Arc::clone(&executor.overlay),
+        dns: Arc::clone(&executor.dns),
+        ports: Arc::clone(ports),
+        has_cached_names: !last_names.is_empty(),
+    };
+    tokio::spawn(reconcile::run(targets, last_names.fill(executor.views.clone()), executor::template::hostname));
+}
+
+/// Starts managing certificates and the HTTPS proxy.
+fn start_https(executor: &Executor, data: &std::path::Path, commands: mpsc::Sender<CommandRequest>) -> Https {
+    let own = executor.node;
+    let views = executor.views.clone();
+    let credentials = https::certificates::start(own, Arc::clone(&executor.vault), views.clone(), commands);
+
+    let silent_peers = executor.overlay.silent_peers();
+    Https::start(https::Sources { own, data_dir: data.to_owned(), views, silent_peers, credentials })
+}
+
 /// Starts the tasks that derive events and alerts from the views.
 fn follow_views(handle: &NodeHandle, executor: &Executor, started_ms: u64) {
     let runtime = executor.runtime.clone();
@@ -274,7 +297,8 @@ fn configure(args: &UpArgs, identity: &Identity, epoch: u64, address: SocketAddr
     }
 
     let config = Config::new(identity.ca_fingerprint(), epoch, meta, contacts_of(identity), identity.signer()?);
-    Ok(Config { pool, avoided_blocks: HostNetworks::read(pool, &args.interface).blocks(pool), ..config })
+    let avoided_blocks = HostNetworks::read(pool, &args.interface).blocks(pool);
+    Ok(Config { pool, avoided_blocks, rebalance_delay: args.rebalance_delay, ..config })
 }
 
 /// Returns the metadata that this node advertises to the other members.
@@ -372,6 +396,7 @@ pub(super) struct HandleParts {
     pub(super) volumes: Arc<Volumes>,
     pub(super) duplicates: Arc<DuplicateNodes>,
     pub(super) ports: Arc<Ports>,
+    pub(super) https: Https,
     pub(super) task_router: TaskRouter,
     pub(super) monitoring: Monitoring,
 }
@@ -405,6 +430,7 @@ impl HandleParts {
             standing: self.standing,
             copies: self.duplicates,
             ports: self.ports,
+            https: self.https,
             monitoring: Arc::new(self.monitoring),
         }
     }

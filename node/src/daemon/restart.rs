@@ -61,12 +61,17 @@ nix::ioctl_write_int!(
 );
 
 /// Waits for SIGUSR2, which requests a restart. Older releases are terminated immediately by this signal.
-pub(super) async fn restart_signal() {
-    match signal(SignalKind::user_defined2()) {
-        Ok(mut signal) => {
-            signal.recv().await;
+///
+/// The signal is caught from this call on, even before the future is polled.
+pub(super) fn restart_signal() -> impl Future<Output = ()> {
+    let signal = signal(SignalKind::user_defined2());
+    async move {
+        match signal {
+            Ok(mut signal) => {
+                signal.recv().await;
+            }
+            Err(_) => std::future::pending().await,
         }
-        Err(_) => std::future::pending().await,
     }
 }
 

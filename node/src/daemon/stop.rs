@@ -7,7 +7,7 @@ use shoal_cluster::{Command, NodeId, Views};
 
 use crate::api::NodeHandle;
 use crate::driver::commands::{self, ApplyError};
-use crate::executor::{self, Executor, stop_delay};
+use crate::executor::{self, Executor, drain, stop_delay};
 
 /// How long a stopping node waits for its tasks to move to other nodes. This allows time to pull an image and start a
 /// container. A second signal ends the wait.
@@ -31,6 +31,9 @@ pub(super) async fn stop(node: &NodeHandle, executor: &Arc<Executor>, permanentl
         }
     }
 
+    // The proxy needs the overlay to finish its requests.
+    node.https.stop().await;
+
     let goodbye = if permanently { Command::Retire } else { Command::Leave };
     if send(node, goodbye).await {
         tokio::time::sleep(GOODBYE).await;
@@ -51,18 +54,20 @@ fn runs_any(views: &Views, node: &NodeId) -> bool {
 
 fn longest_stop_delay(views: &Views, node: &NodeId) -> Duration {
     let live = views.tasks.iter().filter(|task| task.node == *node && !task.report.state.is_final());
-    live.map(|task| stop_delay::of_task(views, task)).max().unwrap_or_default()
+    live.map(|task| stop_delay::of_task(views, task) + drain::of_task(views, task)).max().unwrap_or_default()
 }
 
-/// Waits for SIGINT or SIGTERM.
-pub(super) async fn stop_signal() {
+/// Waits for SIGINT or SIGTERM. The signals are caught from this call on, even before the future is polled.
+pub(super) fn stop_signal() -> impl Future<Output = ()> {
     use tokio::signal::unix::{SignalKind, signal};
 
     let mut interrupt = signal(SignalKind::interrupt()).ok();
     let mut terminate = signal(SignalKind::terminate()).ok();
-    tokio::select! {
-        Some(_) = async { interrupt.as_mut()?.recv().await } => {}
-        Some(_) = async { terminate.as_mut()?.recv().await } => {}
-        else => std::future::pending().await,
+    async move {
+        tokio::select! {
+            Some(_) = async { interrupt.as_mut()?.recv().await } => {}
+            Some(_) = async { terminate.as_mut()?.recv().await } => {}
+            else => std::future::pending().await,
+        }
     }
 }

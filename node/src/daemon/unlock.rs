@@ -18,14 +18,20 @@ pub(super) enum UnlockOutcome {
     Unlocked(Box<Identity>, Option<Unlock>),
     /// The operator made the node leave the cluster without unlocking it.
     Left,
-    /// The daemon received a stop or restart signal.
+    /// The daemon received a stop signal.
     Stopped,
+    /// The daemon received the restart signal.
+    Restart,
 }
 
 /// Waits until the node is unlocked, leaves the cluster or is stopped.
 pub(super) async fn wait(args: &UpArgs, stores: &Stores, server: &Server) -> anyhow::Result<UnlockOutcome> {
     let data = &args.data_dir;
     let locked = Locked::read(data)?;
+    // A client may send a signal as soon as the API reports the lock.
+    let stopped = stop::stop_signal();
+    let restarted = restart::restart_signal();
+
     let (request_sender, mut requests) = mpsc::channel(1);
     server.answer_for(engine::handle(args, stores, MembershipState::Locked(request_sender))?);
     tracing::warn!("this manager is locked: run `shoal unlock`, or wait until another manager unlocks it");
@@ -54,7 +60,7 @@ pub(super) async fn wait(args: &UpArgs, stores: &Stores, server: &Server) -> any
     tokio::select! {
         outcome = by_operator => outcome,
         identity = admission::ask_managers(data, &locked) => Ok(UnlockOutcome::Unlocked(identity?.into(), None)),
-        () = stop::stop_signal() => Ok(UnlockOutcome::Stopped),
-        () = restart::restart_signal() => Ok(UnlockOutcome::Stopped),
+        () = stopped => Ok(UnlockOutcome::Stopped),
+        () = restarted => Ok(UnlockOutcome::Restart),
     }
 }

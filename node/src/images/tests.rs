@@ -92,6 +92,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         contents: BTreeMap::new(),
         scheduled: None,
         users: Default::default(),
+        https_ms: Default::default(),
         spec,
     };
 
@@ -127,6 +128,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         images_away: Default::default(),
         image_tags: Default::default(),
         monitoring: Default::default(),
+        certificates: Default::default(),
         listening: Default::default(),
         host_addresses: Default::default(),
         plugins: Default::default(),
@@ -136,6 +138,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         usage: BTreeMap::new(),
         names: Names::default(),
         ports: BTreeMap::new(),
+        https: Default::default(),
         networks: Arc::default(),
         secrets: Arc::default(),
         configs: Arc::default(),

@@ -1,4 +1,4 @@
-//! The service labels that configure load balancing and published ports.
+//! The service labels that configure load balancing, published ports and the HTTPS proxy.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,14 +13,16 @@ const PREFER_LOCAL: &str = "shoal.prefer-local";
 const SESSIONS: &str = "shoal.sticky";
 /// `on` or `off` declares whether the tasks listen on IPv6.
 const IPV6: &str = "shoal.ipv6";
+/// A comma-separated list of the networks whose `X-Forwarded-*` headers the HTTPS proxy keeps.
+const TRUSTED_PROXIES: &str = "shoal.https.trusted-proxies";
 
 type Labels = BTreeMap<String, String>;
 
-pub(super) fn prefers_local(labels: &Labels) -> bool {
+pub fn prefers_local(labels: &Labels) -> bool {
     switch(labels, PREFER_LOCAL) == Some(true)
 }
 
-pub(super) fn has_sessions(labels: &Labels) -> bool {
+pub fn has_sessions(labels: &Labels) -> bool {
     switch(labels, SESSIONS) == Some(true)
 }
 
@@ -30,8 +32,13 @@ pub(super) fn listens_on_ipv6(labels: &Labels) -> Option<bool> {
 }
 
 /// Returns the networks from which clients may connect, or `None` if all may. An invalid list allows no clients.
-pub(super) fn allowed(labels: &Labels) -> Option<Vec<IpNet>> {
+pub fn allowed(labels: &Labels) -> Option<Vec<IpNet>> {
     labels.get(ALLOW).map(|list| networks(list).unwrap_or_default())
+}
+
+/// Returns the networks of the proxies in front of the cluster. An invalid list trusts no proxy.
+pub fn trusted_proxies(labels: &Labels) -> Vec<IpNet> {
+    labels.get(TRUSTED_PROXIES).and_then(|list| networks(list).ok()).unwrap_or_default()
 }
 
 /// Validates the labels.
@@ -39,7 +46,9 @@ pub(super) fn allowed(labels: &Labels) -> Option<Vec<IpNet>> {
 /// # Errors
 /// Returns the name of the invalid label and the reason.
 pub fn check_labels(labels: &Labels) -> Result<(), (&'static str, String)> {
-    labels.get(ALLOW).map(|list| networks(list)).transpose().map_err(|reason| (ALLOW, reason))?;
+    for label in [ALLOW, TRUSTED_PROXIES] {
+        labels.get(label).map(|list| networks(list)).transpose().map_err(|reason| (label, reason))?;
+    }
 
     for label in [PREFER_LOCAL, SESSIONS, IPV6] {
         if let Some(value) = labels.get(label)

@@ -226,6 +226,14 @@ pub fn on_host(service: &Service) -> impl Iterator<Item = Outside> {
     ports.filter(|port| port.mode == PublishMode::Host).filter_map(Port::outside)
 }
 
+/// Listens on a TCP port on all addresses of the host. The error names the process that is using the port.
+pub fn listen(number: u16) -> Result<std::net::TcpListener, String> {
+    let port = (Protocol::Tcp, number);
+    let explain =
+        |error: io::Error| if error.kind() == io::ErrorKind::AddrInUse { holder::of(port) } else { error.to_string() };
+    bind(port).map(Into::into).map_err(explain)
+}
+
 /// Formats a port as Docker does, such as `8080/tcp`.
 pub fn shown((protocol, number): Outside) -> String {
     let protocol = match protocol {

@@ -33,7 +33,7 @@ const REAPPLY: Duration = Duration::from_secs(10);
 /// How long changes to the names wait for the corresponding changes to the rules.
 const RULES_WAIT_MAX: Duration = Duration::from_millis(200);
 /// How long a new daemon waits for the reports of the tasks that its predecessor knew.
-const REPORTS_WAIT_MAX: Duration = Duration::from_secs(5);
+pub const REPORTS_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The components that are configured from the views.
 pub struct Targets {

@@ -59,7 +59,7 @@ fn lasting(silent: &SilentPeers) -> BTreeSet<NodeId> {
 
 /// Returns the views with the tasks of silent nodes removed from the names. A service keeps its tasks if all of them
 /// are on silent nodes.
-pub(super) fn without_silent_nodes(views: &Arc<Views>, silent: &SilentPeers) -> Arc<Views> {
+pub fn without_silent_nodes(views: &Arc<Views>, silent: &SilentPeers) -> Arc<Views> {
     let blocks: Vec<&Block> = silent.keys().filter_map(|node| views.blocks.get(node)).collect();
     let is_reachable = |task: &Addresses| !blocks.iter().any(|block| block.contains(task.v6.into()));
 

@@ -1,4 +1,4 @@
-//! Lists the sockets that wait for clients in another network namespace, through the kernel's `sock_diag(7)`.
+//! Lists the sockets in another network namespace, through the kernel's `sock_diag(7)`.
 //!
 //! `/proc/PID/net` would not do: it does not show `IPV6_V6ONLY`, and reading it walks every connection of the host.
 
@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_SKV6ONLY: u16 = 11;
+const TCP_ESTABLISHED: u32 = 1;
 /// The state of a UDP socket that is not connected.
 const TCP_CLOSE: u32 = 7;
 const TCP_LISTEN: u32 = 10;
@@ -21,6 +22,9 @@ const TCP_LISTEN: u32 = 10;
 const HEADER_BYTES: usize = 16;
 const REQUEST_BYTES: usize = 56;
 const RESPONSE_BYTES: usize = 72;
+/// The positions of the addresses in an `inet_diag_msg`.
+const LOCAL_ADDRESS_OFFSET: usize = 8;
+const REMOTE_ADDRESS_OFFSET: usize = 24;
 /// The kernel never puts more than this into one datagram of a dump.
 const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
 /// The maximum number of sockets that are returned for each protocol and family.
@@ -66,18 +70,36 @@ impl SocketTable {
     pub fn bound(&self) -> io::Result<Vec<BoundSocket>> {
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         let mut sockets = Vec::new();
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
+        for (protocol, state) in [(Protocol::Tcp, TCP_LISTEN), (Protocol::Udp, TCP_CLOSE)] {
             for family in [libc::AF_INET, libc::AF_INET6] {
-                sockets.extend(self.dump(protocol, family, &mut buffer)?);
+                let limit = sockets.len() + SOCKETS_MAX;
+                self.dump(&request(protocol, state, family), &mut buffer, |body| {
+                    if sockets.len() < limit {
+                        sockets.extend(parse_socket(protocol, body));
+                    }
+                })?;
             }
         }
         Ok(sockets)
     }
 
-    fn dump(&self, protocol: Protocol, family: i32, buffer: &mut [u8]) -> io::Result<Vec<BoundSocket>> {
-        self.0.send(&request(protocol, family))?;
+    /// Returns `true` if the local port and the remote address of an established TCP connection match.
+    pub fn has_connection(&self, matches: impl Fn(u16, IpAddr) -> bool) -> io::Result<bool> {
+        let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+        let mut is_found = false;
+        for family in [libc::AF_INET, libc::AF_INET6] {
+            self.dump(&request(Protocol::Tcp, TCP_ESTABLISHED, family), &mut buffer, |body| {
+                let ends = parse_socket(Protocol::Tcp, body).zip(parse_address(body, REMOTE_ADDRESS_OFFSET));
+                is_found |= ends.is_some_and(|(local, remote)| matches(local.port, remote.to_canonical()));
+            })?;
+        }
+        Ok(is_found)
+    }
 
-        let mut sockets = Vec::new();
+    /// Sends a request, and calls `visit` with the `inet_diag_msg` of each socket.
+    fn dump(&self, request: &[u8], buffer: &mut [u8], mut visit: impl FnMut(&[u8])) -> io::Result<()> {
+        self.0.send(request)?;
+
         loop {
             let length = (&self.0).read(buffer)?;
             let mut rest = &buffer[..length];
@@ -86,19 +108,16 @@ impl SocketTable {
                 if kind != SOCK_DIAG_BY_FAMILY {
                     // NLMSG_DONE and NLMSG_ERROR both start with zero or a negative error number.
                     let code = body.first_chunk().copied().map_or(0, i32::from_ne_bytes);
-                    return if code < 0 { Err(io::Error::from_raw_os_error(-code)) } else { Ok(sockets) };
+                    return if code < 0 { Err(io::Error::from_raw_os_error(-code)) } else { Ok(()) };
                 }
-                if sockets.len() < SOCKETS_MAX {
-                    sockets.extend(parse_socket(protocol, body));
-                }
+                visit(body);
             }
         }
     }
 }
 
-fn request(protocol: Protocol, family: i32) -> Vec<u8> {
-    let (number, state) =
-        if protocol == Protocol::Tcp { (libc::IPPROTO_TCP, TCP_LISTEN) } else { (libc::IPPROTO_UDP, TCP_CLOSE) };
+fn request(protocol: Protocol, state: u32, family: i32) -> Vec<u8> {
+    let number = if protocol == Protocol::Tcp { libc::IPPROTO_TCP } else { libc::IPPROTO_UDP };
     let length = HEADER_BYTES + REQUEST_BYTES;
 
     let mut bytes = Vec::with_capacity(length);
@@ -127,14 +146,19 @@ fn next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u16, &'a [u8])> {
 fn parse_socket(protocol: Protocol, body: &[u8]) -> Option<BoundSocket> {
     let (message, attributes) = body.split_at_checked(RESPONSE_BYTES)?;
     let port = u16::from_be_bytes([message[4], message[5]]);
-    let address = if i32::from(message[0]) == libc::AF_INET {
-        IpAddr::V4(Ipv4Addr::from(*message[8..].first_chunk::<4>()?))
-    } else {
-        IpAddr::V6(Ipv6Addr::from(*message[8..].first_chunk::<16>()?))
-    };
+    let address = parse_address(message, LOCAL_ADDRESS_OFFSET)?;
 
     let is_v6_only = attribute(attributes, INET_DIAG_SKV6ONLY) == Some(&[1]);
     Some(BoundSocket { protocol, address, port, is_v6_only })
+}
+
+fn parse_address(message: &[u8], offset: usize) -> Option<IpAddr> {
+    let bytes = message.get(offset..)?;
+    if i32::from(message[0]) == libc::AF_INET {
+        Some(Ipv4Addr::from(*bytes.first_chunk::<4>()?).into())
+    } else {
+        Some(Ipv6Addr::from(*bytes.first_chunk::<16>()?).into())
+    }
 }
 
 fn attribute(mut attributes: &[u8], wanted: u16) -> Option<&[u8]> {

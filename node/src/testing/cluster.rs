@@ -41,6 +41,7 @@ pub(crate) fn new_service(id: ServiceId, spec: ServiceSpec) -> Service {
         contents: BTreeMap::new(),
         scheduled: None,
         users: Default::default(),
+        https_ms: Default::default(),
         spec,
     }
 }
@@ -165,6 +166,7 @@ pub(crate) fn views() -> Views {
         images_away: Default::default(),
         image_tags: Default::default(),
         monitoring: Default::default(),
+        certificates: Default::default(),
         listening: Default::default(),
         host_addresses: Default::default(),
         plugins: Default::default(),
@@ -174,6 +176,7 @@ pub(crate) fn views() -> Views {
         usage: BTreeMap::new(),
         names: Names::default(),
         ports: BTreeMap::new(),
+        https: Default::default(),
         networks: Arc::default(),
         secrets: Arc::default(),
         configs: Arc::default(),

@@ -45,7 +45,8 @@ impl Prediction {
         let services = inputs.services.iter().filter(|service| !is_job(&service.id));
         Self {
             assignments: slots.collect(),
-            services: services.cloned().collect(),
+            // The end of a rollout changes how many slots may move at a time, but not where they end up.
+            services: services.map(|service| ServiceInput { moves_max: None, ..service.clone() }).collect(),
             avoided: start_failures::note(core),
             inputs: inputs.clone(),
             updating: updating(core),

@@ -1,4 +1,5 @@
-//! Checks that pinned slots stay on their node as long as that node is up and not drained.
+//! Checks that pinned slots stay on their node as long as that node is up and not drained, and that a failure or a
+//! drain moves only the slots of the affected node.
 //!
 //! The checker records the slots in a stable world, and compares them with the plan after a node has failed, returned,
 //! been drained or joined.
@@ -6,17 +7,32 @@
 use std::collections::BTreeMap;
 
 use shoal_cluster::intent::model::node::Availability;
-use shoal_cluster::{NodeId, ServiceId};
+use shoal_cluster::intent::model::service::{Mode, Reserved, Service};
+use shoal_cluster::reports::stability::STABILITY_FORMAT;
+use shoal_cluster::{Cluster, NodeId, ServiceId};
 
 use super::start_failures;
 use crate::world::World;
 
-/// The node that runs each pinned slot.
+/// The node of each slot that must stay.
 #[derive(Debug)]
 pub(crate) struct Kept(BTreeMap<(ServiceId, u32), NodeId>);
 
 /// Records where the pinned slots run. The world must be stable.
 pub(crate) fn note(world: &World) -> Kept {
+    note_services(world, |_, service| service.spec.is_pinned())
+}
+
+/// Like [`note`], but also records the slots that must survive the failure or drain of another node. Slots that
+/// reserve resources are left out if they may have to make room.
+pub(crate) fn note_bystanders(world: &World) -> Kept {
+    note_services(world, |core, service| {
+        let stays = core.plan().version >= STABILITY_FORMAT && service.spec.mode == Mode::Replicated;
+        service.spec.is_pinned() || (stays && service.spec.reserved == Reserved::default())
+    })
+}
+
+fn note_services(world: &World, must_stay: impl Fn(&Cluster, &Service) -> bool) -> Kept {
     let mut kept = BTreeMap::new();
     for (index, core) in world.up() {
         for order in world.nodes[index].containers.running() {
@@ -25,7 +41,7 @@ pub(crate) fn note(world: &World) -> Kept {
             let here = core.plan().assignments.get(&slot) == Some(&world.nodes[index].id);
             if here
                 && !start_failures::is_affected(core, &order.service)
-                && service.is_some_and(|service| service.spec.is_pinned())
+                && service.is_some_and(|service| must_stay(core, service))
             {
                 kept.insert(slot, world.nodes[index].id);
             }
@@ -46,7 +62,7 @@ pub(crate) fn check(world: &World, kept: &Kept, gone: Option<NodeId>) -> Result<
         if now != Some(node) {
             let name = &service.spec.name;
             return Err(format!(
-                "kept: slot {} of {name} was pinned to {node}, but is now assigned to {now:?}",
+                "kept: slot {} of {name} should stay on {node}, but is now assigned to {now:?}",
                 slot.1
             ));
         }

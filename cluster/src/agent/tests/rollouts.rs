@@ -175,6 +175,24 @@ fn start_first_keeps_old_task_until_proven() {
     assert_eq!(world.running(), [(1, 2), (2, 2)], "the revision is proven");
 }
 
+/// With a short monitor period, the new task takes over before the plan lists it in DNS.
+#[test]
+fn start_first_drains_the_old_task_before_the_plan_knows_the_new_one() {
+    let mut world = World::new(&[service(1, "web", 1, 1)]).recovered(Vec::new());
+    let old = newest(&world, 1);
+    let plan = world.plan();
+
+    world.beside = true;
+    world.intent.write_service(1, &moving(1, |config| config.order = UpdateOrder::StartFirst));
+    world.settle();
+    let cluster =
+        StateRef { intent: &world.intent, membership: &world.membership, reports: &world.reports, plan: &plan };
+    world.agent.stop(world.now, old, cluster);
+    world.settle();
+
+    assert_eq!(world.drained, [old]);
+}
+
 #[test]
 fn start_first_keeps_old_task_on_failure() {
     let mut world = world(2, |config| config.order = UpdateOrder::StartFirst);

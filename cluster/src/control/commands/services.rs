@@ -5,7 +5,7 @@ use alloc::string::ToString;
 use alloc::vec::Vec;
 use core::mem::discriminant;
 
-use super::{check_index, objects, ports, volumes};
+use super::{check_index, https, objects, ports, volumes};
 use crate::control::Context;
 use crate::control::upgrade::{check_format, check_understood};
 use crate::hash;
@@ -18,6 +18,7 @@ use crate::intent::model::service::{Service, ServiceSpec};
 use crate::intent::model::update::{Rollout, Verdict};
 use crate::io::{CommandError, Receipt};
 use crate::limits::{BASE_PORTS_MAX, SERVICES_MAX, USER_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::plan::https::HttpsError;
 use crate::wire::extension::{self, Extensible};
 
 pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt, CommandError> {
@@ -32,6 +33,7 @@ pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt
         return Err(CommandError::TooManyServices(SERVICES_MAX));
     }
     ports::assign(ctx, None, &mut spec)?;
+    https::check(ctx, None, &spec)?;
 
     let dot = ctx.intent.next_dot();
     let service = Service {
@@ -48,6 +50,7 @@ pub(super) fn create(ctx: &mut Context, mut spec: ServiceSpec) -> Result<Receipt
         contents: objects::content_revisions(ctx, &spec),
         scheduled: scheduled(ctx, None, &spec),
         users: BTreeMap::new(),
+        https_ms: https::claimed_since(ctx, None, &spec),
         spec,
     };
     write(ctx, service)
@@ -75,6 +78,7 @@ pub(super) fn update(
     Schedule::check(Some(&current.spec), &spec)?;
     volumes::check_same_node(ctx, Some(current), &spec)?;
     ports::assign(ctx, Some(current), &mut spec)?;
+    https::check(ctx, Some(current), &spec)?;
 
     let service = next_version(ctx, current, spec, false);
     write(ctx, service)
@@ -104,6 +108,7 @@ pub(super) fn rollback(
     objects::check_references(ctx, &spec)
         .and_then(|()| volumes::check_same_node(ctx, Some(current), &spec))
         .and_then(|()| ports::assign(ctx, Some(current), &mut spec))
+        .and_then(|()| https::check(ctx, Some(current), &spec))
         .map_err(|error| CommandError::Gone { name, version: target.version, missing: error.to_string() })?;
 
     let service = next_version(ctx, current, spec, true);
@@ -168,6 +173,7 @@ pub(super) fn next_version(ctx: &Context, current: &Service, spec: ServiceSpec, 
         contents: objects::content_revisions(ctx, &spec),
         scheduled,
         users: current.users.clone(),
+        https_ms: https::claimed_since(ctx, Some(current), &spec),
         spec,
     }
 }
@@ -212,6 +218,13 @@ pub(super) fn write(ctx: &mut Context, mut service: Service) -> Result<Receipt, 
     }
 
     record_user(ctx, &mut service);
+    // The history leaves no room for the claims of many routes in a service that also publishes many ports.
+    while !service.https_ms.is_empty() && extension::encode(&service).len() > VALUE_BYTES_MAX {
+        if service.history.pop().is_none() {
+            return Err(HttpsError::TooLarge.into());
+        }
+    }
+
     check_format(ctx, service.format())?;
     if !service.spec.placement.spread.iter().all(|spread| spread.attribute().is_plain()) {
         check_format(ctx, 4)?;

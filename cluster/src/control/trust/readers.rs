@@ -1,4 +1,5 @@
 //! Grants each worker the keys of the secrets and configs that its tasks need now, or would need if one node failed.
+//! Workers that terminate TLS also get the keys of all certificates.
 //!
 //! Keys for current tasks are granted in the turn in which the plan changes. Standby keys need one placement per node
 //! that could fail, so that work is spread over several turns. Keys are withdrawn only after all placements are done.
@@ -13,6 +14,7 @@ use crate::id::{NodeId, ObjectId, ServiceId};
 use crate::intent::key::Key;
 use crate::intent::trust::keyring::{Content, Purpose};
 use crate::mutation::{self, Mutation};
+use crate::plan::https::terminates_tls;
 use crate::plan::placement::{Assignments, Inputs};
 
 /// The number of slots and nodes after which one turn stops simulating failures.
@@ -53,6 +55,7 @@ impl Readers {
             *self = Self::start(ctx);
             let assignments = ctx.plan.assignments.clone();
             self.grant_needed(ctx, &assignments);
+            self.grant_certificates(ctx);
         }
 
         let mut work = 0;
@@ -104,6 +107,31 @@ impl Readers {
                     if self.needed.insert((*id, node)) {
                         grant_content_key(ctx, *id, node);
                     }
+                }
+            }
+        }
+    }
+
+    /// Grants the workers that terminate TLS the keys of all certificates.
+    fn grant_certificates(&mut self, ctx: &mut Context) {
+        let stored = ctx.intent.certificates().stored.clone();
+        if stored.is_empty() {
+            return;
+        }
+
+        let labelled = ctx.intent.nodes().values().filter(|node| terminates_tls(false, Some(node)));
+        let is_worker =
+            |node: &NodeId| !ctx.intent.role_log().manages(*node, false) && !ctx.intent.out().contains_key(node);
+        let workers: Vec<NodeId> = labelled.map(|node| node.node).filter(is_worker).collect();
+
+        for id in stored.iter().map(|certificate| certificate.contents) {
+            if !ctx.intent.encrypted().contents().get(&id).is_some_and(|content| self.rings.contains(&content.ring)) {
+                continue;
+            }
+
+            for node in &workers {
+                if self.needed.insert((id, *node)) {
+                    grant_content_key(ctx, id, *node);
                 }
             }
         }

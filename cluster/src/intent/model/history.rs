@@ -215,6 +215,7 @@ impl Extensible for Service {
         extension_field!(3, since 5, contents),
         extension_field!(4, since 6, scheduled),
         extension_field!(5, since 8, users),
+        extension_field!(6, since 9, https_ms),
     ];
 }
 
@@ -262,6 +263,7 @@ impl From<Service> for Packed {
             contents: _,
             scheduled: _,
             users: _,
+            https_ms: _,
             spec,
         } = service;
 
@@ -309,6 +311,7 @@ impl TryFrom<Packed> for Service {
             contents: Default::default(),
             scheduled: None,
             users: Default::default(),
+            https_ms: Default::default(),
             spec,
         })
     }

@@ -25,6 +25,7 @@ pub mod file;
 pub mod generic;
 pub mod health;
 pub mod host_network;
+pub mod https;
 pub mod network;
 pub(crate) mod port_ranges;
 pub mod runtime;
@@ -82,6 +83,9 @@ pub struct Service {
     pub scheduled: Option<Scheduled>,
     /// The user who wrote the current version and each version in the history, as far as they are known.
     pub users: BTreeMap<u64, String>,
+    /// The time at which each route in the `shoal.https` label was claimed, in the label's order. The label has no
+    /// effect while this list is empty.
+    pub https_ms: Vec<u64>,
     pub spec: ServiceSpec,
 }
 

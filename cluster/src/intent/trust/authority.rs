@@ -107,6 +107,10 @@ impl Entry {
                 | Kind::Delivery
                 | Kind::SentAlert
                 | Kind::Login
+                | Kind::AcmeSettings
+                | Kind::AcmeAccount
+                | Kind::AcmeOrder
+                | Kind::HttpsCertificate
                 | Kind::RoleLog
                 | Kind::Trust
                 | Kind::Certificate

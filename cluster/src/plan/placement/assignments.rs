@@ -168,7 +168,7 @@ impl Placement {
 
         let inputs = self.inputs.services.iter();
         let services = self.services.iter().zip(inputs).enumerate().map(|(index, (service, input))| {
-            let placed = &self.slots.node[service.range()];
+            let placed = &self.slot_nodes()[service.range()];
             let slots = match (self.globals.get(&(index as u16)), &input.job) {
                 (Some(global_nodes), job) => {
                     let slots = global_nodes.iter().map(|node| (numbers[&nodes[usize::from(*node)]], *node));
@@ -191,7 +191,8 @@ impl Placement {
 
     /// Returns the nodes that have reached their task limit. Empty unless there are leftover slots.
     pub(super) fn crowded(&self) -> BTreeSet<NodeId> {
-        let crowded = self.topology.nodes.iter().zip(&self.remaining).filter(|(_, room)| room.tasks == 0);
+        let remaining = self.adjusted.as_ref().map_or(&self.remaining, |adjusted| &adjusted.remaining);
+        let crowded = self.topology.nodes.iter().zip(remaining).filter(|(_, room)| room.tasks == 0);
         crowded.map(|(node, _)| node.id).collect()
     }
 
@@ -199,6 +200,6 @@ impl Placement {
     pub fn pending(&self) -> usize {
         let wanted = self.inputs.services.iter().zip(&self.services).filter(|(_, service)| !service.global);
         let capped = wanted.map(|(input, service)| input.replicas as usize - service.replicas as usize);
-        capped.sum::<usize>() + self.slots.node.iter().filter(|node| **node == NOWHERE).count()
+        capped.sum::<usize>() + self.slot_nodes().iter().filter(|node| **node == NOWHERE).count()
     }
 }

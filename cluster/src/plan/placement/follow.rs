@@ -22,8 +22,9 @@ impl Placed {
             return false;
         }
 
-        if only_job_progress_differs(before, &inputs) {
+        if has_same_target(before, &inputs) {
             self.placement.inputs = Arc::new(inputs);
+            self.placement.adjust();
         } else {
             self.placement.follow(inputs);
         }
@@ -59,10 +60,10 @@ impl PartialEq for Placed {
 
 impl Eq for Placed {}
 
-/// Returns `true` if only the progress of jobs has changed, which leaves their runners on the same nodes. A global job
-/// is an exception if it has a reservation, because completing it frees resources, and if it starts again, because the
-/// cached placement may have left out the nodes on which it had completed.
-fn only_job_progress_differs(before: &Inputs, now: &Inputs) -> bool {
+/// Returns `true` if only tasks, the stability of nodes or the progress of jobs have changed, which leaves the target
+/// as it is. A global job is an exception if it has a reservation, because completing it frees resources, and if it
+/// starts again, because the cached placement may have left out the nodes on which it had completed.
+fn has_same_target(before: &Inputs, now: &Inputs) -> bool {
     let same = |before: &ServiceInput, now: &ServiceInput| {
         let frees_resources = now.global && (now.reserved != Amounts::default() || !now.exclusive.is_empty());
         let jobs = before.job.as_ref().zip(now.job.as_ref());
@@ -76,5 +77,6 @@ fn only_job_progress_differs(before: &Inputs, now: &Inputs) -> bool {
         && before.tasks_per_node_max == now.tasks_per_node_max
         && before.pinned == now.pinned
         && before.services.len() == now.services.len()
-        && before.services.iter().zip(now.services.iter()).all(|(before, now)| same(before, now))
+        && (Arc::ptr_eq(&before.services, &now.services)
+            || before.services.iter().zip(now.services.iter()).all(|(before, now)| same(before, now)))
 }

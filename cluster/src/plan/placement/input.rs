@@ -12,6 +12,7 @@ use crate::intent::model::constraint::{Attribute, Constraint, Spread};
 use crate::intent::model::job::SlotSet;
 use crate::limits::TASKS_PER_NODE_MAX;
 use crate::mutation::{self, Mutation};
+use crate::reports::stability::Stability;
 
 /// An amount of CPU and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,6 +75,9 @@ pub struct ServiceInput {
     pub replicas_per_node_max: u32,
     /// Whether running slots stay on their nodes. The pinned slots themselves are listed in [`Inputs::pinned`].
     pub pinned: bool,
+    /// The number of slots that rebalancing may move at the same time. `None` if placement ignores the service's
+    /// [`Inputs::locations`].
+    pub moves_max: Option<u32>,
     /// The nodes that cannot start the service's tasks and therefore get no slots. Running tasks may continue there.
     pub avoided: BTreeSet<NodeId>,
     /// The bindings of the slots that have their own volumes, by slot number. In a job, they are by runner.
@@ -96,6 +100,7 @@ impl ServiceInput {
             spread: Vec::new(),
             replicas_per_node_max: 0,
             pinned: false,
+            moves_max: None,
             avoided: BTreeSet::new(),
             bindings: BTreeMap::new(),
             exclusive: Exclusive::default(),
@@ -209,6 +214,28 @@ fn same_architecture(one: &str, other: &str) -> bool {
     canonical(one) == canonical(other)
 }
 
+/// A node that has a task in a slot. The slot stays there unless it has a reason to move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Location {
+    pub slot: (ServiceId, u32),
+    pub node: NodeId,
+    pub phase: Phase,
+}
+
+/// The state of the task at a [`Location`]. If a slot has several locations, the earliest phase in this list wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Phase {
+    Running,
+    Starting,
+    /// The task has exited, and the node keeps the slot for the next task.
+    Exited,
+    Stopping,
+    /// The node has restarted since it reported the task.
+    Unknown,
+    /// The slot has completed or has no attempts left. Such a location does not keep the slot on its node.
+    Finished,
+}
+
 /// All inputs of placement. Services and nodes may be in any order, but their ids must be unique.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inputs {
@@ -221,6 +248,12 @@ pub struct Inputs {
     pub pinned: BTreeMap<(ServiceId, u32), NodeId>,
     /// The maximum number of tasks per node, including pinned slots. 0 means [`TASKS_PER_NODE_MAX`].
     pub tasks_per_node_max: u32,
+    /// The tasks of the services that have [`ServiceInput::moves_max`], sorted by slot and then by age, oldest first.
+    pub locations: Arc<Vec<Location>>,
+    /// The nodes to which rebalancing may move slots.
+    pub stability: BTreeMap<NodeId, Stability>,
+    /// Whether rebalancing ignores [`ServiceInput::moves_max`]. Forecasts use this to skip to the final result.
+    pub moves_at_once: bool,
 }
 
 impl Inputs {
@@ -238,7 +271,7 @@ impl Inputs {
     }
 
     /// Sorts the nodes and the services by id.
-    pub(super) fn sort(&mut self) {
+    pub(crate) fn sort(&mut self) {
         self.nodes.sort_by_key(|node| node.id);
         if !self.services.is_sorted_by_key(|service| service.id) {
             Arc::make_mut(&mut self.services).sort_by_key(|service| service.id);

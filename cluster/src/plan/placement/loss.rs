@@ -51,7 +51,9 @@ impl Placement {
         self.inputs = Arc::new(inputs);
 
         let is_updated = lost.is_some_and(|lost| lost.iter().all(|node| self.lose(node)));
-        if !is_updated {
+        if is_updated {
+            self.adjust();
+        } else {
             let inputs = Arc::unwrap_or_clone(core::mem::take(&mut self.inputs));
             *self = self.recompute(inputs);
         }

@@ -2,6 +2,7 @@
 
 extern crate std;
 
+mod kept;
 mod oracle;
 mod situations;
 

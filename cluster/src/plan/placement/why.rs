@@ -9,7 +9,7 @@ use core::fmt;
 use super::exclusive::Ledger;
 use super::input::{NodeInput, ServiceInput};
 use super::tier::{POSITIONS, walk};
-use super::{Assignments, Binding, Inputs, NOWHERE, PINNED, Placement, VolumeObstacle};
+use super::{Assignments, Binding, Inputs, NOWHERE, PINNED, Phase, Placement, VolumeObstacle};
 use crate::id::{NodeId, ServiceId};
 
 /// The reason for a slot's placement.
@@ -24,6 +24,10 @@ pub enum Why {
     },
     /// All nodes that the slot prefers rejected it, so it went to another node that had room.
     LastRoom,
+    /// The slot already has a task on the node, and no reason to move.
+    Kept,
+    /// The slot's first choice has its share of the service or is full, because of tasks that already run there.
+    Spread,
     /// The slot's node is paused and keeps its running tasks.
     Paused,
     /// The slot stays on its node because its service is not rebalanced or has a volume there.
@@ -108,7 +112,8 @@ impl Placement {
 
         let index = placed.first as usize + slot as usize - 1;
         let binding = input.bindings.get(&slot).copied().unwrap_or(Binding::New);
-        if self.slots.node[index] == NOWHERE
+        let node = self.slot_nodes()[index];
+        if node == NOWHERE
             && let Some(obstacle) = VolumeObstacle::new(&self.inputs, input, binding, self.assigned(service_index))
         {
             return Some(Why::WaitsForVolume(obstacle));
@@ -117,11 +122,13 @@ impl Placement {
         let position = self.slots.position[index];
         Some(match position {
             PINNED if binding != Binding::New => Why::WithVolume,
-            PINNED if self.slots.node[index] == NOWHERE => Why::Pending(self.obstacles(service)?),
+            PINNED if node == NOWHERE => Why::Pending(self.obstacles(service)?),
             PINNED if self.slots.is_pinned_active(index) && !input.exclusive.is_empty() => Why::Exclusive,
             PINNED if self.slots.is_pinned_active(index) => Why::Pinned,
             PINNED => Why::Paused,
-            _ if self.slots.node[index] == NOWHERE => Why::Pending(self.obstacles(service)?),
+            _ if node == NOWHERE => Why::Pending(self.obstacles(service)?),
+            _ if node != self.slots.node[index] && self.has_task(&(*service, slot), node) => Why::Kept,
+            _ if node != self.slots.node[index] => Why::Spread,
             0 => Why::Home,
             POSITIONS => Why::LastRoom,
             _ => {
@@ -138,6 +145,14 @@ impl Placement {
         })
     }
 
+    fn has_task(&self, slot: &(ServiceId, u32), node: u16) -> bool {
+        let locations = &self.inputs.locations;
+        let later = &locations[locations.partition_point(|location| location.slot < *slot)..];
+        let mut own = later.iter().take_while(|location| location.slot == *slot);
+        let id = self.topology.nodes[usize::from(node)].id;
+        own.any(|location| location.node == id && location.phase != Phase::Finished)
+    }
+
     fn obstacles(&self, service: &ServiceId) -> Option<Obstacles> {
         let index = self.service_index(service)?;
         Some(Obstacles::new(
@@ -151,7 +166,7 @@ impl Placement {
 
     /// Returns the node of each assigned slot of the service with this index.
     fn assigned(&self, service_index: usize) -> impl Iterator<Item = NodeId> {
-        let placed = self.slots.node[self.services[service_index].range()].iter();
+        let placed = self.slot_nodes()[self.services[service_index].range()].iter();
         placed.filter_map(|node| self.topology.nodes.get(usize::from(*node)).map(|node| node.id))
     }
 }
@@ -263,6 +278,8 @@ impl fmt::Display for Why {
                 write!(f, "{} preferred node(s) are full or already have their share", refused.len())
             }
             Self::LastRoom => f.write_str("all its preferred nodes are full or already have their share"),
+            Self::Kept => f.write_str("it was started on this node and has had no reason to move"),
+            Self::Spread => f.write_str("this node has room and few other tasks of the service"),
             Self::Paused => f.write_str("its node is paused and keeps its running tasks"),
             Self::Pinned => {
                 f.write_str("it stays on this node because its service is not rebalanced or has a volume here")

@@ -155,6 +155,7 @@ fn apply_status(error: &ApplyError) -> StatusCode {
             | CommandError::TooManyBytes { .. }
             | CommandError::NotKept { .. }
             | CommandError::Port(_)
+            | CommandError::Https(_)
             | CommandError::Trust(_)
             | CommandError::Gone { .. }
             | CommandError::Spec(_)

@@ -73,9 +73,13 @@ impl Server {
 
             let current = CurrentNode(self.node.subscribe());
             let metrics = get(move |request: Request| current.clone().handle(request));
-            tokio::spawn(tcp::serve(listener, Router::new().route("/metrics", metrics)));
+            tokio::spawn(tcp::serve(listener, Router::new().route("/metrics", metrics), CancellationToken::new()));
         }
         self.dashboard.start().await
+    }
+
+    pub async fn close_dashboard(&self) {
+        self.dashboard.close().await;
     }
 
     /// Handles all further requests with this node, including requests on connections that are already open.

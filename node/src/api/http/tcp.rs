@@ -13,7 +13,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 /// The maximum number of open connections. Further clients wait in the kernel's queue.
@@ -24,14 +26,21 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 /// A connection is closed if its client does not accept data for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Serves requests until the future is dropped.
-pub(crate) async fn serve(listener: TcpListener, router: Router) {
+/// Serves requests until `closing` is cancelled. The port and all connections are closed when this returns.
+pub(crate) async fn serve(listener: TcpListener, router: Router, closing: CancellationToken) {
+    let mut connections = JoinSet::new();
+    closing.run_until_cancelled(accept(listener, router, &mut connections)).await;
+    connections.shutdown().await;
+}
+
+async fn accept(listener: TcpListener, router: Router, connections: &mut JoinSet<()>) {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         match listener.accept().await {
             Ok((stream, _)) => {
                 let router = router.clone();
-                tokio::spawn(async move {
+                while connections.try_join_next().is_some() {}
+                connections.spawn(async move {
                     serve_connection(stream, router).await;
                     drop(permit);
                 });

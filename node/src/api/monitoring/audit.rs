@@ -89,8 +89,15 @@ where
     if let Some(Created(name)) = response.extensions().get() {
         recording.entry.target.clone_from(name);
     }
+    if let Some(Changes(changes)) = response.extensions().get() {
+        recording.entry.target.extend(changes.iter().flat_map(|change| [" ", change]));
+    }
     response
 }
+
+/// An extension of a response that lists the changes to an object that has no history, such as `role=worker`.
+#[derive(Clone, Debug)]
+pub(crate) struct Changes(pub(crate) Vec<&'static str>);
 
 /// An extension of a response that names the created object, if the request did not have to name it.
 #[derive(Clone, Debug)]
@@ -205,6 +212,6 @@ async fn of_this_node(node: &NodeHandle, filter: Filter) -> Result<AuditEntries,
 
     let views = node.views();
     let others = views.listed().filter(|member| member.id != own);
-    let unanswered = others.map(|member| (member.meta.name.to_string(), "only a manager can ask it".to_owned()));
+    let unanswered = others.map(|member| (member.meta.name.to_string(), "run this on a manager".to_owned()));
     Ok(AuditEntries { entries, unanswered: unanswered.collect() })
 }

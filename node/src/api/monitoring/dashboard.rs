@@ -20,6 +20,8 @@ use shoal_cluster::{Command, MonitoringCommand};
 use shoal_dashboard::{Dashboard, Grant, Settings};
 use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use self::backend::NodeBackend;
 use super::audit;
@@ -50,13 +52,21 @@ pub(crate) struct DashboardServer {
     config: DashboardConfig,
     dashboard: Arc<Dashboard>,
     address: OnceCell<SocketAddr>,
+    closing: CancellationToken,
+    server: TaskTracker,
 }
 
 impl DashboardServer {
     pub(crate) fn new(config: DashboardConfig, node: CurrentNode) -> Arc<Self> {
         let settings = Settings { origin: config.url.clone(), is_read_only: config.is_read_only };
         let dashboard = Dashboard::new(Box::new(NodeBackend(node)), settings);
-        Arc::new(Self { config, dashboard, address: OnceCell::new() })
+        Arc::new(Self {
+            config,
+            dashboard,
+            address: OnceCell::new(),
+            closing: CancellationToken::new(),
+            server: TaskTracker::new(),
+        })
     }
 
     /// Starts the history of the charts. Opens the port if it is configured, or if the previous daemon had opened it.
@@ -75,6 +85,13 @@ impl DashboardServer {
         Ok(())
     }
 
+    /// Closes the port and the connections of all browsers.
+    pub(crate) async fn close(&self) {
+        self.closing.cancel();
+        self.server.close();
+        self.server.wait().await;
+    }
+
     async fn listen(&self) -> io::Result<SocketAddr> {
         let open = || async {
             let listener = match self.config.listen {
@@ -83,7 +100,7 @@ impl DashboardServer {
             };
 
             let address = listener.local_addr()?;
-            tokio::spawn(tcp::serve(listener, Arc::clone(&self.dashboard).router()));
+            self.server.spawn(tcp::serve(listener, Arc::clone(&self.dashboard).router(), self.closing.clone()));
             Ok(address)
         };
         self.address.get_or_try_init(open).await.copied()
@@ -118,7 +135,7 @@ pub(crate) async fn create_link(
     node.check_manager()?;
     let valid = request.valid_ms.map_or(VALID_DEFAULT, Duration::from_millis);
     if valid.is_zero() || valid > VALID_MAX {
-        return Err(ApiError::BadRequest("a login must be valid for more than 0s and at most 2160h".to_owned()));
+        return Err(ApiError::BadRequest("the TTL must be greater than 0s and at most 2160h".to_owned()));
     }
 
     let address = server.listen().await.map_err(|error| ApiError::internal(&error))?;
@@ -134,13 +151,14 @@ pub(crate) async fn create_link(
     Ok(Json(Link { url: format!("{origin}{path}"), address, read_only: is_read_only }))
 }
 
-/// `DELETE /shoal/dashboard`: signs out all browsers on all managers, and revokes this node's unused links.
+/// `DELETE /shoal/dashboard`: signs out all browsers, and revokes the unused links of all managers.
 pub(crate) async fn sign_out_all(
     State(node): State<NodeHandle>,
     Extension(server): Extension<Arc<DashboardServer>>,
 ) -> Result<Json<Stored>, ApiError> {
-    server.dashboard.revoke_links();
-    Ok(Json(node.apply(Command::Monitoring(MonitoringCommand::RemoveLogins(None))).await?.into()))
+    let revocation = server.dashboard.revoke_links();
+    node.apply(Command::Monitoring(MonitoringCommand::RemoveLogins(None))).await?;
+    Ok(Json(node.apply(Command::Monitoring(MonitoringCommand::AddLogin(revocation))).await?.into()))
 }
 
 /// Parses the value of `--dashboard-url` into an origin.

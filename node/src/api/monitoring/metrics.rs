@@ -1,10 +1,12 @@
 //! Handles `GET /metrics`. All values are read when they are requested, so metrics cost nothing between scrapes.
 //!
-//! Labels contain only the names of nodes and services, slot numbers and fixed words. Task IDs would create new series
+//! Labels contain only the names of nodes, services and hosts, slot numbers and fixed words.
+//! Task IDs would create new series
 //! with every restart. `docs/reference/metrics.md` lists all metrics.
 
 mod cluster;
 mod families;
+mod https;
 mod local;
 
 use axum::extract::State;
@@ -29,6 +31,9 @@ pub(crate) async fn show(State(node): State<NodeHandle>, headers: HeaderMap) -> 
     if let Some(sources) = &node.monitoring.member {
         local::network(&mut families, &node, sources);
         local::tasks(&mut families, &node, &views, sources).await;
+        if let Some(status) = node.https.metrics().await {
+            https::add(&mut families, &views, &status);
+        }
         if !node.is_removed() {
             cluster::add(&mut families, &node, &views);
         }

@@ -2,6 +2,7 @@
 //!
 //! All managers find the same problems in the same views, which lets any of them send the alerts.
 
+mod certificates;
 mod services;
 #[cfg(test)]
 mod tests;
@@ -13,6 +14,7 @@ use shoal_api::timestamp::{now_ms, rfc3339};
 use shoal_cluster::Views;
 use shoal_cluster::membership::member::{Member, MemberState};
 
+use super::alerts;
 use crate::api::NodeHandle;
 use crate::api::shoal::{ca, status};
 use crate::api::swarm::conditions;
@@ -41,7 +43,18 @@ pub(crate) fn with_warnings(node: &NodeHandle, views: &Views) -> Vec<Problem> {
         });
     }
 
-    problems.extend(status::local_warnings(views, node).into_iter().map(|warning| Problem {
+    let of_receivers: Vec<String> = alerts::warnings(views).collect();
+    problems.extend(of_receivers.iter().map(|warning| Problem {
+        kind: ProblemKind::Warning,
+        subject: "alerts".to_owned(),
+        summary: "Some alerts cannot be sent".to_owned(),
+        cause: warning.clone(),
+        advice: "Show all receivers:".to_owned(),
+        command: "shoal alert ls".to_owned(),
+    }));
+
+    let of_node = status::local_warnings(views, node).into_iter().filter(|warning| !of_receivers.contains(warning));
+    problems.extend(of_node.map(|warning| Problem {
         kind: ProblemKind::Warning,
         subject: node.about.name.to_string(),
         summary: format!("Node {} has a warning", node.about.name),
@@ -60,7 +73,7 @@ pub(crate) fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
             problems.extend(of_host(views, member));
             problems.extend(expiring_certificate(views, member, now_ms));
         } else {
-            problems.push(node_down(member));
+            problems.push(node_down(views, member));
         }
     }
 
@@ -72,6 +85,8 @@ pub(crate) fn of_cluster(views: &Views, now_ms: u64) -> Vec<Problem> {
         advice: "Replace the root certificate:".to_owned(),
         command: "shoal ca rotate".to_owned(),
     }));
+
+    problems.extend(certificates::all(views, now_ms));
 
     let mut reasons = PendingReasons::new(views);
     for service in views.services.iter() {
@@ -91,12 +106,18 @@ pub(crate) fn is_hidden(views: &Views, kind: &str, subject: &str) -> bool {
         && named.any(|member| !member.state.is_up() && !views.removed.contains_key(&member.id))
 }
 
-fn node_down(member: &Member) -> Problem {
+fn node_down(views: &Views, member: &Member) -> Problem {
     let name = &member.meta.name;
     let cause = if member.state == MemberState::Left {
         "Its daemon was stopped.".to_owned()
-    } else {
+    } else if views.majority {
         format!("It does not respond at {}.", member.meta.gossip)
+    } else {
+        format!(
+            "It does not respond at {}. The reporting node can reach only a minority of the cluster, and may itself \
+             be disconnected.",
+            member.meta.gossip
+        )
     };
 
     Problem {

@@ -9,6 +9,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bollard::models::{Driver, SecretSpec};
 use serde::Serialize;
+use shoal_cluster::intent::model::certificates::{CERTIFICATE_LABEL, is_certificate};
 use shoal_cluster::intent::model::object::{Data, DataKind, ObjectName};
 use shoal_cluster::membership::member::Role;
 use shoal_cluster::signer::vault::Plain;
@@ -18,6 +19,7 @@ use crate::api::http::body::Parsed;
 use crate::api::http::error::ApiError;
 use crate::api::http::filters::{Filters, in_map};
 use crate::api::http::params::{Params, Segment};
+use crate::api::shoal::certificates;
 use crate::api::{NodeHandle, lookup};
 use crate::executor::render;
 use crate::sys::random::random;
@@ -125,6 +127,10 @@ async fn create(
 
     let id = ObjectId(random());
     let new = NewObject { id, name, labels: spec.labels.unwrap_or_default().into_iter().collect() };
+    if kind == DataKind::Secret {
+        certificates::check_secret(&new.labels, &bytes)?;
+    }
+
     node.apply(Command::CreateData { kind, new, plain: Plain(bytes), is_template }).await?;
     Ok((StatusCode::CREATED, Json(DataCreated { id: id.to_string() })))
 }
@@ -167,6 +173,7 @@ async fn update(
     // Check the role before comparing the data. Otherwise a worker's client could test guesses of the contents.
     node.check_manager()?;
     let version = params.number("version")?;
+    let labels: BTreeMap<String, String> = spec.labels.unwrap_or_default().into_iter().collect();
 
     let id = {
         let views = node.views();
@@ -184,10 +191,14 @@ async fn update(
             );
             return Err(ApiError::BadRequest(text));
         }
+
+        let is_relabelled = labels.get(CERTIFICATE_LABEL) != data.labels.get(CERTIFICATE_LABEL);
+        if kind == DataKind::Secret && is_relabelled {
+            certificates::check_secret(&labels, &opened(&node, &views, data).unwrap_or_default())?;
+        }
         data.id
     };
 
-    let labels = spec.labels.unwrap_or_default().into_iter().collect();
     node.apply(Command::LabelData { kind, id, version, labels }).await?;
     Ok(StatusCode::OK)
 }
@@ -205,6 +216,9 @@ pub(crate) async fn replace(
     let plain = Plain(decode(kind, &spec.data.unwrap_or_default())?);
     if data.spec.is_template {
         check_template(kind, &plain.0)?;
+    }
+    if kind == DataKind::Secret && is_certificate(data) {
+        certificates::check_secret(&data.labels, &plain.0)?;
     }
 
     Ok(Json(node.apply(Command::UpdateData { kind, id, plain }).await?.into()))

@@ -1,7 +1,7 @@
 //! Handles `/nodes`, which presents cluster members as Docker nodes.
 
-use axum::Json;
 use axum::extract::State;
+use axum::{Extension, Json};
 use bollard::models::{
     EngineDescription, ManagerStatus, Node, NodeDescription, NodeSpec, NodeSpecAvailabilityEnum, NodeSpecRoleEnum,
     NodeState, NodeStatus, ObjectVersion, Platform, Reachability, ResourceObject, TlsInfo,
@@ -17,6 +17,7 @@ use crate::api::http::body::Parsed;
 use crate::api::http::error::ApiError;
 use crate::api::http::filters::Filters;
 use crate::api::http::params::{Params, Segment};
+use crate::api::monitoring::audit::Changes;
 use crate::api::shoal::{ca, drain};
 use crate::api::{NodeHandle, lookup};
 use shoal_api::status::Stored;
@@ -55,7 +56,7 @@ pub(crate) async fn update(
     Segment(id): Segment,
     params: Params,
     Parsed(spec): Parsed<NodeSpec>,
-) -> Result<Json<Stored>, ApiError> {
+) -> Result<(Extension<Changes>, Json<Stored>), ApiError> {
     let (id, role) = {
         let views = node.views();
         let member = lookup::node(&views, node.about.id, &id)?;
@@ -77,17 +78,31 @@ pub(crate) async fn update(
     let availability = accept_availability(spec.availability);
     let spec = IntendedSpec { availability, labels: spec.labels.unwrap_or_default().into_iter().collect() };
 
-    let was_drained = node.views().nodes.get(&id).is_some_and(|node| node.spec.availability == Availability::Drain);
-    let begins_drain = availability == Availability::Drain && !was_drained;
+    let before = node.views().nodes.get(&id).map(|node| node.spec.clone()).unwrap_or_default();
+    let changes = Extension(describe_changes(&before, &spec, change.as_ref()));
+
+    let begins_drain = availability == Availability::Drain && before.availability != Availability::Drain;
     let mut warnings = if begins_drain { drain::warnings(node.views(), id).await? } else { Vec::new() };
     warnings.extend(has_name.then(|| NAME_WARNING.to_owned()));
     let warn = |stored: Stored| warnings.into_iter().map(Some).fold(stored, Stored::and);
 
     // Update the spec before the role. This checks the version, and a node that demotes itself cannot write later.
     let updated = node.apply(Command::UpdateNode { node: id, version, spec }).await?;
-    let Some(change) = change else { return Ok(Json(warn(updated.into()))) };
+    let Some(change) = change else { return Ok((changes, Json(warn(updated.into())))) };
     let stored = warn(node.trust(change).await?.into());
-    Ok(Json(stored.and((role == Role::Manager).then(|| FORMER_MANAGER_WARNING.to_owned()))))
+    Ok((changes, Json(stored.and((role == Role::Manager).then(|| FORMER_MANAGER_WARNING.to_owned())))))
+}
+
+fn describe_changes(before: &IntendedSpec, after: &IntendedSpec, role: Option<&TrustCommand>) -> Changes {
+    let availability = (after.availability != before.availability).then_some(match after.availability {
+        Availability::Active => "availability=active",
+        Availability::Pause => "availability=pause",
+        Availability::Drain => "availability=drain",
+    });
+    let role =
+        role.map(|change| if matches!(change, TrustCommand::Promote(_)) { "role=manager" } else { "role=worker" });
+    let labels = (after.labels != before.labels).then_some("labels");
+    Changes([availability, role, labels].into_iter().flatten().collect())
 }
 
 /// `DELETE /nodes/{id or name}?force=1`: removes a node permanently. Removing a node that is up requires `force`.

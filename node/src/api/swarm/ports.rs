@@ -6,6 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use bollard::models::{EndpointPortConfig, EndpointPortConfigPublishModeEnum, PortStatus};
 use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::service::https::HTTPS_LABEL;
 use shoal_cluster::intent::model::service::network::{Outside, Port, Protocol};
 use shoal_cluster::plan::ports::{Claim, holders};
 use shoal_cluster::{ServiceId, Views};
@@ -24,13 +25,44 @@ pub(crate) async fn conditions(State(node): State<NodeHandle>) -> Json<Vec<Strin
     Json(warnings(&node.views(), &node))
 }
 
-/// Returns warnings about published ports, each with a suggested fix.
+/// Returns warnings about published ports and HTTPS routes, each with a suggested fix.
 pub(crate) fn warnings(views: &Views, node: &NodeHandle) -> Vec<String> {
     let waiting = views
         .services
         .iter()
         .filter_map(|service| Some(format!("service {}: {}", service.spec.name, waits_for(views, service)?)));
-    waiting.chain(node.ports.warnings()).collect()
+    let of_https = lost_routes(views).into_iter().chain(inactive_labels(views)).chain(node.https.warnings());
+    waiting.chain(node.ports.warnings()).chain(of_https).collect()
+}
+
+/// Returns a warning for each service whose `shoal.https` label an earlier release has stored.
+fn inactive_labels(views: &Views) -> impl Iterator<Item = String> {
+    let labelled = views.services.iter().filter(|service| service.spec.labels.contains_key(HTTPS_LABEL));
+    labelled.filter(|service| service.https_ms.is_empty()).map(|service| {
+        format!(
+            "service {}: the label {HTTPS_LABEL} has no effect, because an earlier release stored it: finish `shoal \
+             upgrade`, then remove the label and add it again",
+            service.spec.name
+        )
+    })
+}
+
+/// Returns a warning for each HTTPS route that two services have claimed on different sides of a partition.
+fn lost_routes(views: &Views) -> Vec<String> {
+    let name = |id| views.services.iter().find(|service| service.id == id).map(|service| &service.spec.name);
+    let mut warnings = Vec::new();
+
+    for (route, claims) in views.https.routes.iter().filter(|(_, claims)| claims.len() > 1) {
+        let mut names = claims.iter().filter_map(|claim| name(claim.service));
+        let Some(holder) = names.next() else { continue };
+        warnings.extend(names.map(|loser| {
+            format!(
+                "service {loser}: route {route} is served by service {holder}, which claimed it first: remove the \
+                 route from the shoal.https label of one of them"
+            )
+        }));
+    }
+    warnings
 }
 
 /// Returns the published ports that a service holds, in Docker's format.

@@ -63,6 +63,7 @@ impl TestCluster {
             events: Arc::default(),
             standing: crate::api::MembershipState::Member(mpsc::channel(1).0),
             copies: Arc::default(),
+            https: Default::default(),
             ports: Arc::default(),
             monitoring: Arc::new(Monitoring { audit: Arc::new(AuditLog::open(directory.path())), member: None }),
         };
@@ -198,6 +199,7 @@ fn apply(views: &mut Views, intent: &mut Intent, command: Command) -> Result<Rec
         Command::UpdateData { .. }
         | Command::Trust(_)
         | Command::Monitoring(_)
+        | Command::Certificate(_)
         | Command::RunJob(_)
         | Command::HoldFormat(_)
         | Command::HandOver

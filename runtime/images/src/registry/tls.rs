@@ -38,6 +38,11 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
+    /// Returns the settings that trust these certificates in addition to the system's CAs.
+    pub fn trusting(trusted: Vec<CertificateDer<'static>>) -> ClientConfig {
+        config(&system_certificates(), Certificates { trusted, ..Certificates::default() }, None)
+    }
+
     /// Reads the files, and returns the settings for the server at `host:port`.
     ///
     /// # Errors

@@ -45,6 +45,7 @@ pub(super) fn describe(node: &NodeHandle, method: &Method, uri: &Uri) -> Option<
         |name: &str| query.iter().rfind(|(key, value)| key == name && !value.is_empty()).map(|(_, value)| value);
     let noun = match collection {
         "join" => "join-token",
+        "certificates" | "acme" => "cert",
         "plugins" | "services" | "nodes" | "tasks" | "networks" | "secrets" | "configs" | "volumes" | "images"
         | "containers" | "alerts" => collection.trim_end_matches('s'),
         _ => collection,
@@ -62,6 +63,7 @@ pub(super) fn describe(node: &NodeHandle, method: &Method, uri: &Uri) -> Option<
         (_, "secrets" | "configs", "") => "update",
         (_, "alerts", "") => "add",
         (_, "dashboard", "") => "link",
+        (_, "acme", "") => "config",
         (_, "ca", "") => "rotate",
         ("GET", "join", _) => "show",
         (_, "join", _) => "create",

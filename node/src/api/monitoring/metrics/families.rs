@@ -18,10 +18,15 @@ pub(super) struct Family {
     series: Vec<(Vec<(&'static str, String)>, Value)>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Value {
     Integer(u64),
     Float(f64),
+    /// The sum of all observations, and the upper bound of each bucket with the number of its own observations.
+    Histogram {
+        sum: f64,
+        buckets: Vec<(f64, u64)>,
+    },
 }
 
 impl Families {
@@ -33,6 +38,11 @@ impl Families {
     /// Adds a counter. Its name gets the prefix `shoal_` and the suffix `_total`.
     pub(super) fn counter(&mut self, name: &str, help: &'static str) -> &mut Family {
         self.add(name, help, MetricType::Counter)
+    }
+
+    /// Adds a histogram. Its name gets the prefix `shoal_`.
+    pub(super) fn histogram(&mut self, name: &str, help: &'static str) -> &mut Family {
+        self.add(name, help, MetricType::Histogram)
     }
 
     fn add(&mut self, name: &str, help: &'static str, kind: MetricType) -> &mut Family {
@@ -55,13 +65,17 @@ impl Family {
         self
     }
 
-    fn encode_value(&self, encoder: &mut MetricEncoder<'_>, value: Value) -> fmt::Result {
+    fn encode_value(&self, encoder: &mut MetricEncoder<'_>, value: &Value) -> fmt::Result {
         match (self.kind, value) {
-            (MetricType::Counter, Value::Integer(value)) => encoder.encode_counter::<NoLabelSet, _, u64>(&value, None),
-            (MetricType::Counter, Value::Float(value)) => encoder.encode_counter::<NoLabelSet, _, u64>(&value, None),
+            (MetricType::Counter, Value::Integer(value)) => encoder.encode_counter::<NoLabelSet, _, u64>(value, None),
+            (MetricType::Counter, Value::Float(value)) => encoder.encode_counter::<NoLabelSet, _, u64>(value, None),
             // The encoder rejects a gauge that does not fit into an `i64`.
-            (_, Value::Integer(value)) => encoder.encode_gauge(&i64::try_from(value).unwrap_or(i64::MAX)),
-            (_, Value::Float(value)) => encoder.encode_gauge(&value),
+            (_, Value::Integer(value)) => encoder.encode_gauge(&i64::try_from(*value).unwrap_or(i64::MAX)),
+            (_, Value::Float(value)) => encoder.encode_gauge(value),
+            (_, Value::Histogram { sum, buckets }) => {
+                let count = buckets.iter().map(|(_, count)| count).sum();
+                encoder.encode_histogram::<NoLabelSet>(*sum, count, buckets, None)
+            }
         }
     }
 }
@@ -72,9 +86,9 @@ impl Collector for Families {
             let mut metric = encoder.encode_descriptor(&family.name, family.help, None, family.kind)?;
             for (labels, value) in &family.series {
                 if labels.is_empty() {
-                    family.encode_value(&mut metric, *value)?;
+                    family.encode_value(&mut metric, value)?;
                 } else {
-                    family.encode_value(&mut metric.encode_family(labels)?, *value)?;
+                    family.encode_value(&mut metric.encode_family(labels)?, value)?;
                 }
             }
         }

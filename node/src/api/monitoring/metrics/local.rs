@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_cluster::membership::member::Role;
 use shoal_cluster::reports::task::TaskState;
 use shoal_cluster::{TaskId, Views};
 use shoal_containers::Stats;
@@ -19,8 +20,9 @@ type PerItem<T> = (&'static str, &'static str, fn(&T) -> Value);
 /// Adds the metrics that a node has even if it is locked or not in a cluster.
 pub(super) fn daemon(families: &mut Families, node: &NodeHandle) {
     let about = &node.about;
-    let info =
-        [("node", about.name.as_str()), ("role", role_word(node.role())), ("version", env!("CARGO_PKG_VERSION"))];
+    // Only managers are locked.
+    let role = if node.is_locked() { Role::Manager } else { node.role() };
+    let info = [("node", about.name.as_str()), ("role", role_word(role)), ("version", env!("CARGO_PKG_VERSION"))];
     families.gauge("daemon_info", "The name, role and version of this node.").with(info, true);
     families
         .gauge("daemon_member", "Whether this node is a running cluster member.")

@@ -97,7 +97,7 @@ fn cause(views: &Views, reasons: &mut PendingReasons<'_>, service: &Service, slo
     let name = slot_name(views, service, slot);
     let mut in_slot = views.tasks_of(&service.id).iter().filter(|task| task.report.slot == slot);
     let starting = in_slot.find(|task| task.desired && task.reachable).map(|task| match task.report.state {
-        TaskState::Preparing => "waits for its image".to_owned(),
+        TaskState::Preparing => "is waiting for its image".to_owned(),
         TaskState::Starting => "is starting, or its health check has not passed yet".to_owned(),
         TaskState::Running => "restarts repeatedly".to_owned(),
         _ => "is about to start".to_owned(),
@@ -203,12 +203,15 @@ fn job_failed(views: &Views, job: &Service) -> Option<Problem> {
     })
 }
 
-/// A job has missed its schedule while a tick is overdue, and afterwards until a run starts on time.
+/// A job has missed its schedule while a tick is overdue, and afterwards until a run starts on time. After a
+/// skipped tick, a run must also end in time, so that a job that is always too slow causes only one alert.
 fn job_missed(job: &Service, now_ms: u64) -> Option<Problem> {
     let status = schedules::status(job, now_ms)?;
     let due_ms = status.next_run.as_deref().and_then(parse_rfc3339);
     let newest = status.runs.first();
-    let is_skipped = newest.is_some_and(|run| run.skipped > 0);
+    let recent = &job.scheduled.as_ref()?.runs.recent;
+    let last_ended = recent.iter().find(|run| run.end.is_some());
+    let is_skipped = recent.first().into_iter().chain(last_ended).any(|run| run.skipped > 0);
 
     let cause = if due_ms.is_some_and(|due_ms| now_ms.saturating_sub(due_ms) > OVERDUE_MS) {
         format!("It was due at {}, but has not started.", status.next_run_local.unwrap_or_default())

@@ -139,3 +139,17 @@ fn crash_loop_is_a_problem_until_a_task_is_stable() {
     assert_eq!(kinds(&views, "web", NOW_MS + 5_000), ["service-degraded"]);
     assert_eq!(kinds(&views, "web", NOW_MS + HOUR_MS), [""; 0]);
 }
+
+#[test]
+fn skipped_run_is_a_problem_until_a_run_ends_in_time() {
+    let in_time = run(Some(Outcome::Succeeded));
+    let slow = Run { skipped: 1, ..in_time };
+    assert_eq!(kinds(&hourly_job(vec![run(None), slow]), "db", HOUR_MS), ["job-missed"]);
+    assert_eq!(kinds(&hourly_job(vec![in_time, slow]), "db", HOUR_MS), [""; 0]);
+}
+
+#[test]
+fn minority_says_that_it_may_be_disconnected() {
+    let cause = |majority| of_cluster(&Views { majority, ..views() }, NOW_MS).remove(0).cause;
+    assert!(cause(false).contains("minority") && !cause(true).contains("minority"));
+}

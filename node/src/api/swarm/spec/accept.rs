@@ -115,7 +115,9 @@ pub(crate) fn accept(known: &KnownObjects, mut spec: DockerSpec) -> Result<Servi
 
     spec.check()?;
     executor::check(&spec.task).map_err(AcceptError::Container)?;
-    executor::stop_delay::of_service(&spec).map_err(|reason| AcceptError::Invalid { field: "Labels", reason })?;
+    for check in [executor::stop_delay::of_service, executor::drain::of_service] {
+        check(&spec).map_err(|reason| AcceptError::Invalid { field: "Labels", reason })?;
+    }
     policy::check(&spec.labels).map_err(|reason| AcceptError::Invalid { field: "Labels", reason })?;
     Ok(spec)
 }

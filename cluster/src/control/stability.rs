@@ -1,0 +1,90 @@
+//! Decides when this node has been available for long enough to get running tasks from other nodes.
+//!
+//! See `docs/internals/scheduling.md#rebalancing`.
+
+use super::Context;
+use crate::clock::Instant;
+use crate::reports::stability::{STABILITY_FORMAT, Stability};
+
+#[derive(Debug)]
+pub(crate) struct StabilityController {
+    /// The time at which the node becomes stable, or `None` if it is stable.
+    stable_at: Option<Instant>,
+    /// Whether the node asks for its share once it is stable. `None` until the node has caught up with the cluster.
+    wants_share: Option<bool>,
+    /// The time of the last turn.
+    last_turn: Instant,
+    /// The number of other members that were up in the last turn.
+    others_up: usize,
+    /// Whether at most half of the members were up in the last turn.
+    is_minority: bool,
+}
+
+impl StabilityController {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self { stable_at: None, wants_share: None, last_turn: now, others_up: 0, is_minority: false }
+    }
+
+    /// Updates the stability in this node's report. Returns `true` if it has changed.
+    ///
+    /// The controller has no timer, because the probes of the membership protocol cause several turns per second.
+    pub(crate) fn reconcile(&mut self, ctx: &mut Context, plan_changed: bool) -> bool {
+        if !ctx.is_ready() {
+            return false;
+        }
+
+        let inputs = ctx.plan.inputs();
+        let own = inputs.nodes.binary_search_by_key(&ctx.own, |node| node.id);
+        let is_active = own.is_ok_and(|index| inputs.nodes[index].active);
+        let was_interrupted = self.was_interrupted(ctx);
+        if was_interrupted || !is_active || self.wants_share.is_none() {
+            self.stable_at = Some(ctx.now.mono + ctx.config.rebalance_delay);
+        }
+        self.stable_at = self.stable_at.filter(|at| *at > ctx.now.mono || !is_active);
+
+        // A daemon that restarts next to its tasks has lost nothing, so it must not cause any move.
+        let wants_share = self.wants_share.get_or_insert_with(|| has_arrived_empty(ctx));
+        if self.stable_at.is_some() {
+            *wants_share |= !is_active || (plan_changed && is_losing_slots(ctx));
+        } else if inputs.stability.get(&ctx.own) == Some(&Stability::WantsShare) {
+            *wants_share &= ctx.plan.is_receiving(&ctx.own);
+        }
+
+        let stability = if *wants_share { Stability::WantsShare } else { Stability::Stable };
+        let stability = Some(stability).filter(|_| self.stable_at.is_none() && ctx.plan.version >= STABILITY_FORMAT);
+        let is_changed = ctx.reports.of(&ctx.own).is_some_and(|report| report.stability != stability);
+        if is_changed {
+            ctx.reports.report_stability(stability);
+        }
+        is_changed
+    }
+
+    /// Returns `true` if the other nodes may have considered this node down since the last turn.
+    ///
+    /// Both sides of a partition declare each other down. Only the smaller side counts as having been away.
+    fn was_interrupted(&mut self, ctx: &Context) -> bool {
+        let others_up = ctx.membership.others_up().len();
+        let pause = ctx.now.mono.since(core::mem::replace(&mut self.last_turn, ctx.now.mono));
+        let was_frozen = pause > ctx.config.membership.suspicion_timeout;
+        let is_unreachable = others_up > 0 && (was_frozen || ctx.membership.is_cut_off());
+        if core::mem::replace(&mut self.others_up, others_up) == others_up {
+            return is_unreachable;
+        }
+
+        let was_minority = core::mem::replace(&mut self.is_minority, 2 * others_up < ctx.others_count());
+        is_unreachable || was_minority || self.is_minority
+    }
+}
+
+/// Returns `true` if other nodes have tasks that could move, and this node has none.
+fn has_arrived_empty(ctx: &Context) -> bool {
+    let inputs = ctx.plan.inputs();
+    let has_slots = inputs.services.iter().any(|service| service.moves_max.is_some() && service.replicas > 0);
+    has_slots && inputs.locations.iter().all(|location| location.node != ctx.own)
+}
+
+/// Returns `true` if this node has a task in a slot that is assigned to another node.
+fn is_losing_slots(ctx: &Context) -> bool {
+    let mut tasks = ctx.reports.of(&ctx.own).into_iter().flat_map(|report| report.pinned());
+    tasks.any(|task| ctx.plan.assignments.get(&(task.service, task.slot)).is_some_and(|node| *node != ctx.own))
+}

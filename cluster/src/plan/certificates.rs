@@ -1,0 +1,183 @@
+//! Decides which certificate serves a host, when the next one is ordered, and which manager orders it.
+//!
+//! Every manager evaluates these rules on the same records. See `docs/internals/design/0083-certificates.md`.
+
+mod attempt;
+mod rate_limits;
+#[cfg(test)]
+mod tests;
+
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+
+pub use self::attempt::{Failure, FailureKind};
+pub use self::rate_limits::Limit;
+use super::https::Https;
+use crate::id::NodeId;
+use crate::intent::key::Key;
+use crate::intent::model::certificates::{
+    AcmeSettings, Certificate, Certificates, Challenge, Order, Source, is_certificate,
+};
+use crate::intent::model::object::{DataSpec, Objects};
+use crate::intent::model::table::Row;
+
+const SECOND_MS: u64 = 1_000;
+const MINUTE_MS: u64 = 60 * SECOND_MS;
+const HOUR_MS: u64 = 60 * MINUTE_MS;
+const DAY_MS: u64 = 24 * HOUR_MS;
+const WEEK_MS: u64 = 7 * DAY_MS;
+
+/// The longest time that one attempt may take.
+pub const ATTEMPT_MS_MAX: u64 = 3 * MINUTE_MS;
+/// An attempt without a write for this long is taken over, even if its manager is up.
+const ABANDONED_MS: u64 = 2 * ATTEMPT_MS_MAX;
+
+/// The next attempt for a host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NextAttempt {
+    /// The earliest time, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    /// The rate limit that delays the attempt, if any.
+    pub limit: Option<Limit>,
+}
+
+/// The state from which orders are scheduled.
+#[derive(Clone, Copy, Debug)]
+pub struct Schedule<'a> {
+    pub records: &'a Certificates,
+    pub settings: &'a AcmeSettings,
+    pub now_ms: u64,
+}
+
+impl<'a> Schedule<'a> {
+    /// Returns the certificate for a host. A user's own certificate takes precedence, even if it has expired.
+    pub fn serving(&self, host: &str) -> Option<&'a Certificate> {
+        self.own_for(host).or_else(|| self.records.issued(host))
+    }
+
+    /// Prefers a valid certificate, then an exact name, then the latest expiry.
+    fn own_for(&self, host: &str) -> Option<&'a Certificate> {
+        let rank = |certificate: &&Certificate| {
+            let is_exact = certificate.names.iter().any(|name| name == host);
+            (certificate.is_valid_at(self.now_ms), is_exact, certificate.until_ms)
+        };
+        self.records.own().filter(|certificate| certificate.covers(host)).max_by_key(rank)
+    }
+
+    /// Returns the record of a host, or a new record if nothing has been ordered recently.
+    pub fn order(&self, host: &str) -> Order {
+        let directory = &self.settings.directory;
+        let challenge = match self.records.issued(host).map(|certificate| &certificate.source) {
+            Some(Source::Acme { challenge, .. }) => *challenge,
+            _ => Challenge::default(),
+        };
+        let mut order =
+            self.records.order(directory, host).cloned().unwrap_or_else(|| Order::new(directory, host, challenge));
+
+        // After a partition, the record of the side that kept failing wins, although the other side has a certificate.
+        if let Some(Certificate { contents, source: Source::Acme { received_ms, .. }, .. }) = self.current(host)
+            && order.attempts > 0
+            && order.replaces != Some(*contents)
+        {
+            order.succeeded_elsewhere(*received_ms);
+        }
+        order
+    }
+
+    /// Returns `true` if a host's certificate should have been renewed a while ago, which is 3 days out of 90.
+    pub fn is_overdue(&self, host: &str) -> bool {
+        let overdue_ms = |certificate| renewal_ms(certificate).saturating_add(certificate.lifetime_ms() / 30);
+        self.records.issued(host).is_some_and(|certificate| self.now_ms > overdue_ms(certificate))
+    }
+
+    /// Returns the next attempt for a host that a service claims, or `None` if ACME is not used for the host.
+    pub fn next_attempt(&self, order: &Order) -> Option<NextAttempt> {
+        if !self.settings.is_enabled || self.own_for(&order.host).is_some() {
+            return None;
+        }
+
+        let current = self.current(&order.host);
+        let wanted_ms = if order.is_requested || order.is_running && order.open.is_some() {
+            0
+        } else if order.attempts > 0 {
+            order.next_ms
+        } else {
+            current.map_or(0, renewal_ms)
+        };
+
+        let wanted = NextAttempt { at_ms: wanted_ms, limit: None };
+        let at_least_ms = wanted_ms.max(self.now_ms);
+        let limit = rate_limits::latest(self.records, order, current, at_least_ms);
+        Some(limit.map_or(wanted, |(at_ms, limit)| NextAttempt { at_ms, limit: Some(limit) }))
+    }
+
+    /// Returns the manager that must run an attempt now. `managers` are the managers that are up.
+    pub fn due_on(&self, order: &Order, managers: &BTreeSet<NodeId>) -> Option<NodeId> {
+        let is_due = self.next_attempt(order)?.at_ms <= self.now_ms;
+        self.manager(order, managers).filter(|_| is_due)
+    }
+
+    /// Returns the manager that is responsible for a host.
+    ///
+    /// One manager normally handles all hosts, so that it counts the limits that hosts share exactly. The next manager
+    /// takes over a host if the CA was unreachable, because the cause may be one manager's network.
+    pub fn manager(&self, order: &Order, managers: &BTreeSet<NodeId>) -> Option<NodeId> {
+        if self.is_running(order, managers) {
+            return Some(order.write.author);
+        }
+        managers.iter().nth((order.turn as usize).checked_rem(managers.len())?).copied()
+    }
+
+    /// Returns `true` if a manager that is up is in the middle of an attempt.
+    pub fn is_running(&self, order: &Order, managers: &BTreeSet<NodeId>) -> bool {
+        let is_recent = self.now_ms.abs_diff(order.write.at_ms) < ABANDONED_MS;
+        order.is_running && is_recent && managers.contains(&order.write.author)
+    }
+
+    /// Returns the host's certificate from the configured CA.
+    fn current(&self, host: &str) -> Option<&'a Certificate> {
+        let is_configured = |certificate: &&Certificate| match &certificate.source {
+            Source::Acme { directory, .. } => *directory == self.settings.directory,
+            Source::Secret { .. } => false,
+        };
+        self.records.issued(host).filter(is_configured)
+    }
+}
+
+/// A certificate is renewed after two thirds of its lifetime.
+///
+/// It is also kept for a third of its lifetime after it was received. Otherwise a manager whose clock is far ahead
+/// would order one certificate after another.
+fn renewal_ms(certificate: &Certificate) -> u64 {
+    let third_ms = certificate.lifetime_ms() / 3;
+    let received_ms = match certificate.source {
+        Source::Acme { received_ms, .. } => received_ms,
+        Source::Secret { .. } => 0,
+    };
+    (certificate.until_ms - third_ms).max(received_ms.saturating_add(third_ms.max(SECOND_MS)))
+}
+
+/// The keys of the records that can be removed.
+///
+/// A certificate is kept until it expires, and an order until no rate limit counts it. Creating a service again
+/// therefore orders nothing.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Unneeded(pub Vec<Key>);
+
+impl Unneeded {
+    pub fn find(records: &Certificates, https: &Https, secrets: &Objects<DataSpec>, now_ms: u64) -> Self {
+        let hosts: BTreeSet<&str> = https.hosts().collect();
+
+        let certificates = records.stored.iter().filter(|certificate| match &certificate.source {
+            Source::Acme { host, .. } => certificate.until_ms < now_ms && !hosts.contains(host.as_str()),
+            Source::Secret { name, .. } => {
+                !secrets.get(name).is_some_and(|secret| secret.id == certificate.contents && is_certificate(secret))
+            }
+        });
+        let orders = records
+            .orders
+            .iter()
+            .filter(|order| order.write.at_ms.saturating_add(WEEK_MS) < now_ms && !hosts.contains(order.host.as_str()));
+        Self(certificates.map(Row::key).chain(orders.map(Row::key)).collect())
+    }
+}

@@ -1,0 +1,83 @@
+//! Converts reports into the inputs that keep slots where their tasks are, and that allow rebalancing.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use super::placement::{Location, Phase, ServiceInput};
+use crate::id::{NodeId, ServiceId};
+use crate::intent::Intent;
+use crate::intent::model::service::{Mode, Service};
+use crate::membership::Membership;
+use crate::membership::member::Member;
+use crate::mutation::{self, Mutation};
+use crate::reports::stability::{STABILITY_FORMAT, Stability};
+use crate::reports::task::TaskState;
+use crate::reports::{NodeReport, Reports};
+
+/// Returns the value of [`ServiceInput::moves_max`] for a service that does not pin its slots.
+pub(super) fn moves_max(intent: &Intent, service: &Service) -> Option<u32> {
+    if super::version(intent) < STABILITY_FORMAT || service.spec.mode != Mode::Replicated {
+        return None;
+    }
+
+    // A rollout already replaces as many tasks as the parallelism allows.
+    if service.base().is_some() && intent.verdict(service).is_open() {
+        return Some(0);
+    }
+
+    let parallelism = service.spec.update.parallelism;
+    Some(if parallelism == 0 || mutation::on(Mutation::RebalancedAtOnce) { u32::MAX } else { parallelism })
+}
+
+/// Returns the value of [`Inputs::locations`](super::Inputs::locations).
+pub(super) fn locations(membership: &Membership, reports: &Reports, services: &[ServiceInput]) -> Arc<Vec<Location>> {
+    let located = services.iter().filter(|service| service.moves_max.is_some());
+    let located: BTreeSet<ServiceId> = located.map(|service| service.id).collect();
+
+    let mut found = Vec::new();
+    for (member, report) in reports_of_live_nodes(membership, reports) {
+        for task in report.pinned() {
+            if located.contains(&task.service) && !mutation::on(Mutation::LocationsIgnored) {
+                let phase = if is_current(member, report) { phase(task.state) } else { Phase::Unknown };
+                let location = Location { slot: (task.service, task.slot), node: member.id, phase };
+                found.push((location, task.since_ms));
+            }
+        }
+
+        for slot in report.finished_slots().filter(|(service, _)| located.contains(service)) {
+            found.push((Location { slot, node: member.id, phase: Phase::Finished }, u64::MAX));
+        }
+    }
+
+    found.sort_by_key(|(location, since_ms)| (location.slot, *since_ms));
+    Arc::new(found.into_iter().map(|(location, _)| location).collect())
+}
+
+/// Returns the value of [`Inputs::stability`](super::Inputs::stability).
+pub(super) fn stability(membership: &Membership, reports: &Reports) -> BTreeMap<NodeId, Stability> {
+    let current = reports_of_live_nodes(membership, reports).filter(|(member, report)| is_current(member, report));
+    current.filter_map(|(member, report)| Some((member.id, report.stability?))).collect()
+}
+
+fn reports_of_live_nodes<'a>(
+    membership: &'a Membership,
+    reports: &'a Reports,
+) -> impl Iterator<Item = (&'a Member, &'a NodeReport)> {
+    let up = membership.members().values().filter(|member| member.state.is_up());
+    up.filter_map(|member| Some((member, reports.of(&member.id)?)))
+}
+
+/// Returns `true` unless the member has restarted since it sent the report.
+fn is_current(member: &Member, report: &NodeReport) -> bool {
+    report.head().epoch >= member.meta.epoch
+}
+
+fn phase(state: TaskState) -> Phase {
+    match state {
+        TaskState::Accepted | TaskState::Preparing | TaskState::Starting => Phase::Starting,
+        TaskState::Running => Phase::Running,
+        TaskState::Stopping => Phase::Stopping,
+        TaskState::Complete | TaskState::Failed | TaskState::Shutdown => Phase::Exited,
+    }
+}

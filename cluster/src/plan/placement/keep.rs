@@ -1,0 +1,269 @@
+//! Keeps slots on the nodes where their tasks are, and places the other slots around them.
+//!
+//! Nodes start the newly placed slots at different times, and every start changes the inputs. A task that starts on
+//! its assigned node must not change any other assignment. The rules therefore never compare the loads of nodes across
+//! services, and rely on the target for that balance. See `docs/internals/design/0084-rebalancing.md`.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+use super::layout::Layout;
+use super::number::mix;
+use super::{NOWHERE, Phase, Placement, Room, rebalance};
+use crate::id::{NodeId, ServiceId};
+
+/// A placement that differs from its target because of the tasks that already exist.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Adjusted {
+    /// The node of each slot.
+    pub(super) nodes: Vec<u16>,
+    /// The free capacity of each node. Empty unless a slot is pending.
+    pub(super) remaining: Vec<Room>,
+    /// The nodes to which rebalancing has yet to move a slot.
+    receivers: BTreeSet<u16>,
+}
+
+/// A [`Location`](super::Location) on an eligible node, with indices instead of ids.
+#[derive(Clone, Copy, Debug)]
+struct Task {
+    slot: u32,
+    node: u16,
+    phase: Phase,
+    /// Whether this is the task that its slot should keep.
+    is_best: bool,
+}
+
+impl Placement {
+    /// Returns `true` if rebalancing is moving a slot to this node, or will do so after earlier moves.
+    pub fn is_receiving(&self, node: &NodeId) -> bool {
+        let adjusted = self.adjusted.as_ref().zip(self.node_index(node));
+        adjusted.is_some_and(|(adjusted, node)| adjusted.receivers.contains(&(node as u16)))
+    }
+
+    /// Derives the final placement from the target and the locations of the tasks.
+    pub(super) fn adjust(&mut self) {
+        let tasks = self.eligible_tasks();
+        if tasks.iter().all(|task| !task.is_best || task.node == self.slots.node[task.slot as usize]) {
+            self.adjusted = None;
+            return;
+        }
+
+        let mut layout = Layout::new(self);
+        keep_tasks(&mut layout, &tasks);
+        place_others(&mut layout);
+
+        let mut phases = alloc::vec![None; layout.nodes.len()];
+        for task in tasks.iter().filter(|task| task.node == layout.nodes[task.slot as usize]) {
+            phases[task.slot as usize].get_or_insert(task.phase);
+        }
+        for location in self.inputs.locations.iter().filter(|location| location.phase == Phase::Finished) {
+            if let Some(slot) = self.slot_index(location.slot) {
+                phases[slot].get_or_insert(Phase::Finished);
+            }
+        }
+
+        let mut remaining = Vec::new();
+        if layout.nodes.contains(&NOWHERE) {
+            remaining.extend(self.rooms.iter().zip(&layout.used).map(|(room, used)| room.minus(*used)));
+        }
+
+        let (nodes, receivers) = rebalance::apply(layout, &phases);
+        self.adjusted = Some(Adjusted { nodes, remaining, receivers });
+    }
+
+    fn slot_index(&self, (service, slot): (ServiceId, u32)) -> Option<usize> {
+        self.services[self.service_index(&service)?].range().nth(slot.checked_sub(1)? as usize)
+    }
+
+    /// Returns the tasks of unpinned slots that are on eligible nodes, sorted by slot with the best task first.
+    ///
+    /// A task on a stable node beats a task on a node that has just returned, so a flapping node gets no slots back.
+    fn eligible_tasks(&self) -> Vec<Task> {
+        let mut tasks = Vec::with_capacity(self.inputs.locations.len());
+        for locations in self.inputs.locations.chunk_by(|one, other| one.slot.0 == other.slot.0) {
+            let Some(index) = self.service_index(&locations[0].slot.0) else { continue };
+            let service = &self.services[index];
+            let pool = &self.topology.pools[self.topology.branches[service.branch].pool];
+
+            let with_task = locations.iter().filter(|location| location.phase != Phase::Finished);
+            for location in with_task.filter(|location| (1..=service.replicas).contains(&location.slot.1)) {
+                let slot = service.first + location.slot.1 - 1;
+                let node = self.node_index(&location.node).map(|node| node as u16);
+                if let Some(node) = node.filter(|node| pool.holds(*node) && !self.slots.is_pinned(slot as usize)) {
+                    tasks.push(Task { slot, node, phase: location.phase, is_best: false });
+                }
+            }
+        }
+
+        for rivals in tasks.chunk_by_mut(|one, other| one.slot == other.slot) {
+            rivals.sort_by_key(|task| {
+                let is_stable = self.inputs.stability.contains_key(&self.topology.nodes[usize::from(task.node)].id);
+                (task.phase, !is_stable, task.node != self.slots.node[task.slot as usize])
+            });
+            rivals[0].is_best = true;
+        }
+
+        tasks
+    }
+}
+
+/// Puts slots on the nodes of their tasks. Tasks within a node's target always fit. A surplus stays if there is room.
+fn keep_tasks(layout: &mut Layout<'_>, tasks: &[Task]) {
+    let target = layout.target;
+    for task in tasks.iter().filter(|task| task.is_best && task.node == target.slots.node[task.slot as usize]) {
+        layout.set(task.slot, task.node);
+    }
+
+    for task in tasks.iter().filter(|task| task.is_best) {
+        let service = layout.service_of(task.slot);
+        if layout.nodes[task.slot as usize] == NOWHERE && layout.count(service, task.node).has_deficit() {
+            layout.set(task.slot, task.node);
+        }
+    }
+
+    for task in tasks {
+        if layout.nodes[task.slot as usize] == NOWHERE && layout.has_room(layout.service_of(task.slot), task.node) {
+            layout.set(task.slot, task.node);
+        }
+    }
+}
+
+/// Places the slots that have no task, largest first: on nodes with a deficit, then on any node with room, and as a
+/// last resort in the place of other slots.
+fn place_others(layout: &mut Layout<'_>) {
+    let target = layout.target;
+    let mut services: Vec<usize> = (0..target.services.len()).collect();
+    services.retain(|service| !layout.unplaced(*service).is_empty());
+    services.sort_by_key(|service| Reverse(target.services[*service].reserved.size()));
+
+    for service in services.iter().copied() {
+        // Without a surplus, every deficit gets filled, so the slower search for the best of them can be skipped.
+        if layout.surpluses(service).next().is_none() {
+            for slot in layout.unplaced(service) {
+                let node = target.slots.node[slot as usize];
+                if layout.count(service, node).has_deficit() && layout.has_room(service, node) {
+                    layout.set(slot, node);
+                }
+            }
+        }
+        fill(layout, service, best_deficit);
+    }
+
+    for service in services.iter().copied() {
+        fill(layout, service, best_with_room);
+    }
+
+    for service in services {
+        for slot in layout.unplaced(service) {
+            if !place_by_eviction(layout, slot) {
+                break;
+            }
+        }
+    }
+}
+
+/// Places the unplaced slots of a service on the nodes that `choose` returns, until it returns `None`.
+///
+/// The nodes are chosen first and matched with slots afterwards, so the result is the same if some slots have started.
+fn fill(layout: &mut Layout<'_>, service: usize, choose: fn(&Layout<'_>, usize) -> Option<u16>) {
+    let slots = layout.unplaced(service);
+    let mut places: BTreeMap<u16, usize> = BTreeMap::new();
+    for slot in &slots {
+        let Some(node) = choose(layout, service) else { break };
+        layout.set(*slot, node);
+        *places.entry(node).or_default() += 1;
+    }
+
+    let mut others = Vec::new();
+    for slot in slots {
+        let preferred = layout.target.slots.node[slot as usize];
+        if let Some(free) = places.get_mut(&preferred).filter(|free| **free > 0) {
+            *free -= 1;
+            layout.set(slot, preferred);
+        } else {
+            others.push(slot);
+        }
+    }
+
+    let mut rest = places.into_iter().flat_map(|(node, free)| core::iter::repeat_n(node, free));
+    for slot in others {
+        layout.set(slot, rest.next().unwrap_or(NOWHERE));
+    }
+}
+
+fn best_deficit(layout: &Layout<'_>, service: usize) -> Option<u16> {
+    least_used(layout, service, layout.deficits(service))
+}
+
+fn best_with_room(layout: &Layout<'_>, service: usize) -> Option<u16> {
+    let topology = &layout.target.topology;
+    let pool = &topology.pools[topology.branches[layout.target.services[service].branch].pool];
+    least_used(layout, service, pool.nodes.iter().copied())
+}
+
+/// Returns the node with room that has the fewest slots of a service, in the branches that have the fewest.
+fn least_used(layout: &Layout<'_>, service: usize, nodes: impl Iterator<Item = u16>) -> Option<u16> {
+    let branch_counts = layout.branch_counts(service);
+    nodes.filter(|node| layout.has_room(service, *node)).min_by_key(|node| {
+        let branches = layout.branches_of(service, *node).into_iter();
+        let branches: Vec<(u32, usize)> =
+            branches.map(|branch| (branch_counts.get(&branch).copied().unwrap_or(0), branch)).collect();
+        let hash = mix(layout.target.services[service].seed ^ layout.target.topology.nodes[usize::from(*node)].hash);
+        (branches, layout.count(service, *node).actual, hash, *node)
+    })
+}
+
+/// Places a slot on a node with a deficit by moving surplus slots out of its way, which may in turn move others.
+/// Changes nothing and returns `false` if any of these slots would be left without a node.
+///
+/// Each eviction brings the layout closer to the target, so this succeeds if the target has a node for every slot.
+fn place_by_eviction(layout: &mut Layout<'_>, first: u32) -> bool {
+    let mut original_nodes = BTreeMap::from([(first, NOWHERE)]);
+    let mut waiting = alloc::vec![first];
+
+    while let Some(slot) = waiting.pop() {
+        let service = layout.service_of(slot);
+        if let Some(node) = best_deficit(layout, service).or_else(|| best_with_room(layout, service)) {
+            layout.set(slot, node);
+            continue;
+        }
+
+        let Some(node) = layout.deficits(service).next() else {
+            for (slot, node) in original_nodes {
+                layout.set(slot, node);
+            }
+            return false;
+        };
+        for evicted in evict(layout, slot, node) {
+            original_nodes.entry(evicted).or_insert(node);
+            waiting.push(evicted);
+        }
+    }
+
+    true
+}
+
+/// Puts a slot on a node with a deficit, and returns the node's surplus slots that no longer fit.
+fn evict(layout: &mut Layout<'_>, slot: u32, node: u16) -> Vec<u32> {
+    // The surplus is chosen and put back in the same order as in `keep_tasks`.
+    let mut surplus = Vec::new();
+    for other in layout.slots[usize::from(node)].clone().into_iter().rev() {
+        let is_on_target = layout.target.slots.node[other as usize] == node;
+        if !is_on_target && layout.count(layout.service_of(other), node).has_surplus() {
+            layout.set(other, NOWHERE);
+            surplus.push(other);
+        }
+    }
+    layout.set(slot, node);
+
+    let mut evicted = Vec::new();
+    for other in surplus.into_iter().rev() {
+        if layout.has_room(layout.service_of(other), node) {
+            layout.set(other, node);
+        } else {
+            evicted.push(other);
+        }
+    }
+    evicted
+}

@@ -1,0 +1,49 @@
+//! Tests which service holds an HTTPS route.
+
+use shoal_cluster::intent::model::service::https::{HTTPS_FORMAT, HTTPS_LABEL};
+use shoal_cluster::plan::https::HttpsError;
+
+use super::*;
+
+fn routed(name: &str, label: &str) -> ServiceSpec {
+    let mut spec = spec(name, 1);
+    spec.labels.insert(HTTPS_LABEL.to_owned(), label.to_owned());
+    spec
+}
+
+fn holders(world: &mut World, node: usize) -> Vec<ServiceId> {
+    world.views(node).https.holders().map(|(_, claim)| claim.service).collect()
+}
+
+#[test]
+fn earlier_claim_wins_and_both_services_stay_updatable() {
+    let mut world = settled();
+    world.side = BTreeSet::from([2]);
+    let first = create(&mut world, 2, routed("first", "a.test:80")).unwrap();
+    world.run(Duration::from_secs(1));
+    let second = create(&mut world, 1, routed("second", "a.test:81")).unwrap();
+
+    world.side.clear();
+    world.run_until("all agree", World::agreed);
+    for id in [second, first] {
+        update(&mut world, 2, id, |spec| spec.replicas = 2).unwrap();
+    }
+    world.run_until("all agree", World::agreed);
+    assert_eq!([0, 1, 2].map(|node| holders(&mut world, node)), [[first]; 3]);
+
+    let refused = create(&mut world, 0, routed("third", "A.test/:82")).unwrap_err();
+    assert!(matches!(refused, CommandError::Https(HttpsError::RouteTaken { .. })), "{refused}");
+
+    update(&mut world, 0, first, |spec| spec.labels.clear()).unwrap();
+    assert_eq!(holders(&mut world, 0), [second]);
+}
+
+#[test]
+fn routes_wait_for_their_format() {
+    let mut world = World::tuned(2, |config| config.meta.wire_version = HTTPS_FORMAT - 1);
+    world.run_until("all agree", World::agreed);
+
+    let refused = create(&mut world, 0, routed("web", "a.test:80")).unwrap_err();
+    assert!(matches!(refused, CommandError::FormatBehind { needs: HTTPS_FORMAT, .. }), "{refused}");
+    create(&mut world, 0, publishing("proxy", 443)).unwrap();
+}

@@ -1,0 +1,133 @@
+//! Tests which tasks move when a node fails, is drained, returns or flaps.
+
+#![allow(clippy::unwrap_used, reason = "a panic fails the test")]
+
+mod support;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_cluster::intent::model::node::{Availability, NodeSpec};
+use shoal_cluster::wire::extension::FORMAT;
+use shoal_cluster::{Command, TaskId};
+use support::{World, node_id, spec};
+
+const TASKS: usize = 24;
+/// Longer than the rebalance delay plus all moves.
+const SETTLE: Duration = Duration::from_secs(60);
+
+/// Returns three stable nodes that run twelve services with one to three replicas.
+fn cluster() -> World {
+    let mut world = World::tuned(3, |config| config.meta.wire_version = FORMAT);
+    world.run_until("the newest format is in force", |world| {
+        (0..3).all(|node| world.views(node).upgrade.in_force == FORMAT) && world.agreed()
+    });
+
+    for number in 0..12 {
+        world.apply(0, Command::CreateService(spec(&format!("s{number}"), number % 3 + 1))).unwrap();
+    }
+    world.run(SETTLE);
+    assert_eq!(tasks(&world, &[0, 1, 2]).len(), TASKS);
+    world
+}
+
+fn tasks(world: &World, nodes: &[usize]) -> BTreeSet<TaskId> {
+    nodes.iter().flat_map(|node| world.nodes[*node].containers.keys().copied()).collect()
+}
+
+fn power_off(world: &mut World, node: usize) {
+    world.crash(node);
+    world.nodes[node].containers.clear();
+}
+
+fn set_availability(world: &mut World, node: usize, availability: Availability) {
+    let node = node_id(node);
+    let version = world.core(0).intent().nodes().get(&node).map_or(0, |current| current.index);
+    let spec = NodeSpec { availability, ..NodeSpec::default() };
+    world.apply(0, Command::UpdateNode { node, version, spec }).unwrap();
+}
+
+/// Takes node 2 away, and checks that the others keep their tasks and start the missing ones.
+fn lose_node(world: &mut World, remove: impl FnOnce(&mut World)) -> BTreeSet<TaskId> {
+    let before = tasks(world, &[0, 1]);
+    remove(world);
+    world.run(SETTLE);
+
+    let after = tasks(world, &[0, 1]);
+    assert_eq!(after.len(), TASKS);
+    assert!(before.is_subset(&after), "{} healthy tasks were replaced", before.difference(&after).count());
+    after
+}
+
+/// Checks that node 2 gets its share after the delay, and that no other task is replaced.
+fn gets_its_share(world: &mut World, before: &BTreeSet<TaskId>) {
+    world.run(Duration::from_secs(25));
+    assert_eq!(tasks(world, &[0, 1, 2]), *before, "tasks have moved before the delay");
+
+    world.run(SETTLE);
+    assert_eq!(tasks(world, &[0, 1, 2]).len(), TASKS);
+    assert!(tasks(world, &[2]).len() >= 6, "the node has {} tasks", tasks(world, &[2]).len());
+    assert!(tasks(world, &[0, 1]).is_subset(before), "tasks have moved between the other nodes");
+}
+
+#[test]
+fn failure_and_return_move_only_one_nodes_share() {
+    let mut world = cluster();
+    let before = lose_node(&mut world, |world| power_off(world, 2));
+
+    world.start(2);
+    gets_its_share(&mut world, &before);
+}
+
+#[test]
+fn drain_and_return_move_only_one_nodes_share() {
+    let mut world = cluster();
+    let before = lose_node(&mut world, |world| set_availability(world, 2, Availability::Drain));
+
+    set_availability(&mut world, 2, Availability::Active);
+    gets_its_share(&mut world, &before);
+}
+
+#[test]
+fn node_that_keeps_crashing_gets_no_tasks() {
+    let mut world = cluster();
+    let before = lose_node(&mut world, |world| power_off(world, 2));
+
+    for _ in 0..5 {
+        world.start(2);
+        world.run(Duration::from_secs(20));
+        assert_eq!(tasks(&world, &[0, 1, 2]), before);
+        power_off(&mut world, 2);
+        world.run(Duration::from_secs(10));
+    }
+}
+
+#[test]
+fn node_that_keeps_losing_its_link_gets_no_tasks_back() {
+    let mut world = cluster();
+    let before = lose_node(&mut world, |world| world.side = BTreeSet::from([2]));
+
+    for _ in 0..5 {
+        world.side.clear();
+        world.run(Duration::from_secs(20));
+        assert_eq!(tasks(&world, &[0, 1, 2]), before);
+        world.side = BTreeSet::from([2]);
+        world.run(Duration::from_secs(20));
+    }
+
+    world.side.clear();
+    gets_its_share(&mut world, &before);
+}
+
+#[test]
+fn daemon_restarts_move_nothing_after_a_failure() {
+    let mut world = cluster();
+    let before = lose_node(&mut world, |world| power_off(world, 2));
+
+    for node in [0, 1] {
+        world.crash(node);
+        world.start(node);
+        world.run(SETTLE);
+    }
+    assert_eq!(tasks(&world, &[0, 1]), before);
+}

@@ -1,0 +1,98 @@
+//! Derives the routing table of this node's proxy from the views.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, SocketAddr};
+
+use ipnet::IpNet;
+use shoal_cluster::address::Addresses;
+use shoal_cluster::intent::model::service::Service;
+use shoal_cluster::intent::model::service::https::{Route, Target};
+use shoal_cluster::intent::model::service::network::Protocol;
+use shoal_cluster::reports::listening::Families;
+use shoal_cluster::view::TaskView;
+use shoal_cluster::{NodeId, ServiceId, Views};
+use shoal_proxy::{Table, Task};
+
+use super::certificates::with_schedule;
+use crate::network::labels;
+use crate::network::ports::tasks_of;
+
+/// If `awaits_keys` is set, the node passes its connections on as long as other nodes have certificates to serve.
+pub(super) fn of(own: &NodeId, views: &Views, awaits_keys: bool) -> Table {
+    let services: HashMap<ServiceId, &Service> = views.services.iter().map(|service| (service.id, service)).collect();
+    let mut table = Table {
+        own_address: node_address(views, own),
+        passing_nodes: views.blocks.keys().filter_map(|node| node_address(views, node)).collect(),
+        ..Table::default()
+    };
+
+    for (route, claim) in views.https.holders() {
+        let Some(service) = services.get(&claim.service) else { continue };
+        let labels = &service.spec.labels;
+        table.routes.push(shoal_proxy::Route {
+            host: route.host.clone(),
+            path: route.path.clone(),
+            service: service.spec.name.to_string(),
+            tasks: ready_tasks(own, views, service, route, claim.target),
+            allowed: labels::allowed(labels).map(shown),
+            trusted_proxies: shown(labels::trusted_proxies(labels)),
+            prefers_local: labels::prefers_local(labels),
+            is_sticky: labels::has_sessions(labels),
+        });
+
+        let lost = tasks_of(views, service.id).iter().filter(|task| !task.reachable);
+        table.unreachable.extend(lost.flat_map(|task| task.report.addresses.iter()));
+    }
+
+    let (up, down): (Vec<_>, Vec<_>) = views.members.iter().partition(|member| member.state.is_up());
+    table.unreachable.extend(down.iter().filter_map(|member| node_address(views, &member.id)));
+
+    let with_keys = up.iter().filter(|member| member.id != *own && views.terminates_tls(&member.id));
+    let with_keys: Vec<IpAddr> = with_keys.filter_map(|member| node_address(views, &member.id)).collect();
+    if !views.terminates_tls(own) || awaits_keys && !with_keys.is_empty() && has_certificates(views) {
+        table.pass_on_to = Some(with_keys);
+    }
+    table
+}
+
+fn has_certificates(views: &Views) -> bool {
+    with_schedule(views, |schedule| views.https.hosts().any(|host| schedule.serving(host).is_some()))
+}
+
+fn ready_tasks(own: &NodeId, views: &Views, service: &Service, route: &Route, target: Target) -> Vec<Task> {
+    let live = tasks_of(views, service.id).iter().filter(|task| !task.report.state.is_final());
+    let live: BTreeMap<Addresses, &TaskView> = live.map(|task| (task.report.addresses, task)).collect();
+    let is_local = |addresses: &Addresses| views.blocks.get(own).is_some_and(|own| own.contains(addresses.v6.into()));
+
+    let ready = views.names.services.get(service.spec.name.folded()).into_iter().flatten();
+    let tasks = ready.map(|addresses| {
+        let report = live.get(addresses).map(|task| &task.report);
+        let listeners = report.and_then(|report| views.listening.get(&report.id));
+        let target = report.and_then(|report| earlier_target(service, route, report.revision)).unwrap_or(target);
+
+        let is_v6_only = listeners.is_some_and(|all| all.families(Protocol::Tcp, target.port) == Families::V6);
+        let address = if is_v6_only { addresses.v6.into() } else { preferred(*addresses) };
+        Task { address: SocketAddr::new(address, target.port), h2c: target.h2c, is_local: is_local(addresses) }
+    });
+    tasks.collect()
+}
+
+/// Returns the target for a task of an earlier revision, because an update can change the port and the image together.
+fn earlier_target(service: &Service, route: &Route, revision: u64) -> Option<Target> {
+    let version =
+        service.history.iter().find(|version| version.revision == revision && revision != service.revision)?;
+    let routes = version.spec.https_routes().ok()?;
+    routes.into_iter().find(|(other, _)| other == route).map(|(_, target)| target)
+}
+
+fn node_address(views: &Views, node: &NodeId) -> Option<IpAddr> {
+    views.blocks.get(node).map(|block| preferred(block.node()))
+}
+
+fn preferred(addresses: Addresses) -> IpAddr {
+    addresses.v4.map_or(addresses.v6.into(), IpAddr::from)
+}
+
+fn shown(networks: Vec<IpNet>) -> Vec<String> {
+    networks.iter().map(IpNet::to_string).collect()
+}

@@ -1,0 +1,242 @@
+//! The connections to one task.
+//!
+//! Only routes and open requests keep a [`Backend`] alive. When a task leaves the table, its connections therefore
+//! close as soon as its last request ends. The task's node waits for that before it stops the task.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use hyper::body::Incoming;
+use hyper::client::conn::{TrySendError, http1, http2};
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
+
+use crate::body::RequestBody;
+use crate::limits::{HEAD_BYTES_MAX, STREAM_WINDOW_BYTES, STREAMS_MAX};
+use crate::workers;
+
+/// How long other tasks are preferred after a failure.
+const AVOID: Duration = Duration::from_secs(3);
+/// How long an unused connection stays open.
+pub(crate) const IDLE_MAX: Duration = Duration::from_secs(30);
+/// A request that cannot be sent twice avoids connections that have been idle for longer, because the task may be
+/// closing them at this moment. Common servers do that after two to five seconds.
+const FRESH: Duration = Duration::from_secs(1);
+/// The maximum number of idle HTTP/1.1 connections of one worker to one task.
+const IDLE_CONNECTIONS_MAX: usize = 256;
+
+pub(crate) struct Backend {
+    pub(crate) address: SocketAddr,
+    /// One pool for each worker.
+    pools: Box<[Mutex<Pool>]>,
+    open_requests: AtomicU64,
+    failed: Mutex<Option<Instant>>,
+    aborted: CancellationToken,
+}
+
+#[derive(Default)]
+struct Pool {
+    /// The idle connections with the time of their last use, oldest first.
+    http1: Vec<(http1::SendRequest<RequestBody>, Instant)>,
+    http2: Vec<(Multiplexed, Instant)>,
+}
+
+#[derive(Clone)]
+struct Multiplexed {
+    sender: http2::SendRequest<RequestBody>,
+    /// The pool and each open stream hold one reference.
+    users: Arc<()>,
+}
+
+enum Sender {
+    Http1(http1::SendRequest<RequestBody>),
+    Http2(Multiplexed),
+}
+
+/// The use of a task by one request. Dropping it returns the connection to the pool.
+pub(crate) struct Lease {
+    pub(crate) backend: Arc<Backend>,
+    sender: Option<Sender>,
+    /// Whether the connection was taken from the pool.
+    pub(crate) is_reused: bool,
+}
+
+impl Backend {
+    pub(crate) fn new(address: SocketAddr, workers: usize) -> Self {
+        Self {
+            address,
+            pools: (0..workers).map(|_| Mutex::default()).collect(),
+            open_requests: AtomicU64::new(0),
+            failed: Mutex::new(None),
+            aborted: CancellationToken::new(),
+        }
+    }
+
+    pub(crate) fn open_requests(&self) -> u64 {
+        self.open_requests.load(Relaxed)
+    }
+
+    /// Returns the time of the last failure, if other tasks should still be preferred.
+    pub(crate) fn recent_failure(&self, now: Instant) -> Option<Instant> {
+        self.failed.lock().filter(|failed| now.saturating_duration_since(*failed) < AVOID)
+    }
+
+    pub(crate) fn record_failure(&self) {
+        *self.failed.lock() = Some(Instant::now());
+    }
+
+    /// Closes all connections, including those with open requests.
+    pub(crate) fn abort(&self) {
+        self.aborted.cancel();
+    }
+
+    /// Runs `work` until it completes or the task's connections are aborted.
+    pub(crate) fn until_aborted<F: Future>(&self, work: F) -> impl Future<Output = Option<F::Output>> + use<F> {
+        self.aborted.clone().run_until_cancelled_owned(work)
+    }
+
+    pub(crate) fn close_idle(&self, now: Instant) {
+        let is_recent = |used: &Instant| now.saturating_duration_since(*used) < IDLE_MAX;
+        for pool in &self.pools {
+            let mut pool = pool.lock();
+            pool.http1.retain(|(sender, used)| is_recent(used) && !sender.is_closed());
+            pool.http2.retain(|(connection, used)| is_recent(used) || connection.streams() > 0);
+        }
+    }
+
+    fn pool(&self) -> parking_lot::MutexGuard<'_, Pool> {
+        self.pools[workers::index()].lock()
+    }
+
+    fn put_back(&self, sender: http1::SendRequest<RequestBody>) {
+        let mut pool = self.pool();
+        if pool.http1.len() < IDLE_CONNECTIONS_MAX {
+            pool.http1.push((sender, Instant::now()));
+        }
+    }
+
+    async fn connect(&self, h2c: bool) -> io::Result<Sender> {
+        let stream = TcpStream::connect(self.address).await?;
+        tune(&stream)?;
+        let stream = TokioIo::new(stream);
+
+        if !h2c {
+            let mut builder = http1::Builder::new();
+            builder.max_buf_size(HEAD_BYTES_MAX);
+            let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
+            tokio::spawn(self.until_aborted(connection.with_upgrades()));
+            return Ok(Sender::Http1(sender));
+        }
+
+        // Clients share this connection, so one slow client must not be able to use up its window.
+        let mut builder = http2::Builder::new(AbortableExecutor(self.aborted.clone()));
+        builder.initial_stream_window_size(STREAM_WINDOW_BYTES).max_header_list_size(HEAD_BYTES_MAX as u32);
+        builder.initial_connection_window_size(STREAM_WINDOW_BYTES * STREAMS_MAX);
+        let (sender, connection) = builder.handshake(stream).await.map_err(io::Error::other)?;
+        tokio::spawn(connection);
+
+        let connection = Multiplexed { sender, users: Arc::default() };
+        self.pool().http2.push((connection.clone(), Instant::now()));
+        Ok(Sender::Http2(connection))
+    }
+}
+
+/// hyper drives an HTTP/2 connection in a task that it spawns itself, which must also end on an abort.
+#[derive(Clone)]
+struct AbortableExecutor(CancellationToken);
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for AbortableExecutor {
+    fn execute(&self, work: F) {
+        TokioExecutor::new().execute(self.0.clone().run_until_cancelled_owned(work));
+    }
+}
+
+impl Multiplexed {
+    fn streams(&self) -> usize {
+        Arc::strong_count(&self.users) - 1
+    }
+}
+
+impl Pool {
+    fn take_http1(&mut self, is_repeatable: bool, now: Instant) -> Option<Sender> {
+        let is_usable = |(_, used): &mut (_, Instant)| is_repeatable || now.saturating_duration_since(*used) < FRESH;
+        std::iter::from_fn(|| self.http1.pop_if(is_usable))
+            .find(|(sender, _)| sender.is_ready())
+            .map(|(sender, _)| Sender::Http1(sender))
+    }
+
+    fn share_http2(&mut self, now: Instant) -> Option<Sender> {
+        self.http2.retain(|(connection, _)| !connection.sender.is_closed());
+        let (connection, used) = self.http2.iter_mut().find(|(one, _)| one.streams() < STREAMS_MAX as usize)?;
+        *used = now;
+        Some(Sender::Http2(connection.clone()))
+    }
+}
+
+impl Lease {
+    pub(crate) fn new(backend: &Arc<Backend>) -> Self {
+        backend.open_requests.fetch_add(1, Relaxed);
+        Self { backend: Arc::clone(backend), sender: None, is_reused: false }
+    }
+
+    /// Takes an open connection from the pool. Returns `false` if there is none.
+    pub(crate) fn reuse(&mut self, h2c: bool, is_repeatable: bool, now: Instant) -> bool {
+        let mut pool = self.backend.pool();
+        self.sender = if h2c { pool.share_http2(now) } else { pool.take_http1(is_repeatable, now) };
+        self.is_reused = self.sender.is_some();
+        self.is_reused
+    }
+
+    /// Opens a new connection. Returns `false` if that fails.
+    pub(crate) async fn connect(&mut self, h2c: bool, limit: Duration) -> bool {
+        let connected = tokio::time::timeout(limit, self.backend.until_aborted(self.backend.connect(h2c))).await;
+        self.sender = connected.ok().flatten().and_then(Result::ok);
+        self.sender.is_some()
+    }
+
+    pub(crate) async fn send(
+        &mut self,
+        request: Request<RequestBody>,
+    ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
+        match self.sender.as_mut().expect("the lease has a connection") {
+            Sender::Http1(sender) => sender.try_send_request(request).await,
+            Sender::Http2(connection) => connection.sender.try_send_request(request).await,
+        }
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.backend.open_requests.fetch_sub(1, Relaxed);
+
+        let Some(Sender::Http1(mut sender)) = self.sender.take() else { return };
+        if sender.is_ready() {
+            self.backend.put_back(sender);
+        } else if !sender.is_closed() {
+            // The connection has not noticed the end of the response yet, or is still sending the request.
+            let backend = Arc::downgrade(&self.backend);
+            tokio::spawn(async move {
+                if sender.ready().await.is_ok()
+                    && let Some(backend) = backend.upgrade()
+                {
+                    backend.put_back(sender);
+                }
+            });
+        }
+    }
+}
+
+/// Disables Nagle's algorithm, and lets the kernel close the connection if the peer has been gone for a minute.
+pub(crate) fn tune(stream: &TcpStream) -> io::Result<()> {
+    let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(30)).with_interval(Duration::from_secs(10));
+    stream.set_nodelay(true)?;
+    SockRef::from(stream).set_tcp_keepalive(&keepalive.with_retries(3))
+}

@@ -1,0 +1,210 @@
+//! Finds the route of a request, and chooses one of its tasks.
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Weak};
+use std::time::Instant;
+
+use ipnet::IpNet;
+
+use crate::backend::Backend;
+use crate::metrics::Counters;
+use crate::table::{self, Table};
+use crate::workers::Rotation;
+
+/// A [`Table`] that is prepared for lookups.
+#[derive(Default)]
+pub(crate) struct Routing {
+    /// The routes of each host, with the longest path first.
+    hosts: HashMap<String, Vec<Arc<Route>>>,
+    /// The trusted proxies of all routes.
+    pub(crate) trusted_proxies: Networks,
+    /// The nodes that terminate TLS, if this node does not. The ports of their addresses are not used.
+    pub(crate) pass_on_to: Option<Vec<Arc<Backend>>>,
+    pub(crate) own_address: Option<IpAddr>,
+    pub(crate) passing_nodes: BTreeSet<IpAddr>,
+    pub(crate) counters: HashMap<String, Arc<Counters>>,
+    /// The tasks in the table, and the earlier tasks that still have requests.
+    backends: HashMap<SocketAddr, Weak<Backend>>,
+}
+
+pub(crate) struct Route {
+    /// The host and the path.
+    pub(crate) key: Arc<(String, String)>,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) allowed: Option<Networks>,
+    pub(crate) trusted_proxies: Networks,
+    targets: Vec<Target>,
+    prefers_local: bool,
+    is_sticky: bool,
+    rotation: Rotation,
+}
+
+pub(crate) struct Target {
+    pub(crate) backend: Arc<Backend>,
+    pub(crate) h2c: bool,
+    is_local: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Networks(Vec<IpNet>);
+
+impl Networks {
+    fn parse<'a>(networks: impl IntoIterator<Item = &'a String>) -> Self {
+        Self(networks.into_iter().filter_map(|network| network.parse().ok()).collect())
+    }
+
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+        self.0.iter().any(|network| network.contains(&address))
+    }
+}
+
+impl Routing {
+    /// Returns the routing for a new table. It shares the counters and the open connections with this one.
+    pub(crate) fn next(&self, table: Table, workers: usize) -> Self {
+        let trusted: BTreeSet<&String> = table.routes.iter().flat_map(|route| &route.trusted_proxies).collect();
+        let mut next = Self {
+            trusted_proxies: Networks::parse(trusted),
+            own_address: table.own_address,
+            passing_nodes: table.passing_nodes,
+            ..Self::default()
+        };
+
+        for backend in self.backends() {
+            if table.unreachable.contains(&backend.address.ip()) {
+                backend.abort();
+            } else {
+                next.backends.insert(backend.address, Arc::downgrade(&backend));
+            }
+        }
+
+        let node = |address| next.backend(SocketAddr::new(address, 0), workers);
+        next.pass_on_to = table.pass_on_to.map(|nodes| nodes.into_iter().map(node).collect());
+
+        for route in table.routes {
+            let counters = self.counters.get(&route.service).cloned().unwrap_or_default();
+            let counters = Arc::clone(next.counters.entry(route.service.clone()).or_insert(counters));
+            next.add(route, counters, workers);
+        }
+        for routes in next.hosts.values_mut() {
+            routes.sort_by_key(|route| Reverse(route.key.1.len()));
+        }
+        next
+    }
+
+    fn add(&mut self, route: table::Route, counters: Arc<Counters>, workers: usize) {
+        let mut targets = Vec::new();
+        for task in route.tasks {
+            let backend = self.backend(task.address, workers);
+            targets.push(Target { backend, h2c: task.h2c, is_local: task.is_local });
+        }
+
+        self.hosts.entry(route.host.clone()).or_default().push(Arc::new(Route {
+            key: Arc::new((route.host, route.path)),
+            counters,
+            allowed: route.allowed.as_ref().map(Networks::parse),
+            trusted_proxies: Networks::parse(&route.trusted_proxies),
+            targets,
+            prefers_local: route.prefers_local,
+            is_sticky: route.is_sticky,
+            rotation: Rotation::default(),
+        }));
+    }
+
+    fn backend(&mut self, address: SocketAddr, workers: usize) -> Arc<Backend> {
+        let known = self.backends.entry(address).or_default();
+        let backend = known.upgrade().unwrap_or_else(|| Arc::new(Backend::new(address, workers)));
+        *known = Arc::downgrade(&backend);
+        backend
+    }
+
+    pub(crate) fn backends(&self) -> impl Iterator<Item = Arc<Backend>> {
+        self.backends.values().filter_map(Weak::upgrade)
+    }
+
+    pub(crate) fn has_host(&self, host: &str) -> bool {
+        self.hosts.contains_key(host)
+    }
+
+    /// Returns the route with the longest prefix of whole path segments.
+    pub(crate) fn find(&self, host: &str, path: &str) -> Option<&Arc<Route>> {
+        let matches = |route: &&Arc<Route>| {
+            let is_boundary = |rest: &str| rest.is_empty() || rest.starts_with('/');
+            let (_, prefix) = &*route.key;
+            prefix.is_empty() || path.strip_prefix(prefix).is_some_and(is_boundary)
+        };
+        self.hosts.get(host)?.iter().find(matches)
+    }
+}
+
+impl Route {
+    /// Chooses the task with the fewest open requests. A task that has just failed is chosen last.
+    pub(crate) fn choose(&self, client: IpAddr, failed: Option<SocketAddr>, now: Instant) -> Option<&Target> {
+        let rank = |target: &&Target| {
+            let backend = &target.backend;
+            // Rendezvous hashing, so that all nodes choose the same task.
+            let hash = || BuildHasherDefault::<DefaultHasher>::default().hash_one((client, backend.address));
+            let order = if self.is_sticky { hash() } else { backend.open_requests() };
+            (
+                backend.recent_failure(now),
+                failed == Some(backend.address),
+                self.prefers_local && !target.is_local,
+                order,
+            )
+        };
+        self.rotation.next(&self.targets).min_by_key(rank)
+    }
+}
+
+/// Returns a path as servers may understand it, so that another spelling cannot avoid a route. It decodes characters
+/// that need no percent-encoding, and removes empty segments and the parameters that follow a semicolon.
+///
+/// Returns `None` if the path has a `.` or `..` segment, because a task could resolve it to a path outside its route.
+pub(crate) fn normalize(path: &str) -> Option<Cow<'_, str>> {
+    if !path.contains(['%', ';', '\\']) && !path.contains("//") && !path.contains("/.") {
+        return Some(Cow::Borrowed(path));
+    }
+
+    let mut normal = String::new();
+    for segment in decode(path).split(['/', '\\']).filter_map(|segment| segment.split(';').next()) {
+        match segment {
+            "." | ".." => return None,
+            "" => {}
+            _ => normal.extend(["/", segment]),
+        }
+    }
+    Some(Cow::Owned(normal))
+}
+
+fn decode(path: &str) -> String {
+    let mut parts = path.split('%');
+    let mut decoded = parts.next().unwrap_or_default().to_owned();
+
+    for part in parts {
+        let byte = part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        match byte.filter(|byte| byte.is_ascii_alphanumeric() || b"-._~/\\".contains(byte)) {
+            Some(byte) => {
+                decoded.push(char::from(byte));
+                decoded.push_str(&part[2..]);
+            }
+            None => decoded.extend(["%", part]),
+        }
+    }
+    decoded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spellings_of_a_path_are_equal() {
+        for path in ["/admin/x", "//admin//x", "/admin;a=b/x", "/%61dmin%2fx", "/admin\\x"] {
+            assert_eq!(normalize(path).unwrap(), "/admin/x", "{path}");
+        }
+        assert_eq!(normalize("/.well-known/a%20b%").unwrap(), "/.well-known/a%20b%");
+    }
+}

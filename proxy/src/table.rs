@@ -1,0 +1,50 @@
+//! The routing table, as the daemon passes it to the proxy.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+/// Everything that the proxy knows about the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Table {
+    pub routes: Vec<Route>,
+    /// If this is set, the proxy does not terminate TLS but passes each connection on to one of these nodes.
+    pub pass_on_to: Option<Vec<IpAddr>>,
+    /// The address at which this node accepts connections that other nodes pass on.
+    pub own_address: Option<IpAddr>,
+    /// The addresses of the nodes that may pass connections on, and may therefore state a client's address.
+    pub passing_nodes: BTreeSet<IpAddr>,
+    /// The addresses of the nodes that are down, and of their tasks. Their connections are closed.
+    pub unreachable: BTreeSet<IpAddr>,
+}
+
+/// A host name and path prefix, and the tasks that serve it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Route {
+    /// The host name in lower case.
+    pub host: String,
+    /// The path prefix without a trailing slash. It is empty for the whole host.
+    pub path: String,
+    /// The name under which requests are counted.
+    pub service: String,
+    pub tasks: Vec<Task>,
+    /// The networks from which clients may connect, or `None` if all may.
+    pub allowed: Option<Vec<String>>,
+    /// The networks of the proxies whose `X-Forwarded-*` headers are kept.
+    pub trusted_proxies: Vec<String>,
+    /// Whether tasks on this node are preferred.
+    pub prefers_local: bool,
+    /// Whether all requests from one client address go to the same task.
+    pub is_sticky: bool,
+}
+
+/// A task that is ready for requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Task {
+    pub address: SocketAddr,
+    /// Whether the task expects HTTP/2 without TLS instead of HTTP/1.1.
+    pub h2c: bool,
+    /// Whether the task runs on this node.
+    pub is_local: bool,
+}

@@ -1,0 +1,285 @@
+//! Tests a running proxy on the loopback interface with clients and tasks that misbehave.
+//!
+//! The client is a trusted proxy that has terminated TLS itself, so most tests can use plain text.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
+use std::thread;
+use std::time::Duration;
+
+use crate::{Limits, Proxy, Route, Scheme, Table, Task};
+
+const HEADERS: &str = "Host: app.test\r\nX-Forwarded-Proto: https\r\n";
+const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+const SHORT: Duration = Duration::from_millis(400);
+/// The time after which a test concludes that the proxy will not close a connection.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+struct Running {
+    proxy: Proxy,
+    http: SocketAddr,
+    https: SocketAddr,
+}
+
+/// A task that counts the requests whose head it has received.
+struct Server {
+    address: SocketAddr,
+    requests: Arc<AtomicUsize>,
+}
+
+fn listen() -> (TcpListener, SocketAddr) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    (listener, address)
+}
+
+/// Starts a task that calls `respond` after the head of a connection's first request, and then closes the connection.
+fn server(respond: fn(&mut TcpStream)) -> Server {
+    let (listener, address) = listen();
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&requests);
+
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let counter = Arc::clone(&counter);
+            thread::spawn(move || {
+                if BufReader::new(&stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {
+                    counter.fetch_add(1, SeqCst);
+                    respond(&mut stream);
+                }
+            });
+        }
+    });
+    Server { address, requests }
+}
+
+fn healthy() -> Server {
+    server(|stream| {
+        stream.write_all(OK.as_bytes()).unwrap();
+        stream.shutdown(std::net::Shutdown::Write).unwrap();
+        let _ = stream.read_to_end(&mut Vec::new());
+    })
+}
+
+fn silent() -> Server {
+    server(|stream| drop(stream.read_to_end(&mut Vec::new())))
+}
+
+fn table(tasks: &[SocketAddr]) -> Table {
+    let route = Route {
+        host: "app.test".to_owned(),
+        service: "app".to_owned(),
+        tasks: tasks.iter().map(|address| Task { address: *address, h2c: false, is_local: false }).collect(),
+        trusted_proxies: vec!["127.0.0.1/32".to_owned()],
+        ..Route::default()
+    };
+    Table { routes: vec![route], ..Table::default() }
+}
+
+fn start(tasks: &[SocketAddr], limits: Limits) -> Running {
+    let proxy = Proxy::start(1, limits).unwrap();
+    proxy.set_table(table(tasks));
+
+    let (plain, http) = listen();
+    let (secure, https) = listen();
+    proxy.listen([(Scheme::Http, plain), (Scheme::Https, secure)].into()).unwrap();
+    Running { proxy, http, https }
+}
+
+fn send(address: SocketAddr, request: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    // The proxy may close the connection before it has read an invalid request.
+    let _ = stream.write_all(request.as_bytes());
+    stream
+}
+
+/// Returns all that the proxy sends until it closes the connection.
+fn rest(mut stream: TcpStream) -> String {
+    let mut received = Vec::new();
+    if let Err(error) = stream.read_to_end(&mut received) {
+        assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "the connection is still open");
+    }
+    String::from_utf8_lossy(&received).into_owned()
+}
+
+fn request(method: &str, body: &str) -> String {
+    format!("{method} / HTTP/1.1\r\n{HEADERS}Connection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len())
+}
+
+fn status(running: &Running, request: &str) -> String {
+    rest(send(running.http, request)).chars().skip(9).take(3).collect()
+}
+
+fn wait_until(condition: impl Fn() -> bool) {
+    let started = std::time::Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < PATIENCE);
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn ambiguous_requests_reach_no_task() {
+    let task = healthy();
+    let running = start(&[task.address], Limits::default());
+
+    for headers in [
+        "Content-Length: 5\r\nTransfer-Encoding: chunked",
+        "Transfer-Encoding: chunked\r\nContent-Length: 5",
+        "Content-Length: 5\r\nContent-Length: 6",
+        "Content-Length: +5",
+        "Transfer-Encoding: gzip, chunked",
+        "Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked",
+        "Transfer-Encoding : chunked",
+        "Folded: a\r\n b",
+        "Host: other.test",
+    ] {
+        let request = format!("POST / HTTP/1.1\r\n{HEADERS}{headers}\r\n\r\n0\r\n\r\n");
+        assert_eq!(status(&running, &request), "400", "{headers}");
+    }
+    for target in ["http://other.test/", "/a/../b", "/a/%2e%2E/b", "/a/..;/b"] {
+        assert_eq!(status(&running, &format!("GET {target} HTTP/1.1\r\n{HEADERS}\r\n")), "400", "{target}");
+    }
+    let large = format!("GET / HTTP/1.1\r\n{HEADERS}Large: {}\r\n\r\n", "x".repeat(200_000));
+    assert!(["431", ""].contains(&status(&running, &large).as_str()));
+
+    assert_eq!(task.requests.load(SeqCst), 0);
+    assert_eq!(status(&running, &request("POST", "a")), "200");
+}
+
+#[test]
+fn slow_and_idle_clients_are_disconnected() {
+    let limits = Limits { first_request: SHORT, idle: SHORT, stall: SHORT, ..Limits::default() };
+    let running = start(&[silent().address], limits);
+
+    assert_eq!(rest(send(running.https, "")), "");
+    assert_eq!(rest(send(running.http, "GET / HTTP/1.1\r\nHost")), "");
+    assert!(rest(send(running.http, "GET / HTTP/1.1\r\nHost: app.test\r\n\r\n")).contains(" 308 "));
+    assert_eq!(status(&running, &format!("POST / HTTP/1.1\r\n{HEADERS}Content-Length: 9\r\n\r\nhalf")), "408");
+}
+
+#[test]
+fn client_that_does_not_read_is_disconnected() {
+    let endless = server(|stream| {
+        stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").unwrap();
+        while stream.write_all(&[0; 4_096]).is_ok() {}
+    });
+    let running = start(&[endless.address], Limits { stall: SHORT, ..Limits::default() });
+
+    let _client = send(running.http, &request("GET", ""));
+    wait_until(|| endless.requests.load(SeqCst) == 1);
+    wait_until(|| running.proxy.connections() == 0);
+}
+
+#[test]
+fn slow_task_is_not_a_timeout() {
+    let slow = server(|stream| {
+        thread::sleep(3 * SHORT);
+        stream.write_all(OK.as_bytes()).unwrap();
+    });
+    let running = start(&[slow.address], Limits { idle: SHORT, stall: SHORT, ..Limits::default() });
+    assert_eq!(status(&running, &request("GET", "")), "200");
+}
+
+#[test]
+fn connections_of_one_client_are_limited() {
+    let running = start(&[], Limits { connections_per_client: 1, first_request: 2 * PATIENCE, ..Limits::default() });
+    running.proxy.set_table(Table::default());
+
+    let first = send(running.http, "");
+    wait_until(|| running.proxy.connections() == 1);
+    assert_eq!(status(&running, &request("GET", "")), "");
+
+    drop(first);
+    wait_until(|| running.proxy.connections() == 0);
+    assert_eq!(status(&running, &request("GET", "")), "404");
+}
+
+#[test]
+fn refused_request_goes_to_another_task() {
+    let closed = SocketAddr::from(([127, 0, 0, 1], 0));
+    let running = start(&[closed, healthy().address], Limits::default());
+
+    assert_eq!(status(&running, &request("POST", "a")), "200");
+    assert_eq!(running.proxy.metrics()["app"].retries, 1);
+}
+
+#[test]
+fn only_safe_requests_are_sent_twice() {
+    for (method, body, expected) in [("GET", "", "200"), ("POST", "", "502"), ("PUT", "a", "502")] {
+        let good = healthy();
+        let running = start(&[server(|_| {}).address, good.address], Limits::default());
+
+        assert_eq!(status(&running, &request(method, body)), expected, "{method}");
+        assert_eq!(good.requests.load(SeqCst), usize::from(expected == "200"), "{method}");
+    }
+}
+
+#[test]
+fn request_waits_for_a_task() {
+    let running = start(&[], Limits { wait_for_task: SHORT, ..Limits::default() });
+    assert_eq!(status(&running, &request("POST", "a")), "503");
+
+    let running = start(&[], Limits::default());
+    let client = send(running.http, &request("POST", "a"));
+    thread::sleep(SHORT);
+    running.proxy.set_table(table(&[healthy().address]));
+    assert!(rest(client).ends_with("ok"));
+}
+
+#[test]
+fn request_to_an_unreachable_task_is_repeated() {
+    let lost = silent();
+    let running = start(&[lost.address], Limits::default());
+    let client = send(running.http, &request("GET", ""));
+    wait_until(|| lost.requests.load(SeqCst) == 1);
+
+    running.proxy.set_table(Table { unreachable: [lost.address.ip()].into(), ..table(&[healthy().address]) });
+    assert!(rest(client).ends_with("ok"));
+}
+
+#[test]
+fn open_requests_of_one_client_are_limited() {
+    let task = silent();
+    let running = start(&[], Limits { requests_per_client: 1, ..Limits::default() });
+    running.proxy.set_table(Table::default());
+
+    // A connection keeps its limits if its address is trusted later.
+    let [mut first, mut second] = ["", ""].map(|nothing| send(running.http, nothing));
+    wait_until(|| running.proxy.connections() == 2);
+    running.proxy.set_table(table(&[task.address]));
+
+    first.write_all(request("GET", "").as_bytes()).unwrap();
+    wait_until(|| task.requests.load(SeqCst) == 1);
+    second.write_all(request("GET", "").as_bytes()).unwrap();
+    assert!(rest(second).contains(" 429 "));
+}
+
+#[test]
+fn client_cannot_hide_behind_a_trusted_proxy() {
+    let running = start(&[], Limits::default());
+    let mut table = table(&[healthy().address]);
+    table.routes[0].allowed = Some(vec!["127.0.0.0/8".to_owned(), "192.0.2.1/32".to_owned()]);
+    running.proxy.set_table(table);
+
+    for (chain, expected) in
+        [("é, 192.0.2.9", "403"), ("192.0.2.1, 192.0.2.9:80", "403"), ("unknown", "403"), ("é, 192.0.2.1:80", "200")]
+    {
+        let request = format!("GET / HTTP/1.1\r\n{HEADERS}Connection: close\r\nX-Forwarded-For: {chain}\r\n\r\n");
+        assert_eq!(status(&running, &request), expected, "{chain}");
+    }
+}
+
+#[test]
+fn early_response_reaches_a_client_that_keeps_sending() {
+    let running = start(&[], Limits::default());
+    let mut client = send(running.http, "POST / HTTP/1.1\r\nHost: other.test\r\nContent-Length: 30000000\r\n\r\n");
+    client.write_all(&vec![0; 30_000_000]).unwrap();
+
+    let response = rest(client);
+    assert!(response.contains(" 404 ") && response.contains("connection: close"), "{response}");
+}

@@ -1,0 +1,58 @@
+//! Checks that nodes become stable, and that rebalancing respects each service's update parallelism.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use shoal_cluster::plan::placement::Amounts;
+use shoal_cluster::reports::stability::STABILITY_FORMAT;
+use shoal_cluster::{NodeId, ServiceId};
+
+use super::start_failures;
+use crate::world::World;
+
+/// Checks that every active node is stable. Until then, rebalancing may still begin.
+pub(super) fn check(world: &mut World) -> Result<(), String> {
+    for (index, core) in world.up().filter(|(_, core)| core.plan().version >= STABILITY_FORMAT) {
+        let inputs = core.plan().inputs();
+        if let Some(node) = inputs.nodes.iter().find(|node| node.active && !inputs.stability.contains_key(&node.id)) {
+            return Err(format!("node {index} does not consider {} stable", node.hostname));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that no service has more slots on the move than its parallelism allows. It applies after a node has joined
+/// or returned to a stable world. Services that reserve resources are skipped, because they may have to make room.
+pub(crate) fn respects_parallelism(world: &World, node: usize) -> Result<(), String> {
+    let Some(core) = world.nodes[node].core().filter(|core| core.plan().version >= STABILITY_FORMAT) else {
+        return Ok(());
+    };
+
+    let mut running: BTreeMap<(ServiceId, u32), BTreeSet<NodeId>> = BTreeMap::new();
+    for machine in world.nodes.iter().filter(|machine| machine.is_up()) {
+        for order in machine.containers.running() {
+            running.entry((order.service, order.slot)).or_default().insert(machine.id);
+        }
+    }
+
+    let inputs = core.plan().inputs();
+    for input in inputs.services.iter().filter(|input| input.moves_max.is_some()) {
+        let Some(service) = core.intent().service(&input.id) else { continue };
+        let limit = service.spec.update.parallelism as usize;
+        if limit == 0 || input.reserved != Amounts::default() || start_failures::is_affected(core, &input.id) {
+            continue;
+        }
+
+        // A task on a node that is not eligible moves as soon as it can.
+        let is_eligible = |id: &NodeId| inputs.nodes.iter().any(|at| at.id == *id && at.active && input.may_run_on(at));
+        let is_moving = |(slot, to): &(u32, NodeId)| {
+            running.get(&(input.id, *slot)).is_some_and(|nodes| !nodes.contains(to) && nodes.iter().all(is_eligible))
+        };
+        let moving = core.plan().assignments.slots(&input.id).filter(is_moving).count();
+        if moving > limit {
+            let name = &service.spec.name;
+            return Err(format!("rebalancing: {moving} slots of {name} move at once, but its parallelism is {limit}"));
+        }
+    }
+
+    Ok(())
+}

@@ -1,0 +1,44 @@
+//! Tests the HTTPS proxy on real nodes, with curl, h2load, grpcurl and aiohttp as clients.
+//!
+//! These tests need root and the tools from `scripts/install-test-tools`. They share one cluster, and the last tests
+//! stop its nodes.
+
+#![expect(clippy::print_stdout, reason = "these tests print their measurements")]
+
+#[path = "https/changes.rs"]
+mod changes;
+#[path = "https/clients.rs"]
+mod clients;
+#[allow(dead_code, reason = "other suites use the remaining helpers")]
+#[path = "support/hosts.rs"]
+mod hosts;
+#[path = "https/routing.rs"]
+mod routing;
+#[path = "https/site.rs"]
+mod site;
+#[allow(dead_code, reason = "other suites use the remaining helpers")]
+mod support;
+
+use std::process::ExitCode;
+
+use site::Site;
+use support::harness::{self, Test, named_by_function};
+
+const TESTS: &[(&str, Test<Site>)] = named_by_function![
+    routing::ports_open_only_for_routes,
+    routing::every_node_routes_by_host_and_path,
+    routing::only_trusted_proxies_can_name_the_client,
+    routing::bodies_are_streamed,
+    routing::grpc_streams_and_errors_arrive,
+    routing::requests_are_counted,
+    changes::proxy_is_unprivileged_and_is_restarted,
+    changes::slow_request_delays_the_stop_of_its_task,
+    changes::no_request_fails_in_an_update_a_drain_and_an_upgrade,
+    changes::no_request_fails_while_roles_change,
+    changes::last_node_serves_after_a_stop_and_a_power_loss,
+    changes::locked_manager_ends_its_proxy_when_it_stops,
+];
+
+fn main() -> ExitCode {
+    harness::run(TESTS, Site::create)
+}
