@@ -1,15 +1,19 @@
-//! Manages this node's volumes: directories that outlive the tasks that mount them.
+//! Manages this node's volumes: directories that outlive the tasks and containers that mount them.
 //!
-//! A named volume keeps its contents in `NAME/_data` and its metadata in `NAME/volume.json`. Anonymous volumes belong
-//! to one task and are stored in `.tasks/TASK/NUMBER`, which cannot collide because no volume name starts with a dot.
+//! A named volume keeps its contents in `NAME/_data` and its metadata in `NAME/volume.json`. The anonymous volumes of a
+//! task are stored in `.tasks/TASK/NUMBER`, which cannot collide because no volume name starts with a dot. The
+//! anonymous volumes of a standalone container are named volumes with a random name.
 //!
-//! The placement of volumes on nodes is part of the intent and is not handled here. All calls block.
+//! The placement of volumes on nodes is part of the intent and is not handled here. Synchronous calls block.
 
 pub mod copies;
+pub mod driver;
 pub mod gates;
 pub mod holds;
 pub mod inventory;
+pub mod local;
 pub mod plugins;
+pub mod references;
 pub mod staging;
 pub mod users;
 
@@ -17,16 +21,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 use serde::{Deserialize, Serialize};
 use shoal_cluster::TaskId;
-use shoal_cluster::intent::model::service::container::VolumeName;
-use shoal_containers::{Mount, MountSource, remove_tree};
+use shoal_cluster::intent::model::service::container::{VolumeName, VolumeOptions};
+use shoal_containers::{Mount, MountSource, Runtime, remove_tree};
 
-use self::plugins::{PluginConfig, Plugins};
+use self::plugins::{PluginConfig, PluginError, Plugins};
+use crate::store::file;
 use crate::sys::random::random;
 use shoal_api::timestamp::now_ms;
 
@@ -34,6 +39,10 @@ use shoal_api::timestamp::now_ms;
 const DATA: &str = "_data";
 /// The file with a volume's metadata.
 const METADATA: &str = "volume.json";
+/// The temporary file through which the metadata is replaced.
+const METADATA_DRAFT: &str = "volume.new";
+/// The prefix of directories that are being deleted.
+const DISCARDED: &str = ".removed-";
 /// The directory of anonymous volumes.
 const ANONYMOUS: &str = ".tasks";
 /// The directory in which imported archives are unpacked and snapshots are kept.
@@ -49,10 +58,13 @@ const VOLUMES_MAX: usize = 10_000;
 #[derive(Debug)]
 pub struct Volumes {
     directory: PathBuf,
-    /// Held while a volume is created or removed.
+    /// Held while a volume is created or removed, or its metadata changes.
     changes: Mutex<()>,
     pub gates: gates::Gates,
     pub plugins: Arc<Plugins>,
+    pub references: references::References,
+    /// The runtime of the standalone containers, which a snapshot pauses together with the tasks.
+    pub standalone_runtime: OnceLock<Runtime>,
 }
 
 /// A named volume.
@@ -71,6 +83,25 @@ pub struct About {
     /// The creation time by this node's clock, in milliseconds since the Unix epoch.
     pub created_ms: u64,
     pub labels: BTreeMap<String, String>,
+    /// Whether the volume is independent of any volume with the same name in the cluster.
+    pub is_local: bool,
+    /// The file system that a local volume mounts instead of its directory.
+    pub options: Option<VolumeOptions>,
+    /// The container for which this anonymous volume was created, until that container is removed.
+    pub owner: Option<String>,
+}
+
+impl About {
+    /// Returns the metadata of a volume that is created now.
+    pub fn new(labels: BTreeMap<String, String>) -> Self {
+        Self { created_ms: now_ms(), labels, ..Self::default() }
+    }
+
+    /// Returns the contents of the metadata file, unless they would be too large to be read again.
+    pub fn encode(&self) -> Result<Vec<u8>, VolumeError> {
+        let text = serde_json::to_vec_pretty(self).ok();
+        text.filter(|text| text.len() as u64 <= METADATA_BYTES_MAX).ok_or(VolumeError::TooLarge)
+    }
 }
 
 /// An error from creating, filling or removing a volume.
@@ -89,6 +120,13 @@ pub enum VolumeError {
     /// The node has reached its volume limit, so the volume was not created.
     #[error("this node has reached the limit of {VOLUMES_MAX} volumes: remove one with `shoal volume rm` first")]
     TooMany,
+    #[error("the labels and options of a volume must not exceed {METADATA_BYTES_MAX} bytes")]
+    TooLarge,
+    /// The volume is in use, is on another node or has another driver. Nothing was changed.
+    #[error("{0}")]
+    Conflict(String),
+    #[error(transparent)]
+    Plugin(#[from] PluginError),
 }
 
 impl Volumes {
@@ -104,7 +142,17 @@ impl Volumes {
         // Remove the remains of an interrupted import or export, if there are any.
         let _ = staging::remove_copies(&directory.join(INCOMING));
         let plugins = Arc::new(Plugins::open(&directory.join(PLUGINS), config)?);
-        Ok(Self { directory, plugins, changes: Mutex::default(), gates: gates::Gates::default() })
+
+        let volumes = Self {
+            directory,
+            plugins,
+            changes: Mutex::default(),
+            gates: gates::Gates::default(),
+            references: references::References::default(),
+            standalone_runtime: OnceLock::new(),
+        };
+        volumes.remove_leftovers();
+        Ok(volumes)
     }
 
     /// Returns the directory of all volumes. It has the same layout as Docker's.
@@ -139,19 +187,33 @@ impl Volumes {
     /// Returns a volume, creating it with `labels` if it does not exist. An existing volume keeps its labels.
     pub fn ensure(&self, name: &VolumeName, labels: &BTreeMap<String, String>) -> Result<Volume, VolumeError> {
         let _one_at_a_time = self.changes.lock();
-        if let Some(volume) = self.find(name) {
-            return Ok(volume);
+        match self.find(name) {
+            Some(volume) if volume.about.options.is_some() => Err(VolumeError::Conflict(format!(
+                "volume {name} is a local volume with mount options, which only standalone containers can use: choose \
+                 another name, or remove the volume with `shoal volume rm {name}`"
+            ))),
+            Some(volume) => Ok(volume),
+            None => self.create(name, About::new(labels.clone())),
         }
-        if self.list().len() >= VOLUMES_MAX {
+    }
+
+    /// Creates a volume that does not exist. The caller holds the lock for changes.
+    fn create(&self, name: &VolumeName, about: About) -> Result<Volume, VolumeError> {
+        if self.names().count() >= VOLUMES_MAX {
             return Err(VolumeError::TooMany);
         }
 
         let failed = |source| VolumeError::Io { doing: "create", name: name.to_string(), source };
-        let about = About { created_ms: now_ms(), labels: labels.clone() };
+        let text = about.encode()?;
         let top = self.directory.join(name.as_str());
         fs::create_dir_all(&top).map_err(failed)?;
-        let text = serde_json::to_vec_pretty(&about).map_err(|error| failed(error.into()))?;
-        fs::write(top.join(METADATA), text).map_err(failed)?;
+
+        // Sync the metadata only if its loss would change which data the name refers to.
+        if about.options.is_some() || (about.is_local && about.owner.is_none()) {
+            self.write_about(name, &about)?;
+        } else {
+            fs::write(top.join(METADATA), text).map_err(failed)?;
+        }
 
         // Create the data directory last, because its presence means that the volume exists.
         fs::create_dir_all(top.join(DATA)).map_err(failed)?;
@@ -165,25 +227,26 @@ impl Volumes {
 
     /// Replaces the labels of an existing volume.
     pub fn set_labels(&self, name: &VolumeName, labels: BTreeMap<String, String>) -> Result<(), VolumeError> {
-        let failed = |source| VolumeError::Io { doing: "label", name: name.to_string(), source };
-        let about = About { labels, ..self.about(name.as_str()) };
-        let text = serde_json::to_vec_pretty(&about).map_err(|error| failed(error.into()))?;
-        fs::write(self.directory.join(name.as_str()).join(METADATA), text).map_err(failed)
+        self.change_about(name, |about| about.labels = labels)
     }
 
     /// Returns all named volumes of this node, sorted by name.
     pub fn list(&self) -> Vec<Volume> {
-        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
-        let names = entries.filter_map(|entry| VolumeName::new(entry.file_name().to_str()?).ok());
-        let mut volumes: Vec<Volume> = names.filter_map(|name| self.find(&name)).collect();
+        let mut volumes: Vec<Volume> = self.names().filter_map(|name| self.find(&name)).collect();
         volumes.sort_by(|one, other| one.name.cmp(&other.name));
         volumes
     }
 
-    /// Removes a volume and its contents. Does nothing if the volume does not exist.
+    /// Removes a volume and its contents, unless a container refers to it. Does nothing if the volume does not exist.
     pub fn remove(&self, name: &VolumeName) -> Result<(), VolumeError> {
-        let _one_at_a_time = self.changes.lock();
-        remove(&self.directory.join(name.as_str()), name.as_str())
+        let failed = |source| VolumeError::Io { doing: "remove", name: name.to_string(), source };
+        let changing = self.changes.lock();
+        self.references.check_unused(name)?;
+        let discarded = discard(&self.directory.join(name.as_str())).map_err(failed)?;
+
+        // Deleting a large volume must not delay the creation of containers.
+        drop(changing);
+        discarded.map_or(Ok(()), |path| remove_tree(&path)).map_err(failed)
     }
 
     /// Returns `true` if a volume exists on this node and is not empty.
@@ -198,10 +261,14 @@ impl Volumes {
     }
 
     /// Atomically swaps a volume's contents with the directory `incoming`, and syncs the change to disk.
+    /// Fails if a standalone container has mounted the volume.
     pub fn exchange(&self, name: &VolumeName, incoming: &Path) -> Result<(), VolumeError> {
         let Volume { data, .. } = self.ensure(name, &BTreeMap::new())?;
+        let swap = || renameat_with(CWD, incoming, CWD, &data, RenameFlags::EXCHANGE);
+        let swapped = self.references.while_unmounted(name, swap)?;
+
         let exchanged = || {
-            renameat_with(CWD, incoming, CWD, &data, RenameFlags::EXCHANGE)?;
+            swapped?;
             Ok(syncfs(fs::File::open(&data)?)?)
         };
         exchanged().map_err(|source| VolumeError::Io { doing: "fill", name: name.to_string(), source })
@@ -226,7 +293,9 @@ impl Volumes {
 
     /// Removes a task's anonymous volumes.
     pub fn remove_of_task(&self, task: &TaskId) -> Result<(), VolumeError> {
-        remove(&self.directory.join(ANONYMOUS).join(task.to_string()), &format!("of task {task}"))
+        let failed = |source| VolumeError::Io { doing: "remove", name: format!("of task {task}"), source };
+        let discarded = discard(&self.directory.join(ANONYMOUS).join(task.to_string())).map_err(failed)?;
+        discarded.map_or(Ok(()), |path| remove_tree(&path)).map_err(failed)
     }
 
     /// Removes the anonymous volumes of all tasks that are not in `tasks`.
@@ -241,6 +310,45 @@ impl Volumes {
         }
     }
 
+    /// Returns the directory entries that have the name of a volume.
+    fn names(&self) -> impl Iterator<Item = VolumeName> {
+        let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        entries.filter_map(|entry| VolumeName::new(entry.file_name().to_str()?).ok())
+    }
+
+    /// Removes the directories of interrupted removals and creations. The next daemon repeats what fails.
+    fn remove_leftovers(&self) {
+        for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
+            if entry.file_name().to_str().is_some_and(|name| name.starts_with(DISCARDED)) {
+                let _ = remove_tree(&entry.path());
+            }
+        }
+
+        let is_metadata = |entry: io::Result<fs::DirEntry>| {
+            entry.is_ok_and(|entry| entry.file_name() == METADATA || entry.file_name() == METADATA_DRAFT)
+        };
+        for top in self.names().map(|name| self.directory.join(name.as_str())) {
+            if !top.is_symlink() && fs::read_dir(&top).is_ok_and(|mut entries| entries.all(is_metadata)) {
+                let _ = remove_tree(&top);
+            }
+        }
+    }
+
+    /// Changes a volume's metadata. Does nothing if the volume does not exist.
+    fn change_about(&self, name: &VolumeName, change: impl FnOnce(&mut About)) -> Result<(), VolumeError> {
+        let _one_at_a_time = self.changes.lock();
+        let Some(Volume { mut about, .. }) = self.find(name) else { return Ok(()) };
+        change(&mut about);
+        self.write_about(name, &about)
+    }
+
+    /// Replaces a volume's metadata atomically. Only root can read it, because mount options can contain passwords.
+    fn write_about(&self, name: &VolumeName, about: &About) -> Result<(), VolumeError> {
+        let path = self.directory.join(name.as_str()).join(METADATA);
+        let written = file::replace(&path, &about.encode()?, file::SECRET_MODE);
+        written.map(drop).map_err(|source| VolumeError::Io { doing: "record", name: name.to_string(), source })
+    }
+
     /// Reads a volume's metadata. Unreadable metadata is treated as empty, so that the contents remain usable.
     fn about(&self, name: &str) -> About {
         let path = self.directory.join(name).join(METADATA);
@@ -250,22 +358,15 @@ impl Volumes {
     }
 }
 
-/// Removes a directory tree. It is renamed first, so that a partly removed volume is never mistaken for a volume.
-fn remove(top: &Path, name: &str) -> Result<(), VolumeError> {
-    let failed = |source| VolumeError::Io { doing: "remove", name: name.to_owned(), source };
-    match fs::symlink_metadata(top) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(failed(error)),
-        Ok(_) => {}
+/// Renames a directory before its deletion, so that a partly removed volume is never mistaken for a volume. Returns
+/// the new path, or `None` if the directory does not exist.
+fn discard(top: &Path) -> io::Result<Option<PathBuf>> {
+    let discarded = top.with_file_name(format!("{DISCARDED}{}", TaskId(random())));
+    match fs::rename(top, &discarded) {
+        Ok(()) => Ok(Some(discarded)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
     }
-
-    let mut gone = top.as_os_str().to_owned();
-    gone.push("~");
-    let gone = PathBuf::from(gone);
-    // An earlier removal may have been interrupted.
-    let _ = remove_tree(&gone);
-    fs::rename(top, &gone).map_err(failed)?;
-    remove_tree(&gone).map_err(failed)
 }
 
 #[cfg(test)]
@@ -299,6 +400,30 @@ mod tests {
         opened.remove(&name("data")).unwrap();
         opened.remove(&name("data")).unwrap();
         assert_eq!((opened.list().len(), created.data.exists()), (1, false));
+    }
+
+    #[test]
+    fn interrupted_changes_are_cleaned_up() {
+        let top = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(top.path().to_owned()).unwrap();
+        for text in ["created", "removed", "kept"] {
+            volumes.ensure(&name(text), &BTreeMap::new()).unwrap();
+        }
+        fs::remove_dir(volumes.path("created")).unwrap();
+        let discarded = discard(&top.path().join("removed")).unwrap().unwrap();
+
+        let opened = Volumes::open(top.path().to_owned()).unwrap();
+        assert_eq!(opened.names().collect::<Vec<_>>(), [name("kept")]);
+        assert!(!discarded.exists());
+    }
+
+    #[test]
+    fn oversized_labels_are_rejected() {
+        let top = tempfile::tempdir().unwrap();
+        let volumes = Volumes::open(top.path().to_owned()).unwrap();
+        let labels = BTreeMap::from([("a".to_owned(), "b".repeat(METADATA_BYTES_MAX as usize))]);
+        assert!(matches!(volumes.ensure(&name("data"), &labels), Err(VolumeError::TooLarge)));
+        assert_eq!(volumes.names().count(), 0);
     }
 
     #[test]

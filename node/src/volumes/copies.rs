@@ -3,6 +3,8 @@
 //! A node still has the directory of a volume that was given up or restored elsewhere while the node was down. The
 //! node marks such a copy as outdated. If the volume is later removed from the cluster, the node renames the copy, so
 //! that a new volume with the same name starts empty. A copy is never deleted here.
+//!
+//! A local volume is not a copy of anything, until the cluster assigns its name to this node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +16,7 @@ use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{NodeId, Views};
 
 use super::holds::Holds;
-use super::{VolumeError, Volumes, users};
+use super::{Volume, VolumeError, Volumes, users};
 
 /// The label of a renamed copy. Its value is the name of the original volume.
 pub const COPY_OF_LABEL: &str = "shoal.copy-of";
@@ -83,12 +85,14 @@ impl Volumes {
     }
 
     /// Renames an outdated copy to `NAME.old`, or to `NAME.old-2` and so on. Does nothing with other volumes.
+    /// Fails if a container refers to the copy.
     pub fn set_aside(&self, name: &VolumeName, views: &Views) -> Result<(), VolumeError> {
         let failed = |source| VolumeError::Io { doing: "rename", name: name.to_string(), source };
         let _one_at_a_time = self.changes.lock();
         if self.copy_state(name) != CopyState::Outdated {
             return Ok(());
         }
+        self.references.check_unused(name)?;
         if !self.has_contents(name) {
             return self.set_copy_state(name, &CopyState::Unknown).map_err(failed);
         }
@@ -103,16 +107,33 @@ impl Volumes {
         fs::rename(self.directory.join(name.as_str()), self.directory.join(new.as_str())).map_err(failed)?;
         tracing::info!(volume = %name, copy = %new, "renamed an outdated copy of a removed volume");
 
-        let mut labels = self.about(new.as_str()).labels;
-        labels.insert(COPY_OF_LABEL.to_owned(), name.to_string());
-        self.set_labels(&new, labels)?;
+        let mut about = self.about(new.as_str());
+        about.labels.insert(COPY_OF_LABEL.to_owned(), name.to_string());
+        self.write_about(&new, &about)?;
         self.set_copy_state(&new, &CopyState::Unknown).map_err(failed)
+    }
+
+    /// Makes a local volume part of the cluster if its name is assigned to this node. Returns `true` if it did so.
+    fn adopt(&self, volume: &Volume, own: NodeId, views: &Views) -> bool {
+        if !views.settled || views.volumes.get(&volume.name) != Some(&own) || volume.about.options.is_some() {
+            return false;
+        }
+
+        let adopted = self.change_about(&volume.name, |about| {
+            about.is_local = false;
+            about.owner = None;
+        });
+        adopted.inspect_err(|error| tracing::warn!(%error, "cannot make a local volume part of the cluster")).is_ok()
     }
 
     /// Updates the state of every copy, and returns the volumes whose copy on this node is outdated.
     fn review_copies(&self, own: NodeId, views: &Views) -> BTreeSet<VolumeName> {
         let mut outdated = BTreeSet::new();
         for volume in self.list() {
+            if volume.about.is_local && !self.adopt(&volume, own, views) {
+                continue;
+            }
+
             let name = volume.name;
             let before = self.copy_state(&name);
             // Until the node has caught up, it may not know where the volume is.
@@ -215,6 +236,29 @@ mod tests {
             assert_eq!(copy.about.labels[COPY_OF_LABEL], "data");
             fill(&volumes);
         }
+    }
+
+    #[test]
+    fn local_volume_is_no_copy_until_it_is_assigned_here() {
+        let (_top, volumes) = with_data();
+        volumes.change_about(&name("data"), |about| about.is_local = true).unwrap();
+        assert!(!review(&volumes, 1, Some(2)));
+        assert!(!review(&volumes, 1, None));
+        assert!(volumes.is_local(&name("data")));
+
+        review(&volumes, 1, Some(1));
+        assert!(review(&volumes, 1, Some(2)));
+    }
+
+    #[test]
+    fn copy_of_a_container_is_not_renamed() {
+        let (_top, volumes) = with_data();
+        volumes.references.add("container", &name("data")).unwrap();
+        review(&volumes, 1, Some(2));
+
+        assert!(review(&volumes, 1, None));
+        assert!(volumes.has_contents(&name("data")));
+        assert!(volumes.check_current(&name("data"), None).is_err());
     }
 
     #[test]

@@ -49,6 +49,10 @@ pub struct StoredCopy {
     pub bytes: Option<u64>,
     pub state: CopyState,
     pub labels: BTreeMap<String, String>,
+    /// Whether this is a local volume, which is not a copy of the cluster's volume with the same name.
+    pub is_local: bool,
+    /// The number of standalone containers that refer to the volume.
+    pub containers: usize,
 }
 
 impl Inventory {
@@ -79,6 +83,8 @@ impl Volumes {
                 bytes: disk_usage(&volume.data, deadline),
                 state: self.copy_state(&volume.name),
                 labels: volume.about.labels,
+                is_local: volume.about.is_local,
+                containers: self.references.count(&volume.name),
             };
             volumes.insert(volume.name, copy);
         }

@@ -20,7 +20,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use shoal_api::timestamp::now_ms;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::intent::model::service::driver::VolumeDriver;
 use shoal_cluster::reports::plugins::{PluginStates, Scope};
@@ -194,7 +193,7 @@ impl Plugins {
         }
 
         if is_new || self.find(name).is_none() {
-            let about = About { created_ms: now_ms(), labels: labels.clone() };
+            let about = About::new(labels.clone());
             self.volumes.put(name.as_str(), PluginVolume { driver: driver.clone(), about }).await?;
         }
         Ok(())

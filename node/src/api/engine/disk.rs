@@ -43,7 +43,7 @@ pub(crate) async fn usage(State(node): State<NodeHandle>, params: Params) -> Res
             "Images": images,
             "Containers": container.then_some(containers),
             "Volumes": volume.then(|| of_volumes(&node, volumes.volumes)),
-            "BuildCache": cache.then_some(json!([])),
+            "BuildCache": cache.then(|| images::build_cache(&node.images)),
         })
     });
 
@@ -91,10 +91,12 @@ fn of_volumes(node: &NodeHandle, shown: Vec<ShownVolume>) -> Vec<Value> {
         let services = views.services.iter().map(|service| &service.spec);
         let name = VolumeName::new(&shown.name);
         let mounts = |spec: &&ServiceSpec| name.as_ref().is_ok_and(|name| spec.mounts_volume(name));
+        let containers = name.as_ref().map_or(0, |name| node.volumes.references.count(name));
+
         let mut value = json!(shown);
         value["UsageData"] = json!({
             "Size": tree_bytes(Path::new(&shown.mountpoint)),
-            "RefCount": services.filter(mounts).count(),
+            "RefCount": services.filter(mounts).count() + containers,
         });
         value
     });

@@ -2,6 +2,7 @@
 
 pub(crate) mod archive;
 pub(crate) mod cluster;
+mod create;
 mod hold;
 mod inventories;
 mod move_plan;
@@ -12,14 +13,13 @@ pub(crate) mod remove;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use axum::Json;
 use axum::extract::State;
-use axum::http::StatusCode;
-use bollard::models::VolumeCreateRequest;
+use axum::routing::{get, post};
+use axum::{Json, Router};
 use shoal_api::volumes::{ShownVolume, VolumeList};
-use shoal_cluster::intent::model::service::container::{VolumeName, VolumeOptions};
+use shoal_cluster::Views;
+use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::view::TaskView;
-use shoal_cluster::{Command, Views};
 use shoal_containers::{Mount, MountSource};
 
 use super::containers;
@@ -29,15 +29,20 @@ use crate::api::http::filters::{Filters, in_map};
 use crate::api::http::params::{Params, Segment};
 use crate::api::swarm::{spec, waits};
 use crate::api::{NodeHandle, lookup};
-use crate::sys::random::random;
+use crate::events::Kind;
+use crate::volumes::driver::BUILT_IN as DRIVER;
 use crate::volumes::{About, Volume, VolumeError, Volumes};
 use shoal_api::timestamp::rfc3339;
 
 const FILTERS: &[&str] = &["name", "label", "driver", "dangling"];
-/// The built-in volume driver.
-const DRIVER: &str = "local";
-/// The label with which Docker marks a volume that was created without a name.
-const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
+
+pub(crate) fn routes() -> Router<NodeHandle> {
+    Router::new()
+        .route("/volumes", get(list))
+        .route("/volumes/create", post(create::create))
+        .route("/volumes/prune", post(remove::prune))
+        .route("/volumes/{name}", get(inspect).put(update).delete(remove::remove))
+}
 
 /// `GET /volumes`
 pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<VolumeList>, ApiError> {
@@ -64,82 +69,58 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
 }
 
 /// `GET /volumes/{name}`
-pub(crate) async fn inspect(
-    State(node): State<NodeHandle>,
-    Segment(name): Segment,
-) -> Result<Json<ShownVolume>, ApiError> {
+async fn inspect(State(node): State<NodeHandle>, Segment(name): Segment) -> Result<Json<ShownVolume>, ApiError> {
     // `docker inspect` tries any argument as a volume name, and continues with other types only after a 404.
     let missing = |error: ApiError| ApiError::NotFound(error.to_string());
     let name = parse(&name).map_err(missing)?;
-    if let Some(volume) = plugin::find(&node, &name) {
-        return Ok(Json(plugin::inspect(&node, &name, volume).await));
+    find(&node, &name).await?.map(Json).ok_or_else(|| missing(not_here(&node.views(), &node, &name)))
+}
+
+/// `PUT /volumes/{name}`. As in Docker, this applies only to CSI volumes, so it rejects every volume that shoal has.
+async fn update(
+    State(node): State<NodeHandle>,
+    Segment(name): Segment,
+    Parsed(_): Parsed<serde_json::Value>,
+) -> Result<(), ApiError> {
+    if node.is_waiting() {
+        return Err(ApiError::NotInCluster);
+    }
+    node.check_manager()?;
+
+    let name = parse(&name).map_err(|_| ApiError::not_found("volume", &name))?;
+    if find(&node, &name).await?.is_none() && !node.views().volumes.contains_key(&name) {
+        return Err(ApiError::not_found("volume", name.as_str()));
+    }
+    Err(ApiError::BadRequest(format!(
+        "volume {name} cannot be updated, because it is not a CSI volume: to change its node, use `shoal volume move` \
+         or `shoal volume place`"
+    )))
+}
+
+/// Returns a volume of this node, a share or the volume of a plugin.
+async fn find(node: &NodeHandle, name: &VolumeName) -> Result<Option<ShownVolume>, ApiError> {
+    if let Some(volume) = plugin::find(node, name) {
+        return Ok(Some(plugin::inspect(node, name, volume).await));
     }
 
-    let found = blocking(&node, {
+    let found = blocking(node, {
         let name = name.clone();
         move |node| Ok(node.volumes.find(&name))
     });
-
-    match found.await?.or_else(|| node.views().shares.contains_key(&name).then(|| share(&node, &name))) {
-        Some(volume) => Ok(Json(show(&node.views(), &node, &volume))),
-        None => Err(missing(not_here(&node.views(), &node, &name))),
-    }
+    let found = found.await?.or_else(|| node.views().shares.contains_key(name).then(|| share(node, name)));
+    Ok(found.map(|volume| show(&node.views(), node, &volume)))
 }
 
-/// `POST /volumes/create`: creates the volume on this node and claims it for this node.
-pub(crate) async fn create(
-    State(node): State<NodeHandle>,
-    Parsed(request): Parsed<VolumeCreateRequest>,
-) -> Result<(StatusCode, Json<ShownVolume>), ApiError> {
-    if request.cluster_volume_spec.is_some() {
-        return Err(ApiError::not_supported(
-            "cluster volumes (ClusterVolumeSpec)",
-            "use a volume plugin or an NFS share",
-        ));
-    }
-
-    let mut labels: BTreeMap<String, String> = request.labels.unwrap_or_default().into_iter().collect();
-    let name = match request.name.filter(|name| !name.is_empty()) {
-        Some(name) => parse(&name)?,
-        None => {
-            labels.insert(ANONYMOUS_LABEL.to_owned(), String::new());
-            parse(&shoal_cluster::TaskId(random()).to_string())?
-        }
-    };
-
-    if spec::names_plugin(request.driver.as_deref()) {
-        let driver = spec::accept_driver(request.driver, request.driver_opts)?;
-        return Ok((StatusCode::CREATED, Json(plugin::create(&node, &name, driver, &labels).await?)));
-    }
-
-    plugin::reject(&node, &name)?;
-    if let Some(options) = spec::share_options(request.driver_opts)? {
-        create_share(&node, &name, options).await?;
-    }
-
-    if !node.is_waiting()
-        && !node.views().shares.contains_key(&name)
-        && node.views().volumes.get(&name) != Some(&node.about.id)
-    {
-        node.apply(Command::ClaimVolume(name.clone())).await?;
-    }
-
-    let made = blocking(&node, move |node| node.volumes.ensure(&name, &labels)).await?;
-    Ok((StatusCode::CREATED, Json(show(&node.views(), &node, &made))))
-}
-
-async fn create_share(node: &NodeHandle, name: &VolumeName, options: VolumeOptions) -> Result<(), ApiError> {
+/// Returns `true` if this node has a local volume, and the cluster has a different volume with the same name.
+fn is_namesake(node: &NodeHandle, name: &VolumeName) -> bool {
     let views = node.views();
-    options.check(name).map_err(|error| ApiError::BadRequest(error.to_string()))?;
-    match views.shares.get(name) {
-        _ if node.is_waiting() => Err(ApiError::NotInCluster),
-        Some(current) if *current == options => Ok(()),
-        None if !views.volumes.contains_key(name) && !node.volumes.has_contents(name) => {
-            node.apply(Command::WriteShare { name: name.clone(), options: Some(options) }).await?;
-            Ok(())
-        }
-        _ => Err(ApiError::Conflict(format!("volume {name} exists with other options: remove it first"))),
-    }
+    let is_elsewhere = views.volumes.get(name).is_some_and(|holder| *holder != node.about.id);
+    (is_elsewhere || views.shares.contains_key(name)) && node.volumes.is_local(name)
+}
+
+/// Reports a change of a volume that is not assigned to this node. The events of other volumes come from the views.
+fn emit(node: &NodeHandle, action: &str, name: &VolumeName, driver: &str) {
+    node.events.local(Kind::Volume, action, name.as_str(), [("driver".to_owned(), driver.to_owned())].into());
 }
 
 /// Presents a share as a local volume, even if this node has never mounted it.
@@ -160,12 +141,15 @@ fn parse(name: &str) -> Result<VolumeName, ApiError> {
     VolumeName::new(name).map_err(|error| ApiError::BadRequest(error.to_string()))
 }
 
-/// Returns the volumes in use: all volumes that a service mounts, and the volumes of this node's live tasks, which may
-/// run an older spec.
+/// Returns the volumes in use: all volumes that a service or a standalone container mounts, and the volumes of this
+/// node's live tasks, which may run an older spec.
 async fn used(node: &NodeHandle) -> Result<BTreeSet<VolumeName>, ApiError> {
     let views = node.views();
     let specs = views.services.iter().flat_map(|service| service.in_use(views.verdict(&service.id)));
     let mut used: BTreeSet<VolumeName> = specs.flat_map(|spec| spec.volumes()).collect();
+    used.retain(|name| !is_namesake(node, name));
+    used.extend(node.volumes.references.volumes());
+
     let lives = |task: &&TaskView| task.node == node.about.id && !task.report.state.is_final();
     let live: Vec<&TaskView> = views.tasks.iter().filter(lives).collect();
     for task in live {
@@ -198,10 +182,18 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     let node = node.clone();
     let done = tokio::task::spawn_blocking(move || work(&node)).await;
-    done.map_err(|error| ApiError::internal(&error))?.map_err(|error| match error {
-        VolumeError::Io { .. } => ApiError::internal(&error),
-        VolumeError::TooMany => ApiError::Conflict(error.to_string()),
-    })
+    Ok(done.map_err(|error| ApiError::internal(&error))??)
+}
+
+impl From<VolumeError> for ApiError {
+    fn from(error: VolumeError) -> Self {
+        match error {
+            VolumeError::Io { .. } => Self::internal(&error),
+            VolumeError::TooLarge => Self::BadRequest(error.to_string()),
+            VolumeError::TooMany | VolumeError::Conflict(_) => Self::Conflict(error.to_string()),
+            VolumeError::Plugin(error) => plugin::failed(error),
+        }
+    }
 }
 
 fn not_here(views: &Views, node: &NodeHandle, name: &VolumeName) -> ApiError {
@@ -219,10 +211,12 @@ fn not_here(views: &Views, node: &NodeHandle, name: &VolumeName) -> ApiError {
 }
 
 fn show(views: &Views, node: &NodeHandle, volume: &Volume) -> ShownVolume {
-    let holder = views.volumes.get(&volume.name);
-    let options = views.shares.get(&volume.name);
+    let is_local = volume.about.is_local;
+    let holder = views.volumes.get(&volume.name).filter(|holder| !is_local || **holder == node.about.id);
+    let share = views.shares.get(&volume.name).filter(|_| !is_local);
+    let options = share.or(volume.about.options.as_ref());
     let status = match holder {
-        _ if options.is_some() => Some("any".to_owned()),
+        _ if share.is_some() => Some("any".to_owned()),
         Some(holder) if *holder == node.about.id => None,
         Some(holder) => Some(lookup::node_name(views, holder)),
         None => Some("none".to_owned()),

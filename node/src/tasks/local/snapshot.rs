@@ -28,8 +28,8 @@ const RESUME_MARGIN: Duration = Duration::from_secs(5);
 /// Tasks write to a volume, and the client has not allowed a pause that is long enough to copy it.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "tasks can write to volume {0}, and the file system cannot clone it in a short pause: add --pause to pause these \
-     tasks while the volume is copied"
+    "containers or tasks can write to volume {0}, and the file system cannot clone it in a short pause: add --pause \
+     to pause them while the volume is copied"
 )]
 pub(super) struct PauseNeeded(VolumeName);
 
@@ -45,8 +45,15 @@ pub(super) struct Snapshot {
 /// The containers that can write to some volumes.
 #[derive(Default)]
 struct Writers {
-    containers: Vec<String>,
+    /// The runtimes of the tasks and of the standalone containers, each with the IDs of its writers.
+    containers: Vec<(Runtime, Vec<String>)>,
     volumes: BTreeSet<VolumeName>,
+}
+
+impl Writers {
+    fn count(&self) -> usize {
+        self.containers.iter().map(|(_, ids)| ids.len()).sum()
+    }
 }
 
 /// Takes a snapshot. `pause` is the longest pause that the client allows. Dropping the future resumes all tasks.
@@ -60,14 +67,20 @@ pub(super) async fn take(
     let staging = Staging::create(volumes).await.context("cannot create a directory for the snapshot")?;
     let closed = timeout(GATE_TIMEOUT, volumes.gates.close(names)).await;
     let mut closed = closed.context("a starting task or another export is holding the volume: try again later")?;
+    // An anonymous volume may have been removed with its container in the meantime.
+    closed.retain(|name, _| volumes.find(name).is_some());
 
-    let writers = writers(runtime, volumes, names).await?;
-    let reflink = names.iter().all(|name| staging.can_clone(&volumes.path(name.as_str())));
+    let mut writers = Writers::default();
+    for runtime in std::iter::once(runtime).chain(volumes.standalone_runtime.get()) {
+        add_writers(&mut writers, runtime, volumes, names).await?;
+    }
+
+    let reflink = closed.keys().all(|name| staging.can_clone(&volumes.path(name.as_str())));
     let mut report = SnapshotReport { consistent: true, reflink, ..SnapshotReport::default() };
 
     if !writers.volumes.is_empty() {
-        let paused = copy_paused(runtime, volumes, &staging, &writers, pause).await?;
-        report.paused_tasks = writers.containers.len() as u64;
+        let paused = copy_paused(volumes, &staging, &writers, pause).await?;
+        report.paused_tasks = writers.count() as u64;
         report.paused_ms = paused.as_millis() as u64;
         closed.retain(|name, _| !writers.volumes.contains(name));
     }
@@ -88,8 +101,13 @@ pub(super) async fn take(
     Ok(Snapshot { staging, in_place, report })
 }
 
-async fn writers(runtime: &Runtime, volumes: &Volumes, names: &BTreeSet<VolumeName>) -> anyhow::Result<Writers> {
-    let mut writers = Writers::default();
+async fn add_writers(
+    writers: &mut Writers,
+    runtime: &Runtime,
+    volumes: &Volumes,
+    names: &BTreeSet<VolumeName>,
+) -> anyhow::Result<()> {
+    let mut ids = Vec::new();
     for container in runtime.list() {
         if matches!(container.state, ContainerState::Exited(_)) {
             continue;
@@ -102,16 +120,17 @@ async fn writers(runtime: &Runtime, volumes: &Volumes, names: &BTreeSet<VolumeNa
 
         let written = &volumes.written_by(&spec.mounts) & names;
         if !written.is_empty() {
-            writers.containers.push(container.id);
+            ids.push(container.id);
             writers.volumes.extend(written);
         }
     }
-    Ok(writers)
+
+    writers.containers.push((runtime.clone(), ids));
+    Ok(())
 }
 
 /// Copies the volumes of `writers` in one pause, and returns its duration.
 async fn copy_paused(
-    runtime: &Runtime,
     volumes: &Volumes,
     staging: &Staging,
     writers: &Writers,
@@ -133,16 +152,24 @@ async fn copy_paused(
     let limit = pause.map_or(UNASKED_PAUSE_MAX, |limit| limit.min(PAUSE_MAX));
     let started = Instant::now();
     let copied = timeout(limit, async {
-        let paused = runtime.pause(&writers.containers, limit + RESUME_MARGIN).await?;
+        let mut pauses = Vec::new();
+        for (runtime, ids) in &writers.containers {
+            pauses.push(runtime.pause(ids, limit + RESUME_MARGIN).await?);
+        }
+
         for name in &writers.volumes {
             staging.copy(volumes, name).await?;
         }
-        anyhow::Ok(paused.resume().await?)
+
+        for paused in pauses {
+            paused.resume().await?;
+        }
+        anyhow::Ok(())
     });
     let copied = copied.await;
 
     let duration = started.elapsed();
-    tracing::info!(tasks = writers.containers.len(), ms = duration.as_millis() as u64, "paused tasks for a snapshot");
+    tracing::info!(tasks = writers.count(), ms = duration.as_millis() as u64, "paused tasks for a snapshot");
 
     let first = writers.volumes.first().context("no volume has a writer")?;
     ensure!(copied.is_ok() || pause.is_some(), PauseNeeded(first.clone()));

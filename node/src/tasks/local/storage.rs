@@ -29,7 +29,7 @@ pub(super) fn open(volumes: Arc<Volumes>, holds: Option<Holds>, request: Storage
     tokio::spawn(async move {
         let done = match request {
             StorageRequest::Inventory(request) => inventory(volumes, request, &sender).await,
-            StorageRequest::Hold(names) => hold(holds, &names, received, &sender).await,
+            StorageRequest::Hold(names) => hold(&volumes, holds, &names, received, &sender).await,
             StorageRequest::Label { name, labels } => {
                 tokio::task::block_in_place(|| volumes.set_labels(&name, labels)).map_err(Into::into)
             }
@@ -57,12 +57,16 @@ async fn inventory(
 }
 
 async fn hold(
+    volumes: &Volumes,
     holds: Option<Holds>,
     names: &BTreeSet<VolumeName>,
     received: mpsc::Receiver<SessionInput>,
     sender: &mpsc::Sender<SessionOutput>,
 ) -> anyhow::Result<()> {
     let holds = holds.context("the node is not in a cluster")?;
+    // A standalone container cannot follow its volume to another node.
+    let _reserved = names.iter().map(|name| volumes.references.reserve(name)).collect::<Result<Vec<_>, _>>()?;
+
     holds.begin_move(names).await?;
     let ended = keep_holding(&holds, names, received, sender).await;
     holds.end_move(names).await;
@@ -194,6 +198,7 @@ mod tests {
     async fn hold_is_exclusive_and_ends_with_its_session() {
         let mut source = Source::new();
         let session = source.hold().await;
+        assert!(source.volumes.references.add("container", &data()).is_err());
 
         let refused = source.request().output.recv().await;
         assert!(matches!(refused, Some(SessionOutput::Stderr(_))), "{refused:?}");

@@ -34,17 +34,7 @@ const STDERR_BYTES_MAX: u64 = 1_000;
 
 /// Starts a volume operation and returns its session.
 pub(super) fn open(runtime: Runtime, volumes: Arc<Volumes>, request: VolumeRequest) -> Result<Session, TaskError> {
-    match &request {
-        VolumeRequest::Export(name) | VolumeRequest::Snapshot { name, .. } if volumes.find(name).is_none() => {
-            return Err(TaskError::Refused(format!("the node has no volume {name}")));
-        }
-        VolumeRequest::Import { name, replace: false } if volumes.has_contents(name) => {
-            return Err(TaskError::Refused(format!(
-                "volume {name} is not empty on that node: --force replaces its contents"
-            )));
-        }
-        _ => {}
-    }
+    check(&volumes, &request).map_err(|error| TaskError::Refused(error.to_string()))?;
 
     let (input, received) = mpsc::channel(WAITING_MAX);
     let (sender, output) = mpsc::channel(WAITING_MAX);
@@ -58,7 +48,7 @@ pub(super) fn open(runtime: Runtime, volumes: Arc<Volumes>, request: VolumeReque
             VolumeRequest::Backup(request) => {
                 while_connected(received, backup::node(&runtime, &volumes, request, &sender)).await
             }
-            VolumeRequest::Import { name, .. } => import(volumes, name, received).await,
+            VolumeRequest::Import { name, replace } => import(volumes, name, replace, received).await,
             VolumeRequest::Remove(name) => remove(volumes, name).await,
         };
 
@@ -69,6 +59,27 @@ pub(super) fn open(runtime: Runtime, volumes: Arc<Volumes>, request: VolumeReque
         let _ = sender.send(SessionOutput::Exit(done.is_err().into())).await;
     });
     Ok(Session { pid: 0, input, output })
+}
+
+fn check(volumes: &Volumes, request: &VolumeRequest) -> anyhow::Result<()> {
+    match request {
+        VolumeRequest::Export(name) | VolumeRequest::Snapshot { name, .. } => {
+            let volume = volumes.find(name).with_context(|| format!("the node has no volume {name}"))?;
+            ensure!(volume.about.options.is_none(), "volume {name} has mount options: its data is not on the node");
+            Ok(())
+        }
+        VolumeRequest::Import { name, replace } => check_import(volumes, name, *replace),
+        VolumeRequest::Backup(_) | VolumeRequest::Remove(_) => Ok(()),
+    }
+}
+
+fn check_import(volumes: &Volumes, name: &VolumeName, replace: bool) -> anyhow::Result<()> {
+    volumes.references.while_unmounted(name, || ())?;
+    ensure!(
+        replace || !volumes.has_contents(name),
+        "volume {name} is not empty on that node: --force replaces its contents"
+    );
+    Ok(())
 }
 
 async fn remove(volumes: Arc<Volumes>, name: VolumeName) -> anyhow::Result<()> {
@@ -119,13 +130,20 @@ pub(super) async fn send_archive(
     Ok(())
 }
 
-async fn import(volumes: Arc<Volumes>, name: VolumeName, archive: mpsc::Receiver<SessionInput>) -> anyhow::Result<()> {
+async fn import(
+    volumes: Arc<Volumes>,
+    name: VolumeName,
+    replace: bool,
+    archive: mpsc::Receiver<SessionInput>,
+) -> anyhow::Result<()> {
     let incoming = volumes.incoming()?;
     let unpacked = unpack(&incoming, archive).await;
 
     let commit = move || {
         let done = unpacked.and_then(|()| {
             rustix::fs::syncfs(File::open(&incoming)?)?;
+            // A container may have written to the volume during the transfer.
+            check_import(&volumes, &name, replace)?;
             Ok(volumes.exchange(&name, &incoming)?)
         });
         // The directory now holds the old contents or a partial import. If this fails, the next daemon removes it.

@@ -1,7 +1,7 @@
 //! Pairs every Mount call with an Unmount call that has the same id.
 //!
 //! A mount is recorded on disk before the plugin is called, and the record is deleted once the plugin has answered the
-//! Unmount call. A restarted daemon unmounts the records of all tasks that no longer run.
+//! Unmount call. A restarted daemon unmounts the records of all tasks and containers that no longer run.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::client::Client;
 use super::monitor::GRACE;
 use super::{Failure, PluginError, Plugins, mount_point};
+use crate::sys::random::random;
 
 /// How long a task waits for a plugin that is starting. This exceeds [`GRACE`], so that the task of a plugin that
 /// never returns is placed again instead of failing.
@@ -29,7 +30,10 @@ const UNCERTAIN_RETRIES: u8 = 6;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct MountRecord {
+    /// The task, or a random ID for the mount of a standalone container.
     task: TaskId,
+    /// The ID of the standalone container.
+    container: Option<String>,
     volume: VolumeName,
     plugin: String,
     /// The mount point, once the plugin has returned it.
@@ -40,6 +44,13 @@ pub(super) struct MountRecord {
     /// The number of rejected Unmount calls.
     #[serde(skip)]
     rejections: u8,
+}
+
+impl MountRecord {
+    fn new(task: TaskId, volume: &VolumeName, driver: &VolumeDriver) -> Self {
+        let plugin = driver.plugin().to_owned();
+        Self { task, container: None, volume: volume.clone(), plugin, path: None, is_released: false, rejections: 0 }
+    }
 }
 
 impl Plugins {
@@ -54,6 +65,30 @@ impl Plugins {
         driver: &VolumeDriver,
         labels: &BTreeMap<String, String>,
     ) -> Result<PathBuf, PluginError> {
+        self.mount_as(format!("{task}-{number}"), MountRecord::new(task, name, driver), driver, labels).await
+    }
+
+    /// Mounts a volume for a standalone container. The caller must call [`Self::release_containers`] later.
+    pub async fn mount_for_container(
+        self: &Arc<Self>,
+        container: &str,
+        name: &VolumeName,
+        driver: &VolumeDriver,
+    ) -> Result<PathBuf, PluginError> {
+        // Each run gets a new ID, so that a repeated Unmount of the previous run cannot affect it.
+        let run = TaskId(random());
+        let record = MountRecord { container: Some(container.to_owned()), ..MountRecord::new(run, name, driver) };
+        self.mount_as(run.to_string(), record, driver, &BTreeMap::new()).await
+    }
+
+    async fn mount_as(
+        self: &Arc<Self>,
+        id: String,
+        record: MountRecord,
+        driver: &VolumeDriver,
+        labels: &BTreeMap<String, String>,
+    ) -> Result<PathBuf, PluginError> {
+        let name = &record.volume.clone();
         let plugin = driver.plugin();
         let mounted = async {
             let client = self.wait_for(plugin).await?;
@@ -61,11 +96,6 @@ impl Plugins {
             // Some plugins only count calls. An Unmount from before a reboot must not arrive after this Mount.
             self.unmount_released(&client, name, plugin).await?;
             self.ensure(&client, name, driver, labels).await?;
-
-            let id = format!("{task}-{number}");
-            let volume = name.clone();
-            let plugin = plugin.to_owned();
-            let record = MountRecord { task, volume, plugin, path: None, is_released: false, rejections: 0 };
             self.mounts.insert(&id, record)?;
 
             // The call continues if the task is stopped, and holds the lock so that the Unmount follows it.
@@ -83,9 +113,18 @@ impl Plugins {
     /// Unmounts the volumes of the tasks that `is_ended` selects. The future completes when the plugins have answered,
     /// but the calls are made and repeated even if it is dropped.
     pub fn release<F: Fn(&TaskId) -> bool>(self: &Arc<Self>, is_ended: F) -> impl Future<Output = ()> + use<F> {
+        self.release_records(&|record| record.container.is_none() && is_ended(&record.task))
+    }
+
+    /// Like [`Self::release`], but for standalone containers.
+    pub fn release_containers(self: &Arc<Self>, is_ended: &dyn Fn(&str) -> bool) -> impl Future<Output = ()> + use<> {
+        self.release_records(&|record| record.container.as_deref().is_some_and(is_ended))
+    }
+
+    fn release_records(self: &Arc<Self>, is_ended: &dyn Fn(&MountRecord) -> bool) -> impl Future<Output = ()> + use<> {
         let mut calls = Vec::new();
         for (id, record) in self.mounts.all() {
-            if is_ended(&record.task) && !record.is_released {
+            if is_ended(&record) && !record.is_released {
                 self.mounts.change(&id, |record| record.is_released = true);
                 calls.push(tokio::spawn(Arc::clone(self).keep_unmounting(id, record)));
             }
@@ -96,7 +135,7 @@ impl Plugins {
         }
     }
 
-    /// Returns `true` if a task on this node uses a volume.
+    /// Returns `true` if a task or a running container on this node uses a volume.
     pub fn is_in_use(&self, name: &VolumeName) -> bool {
         self.mounts.all().values().any(|record| record.volume == *name && !record.is_released)
     }

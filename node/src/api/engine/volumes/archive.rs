@@ -16,13 +16,15 @@ use shoal_cluster::intent::model::service::TaskSpec;
 use shoal_cluster::intent::model::service::container::VolumeName;
 use shoal_cluster::{Command, NodeId, Views};
 
-use super::parse;
+use super::{inventories, parse};
 use crate::api::http::body::drain;
 use crate::api::http::error::ApiError;
 use crate::api::http::params::{Params, Segment};
 use crate::api::swarm::tasks;
 use crate::api::{NodeHandle, lookup};
 use crate::tasks::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, VolumeRequest};
+use crate::volumes::inventory::InventoryRequest;
+use crate::volumes::users;
 
 /// Nodes with an older format do not support these requests.
 const FORMAT_MIN: u16 = 4;
@@ -149,7 +151,7 @@ pub(super) async fn open(node: &NodeHandle, at: NodeId, request: VolumeRequest) 
     (node.task_router)(at).volume(request).await.map_err(|error| refused(error.to_string()))
 }
 
-/// Extracts an archive into a volume on node `at`, and records that node as the volume's location.
+/// Extracts an archive into a volume on node `at`, and records that node as its location unless it is local.
 async fn write(
     node: &NodeHandle,
     name: &VolumeName,
@@ -159,7 +161,14 @@ async fn write(
 ) -> Result<(), ApiError> {
     check_unused(&node.views(), name)?;
     let is_placed = node.is_waiting() || node.views().volumes.get(name) == Some(&at);
+    let is_local = !is_placed && is_local(node, name, at).await;
     if !is_placed && node.views().volumes.contains_key(name) {
+        if is_local {
+            return Err(ApiError::Conflict(format!(
+                "node {} has a local volume {name}, which is not the cluster's volume: choose another node with --node",
+                lookup::node_name(&node.views(), &at)
+            )));
+        }
         node.check_manager()?;
     }
 
@@ -167,7 +176,9 @@ async fn write(
     // A task may have started in the meantime and written data that the archive lacks.
     send(session, archive, || check_unused(&node.views(), name)).await?;
 
-    if !is_placed {
+    // A service that mounts this name must find the imported data.
+    let stays_local = is_local && users::services(&node.views(), name).is_empty();
+    if !is_placed && !stays_local {
         let command = match node.check_manager() {
             Ok(()) => Command::PlaceVolume { name: name.clone(), node: at },
             Err(_) => Command::ClaimVolume(name.clone()),
@@ -176,6 +187,13 @@ async fn write(
     }
 
     Ok(())
+}
+
+/// Returns `true` if the node `at` reports a local volume with this name.
+async fn is_local(node: &NodeHandle, name: &VolumeName, at: NodeId) -> bool {
+    let request = InventoryRequest { names: [name.clone()].into(), ..Default::default() };
+    let inventory = inventories::of(node, at, request).await;
+    inventory.is_ok_and(|inventory| inventory.volumes.get(name).is_some_and(|copy| copy.is_local))
 }
 
 /// Sends an archive to an import session. The import is completed only if `confirm` succeeds at the end of the

@@ -35,12 +35,16 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
 
     let views = node.views();
     let mut volumes = merge(&views, node.about.id, &inventories, &local.volumes);
+    let in_containers = used_by_containers(&views, &inventories);
+    let is_dangling = |volume: &ClusterVolume| {
+        volume.services.is_empty() && !in_containers.contains(&(volume.name.clone(), volume.node.clone()))
+    };
     volumes.retain(|volume| {
         only.as_ref().is_none_or(|only| only.as_str() == volume.name)
             && named(&volume.name)
             && filters.any("driver", |driver| driver == volume.driver)
             && filters.labels("label", |key| volume.labels.get(key).map(String::as_str))
-            && dangling.is_none_or(|dangling| dangling == volume.services.is_empty())
+            && dangling.is_none_or(|dangling| dangling == is_dangling(volume))
     });
 
     let failed =
@@ -48,14 +52,32 @@ pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Resu
     Ok(Json(ClusterVolumes { volumes, unanswered: failed.collect() }))
 }
 
+/// Returns the name and the node of each volume that a standalone container refers to.
+fn used_by_containers(views: &Views, inventories: &Inventories) -> BTreeSet<(String, Option<String>)> {
+    let mut used = BTreeSet::new();
+    for (id, inventory) in inventories {
+        for (name, copy) in inventory.iter().flat_map(|inventory| &inventory.volumes) {
+            if copy.containers > 0 {
+                let node = (copy.is_local || !views.shares.contains_key(name)).then(|| lookup::node_name(views, id));
+                used.insert((name.to_string(), node));
+            }
+        }
+    }
+    used
+}
+
 /// Combines the locations in intent with the directories that nodes have reported. `local` is this node's own list,
 /// which also has the volumes that are not tied to a node.
 fn merge(views: &Views, own: NodeId, inventories: &Inventories, local: &[ShownVolume]) -> Vec<ClusterVolume> {
     let mut copies: BTreeMap<&VolumeName, BTreeMap<NodeId, &StoredCopy>> =
         views.volumes.keys().map(|name| (name, BTreeMap::new())).collect();
+    let mut namesakes = Vec::new();
     for (id, inventory) in inventories {
         for (name, copy) in inventory.iter().flat_map(|inventory| &inventory.volumes) {
-            if !views.shares.contains_key(name) {
+            let is_elsewhere = views.volumes.get(name).is_some_and(|holder| holder != id);
+            if copy.is_local && (is_elsewhere || views.shares.contains_key(name)) {
+                namesakes.push((name, *id, copy));
+            } else if !views.shares.contains_key(name) {
                 copies.entry(name).or_default().insert(*id, copy);
             }
         }
@@ -107,6 +129,8 @@ fn merge(views: &Views, own: NodeId, inventories: &Inventories, local: &[ShownVo
         }
     }
 
+    // No service uses a local volume that only has the same name as a volume of the cluster.
+    volumes.extend(namesakes.into_iter().map(|(name, id, copy)| on_node(name, id, Some(copy))));
     volumes.sort_by(|one, other| (&one.name, &one.node).cmp(&(&other.name, &other.node)));
     volumes
 }

@@ -184,7 +184,18 @@ impl MovePlan {
             };
 
             for (name, from) in &self.volumes {
-                if from == id && !inventory.volumes.contains_key(name) {
+                let copy = inventory.volumes.get(name);
+                if copy.is_some_and(|copy| copy.containers > 0) {
+                    problems.push(format!(
+                        "standalone containers on {node} use volume {name}: list them there with \
+                         `docker ps --all --filter volume={name}`, and remove them"
+                    ));
+                } else if *id == self.to && copy.is_some_and(|copy| copy.is_local) {
+                    problems.push(format!(
+                        "{node} has a local volume {name}, which is not a copy: choose another node, or remove it with \
+                         `shoal volume rm --node {node} {name}`"
+                    ));
+                } else if from == id && copy.is_none() {
                     problems.push(format!("{node} has no data for volume {name}: assign it with `shoal volume place`"));
                 } else if *id == self.to && !force && inventory.data_of(name).is_some() {
                     problems.push(format!(

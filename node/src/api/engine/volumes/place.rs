@@ -43,7 +43,9 @@ pub(crate) async fn place(
 fn refusal(views: &Views, name: &VolumeName, to: NodeId, inventories: &Inventories) -> Option<String> {
     let inventory = |id: &NodeId| inventories.get(id).and_then(|answer| answer.as_ref().ok());
     let data_on = |id: &NodeId| inventory(id).and_then(|inventory| inventory.data_of(name));
-    let is_empty = |id: &NodeId| inventory(id).is_some() && data_on(id).is_none();
+    let copy_on = |id: &NodeId| inventory(id).and_then(|inventory| inventory.volumes.get(name));
+    let has_containers = |id: &NodeId| copy_on(id).is_some_and(|copy| copy.containers > 0);
+    let is_empty = |id: &NodeId| inventory(id).is_some() && data_on(id).is_none() && !has_containers(id);
 
     let target = lookup::node_name(views, &to);
     let advice = match views.volumes.get(name) {
@@ -56,7 +58,7 @@ fn refusal(views: &Views, name: &VolumeName, to: NodeId, inventories: &Inventori
             format!("The data is on {holder}: run `shoal volume move {name} {target}` to move it")
         }
         Some(holder) => {
-            if data_on(&to).is_some_and(|copy| copy.state.is_data_of(holder, views)) {
+            if data_on(&to).is_some_and(|copy| !copy.is_local && copy.state.is_data_of(holder, views)) {
                 return None;
             }
             let holder = lookup::node_name(views, holder);
@@ -72,6 +74,7 @@ fn refusal(views: &Views, name: &VolumeName, to: NodeId, inventories: &Inventori
     };
 
     let problem = match inventories.get(&to) {
+        Some(Ok(_)) if copy_on(&to).is_some_and(|copy| copy.is_local) => "has a different, local volume".to_owned(),
         Some(Ok(_)) if data_on(&to).is_some() => "has an older copy".to_owned(),
         Some(Ok(_)) => "has no data for it, so tasks would start with an empty volume".to_owned(),
         Some(Err(why)) => format!("cannot be checked for the data ({why})"),

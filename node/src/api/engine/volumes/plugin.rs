@@ -21,7 +21,7 @@ fn all(node: &NodeHandle) -> BTreeMap<VolumeName, PluginVolume> {
     let declared = declared.map(|(name, driver)| (name, PluginVolume { driver, about: About::default() }));
 
     // A directory with data on this node takes precedence, so that it can still be listed, exported and removed.
-    let declared = declared.filter(|(name, _)| !node.volumes.has_contents(name));
+    let declared = declared.filter(|(name, _)| !node.volumes.has_contents(name) && !node.volumes.is_local(name));
     declared.chain(node.volumes.plugins.list()).collect()
 }
 
@@ -42,18 +42,13 @@ pub(super) fn reject(node: &NodeHandle, name: &VolumeName) -> Result<(), ApiErro
     )))
 }
 
-/// Creates a volume and records its driver, so that services can mount the volume by name alone.
+/// Creates a volume on a manager and records its driver, so that services can mount the volume by name alone.
 pub(super) async fn create(
     node: &NodeHandle,
     name: &VolumeName,
     driver: VolumeDriver,
     labels: &BTreeMap<String, String>,
 ) -> Result<ShownVolume, ApiError> {
-    if node.is_waiting() {
-        return Err(ApiError::NotInCluster);
-    }
-    node.check_manager()?;
-
     let views = node.views();
     let existing = find(node, name);
     let is_other = match &existing {
@@ -90,6 +85,8 @@ pub(super) async fn create(
     }
     if scope == Scope::Local {
         node.apply(Command::ClaimVolume(name.clone())).await?;
+    } else if is_new {
+        super::emit(node, "create", name, &driver.name);
     }
 
     let volume = node.volumes.plugins.find(name).unwrap_or(PluginVolume { driver, about: About::default() });
@@ -114,9 +111,10 @@ pub(super) async fn remove(
     let mut specs = views.services.iter().flat_map(|service| service.in_use(views.verdict(&service.id)));
     let is_used = specs.any(|spec| spec.mounts_volume(name)) || node.volumes.plugins.is_in_use(name);
     if is_used && other.is_none() {
-        return Err(ApiError::Conflict(format!("remove {name}: volume is in use by a service or a running task")));
+        return Err(ApiError::Conflict(format!("remove {name}: volume is in use by a service or a running container")));
     }
 
+    let _reserved = node.volumes.references.reserve(name)?;
     let is_recorded = views.plugin_volumes.contains_key(name);
     if is_recorded {
         node.check_manager()?;
@@ -135,6 +133,8 @@ pub(super) async fn remove(
     }
     if holder.is_some() {
         node.apply(Command::ReleaseVolume(name.clone())).await?;
+    } else {
+        super::emit(node, "destroy", name, &driver.name);
     }
     Ok(())
 }
@@ -176,7 +176,7 @@ fn elsewhere(views: &Views, name: &VolumeName, holder: &NodeId) -> ApiError {
     ))
 }
 
-fn failed(error: PluginError) -> ApiError {
+pub(super) fn failed(error: PluginError) -> ApiError {
     match error.failure {
         Failure::NotFound(_) => ApiError::NotFound(error.to_string()),
         _ => ApiError::Conflict(error.to_string()),

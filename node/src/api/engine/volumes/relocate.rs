@@ -115,6 +115,12 @@ async fn prepare(node: &NodeHandle, name: &str, to: Option<&str>, force: bool) -
         return Err(ApiError::Conflict(format!("volume {name} is a share: its data is not stored on a node")));
     }
     if !views.volumes.contains_key(&name) {
+        if node.volumes.is_local(&name) {
+            return Err(ApiError::Conflict(format!(
+                "volume {name} is a local volume: add it to the cluster with `shoal volume place {name} {}` first",
+                node.about.name
+            )));
+        }
         return Err(ApiError::not_found("volume", name.as_str()));
     }
 

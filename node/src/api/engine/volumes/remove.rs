@@ -11,21 +11,23 @@ use shoal_cluster::{Command, NodeId, Views};
 
 use super::archive::{finish, open};
 use super::inventories::{self, is_supported, is_up};
-use super::{ANONYMOUS_LABEL, blocking, local, not_here, parse, plugin, used};
+use super::{DRIVER, blocking, emit, is_namesake, local, not_here, parse, plugin, used};
 use crate::api::http::error::ApiError;
 use crate::api::http::filters::Filters;
 use crate::api::http::params::{Params, Segment};
 use crate::api::{NodeHandle, lookup};
+use crate::events::Kind;
 use crate::tasks::VolumeRequest;
 use crate::volumes::copies::COPY_OF_LABEL;
 use crate::volumes::inventory::{InventoryRequest, disk_usage};
+use crate::volumes::local::ANONYMOUS_LABEL;
 use crate::volumes::{Volume, users};
 
 const PRUNE_FILTERS: &[&str] = &["label", "label!", "all"];
 /// The time after which a prune stops measuring the space that it frees.
 const MEASURE_MAX: Duration = Duration::from_secs(30);
 
-/// `DELETE /volumes/{name}?force=1`: removes a local volume. `force` gives up a volume whose node is not up.
+/// `DELETE /volumes/{name}?force=1`: removes this node's volume. `force` gives up a volume whose node is not up.
 pub(crate) async fn remove(
     State(node): State<NodeHandle>,
     Segment(name): Segment,
@@ -67,7 +69,8 @@ pub(crate) async fn remove_copy(
         return Err(ApiError::NotFound(format!("node {at_name} has no copy of volume {name}")));
     }
 
-    if let Some(holder) = holder.filter(|holder| *holder != at && !params.flag("force")) {
+    let is_local = inventory.volumes.get(&name).is_some_and(|copy| copy.is_local);
+    if let Some(holder) = holder.filter(|holder| *holder != at && !is_local && !params.flag("force")) {
         check_holder_has_data(&node, &name, holder, &at_name).await?;
     }
 
@@ -80,11 +83,21 @@ pub(crate) async fn remove_copy(
 
 async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<(), ApiError> {
     let views = node.views();
-    let holder = views.volumes.get(&name).copied();
+    let is_namesake = is_namesake(node, &name);
+    if is_namesake && force && views.volumes.get(&name).is_some_and(|holder| !is_up(&views, holder)) {
+        return Err(ApiError::Conflict(format!(
+            "{name} names both a local volume and a volume whose node is not up: omit --force to remove the local \
+             volume, or give up the other volume on another manager"
+        )));
+    }
+
+    let holder = views.volumes.get(&name).copied().filter(|_| !is_namesake);
     let other = holder.filter(|holder| *holder != node.about.id);
     if force && other.is_some_and(|other| !is_up(&views, &other)) {
         return give_up(node, name).await;
     }
+
+    node.volumes.references.check_unused(&name)?;
     if used(node).await?.contains(&name) {
         return Err(in_use(&views, &name));
     }
@@ -95,7 +108,7 @@ async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<
     });
     let here = here.await?;
 
-    let is_share = views.shares.contains_key(&name);
+    let is_share = !is_namesake && views.shares.contains_key(&name);
     if is_share {
         node.apply(Command::WriteShare { name: name.clone(), options: None }).await?;
     }
@@ -120,6 +133,8 @@ async fn remove_one(node: &NodeHandle, name: VolumeName, force: bool) -> Result<
     // Removing another copy does not release the volume from the node that holds it.
     if holder == Some(node.about.id) {
         node.apply(Command::ReleaseVolume(name)).await?;
+    } else if here || is_share {
+        emit(node, "destroy", &name, DRIVER);
     }
     Ok(())
 }
@@ -130,7 +145,8 @@ async fn give_up(node: &NodeHandle, name: VolumeName) -> Result<(), ApiError> {
 
     // This node would soon rename its copy anyway, but the client may create the volume again immediately.
     let views = node.views();
-    if views.volumes.contains_key(&name) || users::global_service(&views, &name).is_some() {
+    let is_used = users::global_service(&views, &name).is_some() || node.volumes.references.count(&name) > 0;
+    if views.volumes.contains_key(&name) || is_used {
         return Ok(());
     }
     blocking(node, move |node| node.volumes.set_aside(&name, &views)).await
@@ -188,23 +204,30 @@ pub(crate) async fn prune(
         if is_spare && filters.prunes(&volume.about.labels.clone().into_iter().collect()) {
             let data = volume.data.clone();
             let bytes = blocking(&node, move |_| Ok(disk_usage(&data, deadline))).await?;
-            remove_one(&node, volume.name.clone(), false).await?;
+            match remove_one(&node, volume.name.clone(), false).await {
+                // Another client has started to use the volume, or has removed it.
+                Err(ApiError::Conflict(_) | ApiError::NotFound(_)) => continue,
+                removed => removed?,
+            }
+
             reclaimed_bytes += bytes.unwrap_or_default();
             deleted.push(volume.name.to_string());
         }
     }
 
+    node.events.local(Kind::Volume, "prune", "", [("reclaimed".to_owned(), reclaimed_bytes.to_string())].into());
     Ok(Json(VolumePruneResponse { volumes_deleted: Some(deleted), space_reclaimed: reclaimed_bytes.try_into().ok() }))
 }
 
-/// Returns `false` for shares, for the volumes of slots that were scaled down, and for old copies. An old copy may be
-/// the last copy of a lost volume, so only an explicit `volume rm` removes it.
+/// Returns `false` for volumes with mount options, for the volumes of slots that were scaled down, and for old copies.
+/// An old copy may be the last copy of a lost volume, so only an explicit `volume rm` removes it.
 fn may_prune(views: &Views, own: NodeId, volume: &Volume) -> bool {
     let name = &volume.name;
+    let has_options = volume.about.options.is_some() || views.shares.contains_key(name);
     let is_copy = match views.volumes.get(name) {
-        Some(holder) => *holder != own,
+        Some(holder) => *holder != own && !volume.about.is_local,
         None => volume.about.labels.contains_key(COPY_OF_LABEL),
     };
     let mut specs = views.services.iter().flat_map(|service| users::specs(views, service));
-    !is_copy && !views.shares.contains_key(name) && !specs.any(|spec| spec.may_mount_volume(name))
+    !is_copy && !has_options && !specs.any(|spec| spec.may_mount_volume(name))
 }

@@ -11,7 +11,6 @@ use shoal_cluster::intent::model::service::container::{Mount, MountSource, Volum
 use super::accept::{AcceptError, map, sample, text};
 use super::driver::names_plugin;
 use super::refuse::{check, some};
-use crate::api::http::error::abbreviate;
 
 /// The field that holds the options of a network share.
 const OPTIONS: &str = "DriverConfig.Options";
@@ -131,21 +130,8 @@ pub(super) fn volume_options(mount: &DockerMount) -> Result<Option<(VolumeName, 
 
 /// Parses the options of Docker's `local` volume driver. Returns `None` if there are no options.
 pub(crate) fn share_options(given: Option<HashMap<String, String>>) -> Result<Option<VolumeOptions>, AcceptError> {
-    let mut share: Option<VolumeOptions> = None;
-    for (option, value) in map(OPTIONS, given)? {
-        let options = share.get_or_insert_default();
-        match option.as_str() {
-            "type" => options.kind = value,
-            "device" => options.device = value,
-            "o" => options.options = value,
-            _ => {
-                let reason = format!("unknown option {:?}, expected type, device or o", abbreviate(&option));
-                return Err(AcceptError::Invalid { field: OPTIONS, reason });
-            }
-        }
-    }
-
-    Ok(share)
+    let options = crate::volumes::driver::mount_options(map(OPTIONS, given)?);
+    options.map_err(|reason| AcceptError::Invalid { field: OPTIONS, reason })
 }
 
 /// Converts the options of a share to Docker's format.

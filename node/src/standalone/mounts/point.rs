@@ -1,0 +1,128 @@
+//! One mount of a standalone container, as it is stored in the container's record.
+
+use std::path::PathBuf;
+
+use bollard::models::MountBindOptionsPropagationEnum as Propagation;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use shoal_cluster::intent::model::service::container::{VolumeName, VolumeOptions};
+use shoal_containers::{ContainerSpec, FileSystem, Mount, MountSource};
+
+use crate::volumes::driver::Driver;
+
+/// A validated mount. It does not change after its container has been created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MountPoint {
+    /// The normalized absolute path in the container.
+    pub(super) target: String,
+    pub(super) is_read_only: bool,
+    /// The options of `--volume` as the user wrote them, such as `ro,z`.
+    pub(super) mode: String,
+    pub(super) source: Source,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Source {
+    Bind(Bind),
+    Volume(Volume),
+    Tmpfs(Tmpfs),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Bind {
+    pub(super) path: PathBuf,
+    pub(super) propagation: Propagation,
+    /// Whether a missing source is created as a directory.
+    pub(super) creates_source: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Volume {
+    pub(super) name: VolumeName,
+    /// This is stored so that a container can mount a share while its node is locked, and after it has left.
+    pub(super) driver: Driver,
+    /// The directory on the host. It is empty for the volume of a plugin, which chooses a path for each mount.
+    pub(super) path: PathBuf,
+    pub(super) is_anonymous: bool,
+    /// Whether an empty volume is filled from the image.
+    pub(super) copies: bool,
+    pub(super) subpath: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Tmpfs {
+    pub(super) bytes_max: Option<u64>,
+    pub(super) mode: Option<u32>,
+    /// Further mount options, such as `exec` and `uid=1000`.
+    pub(super) options: Vec<String>,
+    /// Whether the mount comes from `--mount` instead of `--tmpfs`.
+    pub(super) is_listed: bool,
+}
+
+impl MountPoint {
+    /// Returns `false` for the mounts of `--tmpfs`, which Docker omits from a container's `Mounts`.
+    pub fn is_listed(&self) -> bool {
+        !matches!(self.source, Source::Tmpfs(Tmpfs { is_listed: false, .. }))
+    }
+
+    /// Returns the mount in the format of `docker inspect`.
+    pub fn show(&self) -> Value {
+        let mut shown = match &self.source {
+            Source::Bind(bind) => {
+                json!({ "Type": "bind", "Source": bind.path.to_string_lossy(), "Propagation": bind.propagation })
+            }
+            Source::Volume(volume) => json!({
+                "Type": "volume",
+                "Name": volume.name.as_str(),
+                "Source": volume.path.to_string_lossy(),
+                "Driver": volume.driver.name(),
+                "Propagation": "",
+            }),
+            Source::Tmpfs(_) => json!({ "Type": "tmpfs", "Source": "", "Propagation": "" }),
+        };
+
+        shown["Destination"] = json!(self.target);
+        shown["Mode"] = json!(self.mode);
+        shown["RW"] = json!(!self.is_read_only);
+        shown
+    }
+
+    pub(super) fn volume(&self) -> Option<&Volume> {
+        match &self.source {
+            Source::Volume(volume) => Some(volume),
+            Source::Bind(_) | Source::Tmpfs(_) => None,
+        }
+    }
+
+    /// Adds the mount to a container's spec.
+    pub(super) fn apply(self, spec: &mut ContainerSpec) {
+        let source = match self.source {
+            Source::Bind(bind) => match bind.propagation {
+                Propagation::EMPTY | Propagation::PRIVATE | Propagation::RPRIVATE => MountSource::Bind(bind.path),
+                // The runtime cannot make a shared mount read-only, so a read-only mount only receives mounts.
+                Propagation::SHARED | Propagation::RSHARED if !self.is_read_only => {
+                    spec.shared_mounts.push(self.target.clone());
+                    MountSource::BindSlave(bind.path)
+                }
+                _ => MountSource::BindSlave(bind.path),
+            },
+            Source::Volume(volume) => {
+                spec.subpaths.extend(volume.subpath.map(|subpath| (self.target.clone(), subpath)));
+                let from = match volume.driver {
+                    Driver::FileSystem(VolumeOptions { kind, device, options }) => {
+                        Some(FileSystem { kind, device, options })
+                    }
+                    Driver::Directory | Driver::Plugin(_) => None,
+                };
+                MountSource::Volume { directory: volume.path, copy: volume.copies, from }
+            }
+            Source::Tmpfs(tmpfs) => {
+                if !tmpfs.options.is_empty() {
+                    spec.tmpfs_options.insert(self.target.clone(), tmpfs.options);
+                }
+                MountSource::Tmpfs { bytes_max: tmpfs.bytes_max, mode: tmpfs.mode }
+            }
+        };
+        spec.mounts.push(Mount { target: self.target, readonly: self.is_read_only, source });
+    }
+}
