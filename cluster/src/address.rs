@@ -99,6 +99,11 @@ impl Block {
 }
 
 impl Addresses {
+    /// Returns the host number within the block.
+    pub fn host(&self) -> u8 {
+        self.v6.octets()[15]
+    }
+
     /// Returns the addresses, IPv4 first.
     pub fn iter(&self) -> impl Iterator<Item = IpAddr> {
         self.v4.map(IpAddr::V4).into_iter().chain([IpAddr::V6(self.v6)])

@@ -34,6 +34,7 @@ use crate::reports::task::{TaskReport, TaskState};
 
 mod attempts;
 mod block;
+mod containers;
 mod drain;
 mod exclusive;
 mod fence;
@@ -51,6 +52,7 @@ mod task;
 mod tests;
 
 use block::HostNumbers;
+use containers::Containers;
 use fence::Fence;
 use restart::Restart;
 use rolling::Goals;
@@ -110,6 +112,7 @@ pub struct Agent {
     /// When the agent must reconcile again, even if nothing else changes.
     wake_at: Option<Instant>,
     hosts: HostNumbers,
+    pub(crate) containers: Containers,
     /// This node's IPv4 block at the last reconciliation.
     claimed: Option<u16>,
     /// See [`crate::Config::avoided_blocks`].
@@ -140,6 +143,7 @@ impl Agent {
             failures: BTreeMap::new(),
             wake_at: None,
             hosts: HostNumbers::default(),
+            containers: Containers::default(),
             claimed: None,
             avoided_blocks: BTreeSet::new(),
             block_due: Instant::default(),
@@ -182,6 +186,7 @@ impl Agent {
 
         self.wake_at = None;
         let block = self.settle_block(now, cluster);
+        self.assign_containers(block);
         self.record_completions(cluster);
         self.update_pinned(cluster);
         let mut goals = Goals::new(cluster);

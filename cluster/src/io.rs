@@ -25,6 +25,7 @@ use crate::id::{NodeId, ServiceId, TaskId};
 use crate::intent::model::service::TaskSpec;
 use crate::name::Name;
 use crate::reports::condition::NodeCondition;
+use crate::reports::containers::ContainerRequest;
 use crate::reports::listening::Listeners;
 use crate::reports::plugins::PluginStates;
 use crate::reports::task::TaskState;
@@ -55,6 +56,8 @@ pub enum Input {
     HostAddresses(Vec<IpAddr>),
     /// All volume plugins on this node's host. Each change is sent to all nodes.
     Plugins(PluginStates),
+    /// All standalone containers of this node that are on cluster networks. Each change is sent to all nodes.
+    Containers(Vec<ContainerRequest>),
     /// The deadline from [`crate::Cluster::poll_timeout`] has passed. An early or repeated timeout is harmless.
     Timeout,
 }

@@ -238,6 +238,7 @@ impl Cluster {
             Input::Listening(listening) => ctx.reports.report_listening(&listening),
             Input::HostAddresses(addresses) => ctx.reports.report_host_addresses(addresses),
             Input::Plugins(plugins) => ctx.reports.report_plugins(plugins),
+            Input::Containers(requests) => self.task_controller.set_containers(requests),
             Input::Timeout => {
                 ctx.membership.timeout(ctx.now.mono);
                 self.task_controller.handle_timeout(ctx.now);

@@ -7,6 +7,7 @@
 
 pub mod attempts;
 pub mod condition;
+pub mod containers;
 pub mod effect;
 mod heads;
 pub mod item;

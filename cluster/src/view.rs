@@ -36,6 +36,7 @@ use crate::plan::routes::Routes;
 use crate::plan::volumes::{SlotAffinities, VolumeAffinity};
 use crate::reports::attempts::Attempts;
 use crate::reports::condition::NodeCondition;
+use crate::reports::containers::ContainerReport;
 use crate::reports::listening::Listeners;
 use crate::reports::plugins::PluginStates;
 use crate::reports::task::TaskReport;
@@ -116,6 +117,8 @@ pub struct Views {
     pub listening: BTreeMap<TaskId, Listeners>,
     /// The last reported global addresses of each node's host. Nodes with older releases have no entry.
     pub host_addresses: BTreeMap<NodeId, Vec<IpAddr>>,
+    /// The standalone containers on cluster networks, even if their node is down.
+    pub containers: Vec<ContainerView>,
     /// The records that the DNS server serves.
     pub names: Names,
     /// The services that claim each published port. The first claim holds the port.
@@ -169,6 +172,15 @@ pub struct TaskView {
     pub reachable: bool,
     /// Whether the plan wants the task to run, because it has not exited and its slot is assigned to its node.
     pub desired: bool,
+}
+
+/// A standalone container on any node. Its addresses are in that node's block, and all its networks exist.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ContainerView {
+    pub node: NodeId,
+    pub report: ContainerReport,
+    /// Whether the node is up. If it is not, the report may be out of date.
+    pub reachable: bool,
 }
 
 /// The digests of this node and its peers, which show whether they have converged.

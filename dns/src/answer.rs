@@ -4,6 +4,8 @@
 //! NXDOMAIN and are not forwarded, because that would only leak service names. The exception is the record types that
 //! a validating resolver requests for a top-level domain, such as `DS` for `com`. All other names outside the zone are
 //! forwarded. Negative answers for names in the zone include the SOA record, as RFC 2308 requires.
+//!
+//! A standalone container that has its own resolvers can ask them for single-label names too.
 
 use std::net::IpAddr;
 
@@ -71,6 +73,7 @@ impl Zone {
         let labels: Vec<String> = own.map(|label| String::from_utf8_lossy(label).to_ascii_lowercase()).collect();
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
 
+        let has_resolvers = || table.containers.read().client(client).is_some_and(|own| !own.resolvers.is_empty());
         let found = Lookup { table, scope: client.into(), kind }.records(name, &labels);
         let code = match (found, &labels[..], in_zone) {
             (Some(found), ..) if !found.is_empty() => {
@@ -79,7 +82,7 @@ impl Zone {
                 return Decision::Answer(Answer { code: ResponseCode::NoError, records, authority: Vec::new() });
             }
             (None, [], true) => return Decision::Answer(self.apex_answer(kind, table.serial())),
-            (None, [_], false) if is_tld_record_type(kind) => return Decision::Forward,
+            (None, [_], false) if is_tld_record_type(kind) || has_resolvers() => return Decision::Forward,
             // A name also exists if there are names below it.
             (Some(_), ..) | (None, ["tasks" | "ns"], true) | (None, ["internal"], false) => ResponseCode::NoError,
             (None, _, true) | (None, [_] | ["tasks", _], false) => ResponseCode::NXDomain,

@@ -31,7 +31,12 @@ impl ZoneHandler {
             return Decision::Answer(Answer::error(ResponseCode::BADVERS));
         }
 
-        self.zone.answer(&self.table, request.src().ip().to_canonical(), query.original())
+        let client = request.src().ip().to_canonical();
+        let is_internal = || self.table.containers.read().client(client).is_some_and(|client| client.is_internal);
+        match self.zone.answer(&self.table, client, query.original()) {
+            Decision::Forward if is_internal() => Decision::Answer(Answer::error(ResponseCode::ServFail)),
+            decision => decision,
+        }
     }
 }
 

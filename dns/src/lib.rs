@@ -6,6 +6,7 @@
 
 mod answer;
 mod clients;
+mod containers;
 mod details;
 mod filters;
 mod forward;
@@ -37,6 +38,7 @@ use crate::forward::Forwarder;
 use crate::server::Shared;
 
 pub use crate::clients::Network;
+pub use crate::containers::{Container, Endpoint};
 pub use crate::details::{Details, SHORT_ID_CHARS, ServiceDetails};
 pub use crate::filters::Filters;
 pub use crate::stats::Stats;
@@ -215,6 +217,42 @@ impl DnsServer {
     pub fn forget_client(&self, address: IpAddr) {
         self.shared.handler.table.scopes.set_client(address, None);
         self.shared.forwarder.set_client(address, &[]);
+    }
+
+    /// Replaces the standalone containers of this node. The change applies to the next query.
+    pub fn set_containers(&self, here: Vec<Container>) {
+        let table = &self.shared.handler.table;
+        let mut containers = table.containers.write();
+        let previous = std::mem::replace(&mut containers.here, here);
+        containers.reindex();
+
+        for address in previous.iter().flat_map(|container| &container.addresses) {
+            if containers.client(*address).is_none() && table.scopes.forget_container(*address) {
+                self.shared.forwarder.set_client(*address, &[]);
+            }
+        }
+        for container in &containers.here {
+            for address in &container.addresses {
+                let networks = container.cluster_endpoints.iter().map(|endpoint| endpoint.network.clone());
+                table.scopes.set_container(*address, networks.collect());
+                self.shared.forwarder.set_client(*address, &container.resolvers);
+            }
+        }
+    }
+
+    /// Replaces the standalone containers that other nodes have attached to cluster networks.
+    pub fn set_remote_containers(&self, elsewhere: Vec<Endpoint>) {
+        let mut containers = self.shared.handler.table.containers.write();
+        if containers.elsewhere != elsewhere {
+            containers.elsewhere = elsewhere;
+            containers.reindex();
+        }
+    }
+
+    /// Returns the last arguments of [`Self::set_containers`] and [`Self::set_remote_containers`].
+    pub fn containers(&self) -> (Vec<Container>, Vec<Endpoint>) {
+        let containers = self.shared.handler.table.containers.read();
+        (containers.here.clone(), containers.elsewhere.clone())
     }
 
     /// Replaces the service names. The change applies to the next query.

@@ -14,6 +14,7 @@ use shoal_cluster::plan::names::ZONE;
 use smallvec::SmallVec;
 
 use crate::answer::ANSWER_ADDRESSES_MAX;
+use crate::containers::Question;
 use crate::details::ServiceDetails;
 use crate::scopes::Scope;
 use crate::table::{Family, Table};
@@ -30,7 +31,13 @@ impl Lookup<'_> {
     /// Returns the records of a name, or `None` if it does not exist. `labels` are lowercase and exclude the zone.
     ///
     /// All names of services come before host names, so that a host name cannot take over a service's clients.
+    /// Containers on cluster networks come last for the same reason. A container's local networks come first.
     pub(crate) fn records(&self, name: &Name, labels: &[&str]) -> Option<Vec<RData>> {
+        let question = Question { name, labels, kind: self.kind };
+        if let Some(records) = self.table.containers.read().on_local_networks(self.scope.client, question) {
+            return Some(records);
+        }
+
         let networks = self.table.scopes.networks(self.scope.client);
         let in_networks = networks.iter().filter_map(|network| {
             let scope = Scope { client: self.scope.client, network: Some(network) };
@@ -43,6 +50,7 @@ impl Lookup<'_> {
         of_service
             .or_else(of_alias)
             .or_else(|| readings.iter().find_map(|(lookup, labels)| lookup.host_records(labels)))
+            .or_else(|| self.table.containers.read().on_cluster_networks(&networks, question))
     }
 
     /// Returns the addresses behind an alias with dots. The alias may also be a public name, so its other records,
@@ -176,7 +184,7 @@ impl Lookup<'_> {
 }
 
 /// Returns the labels before the name of a network, which may itself contain dots.
-fn without_suffix<'a>(labels: &'a [&'a str], network: &str) -> Option<&'a [&'a str]> {
+pub(crate) fn without_suffix<'a>(labels: &'a [&'a str], network: &str) -> Option<&'a [&'a str]> {
     let (rest, suffix) = labels.split_at(labels.len().checked_sub(network.split('.').count())?);
     let matches = suffix.iter().zip(network.split('.')).all(|(label, part)| label.eq_ignore_ascii_case(part));
     (matches && !rest.is_empty()).then_some(rest)

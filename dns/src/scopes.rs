@@ -27,11 +27,29 @@ impl From<IpAddr> for Scope<'_> {
     }
 }
 
+/// A client whose queries are limited to its networks.
+#[derive(Debug)]
+enum Client {
+    /// A task, with the lowercase name of its service.
+    Task(String),
+    /// A standalone container, with its cluster networks.
+    Container(Vec<String>),
+}
+
+impl Client {
+    fn service(&self) -> Option<&str> {
+        match self {
+            Self::Task(service) => Some(service),
+            Self::Container(_) => None,
+        }
+    }
+}
+
 /// Tracks which services each client can see.
 #[derive(Debug, Default)]
 pub(crate) struct Scopes {
-    /// Maps the address of each local task to the lowercase name of its service.
-    clients: RwLock<HashMap<IpAddr, String>>,
+    /// The local tasks and containers, by address.
+    clients: RwLock<HashMap<IpAddr, Client>>,
     index: RwLock<Arc<Index>>,
     filters: RwLock<Arc<Filters>>,
 }
@@ -50,14 +68,26 @@ impl Scopes {
     pub(crate) fn set_client(&self, address: IpAddr, service: Option<&str>) {
         let mut clients = self.clients.write();
         match service {
-            Some(service) => clients.insert(address, service.to_ascii_lowercase()),
+            Some(service) => clients.insert(address, Client::Task(service.to_ascii_lowercase())),
             None => clients.remove(&address),
         };
     }
 
+    /// Records the cluster networks of a standalone container.
+    pub(crate) fn set_container(&self, address: IpAddr, networks: Vec<String>) {
+        self.clients.write().insert(address, Client::Container(networks));
+    }
+
+    /// Removes the address of a container. Returns `false` if it belongs to a task by now.
+    pub(crate) fn forget_container(&self, address: IpAddr) -> bool {
+        let mut clients = self.clients.write();
+        matches!(clients.get(&address), Some(Client::Container(_))) && clients.remove(&address).is_some()
+    }
+
     /// Returns the address and service of every registered task.
     pub(crate) fn clients(&self) -> Vec<(IpAddr, String)> {
-        self.clients.read().iter().map(|(address, service)| (*address, service.clone())).collect()
+        let clients = self.clients.read();
+        clients.iter().filter_map(|(address, client)| Some((*address, client.service()?.to_owned()))).collect()
     }
 
     /// Replaces the networks of all services. Returns `true` if anything changed.
@@ -88,11 +118,11 @@ impl Scopes {
     /// Like [`Self::services`], but avoids copying. `visit` receives the names and whether the client is a task.
     pub(crate) fn matching<T>(&self, scope: Scope<'_>, name: &str, visit: impl FnOnce(&[&str], bool) -> T) -> T {
         match self.clients.read().get(&scope.client) {
-            Some(client_service) => {
+            Some(client) => {
                 let index = self.index.read();
-                let mut services = index.services(client_service, scope.network, name);
-                if services.len() > 1 {
-                    self.filters.read().prefer_own_stack(client_service, &mut services);
+                let mut services = index.services(client, scope.network, name);
+                if let Some(own) = client.service().filter(|_| services.len() > 1) {
+                    self.filters.read().prefer_own_stack(own, &mut services);
                 }
                 visit(&services, true)
             }
@@ -104,21 +134,23 @@ impl Scopes {
     /// not a task.
     pub(crate) fn retain_visible(&self, scope: Scope<'_>, services: &mut SmallVec<[&str; 4]>) {
         let clients = self.clients.read();
-        let Some(client_service) = clients.get(&scope.client) else { return services.clear() };
+        let Some(client) = clients.get(&scope.client) else { return services.clear() };
 
         let index = self.index.read();
-        services.retain(|service| index.services(client_service, scope.network, service).contains(service));
-        self.filters.read().prefer_own_stack(client_service, services);
+        services.retain(|service| index.services(client, scope.network, service).contains(service));
+        if let Some(own) = client.service() {
+            self.filters.read().prefer_own_stack(own, services);
+        }
     }
 
     /// Returns the networks of a task, or nothing if the client is not a task.
     pub(crate) fn networks(&self, client: IpAddr) -> Vec<String> {
         let clients = self.clients.read();
-        let Some(service) = clients.get(&client) else { return Vec::new() };
-        self.index.read().networks.get(service).cloned().unwrap_or_else(|| vec![BUILT_IN.to_owned()])
+        let Some(client) = clients.get(&client) else { return Vec::new() };
+        self.index.read().networks_of(client).cloned().unwrap_or_else(|| vec![BUILT_IN.to_owned()])
     }
 
-    /// Returns `true` if a task of this node has the address.
+    /// Returns `true` if a task or a container of this node has the address.
     pub(crate) fn is_task(&self, address: IpAddr) -> bool {
         self.clients.read().contains_key(&address)
     }
@@ -139,8 +171,16 @@ impl Index {
         index
     }
 
-    fn services<'a>(&'a self, client_service: &str, only: Option<&str>, name: &'a str) -> SmallVec<[&'a str; 4]> {
-        let named = self.networks.get(client_service);
+    /// Returns the networks of a client, or `None` if it is on the built-in network.
+    fn networks_of<'a>(&'a self, client: &'a Client) -> Option<&'a Vec<String>> {
+        match client {
+            Client::Task(service) => self.networks.get(service),
+            Client::Container(networks) => Some(networks),
+        }
+    }
+
+    fn services<'a>(&'a self, client: &Client, only: Option<&str>, name: &'a str) -> SmallVec<[&'a str; 4]> {
+        let named = self.networks_of(client);
         let networks = named.into_iter().flatten().map(String::as_str).chain(named.is_none().then_some(BUILT_IN));
         let mut networks = networks.filter(|network| only.is_none_or(|only| only == *network));
 

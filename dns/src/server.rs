@@ -86,11 +86,13 @@ impl Shared {
 
         let client = from.ip().to_canonical();
         let table = &self.handler.table;
-        let is_allowed = client.is_loopback() || table.is_of_overlay(client) || self.clients.allows(client);
+        let is_container = table.containers.read().client(client).is_some();
+        let is_allowed =
+            is_container || client.is_loopback() || table.is_of_overlay(client) || self.clients.allows(client);
         let counters = &self.counters;
         let (counter, answer) = if !is_allowed {
             (&counters.rejected, header_only_answer(bytes, ResponseCode::Refused))
-        } else if short::answer(table, client, bytes, protocol == Protocol::Tcp, out).is_some() {
+        } else if !is_container && short::answer(table, client, bytes, protocol == Protocol::Tcp, out).is_some() {
             counters.local.increment();
             return Outcome::Answered;
         } else if let Some(code) = header_error(bytes) {

@@ -15,6 +15,7 @@ use shoal_cluster::plan::names::Names;
 use smallvec::SmallVec;
 
 use crate::answer::ANSWER_ADDRESSES_MAX;
+use crate::containers::Containers;
 use crate::details::Details;
 use crate::filters::Filters;
 use crate::scopes::{Scope, Scopes};
@@ -56,6 +57,8 @@ pub(crate) struct Table {
     /// A sorted copy of `services`. Merging two sorted lists finds changes faster than looking up every name.
     ordered: Mutex<BTreeMap<String, Arc<Service>>>,
     pub(crate) details: RwLock<Details>,
+    /// This lock is taken before the locks of `scopes`.
+    pub(crate) containers: RwLock<Containers>,
     serial: AtomicU32,
 }
 

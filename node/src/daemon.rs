@@ -133,7 +133,7 @@ async fn enter_and_run(
     audit: Arc<AuditLog>,
     server: &Server,
 ) -> anyhow::Result<bool> {
-    let stores = Stores::open(args, directory.path(), audit).await?;
+    let stores = Stores::open(args, directory.path(), &early.dns, audit).await?;
 
     let (identity, entered) = match bootstrap::from_flags(args, loaded).await {
         Ok(Some(found)) => found,
@@ -147,6 +147,9 @@ async fn enter_and_run(
                 UnlockOutcome::Restart => return Ok(false),
                 outcome @ (UnlockOutcome::Left | UnlockOutcome::Stopped) => {
                     https::end_proxies(directory.path()).await;
+                    if matches!(outcome, UnlockOutcome::Stopped) {
+                        stores.standalone.shut_down().await;
+                    }
                     return Ok(matches!(outcome, UnlockOutcome::Left));
                 }
             }
@@ -198,6 +201,7 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
     let failure = match node.wait().await {
         Ok(End::Leave(done)) => {
             stop::stop(&node.handle, &node.executor, true).await;
+            node.handle.standalone.networks.leave_cluster().await;
             node.executor.overlay.remove_rules().await;
             let forgotten = Identity::forget(&args.data_dir);
 
@@ -209,7 +213,7 @@ async fn run_member(args: &UpArgs, directory: &DataDirectory, node: &Node, serve
         }
         Ok(End::Stop) => {
             server.stop();
-            stop::stop(&node.handle, &node.executor, false).await;
+            tokio::join!(stop::stop(&node.handle, &node.executor, false), node.handle.standalone.shut_down());
             return Ok(false);
         }
         Ok(End::Restart) => {

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_cluster::reports::condition::NodeCondition;
+use shoal_cluster::reports::containers::ContainerRequest;
 use shoal_cluster::reports::listening::Listeners;
 use shoal_cluster::reports::plugins::PluginStates;
 use shoal_cluster::reports::usage::Usage;
@@ -93,6 +94,8 @@ pub struct Inputs {
     pub host_addresses: watch::Receiver<Vec<IpAddr>>,
     /// The volume plugins of the host.
     pub plugins: watch::Receiver<PluginStates>,
+    /// The standalone containers on cluster networks.
+    pub containers: watch::Receiver<Vec<ContainerRequest>>,
     /// The peers whose hosts are silent.
     pub silent_hosts: watch::Receiver<BTreeSet<NodeId>>,
     /// Operator commands from the API.
@@ -140,6 +143,8 @@ impl Driver {
         inputs.conditions.mark_changed();
         self.report_host_addresses(&mut inputs.host_addresses);
         self.report_plugins(&mut inputs.plugins);
+        // No task may start before the core knows the addresses of adopted containers.
+        self.report_containers(&mut inputs.containers);
         self.turn(Vec::new())?;
 
         loop {
@@ -190,6 +195,10 @@ impl Driver {
                     self.report_plugins(&mut inputs.plugins);
                     Vec::new()
                 }
+                Ok(()) = inputs.containers.changed() => {
+                    self.report_containers(&mut inputs.containers);
+                    Vec::new()
+                }
                 Ok(()) = inputs.silent_hosts.changed() => {
                     let hosts = inputs.silent_hosts.borrow_and_update().clone();
                     self.core.handle(self.clock.now(), Input::SilentHosts(hosts));
@@ -236,6 +245,11 @@ impl Driver {
     fn report_plugins(&mut self, plugins: &mut watch::Receiver<PluginStates>) {
         let plugins = plugins.borrow_and_update().clone();
         self.core.handle(self.clock.now(), Input::Plugins(plugins));
+    }
+
+    fn report_containers(&mut self, requests: &mut watch::Receiver<Vec<ContainerRequest>>) {
+        let requests = requests.borrow_and_update().clone();
+        self.core.handle(self.clock.now(), Input::Containers(requests));
     }
 
     fn drain_events(&mut self, events: &mut mpsc::Receiver<TransportEvent>) {

@@ -1,6 +1,7 @@
 //! Applies the views to the network: routes, firewall policy, load balancing and published ports.
 
 mod backends;
+pub(crate) mod containers;
 pub(crate) mod host_addresses;
 pub(crate) mod labels;
 mod linger;

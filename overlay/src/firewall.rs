@@ -6,6 +6,7 @@ mod cleanup;
 mod conntrack;
 mod foreign;
 pub(crate) mod load_balancer;
+pub(crate) mod local;
 mod monitor;
 mod netlink;
 pub(crate) mod nft;

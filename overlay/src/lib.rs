@@ -10,6 +10,7 @@ mod error;
 mod firewall;
 mod ingress;
 mod link;
+pub mod local;
 pub mod packet;
 mod thread;
 pub mod tunnel;

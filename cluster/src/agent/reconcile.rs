@@ -371,8 +371,7 @@ impl Agent {
             return false;
         }
 
-        let live = self.tasks.values().filter(|task| !task.report.state.is_final());
-        let used = live.map(|task| task.report.addresses.v6.octets()[15]).collect();
+        let used = self.used_hosts();
         let Some(host) = self.hosts.take(&used) else { return false };
 
         self.counter += 1;

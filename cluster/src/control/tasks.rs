@@ -1,6 +1,7 @@
 //! Runs the agent, which manages this node's tasks, and turns its actions into reports, writes and task commands.
 
 use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
 
 use super::Context;
 use crate::agent::{Agent, AgentAction};
@@ -8,6 +9,7 @@ use crate::clock::{Instant, Now};
 use crate::intent::model::service::container::VolumeName;
 use crate::io::{Action, TaskEvent};
 use crate::record::Record;
+use crate::reports::containers::ContainerRequest;
 
 #[derive(Debug)]
 pub(crate) struct TaskController {
@@ -55,6 +57,12 @@ impl TaskController {
         self.reconcile_due = true;
     }
 
+    /// Tells the agent which standalone containers need addresses.
+    pub(crate) fn set_containers(&mut self, requests: Vec<ContainerRequest>) {
+        self.agent.containers.replace(requests);
+        self.reconcile_due = true;
+    }
+
     /// Lets the agent reconcile if the plan or the agent's own state has changed. Returns `true` if the agent ran.
     pub(crate) fn reconcile(&mut self, ctx: &Context, plan_changed: bool) -> bool {
         if !ctx.is_ready() || !(plan_changed || self.reconcile_due) {
@@ -70,6 +78,9 @@ impl TaskController {
     pub(crate) fn run_actions(&mut self, ctx: &mut Context) {
         while let Some(action) = self.agent.poll() {
             run_action(ctx, action);
+        }
+        if let Some(containers) = self.agent.containers.poll() {
+            ctx.reports.report_containers(&containers);
         }
     }
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::attempts::{Attempts, AttemptsKey};
 use super::condition::NodeCondition;
+use super::containers::ContainerReport;
 use super::listening::Listeners;
 use super::plugins::PluginStates;
 use super::stability::Stability;
@@ -62,6 +63,8 @@ pub enum ItemKey {
     StartFailure(StartFailureKey),
     /// Kind 11. The key is empty, and the value is a [`Stability`].
     Stability,
+    /// Kind 12. The key is a host number, and the value is a [`ContainerReport`].
+    Container(u8),
     /// A kind that this release does not know.
     Other(u16, Vec<u8>),
 }
@@ -89,6 +92,7 @@ pub(super) enum ItemBody {
     Plugins(PluginStates),
     StartFailure(StartFailure),
     Stability(Stability),
+    Container(ContainerReport),
     Other(Vec<u8>),
     Withdrawn,
 }
@@ -104,6 +108,7 @@ const HOST_ADDRESSES: u16 = 8;
 const PLUGINS: u16 = 9;
 const START_FAILURE: u16 = 10;
 const STABILITY: u16 = 11;
+const CONTAINER: u16 = 12;
 
 impl Extensible for TaskReport {}
 impl Extensible for Failures {}
@@ -124,6 +129,7 @@ impl ItemKey {
             Self::Plugins => (PLUGINS, Vec::new()),
             Self::StartFailure(key) => (START_FAILURE, wire::encode(key)),
             Self::Stability => (STABILITY, Vec::new()),
+            Self::Container(host) => (CONTAINER, wire::encode(host)),
             Self::Other(kind, key) => (*kind, key.clone()),
         }
     }
@@ -142,6 +148,7 @@ impl ItemKey {
             PLUGINS if key.is_empty() => Some(Self::Plugins),
             START_FAILURE => wire::decode(key).map(Self::StartFailure).ok(),
             STABILITY if key.is_empty() => Some(Self::Stability),
+            CONTAINER => wire::decode(key).map(Self::Container).ok(),
             _ => None,
         };
         known.unwrap_or_else(|| Self::Other(kind, key.to_vec()))
@@ -205,6 +212,7 @@ impl ItemBody {
             ItemKey::Plugins => (Self::Plugins(wire::decode(value)?), None),
             ItemKey::StartFailure(_) => decode_extensible(value, Self::StartFailure)?,
             ItemKey::Stability => (Self::Stability(wire::decode(value)?), None),
+            ItemKey::Container(_) => decode_extensible(value, Self::Container)?,
             ItemKey::Other(..) => (Self::Other(value.to_vec()), None),
         })
     }
@@ -234,6 +242,9 @@ impl ItemBody {
             (_, Self::Plugins(plugins)) if plugins.len() > PLUGINS_MAX => Err("the report lists too many plugins"),
             (_, Self::StartFailure(failure)) if failure.error.len() > ERROR_BYTES_MAX => {
                 Err("a reported start failure has an error message that is too long")
+            }
+            (ItemKey::Container(host), Self::Container(container)) if container.addresses.host() != *host => {
+                Err("a reported container has the wrong address")
             }
             _ => Ok(()),
         }

@@ -11,6 +11,7 @@ use litemap::LiteMap;
 
 use super::attempts::{Attempts, AttemptsKey};
 use super::condition::NodeCondition;
+use super::containers::ContainerReport;
 use super::effect::{Effect, RolloutSignal, Touched, rollout_signal};
 use super::item::{DecodedItem, Failures, Item, ItemBody, ItemKey};
 use super::listening::Listeners;
@@ -52,6 +53,8 @@ pub struct NodeReport {
     pub start_failures: LiteMap<StartFailureKey, StartFailure>,
     /// `None` until the node has been active and connected for the rebalance delay.
     pub stability: Option<Stability>,
+    /// The standalone containers on cluster networks, by host number.
+    pub containers: LiteMap<u8, ContainerReport>,
     /// Items of kinds that this release does not know.
     others: BTreeMap<(u16, Vec<u8>), Vec<u8>>,
     /// The original values of items that this release understands only in part, kept for relaying.
@@ -81,6 +84,7 @@ impl NodeReport {
             plugins: PluginStates::new(),
             start_failures: LiteMap::new(),
             stability: None,
+            containers: LiteMap::new(),
             others: BTreeMap::new(),
             raw: BTreeMap::new(),
             by_slot: LiteMap::new(),
@@ -238,6 +242,7 @@ impl NodeReport {
             ItemKey::Plugins => !self.plugins.is_empty(),
             ItemKey::StartFailure(key) => self.start_failures.contains_key(key),
             ItemKey::Stability => self.stability.is_some(),
+            ItemKey::Container(host) => self.containers.contains_key(host),
             ItemKey::Other(kind, key) => self.others.contains_key(&(*kind, key.clone())),
         }
     }
@@ -262,6 +267,7 @@ impl NodeReport {
                 | ItemBody::HostAddresses(_)
                 | ItemBody::Plugins(_)
                 | ItemBody::Stability(_)
+                | ItemBody::Container(_)
                 | ItemBody::Withdrawn => true,
             }
     }
@@ -284,6 +290,7 @@ impl NodeReport {
             ItemKey::Plugins => (!self.plugins.is_empty()).then(|| wire::encode(&self.plugins)),
             ItemKey::StartFailure(key) => self.start_failures.get(key).map(extension::encode),
             ItemKey::Stability => self.stability.as_ref().map(wire::encode),
+            ItemKey::Container(host) => self.containers.get(host).map(extension::encode),
             ItemKey::Other(kind, key) => self.others.get(&(*kind, key.clone())).cloned(),
         }
     }
@@ -386,6 +393,12 @@ impl NodeReport {
             }
             (ItemKey::Stability, ItemBody::Stability(stability)) => self.stability = Some(stability),
             (ItemKey::Stability, ItemBody::Withdrawn) => self.stability = None,
+            (ItemKey::Container(host), ItemBody::Container(container)) => {
+                self.containers.insert(*host, container);
+            }
+            (ItemKey::Container(host), ItemBody::Withdrawn) => {
+                self.containers.remove(host);
+            }
             (ItemKey::Other(kind, name), ItemBody::Other(value)) => {
                 self.others.insert((*kind, name.clone()), value);
             }
@@ -404,6 +417,7 @@ impl NodeReport {
                 | ItemKey::Plugins
                 | ItemKey::StartFailure(_)
                 | ItemKey::Stability
+                | ItemKey::Container(_)
                 | ItemKey::Other(..),
                 _,
             ) => {
@@ -482,6 +496,7 @@ impl NodeReport {
             | ItemKey::HostAddresses
             | ItemKey::Plugins
             | ItemKey::Stability
+            | ItemKey::Container(_)
             | ItemKey::Other(..) => None,
         }
     }

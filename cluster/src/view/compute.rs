@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 use core::net::IpAddr;
 
-use super::{Agreement, PeerAgreement, RolloutView, TaskView, Views};
+use super::{Agreement, ContainerView, PeerAgreement, RolloutView, TaskView, Views};
 use crate::clock::{Instant, Now, Stamp};
 use crate::control::upgrade;
 use crate::crdt::Dot;
@@ -15,7 +15,7 @@ use crate::gossip::rounds::{Rounds, Settling};
 use crate::id::{NodeId, RolloutId, ServiceId, TaskId};
 use crate::intent::conflict::Conflict;
 use crate::intent::key::Key;
-use crate::intent::model::object::DataKind;
+use crate::intent::model::object::{BUILT_IN, DataKind, ObjectName};
 use crate::intent::model::service::Service;
 use crate::limits::TOMBSTONE_HORIZON;
 use crate::membership::member::{Member, Role};
@@ -67,6 +67,7 @@ pub(crate) fn views(cluster: StateRef<'_>, rounds: &Rounds, now: Now, conflicts:
         conditions: conditions(cluster),
         listening: listening(cluster),
         host_addresses: host_addresses(cluster),
+        containers: containers(cluster),
         names: cluster.plan.names.clone(),
         ports: plan::ports::ports(cluster.intent),
         https: plan::https::Https::of(cluster.intent.services()),
@@ -208,6 +209,25 @@ fn listening(cluster: StateRef<'_>) -> BTreeMap<TaskId, Listeners> {
 fn host_addresses(cluster: StateRef<'_>) -> BTreeMap<NodeId, Vec<IpAddr>> {
     let reports = cluster.reports.iter().filter(|(node, _)| !cluster.intent.out().contains_key(node));
     reports.filter_map(|(node, report)| Some((*node, report.host_addresses.clone()?))).collect()
+}
+
+fn containers(cluster: StateRef<'_>) -> Vec<ContainerView> {
+    let exists = |name: &str| ObjectName::new(name).is_ok_and(|name| cluster.intent.networks().get(&name).is_some());
+
+    let mut containers = Vec::new();
+    for (node, reported) in cluster.reports.iter() {
+        for (host, report) in reported.containers.iter() {
+            let is_in_block = cluster.plan.blocks.get(node).is_some_and(|block| block.host(*host) == report.addresses);
+            if !is_in_block || cluster.intent.out().contains_key(node) {
+                continue;
+            }
+
+            let mut report = report.clone();
+            report.networks.retain(|name, _| name == BUILT_IN || exists(name));
+            containers.push(ContainerView { node: *node, report, reachable: cluster.membership.is_up(node) });
+        }
+    }
+    containers
 }
 
 fn agreement(cluster: StateRef<'_>, rounds: &Rounds, now: Instant) -> Agreement {

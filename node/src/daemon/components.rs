@@ -17,6 +17,7 @@ use crate::identity::authority::{node_id_of, pool_of};
 use crate::identity::{self, Identity};
 use crate::monitoring::audit::AuditLog;
 use crate::network::ports::Ports;
+use crate::standalone::{self, Standalone};
 use crate::volumes::Volumes;
 use crate::volumes::plugins::PluginConfig;
 
@@ -24,6 +25,8 @@ use crate::volumes::plugins::PluginConfig;
 pub(super) struct Stores {
     pub(super) images: Arc<ImageStore>,
     pub(super) runtime: Runtime,
+    pub(super) volumes: Arc<Volumes>,
+    pub(super) standalone: Arc<Standalone>,
     pub(super) audit: Arc<AuditLog>,
 }
 
@@ -37,10 +40,31 @@ pub(super) struct EarlyServices {
 }
 
 impl Stores {
-    pub(super) async fn open(args: &UpArgs, data: &std::path::Path, audit: Arc<AuditLog>) -> anyhow::Result<Self> {
+    pub(super) async fn open(
+        args: &UpArgs,
+        data: &std::path::Path,
+        dns: &Arc<DnsServer>,
+        audit: Arc<AuditLog>,
+    ) -> anyhow::Result<Self> {
         let images = open_images(data).await?;
-        let runtime = open_runtime(args, data).await?;
-        Ok(Self { images, runtime, audit })
+        crate::images::clean_up_builds(&images);
+        let runtime = open_runtime(args, data.join(executor::CONTAINERS)).await?;
+        let volumes = open_volumes(args, data)?;
+
+        let directory = data.join(standalone::DIRECTORY);
+        let standalone = Standalone::open(standalone::Parts {
+            runtime: open_runtime(args, directory.join("runtime")).await?,
+            directory,
+            images: Arc::clone(&images),
+            volumes: Arc::clone(&volumes),
+            events: Arc::default(),
+            socket: std::path::absolute(&args.socket)?,
+            limits_where_possible: args.limits_where_possible,
+        })?;
+        standalone.networks.use_dns(dns);
+        standalone.recover().await?;
+
+        Ok(Self { images, runtime, volumes, standalone, audit })
     }
 }
 
@@ -50,7 +74,7 @@ async fn open_images(data: &std::path::Path) -> anyhow::Result<Arc<ImageStore>> 
     Ok(Arc::new(opened?))
 }
 
-pub(super) fn open_volumes(args: &UpArgs, data: &std::path::Path) -> anyhow::Result<Arc<Volumes>> {
+fn open_volumes(args: &UpArgs, data: &std::path::Path) -> anyhow::Result<Arc<Volumes>> {
     anyhow::ensure!(!args.plugin_timeout.is_zero(), "--plugin-timeout must be longer than 0s");
     let directories = args.plugin_dir.iter().map(std::path::absolute).collect::<Result<_, _>>()?;
     let plugins = PluginConfig { directories, timeout: args.plugin_timeout };
@@ -58,7 +82,7 @@ pub(super) fn open_volumes(args: &UpArgs, data: &std::path::Path) -> anyhow::Res
 }
 
 /// Opens the container runtime. Its shims are processes of this executable.
-async fn open_runtime(args: &UpArgs, data: &std::path::Path) -> anyhow::Result<Runtime> {
+async fn open_runtime(args: &UpArgs, directory: std::path::PathBuf) -> anyhow::Result<Runtime> {
     // Do not use the executable's path, because an upgrade may replace that file while this daemon runs.
     let exe = format!("/proc/{}/exe", std::process::id()).into();
     let absolute = |path: &std::path::PathBuf| {
@@ -68,7 +92,7 @@ async fn open_runtime(args: &UpArgs, data: &std::path::Path) -> anyhow::Result<R
     };
 
     let shim = ShimCommand { exe, runtime: args.runtime.as_ref().map(absolute).transpose()? };
-    Ok(Runtime::open(data.join(executor::CONTAINERS), shim).await?)
+    Ok(Runtime::open(directory, shim).await?)
 }
 
 pub(super) fn start_overlay(

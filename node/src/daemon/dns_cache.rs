@@ -17,7 +17,7 @@ use shoal_cluster::address::{Addresses, BLOCK_PREFIX_V6};
 use shoal_cluster::intent::model::service::network::Port;
 use shoal_cluster::plan::names::Names;
 use shoal_cluster::{TaskId, Views};
-use shoal_dns::{Details, DnsServer, Filters, ServiceDetails};
+use shoal_dns::{Container, Details, DnsServer, Endpoint, Filters, ServiceDetails};
 use socket2::SockRef;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -52,6 +52,11 @@ pub(super) struct LastNames {
     /// See [`Filters::withheld`].
     #[serde(default)]
     withheld: HashSet<IpAddr>,
+    /// The standalone containers of this node and of the other nodes.
+    #[serde(default)]
+    containers: Vec<Container>,
+    #[serde(default)]
+    remote_containers: Vec<Endpoint>,
     /// The pid of the socket holder, if there is one.
     #[serde(default, rename = "keeper")]
     socket_holder: Option<i32>,
@@ -79,6 +84,7 @@ impl LastNames {
             let ServiceDetails { virtual_address, tasks, starting, hostnames, ports } = dns.details_of(name)?;
             Some((name.clone(), LastDetails { virtual_address, tasks, starting, hostnames, ports }))
         });
+        let (containers, remote_containers) = dns.containers();
         let last = Self {
             services: names.services.iter().map(|(name, all)| (name.clone(), addresses(all))).collect(),
             networks: names.networks.clone(),
@@ -88,6 +94,8 @@ impl LastNames {
             details: details.collect(),
             stacks,
             withheld,
+            containers,
+            remote_containers,
             socket_holder,
         };
 
@@ -131,6 +139,8 @@ impl LastNames {
         dns.set_filters(Filters { stacks: self.stacks.clone(), withheld: self.withheld.clone() });
         dns.set_names(&self.names());
         dns.set_details(self.details());
+        dns.set_containers(self.containers.clone());
+        dns.set_remote_containers(self.remote_containers.clone());
         for (address, service, resolvers) in &self.clients {
             dns.set_client(*address, service, resolvers);
         }
@@ -143,7 +153,7 @@ impl LastNames {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.services.is_empty()
+        self.services.is_empty() && self.remote_containers.is_empty()
     }
 
     fn names(&self) -> Names {

@@ -1,6 +1,6 @@
 //! Implements `shoal up --engine`, which runs a node that is not in a cluster yet.
 //!
-//! Such a node serves images and volumes through the API but does not listen for peers. It waits until a client asks
+//! Such a node runs standalone containers, but does not listen for peers. It waits until a client asks
 //! it to create or join a cluster. See `docs/internals/design/0050-a-node-without-a-cluster.md`.
 
 use std::os::unix::process::CommandExt;
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use super::components::Stores;
 use super::node::HandleParts;
-use super::{UpArgs, bootstrap, components, node, restart, stop};
+use super::{UpArgs, bootstrap, node, restart, stop};
 use crate::api::{ApiSocket, Endpoints, JoinRequest, MembershipState, NodeHandle, NodeInfo, Server};
 use crate::driver::Clock;
 use crate::driver::commands;
@@ -44,6 +44,8 @@ pub(super) async fn wait(
     stores: &Stores,
     server: &Server,
 ) -> anyhow::Result<Option<(Identity, JoinRequest)>> {
+    stores.standalone.networks.leave_cluster().await;
+
     let (request_sender, mut requests) = mpsc::channel(1);
     server.answer_for(handle(args, stores, MembershipState::Waits(request_sender))?);
     tracing::info!(
@@ -67,7 +69,10 @@ pub(super) async fn wait(
     };
     tokio::select! {
         entered = entered => Ok(entered),
-        () = stop::stop_signal() => Ok(None),
+        () = stop::stop_signal() => {
+            stores.standalone.shut_down().await;
+            Ok(None)
+        }
         () = restart::restart_signal() => Ok(None),
     }
 }
@@ -194,7 +199,7 @@ pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: MembershipState) 
     let image_list = watch::Sender::default();
     let images = Arc::new(Images::new(id, Arc::clone(&stores.images), None, registries, views.clone(), image_list));
     let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the health check state")?);
-    let volumes = components::open_volumes(args, data)?;
+    let volumes = Arc::clone(&stores.volumes);
     let tasks: Arc<dyn Tasks> =
         Arc::new(LocalTasks::new(stores.runtime.clone(), Arc::clone(&health), Arc::clone(&volumes), None));
 
@@ -223,6 +228,7 @@ pub(super) fn handle(args: &UpArgs, stores: &Stores, standing: MembershipState) 
         images,
         health,
         volumes,
+        standalone: Arc::clone(&stores.standalone),
         duplicates: Arc::default(),
         ports: Arc::default(),
         https: Default::default(),

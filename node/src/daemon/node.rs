@@ -40,6 +40,7 @@ use crate::network::host_addresses;
 use crate::network::ports::Ports;
 use crate::network::reconcile::{self, Targets};
 use crate::network::silence;
+use crate::standalone::Standalone;
 use crate::store::{DataDirectory, Store};
 use crate::sys::host;
 use crate::sys::random::random;
@@ -117,7 +118,7 @@ impl Node {
         let tag_writer = images::TagWriter { own, views: views.clone(), commands: commands.clone() };
         let images = run_images(images.with_tag_writer(tag_writer), args.image_high_water);
         let health = Arc::new(HealthStates::open(data.join("health")).context("cannot open the health check state")?);
-        let volumes = components::open_volumes(args, data)?;
+        let volumes = stores.volumes;
         let (listening_sender, listening) = watch::channel(Default::default());
         let executor = Arc::new(Executor {
             node: own,
@@ -150,6 +151,7 @@ impl Node {
         serve_identity(data, &identity, members, listeners.joiners)?;
 
         // Start the background tasks.
+        stores.standalone.join_cluster(&executor);
         tokio::spawn(executor::run(Arc::clone(&executor), task_commands));
         start_network(&executor, &transport, &ports, last_names);
         tokio::spawn(Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
@@ -165,6 +167,7 @@ impl Node {
             listening,
             host_addresses: host_addresses::watch(args.interface.clone()),
             plugins: volumes.plugins.watch(),
+            containers: stores.standalone.networks.join_cluster(own, views.clone(), Arc::clone(&executor.overlay)),
             silent_hosts: silence::watch_hosts(Arc::clone(&executor.overlay), views.clone()),
             commands: command_requests,
         };
@@ -184,6 +187,7 @@ impl Node {
             images,
             health,
             volumes,
+            standalone: stores.standalone,
             duplicates,
             ports,
             task_router,
@@ -394,6 +398,7 @@ pub(super) struct HandleParts {
     pub(super) images: Arc<Images>,
     pub(super) health: Arc<HealthStates>,
     pub(super) volumes: Arc<Volumes>,
+    pub(super) standalone: Arc<Standalone>,
     pub(super) duplicates: Arc<DuplicateNodes>,
     pub(super) ports: Arc<Ports>,
     pub(super) https: Https,
@@ -426,7 +431,8 @@ impl HandleParts {
             sources: Arc::new(ImageSources(self.images)),
             task_router: self.task_router,
             execs: Arc::default(),
-            events: Arc::default(),
+            events: Arc::clone(&self.standalone.events),
+            standalone: self.standalone,
             standing: self.standing,
             copies: self.duplicates,
             ports: self.ports,

@@ -66,6 +66,7 @@ fn urgency(own: &NodeId, applied: &Views, next: &Views) -> Urgency {
         && applied.members == next.members
         && applied.blocks == next.blocks
         && applied.routes == next.routes
+        && applied.containers == next.containers
         && applied.host_addresses == next.host_addresses;
     if !is_same_cluster {
         return Urgency::Now;
@@ -102,6 +103,7 @@ fn only_adds_backends(applied: &Views, next: &Views) -> bool {
 fn isolates(own: &NodeId, views: &Views) -> bool {
     let mut local = views.tasks.iter().filter(|task| task.node == *own && !task.report.state.is_final());
     !views.names.networks.is_empty()
+        || !views.containers.is_empty()
         || local.any(|task| views.services.iter().all(|service| service.id != task.report.service))
 }
 

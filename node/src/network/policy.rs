@@ -1,4 +1,4 @@
-//! Derives this node's firewall [`Policy`] from the services and tasks in the views.
+//! Derives this node's firewall [`Policy`] from the services, tasks and containers in the views.
 //!
 //! See `docs/guides/networking.md`.
 
@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use shoal_cluster::address::Block;
 use shoal_cluster::intent::model::object::{BUILT_IN, ObjectName};
 use shoal_cluster::intent::model::service::ServiceSpec;
-use shoal_cluster::view::TaskView;
+use shoal_cluster::view::{ContainerView, TaskView};
 use shoal_cluster::{NodeId, ServiceId, Views};
 use shoal_overlay::{Policy, ServicePolicy, VirtualServices};
 
@@ -56,10 +56,12 @@ impl Policies {
 
         self.known.retain(|id, _| services.contains_key(id));
         let local = views.tasks.iter().filter(|task| task.node == *own && !task.report.state.is_final());
+        let attached = views.containers.iter().filter(|container| container.node == *own);
+        let containers = views.containers.iter().map(|container| container_policy(own, views, container));
         Policy {
             own: views.routes.own,
-            tasks: local.map(|task| task.report.id).collect(),
-            services: services.into_values().collect(),
+            tasks: local.map(|task| task.report.id).chain(attached.map(|container| container.report.id)).collect(),
+            services: services.into_values().chain(containers).collect(),
             virtual_services: VirtualServices::default(),
         }
     }
@@ -68,17 +70,29 @@ impl Policies {
 /// Returns the networks and permissions of a service's tasks.
 fn policy(views: &Views, spec: &ServiceSpec) -> ServicePolicy {
     let networks = views.names.networks.get(spec.name.folded());
-    let is_internal = |name: &String| {
-        let network = ObjectName::new(name).ok().and_then(|name| views.networks.get(&name));
-        network.is_some_and(|network| network.spec.internal)
-    };
-
     ServicePolicy {
         networks: networks.map_or_else(|| [BUILT_IN.to_owned()].into(), |networks| networks.keys().cloned().collect()),
-        internal: networks.is_some_and(|networks| networks.keys().all(is_internal)),
+        internal: networks.is_some_and(|networks| networks.keys().all(|name| is_internal(views, name))),
         metadata: spec.labels.get(METADATA).is_some_and(|value| value == METADATA_VALUES[1]),
         ..ServicePolicy::default()
     }
+}
+
+/// Returns the policy of a standalone container, which counts as a service with one task.
+fn container_policy(own: &NodeId, views: &Views, ContainerView { node, report, .. }: &ContainerView) -> ServicePolicy {
+    ServicePolicy {
+        networks: report.networks.keys().cloned().collect(),
+        internal: report.networks.keys().all(|name| is_internal(views, name)),
+        metadata: false,
+        here: Vec::from_iter((node == own).then_some(report.addresses)),
+        elsewhere: Vec::from_iter((node != own).then_some(report.addresses)),
+    }
+}
+
+/// Returns `true` if a cluster network has no outbound access.
+pub fn is_internal(views: &Views, network: &str) -> bool {
+    let network = ObjectName::new(network).ok().and_then(|name| views.networks.get(&name));
+    network.is_some_and(|network| network.spec.internal)
 }
 
 #[cfg(test)]

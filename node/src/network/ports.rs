@@ -5,11 +5,11 @@
 //! separate process finishes the open connections. See `docs/internals/design/0048-published-ports.md`.
 
 mod choice;
-mod datagrams;
+pub(crate) mod datagrams;
 mod finisher;
 mod holder;
 mod permits;
-mod splice;
+pub(crate) mod splice;
 mod tcp;
 #[cfg(test)]
 mod tests;
@@ -42,7 +42,7 @@ pub use super::backends::tasks_of;
 pub use super::labels::{check_labels, check_sessions};
 
 /// The listen backlog. This is the kernel's default limit (`somaxconn`).
-const BACKLOG: i32 = 4_096;
+pub(crate) const BACKLOG: i32 = 4_096;
 /// The maximum number of closed ports that are explained one by one, because a whole range may be closed.
 const NAMED_MAX: usize = 16;
 /// The node's DNS server uses this port at its overlay addresses, and shares it with a published port.
@@ -267,16 +267,21 @@ fn bind((protocol, port): Outside) -> io::Result<Socket> {
         socket.set_reuse_address(true)?;
     }
 
+    share_dns_port(&socket, kind, port)?;
+    socket.bind(&address.into())?;
+    if kind == Type::STREAM {
+        socket.listen(BACKLOG)?;
+    }
+    Ok(socket)
+}
+
+/// Lets a socket for all addresses use port 53 next to the node's DNS server.
+pub(crate) fn share_dns_port(socket: &Socket, kind: Type, port: u16) -> io::Result<()> {
     if port == DNS_PORT {
         // Share the port only with sockets for single addresses, which take precedence. Another socket for all
         // addresses would get half of the clients.
         Socket::new(Domain::IPV4, kind, None)?.bind(&SocketAddr::from((UNUSED_ADDRESS, port)).into())?;
         socket.set_reuse_port(true)?;
     }
-
-    socket.bind(&address.into())?;
-    if kind == Type::STREAM {
-        socket.listen(BACKLOG)?;
-    }
-    Ok(socket)
+    Ok(())
 }

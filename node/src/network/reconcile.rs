@@ -20,7 +20,7 @@ use crate::network::load_balancer::LoadBalancer;
 use crate::network::policy::Policies;
 use crate::network::ports::Ports;
 use crate::network::silence::without_silent_nodes;
-use crate::network::{names, pacing};
+use crate::network::{containers, names, pacing};
 use crate::sys::error_chain::chain;
 use crate::transport::Transport;
 
@@ -116,6 +116,7 @@ pub async fn run(targets: Targets, mut views: watch::Receiver<Arc<Views>>, hostn
         // Like its rules, the previous daemon's records are better than those from incomplete views.
         if is_informed || !targets.has_cached_names || now >= started + REPORTS_WAIT_MAX {
             names::apply(&targets.dns, &current, &reachable.names, &known, hostname_of);
+            targets.dns.set_remote_containers(containers::remote_endpoints(&targets.own, &current));
         }
 
         let periodic = Instant::now() + if done { REAPPLY } else { RETRY };

@@ -164,13 +164,15 @@ pub struct Assigned {
     is_running: bool,
 }
 
-/// Returns the addresses of all interfaces that are up, except link-local IPv6 addresses and the overlay's shortcut.
+/// Returns the addresses of all interfaces that are up, except link-local IPv6 addresses, the overlay's shortcut and
+/// the bridges of local networks.
 pub fn assigned() -> impl Iterator<Item = Assigned> {
     use nix::net::if_::InterfaceFlags;
 
     nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|entry| {
-        let is_listed =
-            entry.flags.contains(InterfaceFlags::IFF_UP) && entry.interface_name != shoal_overlay::SHORTCUT_INTERFACE;
+        let is_listed = entry.flags.contains(InterfaceFlags::IFF_UP)
+            && entry.interface_name != shoal_overlay::SHORTCUT_INTERFACE
+            && !entry.interface_name.starts_with(shoal_overlay::local::BRIDGE_PREFIX);
         let address = entry.address.filter(|_| is_listed)?;
         let v6 = || Some(address.as_sockaddr_in6()?.ip()).filter(|v6| !v6.is_unicast_link_local()).map(IpAddr::V6);
         let address = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip())).or_else(v6)?;

@@ -39,7 +39,12 @@ const ELEMENTS_PER_REQUEST: usize = 500;
 
 /// Applies all changes or none.
 pub(super) fn apply(netfilter: &mut Netfilter, changes: &Changes) -> io::Result<()> {
-    let mut requests: Vec<Request> = changes.new_chains.iter().flat_map(add_chain).collect();
+    apply_to(TABLE, netfilter, changes)
+}
+
+/// Like [`apply`], but for the tables with another name.
+pub(super) fn apply_to(table: &str, netfilter: &mut Netfilter, changes: &Changes) -> io::Result<()> {
+    let mut requests: Vec<Request> = changes.new_chains.iter().flat_map(|chain| add_chain(table, chain)).collect();
 
     for (&(verb, family, set), elements) in &changes.elements {
         let (kind, flags) = match verb {
@@ -49,19 +54,29 @@ pub(super) fn apply(netfilter: &mut Netfilter, changes: &Changes) -> io::Result<
         for elements in elements.chunks(ELEMENTS_PER_REQUEST) {
             let list: Vec<Vec<u8>> = elements.iter().map(element).collect();
             let attributes = [string(NFTA_SET_ELEM_LIST_SET, set), nested(NFTA_SET_ELEM_LIST_ELEMENTS, &list)];
-            requests.push(request(kind, flags, family, &attributes));
+            requests.push(request(table, kind, flags, family, &attributes));
         }
     }
 
     for chain in &changes.old_chains {
-        requests.push(request(libc::NFT_MSG_DELCHAIN, 0, chain.family, &[string(NFTA_CHAIN_NAME, &chain.to_string())]));
+        requests.push(request(
+            table,
+            libc::NFT_MSG_DELCHAIN,
+            0,
+            chain.family,
+            &[string(NFTA_CHAIN_NAME, &chain.to_string())],
+        ));
     }
     netfilter.transaction(&requests)
 }
 
 /// Returns `true` if our table of this family exists.
 pub(super) fn has_table(family: Family) -> bool {
-    let request = request(libc::NFT_MSG_GETTABLE, 0, family, &[]);
+    has_named_table(TABLE, family)
+}
+
+pub(super) fn has_named_table(table: &str, family: Family) -> bool {
+    let request = request(table, libc::NFT_MSG_GETTABLE, 0, family, &[]);
     Netfilter::open().and_then(|mut netfilter| netfilter.request(&request)).is_ok()
 }
 
@@ -74,13 +89,14 @@ pub(super) fn counters(netfilter: &mut Netfilter) -> io::Result<BTreeMap<String,
     };
 
     let mut counters = BTreeMap::new();
-    netfilter.dump(&request(libc::NFT_MSG_GETOBJ, 0, Family::Inet, &[]), |object| counters.extend(parse(object)))?;
+    netfilter
+        .dump(&request(TABLE, libc::NFT_MSG_GETOBJ, 0, Family::Inet, &[]), |object| counters.extend(parse(object)))?;
     Ok(counters)
 }
 
 /// Returns `true` if one of our sets exists and is not empty.
 pub(super) fn has_elements(netfilter: &mut Netfilter, family: Family, set: &str) -> io::Result<bool> {
-    let request = request(libc::NFT_MSG_GETSETELEM, 0, family, &[string(NFTA_SET_ELEM_LIST_SET, set)]);
+    let request = request(TABLE, libc::NFT_MSG_GETSETELEM, 0, family, &[string(NFTA_SET_ELEM_LIST_SET, set)]);
     let mut found = false;
     let listed = netfilter.dump(&request, |list| {
         found |= find(list, NFTA_SET_ELEM_LIST_ELEMENTS).is_some_and(|elements| !elements.is_empty());
@@ -92,17 +108,17 @@ pub(super) fn has_elements(netfilter: &mut Netfilter, family: Family, set: &str)
     }
 }
 
-fn request(kind: libc::c_int, flags: u16, family: Family, attributes: &[Vec<u8>]) -> Request {
+fn request(table: &str, kind: libc::c_int, flags: u16, family: Family, attributes: &[Vec<u8>]) -> Request {
     Request {
         kind: (libc::NFNL_SUBSYS_NFTABLES << 8 | kind) as u16,
         flags,
         family: family.number(),
-        attributes: [string(NFTA_TABLE, TABLE), attributes.concat()].concat(),
+        attributes: [string(NFTA_TABLE, table), attributes.concat()].concat(),
     }
 }
 
 /// Creates a chain with the rule `meta priority set numgen inc mod BUCKETS`.
-fn add_chain(chain: &RoundRobin) -> [Request; 2] {
+fn add_chain(table: &str, chain: &RoundRobin) -> [Request; 2] {
     let expression =
         |name, data: &[Vec<u8>]| nested(NFTA_LIST_ELEM, &[string(NFTA_EXPR_NAME, name), nested(NFTA_EXPR_DATA, data)]);
     let register = libc::NFT_REG_1 as u32;
@@ -117,8 +133,8 @@ fn add_chain(chain: &RoundRobin) -> [Request; 2] {
     let name = chain.to_string();
     let rule = [string(NFTA_RULE_CHAIN, &name), nested(NFTA_RULE_EXPRESSIONS, &expressions)];
     [
-        request(libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, chain.family, &[string(NFTA_CHAIN_NAME, &name)]),
-        request(libc::NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, chain.family, &rule),
+        request(table, libc::NFT_MSG_NEWCHAIN, NLM_F_CREATE, chain.family, &[string(NFTA_CHAIN_NAME, &name)]),
+        request(table, libc::NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, chain.family, &rule),
     ]
 }
 
@@ -147,7 +163,7 @@ fn bytes(fields: &[Field]) -> Vec<u8> {
             Field::Address(IpAddr::V6(address)) => bytes.extend(address.octets()),
             Field::Protocol(protocol) => bytes.push(*protocol),
             Field::Port(port) => bytes.extend(port.to_be_bytes()),
-            Field::Number(number) => bytes.extend(number.to_ne_bytes()),
+            Field::Number(number) | Field::Interface(number) => bytes.extend(number.to_ne_bytes()),
         }
         if fields.len() > 1 {
             bytes.resize(bytes.len().next_multiple_of(4), 0);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
 use std::net::IpAddr;
 
-/// The name of all our tables.
+/// The name of the tables for tasks.
 pub(super) const TABLE: &str = "shoal";
 
 /// The address family of a table.
@@ -23,6 +23,8 @@ pub(super) enum Field {
     Address(IpAddr),
     Protocol(u8),
     Port(u16),
+    /// The index of a network interface.
+    Interface(u32),
     /// A number that the rules keep in `meta priority`. Its type in `nft` is `classid`.
     Number(u32),
 }
@@ -85,22 +87,27 @@ impl Changes {
 
     /// Returns the changes as an `nft` script.
     pub(super) fn script(&self) -> String {
+        self.script_for(TABLE)
+    }
+
+    /// Like [`Self::script`], but for the tables with another name.
+    pub(super) fn script_for(&self, table: &str) -> String {
         // Writing to a String cannot fail.
         let mut text = String::new();
         for chain in &self.new_chains {
             let RoundRobin { family, buckets, .. } = chain;
-            let _ = writeln!(text, "add chain {family} {TABLE} {chain}");
-            let _ = writeln!(text, "add rule {family} {TABLE} {chain} meta priority set numgen inc mod {buckets}");
+            let _ = writeln!(text, "add chain {family} {table} {chain}");
+            let _ = writeln!(text, "add rule {family} {table} {chain} meta priority set numgen inc mod {buckets}");
         }
 
         for ((verb, family, set), elements) in &self.elements {
             let verb = if *verb == Verb::Add { "add" } else { "delete" };
             let elements: Vec<String> = elements.iter().map(Element::to_string).collect();
-            let _ = writeln!(text, "{verb} element {family} {TABLE} {set} {{ {} }}", elements.join(", "));
+            let _ = writeln!(text, "{verb} element {family} {table} {set} {{ {} }}", elements.join(", "));
         }
 
         for chain in &self.old_chains {
-            let _ = writeln!(text, "delete chain {} {TABLE} {chain}", chain.family);
+            let _ = writeln!(text, "delete chain {} {table} {chain}", chain.family);
         }
         text
     }
@@ -159,6 +166,7 @@ impl fmt::Display for Field {
             Self::Address(address) => address.fmt(f),
             Self::Protocol(protocol) => protocol.fmt(f),
             Self::Port(port) => port.fmt(f),
+            Self::Interface(index) => index.fmt(f),
             Self::Number(number) => write!(f, "{:x}:{:x}", number >> 16, number & 0xffff),
         }
     }

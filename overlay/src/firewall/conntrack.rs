@@ -2,11 +2,14 @@
 //!
 //! Entries are deleted one by one, because kernels before 6.12 cannot delete entries by filter.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use super::changes::Family;
+use super::local::PUBLISHED_MARK;
 use super::netlink::{Netfilter, Request, attribute, find, nested, number};
+use crate::ingress::raw_sockets::host_addresses;
 use crate::packet::{TCP, UDP};
 
 const IPCTNL_MSG_CT_GET: u16 = 1;
@@ -15,6 +18,7 @@ const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
 const IPS_SEEN_REPLY: u32 = 1 << 1;
+const CTA_MARK: u16 = 8;
 const CTA_ID: u16 = 12;
 const CTA_ZONE: u16 = 18;
 const CTA_FILTER: u16 = 25;
@@ -86,12 +90,27 @@ pub(super) fn list(selection: Selection, mut visit: impl FnMut(&Entry)) -> io::R
     dump(&mut Netfilter::open()?, &[selection], is_large(), |_, entry, _| visit(entry))
 }
 
-/// Deletes the selected entries for which `is_stale` returns `true`.
+/// Deletes the selected entries for which `is_stale` returns `true`. The clients of standalone containers are kept.
 pub(super) fn delete(selections: &[Selection], mut is_stale: impl FnMut(Selection, &Entry) -> bool) -> io::Result<()> {
+    delete_if(selections, |selection, entry, attributes| {
+        let mark = find(attributes, CTA_MARK).and_then(|mark| mark.try_into().ok()).map_or(0, u32::from_be_bytes);
+        mark & PUBLISHED_MARK == 0 && is_stale(selection, entry)
+    })
+}
+
+/// Deletes the UDP flows to these ports of this host.
+pub(super) fn delete_flows_to_host(ports: &BTreeSet<u16>) -> io::Result<()> {
+    let own = host_addresses();
+    delete_if(&[Selection::Udp], |_, entry, _| {
+        ports.contains(&entry.request.destination.port()) && own.contains(&entry.request.destination.ip())
+    })
+}
+
+fn delete_if(selections: &[Selection], mut is_stale: impl FnMut(Selection, &Entry, &[u8]) -> bool) -> io::Result<()> {
     let mut netfilter = Netfilter::open()?;
     let mut deletions = Vec::new();
     dump(&mut netfilter, selections, is_large(), |selection, entry, attributes| {
-        if is_stale(selection, entry) {
+        if is_stale(selection, entry, attributes) {
             deletions.push(deletion(entry, attributes));
         }
     })?;

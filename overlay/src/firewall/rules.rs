@@ -12,6 +12,7 @@ use shoal_cluster::hash::rank64;
 
 use super::changes::{Changes, Family, Field, Value, map_difference, set_difference};
 use super::load_balancer::VirtualServices;
+use super::local::PUBLISHED_MARK;
 
 /// The interface group of the host side of task links. The number is random, because groups have no registry.
 pub(crate) const TASK_GROUP: u32 = 0x5ea1_9d3d;
@@ -118,6 +119,7 @@ impl Rules {
     /// Returns the script that creates the table, replacing any existing one.
     pub(super) fn script(&self) -> String {
         let table = TABLE.replace("LINKS", &link_groups()).replace("TASKS", &TASK_GROUP.to_string());
+        let table = table.replace("PUBLISHED", &PUBLISHED_MARK.to_string());
         REMOVE.to_owned() + &table + &Self::default().changes(self).script()
     }
 

@@ -138,16 +138,16 @@ impl Netlink {
         }
 
         for address in missing {
-            self.add_address(index, address).await?;
+            self.add_address(index, address, full_prefix(address)).await?;
         }
         Ok(())
     }
 
-    async fn add_address(&self, index: u32, address: IpAddr) -> Result<(), LinkError> {
-        let mut request = self.handle.address().add(index, address, full_prefix(address)).replace();
+    pub(crate) async fn add_address(&self, index: u32, address: IpAddr, prefix: u8) -> Result<(), LinkError> {
+        let mut request = self.handle.address().add(index, address, prefix).replace();
         let message = request.message_mut();
         // A /32 needs no broadcast address, and the kernel would add a second local route for it.
-        message.attributes.retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
+        message.attributes.retain(|attribute| prefix < 32 || !matches!(attribute, AddressAttribute::Broadcast(_)));
         if address.is_ipv6() {
             message.header.flags |= AddressHeaderFlags::Nodad;
         }

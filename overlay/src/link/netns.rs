@@ -35,6 +35,13 @@ impl Namespace {
         Ok(Self { file, pid })
     }
 
+    /// Opens the network namespace of the calling thread.
+    pub(crate) fn own() -> Result<Self, LinkError> {
+        let pid = std::process::id() as i32;
+        let file = File::open("/proc/thread-self/ns/net").map_err(|source| LinkError::Namespace { pid, source })?;
+        Ok(Self { file, pid })
+    }
+
     pub(crate) fn file(&self) -> &File {
         &self.file
     }

@@ -30,22 +30,16 @@ impl HostNetworks {
     pub fn read(pool: Pool, tun: &str) -> Self {
         let pool = Ipv4Net::new_assert(pool.network(), pool.prefix());
         let mut found = Self { pool, ours: BTreeSet::new(), others: Vec::new() };
-        let address = |hex| u32::from_str_radix(hex, 16).ok().map(|bits| Ipv4Addr::from(bits.to_ne_bytes()));
 
-        let table = std::fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
-        for line in table.lines() {
-            let [interface, to, gateway, _, _, _, _, mask, ..] = line.split('\t').collect::<Vec<_>>()[..] else {
+        for HostRoute { network, interface, is_direct } in host_routes() {
+            if !overlap(&network, &pool) {
                 continue;
-            };
-            let network = address(to).zip(address(mask)).and_then(|(to, mask)| Ipv4Net::with_netmask(to, mask).ok());
-            let Some(network) = network.filter(|network| network.prefix_len() >= 8 && overlap(network, &pool)) else {
-                continue;
-            };
+            }
 
             if interface == tun {
                 found.ours.insert(network);
-            } else if !veth::is_host_name(interface) && (pool.contains(&network) || gateway == "00000000") {
-                found.others.push((network, interface.to_owned()));
+            } else if !veth::is_host_name(&interface) && (pool.contains(&network) || is_direct) {
+                found.others.push((network, interface));
             }
         }
         found
@@ -105,6 +99,35 @@ impl HostNetworks {
         });
         Ok(hides.into_iter().chain(unreached.take(8)).collect())
     }
+}
+
+struct HostRoute {
+    network: Ipv4Net,
+    interface: String,
+    /// Whether the route has no gateway.
+    is_direct: bool,
+}
+
+/// Reads the main IPv4 table. Default routes and other routes larger than a /8 are left out.
+fn host_routes() -> Vec<HostRoute> {
+    let address = |hex: &str| u32::from_str_radix(hex, 16).ok().map(|bits| Ipv4Addr::from(bits.to_ne_bytes()));
+    let route = |line: &str| {
+        let [interface, to, gateway, _, _, _, _, mask, ..] = line.split('\t').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let network = Ipv4Net::with_netmask(address(to)?, address(mask)?).ok()?;
+        Some(HostRoute { network, interface: interface.to_owned(), is_direct: gateway == "00000000" })
+    };
+
+    let table = std::fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
+    table.lines().filter_map(route).filter(|route| route.network.prefix_len() >= 8).collect()
+}
+
+/// Returns the IPv4 networks that the host uses. Gateway routes larger than a /16 are left out, because VPNs often
+/// route all private ranges.
+pub fn host_subnets() -> Vec<Ipv4Net> {
+    let used = host_routes().into_iter().filter(|route| route.is_direct || route.network.prefix_len() >= 16);
+    used.map(|route| route.network).collect()
 }
 
 fn overlap(one: &Ipv4Net, other: &Ipv4Net) -> bool {

@@ -59,6 +59,34 @@ pub(crate) fn prepare_inside(interface: &str) -> Result<(), LinkError> {
     prepare_ipv6(interface)
 }
 
+/// Configures the bridge of a local network, which accepts no IPv4 sources from outside its subnets.
+pub(crate) fn prepare_bridge(interface: &str, uses_ipv6: bool) -> Result<(), LinkError> {
+    set(&format!("ipv4/conf/{interface}/rp_filter"), "1")?;
+    set_ipv6(interface, uses_ipv6)
+}
+
+/// Configures an interface inside a standalone container.
+pub(crate) fn prepare_container(interface: &str, uses_ipv6: bool) -> Result<(), LinkError> {
+    set(&format!("ipv4/conf/{interface}/route_localnet"), "1")?;
+    // The neighbours may remember another MAC address for this IP address.
+    set(&format!("ipv4/conf/{interface}/arp_notify"), "1")?;
+    set_ipv6(interface, uses_ipv6)
+}
+
+/// Turns IPv6 off on an interface, or turns it on with addresses that are usable immediately.
+pub(crate) fn set_ipv6(interface: &str, is_enabled: bool) -> Result<(), LinkError> {
+    if !has_ipv6() {
+        return Ok(());
+    }
+
+    if is_enabled {
+        set(&format!("ipv6/conf/{interface}/accept_ra"), "0")?;
+        set(&format!("ipv6/conf/{interface}/accept_dad"), "0")?;
+        set(&format!("ipv6/conf/{interface}/ndisc_notify"), "1")?;
+    }
+    set(&format!("ipv6/conf/{interface}/disable_ipv6"), if is_enabled { "0" } else { "1" })
+}
+
 fn prepare_ipv6(interface: &str) -> Result<(), LinkError> {
     if !has_ipv6() {
         return Ok(());

@@ -28,11 +28,11 @@ const ALIAS: &str = "shoal task ";
 /// The interface group for links that are being removed. The number is random, because groups have no registry.
 const REMOVAL_GROUP: u32 = 0x5ea1_9d3c;
 /// The link-local IPv4 gateway of every task (RFC 3927).
-const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
+pub(crate) const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 /// The link-local IPv6 gateway of every task (RFC 4291 §2.5.6).
-const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
+pub(crate) const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 /// Docker's DNS address. Packets to it are routed to the node, so no port inside the task is occupied.
-pub(crate) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+pub const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 type Mac = [u8; 6];
 
@@ -192,7 +192,7 @@ async fn create(
         .ok_or_else(|| LinkError::Namespace { pid, source: std::io::Error::from_raw_os_error(libc::ESRCH) })
 }
 
-async fn remove(netlink: &Netlink, name: &str, index: u32) -> Result<(), LinkError> {
+pub(crate) async fn remove(netlink: &Netlink, name: &str, index: u32) -> Result<(), LinkError> {
     match netlink.handle.link().del(index).execute().await {
         Ok(()) => Ok(()),
         Err(error) if errno(&error) == Some(libc::ENODEV) => Ok(()),
@@ -256,7 +256,16 @@ async fn set_outside(
         .up()
         .build();
     netlink.change(name, message).await?;
+    route_to(netlink, index, addresses, task_mac).await
+}
 
+/// Routes `addresses` to the host's end of a link.
+pub(crate) async fn route_to(
+    netlink: &Netlink,
+    index: u32,
+    addresses: Addresses,
+    task_mac: Mac,
+) -> Result<(), LinkError> {
     for address in addresses.iter() {
         let route = match address {
             IpAddr::V4(address) => RouteMessageBuilder::<Ipv4Addr>::new()
@@ -275,7 +284,7 @@ async fn set_outside(
     Ok(())
 }
 
-async fn set_neighbour(netlink: &Netlink, index: u32, address: IpAddr, mac: Mac) -> Result<(), LinkError> {
+pub(crate) async fn set_neighbour(netlink: &Netlink, index: u32, address: IpAddr, mac: Mac) -> Result<(), LinkError> {
     let request = netlink.handle.neighbours().add(index, address).link_local_address(&mac).replace().execute();
     request.await.map_err(|error| netlink_error(format!("set the neighbour {address}"), error))
 }
@@ -298,7 +307,7 @@ pub(crate) fn is_host_name(name: &str) -> bool {
 }
 
 /// Returns the locally administered unicast MAC addresses of a link, host side first.
-fn macs(key: &str) -> (Mac, Mac) {
+pub(crate) fn macs(key: &str) -> (Mac, Mac) {
     let bytes = fnv1a(key.as_bytes(), 1).to_be_bytes();
     let tail = [bytes[1], bytes[2], bytes[3], bytes[4]];
     let mac = |first: u8| [0x02, first, tail[0], tail[1], tail[2], tail[3]];

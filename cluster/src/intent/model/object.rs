@@ -63,7 +63,7 @@ pub type Data = Object<DataSpec>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {
-    /// Whether standalone containers may attach. This is only stored and displayed, because shoal runs none.
+    /// Whether standalone containers on workers may attach. Containers on managers always may.
     pub attachable: bool,
     /// Whether outbound access is blocked.
     pub internal: bool,

@@ -12,9 +12,7 @@ use shoal_cluster::{NodeId, Views};
 
 use super::networks;
 use crate::api::lookup;
-
-/// Length of the prefix that all IPv6 addresses in a cluster share.
-const PREFIX_V6: u8 = 32;
+use crate::network::containers::PREFIX_V6;
 
 /// Returns the names of a service's networks.
 pub(crate) fn names(views: &Views, service: &Service) -> Vec<String> {
@@ -90,7 +88,7 @@ pub(crate) fn of_container(views: &Views, task: &TaskView) -> Map<String, Value>
 }
 
 /// Returns a network's `Containers` field, which lists the containers of one node.
-pub(crate) fn containers_on(views: &Views, node: NodeId, network: &str) -> Value {
+pub(crate) fn containers_on(views: &Views, node: NodeId, network: &str) -> Map<String, Value> {
     let is_on = |service, task| names_of_task(views, service, task).iter().any(|name| name == network);
     let here = views.tasks.iter().filter(|task| task.node == node && !task.report.state.is_final());
     let shown =

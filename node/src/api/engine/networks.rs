@@ -1,20 +1,24 @@
-//! Handles `/networks`: user-defined networks, and the built-in network for services that specify none.
+//! Handles `/networks`: cluster networks, local networks and the pre-defined networks of both kinds.
 
+mod endpoints;
 pub(crate) mod ingress;
 mod warnings;
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
+use axum::routing::{get, post};
+use axum::{Json, Router};
 use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse, NetworkPruneResponse};
 use serde_json::{Value, json};
 use shoal_cluster::intent::model::object::{BUILT_IN, Network as StoredNetwork, NetworkSpec, ObjectName};
 use shoal_cluster::intent::model::service::ServiceSpec;
 use shoal_cluster::intent::model::service::host_network::NAME as HOST;
 use shoal_cluster::intent::model::verbatim::{VERBATIM_FORMAT, Verbatim};
-use shoal_cluster::{Command, NewObject, ObjectId, Views, hash};
+use shoal_cluster::membership::member::Role;
+use shoal_cluster::{Command, CommandError, NewObject, ObjectId, Views};
 
 use super::{attachments, host_network};
 use crate::api::NodeHandle;
@@ -22,63 +26,107 @@ use crate::api::http::body::Parsed;
 use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::http::filters::{Filters, in_map};
 use crate::api::http::params::{Params, Segment};
+use crate::api::lookup;
+use crate::driver::commands::ApplyError;
+use crate::events::Kind;
+use crate::network::containers::built_in_id;
+use crate::standalone::Error;
+use crate::standalone::networks::{BRIDGE, NONE};
 use crate::sys::random::random;
 use shoal_api::timestamp::rfc3339;
 
 const FILTERS: &[&str] = &["id", "name", "driver", "scope", "type", "label", "dangling"];
 const PRUNE_FILTERS: &[&str] = &["label", "label!", "until"];
-/// The only supported network driver.
+/// The driver of cluster networks.
 const DRIVER: &str = "overlay";
 /// Fields that are stored and shown but have no effect.
 const SUBNETS: &str = "IPAM.Config";
 const OPTIONS: &str = "Options";
+/// The label that Compose sets on the networks of a project.
+const COMPOSE_LABEL: &str = "com.docker.compose.project";
+
+pub(crate) fn routes() -> Router<NodeHandle> {
+    Router::new()
+        .route("/networks", get(list))
+        .route("/networks/", get(list))
+        .route("/networks/create", post(create))
+        .route("/networks/prune", post(prune))
+        .route("/networks/{id}", get(inspect).delete(remove))
+        .route("/networks/{id}/connect", post(endpoints::connect))
+        .route("/networks/{id}/disconnect", post(endpoints::disconnect))
+}
 
 /// `GET /networks`
 pub(crate) async fn list(State(node): State<NodeHandle>, params: Params) -> Result<Json<Vec<Network>>, ApiError> {
     let filters = Filters::read(&params, FILTERS)?;
     let dangling = filters.flag("dangling")?;
+    filters.check("type", |kind| ["builtin", "custom"].contains(&kind))?;
     let views = node.views();
     let named = filters.patterns("name")?;
 
     let matches = |network: &Network| {
         let id = network.id.as_deref().unwrap_or_default();
         let name = network.name.as_deref().unwrap_or_default();
-        let is_predefined = name == BUILT_IN || id == host_network::id();
-        let is_permanent = id == host_network::id() || network.ingress == Some(true);
+        let is_predefined = is_predefined(network);
+        let is_permanent = is_predefined && is_local(network) || network.ingress == Some(true);
         filters.any("id", |prefix| id.starts_with(prefix))
             && named(name)
             && filters.any("driver", |driver| network.driver.as_deref() == Some(driver))
             && filters.any("scope", |scope| network.scope.as_deref() == Some(scope))
             && filters.any("type", |kind| kind == if is_predefined { "builtin" } else { "custom" })
             && filters.labels("label", in_map(network.labels.as_ref().unwrap_or(&HashMap::new())))
-            && dangling.is_none_or(|dangling| dangling != (is_permanent || is_used(&views, name)))
+            && dangling.is_none_or(|dangling| dangling != (is_permanent || has_users(&node, &views, network)))
     };
 
-    let mut networks: Vec<Network> = views.networks.values().map(|network| show(&views, network)).collect();
-    if !node.is_waiting() {
-        networks.extend((!host_network::is_hidden(&views)).then(host_network::show));
-        networks.push(built_in(&views));
-        networks.extend(ingress::show(&views));
+    Ok(Json(all(&node, &views).into_iter().filter(matches).collect()))
+}
+
+/// Returns all networks that this node shows. The local networks come after the user-defined cluster networks.
+fn all(node: &NodeHandle, views: &Views) -> Vec<Network> {
+    let mut networks = Vec::new();
+    if check_member(node).is_ok() {
+        networks.extend(views.networks.values().map(|network| show(views, network)));
+        networks.extend((!host_network::is_hidden(views)).then(host_network::show));
+        networks.push(built_in(views));
+        networks.extend(ingress::show(views));
+    } else {
+        networks.push(host_network::show());
     }
 
-    networks.retain(matches);
-    Ok(Json(networks))
+    networks.extend(node.standalone.networks.list());
+    networks
+}
+
+/// Finds a network by its ID, its name or a prefix of its ID. If two networks have the name, a user-defined network is
+/// preferred, and then a local network.
+fn find(node: &NodeHandle, views: &Views, text: &str, scope: Option<&str>) -> Result<Network, ApiError> {
+    let mut networks = all(node, views);
+    networks.retain(|network| id(network) != host_network::id());
+    networks.retain(|network| scope.is_none() || network.scope.as_deref() == scope);
+    // Services can use the host network too, so it is in every scope.
+    networks.push(host_network::show());
+
+    let named = networks.iter().filter(|network| name(network) == text);
+    let named = named.min_by_key(|network| (is_predefined(network), !is_local(network)));
+    lookup::find("network", text, networks.iter(), |network| id(network).to_owned(), named).cloned()
 }
 
 /// `GET /networks/{id or name}`. The response lists only this node's containers.
-pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(name): Segment) -> Result<Json<Value>, ApiError> {
+pub(crate) async fn inspect(
+    State(node): State<NodeHandle>,
+    Segment(text): Segment,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
     let views = node.views();
-    let network = match find(&views, &name) {
-        _ if is_built_in(&name) => built_in(&views),
-        _ if host_network::is_named(&views, &name) => host_network::show(),
-        Err(_) if host_network::id().starts_with(&name) => host_network::show(),
-        Err(_) if built_in_id().starts_with(&name) => built_in(&views),
-        Err(error) => ingress::find(&views, &name).ok_or(error)?,
-        Ok(found) => show(&views, found),
-    };
+    let network = find(&node, &views, &text, params.text("scope"))?;
+
+    let mut containers = node.standalone.networks.containers_on(id(&network));
+    if !is_local(&network) || name(&network) == HOST {
+        containers.extend(attachments::containers_on(&views, node.about.id, name(&network)));
+    }
 
     let mut shown = json!(network);
-    shown["Containers"] = attachments::containers_on(&views, node.about.id, &network.name.unwrap_or_default());
+    shown["Containers"] = containers.into();
     Ok(Json(shown))
 }
 
@@ -88,6 +136,40 @@ pub(crate) async fn create(
     Parsed(request): Parsed<NetworkCreateRequest>,
 ) -> Result<(StatusCode, Json<NetworkCreateResponse>), ApiError> {
     refuse(&request)?;
+    let wants_local = wants_local(&node, &request);
+    let mut others = all(&node, &node.views());
+    others.retain(|other| is_local(other) != wants_local && (wants_local || !is_predefined(other)));
+    if others.iter().any(|other| name(other) == request.name) {
+        return Err(ApiError::Conflict(format!("network with name {} already exists", request.name)));
+    }
+
+    let created = if wants_local {
+        let id = to_completion(async move { node.standalone.networks.create(request).await }).await?;
+        NetworkCreateResponse { id, warning: String::new() }
+    } else {
+        create_in_cluster(&node, request).await?
+    };
+    Ok((StatusCode::CREATED, Json(created)))
+}
+
+/// Returns `true` if a request is for a local network. Docker's client sends the bridge driver by default, so on a
+/// manager the driver alone does not select a local network.
+fn wants_local(node: &NodeHandle, request: &NetworkCreateRequest) -> bool {
+    let is_of_compose = request.labels.as_ref().is_some_and(|labels| labels.contains_key(COMPOSE_LABEL));
+    let is_manager = node.is_locked() || node.role() == Role::Manager && !node.is_removed();
+
+    match request.scope.as_deref().unwrap_or_default() {
+        _ if request.driver.as_deref() == Some(DRIVER) => false,
+        "" => is_of_compose || !is_manager,
+        scope => scope == "local",
+    }
+}
+
+async fn create_in_cluster(
+    node: &NodeHandle,
+    request: NetworkCreateRequest,
+) -> Result<NetworkCreateResponse, ApiError> {
+    check_member(node)?;
     if request.name == HOST {
         return Err(ApiError::BadRequest(format!("{HOST} is a pre-defined network and cannot be created")));
     }
@@ -113,8 +195,7 @@ pub(crate) async fn create(
 
     let id = ObjectId(random());
     node.apply(Command::CreateNetwork { new: NewObject { id, name, labels }, spec }).await?;
-    let created = NetworkCreateResponse { id: id.to_string(), warning };
-    Ok((StatusCode::CREATED, Json(created)))
+    Ok(NetworkCreateResponse { id: id.to_string(), warning })
 }
 
 fn check_subnet(config: &IpamConfig) -> Result<(), ApiError> {
@@ -133,15 +214,16 @@ fn refuse(request: &NetworkCreateRequest) -> Result<(), ApiError> {
         return Err(ApiError::UseInstead(ingress::IS_AUTOMATIC));
     }
 
+    let template = request.config_from.as_ref().and_then(|from| from.network.as_ref());
     let directly = "pass the options directly to `network create`";
     let asked = [
         (
-            !matches!(driver, "" | "bridge" | DRIVER),
-            "network drivers other than overlay (Driver)",
-            "use overlay, or attach the service to the network `host`",
+            !matches!(driver, "" | BRIDGE | DRIVER),
+            "network drivers other than bridge and overlay (Driver)",
+            "use one of them, or the network `host`",
         ),
         (request.config_only == Some(true), "docker network create --config-only (ConfigOnly)", directly),
-        (request.config_from.is_some(), "docker network create --config-from (ConfigFrom)", directly),
+        (template.is_some_and(|name| !name.is_empty()), "docker network create --config-from (ConfigFrom)", directly),
         (
             !matches!(ipam.driver.as_deref(), None | Some("" | "default")),
             "docker network create --ipam-driver (IPAM)",
@@ -156,23 +238,37 @@ fn refuse(request: &NetworkCreateRequest) -> Result<(), ApiError> {
 }
 
 /// `DELETE /networks/{id or name}`
-pub(crate) async fn remove(State(node): State<NodeHandle>, Segment(name): Segment) -> Result<StatusCode, ApiError> {
-    if is_built_in(&name) {
-        return Err(ApiError::BadRequest(format!("{BUILT_IN} is a pre-defined network and cannot be removed")));
+pub(crate) async fn remove(State(node): State<NodeHandle>, Segment(text): Segment) -> Result<StatusCode, ApiError> {
+    let views = node.views();
+    let network = find(&node, &views, &text, None)?;
+    let name = name(&network);
+    if is_predefined(&network) {
+        return Err(Error::Forbidden(format!("{name} is a pre-defined network and cannot be removed")).into());
     }
-    if host_network::is_named(&node.views(), &name) {
-        return Err(ApiError::BadRequest(format!("{HOST} is a pre-defined network and cannot be removed")));
-    }
-    if ingress::is_ingress(&name) && ingress::show(&node.views()).is_some() {
+    if network.ingress == Some(true) {
         return Err(ApiError::Forbidden(ingress::IS_AUTOMATIC));
     }
 
-    let id = find(&node.views(), &name)?.id;
-    node.apply(Command::RemoveNetwork(id)).await?;
+    match views.networks.values().find(|stored| stored.id.to_string() == id(&network)) {
+        Some(_) if has_containers(&node, &views, &network) => {
+            let reason = format!("network {name} has active endpoints: stop or disconnect its containers on all nodes");
+            return Err(Error::Forbidden(reason).into());
+        }
+        Some(stored) => {
+            node.apply(Command::RemoveNetwork(stored.id)).await?;
+        }
+        None => remove_local(&node, &network).await?,
+    }
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /networks/prune`
+async fn remove_local(node: &NodeHandle, network: &Network) -> Result<(), Error> {
+    let networks = Arc::clone(&node.standalone.networks);
+    let id = id(network).to_owned();
+    to_completion(async move { networks.remove(&id).await }).await
+}
+
+/// `POST /networks/prune`. Only a manager prunes cluster networks.
 pub(crate) async fn prune(
     State(node): State<NodeHandle>,
     params: Params,
@@ -182,13 +278,26 @@ pub(crate) async fn prune(
     let until_ms = filters.until_ms()?;
 
     let mut deleted = Vec::new();
-    for network in views.networks.values().filter(|network| !is_used(&views, network.name.as_str())) {
-        if network.created_ms < until_ms && filters.prunes(&network.labels.clone().into_iter().collect()) {
+    for network in node.standalone.networks.created_before(until_ms) {
+        if filters.prunes(&network.labels.clone().unwrap_or_default()) {
+            match remove_local(&node, &network).await {
+                Ok(()) => deleted.extend(network.name),
+                Err(Error::Forbidden(_) | Error::NotFound(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    let is_manager = node.role() == Role::Manager && !node.is_removed();
+    for network in views.networks.values().filter(|network| is_manager && network.created_ms < until_ms) {
+        let shown = show(&views, network);
+        if !has_users(&node, &views, &shown) && filters.prunes(&shown.labels.unwrap_or_default()) {
             node.apply(Command::RemoveNetwork(network.id)).await?;
             deleted.push(network.name.to_string());
         }
     }
 
+    node.events.local(Kind::Network, "prune", "", [("reclaimed".to_owned(), "0".to_owned())].into());
     Ok(Json(NetworkPruneResponse { networks_deleted: Some(deleted) }))
 }
 
@@ -208,9 +317,47 @@ pub(crate) fn id_of(views: &Views, name: &str) -> Option<String> {
     Some(views.networks.get(&ObjectName::new(name).ok()?)?.id.to_string())
 }
 
-fn find<'a>(views: &'a Views, text: &str) -> Result<&'a StoredNetwork, ApiError> {
-    let named = views.networks.values().find(|network| network.name.as_str() == text);
-    crate::api::lookup::find("network", text, views.networks.values(), |network| network.id.to_string(), named)
+/// Runs a change to its end even if the client disconnects.
+async fn to_completion<T: Send + 'static>(
+    change: impl Future<Output = Result<T, Error>> + Send + 'static,
+) -> Result<T, Error> {
+    tokio::spawn(change).await.map_err(|error| Error::failed(&error))?
+}
+
+/// Returns an error if this node has no current copy of the cluster's networks.
+fn check_member(node: &NodeHandle) -> Result<(), ApiError> {
+    if node.is_waiting() {
+        return Err(if node.is_locked() { ApiError::Locked } else { ApiError::NotInCluster });
+    }
+    if node.is_removed() { Err(ApplyError::from(CommandError::Removed).into()) } else { Ok(()) }
+}
+
+fn id(network: &Network) -> &str {
+    network.id.as_deref().unwrap_or_default()
+}
+
+fn name(network: &Network) -> &str {
+    network.name.as_deref().unwrap_or_default()
+}
+
+fn is_local(network: &Network) -> bool {
+    network.scope.as_deref() == Some("local")
+}
+
+fn is_predefined(network: &Network) -> bool {
+    if is_local(network) { [BRIDGE, HOST, NONE].contains(&name(network)) } else { name(network) == BUILT_IN }
+}
+
+/// Returns `true` if a service or a running container uses a network.
+fn has_users(node: &NodeHandle, views: &Views, network: &Network) -> bool {
+    has_containers(node, views, network) || !is_local(network) && is_used(views, name(network))
+}
+
+/// Returns `true` if a standalone container runs on a network, on this node or on another node that is up.
+fn has_containers(node: &NodeHandle, views: &Views, network: &Network) -> bool {
+    let mut remote = views.containers.iter().filter(|container| container.node != node.about.id && container.reachable);
+    !node.standalone.networks.containers_on(id(network)).is_empty()
+        || !is_local(network) && remote.any(|container| container.report.networks.contains_key(name(network)))
 }
 
 fn is_used(views: &Views, name: &str) -> bool {
@@ -219,11 +366,6 @@ fn is_used(views: &Views, name: &str) -> bool {
         networks => networks.iter().any(|attachment| attachment.network.as_str() == name),
     };
     views.services.iter().flat_map(|service| service.in_use(views.verdict(&service.id))).any(on)
-}
-
-/// Returns the built-in network's ID, which has the same format as other network IDs.
-fn built_in_id() -> String {
-    ObjectId(hash::id128("network", &[BUILT_IN.as_bytes()])).to_string()
 }
 
 /// Returns the named network in Docker's format.

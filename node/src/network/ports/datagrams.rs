@@ -12,17 +12,17 @@ use tokio::net::UdpSocket;
 
 /// A socket that is bound to all addresses of the host.
 #[derive(Debug)]
-pub(super) struct Datagrams(UdpSocket);
+pub(crate) struct Datagrams(UdpSocket);
 
 /// The sender of a datagram and the local address it was sent to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct FlowKey {
+pub(crate) struct FlowKey {
     pub(super) client: SocketAddr,
     pub(super) local: IpAddr,
 }
 
 impl Datagrams {
-    pub(super) fn new(socket: StdSocket) -> io::Result<Self> {
+    pub(crate) fn new(socket: StdSocket) -> io::Result<Self> {
         match socket.local_addr()? {
             SocketAddr::V4(_) => setsockopt(&socket, Ipv4PacketInfo, &true)?,
             SocketAddr::V6(_) => setsockopt(&socket, Ipv6RecvPacketInfo, &true)?,
@@ -31,12 +31,12 @@ impl Datagrams {
     }
 
     /// Waits until a datagram is available.
-    pub(super) async fn readable(&self) -> io::Result<()> {
+    pub(crate) async fn readable(&self) -> io::Result<()> {
         self.0.readable().await
     }
 
     /// Receives a datagram without blocking. Returns its length and addresses.
-    pub(super) fn try_receive(&self, buffer: &mut [u8]) -> io::Result<(usize, FlowKey)> {
+    pub(crate) fn try_receive(&self, buffer: &mut [u8]) -> io::Result<(usize, FlowKey)> {
         self.0.try_io(Interest::READABLE, || self.receive(buffer))
     }
 
@@ -57,7 +57,7 @@ impl Datagrams {
     }
 
     /// Sends a reply to a client without blocking. The reply is dropped if the socket's buffer is full.
-    pub(super) fn reply(&self, key: FlowKey, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn reply(&self, key: FlowKey, bytes: &[u8]) -> io::Result<()> {
         let parts = [IoSlice::new(bytes)];
         let client = SockaddrStorage::from(key.client);
         let send = |from: ControlMessage<'_>| {

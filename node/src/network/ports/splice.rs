@@ -28,13 +28,13 @@ thread_local! {
 
 /// A proxied connection. Dropping it resets both sides, unless both have closed the connection.
 #[derive(Debug)]
-pub(super) struct Splice {
+pub(crate) struct Splice {
     pub(super) client: TcpStream,
     pub(super) task: TcpStream,
 }
 
 impl Splice {
-    pub(super) fn new(client: TcpStream, task: TcpStream) -> io::Result<Self> {
+    pub(crate) fn new(client: TcpStream, task: TcpStream) -> io::Result<Self> {
         for side in [&client, &task] {
             set_reset_on_drop(side, true);
             side.set_nodelay(true)?;
@@ -49,7 +49,7 @@ impl Splice {
 
     /// Copies data in both directions until both sides have closed the connection, one side fails, or `is_gone`
     /// completes and all of the task's data has been read. No data is lost if the future is dropped.
-    pub(super) async fn run(&self, is_gone: impl Future<Output = ()>) -> io::Result<()> {
+    pub(crate) async fn run(&self, is_gone: impl Future<Output = ()>) -> io::Result<()> {
         tokio::try_join!(copy(&self.client, &self.task, pending()), copy(&self.task, &self.client, is_gone))?;
 
         set_reset_on_drop(&self.client, false);

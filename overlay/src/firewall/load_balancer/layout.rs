@@ -8,6 +8,7 @@ use shoal_cluster::address::{BLOCK_PREFIX_V4, BLOCK_PREFIX_V6, Block, Pool};
 use shoal_cluster::plan::virtual_addresses;
 
 use super::{CLIENT_MARK, REPLY_MARK, SPARE_DNS_PORT};
+use crate::firewall::local::BRIDGE_GROUP;
 use crate::firewall::rules::{SHORTCUT_GROUP, TASK_GROUP, TUN_GROUP, link_groups};
 use crate::firewall::worker::FirewallConfig;
 use crate::ingress::{routes, shortcut};
@@ -75,6 +76,7 @@ impl Layout {
         ];
         let both = [
             ("LINKS", link_groups()),
+            ("BRIDGES", BRIDGE_GROUP.to_string()),
             ("INNER", format!("{{ {TUN_GROUP}, {SHORTCUT_GROUP} }}")),
             ("OVERLAY", TUN_GROUP.to_string()),
             ("MTU", self.mtu.to_string()),

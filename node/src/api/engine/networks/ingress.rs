@@ -30,8 +30,3 @@ pub(super) fn show(views: &Views) -> Option<Network> {
         ..super::built_in(views)
     })
 }
-
-/// Returns the network if `text` is its name or a prefix of its ID.
-pub(super) fn find(views: &Views, text: &str) -> Option<Network> {
-    show(views).filter(|_| text == NAME || id().starts_with(text))
-}

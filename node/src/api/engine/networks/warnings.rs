@@ -14,7 +14,7 @@ pub(super) fn without_effect(request: &NetworkCreateRequest) -> String {
             "the subnet is stored but has no effect: tasks get their addresses from the cluster's pool",
         ),
         (ipam.options.is_some_and(|options| !options.is_empty()), "--ipam-opt has no effect"),
-        (is_local, "the bridge driver and the local scope have no effect: networks span all nodes"),
+        (is_local, "this network spans all nodes: for a local network, use --driver bridge --scope local"),
         (request.enable_ipv4 == Some(false), "--ipv4=false has no effect: tasks always have an IPv4 address"),
     ];
     let mut warnings: Vec<String> =

@@ -1,0 +1,12 @@
+//! Bridges, links and rules for standalone containers. None of this needs a running [`crate::Overlay`].
+//!
+//! All functions apply to the caller's network namespace. See `docs/internals/design/0087-networks-of-containers.md`.
+
+mod bridge;
+mod link;
+
+pub use self::bridge::{BRIDGE_PREFIX, Bridge};
+pub use self::link::{Address, Link, Uplink, update_links};
+pub use crate::firewall::local::{BridgePolicy, LocalFirewall, LocalPolicy, PortForward, RulesError};
+pub use crate::link::routing::host_subnets;
+pub use crate::link::veth::RESOLVER;

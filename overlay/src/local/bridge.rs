@@ -1,0 +1,84 @@
+//! Creates and removes the Linux bridge of a local network.
+
+use std::io;
+
+use ipnet::IpNet;
+use nix::net::if_::if_nametoindex;
+use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
+use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec};
+
+use crate::firewall::local::BRIDGE_GROUP;
+use crate::link::netlink::{LinkError, Netlink, netlink_error};
+use crate::link::netns::Namespace;
+use crate::link::{sysctl, veth};
+
+/// The prefix of the names that the daemon chooses for bridges.
+pub const BRIDGE_PREFIX: &str = "shbr-";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bridge {
+    pub name: String,
+    pub mtu: u16,
+    /// The host's addresses, each with the prefix length of its subnet.
+    pub gateways: Vec<IpNet>,
+}
+
+impl Bridge {
+    /// Returns the index of the interface that has the bridge's name, if there is one.
+    pub fn index(&self) -> Option<u32> {
+        if_nametoindex(self.name.as_str()).ok()
+    }
+
+    /// Creates or repairs the bridge, and returns its index.
+    pub async fn create(&self) -> Result<u32, LinkError> {
+        let bridge = self.clone();
+        Namespace::own()?.run(move || bridge.set_up()).await
+    }
+
+    /// Removes the bridge if it exists. Another program's interface with the same name is left alone.
+    pub async fn remove(&self) -> Result<(), LinkError> {
+        let name = self.name.clone();
+        let remove = move || async move {
+            let netlink = Netlink::open()?;
+            match netlink.find(&name).await?.filter(is_ours) {
+                Some(link) => veth::remove(&netlink, &name, link.header.index).await,
+                None => Ok(()),
+            }
+        };
+        Namespace::own()?.run(remove).await
+    }
+
+    async fn set_up(self) -> Result<u32, LinkError> {
+        let netlink = Netlink::open()?;
+        let doing = format!("create the bridge {}", self.name);
+
+        match netlink.find(&self.name).await? {
+            Some(link) if is_ours(&link) => {}
+            Some(_) => return Err(LinkError::Netlink { doing, source: io::ErrorKind::AlreadyExists.into() }),
+            None => {
+                // Without a fixed MAC address, the bridge would change its address as containers come and go.
+                let message = LinkMessageBuilder::<LinkBridge>::new(&self.name)
+                    .address(veth::macs(&self.name).0.to_vec())
+                    .mtu(self.mtu.into())
+                    .mcast_snooping(false)
+                    .append_extra_attribute(LinkAttribute::Group(BRIDGE_GROUP))
+                    .build();
+                netlink.handle.link().add(message).execute().await.map_err(|error| netlink_error(doing, error))?;
+            }
+        }
+
+        sysctl::enable_forwarding()?;
+        sysctl::prepare_bridge(&self.name, self.gateways.iter().any(|gateway| gateway.addr().is_ipv6()))?;
+
+        let index = netlink.index(&self.name).await?;
+        netlink.change(&self.name, LinkUnspec::new_with_index(index).up().build()).await?;
+        for gateway in &self.gateways {
+            netlink.add_address(index, gateway.addr(), gateway.prefix_len()).await?;
+        }
+        Ok(index)
+    }
+}
+
+fn is_ours(link: &LinkMessage) -> bool {
+    link.attributes.contains(&LinkAttribute::Group(BRIDGE_GROUP))
+}
