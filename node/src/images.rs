@@ -3,7 +3,11 @@
 //! An image is pulled from its registry only if no node has it, and then by only one node. The list of local images is
 //! published in a watch channel, and the core reports it to all nodes.
 
+pub(crate) mod builder;
+pub(crate) mod dockerfile;
 mod fetch;
+mod held;
+pub(crate) mod history;
 mod names;
 mod partial_blobs;
 pub mod prefetch;
@@ -27,6 +31,7 @@ use shoal_images::registry::{Login, Registries, RegistryError};
 use shoal_images::{Digest, Image, ImageHold, ImageStore, Reference};
 use tokio::sync::watch;
 
+pub use held::{HeldImage, hold_for_container};
 pub use sources::ImageSources;
 pub use tags::TagWriter;
 
@@ -307,6 +312,18 @@ impl Images {
         self.changed();
         Ok(())
     }
+}
+
+/// Returns `true` if `OS`, `ARCHITECTURE` or `OS/ARCHITECTURE[/VARIANT]` describes this machine.
+pub(crate) fn is_own_platform(platform: &str) -> bool {
+    let architecture = platform.strip_prefix("linux/").unwrap_or(platform).split('/').next().unwrap_or_default();
+    platform == "linux" || [crate::sys::host::architecture(), std::env::consts::ARCH].contains(&architecture)
+}
+
+/// Removes the remains of interrupted builds in the background. Call this when the daemon starts.
+pub fn clean_up_builds(store: &ImageStore) {
+    let cache = builder::Cache::of(store);
+    tokio::task::spawn_blocking(move || cache.clean_up());
 }
 
 /// Returns `repository@digest` without a tag, so that pulling a task's image never moves a tag.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use shoal_images::progress::Progress;
-use shoal_images::registry::{Login, RegistryError};
+use shoal_images::registry::{Login, Registries, RegistryError};
 use shoal_images::{Digest, Reference};
 
 use super::{ImageError, Images};
@@ -28,6 +28,9 @@ pub trait Sources: Send + Sync {
 
     /// Verifies credentials with a registry.
     fn check_login(&self, registry: String, login: Login) -> BoxFuture<'static, Result<(), PullError>>;
+
+    /// Returns the client for requests that do not involve other nodes, such as pushing and searching.
+    fn registries(&self) -> Registries;
 }
 
 /// The reason why a pull failed. No partial image is registered. The messages are for users and include the causes.
@@ -77,6 +80,10 @@ impl Sources for ImageSources {
             checked.map_err(|error| api_error(&error))
         })
     }
+
+    fn registries(&self) -> Registries {
+        self.0.registries().clone()
+    }
 }
 
 fn image_error(error: ImageError) -> PullError {
@@ -90,7 +97,7 @@ fn image_error(error: ImageError) -> PullError {
     }
 }
 
-fn api_error(error: &RegistryError) -> PullError {
+pub(crate) fn api_error(error: &RegistryError) -> PullError {
     let text = chain(error);
     match error {
         RegistryError::NotFound { .. } | RegistryError::Platform { .. } => PullError::NotFound(text),

@@ -1,7 +1,7 @@
 //! Prunes images when the disk fills up.
 //!
 //! Only images that this node does not need and another node keeps are removed. However full the disk is, an image
-//! stays if a task uses it, a service refers to it, it is being fetched, or only this node has it.
+//! stays if a container uses it, a service refers to it, it is being fetched, or only this node has it.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,10 +11,13 @@ use std::time::Duration;
 use shoal_cluster::{NodeId, Views};
 use shoal_images::{Digest, ImageStore, Pruned, StoreError};
 
+use super::builder::Cache;
 use super::{Images, source_order};
 use crate::sys::error_chain::chain;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The time after a build during which the build cache is kept on a full disk.
+const BUILD_CACHE_GRACE: Duration = Duration::from_secs(60 * 60);
 
 /// Checks the disk periodically and prunes images when its usage reaches `high_water_percent`. Never returns.
 pub async fn watch(images: Arc<Images>, high_water_percent: u8) {
@@ -27,7 +30,12 @@ pub async fn watch(images: Arc<Images>, high_water_percent: u8) {
             let store = pruner.store();
             let is_full = is_full(store.root(), high_water_percent);
             pruner.partial_blobs.forget(is_full);
-            if is_full { prune_unneeded(store, &views, pruner.own).map(Some) } else { Ok(None) }
+            if !is_full {
+                return Ok(None);
+            }
+
+            prune_build_cache(store);
+            prune_unneeded(store, &views, pruner.own).map(Some)
         });
 
         match pruned.await {
@@ -39,6 +47,17 @@ pub async fn watch(images: Arc<Images>, high_water_percent: u8) {
             Ok(Err(error)) => tracing::warn!(error = chain(&error), "the disk is filling up, and pruning failed"),
             Err(error) => tracing::warn!(%error, "pruning panicked"),
         }
+    }
+}
+
+fn prune_build_cache(store: &ImageStore) {
+    let cache = Cache::of(store);
+    let idle = cache.last_used().and_then(|used| used.elapsed().ok());
+
+    if idle.is_some_and(|idle| idle > BUILD_CACHE_GRACE)
+        && let Err(error) = cache.prune()
+    {
+        tracing::warn!(%error, "cannot prune the build cache");
     }
 }
 
@@ -54,7 +73,8 @@ pub(super) fn prune_unneeded(store: &ImageStore, views: &Views, own: NodeId) -> 
     for image in store.list() {
         let is_wanted = std::iter::once(&image.digest).chain(&image.indexes).any(|digest| wanted.contains(digest));
         let retaining_nodes = source_order::retaining_nodes(views, &image.digest);
-        if !is_wanted && !retaining_nodes.is_empty() && !retaining_nodes.contains(&own) {
+        let has_container = store.is_held(&image.config_digest);
+        if !is_wanted && !has_container && !retaining_nodes.is_empty() && !retaining_nodes.contains(&own) {
             store.remove(&image.digest)?;
         }
     }

@@ -131,6 +131,7 @@ pub(super) fn views(replicas: u32, holders: &[u8]) -> Views {
         certificates: Default::default(),
         listening: Default::default(),
         host_addresses: Default::default(),
+        containers: Vec::new(),
         plugins: Default::default(),
         plugin_volumes: Default::default(),
         conditions: BTreeMap::new(),

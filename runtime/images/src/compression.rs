@@ -7,6 +7,7 @@ mod zstd;
 use std::io::{self, BufRead, BufReader, Read};
 
 use flate2::bufread::MultiGzDecoder;
+use oci_spec::image::MediaType;
 
 use zstd::Frames;
 
@@ -42,6 +43,15 @@ impl<R: Read> Decoder<R> {
             _ => Ok(Self::Plain(reader)),
         }
     }
+}
+
+/// Returns the media type that matches a layer's compression.
+pub(super) fn layer_type(blob: impl Read) -> Result<MediaType, CompressionError> {
+    Ok(match Decoder::new(blob)? {
+        Decoder::Plain(_) => MediaType::ImageLayer,
+        Decoder::Gzip(_) => MediaType::ImageLayerGzip,
+        Decoder::Zstd(_) => MediaType::ImageLayerZstd,
+    })
 }
 
 /// Peeks at the start of a stream. For any real source, a single read returns enough bytes for the magic number.

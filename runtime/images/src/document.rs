@@ -61,6 +61,8 @@ pub struct DockerConfig {
     pub healthcheck: Option<ImageHealth>,
     /// The shell for commands in shell form. The default is `/bin/sh -c`.
     pub shell: Option<Vec<String>>,
+    /// The instructions that run when another image is built from this one.
+    pub on_build: Option<Vec<String>>,
 }
 
 /// An image's `HEALTHCHECK`. Times are in nanoseconds; 0 or `None` means the default.

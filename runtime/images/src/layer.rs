@@ -5,6 +5,7 @@
 //! format. Unpacking requires root, in order to set owners, create devices and write `trusted` attributes.
 
 mod acl;
+pub(crate) mod merge;
 mod metadata;
 mod path;
 mod tree;
@@ -81,14 +82,8 @@ pub(super) fn extract(
     expected: Digest,
     limits: &Limits,
 ) -> Result<Extracted, LayerError> {
-    let tar_limits = TarLimits {
-        entries_max: limits.layer_entries_max,
-        bytes_max: limits.layer_bytes_max,
-        path_bytes_max: limits.layer_path_bytes_max,
-        extension_bytes_max: limits.extension_bytes_max,
-    };
     let plain = ReadAhead::new(Decoder::new(blob)?).map_err(TarError::Read)?;
-    let mut stream = TarStream::new(HashingReader::new(plain), tar_limits);
+    let mut stream = TarStream::new(HashingReader::new(plain), tar_limits(limits));
 
     let mut tree = Tree::open(root, limits)?;
     while let Some(entry) = next_entry(&mut stream)? {
@@ -100,6 +95,46 @@ pub(super) fn extract(
         return Err(LayerError::DiffId { expected, found });
     }
     Ok(Extracted { tree, bytes })
+}
+
+/// Unpacks an untrusted archive of ordinary files, such as a build context, into the empty directory `root`.
+///
+/// Whiteout names have no special meaning, and devices are skipped.
+///
+/// # Errors
+/// Fails if the archive is malformed, exceeds the limits of a layer, or has a path that leads above `root`.
+pub fn extract_files(archive: impl Read, root: &Path, limits: &Limits) -> Result<(), LayerError> {
+    let mut stream = TarStream::new(Decoder::new(archive)?, tar_limits(limits));
+    let mut tree = Tree::open(root, limits)?;
+
+    while let Some(entry) = next_entry(&mut stream)? {
+        let path = LayerPath::parse(&entry.path, tree.depth_max())?;
+        if !matches!(entry.kind, Kind::CharDevice | Kind::BlockDevice) {
+            create(&mut tree, &mut stream, &entry, path)?;
+        }
+    }
+    tree.finish(&[]).map(drop)
+}
+
+/// Checks the structure and the paths of a layer without unpacking it.
+pub(super) fn check(blob: impl Read, limits: &Limits) -> Result<(), LayerError> {
+    let mut stream = TarStream::new(Decoder::new(blob)?, tar_limits(limits));
+    while let Some(entry) = next_entry(&mut stream)? {
+        LayerPath::parse(&entry.path, limits.layer_depth_max)?.marker()?;
+        if matches!(entry.kind, Kind::HardLink) {
+            LayerPath::parse(&entry.link, limits.layer_depth_max)?;
+        }
+    }
+    Ok(())
+}
+
+fn tar_limits(limits: &Limits) -> TarLimits {
+    TarLimits {
+        entries_max: limits.layer_entries_max,
+        bytes_max: limits.layer_bytes_max,
+        path_bytes_max: limits.layer_path_bytes_max,
+        extension_bytes_max: limits.extension_bytes_max,
+    }
 }
 
 impl Extracted {
@@ -121,12 +156,19 @@ fn next_entry<R: Read>(stream: &mut TarStream<R>) -> Result<Option<Entry>, TarEr
 fn apply<R: Read>(tree: &mut Tree, stream: &mut TarStream<R>, entry: &Entry) -> Result<(), LayerError> {
     let path = LayerPath::parse(&entry.path, tree.depth_max())?;
     match path.marker()? {
-        Some(Marker::Whiteout(hidden)) => return tree.whiteout(&hidden),
-        Some(Marker::Opaque(directory)) => return tree.opaque(&directory),
-        Some(Marker::Internal) => return Ok(()),
-        None => {}
+        Some(Marker::Whiteout(hidden)) => tree.whiteout(&hidden),
+        Some(Marker::Opaque(directory)) => tree.opaque(&directory),
+        Some(Marker::Internal) => Ok(()),
+        None => create(tree, stream, entry, path),
     }
+}
 
+fn create<R: Read>(
+    tree: &mut Tree,
+    stream: &mut TarStream<R>,
+    entry: &Entry,
+    path: LayerPath,
+) -> Result<(), LayerError> {
     match entry.kind {
         Kind::Directory => tree.directory(&path, entry),
         Kind::File => {

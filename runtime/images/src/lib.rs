@@ -1,4 +1,4 @@
-//! Pulls, loads, stores and unpacks OCI images.
+//! Pulls, pushes, loads, stores and unpacks OCI images.
 //!
 //! Images come from registries, from archives (`docker save` or an OCI layout), or as blobs from other nodes. The
 //! store keeps the blobs by digest and unpacks layers into directories for overlayfs.
@@ -26,11 +26,12 @@ pub use archive::{LoadError, Loaded};
 pub use compression::CompressionError;
 pub use digest::{Digest, DigestError, Hasher, HashingReader, HashingWriter};
 pub use document::{Descriptor, DockerConfig, DocumentError, Image, ImageHealth, Layer};
-pub use layer::{LayerError, Unpacked};
+pub use layer::merge::Destination;
+pub use layer::{LayerError, Unpacked, extract_files};
 pub use limits::Limits;
 pub use reference::{Reference, ReferenceError};
 pub use save::SaveError;
 pub use store::{
-    BlobError, BlobWriter, ImageHold, ImageStore, ImageSummary, Pruned, StoreError, UnfinishedBlob, UnpackError,
+    BlobError, BlobWriter, ImageHold, ImageStore, ImageSummary, Part, Pruned, StoreError, UnfinishedBlob, UnpackError,
 };
 pub use tar_stream::TarError;

@@ -1,6 +1,6 @@
-//! Reports the progress of fetching an image from a registry or from other nodes.
+//! Reports the progress of fetching or pushing an image.
 
-use super::digest::Digest;
+use super::{digest::Digest, document::Descriptor};
 
 /// A progress report about a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,3 +17,17 @@ pub enum Step {
 
 /// A callback that receives each [`Step`]. It must not block.
 pub type Progress = dyn Fn(Step) + Send + Sync;
+
+/// A progress report about a blob that is being pushed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PushStep {
+    /// The registry already has the blob.
+    Exists,
+    Uploading {
+        done_bytes: u64,
+    },
+    Complete,
+}
+
+/// A callback that receives each [`PushStep`]. It must not block.
+pub type PushProgress = dyn Fn(Descriptor, PushStep) + Send + Sync;

@@ -1,4 +1,4 @@
-//! Pulls images from registries and their mirrors into the store.
+//! Pulls images from registries and their mirrors into the store, and pushes images to registries.
 //!
 //! Registries are untrusted. Documents have a size limit, every blob is verified against its digest and declared
 //! size, and every wait has a timeout. See "Pull" in the OCI distribution specification.
@@ -10,8 +10,10 @@ mod download;
 mod endpoint;
 mod error;
 mod insecure;
+mod push;
 mod redirect;
 mod retry_after;
+mod search;
 mod session;
 mod tls;
 
@@ -29,6 +31,7 @@ use tokio::{sync::Semaphore, task::JoinSet, time::timeout_at};
 
 pub use credentials::{CredentialsError, Login, logins_file};
 pub use error::RegistryError;
+pub use search::SearchResult;
 pub use tls::TlsFiles;
 
 use super::{
@@ -237,6 +240,20 @@ impl Registries {
         Err(failures.into_error(registry))
     }
 
+    /// Starts downloading a file from a web server. No registry credentials are sent.
+    ///
+    /// # Errors
+    /// Fails if the server is unreachable or returns an error. The message does not contain the URL.
+    pub async fn download(&self, url: reqwest::Url) -> std::io::Result<reqwest::Response> {
+        let sent = redirect::send(&self.http, reqwest::Method::GET, url, |request, _, _| request).await;
+        let response = sent.map_err(std::io::Error::other)?;
+
+        if !response.status().is_success() {
+            return Err(std::io::Error::other(format!("the server returned status {}", response.status())));
+        }
+        Ok(response)
+    }
+
     async fn session(
         &self,
         endpoint: &Endpoint,
@@ -264,10 +281,16 @@ impl Registries {
 
     /// Returns an HTTP client with the endpoint's TLS settings.
     async fn http_for(&self, endpoint: &Endpoint) -> Result<reqwest::Client, RegistryError> {
+        if !endpoint.is_insecure && certificates::directory_of(&self.certs_d, &endpoint.host).is_none() {
+            return Ok(self.http.clone());
+        }
+        session::http(self.tls_for(endpoint).await?)
+    }
+
+    async fn tls_for(&self, endpoint: &Endpoint) -> Result<rustls::ClientConfig, RegistryError> {
         let certificates = match certificates::directory_of(&self.certs_d, &endpoint.host) {
             Some(directory) => download::blocking(move || Certificates::read(&directory)).await,
-            None if endpoint.is_insecure => Ok(Certificates::default()),
-            None => return Ok(self.http.clone()),
+            None => Ok(Certificates::default()),
         };
         let certificates = match certificates {
             // Docker does not read the directory of an insecure registry, so it may have been invalid all along.
@@ -279,7 +302,7 @@ impl Registries {
         };
 
         let unverified = endpoint.is_insecure.then(|| Unverified(self.config.insecure.clone()));
-        session::http(tls::config(&self.system_certificates, certificates, unverified))
+        Ok(tls::config(&self.system_certificates, certificates, unverified))
     }
 }
 

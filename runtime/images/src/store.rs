@@ -10,6 +10,7 @@
 //!
 //! Blobs and names survive a power failure. They become visible only when they are complete and verified.
 
+mod assemble;
 pub(super) mod blob;
 mod hold;
 mod index;
@@ -32,6 +33,7 @@ use oci_spec::image::ImageConfiguration;
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 
+pub use assemble::Part;
 pub use blob::{BlobError, BlobWriter};
 pub use hold::ImageHold;
 pub use prune::Pruned;
@@ -215,10 +217,8 @@ impl ImageStore {
 
     /// Returns all images, ordered by digest. Images with unreadable documents are skipped with a warning.
     pub fn list(&self) -> Vec<ImageSummary> {
-        let digests: Vec<Digest> = self.index.lock().images.keys().copied().collect();
-
         let mut summaries = Vec::new();
-        for digest in digests {
+        for digest in self.digests() {
             match self.image(&digest) {
                 Ok(image) => summaries.push(image.into()),
                 Err(error) => {
@@ -227,6 +227,11 @@ impl ImageStore {
             }
         }
         summaries
+    }
+
+    /// Returns the manifest digests of all images.
+    pub fn digests(&self) -> Vec<Digest> {
+        self.index.lock().images.keys().copied().collect()
     }
 
     /// Finds an image and returns its manifest digest.
@@ -290,10 +295,18 @@ impl ImageStore {
     /// Unregisters an image and all its names, and returns `true` if it was registered. [`ImageStore::prune`] frees
     /// its disk space.
     ///
+    /// An image that is [held by its ID](ImageStore::is_held) only loses its names.
+    ///
     /// # Errors
     /// Returns [`StoreError::Io`] if the disk fails.
     pub fn remove(&self, digest: &Digest) -> Result<bool, StoreError> {
-        self.change(|index| index.images.remove(digest).is_some())
+        self.change(|index| match index.images.get_mut(digest) {
+            Some(record) if self.is_held(&record.config) => {
+                record.references.clear();
+                true
+            }
+            _ => index.images.remove(digest).is_some(),
+        })
     }
 
     pub fn contains_blob(&self, digest: &Digest) -> bool {

@@ -1,62 +1,104 @@
-//! Handles `/images` for this node's images.
+//! Handles `/images`, `/build` and `/commit` for this node's images.
 //!
 //! Image names can contain slashes, so a single route matches everything under `/images/` and dispatches on the last
 //! path segment.
 
+mod auth;
+mod build;
+mod build_cache;
+mod commit;
+mod draft;
+mod import;
 mod list;
 mod load;
 mod progress;
 mod prune;
 mod pull;
+mod push;
+mod remove;
 mod save;
+mod search;
 mod show;
+mod tag;
+mod upload;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use axum::Json;
+use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::http::{Method, StatusCode};
+use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Response};
-use bollard::models::ImageDeleteResponseItem;
-use shoal_cluster::intent::model::service::Service;
-use shoal_cluster::view::TaskView;
-use shoal_images::{Digest, Image, ImageStore, Reference, StoreError};
+use axum::routing::{any, get, post};
+use axum::{Json, Router};
+use shoal_images::{Digest, Image, ImageStore, Reference};
 
 use crate::api::NodeHandle;
 use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::http::params::{Params, Segment};
-use crate::images::{TagWriter, space};
+use crate::images::{is_own_platform, space};
 
+pub(crate) use auth::login;
+pub(crate) use build_cache::build_cache;
 pub(crate) use list::list;
-pub(crate) use load::load;
-pub(crate) use prune::prune;
-pub(crate) use pull::{check_login, create, login};
-pub(crate) use save::save;
+
+pub(crate) fn routes() -> Router<NodeHandle> {
+    Router::new()
+        .route("/auth", post(auth::check_login))
+        .route("/build", post(build::build))
+        .route("/build/prune", post(build_cache::prune))
+        .route("/commit", post(commit::commit))
+        .route("/images/create", post(create))
+        .route("/images/get", get(save::save))
+        .route("/images/json", get(list))
+        .route("/images/load", post(load::load))
+        .route("/images/prune", post(prune::prune))
+        .route("/images/search", get(search::search))
+        .route("/images/{*rest}", any(named))
+}
+
+/// `POST /images/create` either imports or pulls an image.
+async fn create(
+    State(node): State<NodeHandle>,
+    params: Params,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, ApiError> {
+    match params.text("fromSrc") {
+        Some(source) => import::import(&node, source, &params, body).await,
+        None => pull::start(node, &params, &headers).await,
+    }
+}
 
 /// Runs a blocking image store operation on the blocking thread pool.
 async fn blocking<T, F>(node: &NodeHandle, call: F) -> Result<T, ApiError>
 where
     T: Send + 'static,
-    F: FnOnce(&ImageStore) -> Result<T, ApiError> + Send + 'static,
+    F: FnOnce(&Arc<ImageStore>) -> Result<T, ApiError> + Send + 'static,
 {
-    let images = std::sync::Arc::clone(&node.images);
+    let images = Arc::clone(&node.images);
     let done = tokio::task::spawn_blocking(move || call(&images)).await;
     done.map_err(|error| ApiError::internal(&error))?
 }
 
 /// Handles the paths under `/images/` that contain an image name.
-pub(crate) async fn named(
+async fn named(
     State(node): State<NodeHandle>,
     Segment(rest): Segment,
     params: Params,
+    headers: HeaderMap,
     request: Request,
 ) -> Result<Response, ApiError> {
     match (request.method(), rest.rsplit_once('/')) {
-        (&Method::GET, Some((name, "json"))) => Ok(Json(show::inspect(&find(&node, name).await?)).into_response()),
+        (&Method::GET, Some((name, "json"))) => {
+            let image = find(&node, name).await?;
+            blocking(&node, move |images| Ok(Json(show::inspect(images, &image)).into_response())).await
+        }
         (&Method::GET, Some((name, "history"))) => Ok(Json(show::history(&find(&node, name).await?)).into_response()),
         (&Method::GET, Some((name, "get"))) => save::answer(&node, vec![name.to_owned()]).await,
-        (&Method::POST, Some((name, "tag"))) => tag(&node, name, &params).await,
-        (&Method::DELETE, _) => remove(&node, &rest, params.flag("force")).await,
+        (&Method::POST, Some((name, "tag"))) => tag::tag(&node, name, &params).await,
+        (&Method::POST, Some((name, "push"))) => push::push(node, name, &params, &headers).await,
+        (&Method::DELETE, _) => remove::remove(&node, &rest, params.flag("force")).await,
         (method, _) => {
             let refusal = crate::api::http::unsupported::refusal(method, request.uri().path(), ApiError::NoSuchPath);
             crate::api::http::body::drain(request.into_body()).await;
@@ -76,123 +118,19 @@ pub(crate) async fn find(node: &NodeHandle, name: &str) -> Result<Image, ApiErro
         .await
 }
 
-/// `POST /images/{name}/tag?repo=R&tag=T`
-async fn tag(node: &NodeHandle, name: &str, params: &Params) -> Result<Response, ApiError> {
-    let repository = params.text("repo").unwrap_or_default();
-    let wanted = params.text("tag").map_or_else(|| repository.to_owned(), |tag| format!("{repository}:{tag}"));
-    let reference: Reference = wanted
-        .parse()
-        .map_err(|error| ApiError::BadRequest(format!("invalid image name {:?}: {error}", abbreviate(&wanted))))?;
-    let name = name.to_owned();
-    let added = reference.clone();
-    let tagged = blocking(node, move |images| {
-        let digest = resolve(images, &name)?;
-        images.tag(&digest, added).map_err(|error| ApiError::Conflict(crate::api::http::error::with_causes(&error)))?;
-        Ok(digest)
-    });
-
-    let digest = tagged.await?;
-    node.images_changed.notify_one();
-    record_tag(node, &reference, &digest).await;
-    node.events.image("tag", &wanted);
-    Ok(StatusCode::CREATED.into_response())
+fn parse_name(name: &str) -> Result<Reference, ApiError> {
+    name.parse().map_err(|error| ApiError::BadRequest(format!("invalid image name {:?}: {error}", abbreviate(name))))
 }
 
-/// Makes a local image the one that all managers use for a name.
-async fn record_tag(node: &NodeHandle, reference: &Reference, digest: &Digest) {
-    let writer = TagWriter { own: node.about.id, views: node.views.clone(), commands: node.commands.clone() };
-    let name = reference.without_digest().unwrap_or_else(|| reference.clone());
-    writer.record(&name, node.images.index_of(digest)).await;
-}
-
-/// Removes a tag, and removes the image with its last tag. Removing an image that a local task uses requires `force`.
-async fn remove(node: &NodeHandle, name: &str, force: bool) -> Result<Response, ApiError> {
-    let in_use = in_use(node);
-    let wanted = wanted(node);
-    let name = name.to_owned();
-    let removed = blocking(node, move |images| {
-        let removal = plan_removal(images, &name, &in_use, force)?;
-        apply_removal(images, &removal, &wanted).map_err(|error| ApiError::internal(&error))
-    });
-
-    let removed = removed.await?;
-    node.images_changed.notify_one();
-    for item in &removed {
-        if let Some(name) = &item.untagged {
-            node.events.image("untag", name);
+/// Rejects a `platform` parameter that differs from this node's platform.
+fn require_own_platform(params: &Params, action: &str) -> Result<(), ApiError> {
+    match params.text("platform").filter(|platform| !is_own_platform(platform)) {
+        Some(platform) => {
+            let feature = format!("{action} for another platform ({})", abbreviate(platform));
+            Err(ApiError::not_supported(feature, "use a node of that platform"))
         }
-        if let Some(digest) = &item.deleted {
-            node.events.image("delete", digest);
-        }
+        None => Ok(()),
     }
-
-    Ok(Json(removed).into_response())
-}
-
-/// The effect of removing an image by one of its names.
-enum Removal {
-    /// The image has other tags, so only this tag is removed.
-    Name(Reference),
-    /// The image and all its names are removed.
-    Image(Digest, BTreeSet<Reference>),
-}
-
-fn plan_removal(images: &ImageStore, name: &str, in_use: &BTreeSet<Digest>, force: bool) -> Result<Removal, ApiError> {
-    let digest = resolve(images, name)?;
-    let found = images.list().into_iter().find(|image| image.digest == digest);
-    let is_used = found.iter().flat_map(digests).any(|digest| in_use.contains(digest));
-    let references = found.map(|image| image.references).unwrap_or_default();
-    let named = name.parse::<Reference>().ok().filter(|reference| references.contains(reference));
-    let tags = references.iter().filter(|reference| reference.tag().is_some()).count();
-    if let Some(reference) = named.filter(|_| tags > 1) {
-        return Ok(Removal::Name(reference));
-    }
-
-    if tags > 1 && !force {
-        let why = "(must be forced) - it has several tags: remove them one by one, or use --force";
-        return Err(ApiError::Conflict(format!("conflict: unable to delete {} {why}", abbreviate(name))));
-    }
-
-    if is_used && !force {
-        let why = "a task on this node runs it: remove its service first, or use --force";
-        return Err(ApiError::Conflict(format!("conflict: unable to remove image {}: {why}", abbreviate(name))));
-    }
-    Ok(Removal::Image(digest, references))
-}
-
-/// Performs a planned removal. Other images are kept even if they are untagged, because older tasks may use them.
-fn apply_removal(
-    images: &ImageStore,
-    removal: &Removal,
-    wanted: &BTreeSet<Digest>,
-) -> Result<Vec<ImageDeleteResponseItem>, StoreError> {
-    let untagged =
-        |reference: &Reference| ImageDeleteResponseItem { untagged: Some(reference.to_string()), deleted: None };
-    let (digest, references) = match removal {
-        Removal::Name(reference) => {
-            images.untag(reference)?;
-            return Ok(vec![untagged(reference)]);
-        }
-        Removal::Image(digest, references) => (digest, references),
-    };
-
-    images.remove(digest)?;
-    let kept = images.list().into_iter().map(|image| image.digest).chain(wanted.iter().copied()).collect();
-    let pruned = images.prune(&kept)?;
-    let deleted = std::iter::once(*digest).chain(pruned.blobs.into_iter().filter(|blob| blob != digest));
-    let deleted = deleted.map(|digest| ImageDeleteResponseItem { untagged: None, deleted: Some(digest.to_string()) });
-    Ok(references.iter().map(untagged).chain(deleted).collect())
-}
-
-/// Returns the images that this node's tasks use.
-fn in_use(node: &NodeHandle) -> BTreeSet<Digest> {
-    let views = node.views();
-    let here = |service: &&Service| {
-        let of_it = |task: &&TaskView| task.report.service == service.id && !task.report.state.is_final();
-        views.tasks.iter().filter(of_it).any(|task| task.node == node.about.id)
-    };
-    let specs = views.services.iter().filter(here).flat_map(|service| service.in_use(views.verdict(&service.id)));
-    specs.filter_map(|spec| spec.task.image.digest.as_ref()?.parse().ok()).collect()
 }
 
 /// Returns the images of all services. Their tasks can move here at any time, and a fetch may be in progress.

@@ -34,7 +34,7 @@ async fn early_pull_failure_sets_the_status() {
     assert_error(Method::POST, secret, "", StatusCode::NOT_FOUND, "shoal login").await;
     assert_error(Method::POST, "/images/create", "", StatusCode::BAD_REQUEST, "fromImage is missing").await;
     assert_error(Method::POST, "/images/create?fromImage=A", "", StatusCode::BAD_REQUEST, "lower case").await;
-    assert_error(Method::POST, "/images/create?fromSrc=-", "", StatusCode::NOT_IMPLEMENTED, "docker import").await;
+    assert_error(Method::POST, "/images/create?fromSrc=a.tar", "", StatusCode::BAD_REQUEST, "HTTPS URL").await;
 
     let other = "/images/create?fromImage=far&tag=1&platform=windows/amd64";
     assert_error(Method::POST, other, "", StatusCode::NOT_IMPLEMENTED, "another platform").await;

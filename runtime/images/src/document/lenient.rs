@@ -7,7 +7,7 @@
 use oci_spec::image::{Arch, Os};
 use serde_json::{Map, Value, json};
 
-/// The fields of `config` that affect a container.
+/// The fields of `config` that affect a container or a build.
 const CONFIG_FIELDS: &[&str] = &[
     "Cmd",
     "Entrypoint",
@@ -15,6 +15,7 @@ const CONFIG_FIELDS: &[&str] = &[
     "ExposedPorts",
     "Healthcheck",
     "Labels",
+    "OnBuild",
     "Shell",
     "StopSignal",
     "User",
@@ -41,7 +42,7 @@ pub(super) fn normalise(document: &mut Value) {
         correct_case(health, HEALTH_FIELDS);
     }
 
-    for name in ["Cmd", "Entrypoint", "Shell"] {
+    for name in ["Cmd", "Entrypoint", "OnBuild", "Shell"] {
         if let Some(command) = config.get_mut(name).filter(|command| command.is_string()) {
             *command = Value::Array(vec![command.take()]);
         }

@@ -100,6 +100,11 @@ impl Challenge {
 }
 
 impl TokenService {
+    /// Replaces the scope, so that one token covers all requests of a push.
+    pub(super) fn for_push(self, repository: &str) -> Self {
+        Self { scope: Some(format!("repository:{repository}:pull,push")), ..self }
+    }
+
     /// Requests a token for the scope in the challenge, or else for pulling `repository`. A token without a scope
     /// only proves that the login is valid.
     ///

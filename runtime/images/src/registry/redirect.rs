@@ -92,7 +92,7 @@ pub(super) async fn send(
 }
 
 /// Resolves a `Location` header and checks that the redirect is allowed.
-fn next_url(current: &Url, location: &[u8]) -> Result<Url, SendError> {
+pub(super) fn next_url(current: &Url, location: &[u8]) -> Result<Url, SendError> {
     let location = str::from_utf8(location).map_err(|_| SendError::InvalidLocation)?;
     let next = current.join(location).map_err(|_| SendError::InvalidLocation)?;
 

@@ -1,5 +1,7 @@
 //! Sends requests for one repository to one registry, and handles authorization, retries and size limits.
 
+mod upload;
+
 use std::{
     sync::{
         Arc,
@@ -55,14 +57,20 @@ const USER_AGENT: &str = concat!("shoal/", env!("CARGO_PKG_VERSION"));
 
 /// Creates the HTTP client. It follows no redirects, because [`redirect::send`] does that.
 pub(super) fn http(tls: rustls::ClientConfig) -> Result<reqwest::Client, RegistryError> {
+    client_builder(tls).read_timeout(READ_TIMEOUT).build().map_err(RegistryError::Setup)
+}
+
+/// Creates the HTTP client for uploads, during which the registry sends nothing for a long time.
+pub(super) fn upload_http(tls: rustls::ClientConfig) -> Result<reqwest::Client, RegistryError> {
+    client_builder(tls).build().map_err(RegistryError::Setup)
+}
+
+fn client_builder(tls: rustls::ClientConfig) -> reqwest::ClientBuilder {
     reqwest::Client::builder()
         .user_agent(USER_AGENT)
         .connect_timeout(CONNECT_TIMEOUT)
-        .read_timeout(READ_TIMEOUT)
         .redirect(Policy::none())
         .tls_backend_preconfigured(tls)
-        .build()
-        .map_err(RegistryError::Setup)
 }
 
 /// The state shared by all requests for one repository at one endpoint.
@@ -71,6 +79,8 @@ pub(super) struct Session {
     endpoint: Endpoint,
     repository: String,
     login: Option<Login>,
+    /// Whether tokens must allow pushing.
+    is_push: bool,
     /// Timeout for the response to any request except for a blob. If `None`, only [`READ_TIMEOUT`] applies.
     response_timeout: Option<Duration>,
     authorization: RwLock<Authorization>,
@@ -104,6 +114,7 @@ impl Session {
             endpoint,
             repository,
             login,
+            is_push: false,
             response_timeout: None,
             authorization,
             delays,
@@ -114,6 +125,10 @@ impl Session {
     /// Sets a timeout for manifest requests, for use when other endpoints remain to be tried.
     pub(super) fn with_response_timeout(self, time: Duration) -> Self {
         Self { response_timeout: Some(time), ..self }
+    }
+
+    pub(super) fn for_push(self) -> Self {
+        Self { is_push: true, ..self }
     }
 
     pub(super) fn host(&self) -> &str {
@@ -309,6 +324,7 @@ impl Session {
     async fn authorize(&self, challenge: Option<Challenge>, path: &str) -> Result<bool, RegistryError> {
         let authorization = match (challenge, &self.login) {
             (Some(Challenge::Bearer(service)), login) => {
+                let service = if self.is_push { service.for_push(&self.repository) } else { service };
                 Authorization::Bearer(self.token(&service, &self.url("")?, login.as_ref(), path).await?)
             }
             (Some(Challenge::Basic) | None, Some(login)) => Authorization::Basic(login.clone()),

@@ -54,7 +54,7 @@ impl Blobs {
         Ok(Self { root, activity: RwLock::new(()), unfinished: UnfinishedBlobs::default() })
     }
 
-    fn path(&self, digest: &Digest) -> PathBuf {
+    pub(super) fn path(&self, digest: &Digest) -> PathBuf {
         self.root.join(digest.hex())
     }
 

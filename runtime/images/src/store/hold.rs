@@ -14,6 +14,8 @@ pub struct ImageHold {
 
 impl ImageHold {
     /// Protects the image with this manifest or index digest. The image does not have to be in the store yet.
+    ///
+    /// A hold on an image ID (the configuration digest) also keeps the image registered when it is removed.
     pub fn new(store: &Arc<ImageStore>, digest: Digest) -> Self {
         *store.held.lock().entry(digest).or_default() += 1;
         Self { store: Arc::clone(store), digest }
@@ -33,6 +35,11 @@ impl Drop for ImageHold {
 }
 
 impl ImageStore {
+    /// Returns `true` if there is an [`ImageHold`] on exactly this digest.
+    pub fn is_held(&self, digest: &Digest) -> bool {
+        self.held.lock().contains_key(digest)
+    }
+
     pub(super) fn held(&self) -> Vec<Digest> {
         self.held.lock().keys().copied().collect()
     }

@@ -76,7 +76,7 @@ impl ImageStore {
         self.change(|index| {
             let unnamed = index.images.iter().filter(|(digest, record)| {
                 let mut names = [*digest, &record.config].into_iter().chain(&record.indexes);
-                record.references.is_empty() && !names.any(|name| in_use.contains(name))
+                record.references.is_empty() && !names.any(|name| in_use.contains(name) || self.is_held(name))
             });
             let unnamed: Vec<Digest> = unnamed.map(|(digest, _)| *digest).collect();
             index.images.retain(|digest, _| !unnamed.contains(digest));

@@ -1,5 +1,6 @@
 //! Tests pulling from a real `docker-registry` and from a fake registry with scripted failures.
 
+mod pushes;
 mod redirects;
 mod refusals;
 

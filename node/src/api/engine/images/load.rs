@@ -3,23 +3,18 @@
 use std::io::{self, Read};
 use std::time::Instant;
 
-use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header;
 use axum::response::Response;
-use futures::TryStreamExt;
 use serde_json::json;
 use shoal_images::{LoadError, Loaded};
 use tokio::sync::mpsc;
-use tokio_util::io::{StreamReader, SyncIoBridge};
 
 use super::progress::{LINE_INTERVAL, ProgressMessage, answer};
+use super::upload::{self, ARCHIVE_BYTES_MAX};
 use crate::api::NodeHandle;
 use crate::api::http::error::{ApiError, with_causes};
 use crate::api::http::params::Params;
-
-/// Maximum size of an uploaded archive. It equals the store's default limit for a single blob.
-const ARCHIVE_BYTES_MAX: u64 = 16 << 30;
 
 /// Loads an archive in `docker save` format. Reports progress and the loaded images as Docker Engine does.
 pub(crate) async fn load(
@@ -33,7 +28,7 @@ pub(crate) async fn load(
     }
 
     let (sender, lines) = mpsc::unbounded_channel();
-    let archive = SyncIoBridge::new(StreamReader::new(bounded(request.into_body())));
+    let archive = upload::reader(request.into_body());
     let watcher = (!params.flag("quiet")).then(|| sender.clone());
     let runtime = tokio::runtime::Handle::current();
     tokio::task::spawn_blocking(move || {
@@ -68,7 +63,7 @@ pub(crate) async fn load(
 async fn record_tags(node: &NodeHandle, loaded: &[Loaded]) {
     for image in loaded {
         for reference in &image.references {
-            super::record_tag(node, reference, &image.digest).await;
+            super::tag::record(node, reference, &image.digest).await;
         }
     }
 }
@@ -97,19 +92,6 @@ impl<R: Read> Read for ProgressReader<R> {
 
         Ok(count)
     }
-}
-
-/// Returns the body as a stream that fails when it exceeds [`ARCHIVE_BYTES_MAX`].
-fn bounded(body: Body) -> impl futures::Stream<Item = io::Result<bytes::Bytes>> + Unpin + Send {
-    let mut left = ARCHIVE_BYTES_MAX;
-    body.into_data_stream().map_err(io::Error::other).and_then(move |chunk| {
-        let within = left.checked_sub(chunk.len() as u64);
-        left = within.unwrap_or_default();
-        std::future::ready(match within {
-            Some(_) => Ok(chunk),
-            None => Err(io::Error::other(format!("the archive exceeds the limit of {ARCHIVE_BYTES_MAX} bytes"))),
-        })
-    })
 }
 
 /// Maps an invalid archive to a client error and a disk failure to a server error.

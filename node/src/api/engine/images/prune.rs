@@ -10,7 +10,7 @@ use crate::api::http::filters::Filters;
 use crate::api::http::params::Params;
 
 /// Removes untagged images or, with `dangling=false`, all images that no service uses. A service's image is kept even
-/// if none of its tasks runs here, because a task can move to this node.
+/// if none of its tasks runs here, because a task can move to this node. The images of containers are kept too.
 pub(crate) async fn prune(
     State(node): State<NodeHandle>,
     params: Params,
@@ -23,7 +23,9 @@ pub(crate) async fn prune(
     let pruned = super::blocking(&node, move |images| {
         let spared = images.list().into_iter().filter(|image| {
             let labels = image.config.labels_of_config().cloned().unwrap_or_default();
-            super::show::created_ms(image) >= until_ms || !filters.prunes(&labels)
+            images.is_held(&image.config_digest)
+                || super::show::created_ms(image) >= until_ms
+                || !filters.prunes(&labels)
         });
 
         wanted.extend(spared.map(|image| image.digest));

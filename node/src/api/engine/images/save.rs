@@ -37,8 +37,11 @@ pub(super) async fn answer(node: &NodeHandle, names: Vec<String>) -> Result<Resp
     let chosen: Vec<(Digest, Option<Reference>)> = super::blocking(node, move |images| {
         let chosen = names.iter().map(|name| {
             let digest = super::resolve(images, name)?;
-            images.image(&digest).map_err(|error| ApiError::internal(&error))?;
-            let named = name.parse::<Reference>().ok().filter(|name| images.resolve(&name.to_string()) == Some(digest));
+            let image = images.image(&digest).map_err(|error| ApiError::internal(&error))?;
+            let named = name
+                .parse::<Reference>()
+                .ok()
+                .filter(|name| name.digest().is_some() || image.references.contains(name));
             Ok((digest, named.and_then(|name| name.without_digest())))
         });
         chosen.collect()

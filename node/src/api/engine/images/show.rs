@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use bollard::models::{HealthConfig, ImageConfig, ImageInspect, ImageInspectRootFs, ImageSummary};
+use bollard::models::{ContainerConfig, HealthConfig, ImageConfig, ImageInspect, ImageInspectRootFs, ImageSummary};
 use serde_json::{Value, json};
-use shoal_images::{Digest, DockerConfig, Image, ImageHealth, ImageSummary as Stored, Reference};
+use shoal_images::{Digest, DockerConfig, Image, ImageHealth, ImageStore, ImageSummary as Stored, Reference};
 
 use shoal_api::timestamp::parse_rfc3339;
 
@@ -29,7 +29,36 @@ pub(super) fn summary(image: Stored) -> ImageSummary {
     }
 }
 
-pub(super) fn inspect(image: &Image) -> ImageInspect {
+/// Returns the response of `docker image inspect`. This call blocks.
+pub(super) fn inspect(store: &ImageStore, image: &Image) -> Value {
+    let document = store.config_document(image).ok().and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
+    let document = document.unwrap_or_default();
+    let text = |name: &str| document[name].as_str().unwrap_or_default();
+    let parent = text("parent").parse::<Digest>().ok().filter(|parent| store.resolve(&parent.hex()).is_some());
+    let container_config = serde_json::from_value::<ContainerConfig>(document["container_config"].clone());
+
+    // API 1.44 has these fields, but the models describe a later version.
+    let mut shown = json!(details(image));
+    shown["Parent"] = json!(parent.map(|parent| parent.to_string()).unwrap_or_default());
+    shown["Author"] = json!(text("author"));
+    shown["Comment"] = json!(text("comment"));
+    shown["DockerVersion"] = json!(text("docker_version"));
+    shown["Container"] = json!(text("container"));
+    shown["ContainerConfig"] = json!(container_config.unwrap_or_default());
+
+    // Docker includes these fields even if they are empty, and clients rely on that.
+    if let Some(config) = shown["Config"].as_object_mut() {
+        for name in ["Cmd", "Entrypoint", "Env", "Labels", "OnBuild", "Volumes"] {
+            config.entry(name).or_insert(Value::Null);
+        }
+        for name in ["User", "WorkingDir"] {
+            config.entry(name).or_insert(json!(""));
+        }
+    }
+    shown
+}
+
+fn details(image: &Image) -> ImageInspect {
     let config = &image.config;
     let layers = image.layers.iter().map(|layer| layer.diff_id.to_string()).collect();
     ImageInspect {
@@ -37,7 +66,6 @@ pub(super) fn inspect(image: &Image) -> ImageInspect {
         repo_tags: Some(tags(&image.references)),
         repo_digests: Some(digests(&image.references, image.indexes.first().copied().unwrap_or(image.digest))),
         created: config.created().clone(),
-        author: config.author().clone(),
         config: Some(with_extensions(container_config(config.config().as_ref()).unwrap_or_default(), &image.docker)),
         architecture: Some(config.architecture().to_string()),
         variant: config.variant().clone(),
@@ -64,18 +92,23 @@ fn with_extensions(config: ImageConfig, docker: &DockerConfig) -> ImageConfig {
         start_period,
         start_interval,
     };
-    ImageConfig { healthcheck: docker.healthcheck.clone().map(health), shell: docker.shell.clone(), ..config }
+    ImageConfig {
+        healthcheck: docker.healthcheck.clone().map(health),
+        shell: docker.shell.clone(),
+        on_build: docker.on_build.clone(),
+        ..config
+    }
 }
 
 /// Returns the rows of `docker history`.
 pub(super) fn history(image: &Image) -> Vec<Value> {
     let mut sizes = image.layers.iter().map(|layer| layer.blob.size_bytes);
-    let steps = image.config.history().iter().flatten().map(|step| {
+    let steps = crate::images::history::completed(image).into_iter().map(|step| {
         let created = step.created().as_deref().and_then(parse_rfc3339).unwrap_or_default() / 1_000;
         let size_bytes = if step.empty_layer() == Some(true) { 0 } else { sizes.next().unwrap_or_default() };
         json!({
-            "Id": "<missing>", "Created": created, "CreatedBy": step.created_by(), "Tags": null, "Size": size_bytes,
-            "Comment": step.comment().as_deref().unwrap_or_default(),
+            "Id": "<missing>", "Created": created, "CreatedBy": step.created_by().as_deref().unwrap_or_default(),
+            "Tags": null, "Size": size_bytes, "Comment": step.comment().as_deref().unwrap_or_default(),
         })
     });
 

@@ -9,9 +9,9 @@ use super::{FakeRegistry, Published, Request, quiet, registries, response, whole
 use crate::support::Sandbox;
 
 /// The `Authorization` header for [`login`].
-const BASIC: &str = "Basic YW5uYTpnZWhlaW0=";
+pub(super) const BASIC: &str = "Basic YW5uYTpnZWhlaW0=";
 
-fn login() -> Login {
+pub(super) fn login() -> Login {
     Login { username: "anna".into(), password: "geheim".into() }
 }
 
@@ -21,23 +21,23 @@ async fn pull_as(login: &Login, registry: &FakeRegistry) -> Result<Pulled, Regis
     registries().pull(&store, &registry.name("web:1").parse().unwrap(), Some(login), &quiet()).await
 }
 
-fn path(request: &Request) -> &str {
+pub(super) fn path(request: &Request) -> &str {
     request.line.split_once(' ').unwrap().1
 }
 
-fn has_authorization(request: &Request, value: &str) -> bool {
+pub(super) fn has_authorization(request: &Request, value: &str) -> bool {
     request.authorization.as_deref() == Some(value)
 }
 
-fn redirect(location: &str) -> Vec<u8> {
+pub(super) fn redirect(location: &str) -> Vec<u8> {
     response("307 Temporary Redirect", &format!("location: {location}\r\n"), 0, b"")
 }
 
-fn basic_challenge() -> Vec<u8> {
+pub(super) fn basic_challenge() -> Vec<u8> {
     response("401 Unauthorized", "www-authenticate: Basic realm=\"test\"\r\n", 0, b"")
 }
 
-fn bearer_challenge(token_service: SocketAddr) -> Vec<u8> {
+pub(super) fn bearer_challenge(token_service: SocketAddr) -> Vec<u8> {
     response(
         "401 Unauthorized",
         &format!("www-authenticate: Bearer realm=\"http://{token_service}/token\"\r\n"),

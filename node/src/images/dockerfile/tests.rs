@@ -1,0 +1,79 @@
+//! Tests parsing Dockerfiles, selecting stages and applying changes.
+
+use std::collections::BTreeMap;
+
+use bollard::models::ContainerConfig;
+use serde_json::json;
+
+use super::stages::Stages;
+use super::{Dockerfile, changes, words};
+
+/// Returns the instructions that buildah receives, with each image name in angle brackets.
+fn rendered(text: &str, target: Option<&str>) -> Result<String, String> {
+    let arguments = BTreeMap::from([("GIVEN".to_owned(), "given".to_owned())]);
+    let stages = Stages::select(Dockerfile::parse(text)?, &arguments, target)?;
+    let ids = stages.images.iter().map(|name| (name.clone(), format!("<{name}>"))).collect();
+    Ok(stages.render(&ids)?.lines().skip(1).collect::<Vec<_>>().join("|"))
+}
+
+#[test]
+fn lines_are_joined() {
+    let text = "\u{feff}# note\r\nfrom \\\r\n# note\n\n box\nRUN a \\  \n  b";
+    assert_eq!(rendered(text, None).unwrap(), "FROM <box>|RUN a   b");
+    assert_eq!(rendered("# escape=`\nFROM `\nbox\nRUN a\\", None).unwrap(), "FROM <box>|RUN a\\");
+}
+
+#[test]
+fn arguments_select_images() {
+    let text = "ARG GIVEN=x TAG=\"1\"\nFROM --platform=$BUILDPLATFORM $GIVEN:${NONE:-${TAG}}";
+    assert!(rendered(text, None).unwrap().ends_with("|FROM <given:1>"));
+    assert!(rendered("FROM $GIVEN", None).unwrap_err().contains("name is empty"));
+}
+
+#[test]
+fn only_needed_stages_are_kept() {
+    let text = "FROM unused\nRUN a\nFROM node AS Node\nFROM NODE AS end\nRUN --mount=from=tools,dst=/t b\nFROM later";
+    let expected = "FROM scratch|FROM <node> AS node|FROM node AS end|RUN --mount=from=<tools>,dst=/t b";
+    assert_eq!(rendered(text, Some("end")).unwrap(), expected);
+    assert_eq!(rendered("FROM a\nFROM b\nCOPY --from=0 x y", None).unwrap(), "FROM <a>|FROM <b>|COPY --from=0 x y");
+}
+
+#[test]
+fn heredocs_are_not_instructions() {
+    let text = "FROM a\nRUN <<-'END' python\nfrom os import path\n\n\tEND\nRUN echo $((1 << 2))\nUSER b";
+    assert_eq!(rendered(text, None).unwrap(), text.replace("FROM a", "FROM <a>").replace('\n', "|"));
+    assert_eq!(Dockerfile::parse(text).unwrap().instructions.len(), 4);
+}
+
+#[test]
+fn substitution_is_bounded() {
+    let doubling = format!("ARG A=x\n{}FROM a", "ARG A=$A$A\n".repeat(64));
+    assert!(rendered(&doubling, None).unwrap_err().contains("longer than"));
+    assert!(words::expand(&"${A:-".repeat(10_000), &BTreeMap::new()).unwrap_err().contains("too deeply"));
+}
+
+#[test]
+fn changes_update_the_configuration() {
+    let mut config = ContainerConfig::default();
+    let text = "ENV A one two\nENV A=\"$A three\" B='$A'\nWORKDIR a\nWORKDIR b\nEXPOSE 1-2/UDP\nCMD run it\n\
+                HEALTHCHECK --interval=2s CMD [\"true\"]";
+    changes::apply(text, &mut config).unwrap();
+
+    let expected = json!({
+        "Env": ["A=one two three", "B=$A"], "WorkingDir": "/a/b", "ExposedPorts": { "1/udp": {}, "2/udp": {} },
+        "Cmd": ["/bin/sh", "-c", "run it"], "Healthcheck": { "Test": ["CMD", "true"], "Interval": 2_000_000_000 },
+    });
+    assert_eq!(json!(config), expected);
+
+    for invalid in ["RUN true", "EXPOSE 70000", "ENV A", "USER", "HEALTHCHECK --retries=x CMD true"] {
+        assert!(changes::apply(invalid, &mut config).is_err(), "{invalid}");
+    }
+}
+
+proptest::proptest! {
+    #[test]
+    fn arbitrary_text_does_not_panic(text in "((FROM|ARG|RUN|ENV|COPY) (--from=|<<|[a0é$={}:'\"\\\\ \n-]){0,12}\n){0,6}") {
+        let _ = rendered(&text, None);
+        let _ = changes::apply(&text, &mut ContainerConfig::default());
+    }
+}
