@@ -5,6 +5,7 @@
 //! works across nodes: a slow reader slows down the writer.
 
 mod access;
+pub mod files;
 mod frame;
 mod local;
 pub mod merge;
@@ -31,7 +32,7 @@ use crate::executor::health::Health;
 use crate::volumes::inventory::InventoryRequest;
 
 pub use access::check as check_access;
-pub use local::{Examine, LocalTasks};
+pub use local::{Examine, LocalTasks, attach_streams, exec_session, host_sample};
 pub use remote::{clock_of, querier, router};
 pub use serve::serve;
 
@@ -71,6 +72,9 @@ pub trait Tasks: Send + Sync {
 
     /// Lists, holds or labels volumes on the node. The session's stderr carries any error message.
     fn storage(&self, request: StorageRequest) -> BoxFuture<'static, Result<Session, TaskError>>;
+
+    /// Reads or writes the files of a task's container. See [`files`] for the contents of the session.
+    fn files(&self, task: TaskId, request: files::FileRequest) -> BoxFuture<'static, Result<Session, TaskError>>;
 
     /// Sends a request to one task.
     fn request(&self, task: TaskId, request: TaskRequest) -> BoxFuture<'static, Result<TaskResponse, TaskError>>;

@@ -12,6 +12,7 @@ use shoal_cluster::TaskId;
 use shoal_cluster::wire;
 use shoal_containers::WindowSize;
 
+use super::files::FileRequest;
 use super::{
     AttachRequest, ExecRequest, LogEvent, LogRequest, PIECE_BYTES_MAX, StorageRequest, TaskError, TaskRequest,
     TaskResponse, VolumeRequest,
@@ -51,6 +52,8 @@ pub(super) enum StreamRequest {
     Storage(StorageRequest),
     /// A request in JSON. The response follows in output frames and ends with an exit frame. Since format 8.
     Query(Vec<u8>),
+    /// Since format 10.
+    Files(TaskId, FileRequest),
 }
 
 /// The response to a [`StreamRequest`]. Log requests have no reply: their events start immediately.

@@ -17,6 +17,8 @@ use shoal_cluster::TaskId;
 use shoal_containers::{ContainerState, Runtime, RuntimeError, StartError};
 use tokio::sync::mpsc;
 
+pub use self::exec::{attach_streams, exec_session};
+use super::files::{self, FileRequest};
 use super::{
     AttachRequest, Details, ExecRequest, LogEvent, LogRequest, Sample, Session, StorageRequest, TaskError, TaskRequest,
     TaskResponse, Tasks, VolumeRequest,
@@ -99,17 +101,11 @@ impl LocalTasks {
     async fn attach_to(self, request: AttachRequest) -> Result<Session, TaskError> {
         let task = request.task;
         let id = task.to_string();
-        let pid = self.running(task)?;
+        self.running(task)?;
         let failed = |error: RuntimeError| task_error(task, &error);
 
         let spec = self.runtime.spec(&id).await.map_err(failed)?;
-        let stdin =
-            if request.stdin && spec.stdin { Some(self.runtime.attach(&id).await.map_err(failed)?) } else { None };
-        let (stdout, stderr) = self.runtime.tap(&id, spec.tty).await.map_err(failed)?;
-
-        let runtime = self.runtime.clone();
-        let end = async move { runtime.wait(&id).await.map_or(exec::KILLED, |exit| exit.code) };
-        Ok(exec::attach(pid, stdin, stdout, stderr, end))
+        exec::attach_task(&self.runtime, &spec, request.stdin).await.map_err(failed)
     }
 
     /// Returns the id of a task's main process, or an error if the task is not running.
@@ -156,6 +152,11 @@ impl Tasks for LocalTasks {
         futures::future::ok(storage::open(Arc::clone(&self.volumes), self.holds.clone(), request)).boxed()
     }
 
+    fn files(&self, task: TaskId, request: FileRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
+        let runtime = self.runtime.clone();
+        async move { files::of_task(runtime, &task.to_string(), request).await.map_err(|error| task_error(task, &error)) }.boxed()
+    }
+
     fn logs(&self, request: LogRequest) -> mpsc::Receiver<LogEvent> {
         logs::read(&self.runtime, request)
     }
@@ -165,7 +166,7 @@ impl Tasks for LocalTasks {
         async move {
             let task = request.task;
             let started = runtime.exec(&task.to_string(), &request.spec, request.size).await;
-            started.map(exec::run).map_err(|error| match error {
+            started.map(exec_session).map_err(|error| match error {
                 StartError::Missing(_) => TaskError::Missing(task),
                 StartError::NotRunning(_) => TaskError::NotRunning(task),
                 error => TaskError::NotRun { exit_code: error.exit_code(), message: chain(&error) },
@@ -193,7 +194,7 @@ fn task_error(task: TaskId, error: &RuntimeError) -> TaskError {
 }
 
 /// Returns a sample that contains only the host's totals.
-fn host_sample() -> Sample {
+pub fn host_sample() -> Sample {
     let times = host::CpuTimes::read();
     Sample { machine_cpu_ns: times.total_ns, cpus: times.cpus, memory_bytes: host::memory_bytes(), ..Sample::default() }
 }

@@ -12,6 +12,7 @@ use shoal_cluster::{NodeId, TaskId, Views};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
+use super::files::FileRequest;
 use super::frame::{self, Frame, Reply, StreamRequest};
 use super::{
     AttachRequest, ExecRequest, LogEvent, LogRequest, QueryFn, Session, SessionInput, SessionOutput, StorageRequest,
@@ -249,6 +250,10 @@ impl Tasks for RemoteTasks {
 
     fn storage(&self, request: StorageRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
         self.clone().open_session(StreamRequest::Storage(request)).boxed()
+    }
+
+    fn files(&self, task: TaskId, request: FileRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
+        self.clone().open_session(StreamRequest::Files(task, request)).boxed()
     }
 
     fn volume(&self, request: VolumeRequest) -> BoxFuture<'static, Result<Session, TaskError>> {

@@ -98,6 +98,9 @@ async fn serve_request(
             StreamRequest::Storage(request) => {
                 serve_session(tasks.storage(request).await, reading, &mut writing).await?
             }
+            StreamRequest::Files(task, request) => {
+                serve_session(tasks.files(task, request).await, reading, &mut writing).await?
+            }
             StreamRequest::Clock => frame::write(&mut writing, &Frame::Reply(Box::new(Reply::Clock(now_ms())))).await?,
             StreamRequest::Query(query) => {
                 let response = answer_query(query).await;

@@ -65,6 +65,10 @@ impl Tasks for Scripted {
         Box::pin(async { Err(TaskError::Busy) })
     }
 
+    fn files(&self, _: TaskId, _: files::FileRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
+        Box::pin(async { Err(TaskError::Busy) })
+    }
+
     fn volume(&self, _: super::VolumeRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
         Box::pin(async { Err(TaskError::Busy) })
     }

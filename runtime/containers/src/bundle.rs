@@ -4,7 +4,8 @@
 //! `exit.json`. The empty file `dismissed` marks the exit as acknowledged. `upper` and `work` hold the container's
 //! writable layer, and `l/` holds short names for the image layers. `rootfs`, `cgroups`, `mount-N`, `share-N`,
 //! `subpath-N` and `runtime` (the OCI runtime's state) are mount points that look empty from the host. The bundle also
-//! contains `socket`, `log.json` and `shim.log`. JSON state files are replaced atomically.
+//! contains `socket`, `log.json` and `shim.log`. JSON state files are replaced atomically. If the spec names a
+//! storage directory, the writable layer, the log and the log position are kept there instead.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -24,6 +25,8 @@ pub(super) const OUTCOME: &str = "outcome.json";
 pub(super) const LOG_POSITION: &str = "log-position.json";
 /// Exists while the container may be frozen.
 pub(super) const PAUSED: &str = "paused";
+/// Exists from [`super::Runtime::freeze`] until the container is thawed.
+pub(super) const FROZEN: &str = "frozen";
 pub(super) const SOCKET: &str = "socket";
 pub(super) const LOG: &str = "log.json";
 pub(super) const SHIM_LOG: &str = "shim.log";

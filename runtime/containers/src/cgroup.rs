@@ -1,6 +1,6 @@
 //! Creates, reads and removes a container's cgroups on v1, hybrid and v2 hosts.
 //!
-//! The OCI runtime writes the limits. This module runs only in the shim. It also mounts the hierarchies in the shim's
+//! The OCI runtime writes the initial limits. This module runs only in the shim. It also mounts the hierarchies in the shim's
 //! private mount namespace if they are hidden, for example by the new `/sys` that `ip netns exec` mounts.
 
 use std::collections::BTreeSet;
@@ -16,6 +16,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::statfs::{CGROUP_SUPER_MAGIC, CGROUP2_SUPER_MAGIC, TMPFS_MAGIC, statfs};
 use nix::unistd::Pid;
 
+use super::ContainerSpec;
+
+mod resources;
+
+pub(super) use resources::{Resources, cpu_bandwidth};
+
 const MOUNT_POINT: &str = "/sys/fs/cgroup";
 
 /// Maximum number of attempts to remove a cgroup. The pauses between them grow and add up to about four seconds.
@@ -25,6 +31,7 @@ const ATTEMPTS: u32 = 60;
 pub(super) struct Cgroup {
     hierarchies: Vec<Hierarchy>,
     relative: PathBuf,
+    keeps_parent: bool,
 }
 
 struct Hierarchy {
@@ -42,10 +49,10 @@ enum Kind {
 }
 
 impl Cgroup {
-    /// Finds the mounted hierarchies. `relative` is the cgroup's path within each hierarchy.
-    pub(super) fn locate(relative: PathBuf) -> io::Result<Self> {
-        let hierarchies = visible()?;
-        Ok(Self { hierarchies, relative })
+    /// Finds the mounted hierarchies.
+    pub(super) fn locate(spec: &ContainerSpec) -> io::Result<Self> {
+        let relative = Path::new(spec.cgroup_parent.trim_matches('/')).join(&spec.id);
+        Ok(Self { hierarchies: visible()?, relative, keeps_parent: spec.keeps_cgroup_parent })
     }
 
     fn groups(&self) -> impl Iterator<Item = (&Hierarchy, PathBuf)> {
@@ -118,11 +125,11 @@ impl Cgroup {
         paths
     }
 
-    /// Mounts the container's own cgroup from each v1 hierarchy below `directory`, read-only.
+    /// Mounts the container's own cgroup from each v1 hierarchy below `directory`.
     ///
     /// The container then needs only one bind mount. libcontainer would create one mount per hierarchy, which is much
     /// slower.
-    pub(super) fn mount_view(&self, directory: &Path) -> io::Result<()> {
+    pub(super) fn mount_view(&self, directory: &Path, is_writable: bool) -> io::Result<()> {
         let hidden = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         let read_only = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY | hidden;
         let none = None::<&str>;
@@ -133,7 +140,9 @@ impl Cgroup {
             let target = directory.join(name);
             fs::create_dir(&target)?;
             mount(Some(&group), &target, none, MsFlags::MS_BIND, none)?;
-            mount(none, &target, none, read_only, none)?;
+            if !is_writable {
+                mount(none, &target, none, read_only, none)?;
+            }
 
             // Programs expect a directory per controller, even in a combined hierarchy such as `cpu,cpuacct`.
             for alias in name.to_string_lossy().split(',').filter(|alias| **alias != *name) {
@@ -141,20 +150,18 @@ impl Cgroup {
             }
         }
 
-        Ok(mount(none, directory, none, read_only, none)?)
+        if !is_writable {
+            mount(none, directory, none, read_only, none)?;
+        }
+        Ok(())
     }
 
     /// Returns the sorted PIDs in the cgroup and its descendants that are visible in this PID namespace.
     pub(super) fn processes(&self) -> Vec<i32> {
-        let mut pending: Vec<PathBuf> = self.any_group().into_iter().collect();
         let mut found = Vec::new();
-        while let Some(group) = pending.pop() {
+        for group in self.any_group().into_iter().flat_map(with_descendants) {
             let members = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
             found.extend(members.lines().filter_map(|line| line.parse::<i32>().ok()).filter(|pid| *pid > 0));
-
-            let entries = fs::read_dir(&group).into_iter().flatten().flatten();
-            let children = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-            pending.extend(children.map(|entry| entry.path()));
         }
 
         found.sort_unstable();
@@ -177,7 +184,7 @@ impl Cgroup {
 
     /// Sends SIGKILL to every process in the cgroup, without waiting or retrying.
     pub(super) fn kill(&self) {
-        for (_, group) in self.groups() {
+        for group in self.groups().flat_map(|(_, group)| with_descendants(group)) {
             if fs::write(group.join("cgroup.kill"), "1").is_ok() {
                 continue;
             }
@@ -198,8 +205,17 @@ impl Cgroup {
             if result.is_ok() {
                 break;
             }
+
             self.kill();
+            // A privileged container can create cgroups of its own.
+            for group in self.groups().flat_map(|(_, group)| with_descendants(group).into_iter().skip(1).rev()) {
+                let _ = fs::remove_dir(group);
+            }
             sleep(Duration::from_millis(u64::from(attempt * 2 + 1)));
+        }
+
+        if self.keeps_parent {
+            return result;
         }
 
         for (hierarchy, group) in self.groups() {
@@ -232,6 +248,19 @@ impl Hierarchy {
 
         fs::create_dir_all(group)
     }
+}
+
+/// Returns a cgroup and all cgroups below it, parents first.
+fn with_descendants(group: PathBuf) -> Vec<PathBuf> {
+    let mut pending = vec![group];
+    let mut found = Vec::new();
+    while let Some(group) = pending.pop() {
+        let entries = fs::read_dir(&group).into_iter().flatten().flatten();
+        let children = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        pending.extend(children.map(|entry| entry.path()));
+        found.push(group);
+    }
+    found
 }
 
 fn remove_dir(group: &Path) -> io::Result<()> {

@@ -23,11 +23,14 @@ use super::rootfs::Root;
 use super::{FailureKind, bundle};
 
 /// Mount options that are flags of mount(2).
-const FLAGS: [(&str, MsFlags); 6] = [
+const FLAGS: [(&str, MsFlags); 9] = [
+    ("rw", MsFlags::empty()),
     ("ro", MsFlags::MS_RDONLY),
     ("nosuid", MsFlags::MS_NOSUID),
     ("nodev", MsFlags::MS_NODEV),
     ("noexec", MsFlags::MS_NOEXEC),
+    ("noatime", MsFlags::MS_NOATIME),
+    ("nodiratime", MsFlags::MS_NODIRATIME),
     ("relatime", MsFlags::MS_RELATIME),
     ("strictatime", MsFlags::MS_STRICTATIME),
 ];
@@ -94,6 +97,12 @@ pub(super) fn create_deferred(bundle: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Creates one mount of an OCI configuration in the current namespace.
+pub(super) fn create(mount: Value, root: &Root) -> Result<(), Failure> {
+    let mount = serde_json::from_value::<SpecMount>(mount);
+    mount.map_err(Failure::doing(FailureKind::Host, "prepare the mounts of the container"))?.create(root)
 }
 
 /// Returns the error that the hook recorded, if any.

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-use super::oci::FoundDevice;
+use super::device_rule::DeviceRule;
 
 /// Device types and access bits of `struct bpf_cgroup_dev_ctx` (linux/bpf.h).
 const BLOCK: i32 = 1;
@@ -87,7 +87,7 @@ struct AttachArguments {
 }
 
 /// Denies a cgroup access to all devices except the standard devices and `allowed`. This lasts until it is removed.
-pub(super) fn attach(group: &Path, allowed: &[FoundDevice]) -> io::Result<()> {
+pub(super) fn attach(group: &Path, allowed: &[DeviceRule<'_>]) -> io::Result<()> {
     let group = File::open(group)?;
 
     // Before Linux 5.11, the programs of all containers count towards one limit on locked memory.
@@ -106,7 +106,7 @@ pub(super) fn attach(group: &Path, allowed: &[FoundDevice]) -> io::Result<()> {
     bpf(BPF_PROG_ATTACH, &arguments).map(drop)
 }
 
-fn rules(allowed: &[FoundDevice]) -> Vec<Rule> {
+fn rules(allowed: &[DeviceRule<'_>]) -> Vec<Rule> {
     // Creating a node is harmless, because opening it is checked separately.
     let mut rules = vec![
         Rule { kind: CHARACTER, major: None, minor: None, access: MKNOD },
@@ -121,9 +121,8 @@ fn rules(allowed: &[FoundDevice]) -> Vec<Rule> {
         let granted = |letter, bit| if device.access.contains(letter) { bit } else { 0 };
         rules.push(Rule {
             kind: if device.kind == "b" { BLOCK } else { CHARACTER },
-            // Linux has 12 bits for the major number and 20 bits for the minor number.
-            major: Some(device.major as i32),
-            minor: Some(device.minor as i32),
+            major: device.major,
+            minor: device.minor,
             access: granted('r', READ) | granted('w', WRITE) | granted('m', MKNOD),
         });
     }

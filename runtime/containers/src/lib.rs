@@ -13,9 +13,12 @@ mod classic_mounts;
 mod console;
 mod copy_up;
 mod device_filter;
+mod device_rule;
+mod files;
 mod identity;
 mod init;
 pub mod log;
+mod mount_namespace;
 mod network;
 mod oci;
 mod oci_runtime;
@@ -39,11 +42,12 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 pub use bundle::remove_tree;
+pub use files::{ContainerFiles, PathStat, write_changes, write_layer};
 pub use runtime::{Exec, ExecEnd, ExecExit, ExecOutput, ExecTerminal, LogStream, Pause, Runtime, ShimCommand};
 pub use shim::shim_main;
 pub use spec::{
     AppArmor, ContainerSpec, Device, ExecSpec, FileSystem, Lease, Limits, LogLimits, LogStorage, Mount, MountSource,
-    Privileges, Ulimit, WindowSize,
+    Namespace, Namespaces, Privileges, Throttle, ThrottleKind, Tuning, Ulimit, WindowSize,
 };
 pub use stats::{BlockStats, ContainerProcess, NetworkStats, Stats};
 

@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -56,10 +56,11 @@ pub(crate) struct LogFile {
 }
 
 impl LogFile {
-    /// Starts a log. If the file cannot be created, for example on a full disk, lines are dropped until that succeeds.
+    /// Starts a log, or continues the log of an earlier run. If the file cannot be created, for example on a full
+    /// disk, lines are dropped until that succeeds.
     pub(crate) fn create(path: PathBuf, limits: LogLimits) -> Self {
-        let file = open(&path).ok();
-        Self { path, file, bytes: 0, limits, storage: LogStorage::Plain, compression: None }
+        let (file, bytes) = resume(&path).map_or((None, 0), |(file, bytes)| (Some(file), bytes));
+        Self { path, file, bytes, limits, storage: LogStorage::Plain, compression: None }
     }
 
     pub(crate) fn with_storage(self, storage: LogStorage) -> Self {
@@ -133,6 +134,20 @@ fn shift(from: &Path, to: &Path) {
     } else if fs::rename(compress::path(from), compress::path(to)).is_ok() {
         let _ = fs::remove_file(to);
     }
+}
+
+/// Opens a file at its end, and returns it with its size.
+fn resume(path: &Path) -> io::Result<(File, u64)> {
+    let mut file = File::options().create(true).truncate(false).read(true).write(true).mode(0o600).open(path)?;
+    let mut bytes = file.seek(SeekFrom::End(0))?;
+
+    // A crash can leave a partial line, which would corrupt the next line.
+    let mut last = [0];
+    let is_torn = bytes > 0 && file.read_exact_at(&mut last, bytes - 1).is_ok() && last != *b"\n";
+    if is_torn && file.write_all(b"\n").is_ok() {
+        bytes += 1;
+    }
+    Ok((file, bytes))
 }
 
 fn open(path: &Path) -> io::Result<File> {

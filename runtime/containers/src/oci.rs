@@ -8,9 +8,11 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
+use super::cgroup::cpu_bandwidth;
+use super::device_rule::{self, DeviceRule};
 use super::seccomp::Filter;
 use super::user::User;
-use super::{ContainerSpec, ExecSpec, Limits, Mount, MountSource, Ulimit, WindowSize, bundle, capabilities};
+use super::{ContainerSpec, ExecSpec, Limits, Mount, MountSource, Namespace, Ulimit, WindowSize, bundle, capabilities};
 
 /// Docker's `PATH` for images that set none.
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -27,9 +29,6 @@ const SHM_BYTES: u64 = 64 * 1024 * 1024;
 /// Default limits on open files. systemd uses these values for services, and Docker has adopted them.
 const OPEN_FILES_SOFT: u64 = 1024;
 const OPEN_FILES_HARD: u64 = 524_288;
-
-/// The kernel's default CPU scheduling period, in microseconds.
-const CPU_PERIOD_US: u64 = 100_000;
 
 const MASKED_PATHS: [&str; 12] = [
     "/proc/acpi",
@@ -106,6 +105,18 @@ pub(super) struct FoundDevice {
     pub(super) gid: u32,
 }
 
+impl FoundDevice {
+    pub(super) fn rule(&self) -> DeviceRule<'_> {
+        // Linux has 12 bits for the major number and 20 bits for the minor number.
+        DeviceRule {
+            kind: self.kind,
+            major: Some(self.major as i32),
+            minor: Some(self.minor as i32),
+            access: &self.access,
+        }
+    }
+}
+
 /// Returns the container's host name. As in Docker, the default is the first 12 characters of the ID.
 pub(super) fn hostname(spec: &ContainerSpec) -> String {
     if spec.hostname.is_empty() { spec.id.chars().take(12).collect() } else { spec.hostname.clone() }
@@ -119,42 +130,68 @@ pub(super) fn config(
     host: &HostFacts,
     filter: bool,
 ) -> Value {
-    let kinds = ["pid", "mount", "ipc", "uts", "cgroup"].into_iter();
-    let mut namespaces: Vec<Value> = kinds.map(|kind| json!({ "type": kind })).collect();
-    namespaces.extend(match &host.network {
-        Some(path) => Some(json!({ "type": "network", "path": path })),
-        None if spec.host_network => None,
-        None => Some(json!({ "type": "network" })),
-    });
-
-    let masked: Vec<&str> = MASKED_PATHS.into_iter().chain(host.thermal_paths.iter().map(String::as_str)).collect();
-    let mut read_only: Vec<String> = READONLY_PATHS.iter().map(|path| (*path).to_owned()).collect();
-    if host.cgroup_view.is_none() {
-        read_only.extend(host.cgroup_paths.iter().cloned());
+    let mut masked: Vec<&str> = Vec::new();
+    let mut read_only: Vec<&str> = Vec::new();
+    if !spec.unmasked {
+        masked.extend(MASKED_PATHS.into_iter().chain(host.thermal_paths.iter().map(String::as_str)));
+        read_only.extend(READONLY_PATHS);
     }
+    if host.cgroup_view.is_none() && !spec.privileged {
+        read_only.extend(host.cgroup_paths.iter().map(String::as_str));
+    }
+
+    let mut rules = device_rule::of(spec);
+    rules.extend(devices.iter().map(FoundDevice::rule));
 
     let process = process(spec, user, host);
     let mut linux = json!({
         "cgroupsPath": format!("/{}/{}", spec.cgroup_parent.trim_matches('/'), spec.id),
-        "namespaces": namespaces,
-        "resources": resources(spec.limits, devices, host),
+        "namespaces": namespaces(spec, host),
+        "resources": resources(spec.limits, &rules, host),
         "maskedPaths": masked,
         "readonlyPaths": read_only,
         "sysctl": sysctls(spec),
         "devices": devices.iter().map(|found| device(spec, found)).collect::<Vec<_>>(),
     });
+    if spec.privileged {
+        linux["resources"]["devices"] = json!([{ "allow": true, "access": "rwm" }]);
+    }
     if filter && let Some(profile) = Filter::of(&spec.privileges).oci_profile(&capability_names(&process)) {
         linux["seccomp"] = profile;
     }
 
-    json!({
+    let mut config = json!({
         "ociVersion": "1.0.2",
         "root": { "path": bundle::ROOTFS, "readonly": spec.readonly_rootfs },
-        "hostname": hostname(spec),
         "process": process,
         "mounts": mounts(spec, host),
         "linux": linux,
-    })
+    });
+    if spec.namespaces.uts == Namespace::Private {
+        config["hostname"] = json!(hostname(spec));
+    }
+    config
+}
+
+fn namespaces(spec: &ContainerSpec, host: &HostFacts) -> Vec<Value> {
+    let entry = |kind: &str, file: &str, source| match source {
+        Namespace::Private => Some(json!({ "type": kind })),
+        Namespace::Host => None,
+        Namespace::Of(pid) => Some(json!({ "type": kind, "path": format!("/proc/{pid}/ns/{file}") })),
+    };
+
+    let entries = [
+        entry("pid", "pid", spec.namespaces.pid),
+        entry("mount", "mnt", Namespace::Private),
+        entry("ipc", "ipc", spec.namespaces.ipc),
+        entry("uts", "uts", spec.namespaces.uts),
+        entry("cgroup", "cgroup", spec.namespaces.cgroup),
+        match &host.network {
+            Some(path) => Some(json!({ "type": "network", "path": path })),
+            None => entry("network", "net", spec.network()),
+        },
+    ];
+    entries.into_iter().flatten().collect()
 }
 
 /// Builds the OCI `process` object for an exec command.
@@ -172,7 +209,7 @@ pub(super) fn exec_process(
     if !exec.cwd.is_empty() {
         joined.cwd.clone_from(&exec.cwd);
     }
-    if exec.privileged {
+    if exec.privileged && !spec.privileged {
         joined.privileges.cap_add = vec!["ALL".to_owned()];
         // Without the `devices` controller, `CAP_MKNOD` would give access to the host's disks.
         joined.privileges.cap_drop = if host.has_device_controller { Vec::new() } else { vec!["MKNOD".to_owned()] };
@@ -248,7 +285,7 @@ fn environment(spec: &ContainerSpec, home: &str) -> Vec<String> {
     environment
 }
 
-fn resources(limits: Limits, devices: &[FoundDevice], host: &HostFacts) -> Value {
+fn resources(limits: Limits, devices: &[DeviceRule<'_>], host: &HostFacts) -> Value {
     let mut resources = json!({});
     if host.has_device_controller {
         let mut rules = vec![json!({ "allow": false, "access": "rwm" })];
@@ -269,9 +306,7 @@ fn resources(limits: Limits, devices: &[FoundDevice], host: &HostFacts) -> Value
     }
 
     if let Some(nano) = limits.nano_cpus {
-        // The minimum quota is one millisecond, so very small limits need a longer period.
-        let period_us = if nano < 10_000_000 { 10 * CPU_PERIOD_US } else { CPU_PERIOD_US };
-        let quota_us = nano.saturating_mul(period_us) / 1_000_000_000;
+        let (quota_us, period_us) = cpu_bandwidth(nano);
         resources["cpu"] = json!({ "quota": i64::try_from(quota_us).unwrap_or(i64::MAX), "period": period_us });
     }
 
@@ -293,9 +328,13 @@ fn sysctls(spec: &ContainerSpec) -> BTreeMap<String, String> {
     let mut sysctls: BTreeMap<String, String> =
         [("net.ipv4.ip_unprivileged_port_start", "0"), ("net.ipv4.ping_group_range", "0 2147483647")]
             .into_iter()
-            .filter(|_| !spec.host_network)
+            .filter(|_| spec.network() == Namespace::Private)
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect();
+    if !spec.domainname.is_empty() && spec.namespaces.uts == Namespace::Private {
+        // Older OCI runtimes ignore the `domainname` field.
+        sysctls.insert("kernel.domainname".to_owned(), spec.domainname.clone());
+    }
     sysctls.extend(spec.sysctls.clone());
     sysctls
 }
@@ -304,37 +343,44 @@ fn mounts(spec: &ContainerSpec, host: &HostFacts) -> Vec<Value> {
     let mount = |destination: &str, kind: &str, options: &[&str]| json!({ "destination": destination, "type": kind, "source": kind, "options": options });
     let terminals = format!("gid={}", spec.host_id(TTY_GID));
     let shm_size = format!("size={}", spec.shm_bytes.unwrap_or(SHM_BYTES));
+    let access = if spec.privileged { "rw" } else { "ro" };
 
     let mut mounts = vec![
         mount("/proc", "proc", &["nosuid", "noexec", "nodev"]),
         mount("/dev", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"]),
         mount("/dev/pts", "devpts", &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", &terminals]),
-        mount("/sys", "sysfs", &["nosuid", "noexec", "nodev", "ro"]),
+        mount("/sys", "sysfs", &["nosuid", "noexec", "nodev", access]),
         match &host.cgroup_view {
             Some(view) => json!({
                 "destination": "/sys/fs/cgroup", "type": "bind", "source": view,
-                "options": ["rbind", "rprivate", "nosuid", "noexec", "nodev", "ro"],
+                "options": ["rbind", "rprivate", "nosuid", "noexec", "nodev", access],
             }),
-            None => mount("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", "ro"]),
+            None => mount("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", access]),
         },
         mount("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
-        mount("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm_size]),
+        match spec.namespaces.ipc {
+            Namespace::Host => json!({
+                "destination": "/dev/shm", "type": "bind", "source": "/dev/shm", "options": ["rbind", "rprivate"],
+            }),
+            _ => mount("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm_size]),
+        },
     ];
-    mounts.extend(spec.mounts.iter().map(requested_mount));
+    mounts.extend(spec.mounts.iter().map(|mount| requested_mount(spec, mount)));
 
     if spec.user_namespace.is_some() {
         // The host's root creates these mounts, and would appear as `nobody` in the user namespace.
         let owner = ["uid", "gid"].map(|id| json!(format!("{id}={}", spec.host_id(0))));
         for mount in mounts.iter_mut().filter(|mount| mount["type"] == "tmpfs") {
             if let Some(options) = mount["options"].as_array_mut() {
-                options.extend(owner.clone());
+                // Later options win, so a requested owner still applies.
+                options.splice(..0, owner.clone());
             }
         }
     }
     mounts
 }
 
-fn requested_mount(mount: &Mount) -> Value {
+pub(super) fn requested_mount(spec: &ContainerSpec, mount: &Mount) -> Value {
     let mut options: Vec<String> = Vec::new();
     let (kind, source) = match &mount.source {
         MountSource::Bind(path) | MountSource::BindSlave(path) | MountSource::Volume { directory: path, .. } => {
@@ -352,6 +398,9 @@ fn requested_mount(mount: &Mount) -> Value {
             if let Some(bytes) = bytes_max {
                 options.push(format!("size={bytes}"));
             }
+            for option in spec.tmpfs_options.get(&mount.target).into_iter().flatten() {
+                add_tmpfs_option(spec, &mut options, option);
+            }
             ("tmpfs", "tmpfs".to_owned())
         }
     };
@@ -360,6 +409,15 @@ fn requested_mount(mount: &Mount) -> Value {
         options.push("ro".to_owned());
     }
     json!({ "destination": mount.target, "type": kind, "source": source, "options": options })
+}
+
+fn add_tmpfs_option(spec: &ContainerSpec, options: &mut Vec<String>, option: &str) {
+    let number = option.split_once('=').and_then(|(name, value)| Some((name, value.parse::<u32>().ok()?)));
+    match (option, number) {
+        ("exec" | "suid" | "dev", _) => options.retain(|default| default.strip_prefix("no") != Some(option)),
+        (_, Some((name @ ("uid" | "gid"), id))) => options.push(format!("{name}={}", spec.host_id(id))),
+        _ => options.push(option.to_owned()),
+    }
 }
 
 #[cfg(test)]

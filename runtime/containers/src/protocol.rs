@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ExecSpec, FailureKind, Stats, WindowSize};
+use super::{ExecSpec, FailureKind, Limits, Stats, Tuning, WindowSize};
 
 /// Maximum line length in bytes. The longest lines carry the arguments and environment of an exec.
 pub(super) const LINE_BYTES_MAX: usize = 256 * 1024;
@@ -37,13 +37,20 @@ pub(super) enum Request {
     /// Requests the write end of the container's standard input, or its terminal.
     Attach,
     /// Copies all future output to the pipes whose write ends are attached: one for standard output and one for
-    /// standard error, or a single pipe if the container has a terminal. The shim closes a pipe that becomes full.
+    /// standard error, or a single pipe if the container has a terminal. A full pipe makes the container wait.
     Tap,
     /// Closes the shim's copy of standard input. The container sees EOF once all attached clients have closed theirs.
     CloseStdin,
     Resize(WindowSize),
     Stats,
     Processes,
+    /// Changes the resource settings of the container's cgroup.
+    Update {
+        limits: Limits,
+        tuning: Box<Tuning>,
+    },
+    /// Freezes or thaws the container.
+    SetFrozen(bool),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

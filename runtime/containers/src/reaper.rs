@@ -18,6 +18,8 @@ use super::report;
 pub(super) fn fork_command() -> io::Result<()> {
     // Block signals before the fork, so that none is lost before the parent starts to wait.
     SigSet::all().thread_block()?;
+    // In a shared PID namespace, this process is not PID 1 and must ask for the orphans.
+    let _ = nix::sys::prctl::set_child_subreaper(true);
 
     // SAFETY: This process is single-threaded, and the parent branch never returns.
     match unsafe { fork() }? {

@@ -37,13 +37,10 @@ const LOOKUPS_MAX: usize = 1000;
 pub(super) fn mount_layers(spec: &ContainerSpec, namespace: Option<&UserNamespace>) -> Result<(), Failure> {
     let layers = &spec.layers;
     let failed = Failure::doing(FailureKind::Rootfs, "prepare the directories of the root file system");
-    for directory in [bundle::LAYERS, bundle::UPPER, bundle::WORK, bundle::ROOTFS] {
+    for directory in [bundle::LAYERS, bundle::ROOTFS] {
         bundle::create_private_dir(Path::new(directory)).map_err(&failed)?;
     }
-
-    // The upper directory determines the mode of the container's `/`, which every user must be able to enter.
-    fs::set_permissions(bundle::UPPER, std::os::unix::fs::PermissionsExt::from_mode(0o755)).map_err(&failed)?;
-    chown(bundle::UPPER, Some(spec.host_id(0)), Some(spec.host_id(0))).map_err(&failed)?;
+    prepare_writable_layer(spec).map_err(&failed)?;
 
     let mut lower = Vec::new();
     for (index, layer) in layers.iter().enumerate() {
@@ -64,8 +61,13 @@ pub(super) fn mount_layers(spec: &ContainerSpec, namespace: Option<&UserNamespac
         lower.insert(0, name);
     }
 
+    if lower.is_empty() {
+        // Overlayfs needs a lower layer, and this directory is empty.
+        lower.push(bundle::LAYERS.to_owned());
+    }
+
     let options = format!("lowerdir={},upperdir={},workdir={}", lower.join(":"), bundle::UPPER, bundle::WORK);
-    mount_overlay(&options).map_err(|errno| {
+    mount_overlay(spec, &options).map_err(|errno| {
         let hint = match errno {
             Errno::EINVAL => "; if the data directory is itself on overlayfs, move it to ext4, xfs, btrfs or tmpfs",
             Errno::ENODEV => "; the kernel has no overlayfs driver, run `modprobe overlay`",
@@ -75,15 +77,48 @@ pub(super) fn mount_layers(spec: &ContainerSpec, namespace: Option<&UserNamespac
     })
 }
 
+/// Creates the upper and work directories, or reuses those in the storage directory and links them into the bundle.
+fn prepare_writable_layer(spec: &ContainerSpec) -> io::Result<()> {
+    let upper = spec.stored(bundle::UPPER);
+    let work = spec.stored(bundle::WORK);
+
+    // The work directory is created last, so it shows that the upper directory is complete.
+    if work.exists() {
+        // A volatile mount leaves this marker, which prevents another mount.
+        bundle::remove_tree(&work.join("work/incompat"))?;
+    } else {
+        if !upper.exists() {
+            bundle::create_private_dir(&upper)?;
+        }
+        // The upper directory determines the mode of the container's `/`, which every user must be able to enter.
+        fs::set_permissions(&upper, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+        chown(&upper, Some(spec.host_id(0)), Some(spec.host_id(0)))?;
+        bundle::create_private_dir(&work)?;
+    }
+
+    if spec.storage.is_some() {
+        symlink(upper, bundle::UPPER)?;
+        symlink(work, bundle::WORK)?;
+    }
+    Ok(())
+}
+
 /// Mounts overlayfs at `rootfs`.
 ///
-/// `volatile` skips syncing, because the files are not used after a reboot. `index=off` lets containers share layers.
+/// `volatile` skips syncing, for files that are not used after a reboot. `index=off` lets containers share layers.
 /// Each option is omitted if the kernel rejects it. `nodev` disables device nodes in the image and does not affect
 /// `/dev`, which is a separate mount.
-fn mount_overlay(options: &str) -> nix::Result<()> {
-    for extra in [",index=off,volatile", ",index=off", ""] {
-        let data = format!("{options}{extra}");
-        match mount(Some("overlay"), bundle::ROOTFS, Some("overlay"), MsFlags::MS_NODEV, Some(data.as_str())) {
+fn mount_overlay(spec: &ContainerSpec, options: &str) -> nix::Result<()> {
+    let is_durable = spec.storage.is_some() && !spec.is_disposable;
+    let flags = if spec.privileged { MsFlags::empty() } else { MsFlags::MS_NODEV };
+    // Without these two features, the upper directory holds whole files and can be read as an image layer. A layer in
+    // a bundle is never committed, and keeps the kernel's defaults also when it is mounted again.
+    let can_be_committed = spec.storage.is_some() && !spec.stored(bundle::SHIM_LOG).exists();
+    let features = if can_be_committed { ",redirect_dir=off,metacopy=off" } else { "" };
+
+    for extra in [",index=off,volatile", ",index=off", ""].into_iter().skip(is_durable.into()) {
+        let data = format!("{options}{features}{extra}");
+        match mount(Some("overlay"), bundle::ROOTFS, Some("overlay"), flags, Some(data.as_str())) {
             Err(Errno::EINVAL) if !extra.is_empty() => {}
             result => return result,
         }
@@ -102,6 +137,10 @@ pub(super) fn write_etc(root: &Root, spec: &ContainerSpec, hostname: &str) -> Re
     root.create_dir("/etc").map_err(io::Error::from).map_err(&failed)?;
     root.replace_file("/etc", "hostname", &format!("{hostname}\n")).map_err(&failed)?;
     root.replace_file("/etc", "resolv.conf", &spec.resolv_conf).map_err(&failed)?;
+    if spec.storage.is_some() {
+        // Test libraries look for this file to find out that they run in a container.
+        let _ = root.create_mount_point("/.dockerenv", false);
+    }
 
     let of_host = spec.host_network.then(|| std::fs::read_to_string("/etc/hosts").ok()).flatten();
     root.replace_file("/etc", "hosts", &hosts_file(of_host.as_deref(), &spec.hosts)).map_err(&failed)
@@ -119,6 +158,7 @@ fn hosts_file(of_host: Option<&str>, hosts: &[(IpAddr, String)]) -> String {
 }
 
 /// A container's root directory. Paths are resolved so that they cannot escape from it.
+#[derive(Debug)]
 pub(super) struct Root {
     top: OwnedFd,
     /// The host UID of the container's root user, who owns every file created through this handle.
@@ -129,6 +169,19 @@ impl Root {
     pub(super) fn open(path: &str, owner: u32) -> io::Result<Self> {
         let directory = File::options().read(true).custom_flags(libc::O_DIRECTORY).open(path)?;
         Ok(Self { top: directory.into(), owner })
+    }
+
+    pub(super) fn new(top: OwnedFd, owner: u32) -> Self {
+        Self { top, owner }
+    }
+
+    pub(super) fn descriptor(&self) -> BorrowedFd<'_> {
+        self.top.as_fd()
+    }
+
+    /// Opens a file with `O_PATH`. If the last component of the path is a symbolic link, the link itself is opened.
+    pub(super) fn open_entry(&self, path: &str) -> nix::Result<OwnedFd> {
+        self.open_inside(self.top.as_fd(), path, OFlag::O_PATH | OFlag::O_NOFOLLOW, Mode::empty())
     }
 
     fn open_inside(&self, at: BorrowedFd<'_>, path: &str, flags: OFlag, mode: Mode) -> nix::Result<OwnedFd> {

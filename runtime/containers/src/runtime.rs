@@ -2,14 +2,14 @@
 //!
 //! Callers can read or wait for the state of any container at any time. A container is considered alive while the
 //! connection to its shim is open. PIDs are not used for this, because they are reused and do not survive a reboot.
-//! This module never calls libcontainer, creates mounts or enters namespaces. Only [`Runtime::rebind_socket`] has that
-//! done, on a thread of its own.
+//! This module never calls libcontainer, creates mounts or enters namespaces. Only [`Runtime::rebind_socket`] and
+//! [`Runtime::files`] have that done, on a thread of their own.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use nix::fcntl::{Flock, FlockArg};
@@ -18,12 +18,16 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::protocol::{Greeting, Reply, Request};
-use super::{ContainerSpec, ContainerState, ContainerStatus, Created, Exit, RuntimeError, StartError, bundle, rebind};
+use super::{
+    ContainerSpec, ContainerState, ContainerStatus, Created, Exit, Limits, RuntimeError, StartError, Tuning, bundle,
+    rebind,
+};
 
 mod attach;
 mod check;
 mod connection;
 mod exec;
+mod files;
 mod follow;
 mod pause;
 mod throttle;
@@ -65,6 +69,7 @@ struct Inner {
     state_dir: PathBuf,
     shim: ShimCommand,
     containers: Mutex<BTreeMap<String, Entry>>,
+    views: files::Views,
     /// Two daemons in one directory would remove each other's containers.
     _lock: Flock<File>,
 }
@@ -82,6 +87,8 @@ struct Handle {
     id: String,
     labels: BTreeMap<String, String>,
     bundle: PathBuf,
+    /// The directory with the writable layer and the log. It is the bundle unless the spec names another.
+    storage: PathBuf,
     phase: watch::Sender<Phase>,
     pauses: watch::Sender<pause::Pauses>,
 }
@@ -117,7 +124,13 @@ impl Runtime {
         let lock = File::create(state_dir.join("lock")).map_err(io("create a lock file in"))?;
         let lock = lock_exclusively(lock).await.map_err(|_| RuntimeError::InUse(state_dir.clone()))?;
 
-        let inner = Inner { state_dir: containers, shim, containers: Mutex::default(), _lock: lock };
+        let inner = Inner {
+            state_dir: containers,
+            shim,
+            containers: Mutex::default(),
+            views: files::Views::default(),
+            _lock: lock,
+        };
         let runtime = Self { inner: Arc::new(inner) };
         runtime.adopt_all().await?;
         Ok(runtime)
@@ -153,6 +166,11 @@ impl Runtime {
 
         let (in_progress, finished) = watch::channel(());
         {
+            // A later mount of the writable layer would clear the work directory of this container's mount.
+            let view = self.inner.views.of(&spec.id);
+            let mut view = view.lock().await;
+            *view = Weak::new();
+
             let mut containers = self.containers();
             if containers.contains_key(&spec.id) {
                 return Err(StartError::Exists(spec.id.clone()));
@@ -209,6 +227,24 @@ impl Runtime {
         Ok(self.require(id)?.exited().await)
     }
 
+    /// Like [`wait`](Self::wait), but the future stays valid when the container is removed or its ID is used again.
+    pub fn exit_of(&self, id: &str) -> Result<impl Future<Output = Exit> + Send + use<>, RuntimeError> {
+        let handle = self.require(id)?;
+        Ok(async move { handle.exited().await })
+    }
+
+    /// Replaces the resource settings of a container that has not exited. CPU sets, swappiness and block I/O settings
+    /// can be changed, but not removed.
+    pub async fn update(&self, id: &str, limits: &Limits, tuning: &Tuning) -> Result<(), RuntimeError> {
+        let failed = || io_error(format!("update container {id}"));
+        let handle = self.require(id)?;
+        let spec = ContainerSpec { limits: *limits, tuning: tuning.clone(), ..self.spec(id).await? };
+        check::spec(&spec).map_err(|reason| failed()(io::Error::new(io::ErrorKind::InvalidInput, reason)))?;
+
+        self.request_done(id, Request::Update { limits: *limits, tuning: Box::new(tuning.clone()) }).await?;
+        bundle::write(&handle.bundle, bundle::SPEC, &spec).map_err(failed())
+    }
+
     /// Sends a signal to a container's first process. Any signal kills a container that has not been started. Does
     /// nothing if the container has exited.
     pub async fn signal(&self, id: &str, signal: i32) -> Result<(), RuntimeError> {
@@ -233,6 +269,11 @@ impl Runtime {
         let handle = self.require(id)?;
         // A paused container could not use its grace period.
         handle.resumed().await;
+        if self.is_frozen(id) {
+            // If this fails, the container is killed after the grace period.
+            let _ = self.thaw(id).await;
+        }
+
         if self.signal(id, signal).await.is_ok()
             && let Ok(exit) = timeout(grace, handle.exited()).await
         {

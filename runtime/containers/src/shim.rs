@@ -13,7 +13,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, FromRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -45,6 +45,7 @@ mod share;
 mod shared_mounts;
 mod subpath;
 mod taps;
+mod view;
 
 /// Runs the shim. Call this with the arguments after `shim`, before the process starts any thread, async runtime or
 /// logger.
@@ -62,9 +63,10 @@ pub fn shim_main(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         (Some(bundle), Some("freeze")) => freeze::hold(Path::new(&bundle), &option.unwrap_or_default()),
         (Some(bundle), Some("thaw")) => freeze::thaw(Path::new(&bundle)),
         (Some(bundle), Some("mount")) => classic_mounts::create_deferred(Path::new(&bundle)),
+        (Some(directory), Some("view")) => view::send(Path::new(&directory)),
         _ => Err(io::Error::new(
             io::ErrorKind::InvalidInput,
-            "usage: shim BUNDLE run|sweep|mount|freeze|thaw (internal command, started by the daemon)",
+            "usage: shim BUNDLE run|sweep|mount|freeze|thaw|view (internal command, started by the daemon)",
         )),
     };
 
@@ -93,9 +95,9 @@ fn run(bundle: &Path, oci_runtime: &OciRuntime) -> io::Result<()> {
         Ok(shared) => shared,
         Err(failure) => return report_failure(&daemon, failure),
     };
-    let outcome = enter_private_namespace().map_err(|failure| failure.message).and_then(|()| {
-        Cgroup::locate(cgroup_path(&spec)).map_err(|error| format!("cannot read the cgroup mounts: {error}"))
-    });
+    let outcome = enter_private_namespace()
+        .map_err(|failure| failure.message)
+        .and_then(|()| Cgroup::locate(&spec).map_err(|error| format!("cannot read the cgroup mounts: {error}")));
     let cgroup = match outcome {
         Ok(cgroup) => cgroup,
         Err(message) => return report_failure(&daemon, Failure::host(message)),
@@ -106,7 +108,16 @@ fn run(bundle: &Path, oci_runtime: &OciRuntime) -> io::Result<()> {
             release_unused_memory();
             let served = serve::serve(container, &listener, daemon, &cgroup, oci_runtime)?;
             write_exit(&served.exit)?;
-            clean(&cgroup)
+
+            // Releasing a durable overlay syncs the whole disk. This reference delays that until the exit is reported.
+            let root = File::open(bundle::ROOTFS);
+            let cleaned = clean(&cgroup);
+            drop(listener);
+            let unsent = served.disconnect();
+            drop(root);
+
+            unsent.finish();
+            cleaned
         }
         Err(failure) => {
             // Clean up first, because the daemon may retry with the same ID as soon as it sees the failure.
@@ -161,7 +172,7 @@ fn sweep(bundle: &Path) -> io::Result<()> {
     match bundle::read::<ContainerSpec>(Path::new(""), bundle::SPEC) {
         Ok(spec) => {
             enter_private_namespace().map_err(|failure| io::Error::other(failure.message))?;
-            let cgroup = Cgroup::locate(cgroup_path(&spec))?;
+            let cgroup = Cgroup::locate(&spec)?;
             // With cgroup v1, a frozen process cannot be killed. If thawing fails, the removal reports the problem.
             let _ = freeze::Freezer::of(&cgroup).and_then(|freezer| freezer.thaw());
             cgroup.remove()?;
@@ -171,10 +182,6 @@ fn sweep(bundle: &Path) -> io::Result<()> {
         Err(_) => {}
     }
     fs::remove_file(bundle::SOCKET).or_else(ignore_missing)
-}
-
-fn cgroup_path(spec: &ContainerSpec) -> PathBuf {
-    Path::new(spec.cgroup_parent.trim_matches('/')).join(&spec.id)
 }
 
 /// Takes the daemon connection from standard input and the listening socket from standard output. Also closes all

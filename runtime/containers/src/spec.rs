@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// The complete configuration of a container. It cannot change after `create`.
+/// The complete configuration of a container. Only its limits and tuning can change after `create`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerSpec {
@@ -78,6 +78,35 @@ pub struct ContainerSpec {
     pub cgroup_parent: String,
     /// Stops the container if its daemon is down for too long. If `None`, the container keeps running.
     pub lease: Option<Lease>,
+    /// An existing directory of the caller that holds the writable layer and the log. It outlives the container, so
+    /// the next container with this directory continues with both. If `None`, they are removed with the container.
+    #[serde(with = "named")]
+    pub storage: Option<PathBuf>,
+    /// Whether the files in `storage` may be damaged by a host crash. Writes are then never synced, which is faster.
+    #[serde(with = "named")]
+    pub is_disposable: bool,
+    #[serde(with = "named")]
+    pub namespaces: Namespaces,
+    /// Whether the container gets all capabilities, the host's devices and a writable `/sys`, and is not confined.
+    #[serde(with = "named")]
+    pub privileged: bool,
+    /// The NIS domain name.
+    #[serde(with = "named")]
+    pub domainname: String,
+    /// Further devices that the container may use, such as `c 189:* rwm`.
+    #[serde(with = "named")]
+    pub device_rules: Vec<String>,
+    /// Whether the sensitive paths in `/proc` and `/sys` are neither hidden nor read-only.
+    #[serde(with = "named")]
+    pub unmasked: bool,
+    /// Further options of [`MountSource::Tmpfs`] mounts, such as `exec` or `uid=33`, by mount target.
+    #[serde(with = "named")]
+    pub tmpfs_options: BTreeMap<String, Vec<String>>,
+    #[serde(with = "named")]
+    pub tuning: Tuning,
+    /// Whether `cgroup_parent` belongs to someone else. Otherwise it is removed together with its last container.
+    #[serde(with = "named")]
+    pub keeps_cgroup_parent: bool,
 }
 
 impl ContainerSpec {
@@ -85,6 +114,83 @@ impl ContainerSpec {
     pub(super) fn host_id(&self, id: u32) -> u32 {
         self.user_namespace.unwrap_or(0).saturating_add(id)
     }
+
+    /// Returns the path of the writable layer or the log. It is relative to the bundle if the spec has no storage.
+    pub(super) fn stored(&self, name: &str) -> PathBuf {
+        self.storage.as_ref().map_or_else(|| name.into(), |storage| storage.join(name))
+    }
+
+    pub(super) fn network(&self) -> Namespace {
+        if self.host_network { Namespace::Host } else { self.namespaces.network }
+    }
+}
+
+/// The namespaces that a container can share. Its mount namespace is always private.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Namespaces {
+    /// [`ContainerSpec::host_network`] overrides this field.
+    pub network: Namespace,
+    pub pid: Namespace,
+    /// A shared IPC namespace includes `/dev/shm` and `/dev/mqueue`.
+    pub ipc: Namespace,
+    pub uts: Namespace,
+    pub cgroup: Namespace,
+}
+
+/// The source of one of a container's namespaces.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Namespace {
+    #[default]
+    Private,
+    Host,
+    /// The namespace of the process with this host PID.
+    Of(i32),
+}
+
+/// Resource settings in addition to [`Limits`], in the units of Docker's options. `None` means the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Tuning {
+    /// The relative CPU weight. The default is 1024.
+    pub cpu_shares: Option<u64>,
+    /// The scheduling period in microseconds.
+    pub cpu_period: Option<u64>,
+    /// Microseconds of CPU time per period. [`Limits::nano_cpus`] overrides the quota and the period.
+    pub cpu_quota: Option<u64>,
+    /// The soft memory limit in bytes.
+    pub memory_reservation: Option<u64>,
+    /// From 0 to 100. Only cgroup v1 has this setting.
+    pub swappiness: Option<u64>,
+    /// The relative block I/O weight, from 10 to 1000.
+    pub blkio_weight: Option<u64>,
+    /// The limit on memory plus swap in bytes, or -1 for unlimited swap. The default is twice the memory limit.
+    pub memory_swap: Option<i64>,
+    /// The CPUs to run on, such as `0-2,5`.
+    pub cpuset_cpus: Option<String>,
+    /// The memory nodes to allocate from.
+    pub cpuset_mems: Option<String>,
+    /// Whether processes wait at the memory limit instead of being killed. Only cgroup v1 has this setting.
+    pub oom_kill_disable: bool,
+    pub throttles: Vec<Throttle>,
+}
+
+/// A rate limit for one block device.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Throttle {
+    pub kind: ThrottleKind,
+    /// The path of the device on the host.
+    pub device: PathBuf,
+    /// Bytes or operations per second.
+    pub rate: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ThrottleKind {
+    ReadBps,
+    WriteBps,
+    ReadIops,
+    WriteIops,
 }
 
 /// Limits how long a container keeps running without its daemon.

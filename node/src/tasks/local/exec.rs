@@ -1,9 +1,9 @@
-//! Connects a session to the standard streams of an exec command or of a task's main process.
+//! Connects a session to the standard streams of an exec command or of a container's main process.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use shoal_containers::{Exec, ExecOutput, ExecTerminal};
+use shoal_containers::{ContainerSpec, ContainerState, Exec, ExecOutput, ExecTerminal, Runtime, RuntimeError};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc;
@@ -12,15 +12,25 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::{PIECE_BYTES_MAX, Session, SessionInput, SessionOutput, WAITING_MAX};
 
-/// The exit code reported when the real code is unknown. It is the code of a process killed by SIGKILL.
-pub(super) const KILLED: i32 = 137;
 /// A child process may keep a stream open after the command exits. The stream is closed after this much silence.
 const ORPHAN_SILENCE: Duration = Duration::from_millis(200);
 /// How long to wait for a task to exit after its streams have ended.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The message shown when the attached streams end while the task keeps running.
+/// The message shown when the attached streams end while the task keeps running. Only the shims of earlier releases
+/// disconnect a slow client.
 const OUTPUT_ENDED: &str =
     "shoal: output ended because the task closed it or the client read too slowly; the task's log is complete\r\n";
+
+/// The kinds of processes, which differ in when a session ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Process {
+    /// The session ends shortly after the exit, even if a child keeps the streams open.
+    Command,
+    /// The session ends shortly after the streams, even if the task keeps running.
+    Task,
+    /// The session ends after both the streams and the process.
+    Container,
+}
 
 /// The streams of a process.
 struct ProcessStreams {
@@ -32,34 +42,56 @@ struct ProcessStreams {
 }
 
 /// Forwards the streams of a command until it exits or the session is dropped.
-pub(super) fn run(exec: Exec) -> Session {
+pub fn exec_session(exec: Exec) -> Session {
     let Exec { pid, stdin, stdout, stderr, terminal, mut end } = exec;
     let streams = ProcessStreams { stdin: Some(stdin), stdout, stderr, terminal: Some(terminal) };
-    streams.run(pid, async move { end.exit().await.code })
+    streams.run(pid, Process::Command, async move { end.exit().await.code })
 }
 
-/// Forwards the streams of a task's main process, which outlives the session. `end` resolves to its exit code.
-pub(super) fn attach(
-    pid: i32,
-    stdin: Option<pipe::Sender>,
-    stdout: ExecOutput,
-    stderr: Option<ExecOutput>,
-    end: impl Future<Output = i32> + Send + 'static,
-) -> Session {
-    ProcessStreams { stdin, stdout, stderr, terminal: None }.run(pid, end)
+/// Forwards the streams of the main process of a created or running container, which outlives the session.
+pub async fn attach_streams(runtime: &Runtime, id: &str, tty: bool, stdin: bool) -> Result<Session, RuntimeError> {
+    attach(runtime, id, tty, stdin, Process::Container).await
+}
+
+pub(super) async fn attach_task(runtime: &Runtime, spec: &ContainerSpec, stdin: bool) -> Result<Session, RuntimeError> {
+    attach(runtime, &spec.id, spec.tty, stdin && spec.stdin, Process::Task).await
+}
+
+async fn attach(
+    runtime: &Runtime,
+    id: &str,
+    tty: bool,
+    stdin: bool,
+    process: Process,
+) -> Result<Session, RuntimeError> {
+    let exit = runtime.exit_of(id)?;
+    let pid = match runtime.status(id).map(|status| status.state) {
+        Some(ContainerState::Created { pid } | ContainerState::Running { pid }) => pid,
+        Some(ContainerState::Exited(_)) | None => 0,
+    };
+
+    let (stdout, stderr) = runtime.tap(id, tty).await?;
+    let mut streams = ProcessStreams { stdin: None, stdout, stderr, terminal: None };
+    if stdin {
+        streams.stdin = match runtime.attach(id).await {
+            // An earlier client has closed the input. The output is still available.
+            Err(RuntimeError::Shim { .. }) => None,
+            opened => Some(opened?),
+        };
+    }
+    Ok(streams.run(pid, process, async move { exit.await.code }))
 }
 
 impl ProcessStreams {
-    fn run(self, pid: i32, end: impl Future<Output = i32> + Send + 'static) -> Session {
+    fn run(self, pid: i32, process: Process, end: impl Future<Output = i32> + Send + 'static) -> Session {
         let (input, received) = mpsc::channel(WAITING_MAX);
         let (sender, output) = mpsc::channel(WAITING_MAX);
         let Self { stdin, stdout, stderr, terminal } = self;
-        let is_attached = terminal.is_none();
 
         let forwarding = tokio::spawn(forward_input(stdin, terminal, received));
         tokio::spawn(async move {
             tokio::select! {
-                () = forward_output(stdout, stderr, end, is_attached, &sender) => {}
+                () = forward_output(stdout, stderr, end, process, &sender) => {}
                 () = sender.closed() => {}
             }
             forwarding.abort();
@@ -74,7 +106,7 @@ async fn forward_output(
     stdout: ExecOutput,
     stderr: Option<ExecOutput>,
     end: impl Future<Output = i32>,
-    is_attached: bool,
+    process: Process,
     sender: &mpsc::Sender<SessionOutput>,
 ) {
     let ended = CancellationToken::new();
@@ -89,7 +121,9 @@ async fn forward_output(
     };
     let end = async {
         let code = end.await;
-        ended.cancel();
+        if process == Process::Command {
+            ended.cancel();
+        }
         code
     };
 
@@ -100,7 +134,10 @@ async fn forward_output(
             code
         }
         () = &mut streams => {
-            let exited = if is_attached { timeout(EXIT_TIMEOUT, &mut end).await } else { Ok((&mut end).await) };
+            let exited = match process {
+                Process::Task => timeout(EXIT_TIMEOUT, &mut end).await,
+                Process::Command | Process::Container => Ok((&mut end).await),
+            };
             match exited {
                 Ok(code) => code,
                 Err(_) => {

@@ -11,8 +11,8 @@ use super::super::{RuntimeError, WindowSize, console};
 use super::exec::{ExecOutput, connect, read_reply, receiver, sender, unexpected};
 use super::{Handle, Runtime, io_error};
 
-/// The size of a tap's pipe. A reader that falls further behind is disconnected. This is the kernel's default maximum
-/// pipe size.
+/// The size of a tap's pipe. The container waits for a reader that falls further behind. This is the kernel's default
+/// maximum pipe size.
 const TAP_BYTES: i32 = 1 << 20;
 
 impl Runtime {
@@ -38,7 +38,8 @@ impl Runtime {
 
     /// Returns live copies of a container's standard output and, unless it has a terminal, its standard error.
     ///
-    /// A stream ends when the container exits or when the reader falls too far behind. The log is not affected.
+    /// The container waits for a slow reader, so drop a stream that is not read. A stream can still be read to its end
+    /// after the container has been removed.
     pub async fn tap(&self, id: &str, terminal: bool) -> Result<(ExecOutput, Option<ExecOutput>), RuntimeError> {
         let handle = self.require(id)?;
         let failed = io_error(format!("read the output of container {id}"));

@@ -2,7 +2,10 @@
 
 use super::super::rootfs::LAYERS_MAX;
 use super::super::seccomp::Profile;
-use super::super::{AppArmor, ContainerSpec, Device, ExecSpec, Mount, MountSource, capabilities, oci};
+use super::super::{
+    AppArmor, ContainerSpec, Device, ExecSpec, Mount, MountSource, Namespace, Namespaces, capabilities, device_rule,
+    oci,
+};
 use crate::log::FILES_MAX;
 
 /// Maximum length of an ID, which is used as a directory name, a cgroup name and the default host name.
@@ -14,12 +17,15 @@ const TEXT_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum total size of an exec's arguments and environment, which must fit into one message to the shim.
 const EXEC_TEXT_BYTES_MAX: usize = 96 * 1024;
 
+/// Maximum number of device rules, of device rate limits, and of options of one tmpfs.
+const LIST_MAX: usize = 256;
+
 /// Validates a container spec. The error is a message for the operator.
 pub(super) fn spec(spec: &ContainerSpec) -> Result<(), String> {
     if !name(&spec.id) {
         return Err(format!("the id {:?} must be 1 to {ID_CHARS_MAX} characters from a-z A-Z 0-9 _ . -", spec.id));
     }
-    if spec.layers.is_empty() || spec.layers.len() > LAYERS_MAX {
+    if (spec.layers.is_empty() && spec.storage.is_none()) || spec.layers.len() > LAYERS_MAX {
         return Err(format!("the image has {} layers, but must have 1 to {LAYERS_MAX}", spec.layers.len()));
     }
     if let Some(layer) = spec.layers.iter().find(|layer| !layer.is_absolute()) {
@@ -27,8 +33,13 @@ pub(super) fn spec(spec: &ContainerSpec) -> Result<(), String> {
     }
 
     command(&spec.args, &spec.env, &spec.cwd, TEXT_BYTES_MAX)?;
-    if spec.hostname.len() > ID_CHARS_MAX || spec.hostname.contains(['\0', '\n']) {
-        return Err(format!("{:?} is not a host name", spec.hostname));
+    for name in [&spec.hostname, &spec.domainname] {
+        if name.len() > ID_CHARS_MAX || name.contains(['\0', '\n']) {
+            return Err(format!("{name:?} is not a host name"));
+        }
+    }
+    if let Some(storage) = spec.storage.as_ref().filter(|storage| !storage.is_absolute()) {
+        return Err(format!("the storage directory {} is not an absolute path", storage.display()));
     }
     if spec.hosts.iter().any(|(_, name)| name.contains(['\n', '\0'])) {
         return Err("an entry for /etc/hosts contains a line break or a NUL byte".to_owned());
@@ -59,7 +70,67 @@ pub(super) fn spec(spec: &ContainerSpec) -> Result<(), String> {
 
     privileges(spec)?;
     settings(spec)?;
-    limits(spec)
+    namespaces(spec)?;
+    option_lists(spec)?;
+    limits(spec)?;
+    tuning(spec)
+}
+
+fn namespaces(spec: &ContainerSpec) -> Result<(), String> {
+    if spec.user_namespace.is_some() && (spec.privileged || spec.namespaces != Namespaces::default()) {
+        return Err(
+            "a container with a user namespace cannot be privileged or share namespaces: use --userns host".to_owned()
+        );
+    }
+
+    let shares_ipc = spec.namespaces.ipc != Namespace::Private;
+    match spec.sysctls.keys().find(|name| shares_ipc && !name.starts_with("net.")) {
+        Some(name) => Err(format!("the sysctl {name:?} cannot be set in a shared IPC namespace")),
+        None => Ok(()),
+    }
+}
+
+fn option_lists(spec: &ContainerSpec) -> Result<(), String> {
+    let lengths = spec.tmpfs_options.values().map(Vec::len);
+    if lengths.chain([spec.device_rules.len(), spec.tuning.throttles.len()]).any(|length| length > LIST_MAX) {
+        return Err(format!("there are more than {LIST_MAX} device rules, device rate limits or tmpfs options"));
+    }
+    if let Some(rule) = spec.device_rules.iter().find(|rule| device_rule::parse(rule).is_none()) {
+        return Err(format!("invalid device cgroup rule {rule:?}: use a rule such as \"c 189:* rwm\""));
+    }
+
+    // The kernel checks the other options. These would turn the tmpfs into another kind of mount.
+    let is_invalid = |option: &&String| matches!(option.as_str(), "bind" | "rbind" | "remount" | "move");
+    match spec.tmpfs_options.values().flatten().find(is_invalid) {
+        Some(option) => Err(format!("invalid tmpfs option {option:?}")),
+        None => Ok(()),
+    }
+}
+
+fn tuning(spec: &ContainerSpec) -> Result<(), String> {
+    let tuning = &spec.tuning;
+    let ranges = [
+        ("cpu-period", tuning.cpu_period, 1000..=1_000_000),
+        ("cpu-quota", tuning.cpu_quota, 1000..=1 << 43),
+        ("memory-swappiness", tuning.swappiness, 0..=100),
+        ("blkio-weight", tuning.blkio_weight, 10..=1000),
+    ];
+    for (option, value, range) in ranges {
+        if value.is_some_and(|value| !range.contains(&value)) {
+            return Err(format!("--{option} must be between {} and {}", range.start(), range.end()));
+        }
+    }
+
+    let total = tuning.memory_swap.and_then(|total| u64::try_from(total).ok());
+    if total.is_some_and(|total| spec.limits.memory_bytes.is_none_or(|memory| total < memory)) {
+        return Err("--memory-swap requires --memory, and must be at least as large".to_owned());
+    }
+
+    let is_list = |text: &str| text.len() <= 4096 && text.bytes().all(|byte| b"0123456789,-".contains(&byte));
+    if !tuning.cpuset_cpus.iter().chain(&tuning.cpuset_mems).all(|text| is_list(text)) {
+        return Err("--cpuset-cpus and --cpuset-mems must be lists such as 0-2,5".to_owned());
+    }
+    Ok(())
 }
 
 /// Validates an exec command. The error is a message for the operator.
@@ -247,6 +318,10 @@ mod tests {
         assert!(refused(|spec| spec.cgroup_parent = "/shoal".to_owned()).contains("cgroup"));
         assert!(refused(|spec| spec.layers.clear()).contains("layers"));
         assert!(refused(|spec| spec.layers = vec!["relative".into()]).contains("absolute"));
+        assert!(refused(|spec| spec.storage = Some("relative".into())).contains("storage"));
+        assert!(refused(|spec| spec.device_rules = vec!["all".to_owned()]).contains("rule"));
+        assert!(refused(|spec| spec.tuning.memory_swap = Some(1)).contains("--memory-swap"));
+        assert!(refused(|spec| spec.tuning.cpu_period = Some(1)).contains("--cpu-period"));
         assert!(refused(|spec| spec.args.clear()).contains("command"));
         assert!(refused(|spec| spec.env = vec!["=x".to_owned()]).contains("NAME=value"));
         assert!(refused(|spec| spec.cwd = "relative".to_owned()).contains("working directory"));

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream as StdUnixStream;
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -118,18 +119,28 @@ impl ExecEnd {
 #[derive(Debug)]
 pub struct LogStream {
     reader: Option<LogReader>,
-    follow: bool,
-    handle: Arc<Handle>,
+    /// The container whose exit ends the stream. If `None`, the stream ends with the existing lines.
+    followed: Option<Arc<Handle>>,
 }
 
 impl LogStream {
+    /// Reads the existing lines in a [storage directory](ContainerSpec::storage), which needs no container.
+    pub async fn stored(storage: &Path, query: LogQuery) -> Result<Self, RuntimeError> {
+        let path = storage.join(bundle::LOG);
+        let failed = io_error(format!("read the log {}", path.display()));
+
+        let opened = tokio::task::spawn_blocking(move || LogReader::open(path, query)).await;
+        let reader = opened.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(failed)?;
+        Ok(Self { reader: Some(reader), followed: None })
+    }
+
     /// Returns the next non-empty batch of lines, or `None` at the end of the log. When following, the log ends when
     /// the container exits. This is not cancel-safe: do not call it again after a cancelled call.
     pub async fn next(&mut self) -> Option<io::Result<Vec<LogLine>>> {
         let mut pause = FOLLOW_PAUSE_MIN;
         loop {
             // Check before reading. If the container has already exited, the read sees all of its output.
-            let ended = !self.follow || self.handle.exit().is_some();
+            let running = self.followed.as_ref().filter(|handle| handle.exit().is_none());
 
             let mut reader = self.reader.take()?;
             let read = tokio::task::spawn_blocking(move || {
@@ -145,12 +156,11 @@ impl LogStream {
             };
 
             match lines {
-                Ok(lines) if lines.is_empty() && ended => return None,
                 Ok(lines) if lines.is_empty() => {}
                 lines => return Some(lines),
             }
 
-            let _ = timeout(pause, self.handle.exited()).await;
+            let _ = timeout(pause, running?.exited()).await;
             pause = (pause * 2).min(FOLLOW_PAUSE_MAX);
         }
     }
@@ -200,13 +210,8 @@ impl Runtime {
     /// Reads a container's output, line by line in the order in which it was written.
     pub async fn logs(&self, id: &str, query: LogQuery) -> Result<LogStream, RuntimeError> {
         let handle = self.require(id)?;
-        let path = handle.bundle.join(bundle::LOG);
-        let follow = query.follow;
-
-        let failed = io_error(format!("read the log of container {id}"));
-        let opened = tokio::task::spawn_blocking(move || LogReader::open(path, query)).await;
-        let reader = opened.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(failed)?;
-        Ok(LogStream { reader: Some(reader), follow, handle })
+        let followed = query.follow.then(|| Arc::clone(&handle));
+        Ok(LogStream { followed, ..LogStream::stored(&handle.storage, query).await? })
     }
 
     /// Reads the spec that a container was created with.

@@ -51,14 +51,14 @@ impl Runtime {
 
     /// Stores how far the caller has processed a container's log.
     pub fn record_log_position<T: serde::Serialize>(&self, id: &str, position: &T) -> Result<(), RuntimeError> {
-        let written = bundle::write(&self.require(id)?.bundle, bundle::LOG_POSITION, position);
+        let written = bundle::write(&self.require(id)?.storage, bundle::LOG_POSITION, position);
         written.map_err(io_error(format!("record the log position of container {id}")))
     }
 
     /// Returns the value of [`Self::record_log_position`], or `None` if it is missing or damaged.
     #[must_use]
     pub fn log_position<T: serde::de::DeserializeOwned>(&self, id: &str) -> Option<T> {
-        bundle::read(&self.find(id)?.bundle, bundle::LOG_POSITION).ok()
+        bundle::read(&self.find(id)?.storage, bundle::LOG_POSITION).ok()
     }
 }
 
@@ -177,6 +177,7 @@ fn handle(bundle: PathBuf, spec: &ContainerSpec, phase: Phase) -> Handle {
     Handle {
         id: spec.id.clone(),
         labels: spec.labels.clone(),
+        storage: spec.storage.clone().unwrap_or_else(|| bundle.clone()),
         bundle,
         phase: watch::Sender::new(phase),
         pauses: watch::Sender::default(),

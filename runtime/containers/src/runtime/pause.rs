@@ -1,4 +1,4 @@
-//! Pauses containers with the cgroup freezer. One process per container does the work, see `shim/freeze.rs`.
+//! Pauses containers with the cgroup freezer. The shim or a helper does the work, see `shim/freeze.rs`.
 
 use std::io;
 use std::path::Path;
@@ -11,6 +11,7 @@ use tokio::process::{Child, ChildStdin};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
+use super::super::protocol::Request;
 use super::super::{RuntimeError, bundle};
 use super::{Handle, Runtime, ShimCommand, follow, io_error};
 
@@ -74,6 +75,40 @@ impl Runtime {
             }
         }
         Ok(pause)
+    }
+
+    /// Freezes a running container until it is thawed, stopped or killed, even if the daemon exits. Unlike during a
+    /// [`pause`](Self::pause), [`exec`](Self::exec) fails instead of waiting.
+    pub async fn freeze(&self, id: &str) -> Result<(), RuntimeError> {
+        self.set_frozen(id, true).await
+    }
+
+    /// Ends a [`freeze`](Self::freeze). Does nothing if the container is not frozen.
+    pub async fn thaw(&self, id: &str) -> Result<(), RuntimeError> {
+        self.require(id)?;
+        if self.is_frozen(id) { self.set_frozen(id, false).await } else { Ok(()) }
+    }
+
+    /// Returns `true` while a [`freeze`](Self::freeze) lasts.
+    #[must_use]
+    pub fn is_frozen(&self, id: &str) -> bool {
+        self.find(id).is_some_and(|handle| handle.exit().is_none() && handle.bundle.join(bundle::FROZEN).exists())
+    }
+
+    async fn set_frozen(&self, id: &str, is_frozen: bool) -> Result<(), RuntimeError> {
+        let handle = self.require(id)?;
+        // A pause uses the same freezer, so the two must not overlap.
+        while !handle.begin_pause() {
+            handle.resumed().await;
+        }
+
+        let runtime = self.clone();
+        let change = tokio::spawn(async move {
+            let changed = runtime.request_done(&handle.id, Request::SetFrozen(is_frozen)).await;
+            handle.end_pause(Duration::ZERO);
+            changed
+        });
+        change.await.map_err(io::Error::other).map_err(io_error(format!("pause or resume container {id}")))?
     }
 
     /// Waits until a container is not paused, and returns the total duration of its pauses.

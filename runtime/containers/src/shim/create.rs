@@ -14,7 +14,7 @@ use nix::fcntl::OFlag;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::pipe2;
 
-use super::super::cgroup::Cgroup;
+use super::super::cgroup::{Cgroup, Resources};
 use super::super::console::ConsoleSocket;
 use super::super::identity::Identity;
 use super::super::oci::{self, HostFacts};
@@ -23,7 +23,10 @@ use super::super::protocol::Failure;
 use super::super::rootfs::{self, Root};
 use super::super::user::{self, User};
 use super::super::user_namespace::{self, UserNamespace};
-use super::super::{ContainerSpec, FailureKind, MountSource, apparmor, bundle, classic_mounts, copy_up, network};
+use super::super::{
+    AppArmor, ContainerSpec, FailureKind, MountSource, Namespace, Tuning, apparmor, bundle, classic_mounts, copy_up,
+    network,
+};
 use super::shared_mounts::SharedMounts;
 use super::{devices, share, subpath};
 
@@ -48,13 +51,15 @@ pub(super) fn create(
 ) -> Result<Container, Failure> {
     oci_runtime.check(spec)?;
     let mut spec = spec.clone();
+    if spec.privileged {
+        grant_all_privileges(&mut spec);
+    }
     share::mount_all(&mut spec)?;
     subpath::mount_all(&mut spec)?;
 
-    let namespace = spec.user_namespace.map(UserNamespace::new).transpose();
-    let namespace = namespace.map_err(Failure::doing(FailureKind::Host, "create a user namespace"))?.map(Rc::new);
+    let namespace = create_user_namespace(&spec)?.map(Rc::new);
     let user = prepare_rootfs(&spec, namespace.as_deref())?;
-    let devices = spec.devices.iter().map(devices::find).collect::<Result<Vec<_>, _>>()?;
+    let devices = devices::find_all(&spec)?;
     mount_runtime_state().map_err(Failure::doing(FailureKind::Host, "mount a tmpfs for the container's state"))?;
 
     cgroup.create().map_err(Failure::doing(FailureKind::Host, "create the container's cgroup"))?;
@@ -63,7 +68,7 @@ pub(super) fn create(
     host.has_device_controller = devices::restrict(&mut spec, &devices, cgroup)?;
     host.apparmor_profile = apparmor::prepare(&spec.privileges.apparmor)?;
     if oci_runtime.accepts_cgroup_view() && cgroup.has_v1() {
-        host.cgroup_view = Some(mount_cgroup_view(cgroup)?);
+        host.cgroup_view = Some(mount_cgroup_view(cgroup, spec.privileged)?);
     }
     if let Some(namespace) = &namespace {
         map_mounts(&mut spec, namespace)?;
@@ -99,8 +104,13 @@ pub(super) fn create(
     let _ = fs::write("/proc/self/oom_score_adj", host.oom_score_adj.to_string());
     let (init_process, terminal) = created?;
 
+    if spec.tuning != Tuning::default() {
+        let applied = Resources { limits: spec.limits, tuning: &Tuning::default() };
+        cgroup.update(applied, Resources { tuning: &spec.tuning, ..applied }).map_err(Failure::host)?;
+    }
+
     shared.attach(init_process.pid.as_raw())?;
-    if !spec.host_network {
+    if spec.network() == Namespace::Private {
         network::bring_up_loopback(init_process.pid.as_raw())
             .map_err(Failure::doing(FailureKind::Host, "bring up the loopback interface"))?;
     }
@@ -109,8 +119,26 @@ pub(super) fn create(
     Ok(Container { namespace, ..container })
 }
 
+/// Applies the options that `privileged` implies. Profiles that the spec names still apply.
+fn grant_all_privileges(spec: &mut ContainerSpec) {
+    spec.unmasked = true;
+
+    let privileges = &mut spec.privileges;
+    privileges.cap_add = vec!["ALL".to_owned()];
+    privileges.cap_drop.clear();
+    privileges.unfiltered |= privileges.seccomp_profile.is_none();
+    if privileges.apparmor == AppArmor::BuiltIn {
+        privileges.apparmor = AppArmor::Inherited;
+    }
+}
+
+pub(super) fn create_user_namespace(spec: &ContainerSpec) -> Result<Option<UserNamespace>, Failure> {
+    let namespace = spec.user_namespace.map(UserNamespace::new).transpose();
+    namespace.map_err(Failure::doing(FailureKind::Host, "create a user namespace"))
+}
+
 /// Replaces the sources of bind mounts and volumes with ID-mapped mounts for the user namespace.
-fn map_mounts(spec: &mut ContainerSpec, namespace: &UserNamespace) -> Result<(), Failure> {
+pub(super) fn map_mounts(spec: &mut ContainerSpec, namespace: &UserNamespace) -> Result<(), Failure> {
     for (number, mount) in spec.mounts.iter_mut().enumerate() {
         if let MountSource::Bind(path) | MountSource::Volume { directory: path, .. } = &mut mount.source {
             let name = format!("{}-{number}", bundle::MOUNT);
@@ -128,10 +156,10 @@ fn mount_runtime_state() -> io::Result<()> {
     Ok(mount(Some("tmpfs"), bundle::LIBCONTAINER, Some("tmpfs"), flags, Some("mode=700,size=4m"))?)
 }
 
-fn mount_cgroup_view(cgroup: &Cgroup) -> Result<PathBuf, Failure> {
+fn mount_cgroup_view(cgroup: &Cgroup, is_writable: bool) -> Result<PathBuf, Failure> {
     let failed = Failure::doing(FailureKind::Host, "mount the container's cgroups");
     bundle::create_private_dir(Path::new(bundle::CGROUPS)).map_err(&failed)?;
-    cgroup.mount_view(Path::new(bundle::CGROUPS)).map_err(&failed)?;
+    cgroup.mount_view(Path::new(bundle::CGROUPS), is_writable).map_err(&failed)?;
     absolute(bundle::CGROUPS)
 }
 
@@ -212,7 +240,7 @@ pub(super) fn resolve_user(root: &Root, spec: &ContainerSpec, user: &str, groups
     Ok(user)
 }
 
-fn prepare_mount(root: &Root, target: &str, source: &MountSource) -> Result<(), Failure> {
+pub(super) fn prepare_mount(root: &Root, target: &str, source: &MountSource) -> Result<(), Failure> {
     let missing = |what: &str, path: &Path| {
         Failure::new(FailureKind::Mount, format!("{what} {} does not exist on this node", path.display()))
     };

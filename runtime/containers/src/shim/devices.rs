@@ -3,7 +3,7 @@
 use std::fs;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use caps::Capability;
 
@@ -11,12 +11,61 @@ use super::super::capabilities::{self, Selector};
 use super::super::cgroup::Cgroup;
 use super::super::oci::FoundDevice;
 use super::super::protocol::Failure;
-use super::super::{ContainerSpec, Device, FailureKind, MountSource, device_filter};
+use super::super::{ContainerSpec, Device, FailureKind, MountSource, device_filter, device_rule};
 
 /// The maximum number of paths that are searched for devices in one bind mount.
 const BOUND_PATHS_MAX: usize = 256;
 
-pub(super) fn find(device: &Device) -> Result<FoundDevice, Failure> {
+/// The maximum number of paths that are searched for devices in a directory such as `/dev`.
+const LISTED_PATHS_MAX: usize = 16_384;
+
+/// Paths in the host's `/dev` that a container has its own version of.
+const PRIVATE_PATHS: [&str; 5] = ["/dev/console", "/dev/mqueue", "/dev/ptmx", "/dev/pts", "/dev/shm"];
+
+/// Returns the device nodes to create in a container. A directory below `/dev` stands for all devices in it.
+pub(super) fn find_all(spec: &ContainerSpec) -> Result<Vec<FoundDevice>, Failure> {
+    let mut found = Vec::new();
+    for device in &spec.devices {
+        let below = if device.host.starts_with("/dev") { list(device) } else { Vec::new() };
+        if below.is_empty() {
+            found.push(find(device)?);
+        }
+        found.extend(below);
+    }
+
+    if spec.privileged {
+        let mut of_host = list(&Device { host: "/dev".into(), target: "/dev".to_owned(), access: "rwm".to_owned() });
+        of_host.retain(|device| !found.iter().any(|requested| requested.target == device.target));
+        of_host.retain(|device| !spec.mounts.iter().any(|mount| Path::new(&device.target).starts_with(&mount.target)));
+        found.extend(of_host);
+    }
+    Ok(found)
+}
+
+/// Returns the devices below a directory, without following links.
+fn list(directory: &Device) -> Vec<FoundDevice> {
+    let mut pending = vec![directory.clone()];
+    let mut found = Vec::new();
+    let mut paths_left = LISTED_PATHS_MAX;
+
+    while let Some(parent) = pending.pop() {
+        for entry in fs::read_dir(&parent.host).into_iter().flatten().flatten().take(paths_left) {
+            paths_left -= 1;
+            let target = Path::new(&parent.target).join(entry.file_name()).display().to_string();
+            let device = Device { host: entry.path(), target, access: parent.access.clone() };
+
+            match entry.file_type() {
+                _ if PRIVATE_PATHS.contains(&device.target.as_str()) => {}
+                Ok(kind) if kind.is_dir() => pending.push(device),
+                Ok(kind) if !kind.is_symlink() => found.extend(find(&device).ok()),
+                _ => {}
+            }
+        }
+    }
+    found
+}
+
+fn find(device: &Device) -> Result<FoundDevice, Failure> {
     let name = device.host.display();
     let refused = |reason: &str| Failure::new(FailureKind::Mount, format!("the device {name} {reason}"));
     let metadata = fs::metadata(&device.host).map_err(|error| refused(&format!("cannot be found: {error}")))?;
@@ -44,8 +93,17 @@ pub(super) fn find(device: &Device) -> Result<FoundDevice, Failure> {
 ///
 /// On a host that cannot restrict access, `ALL` loses `CAP_MKNOD`, and options that depend on a restriction fail.
 pub(super) fn restrict(spec: &mut ContainerSpec, devices: &[FoundDevice], cgroup: &Cgroup) -> Result<bool, Failure> {
+    if spec.privileged {
+        return Ok(false);
+    }
+
     let restricted = match cgroup.any_group().filter(|_| !cgroup.has_v1()) {
-        Some(group) => device_filter::attach(&group, &[devices, &bound_devices(spec)].concat()),
+        Some(group) => {
+            let bound = bound_devices(spec);
+            let mut rules = device_rule::of(spec);
+            rules.extend(devices.iter().chain(&bound).map(FoundDevice::rule));
+            device_filter::attach(&group, &rules)
+        }
         None if cgroup.group_with("devices").is_some() => Ok(()),
         None => Err(io::Error::other("its cgroups have no devices controller")),
     };

@@ -4,6 +4,7 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 
 use nix::unistd::Pid;
 
@@ -81,6 +82,10 @@ fn run(
     };
     fs::write(bundle::EXEC_PROCESS, process.to_string()).map_err(&failed)?;
 
+    if spec.privileged && *oci_runtime == OciRuntime::Native {
+        follow_cgroup(container.init_process.pid).map_err(&failed)?;
+    }
+
     let filter = if exec.privileged { Filter::None } else { Filter::of(&spec.privileges) };
     let command = ExecCommand { spec, process: absolute(bundle::EXEC_PROCESS)?, streams, filter, identity };
     let started = oci_runtime.exec(&command);
@@ -88,6 +93,18 @@ fn run(
     let _ = fs::write("/proc/self/oom_score_adj", container.host.oom_score_adj.to_string());
     let _ = fs::remove_file(bundle::EXEC_PROCESS);
     started
+}
+
+/// Makes commands join the current cgroup of the first process, on hosts with only cgroup v2.
+///
+/// Programs such as systemd and BuildKit move into a child cgroup. The container's own then accepts no processes.
+fn follow_cgroup(first: Pid) -> io::Result<()> {
+    let groups = fs::read_to_string(format!("/proc/{first}/cgroup"))?;
+    let Some(group) = groups.trim_end().strip_prefix("0::") else { return Ok(()) };
+
+    let mut config: serde_json::Value = bundle::read(Path::new(""), bundle::CONFIG)?;
+    config["linux"]["cgroupsPath"] = group.into();
+    bundle::write(Path::new(""), bundle::CONFIG, &config)
 }
 
 fn streams_of(tty: bool, descriptors: Vec<OwnedFd>) -> io::Result<Streams> {

@@ -17,7 +17,7 @@ use nix::sys::signal::SigSet;
 
 use super::super::cgroup::Cgroup;
 use super::super::{ContainerSpec, bundle};
-use super::{cgroup_path, enter_private_namespace, ignore_missing};
+use super::{enter_private_namespace, ignore_missing};
 
 /// The time that processes get to reach the frozen state. A process must first finish any disk I/O.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -86,6 +86,18 @@ pub(super) fn hold(bundle: &Path, limit_ms: &OsStr) -> io::Result<()> {
     held
 }
 
+/// Freezes the container without a time limit, or thaws it. This runs in the container's own shim.
+pub(super) fn set_frozen(cgroup: &Cgroup, is_frozen: bool) -> io::Result<()> {
+    let freezer = Freezer::of(cgroup)?;
+    let thaw = || freezer.thaw().and_then(|()| fs::remove_file(bundle::FROZEN).or_else(ignore_missing));
+    if !is_frozen {
+        return thaw();
+    }
+
+    File::create(bundle::FROZEN)?;
+    freezer.freeze().or_else(|error| thaw().and(Err(error)))
+}
+
 /// Thaws a container whose `freeze` process was killed.
 pub(super) fn thaw(bundle: &Path) -> io::Result<()> {
     release(&open(bundle)?)
@@ -95,7 +107,7 @@ fn open(bundle: &Path) -> io::Result<Freezer> {
     env::set_current_dir(bundle)?;
     let spec: ContainerSpec = bundle::read(Path::new(""), bundle::SPEC)?;
     enter_private_namespace().map_err(|failure| io::Error::other(failure.message))?;
-    Freezer::of(&Cgroup::locate(cgroup_path(&spec))?)
+    Freezer::of(&Cgroup::locate(&spec)?)
 }
 
 fn wait_for_release(freezer: &Freezer, limit: PollTimeout) -> io::Result<()> {
@@ -113,6 +125,8 @@ fn wait_for_release(freezer: &Freezer, limit: PollTimeout) -> io::Result<()> {
 }
 
 fn release(freezer: &Freezer) -> io::Result<()> {
-    freezer.thaw()?;
+    if !Path::new(bundle::FROZEN).exists() {
+        freezer.thaw()?;
+    }
     fs::remove_file(bundle::PAUSED).or_else(ignore_missing)
 }

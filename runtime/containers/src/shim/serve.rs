@@ -13,16 +13,16 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 
-use super::super::cgroup::Cgroup;
+use super::super::cgroup::{Cgroup, Resources};
 use super::super::oci_runtime::OciRuntime;
 use super::super::protocol::{Failure, Greeting, Reply, Request};
-use super::super::{Exit, WindowSize, bundle, console, stats};
+use super::super::{Exit, Limits, Namespace, Tuning, WindowSize, bundle, console, stats};
 use super::clients::Client;
 use super::create::Container;
 use super::exec::Execs;
 use super::lease::{self, LeaseWatch};
-use super::now_ms;
 use super::taps::Taps;
+use super::{freeze, now_ms};
 use crate::log::{LineSplitter, LogFile};
 
 /// Maximum number of open connections. A daemon needs two or three, plus one per exec.
@@ -30,6 +30,10 @@ const CLIENTS_MAX: usize = 256;
 
 /// Bytes of output per read. This is a quarter of a pipe's capacity, so that two busy streams alternate.
 const READ_BYTES: usize = 16 * 1024;
+
+/// Maximum reads from a stream after the exit. This is far more than a pipe holds, but a process outside the container
+/// may have received the pipe and could write forever.
+const FINAL_READS_MAX: usize = 1024;
 
 enum State {
     Created,
@@ -51,6 +55,7 @@ struct Shim<'a> {
     cgroup: &'a Cgroup,
     oci_runtime: &'a OciRuntime,
     lease: Option<LeaseWatch>,
+    is_frozen: bool,
 }
 
 struct Output {
@@ -63,6 +68,14 @@ struct Output {
 pub(super) struct Served {
     pub(super) exit: Exit,
     _clients: Vec<Client>,
+    unsent: Taps,
+}
+
+impl Served {
+    /// Closes the connections, and returns the output that attached clients have not received yet.
+    pub(super) fn disconnect(self) -> Taps {
+        self.unsent
+    }
 }
 
 /// Serves requests until the container's process exits.
@@ -83,7 +96,8 @@ pub(super) fn serve(
     for (pipe, stream) in container.outputs.drain(..) {
         outputs.push(Output::new(pipe, stream)?);
     }
-    let log = LogFile::create(bundle::LOG.into(), container.spec.log).with_storage(container.spec.log_storage);
+    let log = LogFile::create(container.spec.stored(bundle::LOG), container.spec.log)
+        .with_storage(container.spec.log_storage);
     let pid = container.init_process.pid;
     let lease = container.spec.lease.clone().map(LeaseWatch::new);
     let mut shim = Shim {
@@ -97,6 +111,7 @@ pub(super) fn serve(
         cgroup,
         oci_runtime,
         lease,
+        is_frozen: false,
     };
     shim.greet(daemon);
 
@@ -124,9 +139,14 @@ pub(super) fn serve(
         shim.serve_clients();
     };
 
-    shim.drain_outputs();
+    if shim.container.spec.namespaces.pid != Namespace::Private {
+        // The kernel kills the other processes only when PID 1 exits.
+        cgroup.kill();
+    }
+
+    let unsent = shim.drain_outputs();
     shim.log.cancel_compression();
-    Ok(Served { exit: shim.exit(status, cgroup.oom_kills() > 0), _clients: shim.clients })
+    Ok(Served { exit: shim.exit(status, cgroup.oom_kills() > 0), _clients: shim.clients, unsent })
 }
 
 struct Ready {
@@ -139,7 +159,13 @@ impl Shim<'_> {
     fn wait(&self, children: &SignalFd, listener: &UnixListener) -> io::Result<Ready> {
         let mut descriptors =
             vec![PollFd::new(children.as_fd(), PollFlags::POLLIN), PollFd::new(listener.as_fd(), PollFlags::POLLIN)];
-        descriptors.extend(self.outputs.iter().map(|output| PollFd::new(output.pipe.as_fd(), PollFlags::POLLIN)));
+        for output in &self.outputs {
+            if output.taps.is_blocked() {
+                descriptors.extend(output.taps.blocked());
+            } else {
+                descriptors.push(PollFd::new(output.pipe.as_fd(), PollFlags::POLLIN));
+            }
+        }
         descriptors.extend(self.clients.iter().map(|client| PollFd::new(client.as_fd(), PollFlags::POLLIN)));
 
         let lease_interval = PollTimeout::try_from(lease::CHECK_INTERVAL).unwrap_or(PollTimeout::NONE);
@@ -189,18 +215,28 @@ impl Shim<'_> {
         }
     }
 
-    /// Reads once from each stream, and drops the streams that have reached EOF.
+    /// Reads once from each stream whose clients have caught up, and drops the streams that have reached EOF.
     fn read_outputs(&mut self) {
         let log = &mut self.log;
-        self.outputs.retain_mut(|output| output.read(log) != Progress::End);
+        self.outputs.retain_mut(|output| {
+            output.taps.flush();
+            output.taps.is_blocked() || output.read(log) != Progress::End
+        });
     }
 
-    /// Drains the pipes after all writers have exited.
-    fn drain_outputs(&mut self) {
+    /// Drains the pipes after all writers have exited. Returns the taps that have unsent output.
+    fn drain_outputs(&mut self) -> Taps {
+        let mut unsent = Taps::default();
         for mut output in self.outputs.drain(..) {
-            while output.read(&mut self.log) == Progress::Read {}
+            for _ in 0..FINAL_READS_MAX {
+                if output.read(&mut self.log) != Progress::Read {
+                    break;
+                }
+            }
             output.lines.finish(&mut self.log);
+            unsent.keep_unsent(output.taps);
         }
+        unsent
     }
 
     fn accept(&mut self, listener: &UnixListener) {
@@ -238,6 +274,8 @@ impl Shim<'_> {
             let reply = match request {
                 Ok(Request::Start) => self.start(),
                 Ok(Request::Signal(signal)) => self.signal(signal),
+                // The new process would freeze while the shim waits for it.
+                Ok(Request::Exec { .. }) if self.is_frozen => Reply::Refused("is paused".to_owned()),
                 Ok(Request::Exec { spec, size }) => {
                     if matches!(self.state, State::Running { .. }) {
                         self.execs.start(&self.container, self.oci_runtime, client, &spec, size)?;
@@ -266,6 +304,8 @@ impl Shim<'_> {
                     Reply::Stats(Box::new(stats))
                 }
                 Ok(Request::Processes) => Reply::Processes(self.cgroup.processes()),
+                Ok(Request::Update { limits, tuning }) => self.update(limits, *tuning),
+                Ok(Request::SetFrozen(is_frozen)) => self.set_frozen(is_frozen),
                 Err(error) => Reply::Refused(format!("does not support this request: {error}")),
             };
             client.reply(&reply, None)?;
@@ -299,7 +339,34 @@ impl Shim<'_> {
             State::Created if signal != 0 => libc::SIGKILL,
             State::Created | State::Running { .. } | State::Failed(_) => signal,
         };
-        signal_reply(self.pid, signal)
+        let reply = signal_reply(self.pid, signal);
+
+        // With cgroup v1, a frozen process does not die until it is thawed.
+        if self.is_frozen && signal == libc::SIGKILL { self.set_frozen(false) } else { reply }
+    }
+
+    fn set_frozen(&mut self, is_frozen: bool) -> Reply {
+        if is_frozen && !matches!(self.state, State::Running { .. }) {
+            return Reply::Refused("has not started the container".to_owned());
+        }
+        if let Err(error) = freeze::set_frozen(self.cgroup, is_frozen) {
+            return Reply::Refused(format!("cannot pause or resume the container: {error}"));
+        }
+
+        self.is_frozen = is_frozen;
+        Reply::Done
+    }
+
+    fn update(&mut self, limits: Limits, tuning: Tuning) -> Reply {
+        let spec = &mut self.container.spec;
+        let old = Resources { limits: spec.limits, tuning: &spec.tuning };
+        if let Err(reason) = self.cgroup.update(old, Resources { limits, tuning: &tuning }) {
+            return Reply::Refused(reason);
+        }
+
+        spec.limits = limits;
+        spec.tuning = tuning;
+        Reply::Done
     }
 
     fn signal_exec(&self, pid: i32, signal: i32) -> Reply {

@@ -3,8 +3,10 @@
 //! The shim's mount namespace is a slave of the host's, so the OCI runtime cannot create such a mount. The shim
 //! therefore copies the source before it leaves the host's namespace, and later attaches the copy in the container, on
 //! top of the runtime's ordinary bind mount. Nothing else in the container can propagate to the host.
+//!
+//! The `/dev/shm` of a shared IPC namespace is attached in the same way.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
@@ -12,11 +14,12 @@ use std::path::Path;
 use libcontainer::syscall::linux::{AT_RECURSIVE, MOVE_MOUNT_F_EMPTY_PATH, MOVE_MOUNT_T_EMPTY_PATH};
 use libcontainer::syscall::syscall::create_syscall;
 use nix::fcntl::{OFlag, open};
-use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::Mode;
 
 use super::super::protocol::Failure;
-use super::super::{ContainerSpec, FailureKind, MountSource};
+use super::super::{ContainerSpec, FailureKind, MountSource, Namespace, mount_namespace};
+
+const SHM: &str = "/dev/shm";
 
 /// Detached copies of mounts of the host, each with its target in the container.
 pub(super) struct SharedMounts(Vec<(OwnedFd, String)>);
@@ -33,6 +36,11 @@ impl SharedMounts {
             })?;
             trees.push((tree, mount.target.clone()));
         }
+
+        if !spec.mounts.iter().any(|mount| Path::new(SHM).starts_with(&mount.target)) {
+            let shm = copy_shm(spec.namespaces.ipc).map_err(Failure::doing(FailureKind::Mount, "share /dev/shm"))?;
+            trees.extend(shm.map(|tree| (tree, SHM.to_owned())));
+        }
         Ok(Self(trees))
     }
 
@@ -42,18 +50,12 @@ impl SharedMounts {
             return Ok(());
         }
 
-        // The shim must stay in its own mount namespace, so a short-lived thread enters the container's.
-        let attached = std::thread::Builder::new()
-            .spawn(move || self.attach_inside(pid))
-            .and_then(|thread| thread.join().map_err(|_| io::Error::other("the thread panicked"))?);
+        let attached =
+            mount_namespace::of(pid).and_then(|namespace| mount_namespace::inside(&namespace, || self.attach_here()));
         attached.map_err(Failure::doing(FailureKind::Mount, "attach a bind mount with shared propagation"))
     }
 
-    fn attach_inside(&self, pid: i32) -> io::Result<()> {
-        let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
-        unshare(CloneFlags::CLONE_FS)?;
-        setns(namespace, CloneFlags::CLONE_NEWNS)?;
-
+    fn attach_here(&self) -> io::Result<()> {
         for (tree, target) in &self.0 {
             let mount_point = open(Path::new(target), OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
             let flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH;
@@ -62,6 +64,12 @@ impl SharedMounts {
         }
         Ok(())
     }
+}
+
+/// Copies the `/dev/shm` of another container. The host's is an ordinary bind mount.
+fn copy_shm(ipc: Namespace) -> io::Result<Option<OwnedFd>> {
+    let Namespace::Of(pid) = ipc else { return Ok(None) };
+    mount_namespace::inside(&mount_namespace::of(pid)?, || mount_namespace::copy_mount(SHM)).map(Some)
 }
 
 /// Returns a detached copy of the mounts at `source`. The copy of a shared mount is a peer of the original.

@@ -24,7 +24,7 @@ pub(crate) const CASES: &[Case] = cases![
     init_reports_a_failed_command,
     container_gets_a_terminal,
     stdin_is_delivered_and_closed,
-    attached_clients_never_block_output
+    attached_clients_get_all_output
 ];
 
 fn words(list: &[&str]) -> Vec<String> {
@@ -306,8 +306,8 @@ fn container_gets_a_terminal(lab: &Lab) {
     assert_eq!((exit.code, text.as_str()), (0, "reopened\r\n"));
 }
 
-/// An attached client sees partial lines immediately, and a client that does not read is disconnected.
-fn attached_clients_never_block_output(lab: &Lab) {
+/// An attached client sees partial lines immediately, and a client that disconnects does not block the others.
+fn attached_clients_get_all_output(lab: &Lab) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     lab.block_on(async {
         let runtime = lab.open().await;
@@ -318,7 +318,7 @@ fn attached_clients_never_block_output(lab: &Lab) {
         runtime.start("tap").await.unwrap();
         let mut input = runtime.attach("tap").await.unwrap();
         let (mut out, err) = runtime.tap("tap", false).await.unwrap();
-        let (mut slow, _) = runtime.tap("tap", false).await.unwrap();
+        let (slow, _) = runtime.tap("tap", false).await.unwrap();
 
         input.write_all(b"1\n").await.unwrap();
         let mut prompt = [0; 8];
@@ -328,16 +328,13 @@ fn attached_clients_never_block_output(lab: &Lab) {
         assert_eq!((&prompt, &error), (b"prompt> ", b"oops"));
 
         input.write_all(b"2\n").await.unwrap();
+        drop(slow);
         let mut text = Vec::new();
         while !text.ends_with(b"last\n") {
             assert!(within(out.read_buf(&mut text)).await.unwrap() > 0, "disconnected after {} bytes", text.len());
         }
 
-        let mut kept = Vec::new();
         let mut late = runtime.tap("tap", false).await.unwrap().0;
-        within(slow.read_to_end(&mut kept)).await.unwrap();
-        assert!(kept.len() < text.len() && text.starts_with(&kept[8..]), "{} of {}", kept.len(), text.len());
-
         input.write_all(b"3\n").await.unwrap();
         assert_eq!(within(runtime.wait("tap")).await.unwrap().code, 3);
         for reader in [&mut out, &mut late] {

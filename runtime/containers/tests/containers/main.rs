@@ -25,6 +25,7 @@ mod lifecycle;
 mod oci;
 mod oci_runtimes;
 mod old_kernel;
+mod standalone;
 mod users;
 
 use std::process::ExitCode;
@@ -67,6 +68,7 @@ fn main() -> ExitCode {
         confinement::CASES,
         oci::CASES,
         users::CASES,
+        standalone::CASES,
         exec::CASES,
         oci_runtimes::CASES,
         old_kernel::CASES,
