@@ -33,6 +33,7 @@ const TESTS: &[(&str, Test<Site>)] = named_by_function![
     routing::requests_are_counted,
     changes::proxy_is_unprivileged_and_is_restarted,
     changes::slow_request_delays_the_stop_of_its_task,
+    changes::slow_request_on_the_same_node_delays_the_stop,
     changes::no_request_fails_in_an_update_a_drain_and_an_upgrade,
     changes::no_request_fails_while_roles_change,
     changes::last_node_serves_after_a_stop_and_a_power_loss,

@@ -43,16 +43,25 @@ pub(crate) fn proxy_is_unprivileged_and_is_restarted(site: &mut Site) -> Result<
 }
 
 pub(crate) fn slow_request_delays_the_stop_of_its_task(site: &mut Site) -> Result<()> {
-    site.create_service("slow", "--label shoal.https=slow.shoal.test:8080 --update-order start-first")?;
+    update_during_slow_request(site, "node3", WORKER)
+}
+
+pub(crate) fn slow_request_on_the_same_node_delays_the_stop(site: &mut Site) -> Result<()> {
+    update_during_slow_request(site, "node1", 0)
+}
+
+/// Updates a service whose task runs on the node named `place`, while a request through the node `entry` is open.
+fn update_during_slow_request(site: &Site, place: &str, entry: usize) -> Result<()> {
+    let flags = "--label shoal.https=slow.shoal.test:8080 --update-order start-first";
+    site.create_service("slow", &format!("{flags} --constraint node.hostname=={place}"))?;
     for node in ALL {
         site.responds(node, "https://slow.shoal.test/", r#""name": "slow""#)?;
     }
     let before = site.describe(0, "https://slow.shoal.test/")?;
 
     // The update also changes the port, and the old task must keep its own.
-    let site = &*site;
     let slow = thread::scope(|scope| {
-        let slow = scope.spawn(|| site.describe(WORKER, "--data order 'https://slow.shoal.test/?sleep=8'"));
+        let slow = scope.spawn(|| site.describe(entry, "--data order 'https://slow.shoal.test/?sleep=8'"));
         thread::sleep(Duration::from_secs(1));
 
         let socket = site.host(0).node.socket();

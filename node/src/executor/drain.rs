@@ -4,7 +4,7 @@
 //! therefore only has to look at the task's sockets, and needs no message from other nodes.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
 
 use shoal_api::units::parse_duration;
@@ -66,7 +66,8 @@ pub(super) async fn wait(executor: &Executor, id: TaskId, limit: Duration) {
 }
 
 fn has_requests(table: &SocketTable, views: &Views, id: &TaskId) -> bool {
-    let Some(service) = views.task(id).and_then(|task| service_of(views, task)) else { return false };
+    let Some(task) = views.task(id) else { return false };
+    let Some(service) = service_of(views, task) else { return false };
     let specs = [&service.spec].into_iter().chain(service.history.iter().map(|version| &version.spec));
     let routes = specs.flat_map(|spec| spec.https_routes().unwrap_or_default());
     let ports: BTreeSet<u16> = routes.map(|(_, target)| target.port).collect();
@@ -74,9 +75,21 @@ fn has_requests(table: &SocketTable, views: &Views, id: &TaskId) -> bool {
     // The proxy of a node that is down never closes its connections.
     let up = views.members.iter().filter(|member| member.state.is_up());
     let blocks = up.filter_map(|member| views.blocks.get(&member.id));
-    let proxies: BTreeSet<IpAddr> = blocks.flat_map(|block| block.node().iter().collect::<Vec<_>>()).collect();
+    let mut proxies: BTreeSet<IpAddr> = blocks.flat_map(|block| block.node().iter().collect::<Vec<_>>()).collect();
+    proxies.extend(task.report.addresses.iter().filter_map(local_source));
 
     table.has_connection(|port, client| ports.contains(&port) && proxies.contains(&client)).unwrap_or(false)
+}
+
+/// Returns the address from which this node's own proxy connects to a local task. The kernel chooses it, and it is
+/// usually not the node's overlay address.
+fn local_source(task: IpAddr) -> Option<IpAddr> {
+    let any: IpAddr = if task.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+
+    // Connecting a UDP socket selects a route without sending a packet.
+    socket.connect((task, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 fn service_of<'a>(views: &'a Views, task: &TaskView) -> Option<&'a Service> {
