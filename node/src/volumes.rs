@@ -1,8 +1,8 @@
 //! Manages this node's volumes: directories that outlive the tasks and containers that mount them.
 //!
-//! A named volume keeps its contents in `NAME/_data` and its metadata in `NAME/volume.json`. The anonymous volumes of a
-//! task are stored in `.tasks/TASK/NUMBER`, which cannot collide because no volume name starts with a dot. The
-//! anonymous volumes of a standalone container are named volumes with a random name.
+//! A named volume keeps its contents in `NAME/_data` and its metadata in `NAME/volume.json`. The anonymous volumes
+//! of a task are stored in `.tasks/TASK/NUMBER`, which cannot collide because no volume name starts with a dot.
+//! The anonymous volumes of a standalone container are named volumes with a random name.
 //!
 //! The placement of volumes on nodes is part of the intent and is not handled here. Synchronous calls block.
 
