@@ -32,17 +32,19 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use crate::driver::commands::{self, Applied, ApplyError, CommandRequest};
 use crate::driver::view_throttle::ViewRefresh;
+use crate::events::Events;
 use crate::executor::health::HealthStates;
 use crate::https::Https;
 use crate::images::sources::Sources;
 use crate::monitoring::{MemberSources, Monitoring};
 use crate::network::ports::Ports;
+use crate::standalone::Standalone;
 use crate::tasks::TaskRouter;
 use crate::transport::duplicates::DuplicateNodes;
 use crate::volumes::Volumes;
 use http::error::ApiError;
 
-pub use engine::events::{Events, watch as watch_events};
+pub use engine::events::watch as watch_events;
 pub use engine::exec::Instances as Execs;
 pub use http::server::Server;
 pub use http::socket::{ApiSocket, SocketError};
@@ -69,6 +71,8 @@ pub struct NodeHandle {
     pub images_changed: Arc<Notify>,
     /// Fetches images from other nodes and from registries.
     pub sources: Arc<dyn Sources>,
+    /// The containers that belong to no service.
+    pub standalone: Arc<Standalone>,
     /// Reaches tasks on any node.
     pub task_router: TaskRouter,
     /// The `docker exec` commands that clients created through this node.

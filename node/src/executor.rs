@@ -2,16 +2,17 @@
 //!
 //! Each task has one supervisor for its whole life. Commands are idempotent.
 
-mod docker_paths;
+pub(crate) mod docker_paths;
 pub mod drain;
 mod end;
 mod files;
 pub mod health;
 mod history;
-mod host_network;
+pub(crate) mod host_network;
 mod labels;
 mod listening;
 pub(crate) mod logs;
+pub(crate) mod one_off;
 pub mod oom;
 mod options;
 mod plugins;
@@ -50,7 +51,7 @@ pub use self::labels::{DEVICES, USERNS};
 use self::listening::Observer;
 pub use self::options::{check, host_paths};
 use self::retry::retry;
-pub(crate) use self::spec::real_time_signal;
+pub(crate) use self::spec::{parse_signal, real_time_signal};
 use crate::images::Images;
 use crate::sys::error_chain::chain;
 use crate::volumes::Volumes;
@@ -447,7 +448,7 @@ async fn remove(executor: &Executor, id: TaskId) -> Result<(), RuntimeError> {
         tracing::debug!(task = key, error = chain(&error), "no network link to remove");
     }
 
-    executor.forwarders.flush(&id).await;
+    executor.forwarders.flush(&key).await;
     executor.runtime.remove(&key).await?;
     executor.health.forget(&id);
     files::release(executor, &id);
@@ -468,9 +469,7 @@ pub async fn stop_all(executor: &Arc<Executor>) {
     let removing = executor.runtime.list().into_iter().map(|container| {
         let executor = Arc::clone(executor);
         async move {
-            if let Some(order) = order_of(&container) {
-                executor.forwarders.flush(&order.id).await;
-            }
+            executor.forwarders.flush(&container.id).await;
             if let Err(error) = executor.runtime.remove(&container.id).await {
                 tracing::warn!(task = container.id, error = chain(&error), "cannot remove a container");
             }

@@ -4,8 +4,8 @@
 //! and conversions that the command line shares with the daemon.
 //!
 //! The modules form layers, and a module only imports from the layers below it. From the bottom, they are `sys`,
-//! `store`, `telemetry`, `identity`, `transport`, `driver`, `volumes`, `images`, `network`, `executor`, `tasks`,
-//! `diagnostics`, `monitoring`, `https`, `api` and `daemon`.
+//! `store`, `telemetry`, `events`, `identity`, `transport`, `driver`, `volumes`, `images`, `network`, `executor`,
+//! `tasks`, `standalone`, `diagnostics`, `monitoring`, `https`, `api` and `daemon`.
 
 #![allow(unreachable_pub, reason = "`pub` marks the items that a module offers to the other modules")]
 
@@ -13,12 +13,14 @@ mod api;
 mod daemon;
 mod diagnostics;
 mod driver;
+mod events;
 mod executor;
 mod https;
 mod identity;
 mod images;
 mod monitoring;
 mod network;
+mod standalone;
 mod store;
 mod sys;
 mod tasks;

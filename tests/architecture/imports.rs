@@ -49,10 +49,11 @@ const CORE_LAYERS: [(&str, &[&str]); 5] = [
 ];
 
 /// The modules of the daemon, from the bottom up. A module may import only the modules before it.
-const NODE_LAYERS: [&str; 16] = [
+const NODE_LAYERS: [&str; 18] = [
     "sys",
     "store",
     "telemetry",
+    "events",
     "identity",
     "transport",
     "driver",
@@ -61,6 +62,7 @@ const NODE_LAYERS: [&str; 16] = [
     "network",
     "executor",
     "tasks",
+    "standalone",
     "diagnostics",
     "monitoring",
     "https",

@@ -1,5 +1,6 @@
 //! Docker's engine endpoints: containers, images, volumes, networks and events.
 
+pub(crate) mod archive;
 pub(crate) mod attach;
 pub(crate) mod attachments;
 pub(crate) mod containers;
@@ -11,5 +12,6 @@ pub(crate) mod host_network;
 pub(crate) mod images;
 pub mod logs;
 pub(crate) mod networks;
+pub(crate) mod standalone;
 pub(crate) mod system;
 pub mod volumes;

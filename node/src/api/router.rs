@@ -6,7 +6,6 @@ use axum::http::uri::PathAndQuery;
 use axum::http::{HeaderValue, Method, Uri, header};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
-use axum::routing::any;
 use axum::{Json, Router};
 use serde_json::json;
 use shoal_cluster::CommandError;
@@ -14,8 +13,11 @@ use shoal_cluster::intent::model::object::DataKind;
 use tower::ServiceExt;
 
 use super::NodeHandle;
+use super::engine::standalone::{control, create};
 use super::engine::system::version_text;
-use super::engine::{attach, containers, disk, distribution, events, exec, images, logs, networks, system, volumes};
+use super::engine::{
+    archive, attach, containers, disk, distribution, events, exec, images, logs, networks, system, volumes,
+};
 use super::http::body::drain;
 use super::http::error::{ApiError, abbreviate};
 use super::http::unsupported;
@@ -39,12 +41,12 @@ pub(super) fn router(node: NodeHandle) -> Router {
                     drain(request.into_body()).await;
                     ApiError::from(ApplyError::from(CommandError::Removed)).into_response()
                 }
-                Ok(uri) if node.is_waiting() && requires_membership(request.method(), uri.path()) => {
+                Ok(uri) if node.is_waiting() && requires_membership(uri.path()) => {
                     drain(request.into_body()).await;
                     if node.is_locked() { ApiError::Locked } else { ApiError::NotInCluster }.into_response()
                 }
                 Ok(uri) => {
-                    *request.uri_mut() = uri;
+                    *request.uri_mut() = with_name_encoded(request.method(), uri);
                     let handle = async |request| paths.oneshot(request).await.unwrap_or_else(|never| match never {});
                     audit::record(&node, request, handle).await
                 }
@@ -62,22 +64,28 @@ pub(super) fn router(node: NodeHandle) -> Router {
 /// Returns `true` if a path refers to cluster state instead of this machine. A removed node rejects these paths,
 /// because its copy of the state is out of date.
 fn is_cluster_path(path: &str) -> bool {
-    const PREFIXES: [&str; 7] = ["nodes", "services", "tasks", "networks", "secrets", "configs", "shoal"];
+    const PREFIXES: [&str; 6] = ["nodes", "services", "tasks", "secrets", "configs", "shoal"];
     const EXCEPTIONS: [&str; 3] = ["/shoal/audit", "/shoal/status", "/swarm/leave"];
 
     let has_prefix = path.split('/').nth(1).is_some_and(|first| PREFIXES.contains(&first));
     path == "/swarm" || has_prefix && !EXCEPTIONS.contains(&path)
 }
 
-/// Returns `true` if only a cluster member can handle the request. Other nodes can still list their (zero) networks.
-fn requires_membership(method: &Method, path: &str) -> bool {
-    let asks_for_networks = path.starts_with("/networks") && method == Method::GET || path == "/networks/prune";
-    is_cluster_path(path) && !asks_for_networks
-        || matches!(path, "/shoal/status" | "/swarm/update" | "/swarm/unlockkey")
+/// Returns `true` if only a cluster member can handle the request.
+fn requires_membership(path: &str) -> bool {
+    is_cluster_path(path) || matches!(path, "/shoal/status" | "/swarm/update" | "/swarm/unlockkey")
 }
 
 fn paths(node: NodeHandle) -> Router {
-    cluster_routes().merge(local_routes()).fallback(not_found).method_not_allowed_fallback(not_allowed).with_state(node)
+    cluster_routes()
+        .merge(local_routes())
+        .merge(archive::routes())
+        .merge(images::routes())
+        .merge(networks::routes())
+        .merge(volumes::routes())
+        .fallback(not_found)
+        .method_not_allowed_fallback(not_allowed)
+        .with_state(node)
 }
 
 fn cluster_routes() -> Router<NodeHandle> {
@@ -100,10 +108,6 @@ fn cluster_routes() -> Router<NodeHandle> {
         .route("/tasks", get(tasks::list))
         .route("/tasks/{id}", get(tasks::inspect))
         .route("/tasks/{id}/logs", get(logs::task))
-        .route("/networks", get(networks::list))
-        .route("/networks/create", post(networks::create))
-        .route("/networks/prune", post(networks::prune))
-        .route("/networks/{id}", get(networks::inspect).merge(delete(networks::remove)))
         .nest("/secrets", data::routes(DataKind::Secret))
         .nest("/configs", data::routes(DataKind::Config))
         .route("/shoal/status", get(status::status))
@@ -151,36 +155,32 @@ fn local_routes() -> Router<NodeHandle> {
         .route("/metrics", get(metrics::show))
         .route("/events", get(events::events))
         .route("/system/df", get(disk::usage))
-        .route("/images/json", get(images::list))
-        .route("/images/load", post(images::load))
-        .route("/images/create", post(images::create))
-        .route("/images/prune", post(images::prune))
-        .route("/images/get", get(images::save))
-        .route("/auth", post(images::check_login))
-        .route("/images/{*rest}", any(images::named))
         .route("/distribution/{*rest}", get(distribution::inspect))
         .route("/containers/json", get(containers::list))
+        .route("/containers/create", post(create::create))
         .route("/containers/prune", post(containers::prune))
         .route("/containers/{id}", delete(containers::remove))
         .route("/containers/{id}/json", get(containers::inspect))
         .route("/containers/{id}/stats", get(containers::stats))
         .route("/containers/{id}/top", get(containers::top))
+        .route("/containers/{id}/start", post(control::start))
+        .route("/containers/{id}/restart", post(control::restart))
+        .route("/containers/{id}/pause", post(control::pause))
+        .route("/containers/{id}/unpause", post(control::unpause))
+        .route("/containers/{id}/rename", post(control::rename))
+        .route("/containers/{id}/update", post(control::update))
         .route("/containers/{id}/kill", post(containers::kill))
         .route("/containers/{id}/stop", post(containers::stop))
         .route("/containers/{id}/wait", post(containers::wait))
         .route("/containers/{id}/logs", get(logs::container))
         .route("/containers/{id}/attach", post(attach::attach))
+        .route("/containers/{id}/attach/ws", get(attach::websocket::attach))
         .route("/containers/{id}/resize", post(attach::resize))
         .route("/containers/{id}/exec", post(exec::create))
         .route("/exec/{id}/start", post(exec::start))
         .route("/exec/{id}/resize", post(exec::resize))
         .route("/exec/{id}/json", get(exec::inspect))
-        .route("/build/prune", post(async || Json(json!({ "CachesDeleted": [], "SpaceReclaimed": 0 }))))
         .route("/plugins", get(async || Json(json!([]))))
-        .route("/volumes", get(volumes::list))
-        .route("/volumes/create", post(volumes::create))
-        .route("/volumes/prune", post(volumes::remove::prune))
-        .route("/volumes/{name}", get(volumes::inspect).merge(delete(volumes::remove::remove)))
 }
 
 async fn not_found(method: Method, uri: Uri, body: Body) -> ApiError {
@@ -203,6 +203,18 @@ async fn add_headers(mut response: Response) -> Response {
     headers.insert("docker-experimental", HeaderValue::from_static("false"));
     headers.insert(header::SERVER, HeaderValue::from_static(concat!("shoal/", env!("CARGO_PKG_VERSION"))));
     response
+}
+
+/// Encodes the slashes in a container's name. Clients send names as `inspect` shows them: `/web`, or `/web/db` for a
+/// link.
+fn with_name_encoded(method: &Method, uri: Uri) -> Uri {
+    let Some(rest) = uri.path().strip_prefix("/containers/") else { return uri };
+    let path = match rest.strip_prefix('/') {
+        _ if method == Method::DELETE => rest.replace('/', "%2F"),
+        Some(rest) => format!("%2F{rest}"),
+        None => return uri,
+    };
+    format!("/containers/{path}?{}", uri.query().unwrap_or_default()).parse().unwrap_or(uri)
 }
 
 /// Strips the version prefix from a path. Unsupported versions are rejected with Docker's error messages.

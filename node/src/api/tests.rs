@@ -116,11 +116,11 @@ async fn rejects_unknown_paths_and_methods() {
     assert_error(Method::DELETE, "/services/create", "", StatusCode::METHOD_NOT_ALLOWED, "method not allowed").await;
     assert_error(Method::POST, "/v1.44/swarm/init", "{}", StatusCode::SERVICE_UNAVAILABLE, "already part of a swarm")
         .await;
-    assert_error(Method::POST, "/containers/create", "{}", StatusCode::NOT_IMPLEMENTED, "containers").await;
-    assert_error(Method::GET, "/containers/x/attach/ws", "", StatusCode::NOT_IMPLEMENTED, "websocket").await;
+    assert_error(Method::POST, "/containers/create", "{}", StatusCode::BAD_REQUEST, "no image").await;
+    assert_error(Method::GET, "/containers/x/attach/ws", "", StatusCode::BAD_REQUEST, "WebSocket").await;
     assert_error(Method::POST, "/nodes/a/update?version=0", "{}", StatusCode::NOT_FOUND, "node a not found").await;
     assert_error(Method::GET, "/secrets/x", "", StatusCode::NOT_FOUND, "secret x not found").await;
-    assert_error(Method::POST, "/images/web/push", "", StatusCode::NOT_IMPLEMENTED, "docker push").await;
+    assert_error(Method::POST, "/images/web/push", "", StatusCode::NOT_FOUND, "does not exist locally").await;
 }
 
 #[tokio::test]
@@ -387,7 +387,7 @@ async fn lists_local_tasks_as_containers() {
 #[tokio::test]
 async fn shows_the_built_in_network() {
     let list = get("/networks").await;
-    assert_eq!(names(&list, "/Name"), ["host", "shoal", "ingress"]);
+    assert_eq!(names(&list, "/Name"), ["host", "shoal", "ingress", "bridge", "none"]);
     assert_eq!(get("/networks/host?scope=swarm").await["Driver"], "host");
     let id = list[1]["Id"].as_str().unwrap();
     assert_eq!(get(&format!("/networks/{id}?scope=swarm")).await["Driver"], "overlay");

@@ -12,12 +12,12 @@ pub fn is_docker_socket(path: &Path) -> bool {
 }
 
 /// Returns `true` if a bind mount of `path` can work on a host that does not have this path.
-pub(super) fn has_substitute(path: &Path) -> bool {
+pub(crate) fn has_substitute(path: &Path) -> bool {
     is_docker_socket(path) || path.starts_with(DOCKER_VOLUMES)
 }
 
 /// Replaces the sources of the bind mounts that Docker would provide.
-pub(super) fn substitute(spec: &mut ContainerSpec, socket: &Path, volumes: &Path) {
+pub(crate) fn substitute(spec: &mut ContainerSpec, socket: &Path, volumes: &Path) {
     for mount in &mut spec.mounts {
         if let MountSource::Bind(path) | MountSource::BindSlave(path) = &mut mount.source
             && let Some(own) = substitute_for(path, socket, volumes, Path::exists)

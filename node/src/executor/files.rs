@@ -29,7 +29,7 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE_BYTES: usize = 4096;
 
 /// A tmpfs with the files of one task. Dropping it unmounts the tmpfs, unless `keep_mounted` is set.
-pub(super) struct TaskFiles {
+pub(crate) struct TaskFiles {
     directory: PathBuf,
     keep_mounted: bool,
 }

@@ -18,20 +18,20 @@ use tokio::time::Instant;
 
 mod probe;
 
-pub use probe::{OUTPUT_BYTES_MAX, Probe};
+pub use probe::{OUTPUT_BYTES_MAX, Probe, probe_command};
 
 /// Docker's default for [`HealthCheck::interval_ms`] and [`HealthCheck::timeout_ms`].
-const INTERVAL_MS: u64 = 30_000;
+pub const INTERVAL_MS: u64 = 30_000;
 /// Docker's default for [`HealthCheck::start_interval_ms`].
-const START_INTERVAL_MS: u64 = 5_000;
+pub const START_INTERVAL_MS: u64 = 5_000;
 /// Docker's default for [`HealthCheck::retries`].
-const RETRIES: u32 = 3;
+pub const RETRIES: u32 = 3;
 /// The number of probe results kept per task, as in Docker.
 pub const PROBES_KEPT: usize = 5;
 /// The delay after the first probe of a starting task. It doubles after each probe, up to the start interval.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 /// Docker's default shell for `CMD-SHELL` checks.
-const SHELL: [&str; 2] = ["/bin/sh", "-c"];
+pub const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 
 /// The health of a task.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,7 +152,7 @@ impl HealthStates {
 }
 
 impl Health {
-    fn record(&mut self, probe: Probe, is_past_grace: bool, retries: u32) {
+    pub fn record(&mut self, probe: Probe, is_past_grace: bool, retries: u32) {
         if probe.exit_code == 0 {
             self.status = HealthStatus::Healthy;
             self.failing_streak = 0;
@@ -311,7 +311,11 @@ mod tests {
             retries: Some(7),
             ..ImageHealth::default()
         };
-        let image = DockerConfig { healthcheck: Some(from_image), shell: words(&["/bin/bash", "-ec"]) };
+        let image = DockerConfig {
+            healthcheck: Some(from_image),
+            shell: words(&["/bin/bash", "-ec"]),
+            ..DockerConfig::default()
+        };
 
         let check = complete(None, &image).unwrap();
         assert_eq!(check.test, HealthTest::Command(words(&["/bin/bash", "-ec", "curl localhost"]).unwrap()));
@@ -324,7 +328,7 @@ mod tests {
         assert_eq!(complete(Some(&HealthCheck::new(HealthTest::None)), &image), None);
         assert_eq!(complete(None, &DockerConfig::default()), None);
         let none = ImageHealth { test: words(&["NONE"]), ..ImageHealth::default() };
-        assert_eq!(complete(None, &DockerConfig { healthcheck: Some(none), shell: None }), None);
+        assert_eq!(complete(None, &DockerConfig { healthcheck: Some(none), ..DockerConfig::default() }), None);
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub(super) fn apply(task: &TaskSpec, spec: &mut ContainerSpec) {
 }
 
 /// Returns the host's `resolv.conf`, in which each of the service's DNS settings replaces the host's.
-fn resolv_conf(of_host: &str, dns: &Dns) -> String {
+pub(crate) fn resolv_conf(of_host: &str, dns: &Dns) -> String {
     let is_replaced = |line: &&str| match line.split_whitespace().next() {
         Some("nameserver") => !dns.nameservers.is_empty(),
         Some("search" | "domain") => !dns.search.is_empty(),

@@ -13,4 +13,4 @@ mod syslog;
 pub(crate) use context::LogContext;
 pub use forward::Forwarders;
 pub(super) use forward::forward;
-pub(crate) use options::{DRIVERS, JSON_FILE, LogOptions, parse_size};
+pub(crate) use options::{DRIVERS, JSON_FILE, LogOptions, take_limits};

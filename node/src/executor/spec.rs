@@ -180,6 +180,11 @@ fn signal_or_default(name: Option<&str>) -> i32 {
     number.unwrap_or(nix::sys::signal::Signal::SIGTERM as i32)
 }
 
+/// Parses the number or the name of any signal, including real-time signals.
+pub(crate) fn parse_signal(name: &str) -> Option<i32> {
+    signal(name).or_else(|| real_time_signal(name)).filter(|number| (1..=64).contains(number))
+}
+
 /// Parses a signal number, or a signal name with or without the `SIG` prefix.
 pub(super) fn signal(name: &str) -> Option<i32> {
     let name = name.to_ascii_uppercase();

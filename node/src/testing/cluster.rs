@@ -169,6 +169,7 @@ pub(crate) fn views() -> Views {
         certificates: Default::default(),
         listening: Default::default(),
         host_addresses: Default::default(),
+        containers: Vec::new(),
         plugins: Default::default(),
         plugin_volumes: Default::default(),
         conditions: BTreeMap::new(),

@@ -1,4 +1,4 @@
-//! Handles `/containers`, which presents tasks as containers.
+//! Handles `/containers`, for standalone containers and for the containers of tasks.
 //!
 //! Lists contain only this node's containers. Containers on other nodes can be addressed by name or ID.
 
@@ -8,6 +8,7 @@ mod inspect;
 mod list;
 mod remove;
 mod stats;
+mod target;
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -23,11 +24,12 @@ use crate::api::swarm::tasks;
 use crate::api::{NodeHandle, lookup};
 use crate::tasks::{Details, TaskError, TaskRequest, TaskResponse};
 
-pub(crate) use control::{kill, stop, top, wait};
-pub(crate) use inspect::inspect;
-pub(crate) use list::{list, summaries};
+pub(crate) use control::{kill, stop, stop_options, top, wait};
+pub(crate) use inspect::{inspect, show_health, time};
+pub(crate) use list::{Listed, command_line, list, summaries};
 pub(crate) use remove::{prune, remove};
 pub(crate) use stats::stats;
+pub(crate) use target::{Target, exec_target, target};
 
 /// Returns `true` if a local task's container has started. A task stays in `Starting` until its health check passes,
 /// so an existing health record also shows that the container has started.
@@ -54,11 +56,6 @@ pub(crate) fn spec_of<'a>(views: &'a Views, task: &TaskView) -> Option<&'a TaskS
 /// Returns the named image, if this node has it.
 async fn image_named(node: &NodeHandle, name: &str) -> Option<Image> {
     super::images::find(node, name).await.ok()
-}
-
-/// Finds the task that owns the named container.
-pub(crate) fn find(node: &NodeHandle, text: &str) -> Result<TaskView, ApiError> {
-    lookup::container(&node.views(), node.about.id, text).cloned()
 }
 
 /// Fetches a container's configuration and state from the task's node.

@@ -1,13 +1,13 @@
 //! Handles `/events`, which streams events in Docker's format as one JSON object per line.
 //!
-//! Most events are derived by comparing successive views. Image events come directly from the API handlers. A change
+//! The events of cluster objects are derived by comparing successive views. Local objects publish their own. A change
 //! that is undone between two views, such as a service that is created and immediately removed, produces no event.
 //! Container, image and volume events are local to this node. All other events are cluster-wide.
 
 mod compare;
 mod runs;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,6 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_containers::Runtime;
@@ -29,12 +28,11 @@ use crate::api::NodeHandle;
 use crate::api::http::error::ApiError;
 use crate::api::http::filters::Filters;
 use crate::api::http::params::Params;
+use crate::events::{Event, Events, Kind};
 use crate::executor::oom::{self, OomKills};
 use compare::compare;
 use shoal_api::timestamp::since_epoch;
 
-/// Number of past events kept for requests with `since`.
-const EVENTS_MAX: usize = 1_024;
 const FILTERS: &[&str] = &[
     "type",
     "event",
@@ -50,70 +48,21 @@ const FILTERS: &[&str] = &[
     "label",
 ];
 
-/// The type of object that an event refers to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Container,
-    Image,
-    Service,
-    Node,
-    Network,
-    Secret,
-    Config,
-    Volume,
-}
-
-impl Kind {
-    fn word(self) -> &'static str {
-        match self {
-            Self::Container => "container",
-            Self::Image => "image",
-            Self::Service => "service",
-            Self::Node => "node",
-            Self::Network => "network",
-            Self::Secret => "secret",
-            Self::Config => "config",
-            Self::Volume => "volume",
-        }
-    }
-
-    fn scope(self) -> &'static str {
-        match self {
-            Self::Container | Self::Image | Self::Volume => "local",
-            Self::Service | Self::Node | Self::Network | Self::Secret | Self::Config => "swarm",
-        }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Event {
-    kind: Kind,
-    action: &'static str,
-    id: String,
-    attributes: BTreeMap<String, String>,
-    /// Time since the Unix epoch.
-    at: Duration,
-}
-
 impl Event {
-    fn new(kind: Kind, action: &'static str, id: String, attributes: BTreeMap<String, String>) -> Self {
-        Self { kind, action, id, attributes, at: since_epoch() }
-    }
-
     fn show(&self) -> Value {
         let nanos = u64::try_from(self.at.as_nanos()).unwrap_or(u64::MAX);
         let mut shown = json!({
             "Type": self.kind.word(),
             "Action": self.action,
             "Actor": { "ID": self.id, "Attributes": self.attributes },
-            "scope": self.kind.scope(),
+            "scope": self.scope,
             "time": self.at.as_secs(),
             "timeNano": nanos,
         });
 
         if matches!(self.kind, Kind::Container | Kind::Image) {
             // Old clients read these fields.
-            shown["status"] = self.action.into();
+            shown["status"] = self.action.clone().into();
             shown["id"] = self.id.clone().into();
         }
 
@@ -129,58 +78,20 @@ impl Event {
             (self.kind == kind && (self.id.starts_with(text) || attribute("name") == Some(text))) || other == Some(text)
         };
         let image_of = attribute("image").map(|image| image.split('@').next().unwrap_or(image));
+        let repository_of = image_of.and_then(|image| Some(image.rsplit_once(':')?.0));
         let service_of = attribute("com.docker.swarm.service.name");
 
         filters.any("type", |kind| kind == self.kind.word())
-            && filters.any("event", |action| action == self.action)
-            && filters.any("scope", |scope| scope == self.kind.scope())
+            && filters.any("event", |action| action == self.action || Some(action) == self.action.split(':').next())
+            && filters.any("scope", |scope| scope == self.scope)
             && filters.any("container", |text| named(Kind::Container, text, None))
-            && filters.any("image", |text| named(Kind::Image, text, image_of))
+            && filters.any("image", |text| named(Kind::Image, text, image_of) || repository_of == Some(text))
             && filters.any("service", |text| named(Kind::Service, text, service_of))
             && filters.any("node", |text| named(Kind::Node, text, attribute("com.docker.swarm.node.id")))
             && [Kind::Network, Kind::Secret, Kind::Config, Kind::Volume]
                 .into_iter()
                 .all(|kind| filters.any(kind.word(), |text| named(kind, text, None)))
             && filters.labels("label", attribute)
-    }
-}
-
-/// The recent events and the channel for new events.
-#[derive(Debug)]
-pub struct Events {
-    past: Mutex<VecDeque<Arc<Event>>>,
-    live: broadcast::Sender<Arc<Event>>,
-}
-
-impl Default for Events {
-    fn default() -> Self {
-        Self { past: Mutex::default(), live: broadcast::Sender::new(EVENTS_MAX) }
-    }
-}
-
-impl Events {
-    fn publish(&self, event: Event) {
-        let event = Arc::new(event);
-        let mut past = self.past.lock();
-        if past.len() == EVENTS_MAX {
-            past.pop_front();
-        }
-        past.push_back(Arc::clone(&event));
-        // Sending under the lock gives each subscriber every event exactly once. It fails if there are no subscribers.
-        let _ = self.live.send(event);
-    }
-
-    /// Publishes an image event.
-    pub(crate) fn image(&self, action: &'static str, name: &str) {
-        let attributes = BTreeMap::from([("name".to_owned(), name.to_owned())]);
-        self.publish(Event::new(Kind::Image, action, name.to_owned(), attributes));
-    }
-
-    /// Returns the past events from `since` on, and a receiver for future events.
-    fn subscribe(&self, since: Option<Duration>) -> (Vec<Arc<Event>>, broadcast::Receiver<Arc<Event>>) {
-        let past = self.past.lock();
-        let wanted = |event: &&Arc<Event>| since.is_some_and(|since| event.at >= since);
-        (past.iter().filter(wanted).cloned().collect(), self.live.subscribe())
     }
 }
 

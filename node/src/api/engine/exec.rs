@@ -1,14 +1,14 @@
-//! Handles `/containers/{id}/exec` and `/exec/{id}`, which run commands in a task's container on any node.
+//! Handles `/containers/{id}/exec` and `/exec/{id}`, which run commands in a container or in a task on any node.
 //!
 //! As in Docker, a client creates an exec instance, starts it, and then inspects it for the exit code. The node that
 //! received the request keeps a limited number of instances in memory, and drops each a few minutes after it exits.
 
 mod detach;
+mod host;
 mod instances;
 mod pump;
 
 use std::future::ready;
-use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Body;
@@ -24,14 +24,14 @@ use serde_json::{Value, json};
 use shoal_containers::{ExecSpec, WindowSize};
 use tokio::sync::mpsc;
 
-use super::containers;
 use super::logs::{STDERR, content_type, frame};
+use crate::api::NodeHandle;
 use crate::api::http::body::Parsed;
 use crate::api::http::error::ApiError;
 use crate::api::http::params::{Params, Segment};
-use crate::api::{NodeHandle, lookup};
-use crate::tasks::{ExecRequest, Session, SessionInput, SessionOutput, TaskError, check_access};
+use crate::tasks::{Session, SessionInput, SessionOutput, TaskError};
 pub use detach::Detach;
+use host::ExecHost;
 use instances::Instance;
 pub use instances::Instances;
 pub(crate) use pump::StreamOptions;
@@ -72,10 +72,8 @@ pub(crate) async fn create(
     Segment(id): Segment,
     Parsed(body): Parsed<CreateBody>,
 ) -> Result<Response, ApiError> {
-    let task = lookup::exec_target(&node.views(), node.about.id, &id)?.clone();
-    // Check access now, because Docker clients do not show the reason when the start request fails.
-    check_access(&node.views(), &node.about.id, &task.node)?;
-    containers::check_running(&task)?;
+    let host = ExecHost::find(&node, &id)?;
+    host.check_running(&node)?;
     let detach = Detach::read(body.detach_keys.as_deref())?;
 
     let args = body.cmd.unwrap_or_default();
@@ -92,9 +90,13 @@ pub(crate) async fn create(
         privileged: body.privileged,
     };
 
-    let ask = ExecRequest { task: task.report.id, spec, size: body.console_size.map(window) };
+    let action = format!("exec_create: {}", spec.args.join(" "));
+    let size = body.console_size.map(window);
     let outputs = [body.attach_stdout, body.attach_stderr];
-    let id = node.execs.create(Instance { on: task.node, ask, has_input: body.attach_stdin, outputs, detach })?;
+    let instance = Instance { host: host.clone(), spec, size, has_input: body.attach_stdin, outputs, detach };
+    let id = node.execs.create(instance)?;
+
+    host.emit(&node, &action, &[("execID", id.clone())]);
     Ok((StatusCode::CREATED, Json(json!({ "Id": id }))).into_response())
 }
 
@@ -107,17 +109,15 @@ pub(crate) async fn start(
     let upgrade = take_upgrade(&mut request);
     let Parsed(start) = Parsed::<StartBody>::from_request(request, &()).await?;
     let mut instance = node.execs.take(&id)?;
-    instance.ask.size = start.console_size.map(window).or(instance.ask.size);
+    instance.size = start.console_size.map(window).or(instance.size);
     instance.has_input &= upgrade.is_some() && !start.detach;
 
     let Instance { has_input, outputs, detach, .. } = instance.clone();
     let options =
-        StreamOptions { tty: instance.ask.spec.tty, raw: start.tty, has_input, outputs, detach, keep_session: true };
+        StreamOptions { tty: instance.spec.tty, raw: start.tty, has_input, outputs, detach, keep_session: true };
 
-    let ended = ExitRecorder(Arc::clone(&node.execs), id.clone());
-    if let Some(task) = node.views().task(&instance.ask.task) {
-        containers::check_running(task)?;
-    }
+    let ended = ExitRecorder(node.clone(), id.clone());
+    instance.host.check_running(&node)?;
 
     let started = begin(node, id, instance);
     if start.detach {
@@ -139,11 +139,14 @@ pub(crate) async fn start(
 }
 
 /// Records a command's exit code. If it is dropped first, it records the command as lost.
-struct ExitRecorder(Arc<Instances>, String);
+struct ExitRecorder(NodeHandle, String);
 
 impl ExitRecorder {
     fn with(&self, code: i32) {
-        self.0.ended(&self.1, code);
+        let Self(node, id) = self;
+        if let Some(host) = node.execs.ended(id, code) {
+            host.emit(node, "exec_die", &[("execID", id.clone()), ("exitCode", code.to_string())]);
+        }
     }
 }
 
@@ -155,7 +158,8 @@ impl Drop for ExitRecorder {
 
 /// Starts the process.
 async fn begin(node: NodeHandle, id: String, instance: Instance) -> Result<Session, TaskError> {
-    let session = (node.task_router)(instance.on).exec(instance.ask).await?;
+    instance.host.emit(&node, &format!("exec_start: {}", instance.spec.args.join(" ")), &[("execID", id.clone())]);
+    let session = instance.host.run(&node, instance.spec, instance.size).await?;
     // Sending fails if the process has already exited.
     if let Some(size) = node.execs.runs(&id, session.pid, session.input.clone()) {
         let _ = session.input.send(SessionInput::Resize(size)).await;

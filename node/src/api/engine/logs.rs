@@ -7,6 +7,7 @@
 mod attributes;
 mod follow;
 mod options;
+pub(super) mod standalone;
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -22,7 +23,7 @@ use shoal_cluster::view::TaskView;
 use shoal_cluster::{NodeId, ServiceId, TaskId};
 use tokio::sync::mpsc;
 
-use super::containers;
+use super::containers::{self, Target};
 use crate::api::http::error::ApiError;
 use crate::api::http::params::{Params, Segment};
 use crate::api::{NodeHandle, lookup};
@@ -32,6 +33,9 @@ use options::Options;
 
 /// Maximum number of frame batches queued for the client.
 const WAITING_MAX: usize = 4;
+
+const UNREADABLE: &str = "configured logging driver does not support reading: use a --log-driver other than none, \
+                          without the option cache-disabled";
 
 /// Docker's stream numbers.
 pub(crate) const STDOUT: u8 = 1;
@@ -69,8 +73,10 @@ pub(crate) async fn container(
     params: Params,
 ) -> Result<Response, ApiError> {
     let options = Options::read(&params)?;
-    let task = containers::find(&node, &id)?;
-    of_task(node, &task, options).await
+    match containers::target(&node, &id)? {
+        Target::Task(task) => of_task(node, &task, options).await,
+        Target::Standalone(container) => standalone::answer(&node, &container, options).await,
+    }
 }
 
 async fn of_task(node: NodeHandle, task: &TaskView, options: Options) -> Result<Response, ApiError> {
@@ -85,10 +91,7 @@ async fn of_task(node: NodeHandle, task: &TaskView, options: Options) -> Result<
 
 fn check_readable(container: &ContainerOptions) -> Result<(), ApiError> {
     if LogOptions::parse(container).is_ok_and(|options| options.is_unreadable) {
-        return Err(ApiError::UseInstead(
-            "configured logging driver does not support reading: use a --log-driver other than none, without the \
-             option cache-disabled",
-        ));
+        return Err(ApiError::UseInstead(UNREADABLE));
     }
     Ok(())
 }

@@ -89,23 +89,27 @@ pub(crate) async fn info(State(node): State<NodeHandle>) -> Json<SystemInfo> {
     let about = &node.about;
     let here = || views.tasks.iter().filter(|task| task.node == about.id && containers::was_started(&node, task));
     let count = |count: usize| Some(i64::try_from(count).unwrap_or(i64::MAX));
-    let running = here().filter(|task| !task.report.state.is_final()).count();
+    let records: Vec<_> = node.standalone.list().iter().map(|container| container.record()).collect();
+    let all = here().count() + records.len();
+    let paused = records.iter().filter(|record| record.state.is_paused()).count();
+    let running = here().filter(|task| !task.report.state.is_final()).count()
+        + records.iter().filter(|record| record.state.is_running()).count();
     let own = views.member(&about.id);
     let (os, arch) = platform(&views, &node);
     let warnings = settings::without_effect(&views.settings.verbatim);
 
     Json(SystemInfo {
         id: Some(about.id.to_string()),
-        containers: count(here().count()),
-        containers_running: count(running),
-        containers_paused: Some(0),
-        containers_stopped: count(here().count() - running),
+        containers: count(all),
+        containers_running: count(running - paused),
+        containers_paused: count(paused),
+        containers_stopped: count(all - running),
         images: count(super::images::count(&node).await),
         driver: Some("overlayfs".to_owned()),
         driver_status: Some(Vec::new()),
         docker_root_dir: Some(about.data_dir.display().to_string()),
         plugins: Some(PluginsInfo {
-            network: Some(vec!["overlay".to_owned()]),
+            network: Some(["bridge", "host", "null", "overlay"].map(str::to_owned).to_vec()),
             volume: Some(plugins::drivers(views.plugins.get(&about.id))),
             log: Some(crate::executor::logs::DRIVERS.map(str::to_owned).to_vec()),
             ..PluginsInfo::default()

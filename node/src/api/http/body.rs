@@ -80,7 +80,7 @@ fn to_value(bytes: &[u8]) -> Result<Value, ApiError> {
     serde_json::from_slice(bytes).map_err(malformed)
 }
 
-fn from_value<T: DeserializeOwned>(mut given: Value) -> Result<T, ApiError> {
+pub(crate) fn from_value<T: DeserializeOwned>(mut given: Value) -> Result<T, ApiError> {
     reject_redacted(&mut given)?;
     read_model(given).map_err(malformed)
 }

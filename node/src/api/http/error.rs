@@ -11,6 +11,7 @@ use shoal_cluster::io::TrustError;
 
 use crate::api::swarm::spec::AcceptError;
 use crate::driver::commands::ApplyError;
+use crate::standalone;
 
 /// A request failed. Nothing was changed, unless the message says otherwise.
 #[derive(Debug, thiserror::Error)]
@@ -66,6 +67,9 @@ pub enum ApiError {
     /// The request uses a Docker feature that shoal replaces. The message describes the alternative.
     #[error("{0}")]
     UseInstead(&'static str),
+    /// An operation on a standalone container, a local network or a local volume failed.
+    #[error(transparent)]
+    Standalone(#[from] standalone::Error),
     /// The service spec is invalid or uses an unsupported feature.
     #[error(transparent)]
     Spec(#[from] AcceptError),
@@ -116,6 +120,14 @@ impl ApiError {
             Self::Spec(error) if error.is_unsupported() => StatusCode::NOT_IMPLEMENTED,
             Self::Spec(error) if error.is_missing() => StatusCode::NOT_FOUND,
             Self::Spec(_) => StatusCode::BAD_REQUEST,
+            Self::Standalone(error) => match error {
+                standalone::Error::Invalid(_) => StatusCode::BAD_REQUEST,
+                standalone::Error::Forbidden(_) => StatusCode::FORBIDDEN,
+                standalone::Error::NotFound(_) => StatusCode::NOT_FOUND,
+                standalone::Error::Conflict(_) => StatusCode::CONFLICT,
+                standalone::Error::Unsupported(_) => StatusCode::NOT_IMPLEMENTED,
+                standalone::Error::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            },
             Self::Apply(error) => apply_status(error),
             Self::Internal(_) => StatusCode::INTERNAL_SERVER_ERROR,
         }

@@ -7,27 +7,11 @@ use super::error::ApiError;
 /// A method, a path pattern and a message. In the pattern, `*` matches one or more segments and `?` exactly one.
 type Entry = (&'static str, &'static str, &'static str);
 
-/// Endpoints for which shoal has an alternative, with a message that describes it.
-const ALTERNATIVES: &[Entry] =
-    &[("POST", "/networks/?/connect", NETWORKS), ("POST", "/networks/?/disconnect", NETWORKS)];
-const NETWORKS: &str =
-    "a container uses the networks of its service: run `docker service update` with --network-add or --network-rm";
-
-const BUILD: &str = "build the image with Docker, then push it or run `shoal image load`";
+const BUILD: &str = "set DOCKER_BUILDKIT=0 to use the classic build API";
 /// Unsupported endpoints, with the feature names that users know and what to do instead. The first match applies.
 const UNSUPPORTED: &[(Entry, &str)] = &[
-    (("GET", "/images/search", "docker search"), "search on the registry's website"),
-    (("POST", "/images/*", "docker push"), "nodes fetch images from each other, and `docker save` exports one"),
-    (("*", "/containers/?/attach/ws", "attach by websocket"), "use POST /containers/ID/attach"),
-    (
-        ("*", "/containers/*", "standalone containers (docker run, cp, commit, …)"),
-        "run a service or a job with `shoal service create`, and copy files through `shoal exec`",
-    ),
-    (("PUT", "/volumes/?", "docker volume update"), "use `shoal volume move` or `shoal volume place`"),
+    (("*", "/containers/?/checkpoints", "checkpoints"), "use `docker commit` to save a container's files"),
     (("*", "/plugins/*", "plugins"), "run a volume plugin on the host or as a service"),
-    (("POST", "/build", "docker build"), BUILD),
-    (("POST", "/build/*", "docker build"), BUILD),
-    (("POST", "/commit", "docker commit"), BUILD),
     (("POST", "/session", "docker build with BuildKit"), BUILD),
     (("POST", "/grpc", "docker build with BuildKit"), BUILD),
 ];
@@ -44,10 +28,6 @@ pub(crate) fn refusal(method: &Method, path: &str, otherwise: ApiError) -> ApiEr
         if let Some(name) = path.strip_prefix(&format!("/{kind}s/")).and_then(|rest| rest.strip_suffix("/json")) {
             return ApiError::not_found(kind, name);
         }
-    }
-
-    if let Some((_, _, how)) = ALTERNATIVES.iter().find(fits) {
-        return ApiError::UseInstead(how);
     }
 
     match UNSUPPORTED.iter().find(|(entry, _)| fits(&entry)) {
@@ -77,13 +57,9 @@ mod tests {
     #[test]
     fn unsupported_endpoints_are_named() {
         let text = |method: Method, path| refusal(&method, path, ApiError::NoSuchPath).to_string();
-        let create = text(Method::POST, "/containers/create");
-        assert!(
-            create.starts_with("shoal does not support standalone containers (docker run, cp, commit, …) yet: run")
-        );
+        let session = text(Method::POST, "/session");
+        assert!(session.starts_with("shoal does not support docker build with BuildKit yet: set DOCKER_BUILDKIT=0"));
 
-        let connect = text(Method::POST, "/networks/back/connect");
-        assert!(connect.starts_with("a container uses the networks of its service: run `docker service update"));
         for path in ["/", "", "/containers", "/nope", "/nodes/a/b", "/services//logs", "/buildx"] {
             assert_eq!(text(Method::GET, path), "page not found", "{path}");
         }

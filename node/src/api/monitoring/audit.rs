@@ -141,8 +141,13 @@ pub(super) fn via_dashboard(user: &str) -> String {
 async fn user_of(node: &NodeHandle, peer: Peer) -> String {
     let views = node.views();
     let own = node.about.id;
+    let standalone = Arc::clone(&node.standalone);
     let lookup = move || {
         let Some(cgroups) = peer.container_cgroups() else { return peer.user() };
+        if let Some(container) = standalone.list().iter().find(|container| cgroups.contains(&container.id)) {
+            return format!("container:{}", container.record().name);
+        }
+
         let mut local = views.tasks.iter().filter(|task| task.node == own);
         match local.find(|task| cgroups.contains(&task.report.id.to_string())) {
             Some(task) => format!("task:{}", describe::task_name(&views, task)),

@@ -16,6 +16,7 @@ use shoal_cluster::signer::HashSigner;
 use shoal_cluster::{Command, CommandError, NodeId, Receipt, ServiceId, TaskId, Views};
 use shoal_images::progress::{Progress, Step};
 use shoal_images::registry::Login;
+use shoal_images::registry::Registries;
 use shoal_images::{Digest, ImageStore, Reference};
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -48,19 +49,32 @@ impl TestCluster {
         tokio::spawn(run_commands(publish, requests));
 
         let sources = Arc::new(FakeSources(Arc::clone(&images)));
+        let volumes = Arc::new(Volumes::open(directory.path().join("volumes")).unwrap());
+        let shim = shoal_containers::ShimCommand { exe: "/bin/false".into(), runtime: None };
+        let runtime = shoal_containers::Runtime::open(directory.path().join("runtime"), shim);
+        let parts = crate::standalone::Parts {
+            directory: directory.path().join("standalone"),
+            runtime: futures::executor::block_on(runtime).unwrap(),
+            images: Arc::clone(&images),
+            volumes: Arc::clone(&volumes),
+            events: Arc::default(),
+            socket: directory.path().join("socket"),
+            limits_where_possible: false,
+        };
         let handle = NodeHandle {
             views,
             view_refresh: crate::driver::view_throttle::ViewThrottle::default().view_refresh(),
             commands,
             about: Arc::new(about()),
-            volumes: Arc::new(Volumes::open(directory.path().join("volumes")).unwrap()),
+            volumes,
             health: Arc::new(HealthStates::open(directory.path().join("health")).unwrap()),
             images,
             images_changed: Arc::new(Notify::new()),
             sources,
             task_router: Arc::new(|on| Arc::new(tasks(on))),
             execs: Arc::default(),
-            events: Arc::default(),
+            events: Arc::clone(&parts.events),
+            standalone: crate::standalone::Standalone::open(parts).unwrap(),
             standing: crate::api::MembershipState::Member(mpsc::channel(1).0),
             copies: Arc::default(),
             https: Default::default(),
@@ -99,6 +113,10 @@ fn far(reference: &Reference) -> Result<Digest, PullError> {
 }
 
 impl Sources for FakeSources {
+    fn registries(&self) -> Registries {
+        Registries::new(Default::default()).unwrap()
+    }
+
     fn find(&self, reference: Reference, _: Option<Login>) -> BoxFuture<'static, Result<Found, PullError>> {
         let found = match self.0.resolve(&reference.to_string()) {
             Some(here) => Ok((here, Some("may be older".to_owned()))),

@@ -170,7 +170,7 @@ async fn docker_cli_manages_networks_secrets_configs() {
 
         let is_old = docker.is_old().await;
         for (line, part) in [
-            ("network create -d macvlan x", "network drivers other than overlay (Driver) yet"),
+            ("network create -d macvlan x", "network drivers other than bridge and overlay (Driver) yet"),
             ("network create -d overlay --ipam-driver other x", "--ipam-driver"),
             ("network create -d overlay a/b", "not a valid name"),
             ("network rm shoal", "pre-defined"),
@@ -339,7 +339,7 @@ async fn docker_cli_manages_services() {
             ("service create -d --name x --secret nowhere far:1", "secret not found: nowhere"),
             ("service create -d --name x --replicas 200000 far:1", "200000 replicas"),
             ("service rollback web", "does not have a previous spec"),
-            ("pause web.1", "standalone containers"),
+            ("pause web.1", "this container is a task"),
             ("run far:1", "containers"),
             ("swarm init", "This node is already part of a swarm"),
             ("swarm join --token a 10.0.0.1:2377", "This node is already part of a swarm"),

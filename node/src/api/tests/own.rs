@@ -208,7 +208,10 @@ async fn stack_lifecycle() {
 
         // Without `-d`, the command waits for the services. They have no desired tasks here, so it returns.
         cli.succeeds("shoal stack deploy -c DIR/shop.yml --prune shop").await;
-        assert_eq!(names(&cli.get("/networks").await, "/Name"), ["shop_default", "host", "shoal", "ingress"]);
+        assert_eq!(
+            names(&cli.get("/networks").await, "/Name"),
+            ["shop_default", "host", "shoal", "ingress", "bridge", "none"]
+        );
 
         for gone in ["/services/shop_web", "/secrets/shop_key", "/configs/shop_conf"] {
             assert_eq!(cli.get(gone).await["ID"], Value::Null, "{gone}");
@@ -218,7 +221,7 @@ async fn stack_lifecycle() {
             cli.succeeds(&format!("shoal stack {line}")).await;
         }
         assert_eq!(cli.get("/services/shop_db").await["ID"], Value::Null);
-        assert_eq!(names(&cli.get("/networks").await, "/Name"), ["host", "shoal", "ingress"]);
+        assert_eq!(names(&cli.get("/networks").await, "/Name"), ["host", "shoal", "ingress", "bridge", "none"]);
     })
     .await;
 }
@@ -231,7 +234,7 @@ async fn stack_deploy_checks_before_changing() {
         cli.write("key", "x");
         cli.succeeds("shoal secret create shop_key DIR/key").await;
         cli.fails_with("shoal stack deploy -c DIR/shop.yml -d shop", "belongs to no stack").await;
-        assert_eq!(names(&cli.get("/networks").await, "/Name"), ["host", "shoal", "ingress"]);
+        assert_eq!(names(&cli.get("/networks").await, "/Name"), ["host", "shoal", "ingress", "bridge", "none"]);
 
         cli.write(
             "shop.yml",

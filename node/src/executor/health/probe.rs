@@ -44,7 +44,7 @@ pub(super) async fn run(runtime: &Runtime, order: &TaskOrder, check: &HealthChec
     let limit = Duration::from_millis(check.timeout_ms.unwrap_or(INTERVAL_MS));
 
     let (exit_code, output) = match &check.test {
-        HealthTest::Command(command) => exec(runtime, order, command, limit).await,
+        HealthTest::Command(command) => exec(runtime, &order.id.to_string(), command, limit).await,
         HealthTest::Http { port, path } => probe_addresses(order, *port, Some(path), limit).await,
         HealthTest::Tcp { port } => probe_addresses(order, *port, None, limit).await,
         // `health::complete` has already replaced these variants.
@@ -56,11 +56,17 @@ pub(super) async fn run(runtime: &Runtime, order: &TaskOrder, check: &HealthChec
     Probe { started_at_ms, ended_at_ms: now_ms(), exit_code, output: truncate(output) }
 }
 
+/// Probes the container with this ID by running a command in it.
+pub async fn probe_command(runtime: &Runtime, id: &str, command: &[String], limit: Duration) -> Probe {
+    let started_at_ms = now_ms();
+    let (exit_code, output) = exec(runtime, id, command, limit).await;
+    Probe { started_at_ms, ended_at_ms: now_ms(), exit_code, output: truncate(output) }
+}
+
 /// Runs a command in the container and kills it if it exceeds the timeout.
-async fn exec(runtime: &Runtime, order: &TaskOrder, command: &[String], limit: Duration) -> (i32, String) {
-    let key = order.id.to_string();
+async fn exec(runtime: &Runtime, key: &str, command: &[String], limit: Duration) -> (i32, String) {
     let spec = ExecSpec { args: command.to_vec(), ..ExecSpec::default() };
-    let mut exec = match runtime.exec(&key, &spec, None).await {
+    let mut exec = match runtime.exec(key, &spec, None).await {
         Ok(exec) => exec,
         Err(error) => return (NO_EXIT_CODE, chain(&error)),
     };
@@ -70,7 +76,7 @@ async fn exec(runtime: &Runtime, order: &TaskOrder, command: &[String], limit: D
     let code = match ended {
         Ok(code) => code,
         Err(_) => {
-            if let Err(error) = runtime.signal_exec(&key, exec.pid, nix::sys::signal::Signal::SIGKILL as i32).await {
+            if let Err(error) = runtime.signal_exec(key, exec.pid, nix::sys::signal::Signal::SIGKILL as i32).await {
                 tracing::debug!(task = key, error = chain(&error), "cannot kill a health check");
             }
             let _ = timeout(KILL_TIMEOUT, exec.exit()).await;

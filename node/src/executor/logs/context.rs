@@ -43,7 +43,7 @@ impl LogContext {
     /// Adds the tag and the attributes, and stores the result in `spec` if the options need it.
     ///
     /// `labels` are the labels that the container would have in Docker.
-    pub(in crate::executor) fn store(
+    pub(crate) fn store(
         mut self,
         options: &LogOptions,
         labels: &BTreeMap<String, String>,

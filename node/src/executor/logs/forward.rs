@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use shoal_cluster::{TaskId, TaskOrder};
+use shoal_cluster::TaskOrder;
 use shoal_containers::Runtime;
 use shoal_containers::log::{LogLine, LogQuery};
 use tokio::task::JoinHandle;
@@ -28,7 +28,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The background tasks that forward logs.
 #[derive(Debug, Default)]
-pub struct Forwarders(Mutex<HashMap<TaskId, (CancellationToken, JoinHandle<()>)>>);
+pub struct Forwarders(Mutex<HashMap<String, (CancellationToken, JoinHandle<()>)>>);
 
 /// The last line that was sent.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -55,30 +55,41 @@ struct Forwarder {
 /// Starts to forward the log of a task's container, if its log driver has a server.
 pub(in crate::executor) fn forward(executor: &Executor, order: &TaskOrder) {
     let id = order.id.to_string();
-    let Ok(LogOptions { server: Some(server), .. }) = LogOptions::parse(&order.spec.container) else { return };
-    let Some(container) = executor.runtime.status(&id) else { return };
-
-    let closing = CancellationToken::new();
-    let forwarder = Forwarder {
-        runtime: executor.runtime.clone(),
-        id: id.clone(),
-        server,
-        context: LogContext::of(&container.labels),
-        hostname: crate::sys::host::hostname(),
-        connection: None,
-        closing: closing.clone(),
-    };
-    let running = tokio::spawn(async move {
-        if let Err(error) = forwarder.run().await {
-            tracing::warn!(task = id, error = chain(&error), "the rest of a task's log was not sent to its server");
-        }
-    });
-    executor.forwarders.0.lock().insert(order.id, (closing, running));
+    let is_complete = || executor.runtime.log_position(&id).is_some_and(|position: Position| position.is_end);
+    if let Ok(options @ LogOptions { server: Some(_), .. }) = LogOptions::parse(&order.spec.container)
+        && !is_complete()
+    {
+        executor.forwarders.start(&executor.runtime, &id, options);
+    }
 }
 
 impl Forwarders {
+    /// Forwards the lines of a container that have not been sent yet, if its log driver has a server.
+    pub(crate) fn start(&self, runtime: &Runtime, id: &str, options: LogOptions) {
+        let Some(server) = options.server else { return };
+        let Some(container) = runtime.status(id) else { return };
+
+        let closing = CancellationToken::new();
+        let forwarder = Forwarder {
+            runtime: runtime.clone(),
+            id: id.to_owned(),
+            server,
+            context: LogContext::of(&container.labels),
+            hostname: crate::sys::host::hostname(),
+            connection: None,
+            closing: closing.clone(),
+        };
+        let running = tokio::spawn(async move {
+            if let Err(error) = forwarder.run().await {
+                let error = chain(&error);
+                tracing::warn!(task = container.id, error, "the rest of a task's log was not sent to its server");
+            }
+        });
+        self.0.lock().insert(id.to_owned(), (closing, running));
+    }
+
     /// Gives a task's forwarder a short time to finish. Call this before the container is removed.
-    pub(in crate::executor) async fn flush(&self, task: &TaskId) {
+    pub(crate) async fn flush(&self, task: &str) {
         let Some((closing, mut running)) = self.0.lock().remove(task) else { return };
         closing.cancel();
         if timeout(FLUSH_TIMEOUT, &mut running).await.is_err() {
@@ -91,10 +102,6 @@ impl Forwarders {
 impl Forwarder {
     async fn run(mut self) -> io::Result<()> {
         let mut position: Position = self.runtime.log_position(&self.id).unwrap_or_default();
-        if position.is_end {
-            return Ok(());
-        }
-
         let mut already_sent = position.clone();
         let query = LogQuery { follow: true, ..LogQuery::default() };
         let mut log = self.runtime.logs(&self.id, query).await.map_err(io::Error::other)?;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use regex::Regex;
-use shoal_cluster::intent::model::service::container::ContainerOptions;
+use shoal_cluster::intent::model::service::container::{ContainerOptions, Log};
+use shoal_cluster::intent::model::service::runtime::LogDriver;
 use shoal_containers::{LogLimits, LogStorage};
 
 use super::syslog::Syslog;
@@ -46,6 +47,13 @@ pub(super) struct Selection {
 pub(super) struct Unread(BTreeMap<String, String>);
 
 impl LogOptions {
+    /// Parses a driver and its options as Docker's API has them.
+    pub(crate) fn of_driver(name: &str, mut options: BTreeMap<String, String>) -> Result<Self, String> {
+        let log = Some(take_limits(name, &mut options)?);
+        let log_driver = Some(LogDriver { name: name.to_owned(), options });
+        Self::parse(&ContainerOptions { log, log_driver, ..ContainerOptions::default() })
+    }
+
     pub(crate) fn parse(container: &ContainerOptions) -> Result<Self, String> {
         let driver = container.log_driver.as_ref();
         let name = driver.map_or(JSON_FILE, |driver| &driver.name);
@@ -97,6 +105,20 @@ impl LogOptions {
     pub(crate) fn has_attributes(&self) -> bool {
         self.tag.is_some() || !self.labels.is_empty() || !self.env.is_empty()
     }
+}
+
+/// Removes the rotation limits from the options of a driver that writes files, and returns them.
+pub(crate) fn take_limits(driver: &str, options: &mut BTreeMap<String, String>) -> Result<Log, String> {
+    if !matches!(driver, JSON_FILE | "local") {
+        return Ok(Log::default());
+    }
+
+    let size = |text: String| parse_size(&text).ok_or("max-size: expected a size like 10m");
+    let count = |text: String| text.parse().map_err(|_| "max-file: expected a number");
+    Ok(Log {
+        file_bytes_max: options.remove("max-size").map(size).transpose()?,
+        files_max: options.remove("max-file").map(count).transpose()?,
+    })
 }
 
 fn file_limits(driver: &str, container: &ContainerOptions) -> LogLimits {

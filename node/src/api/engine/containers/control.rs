@@ -1,4 +1,4 @@
-//! Handles `kill`, `stop`, `wait` and `top` for a task's container.
+//! Handles `kill`, `stop`, `wait` and `top`.
 //!
 //! As in Swarm, the service's restart policy decides whether a stopped task is replaced.
 
@@ -18,17 +18,20 @@ use shoal_cluster::view::TaskView;
 use shoal_containers::{ContainerProcess, Exit};
 use tokio::time::timeout;
 
-use super::{ask, find, unexpected};
+use super::{Target, ask, target, unexpected};
 use crate::api::NodeHandle;
+use crate::api::engine::standalone::{complete, top};
 use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::http::params::{Params, Segment};
+use crate::executor::parse_signal;
+use crate::standalone::{StopOptions, WaitCondition};
 use crate::tasks::{TaskRequest, TaskResponse};
 
 const KILL: i32 = Signal::SIGKILL as i32;
 /// Timeout for a container's exit to appear in this node's views.
 const REPORT_MAX: Duration = Duration::from_secs(2);
-/// The highest signal number, including real-time signals.
-const SIGNAL_MAX: i32 = 64;
+/// The default options of `docker top`.
+const PS_OPTIONS: &str = "-ef";
 /// If `wait` has a result within this time, the response is not streamed and can carry an error status.
 const IMMEDIATE_MAX: Duration = Duration::from_millis(50);
 /// The exit status of a container whose node was lost.
@@ -43,11 +46,12 @@ pub(crate) async fn kill(
     params: Params,
 ) -> Result<StatusCode, ApiError> {
     let signal = signal(&params)?.unwrap_or(KILL);
-    let task = find(&node, &id)?;
-    if signal == KILL {
-        kill_and_wait(&node, &task).await?;
-    } else {
-        ask(&node, &task, TaskRequest::Signal(signal)).await?;
+    match target(&node, &id)? {
+        Target::Task(task) if signal == KILL => kill_and_wait(&node, &task).await?,
+        Target::Task(task) => drop(ask(&node, &task, TaskRequest::Signal(signal)).await?),
+        Target::Standalone(container) => {
+            complete(&node, |all| async move { all.kill(&container, Some(signal)).await }).await?;
+        }
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -75,14 +79,17 @@ pub(crate) async fn stop(
     Segment(id): Segment,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    let grace_s = match params.text("t") {
-        None => None,
-        Some("-1") => Some(UNLIMITED_GRACE_S),
-        Some(_) => Some(params.number("t")?),
+    let options = stop_options(&params)?;
+    let task = match target(&node, &id)? {
+        Target::Task(task) => task,
+        Target::Standalone(container) => {
+            let was_running = complete(&node, |all| async move { all.stop(&container, options).await }).await?;
+            return Ok(if was_running { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED });
+        }
     };
 
-    let request = TaskRequest::Stop { signal: signal(&params)?, grace_ms: grace_s.map(|s| s.saturating_mul(1_000)) };
-    let task = find(&node, &id)?;
+    let grace_s = options.timeout_s.map(|seconds| u64::try_from(seconds).unwrap_or(UNLIMITED_GRACE_S));
+    let request = TaskRequest::Stop { signal: options.signal, grace_ms: grace_s.map(|s| s.saturating_mul(1_000)) };
     if task.report.state.is_final() {
         return Ok(StatusCode::NOT_MODIFIED);
     }
@@ -99,28 +106,38 @@ pub(crate) async fn wait(
     Segment(id): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
-    if let Some(condition) = params.text("condition").filter(|condition| *condition != "not-running") {
-        return Err(ApiError::not_supported(
-            format!("waiting until a container is {}", abbreviate(condition)),
-            "use the condition not-running",
-        ));
+    let condition = match params.text("condition") {
+        None | Some("not-running") => WaitCondition::NotRunning,
+        Some("next-exit") => WaitCondition::NextExit,
+        Some("removed") => WaitCondition::Removed,
+        Some(other) => return Err(ApiError::BadRequest(format!("invalid condition: {:?}", abbreviate(other)))),
+    };
+
+    let task = match target(&node, &id)? {
+        Target::Task(task) => task,
+        Target::Standalone(container) => {
+            return Ok(later(container.wait(condition).map(|ending| wait_response(ending.exit_code, ending.error))));
+        }
+    };
+    if condition == WaitCondition::Removed {
+        return Err(ApiError::not_supported("waiting until a task is removed", "use the condition not-running"));
     }
 
-    let task = find(&node, &id)?;
     let mut exit = async move { ended(ask(&node, &task, TaskRequest::Wait).await?) }.boxed();
     if let Ok(exit) = timeout(IMMEDIATE_MAX, &mut exit).await {
         return Ok(Json(wait_response(exit?.code, None)).into_response());
     }
 
-    let body = async move {
-        let body = match exit.await {
-            Ok(exit) => wait_response(exit.code, None),
-            Err(error) => wait_response(EXIT_CODE_UNKNOWN, Some(error.to_string())),
-        };
-        Ok::<_, Infallible>(Bytes::from(body.to_string()))
-    };
+    Ok(later(exit.map(|exit| match exit {
+        Ok(exit) => wait_response(exit.code, None),
+        Err(error) => wait_response(EXIT_CODE_UNKNOWN, Some(error.to_string())),
+    })))
+}
 
-    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(body.into_stream())).into_response())
+/// Returns a response whose headers are sent before its body is ready.
+fn later(body: impl Future<Output = Value> + Send + 'static) -> Response {
+    let body = body.map(|body| Ok::<_, Infallible>(Bytes::from(body.to_string())));
+    ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(body.into_stream())).into_response()
 }
 
 /// Builds the response body of `wait`. `error` explains why the exit code is unknown.
@@ -137,23 +154,38 @@ pub(crate) async fn top(
     Segment(id): Segment,
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
-    if let Some(wanted) = params.text("ps_args").filter(|wanted| *wanted != "-ef") {
-        return Err(ApiError::not_supported(
-            format!("docker top with ps options ({})", abbreviate(wanted)),
-            "omit them, or run ps with `docker exec`",
-        ));
-    }
+    let options = params.text("ps_args").unwrap_or(PS_OPTIONS);
+    let unsupported = |instead| {
+        let feature = format!("docker top with ps options ({})", abbreviate(options));
+        if options == PS_OPTIONS { Ok(()) } else { Err(ApiError::not_supported(feature, instead)) }
+    };
 
-    let task = find(&node, &id)?;
-    match ask(&node, &task, TaskRequest::Processes).await? {
-        TaskResponse::Processes(processes) => Ok(Json(json!({
-            "Titles": ["UID", "PID", "PPID", "RSS", "TIME", "CMD"],
-            "Processes": processes.iter().map(row).collect::<Vec<_>>(),
-        }))),
-        TaskResponse::Details(_) | TaskResponse::Sample(_) | TaskResponse::Done | TaskResponse::Ended(_) => {
-            Err(unexpected())
+    let processes = match target(&node, &id)? {
+        Target::Task(task) => {
+            unsupported("omit them, or run ps with `docker exec`")?;
+            let TaskResponse::Processes(processes) = ask(&node, &task, TaskRequest::Processes).await? else {
+                return Err(unexpected());
+            };
+            processes
         }
-    }
+        Target::Standalone(container) => {
+            container.check_running()?;
+            let processes = node.standalone.runtime.processes(&container.id).await;
+            let processes = processes.map_err(|error| ApiError::internal(&error))?;
+            node.standalone.emit(&container, "top");
+
+            if let Some(table) = top::with_ps(&processes, options).await? {
+                return Ok(Json(table));
+            }
+            unsupported("omit them, or install ps (procps) on the host")?;
+            processes
+        }
+    };
+
+    Ok(Json(json!({
+        "Titles": ["UID", "PID", "PPID", "RSS", "TIME", "CMD"],
+        "Processes": processes.iter().map(row).collect::<Vec<_>>(),
+    })))
 }
 
 fn row(process: &ContainerProcess) -> [String; 6] {
@@ -177,13 +209,18 @@ fn ended(answer: TaskResponse) -> Result<Exit, ApiError> {
     }
 }
 
+/// Parses the parameters of `stop` and `restart`.
+pub(crate) fn stop_options(params: &Params) -> Result<StopOptions, ApiError> {
+    let timeout_s = match params.bound("t")? {
+        Some(seconds) => Some(i64::try_from(seconds).unwrap_or(i64::MAX)),
+        None => params.text("t").map(|_| -1),
+    };
+    Ok(StopOptions { signal: signal(params)?, timeout_s })
+}
+
 /// Parses the `signal` parameter: a number, or a name with or without `SIG`.
 fn signal(params: &Params) -> Result<Option<i32>, ApiError> {
     let Some(text) = params.text("signal") else { return Ok(None) };
-    let upper = text.to_ascii_uppercase();
-    let name = if upper.starts_with("SIG") { upper } else { format!("SIG{upper}") };
-    let number = text.parse().ok().filter(|number| (1..=SIGNAL_MAX).contains(number));
-    let number = number.or_else(|| name.parse::<Signal>().ok().map(|signal| signal as i32));
     let wrong = || ApiError::BadRequest(format!("invalid signal: {}", abbreviate(text)));
-    number.map(Some).ok_or_else(wrong)
+    parse_signal(text).map(Some).ok_or_else(wrong)
 }

@@ -2,17 +2,15 @@
 
 use std::ops::RangeInclusive;
 
-use shoal_cluster::Views;
+use serde_json::Value;
 use shoal_images::Image;
 
-use super::inspect::mount;
-use super::list::{Container, Port};
-use super::{find, image_named, labels};
-use crate::api::engine::attachments;
+use super::{Listed, image_named, target};
+use crate::api::NodeHandle;
 use crate::api::http::error::ApiError;
-use crate::api::http::filters::{Filters, in_map};
+use crate::api::http::filters::Filters;
 use crate::api::http::params::Params;
-use crate::api::{NodeHandle, lookup};
+use crate::executor::health::HealthStatus;
 
 const FILTERS: &[&str] = &[
     "ancestor",
@@ -38,12 +36,12 @@ pub(super) struct ContainerFilter {
     filters: Filters,
     named: Box<dyn Fn(&str) -> bool + Send + Sync>,
     ancestors: Vec<Image>,
-    before: Option<(u64, [u8; 16])>,
-    since: Option<(u64, [u8; 16])>,
+    before: Option<(u64, String)>,
+    since: Option<(u64, String)>,
 }
 
 impl ContainerFilter {
-    pub(super) async fn read(node: &NodeHandle, params: &Params, all: &[Container<'_>]) -> Result<Self, ApiError> {
+    pub(super) async fn read(node: &NodeHandle, params: &Params, all: &[Listed<'_>]) -> Result<Self, ApiError> {
         let filters = Filters::read(params, FILTERS)?;
         filters.check("status", |state| STATES.contains(&state))?;
         filters.check("exited", |code| code.parse::<i32>().is_ok())?;
@@ -60,9 +58,9 @@ impl ContainerFilter {
         }
 
         let order_of = |text: &str| {
-            let id = find(node, text)?.report.id;
-            let here = all.iter().find(|container| container.task.report.id == id);
-            here.map(Container::order).ok_or_else(|| ApiError::not_found("container", text))
+            let id = target(node, text)?.id();
+            let here = all.iter().find(|container| container.order.1 == id);
+            here.map(|container| container.order.clone()).ok_or_else(|| ApiError::not_found("container", text))
         };
 
         let bound = |name| filters.values(name).next().or(params.text(name)).map(order_of).transpose();
@@ -76,49 +74,43 @@ impl ContainerFilter {
         self.filters.has("status")
     }
 
-    pub(super) fn matches(&self, views: &Views, container: &Container<'_>) -> bool {
-        let Container { task, details, image } = container;
+    pub(super) fn matches(&self, container: &Listed<'_>) -> bool {
+        let Listed { summary, order, .. } = container;
         let filters = &self.filters;
-        let name = lookup::container_name(views, task);
+        let list = |field: &str| summary[field].as_array().into_iter().flatten();
 
-        let has_port = |text: &str, number: fn(&Port) -> Option<i64>| {
+        let has_port = |text: &str, field: &str| {
             let Some((numbers, protocol)) = port_range(text) else { return false };
-            let fits = |port: &Port| port.0 == protocol && number(port).is_some_and(|number| numbers.contains(&number));
-            container.runs() && container.ports(views).iter().any(fits)
+            let is_in_range = |port: &Value| port[field].as_i64().is_some_and(|number| numbers.contains(&number));
+            list("Ports").any(|port| port["Type"] == protocol && is_in_range(port))
         };
 
         let is_on = |text: &str| {
-            let has_id =
-                |endpoint: &serde_json::Value| endpoint["NetworkID"].as_str().is_some_and(|id| id.starts_with(text));
-            attachments::of_container(views, task).iter().any(|(name, endpoint)| name == text || has_id(endpoint))
+            let has_id = |endpoint: &Value| endpoint["NetworkID"].as_str().is_some_and(|id| id.starts_with(text));
+            let mut networks = summary["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
+            networks.any(|(name, endpoint)| name == text || has_id(endpoint))
         };
 
-        let mounts = |text: &str| {
-            details
-                .spec
-                .mounts
-                .iter()
-                .map(mount)
-                .any(|one| ["Name", "Source", "Destination"].iter().any(|key| one[key] == text))
-        };
-
+        let mounts =
+            |text: &str| list("Mounts").any(|one| ["Name", "Source", "Destination"].iter().any(|key| one[key] == text));
+        let is_named = |name: &str| (self.named)(name) || (self.named)(name.trim_start_matches('/'));
         let descends = |image: &Image| self.ancestors.iter().any(|ancestor| is_built_on(image, ancestor));
-        filters.any("id", |prefix| container.id().starts_with(prefix))
-            && ((self.named)(&name) || (self.named)(&format!("/{name}")))
-            && filters.any("status", |state| state == container.state())
-            && filters.any("exited", |code| code.parse().ok() == container.exit_code())
-            && filters
-                .any("health", |word| word == details.health.as_ref().map_or("none", |health| health.status.word()))
-            && filters.any("is-task", |task| matches!(task, "1" | "true"))
+
+        filters.any("id", |prefix| order.1.starts_with(prefix))
+            && summary["Names"][0].as_str().is_some_and(is_named)
+            && filters.any("status", |state| summary["State"] == state)
+            && filters.any("exited", |code| code.parse().ok() == container.exit_code)
+            && filters.any("health", |word| word == container.health.map_or("none", HealthStatus::word))
+            && filters.any("is-task", |task| matches!(task, "1" | "true") == container.is_task)
             && filters.any("isolation", |isolation| isolation == "default")
-            && filters.any("ancestor", |_| image.as_deref().is_some_and(descends))
-            && filters.any("expose", |text| has_port(text, |port| Some(port.1)))
-            && filters.any("publish", |text| has_port(text, |port| port.2))
+            && filters.any("ancestor", |_| container.image.is_some_and(descends))
+            && filters.any("expose", |text| has_port(text, "PrivatePort"))
+            && filters.any("publish", |text| has_port(text, "PublicPort"))
             && filters.any("network", is_on)
             && filters.any("volume", mounts)
-            && (!filters.has("label") || filters.labels("label", in_map(&labels(views, task))))
-            && self.before.is_none_or(|before| container.order() < before)
-            && self.since.is_none_or(|since| container.order() > since)
+            && filters.labels("label", |name| summary["Labels"][name].as_str())
+            && self.before.as_ref().is_none_or(|before| order < before)
+            && self.since.as_ref().is_none_or(|since| order > since)
     }
 }
 

@@ -13,10 +13,10 @@ use shoal_cluster::view::TaskView;
 use shoal_containers::{ContainerSpec, Mount, MountSource};
 
 use super::list::{Container, Port};
-use super::{ask, details, find, image_named, labels, spec_of};
-use crate::api::engine::{attachments, volumes};
+use super::{Target, ask, details, image_named, labels, spec_of, target};
+use crate::api::engine::{attachments, standalone, volumes};
 use crate::api::http::error::ApiError;
-use crate::api::http::params::Segment;
+use crate::api::http::params::{Params, Segment};
 use crate::api::swarm::spec::answer;
 use crate::api::swarm::spec::{image_text, security_options, show_log};
 use crate::api::swarm::tasks;
@@ -30,9 +30,25 @@ const NEVER: &str = "0001-01-01T00:00:00Z";
 /// How long to wait for the counters of a container whose shim does not respond.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// `GET /containers/{id}/json`
-pub(crate) async fn inspect(State(node): State<NodeHandle>, Segment(id): Segment) -> Result<Json<Value>, ApiError> {
-    let task = find(&node, &id)?;
+/// `GET /containers/{id}/json?size`
+pub(crate) async fn inspect(
+    State(node): State<NodeHandle>,
+    Segment(id): Segment,
+    params: Params,
+) -> Result<Json<Value>, ApiError> {
+    let container = match target(&node, &id)? {
+        Target::Task(task) => return of_task(node, task).await,
+        Target::Standalone(container) => container,
+    };
+
+    let mut shown = standalone::show::inspect(&node, &container);
+    if params.flag("size") {
+        standalone::show::listed(&node, &container).add_sizes(&mut shown).await;
+    }
+    Ok(Json(shown))
+}
+
+async fn of_task(node: NodeHandle, task: TaskView) -> Result<Json<Value>, ApiError> {
     let details = details(&node, &task).await?;
     let views = node.views();
     let name = spec_of(&views, &task).map(|spec| image_text(&spec.image)).unwrap_or_default();
@@ -156,7 +172,7 @@ fn state(details: &Details) -> Value {
 }
 
 /// Shows the latest health probes. Docker's limits are applied again, because the data can come from another node.
-fn show_health(health: &Health) -> Value {
+pub(crate) fn show_health(health: &Health) -> Value {
     let probe = |probe: &Probe| {
         json!({
             "Start": time(probe.started_at_ms),
@@ -174,7 +190,7 @@ fn show_health(health: &Health) -> Value {
     })
 }
 
-fn time(ms: u64) -> String {
+pub(crate) fn time(ms: u64) -> String {
     if ms == 0 { NEVER.to_owned() } else { rfc3339(ms) }
 }
 

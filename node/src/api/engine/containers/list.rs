@@ -1,7 +1,7 @@
 //! Handles `GET /containers/json`, which lists this node's containers.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,18 +21,46 @@ use super::filter::ContainerFilter;
 use super::inspect::mount;
 use super::{details, image_named, labels, spec_of, was_started};
 use crate::api::engine::attachments;
+use crate::api::engine::standalone::show;
 use crate::api::http::error::ApiError;
 use crate::api::http::params::Params;
 use crate::api::swarm::ports;
 use crate::api::swarm::spec::image_text;
 use crate::api::{NodeHandle, lookup};
 use crate::executor::CONTAINERS;
+use crate::executor::health::HealthStatus;
 use crate::tasks::Details;
 use shoal_api::timestamp::now_ms;
 use shoal_api::units::duration;
 
 /// Limits concurrent list requests, because each holds all containers in memory while it waits for the disk.
 static LISTS: Semaphore = Semaphore::const_new(2);
+
+/// An entry of the list, for either kind of container.
+pub(crate) struct Listed<'a> {
+    pub(crate) summary: Value,
+    /// The creation time and the ID.
+    pub(crate) order: (u64, String),
+    pub(crate) is_task: bool,
+    pub(crate) is_running: bool,
+    pub(crate) exit_code: Option<i32>,
+    pub(crate) health: Option<HealthStatus>,
+    pub(crate) image: Option<&'a Image>,
+    pub(crate) writable_layer: PathBuf,
+}
+
+impl Listed<'_> {
+    pub(super) async fn written_bytes(&self) -> u64 {
+        let written = self.writable_layer.clone();
+        tokio::task::spawn_blocking(move || tree_bytes(&written)).await.unwrap_or_default()
+    }
+
+    pub(super) async fn add_sizes(&self, shown: &mut Value) {
+        let bytes = self.written_bytes().await;
+        shown["SizeRw"] = bytes.into();
+        shown["SizeRootFs"] = (bytes + self.image.map_or(0, |image| image.size_bytes)).into();
+    }
+}
 
 /// A local container with its task and image.
 pub(super) struct Container<'a> {
@@ -54,20 +82,22 @@ pub(crate) async fn summaries(node: &NodeHandle, params: &Params, sized: bool) -
     let limit = params.bound("limit")?.filter(|limit| *limit > 0);
     let _permit = LISTS.acquire().await;
     let views = node.views();
-    let containers = all(node, &views).await?;
+    let tasks = all(node, &views).await?;
+    let standalone = node.standalone.list();
+    let mut containers: Vec<Listed<'_>> = tasks.iter().map(|task| task.listed(node, &views)).collect();
+    containers.extend(standalone.iter().map(|container| show::listed(node, container)));
+    containers.sort_by(|one, other| other.order.cmp(&one.order));
+
     let filter = ContainerFilter::read(node, params, &containers).await?;
     let ended_too = params.flag("all") || limit.is_some() || filter.asks_for_states();
-    let chosen = containers.iter().filter(|one| (ended_too || one.runs()) && filter.matches(&views, one));
-    let limit = limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX);
-    let chosen: Vec<_> = chosen.take(limit).collect();
+    containers.retain(|one| (ended_too || one.is_running) && filter.matches(one));
+    containers.truncate(limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX));
 
     let mut shown = Vec::new();
-    for container in chosen {
-        let mut summary = container.summary(&views);
+    for mut container in containers {
+        let mut summary = container.summary.take();
         if sized {
-            let bytes = container.written_bytes(node).await;
-            summary["SizeRw"] = bytes.into();
-            summary["SizeRootFs"] = (bytes + container.image.as_ref().map_or(0, |image| image.size_bytes)).into();
+            container.add_sizes(&mut summary).await;
         }
         shown.push(summary);
     }
@@ -75,7 +105,13 @@ pub(crate) async fn summaries(node: &NodeHandle, params: &Params, sized: bool) -
     Ok(shown)
 }
 
-/// Returns all containers on this node, newest first.
+/// Formats a command for `docker ps`.
+pub(crate) fn command_line(words: &[String]) -> String {
+    let quoted = |word: &String| if word.contains(' ') { format!("'{word}'") } else { word.clone() };
+    words.iter().map(quoted).collect::<Vec<_>>().join(" ")
+}
+
+/// Returns the containers of this node's tasks.
 pub(super) async fn all<'a>(node: &NodeHandle, views: &'a Views) -> Result<Vec<Container<'a>>, ApiError> {
     let mut containers = Vec::new();
     let mut images = BTreeMap::new();
@@ -100,7 +136,6 @@ pub(super) async fn all<'a>(node: &NodeHandle, views: &'a Views) -> Result<Vec<C
         containers.push(Container { task, details, image: images[&name].clone() });
     }
 
-    containers.sort_by_key(|container| Reverse(container.order()));
     Ok(containers)
 }
 
@@ -123,11 +158,6 @@ impl Container<'_> {
 
     pub(super) fn created_ms(&self) -> u64 {
         Some(self.details.started_at_ms).filter(|ms| *ms > 0).unwrap_or(self.task.report.since_ms)
-    }
-
-    /// Returns a key that sorts containers by creation time.
-    pub(super) fn order(&self) -> (u64, [u8; 16]) {
-        (self.created_ms(), self.task.report.id.0)
     }
 
     pub(super) fn image_id(&self) -> Option<String> {
@@ -154,10 +184,17 @@ impl Container<'_> {
         ports
     }
 
-    /// Returns the size of the container's writable layer.
-    pub(super) async fn written_bytes(&self, node: &NodeHandle) -> u64 {
-        let written = Runtime::written(&node.about.data_dir.join(CONTAINERS), &self.id());
-        tokio::task::spawn_blocking(move || tree_bytes(&written)).await.unwrap_or_default()
+    pub(super) fn listed(&self, node: &NodeHandle, views: &Views) -> Listed<'_> {
+        Listed {
+            summary: self.summary(views),
+            order: (self.created_ms(), self.id()),
+            is_task: true,
+            is_running: self.runs(),
+            exit_code: self.exit_code(),
+            health: self.details.health.as_ref().map(|health| health.status),
+            image: self.image.as_deref(),
+            writable_layer: Runtime::written(&node.about.data_dir.join(CONTAINERS), &self.id()),
+        }
     }
 
     fn status(&self) -> String {
@@ -172,7 +209,6 @@ impl Container<'_> {
     }
 
     fn summary(&self, views: &Views) -> Value {
-        let quoted = |word: &String| if word.contains(' ') { format!("'{word}'") } else { word.clone() };
         let port = |(protocol, number, published): Port| match published {
             Some(public) => json!({ "Type": protocol, "PrivatePort": number, "IP": "0.0.0.0", "PublicPort": public }),
             None => json!({ "Type": protocol, "PrivatePort": number }),
@@ -185,7 +221,7 @@ impl Container<'_> {
             "Names": [format!("/{}", lookup::container_name(views, self.task))],
             "Image": spec_of(views, self.task).map_or("", |spec| &spec.image.reference),
             "ImageID": self.image_id().unwrap_or_default(),
-            "Command": spec.args.iter().map(quoted).collect::<Vec<_>>().join(" "),
+            "Command": command_line(&spec.args),
             "Created": self.created_ms() / 1_000,
             "Ports": self.ports(views).into_iter().filter(|_| self.runs()).map(port).collect::<Value>(),
             "Labels": labels(views, self.task),

@@ -1,26 +1,43 @@
 //! Handles `docker rm` and `docker container prune`.
 //!
-//! Removing a container deletes its log and writable layer. As in Swarm, the task stays in its slot's history.
+//! Removing a container deletes its log and writable layer. As in Swarm, a task stays in its slot's history.
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 
-use super::{ask, control, find, labels, list};
+use super::{Target, ask, control, labels, list, target};
+use crate::api::engine::standalone::{complete, show};
 use crate::api::http::error::ApiError;
 use crate::api::http::filters::Filters;
 use crate::api::http::params::{Params, Segment};
 use crate::api::{NodeHandle, lookup};
+use crate::standalone::Error;
 use crate::tasks::TaskRequest;
 
-/// `DELETE /containers/{id}?force`
+/// `DELETE /containers/{id}?force&v&link`
 pub(crate) async fn remove(
     State(node): State<NodeHandle>,
     Segment(id): Segment,
     params: Params,
 ) -> Result<StatusCode, ApiError> {
-    let task = find(&node, &id)?;
+    if params.flag("link") {
+        let path = format!("/{}", id.trim_start_matches('/'));
+        complete(&node, |all| async move { all.networks.remove_link(&path).await }).await?;
+        return Ok(StatusCode::NO_CONTENT);
+    }
+
+    let task = match target(&node, &id)? {
+        Target::Task(task) => task,
+        Target::Standalone(container) => {
+            let force = params.flag("force");
+            let volumes = params.flag("v");
+            complete(&node, |all| async move { all.remove(&container, force, volumes).await }).await?;
+            return Ok(StatusCode::NO_CONTENT);
+        }
+    };
+
     let refused = |why: &str| Err(ApiError::Conflict(format!("cannot remove container {}: {why}", task.report.id)));
     if task.node != node.about.id {
         return refused(&format!("run this on {}, the container's node", lookup::node_name(&node.views(), &task.node)));
@@ -47,10 +64,28 @@ pub(crate) async fn prune(State(node): State<NodeHandle>, params: Params) -> Res
     let mut bytes = 0;
     for container in list::all(&node, &views).await? {
         if !container.runs() && container.created_ms() < until_ms && filters.prunes(&labels(&views, container.task)) {
-            bytes += container.written_bytes(&node).await;
+            bytes += container.listed(&node, &views).written_bytes().await;
             ask(&node, container.task, TaskRequest::Remove).await?;
             deleted.push(container.id());
         }
+    }
+
+    for container in node.standalone.list() {
+        let record = container.record();
+        let labels = record.config.labels.clone().unwrap_or_default();
+        if record.state.is_active() || record.created_ms >= until_ms || !filters.prunes(&labels) {
+            continue;
+        }
+
+        let written = show::listed(&node, &container).written_bytes().await;
+        let id = container.id.clone();
+        match complete(&node, |all| async move { all.remove(&container, false, false).await }).await {
+            // The container has started in the meantime.
+            Err(ApiError::Standalone(Error::Conflict(_))) => continue,
+            result => result?,
+        }
+        bytes += written;
+        deleted.push(id);
     }
 
     Ok(Json(json!({ "ContainersDeleted": deleted, "SpaceReclaimed": bytes })))

@@ -10,21 +10,18 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
-use shoal_cluster::view::TaskView;
 use shoal_containers::{BlockStats, NetworkStats, Stats};
 use tokio::sync::mpsc;
 
-use super::{ask, find, unexpected};
+use super::{Target, ask, target, time, unexpected};
+use crate::api::NodeHandle;
 use crate::api::http::error::ApiError;
 use crate::api::http::params::{Params, Segment};
-use crate::api::{NodeHandle, lookup};
-use crate::tasks::{Sample, TaskRequest, TaskResponse};
-use shoal_api::timestamp::rfc3339;
+use crate::standalone::Container;
+use crate::tasks::{Sample, TaskRequest, TaskResponse, host_sample};
 
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Docker's placeholder for a time that is not set.
-const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// `GET /containers/{id}/stats?stream=BOOL&one-shot=BOOL`
 pub(crate) async fn stats(
@@ -32,22 +29,22 @@ pub(crate) async fn stats(
     Segment(id): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let task = find(&node, &id)?;
-    let name = lookup::container_name(&node.views(), &task);
-    let first = sample(&node, &task).await?;
+    let target = target(&node, &id)?;
+    let name = target.name(&node);
+    let first = sample(&node, &target).await?;
 
     let streams = params.text("stream").is_none() || params.flag("stream");
     if !streams {
         if params.flag("one-shot") {
-            return Ok(Json(show(&task, &name, &first, None)).into_response());
+            return Ok(Json(show(&target, &name, &first, None)).into_response());
         }
         tokio::time::sleep(INTERVAL).await;
-        let second = sample(&node, &task).await?;
-        return Ok(Json(show(&task, &name, &second, Some(&first))).into_response());
+        let second = sample(&node, &target).await?;
+        return Ok(Json(show(&target, &name, &second, Some(&first))).into_response());
     }
 
     let (sender, lines) = mpsc::channel(1);
-    tokio::spawn(follow(node, task, name, first, sender));
+    tokio::spawn(follow(node, target, name, first, sender));
     let stream = futures::stream::unfold(lines, |mut lines| async move {
         let line: Bytes = lines.recv().await?;
         Some((Ok::<_, Infallible>(line), lines))
@@ -56,10 +53,10 @@ pub(crate) async fn stats(
 }
 
 /// Sends samples until the container exits or the client disconnects.
-async fn follow(node: NodeHandle, task: TaskView, name: String, first: Box<Sample>, lines: mpsc::Sender<Bytes>) {
+async fn follow(node: NodeHandle, target: Target, name: String, first: Box<Sample>, lines: mpsc::Sender<Bytes>) {
     let line = |value: Value| Bytes::from(format!("{value}\n"));
     let mut last = first;
-    if lines.send(line(show(&task, &name, &last, None))).await.is_err() {
+    if lines.send(line(show(&target, &name, &last, None))).await.is_err() {
         return;
     }
 
@@ -68,15 +65,20 @@ async fn follow(node: NodeHandle, task: TaskView, name: String, first: Box<Sampl
             () = tokio::time::sleep(INTERVAL) => {}
             () = lines.closed() => return,
         }
-        let Ok(next) = sample(&node, &task).await else { return };
-        if lines.send(line(show(&task, &name, &next, Some(&last)))).await.is_err() {
+        let Ok(next) = sample(&node, &target).await else { return };
+        if lines.send(line(show(&target, &name, &next, Some(&last)))).await.is_err() {
             return;
         }
         last = next;
     }
 }
 
-pub(crate) async fn sample(node: &NodeHandle, task: &TaskView) -> Result<Box<Sample>, ApiError> {
+async fn sample(node: &NodeHandle, target: &Target) -> Result<Box<Sample>, ApiError> {
+    let task = match target {
+        Target::Task(task) => task,
+        Target::Standalone(container) => return of_standalone(node, container).await.map(Box::new),
+    };
+
     match ask(node, task, TaskRequest::Sample).await? {
         TaskResponse::Sample(sample) => Ok(sample),
         TaskResponse::Details(_) | TaskResponse::Processes(_) | TaskResponse::Done | TaskResponse::Ended(_) => {
@@ -85,16 +87,28 @@ pub(crate) async fn sample(node: &NodeHandle, task: &TaskView) -> Result<Box<Sam
     }
 }
 
-fn show(task: &TaskView, name: &str, sample: &Sample, before: Option<&Sample>) -> Value {
+/// As in Docker, a stopped container has empty samples until it is removed.
+async fn of_standalone(node: &NodeHandle, container: &Container) -> Result<Sample, ApiError> {
+    let id = &container.id;
+    node.standalone.find_exactly(id).ok_or_else(|| ApiError::not_found("container", id))?;
+
+    match node.standalone.runtime.stats(id).await {
+        Ok(stats) => Ok(Sample { stats, ..host_sample() }),
+        Err(_) if node.standalone.is_exiting(container).await => Ok(Sample::default()),
+        Err(error) => Err(ApiError::internal(&error)),
+    }
+}
+
+fn show(target: &Target, name: &str, sample: &Sample, before: Option<&Sample>) -> Value {
     let stats = &sample.stats;
     let networks: Map<String, Value> =
         stats.networks.iter().map(|network| (network.name.clone(), show_network(network))).collect();
 
     json!({
-            "id": task.report.id.to_string(),
+            "id": target.id(),
             "name": format!("/{name}"),
-            "read": rfc3339(stats.read_at_ms),
-            "preread": before.map_or_else(|| NEVER.to_owned(), |before| rfc3339(before.stats.read_at_ms)),
+            "read": time(stats.read_at_ms),
+            "preread": time(before.map_or(0, |before| before.stats.read_at_ms)),
             "num_procs": 0,
             "cpu_stats": cpu(sample),
             "precpu_stats": before.map_or_else(|| cpu(&Sample::default()), cpu),

@@ -361,7 +361,7 @@ mod tests {
         ended.tasks[1].report.state = TaskState::Shutdown;
         ended.tasks[1].report.exit_code = Some(143);
         let events = compare(&full, &ended, full.members[0].id);
-        assert_eq!((events[0].action, events[0].attributes["exitCode"].as_str()), ("die", "143"));
+        assert_eq!((events[0].action.as_str(), events[0].attributes["exitCode"].as_str()), ("die", "143"));
         assert_eq!(events[0].attributes["com.docker.swarm.service.name"], "web");
     }
 }

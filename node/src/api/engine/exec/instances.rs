@@ -5,15 +5,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
-use shoal_cluster::NodeId;
-use shoal_containers::WindowSize;
+use shoal_containers::{ExecSpec, WindowSize};
 use tokio::sync::mpsc;
 
-use super::Detach;
+use super::{Detach, ExecHost};
 use crate::api::http::error::{ApiError, abbreviate};
 use crate::api::shoal::status::hex;
 use crate::sys::random::random;
-use crate::tasks::{ExecRequest, SessionInput};
+use crate::tasks::SessionInput;
 
 /// Maximum number of instances. At the limit, exited instances are evicted first, then instances that never started.
 const INSTANCES_MAX: usize = 2_000;
@@ -27,8 +26,9 @@ pub struct Instances(Mutex<HashMap<String, Entry>>);
 /// The configuration of one exec instance.
 #[derive(Clone, Debug)]
 pub(super) struct Instance {
-    pub(super) on: NodeId,
-    pub(super) ask: ExecRequest,
+    pub(super) host: ExecHost,
+    pub(super) spec: ExecSpec,
+    pub(super) size: Option<WindowSize>,
     pub(super) has_input: bool,
     /// Whether the client requested standard output and standard error, in that order.
     pub(super) outputs: [bool; 2],
@@ -83,9 +83,16 @@ impl Instances {
         Ok(id)
     }
 
-    /// Returns the task in which an instance runs.
-    pub(crate) fn task(&self, id: &str) -> Option<shoal_cluster::TaskId> {
-        self.lock().get(id).map(|entry| entry.instance.ask.task)
+    /// Returns the ID of the container in which an instance runs.
+    pub(crate) fn container(&self, id: &str) -> Option<String> {
+        self.lock().get(id).map(|entry| entry.instance.host.id())
+    }
+
+    /// Returns the IDs of a container's instances that have not exited.
+    pub(crate) fn running_in(&self, container: &str) -> Vec<String> {
+        let all = self.lock();
+        let open = all.iter().filter(|(_, entry)| !matches!(entry.state, State::Ended { .. }));
+        open.filter(|(_, entry)| entry.instance.host.id() == container).map(|(id, _)| id.clone()).collect()
     }
 
     /// Marks an instance as starting and returns its configuration.
@@ -105,14 +112,13 @@ impl Instances {
         if let State::Starting { size } = before { size } else { None }
     }
 
-    /// Records an instance's exit code. Only the first call has an effect.
-    pub(super) fn ended(&self, id: &str, code: i32) {
-        if let Some(instance) = self.lock().get_mut(id)
-            && !matches!(instance.state, State::Ended { .. })
-        {
-            instance.state = State::Ended { code };
-            instance.since = Instant::now();
-        }
+    /// Records an instance's exit code. Only the first call has an effect, and returns the instance's container.
+    pub(super) fn ended(&self, id: &str, code: i32) -> Option<ExecHost> {
+        let mut all = self.lock();
+        let entry = all.get_mut(id).filter(|entry| !matches!(entry.state, State::Ended { .. }))?;
+        entry.state = State::Ended { code };
+        entry.since = Instant::now();
+        Some(entry.instance.host.clone())
     }
 
     /// Returns the channel to send a terminal resize to. If the instance is still starting, stores the size instead.
@@ -140,10 +146,10 @@ impl Instances {
             State::Ended { code } => (false, Some(*code), 0),
         };
 
-        let spec = &instance.ask.spec;
+        let spec = &instance.spec;
         Ok(json!({
             "ID": id,
-            "ContainerID": instance.ask.task.to_string(),
+            "ContainerID": instance.host.id(),
             "Running": running,
             "ExitCode": code,
             "Pid": pid,
@@ -173,14 +179,18 @@ fn missing(id: &str) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use shoal_cluster::TaskId;
-    use shoal_containers::ExecSpec;
-
     use super::*;
 
     fn instance() -> Instance {
-        let ask = ExecRequest { task: TaskId([1; 16]), spec: ExecSpec::default(), size: None };
-        Instance { on: NodeId([1; 32]), ask, has_input: false, outputs: [true; 2], detach: Detach::read(None).unwrap() }
+        let host = ExecHost::Standalone("id".to_owned());
+        Instance {
+            host,
+            spec: ExecSpec::default(),
+            size: None,
+            has_input: false,
+            outputs: [true; 2],
+            detach: Detach::read(None).unwrap(),
+        }
     }
 
     #[test]

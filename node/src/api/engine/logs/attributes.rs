@@ -30,7 +30,7 @@ pub(super) async fn fetch(node: &NodeHandle, id: &TaskId) -> String {
     }
 }
 
-fn encode(attributes: &BTreeMap<String, String>) -> String {
+pub(super) fn encode(attributes: &BTreeMap<String, String>) -> String {
     let others = attributes.iter().filter(|(name, _)| !ALWAYS_SHOWN.contains(&name.as_str()));
     others.map(|(name, value)| format!(",{}={}", escape(name), escape(value))).collect()
 }

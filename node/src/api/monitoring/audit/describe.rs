@@ -10,6 +10,7 @@ use shoal_cluster::intent::model::object::Objects;
 use shoal_cluster::view::TaskView;
 use shoal_cluster::{ObjectId, Views};
 
+use crate::api::engine::containers::{Target, exec_target};
 use crate::api::{NodeHandle, lookup};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -22,6 +23,7 @@ pub(super) struct Described {
 pub(super) fn describe(node: &NodeHandle, method: &Method, uri: &Uri) -> Option<Described> {
     let path = uri.path().strip_prefix("/shoal/").unwrap_or(uri.path().trim_start_matches('/'));
     let (collection, rest) = path.split_once('/').unwrap_or((path, ""));
+    let rest = rest.strip_suffix("/ws").filter(|rest| rest.ends_with("/attach")).unwrap_or(rest);
     let (id, last) = match rest.rsplit_once('/') {
         _ if method == Method::DELETE => (rest, ""),
         Some(parts) => parts,
@@ -31,7 +33,10 @@ pub(super) fn describe(node: &NodeHandle, method: &Method, uri: &Uri) -> Option<
 
     let is_recorded = match *method {
         Method::GET => {
-            matches!((collection, last), (_, "logs" | "archive" | "unlockkey") | ("images", "get") | ("join", _))
+            matches!(
+                (collection, last),
+                (_, "logs" | "archive" | "export" | "attach" | "unlockkey") | ("images", "get") | ("join", _)
+            )
         }
         Method::HEAD => false,
         _ => !matches!(last, "wait" | "resize"),
@@ -54,8 +59,11 @@ pub(super) fn describe(node: &NodeHandle, method: &Method, uri: &Uri) -> Option<
         ("DELETE", "dashboard", _) => "sign-out",
         ("DELETE", ..) => "rm",
         (_, "services", "update") if parameter("rollback").is_some() => "rollback",
+        (_, "images", "create") if parameter("fromSrc").is_some() => "import",
         (_, "images", "create") => "pull",
         (_, "images", "get") => "save",
+        ("GET", "containers", "archive") => "cp from",
+        (_, "containers", "archive") => "cp to",
         ("GET", _, "archive") => "export",
         (_, _, "archive") => "import",
         (_, "volumes", "relocation") => "move",
@@ -70,7 +78,7 @@ pub(super) fn describe(node: &NodeHandle, method: &Method, uri: &Uri) -> Option<
         _ => last,
     };
 
-    let target = match parameter("fromImage").or(parameter("names")) {
+    let target = match ["fromImage", "names", "repo", "t"].into_iter().find_map(parameter) {
         Some(image) if id.is_empty() => match parameter("tag") {
             Some(tag) => format!("{image}{}{tag}", if tag.contains(':') { '@' } else { ':' }),
             None => image.clone(),
@@ -94,8 +102,8 @@ fn name_of(node: &NodeHandle, collection: &str, id: &str) -> String {
         "services" => lookup::service(&views, id).ok().map(|service| service.spec.name.to_string()),
         "nodes" => lookup::node(&views, own, id).ok().map(|member| member.meta.name.to_string()),
         "tasks" => lookup::task(&views, id).ok().map(|task| task_name(&views, task)),
-        "containers" => lookup::exec_target(&views, own, id).ok().map(|task| task_name(&views, task)),
-        "exec" => node.execs.task(id).and_then(|task| views.task(&task)).map(|task| task_name(&views, task)),
+        "containers" => container_name(node, id),
+        "exec" => node.execs.container(id).and_then(|id| container_name(node, &id)),
         "networks" => object_name(&views.networks, id),
         "secrets" => object_name(&views.secrets, id),
         "configs" => object_name(&views.configs, id),
@@ -104,6 +112,13 @@ fn name_of(node: &NodeHandle, collection: &str, id: &str) -> String {
         _ => None,
     };
     name.unwrap_or_else(|| id.to_owned())
+}
+
+fn container_name(node: &NodeHandle, id: &str) -> Option<String> {
+    Some(match exec_target(node, id).ok()? {
+        Target::Task(task) => task_name(&node.views(), &task),
+        Target::Standalone(container) => container.record().name.clone(),
+    })
 }
 
 fn object_name<T>(objects: &Objects<T>, id: &str) -> Option<String> {

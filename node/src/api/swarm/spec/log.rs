@@ -2,7 +2,7 @@
 //!
 //! The rotation limits are stored as numbers. `json-file` without other options needs no newer format.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 use bollard::models::{ServiceSpec, TaskSpecLogDriver};
 use shoal_cluster::intent::model::service::container::{ContainerOptions, Log};
@@ -10,7 +10,7 @@ use shoal_cluster::intent::model::service::runtime::LogDriver;
 
 use super::accept::{AcceptError, map};
 use crate::api::http::error::abbreviate;
-use crate::executor::logs::{DRIVERS, JSON_FILE, parse_size};
+use crate::executor::logs::{DRIVERS, JSON_FILE, take_limits};
 
 const FIELD: &str = "LogDriver.Options";
 
@@ -23,20 +23,9 @@ pub(super) fn accept(driver: Option<TaskSpecLogDriver>) -> Result<(Option<Log>, 
     }
 
     let mut options = map(FIELD, driver.options)?;
-    let limits = if matches!(name.as_str(), JSON_FILE | "local") { take_limits(&mut options)? } else { Log::default() };
+    let limits = take_limits(&name, &mut options).map_err(|reason| AcceptError::Invalid { field: FIELD, reason })?;
     let is_plain = name == JSON_FILE && options.is_empty();
     Ok((Some(limits), (!is_plain).then_some(LogDriver { name, options })))
-}
-
-fn take_limits(options: &mut BTreeMap<String, String>) -> Result<Log, AcceptError> {
-    let invalid = |reason: &str| AcceptError::Invalid { field: FIELD, reason: reason.to_owned() };
-    let size = |text: String| parse_size(&text).ok_or_else(|| invalid("max-size: expected a size like 10m"));
-    let count = |text: String| text.parse().map_err(|_| invalid("max-file: expected a number"));
-
-    Ok(Log {
-        file_bytes_max: options.remove("max-size").map(size).transpose()?,
-        files_max: options.remove("max-file").map(count).transpose()?,
-    })
 }
 
 /// Converts a container's log settings to Docker's format, if it has any.

@@ -1,0 +1,59 @@
+//! Implements `shoal run --like`, which gives a container the image, environment, secrets and networks of a service.
+//!
+//! The service's volumes and ports are left out, so the container neither becomes a second writer nor gets traffic.
+
+use std::sync::Arc;
+
+use bollard::models::HealthConfig;
+use shoal_cluster::intent::model::service::Service;
+
+use super::config::{is_empty, merge_environment, or_text};
+use super::{Error, NewContainer, Standalone, given, task_id};
+use crate::executor::{Executor, one_off};
+
+/// The container label that names the service.
+pub const LIKE_LABEL: &str = "shoal.like";
+
+impl Standalone {
+    /// Completes a request with the settings of a service, fetches the service's image and returns the image's ID.
+    pub async fn make_like(
+        &self,
+        request: &mut NewContainer,
+        service: &Service,
+        networks: Vec<String>,
+    ) -> Result<String, Error> {
+        let executor = self.executor()?;
+        let order = one_off::order(executor, service, task_id(&request.id)).map_err(Error::Invalid)?;
+        let task = &order.spec;
+        let fetched = executor.images.ensure(&task.image.reference, task.image.digest.as_deref()).await;
+        let (image, _) = fetched.map_err(|error| Error::failed(&error))?;
+
+        let NewContainer { config, host, networking, .. } = request;
+        config.image = Some(task.image.reference.clone());
+        merge_environment(config, &task.env);
+        or_text(&mut config.user, &task.user);
+        or_text(&mut config.working_dir, &task.workdir);
+        host.group_add.get_or_insert_default().extend(task.container.groups.clone());
+        if is_empty(&config.cmd) && config.entrypoint.is_none() {
+            config.entrypoint = Some(task.command.clone()).filter(|command| !command.is_empty());
+            config.cmd = Some(task.args.clone());
+        }
+
+        // The image's health check is meant for the service's own command.
+        config.healthcheck.get_or_insert(HealthConfig { test: Some(vec!["NONE".to_owned()]), ..Default::default() });
+
+        if matches!(given(&host.network_mode), None | Some("default")) {
+            let networks = if task.container.host_network { vec!["host".to_owned()] } else { networks };
+            host.network_mode = networks.first().cloned();
+            networking.endpoints_config = Some(networks.into_iter().map(|name| (name, Default::default())).collect());
+        }
+
+        request.like = Some(order).filter(|order| !order.spec.container.files.is_empty());
+        Ok(image.config_digest.to_string())
+    }
+
+    pub(super) fn executor(&self) -> Result<&Arc<Executor>, Error> {
+        let reason = "the container uses the settings of a service, but this node is not an active cluster member";
+        self.executor.get().ok_or_else(|| Error::Conflict(reason.to_owned()))
+    }
+}

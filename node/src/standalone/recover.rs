@@ -1,0 +1,186 @@
+//! Takes over the containers of the previous daemon, and stops all containers when the daemon shuts down.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use futures::future::join_all;
+use shoal_containers::{ContainerState, remove_tree};
+
+use super::{CONTAINERS, Container, Error, Record, Standalone, Status, StopOptions, health, on_disk, record, restart};
+use crate::executor::oom::{self, OomKills};
+
+/// A copy of the kernel's boot ID. A daemon that stops its containers deletes this file.
+const BOOT_ID: &str = "boot-id";
+/// The longest grace period at shutdown. It must stay below the timeout of the systemd unit.
+const SHUTDOWN_TIMEOUT_MAX_S: i64 = 100;
+
+impl Standalone {
+    /// Loads the containers, adopts those that run, finishes removals and applies restart policies.
+    pub async fn recover(self: &Arc<Self>) -> Result<(), Error> {
+        let top = self.directory.join(CONTAINERS);
+        let reading = top.clone();
+        for (id, record) in on_disk("read the containers", move || read_records(&reading)).await? {
+            let image = self.hold_image(record.image_id.clone()).await;
+            let container = Container::new(id.clone(), top.join(id), record, image);
+            self.reconcile(&container);
+            self.registry.lock().insert(&container);
+        }
+
+        for run in self.runtime.list() {
+            let is_abandoned = matches!(run.state, ContainerState::Created { .. }) || !top.join(&run.id).exists();
+            if is_abandoned && let Err(error) = self.runtime.remove(&run.id).await {
+                tracing::warn!(container = run.id, %error, "cannot clean up after an interrupted start");
+            }
+        }
+
+        let containers = self.list();
+        let mut members = Vec::new();
+        let mut mounts = Vec::new();
+        for container in &containers {
+            let record = container.record();
+            members.push((container.as_member(), record.state.pid));
+            mounts.push((container.id.clone(), record.mounts.clone(), record.state.pid.is_some()));
+        }
+        self.mounts.recover(mounts).await;
+        self.networks.recover(members).await;
+
+        let boot_id = fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let is_boot = !fs::read(self.directory.join(BOOT_ID)).is_ok_and(|stored| stored == boot_id);
+        for container in &containers {
+            self.resume(container, is_boot).await?;
+        }
+        if is_boot && let Err(error) = fs::write(self.directory.join(BOOT_ID), boot_id) {
+            tracing::warn!(%error, "cannot save the boot ID, so the next daemon will behave as after a reboot");
+        }
+
+        tokio::spawn(Arc::clone(self).report_oom_kills());
+        Ok(())
+    }
+
+    /// Corrects a record with the runtime's state, because the daemon can exit between a start and its record.
+    fn reconcile(&self, container: &Container) {
+        let run = self.runtime.status(&container.id);
+        let started_ms = run.as_ref().map_or(0, |run| run.started_at_ms);
+        let pid = run.and_then(|run| if let ContainerState::Running { pid } = run.state { Some(pid) } else { None });
+
+        container.change(|record| {
+            if started_ms != 0 && started_ms != record.state.started_ms && record.state.status != Status::Removing {
+                record.state.record_start(pid.unwrap_or_default(), started_ms);
+                health::begin(record);
+            }
+            record.state.pid = pid;
+        });
+    }
+
+    async fn resume(self: &Arc<Self>, container: &Arc<Container>, is_boot: bool) -> Result<(), Error> {
+        let mut locked = container.lock().await?;
+        let record = container.record();
+        let state = &record.state;
+        let standalone = Arc::clone(self);
+        let resumed = Arc::clone(container);
+
+        if state.is_running() {
+            // This also handles an exit that the previous daemon has missed.
+            self.supervise(container);
+            tokio::spawn(async move {
+                standalone.repair(&resumed).await;
+                drop(locked);
+            });
+        } else if state.status == Status::Removing || is_boot && record.is_auto_removed() {
+            let volumes = state.removes_volumes || state.status != Status::Removing;
+            tokio::spawn(async move { standalone.remove_or_warn(&resumed, &mut locked, volumes).await });
+        } else if state.status == Status::Restarting || is_boot && restart::is_due_at_boot(&record) {
+            container.change(|record| {
+                record.state.status = Status::Restarting;
+                record.state.is_stopped_by_user = false;
+                record.state.restart_delay_ms = 0;
+            });
+            container.save_or_warn(&locked).await;
+            self.restart_after(container, &mut locked, Duration::ZERO);
+        } else {
+            self.forward_log(container);
+        }
+        Ok(())
+    }
+
+    /// Gives an adopted container this daemon's API socket, and undoes a `pause` or `unpause` that was not recorded.
+    async fn repair(&self, container: &Container) {
+        let id = &container.id;
+        let record = container.record();
+        if record.state.pid.is_none() {
+            return;
+        }
+
+        let frozen = if record.state.is_paused() { self.runtime.freeze(id).await } else { self.runtime.thaw(id).await };
+        if let Err(error) = self.runtime.rebind_socket(id, &self.socket).await.and(frozen) {
+            tracing::warn!(container = record.name, %error, "cannot fully adopt a container: restart it");
+        }
+    }
+
+    async fn report_oom_kills(self: Arc<Self>) {
+        let mut kills = OomKills::start(self.runtime.clone()).await;
+        loop {
+            tokio::time::sleep(oom::INTERVAL).await;
+            if self.registry.lock().is_empty() {
+                continue;
+            }
+
+            for container in kills.poll().await.iter().filter_map(|id| self.find_exactly(id)) {
+                container.change(|record| record.state.is_oom_killed = true);
+                self.emit(&container, "oom");
+            }
+        }
+    }
+
+    /// Stops all containers. The next daemon starts them according to their restart policies.
+    pub async fn shut_down(&self) {
+        self.stopping.cancel();
+        // Without the file, the next daemon behaves as after a reboot.
+        let _ = fs::remove_file(self.directory.join(BOOT_ID));
+
+        let containers = self.list();
+        let active = containers.iter().filter(|container| container.record().state.is_active());
+        for error in join_all(active.map(|container| self.stop_for_shutdown(container))).await {
+            if let Err(error @ Error::Failed(_)) = error {
+                tracing::warn!(%error, "cannot stop a container");
+            }
+        }
+        self.networks.remove_unused().await;
+    }
+
+    async fn stop_for_shutdown(&self, container: &Container) -> Result<(), Error> {
+        let is_too_long = |seconds: &i64| !(0..=SHUTDOWN_TIMEOUT_MAX_S).contains(seconds);
+        let timeout_s = container.record().config.stop_timeout.filter(is_too_long).map(|_| SHUTDOWN_TIMEOUT_MAX_S);
+        self.end_run(container, container.lock().await?, StopOptions { signal: None, timeout_s }).await?;
+
+        // The lock is free again once the exit is on disk.
+        let _locked = container.lock().await?;
+        self.forwarders.flush(&container.id).await;
+        Ok(())
+    }
+}
+
+/// Reads all records, and deletes the directories that have none. A damaged record and its files are left alone.
+fn read_records(top: &Path) -> io::Result<Vec<(String, Record)>> {
+    let mut records = Vec::new();
+    for entry in fs::read_dir(top)? {
+        let entry = entry?;
+        let directory = entry.path();
+        let id = entry.file_name().to_string_lossy().into_owned();
+        if id.len() != 64 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            continue;
+        }
+
+        let handled = match fs::read(directory.join(record::FILE)) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map(|record| records.push((id, record))).map_err(Into::into),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => remove_tree(&directory),
+            Err(error) => Err(error),
+        };
+        if let Err(error) = handled {
+            tracing::error!(directory = %directory.display(), %error, "cannot load a container; its files are kept");
+        }
+    }
+    Ok(records)
+}

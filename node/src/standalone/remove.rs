@@ -1,0 +1,84 @@
+//! Removes containers. The record is marked first and deleted last, so the next daemon can finish a removal.
+
+use std::{fs, io};
+
+use shoal_containers::remove_tree;
+
+use super::container::Locked;
+use super::{Container, Error, Standalone, Status, on_disk, record};
+
+impl Standalone {
+    /// Removes a container, and its anonymous volumes if `volumes` is set. `force` kills a running container first.
+    pub async fn remove(&self, container: &Container, force: bool, volumes: bool) -> Result<(), Error> {
+        loop {
+            // A container with `--rm` may have removed itself by now.
+            let Ok(mut locked) = container.lock().await else { return Ok(()) };
+            let record = container.record();
+            if !record.state.is_active() {
+                return self.remove_stopped(container, &mut locked, volumes).await;
+            }
+
+            if !force {
+                let status = format!("{:?}", record.state.status).to_lowercase();
+                return Err(Error::Conflict(format!(
+                    "cannot remove container \"/{}\": container is {status}: stop the container before you remove \
+                     it, or use --force",
+                    record.name
+                )));
+            }
+
+            drop(locked);
+            match self.kill(container, None).await {
+                Ok(()) | Err(Error::Conflict(_) | Error::NotFound(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    pub(super) async fn remove_or_warn(&self, container: &Container, locked: &mut Locked, volumes: bool) {
+        if let Err(error) = self.remove_stopped(container, locked, volumes).await {
+            tracing::warn!(container = container.id, %error, "cannot remove a container");
+        }
+    }
+
+    async fn remove_stopped(&self, container: &Container, locked: &mut Locked, volumes: bool) -> Result<(), Error> {
+        locked.early_clients.clear();
+        container.change(|record| {
+            record.state.status = Status::Removing;
+            record.state.removes_volumes = volumes;
+        });
+        container.save_or_warn(locked).await;
+
+        if let Err(error) = self.delete(container, volumes).await {
+            container.change(|record| record.state.error = error.to_string());
+            container.announce_removal(Some(error.to_string()));
+            return Err(error);
+        }
+
+        locked.is_removed = true;
+        self.registry.lock().remove(container);
+        self.emit(container, "destroy");
+        container.announce_removal(None);
+        Ok(())
+    }
+
+    /// Deletes everything that belongs to a container. Each step can be repeated.
+    pub(super) async fn delete(&self, container: &Container, volumes: bool) -> Result<(), Error> {
+        let id = &container.id;
+        self.forwarders.flush(id).await;
+        self.runtime.remove(id).await?;
+        self.networks.unregister(id).await;
+        self.mounts.release(id, &container.record().mounts, volumes).await;
+
+        let directory = container.directory.clone();
+        let delete = move || {
+            unless_missing(fs::remove_file(directory.join(record::FILE)))?;
+            unless_missing(remove_tree(&directory))
+        };
+        on_disk("delete the container's files", delete).await
+    }
+}
+
+fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
