@@ -3,6 +3,8 @@
 //! Docker Engine API calls go through bollard where possible. Routes below `/shoal/` and calls with 64-bit version
 //! numbers, which bollard cannot express, use a plain HTTP connection.
 
+mod socket;
+
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -12,7 +14,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
-use hyper::header::HeaderValue;
+use hyper::header::{HeaderName, HeaderValue};
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
@@ -24,7 +26,9 @@ use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;
 
 use crate::logins;
+use socket::Socket;
 
+const JSON: &str = "application/json";
 /// Maximum size of a response body. The status of the largest supported cluster is a few megabytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Size of the read buffer for uploads.
@@ -39,8 +43,8 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'
 pub struct Client {
     docker: Docker,
     socket: PathBuf,
-    /// The user's registry credentials, encoded for the `X-Registry-Auth` header.
-    login: Option<HeaderValue>,
+    /// The user's registry credentials, as the name and value of a header.
+    login: Option<(&'static str, HeaderValue)>,
 }
 
 /// The reason why a request to a node failed.
@@ -93,9 +97,15 @@ impl Client {
     /// for that registry, the node uses its own.
     pub async fn logged_in(&self, image: Option<&str>) -> Self {
         let login = match image {
-            Some(image) => logins::header(image).await,
+            Some(image) => logins::header(image).await.map(|value| ("X-Registry-Auth", value)),
             None => None,
         };
+        Self { docker: self.docker.clone(), socket: self.socket.clone(), login }
+    }
+
+    /// Returns a client that sends the user's credentials for all registries, because a build can pull from any.
+    pub async fn with_all_logins(&self) -> Self {
+        let login = logins::build_header().await.map(|value| ("X-Registry-Config", value));
         Self { docker: self.docker.clone(), socket: self.socket.clone(), login }
     }
 
@@ -156,8 +166,18 @@ impl Client {
     /// Sends a PUT request whose body is streamed from `source`.
     pub async fn upload(&self, path: &str, source: impl AsyncRead + Send + 'static) -> Result<(), ClientError> {
         let body = Body::from_stream(ReaderStream::with_capacity(source, UPLOAD_CHUNK_BYTES));
-        let response = self.send(Method::PUT, path, body, None).await?;
-        if response.status().is_success() { Ok(()) } else { Err(self.read_error(response).await) }
+        self.send_archive(Method::PUT, path, body).await.map(drop)
+    }
+
+    /// Sends a request whose body is a tar archive, and returns the response.
+    pub async fn send_archive(
+        &self,
+        method: Method,
+        path: &str,
+        body: Body,
+    ) -> Result<Response<Incoming>, ClientError> {
+        let response = self.send(method, path, body, &[(header::CONTENT_TYPE, "application/x-tar")]).await?;
+        if response.status().is_success() { Ok(response) } else { Err(self.read_error(response).await) }
     }
 
     /// Sends a DELETE request and parses the JSON response.
@@ -173,7 +193,7 @@ impl Client {
 
     /// Like [`Client::open`], but with any method.
     pub async fn open_with(&self, method: Method, path: &str) -> Result<Response<Incoming>, ClientError> {
-        let response = self.send(method, path, Body::empty(), None).await?;
+        let response = self.send(method, path, Body::empty(), &[]).await?;
         if response.status().is_success() {
             return Ok(response);
         }
@@ -183,7 +203,17 @@ impl Client {
     /// Sends a POST request with a JSON body and upgrades the connection to a raw two-way stream.
     pub async fn hijack(&self, path: &str, body: &impl serde::Serialize) -> Result<TokioIo<Upgraded>, ClientError> {
         let body = serde_json::to_vec(body).map_err(|error| self.invalid_response(error.into()))?;
-        let mut response = self.send(Method::POST, path, body.into(), Some("tcp")).await?;
+        self.upgrade(path, body.into()).await
+    }
+
+    /// Like [`Client::hijack`], but without a request body.
+    pub async fn attach(&self, path: &str) -> Result<TokioIo<Upgraded>, ClientError> {
+        self.upgrade(path, Body::empty()).await
+    }
+
+    async fn upgrade(&self, path: &str, body: Body) -> Result<TokioIo<Upgraded>, ClientError> {
+        let headers = [(header::CONTENT_TYPE, JSON), (header::CONNECTION, "Upgrade"), (header::UPGRADE, "tcp")];
+        let mut response = self.send(Method::POST, path, body, &headers).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             return Err(self.read_error(response).await);
         }
@@ -198,7 +228,7 @@ impl Client {
     }
 
     async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, ClientError> {
-        let response = self.send(method, path, body.into(), None).await?;
+        let response = self.send(method, path, body.into(), &[(header::CONTENT_TYPE, JSON)]).await?;
         let status = response.status();
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         let bytes = body.map_err(|error| self.invalid_response(error))?.to_bytes();
@@ -211,25 +241,22 @@ impl Client {
         method: Method,
         path: &str,
         body: Body,
-        upgrade: Option<&str>,
+        headers: &[(HeaderName, &str)],
     ) -> Result<Response<Incoming>, ClientError> {
         let connection_error =
             |error: hyper::Error| ClientError::Connection { socket: self.socket.clone(), source: error.into() };
         let stream = UnixStream::connect(&self.socket).await.map_err(|error| connect_error(&self.socket, error))?;
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(connection_error)?;
+        let (mut sender, connection) =
+            http1::handshake(TokioIo::new(Socket(stream))).await.map_err(connection_error)?;
         // If the connection fails, the request fails too and reports the error.
         tokio::spawn(connection.with_upgrades());
 
-        let mut request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(header::HOST, "shoal")
-            .header(header::CONTENT_TYPE, "application/json");
-        if let Some(login) = &self.login {
-            request = request.header("X-Registry-Auth", login);
+        let mut request = Request::builder().method(method).uri(path).header(header::HOST, "shoal");
+        if let Some((name, value)) = &self.login {
+            request = request.header(*name, value);
         }
-        if let Some(protocol) = upgrade {
-            request = request.header(header::CONNECTION, "Upgrade").header(header::UPGRADE, protocol);
+        for (name, value) in headers {
+            request = request.header(name, *value);
         }
 
         let request = request.body(body).map_err(|error| self.invalid_response(error.into()))?;

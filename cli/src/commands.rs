@@ -9,9 +9,11 @@
 mod alert;
 mod audit;
 mod backup;
+mod build;
 mod ca;
 mod cert;
 mod conflicts;
+mod container;
 pub mod dashboard;
 mod data;
 mod doctor;
@@ -22,20 +24,25 @@ mod exec;
 mod format;
 mod image;
 mod input;
+mod inspect;
 mod join_token;
 mod lock;
 mod login;
 mod logs;
 pub mod manual;
+mod messages;
 mod network;
 mod node;
 mod objects;
 mod outline;
 mod output;
+mod pack;
 mod plan;
+mod push;
 #[cfg(test)]
 mod reference;
 mod service;
+mod session;
 pub mod simulate;
 pub mod stack;
 mod stats;
@@ -113,25 +120,39 @@ pub struct DemoArgs {
 /// The commands that call the API of a running node.
 #[derive(Debug, Subcommand)]
 pub enum ClientCommand {
+    #[command(flatten)]
+    Container(container::ContainerCommand),
+    /// Show detailed information about containers, images, services and other objects as JSON.
+    #[command(after_help = examples::INSPECT)]
+    Inspect(inspect::InspectAnyArgs),
+    /// Build an image from a Dockerfile (requires buildah).
+    ///
+    /// The builder's output goes to standard error, and the image ID goes to standard output. Services can run the
+    /// image on every node without a registry.
+    #[command(after_help = examples::BUILD)]
+    Build(Box<build::BuildArgs>),
+    /// Upload an image to a registry, and print its name with its digest.
+    #[command(after_help = examples::PUSH)]
+    Push(push::PushArgs),
     /// Manage images.
     #[command(subcommand)]
     Image(image::ImageCommand),
     /// Manage services.
     #[command(subcommand)]
     Service(service::ServiceCommand),
-    /// Fetch the logs of a task on any node.
+    /// Fetch the logs of a container, or of a task on any node.
     #[command(after_help = examples::LOGS)]
     Logs {
         #[command(flatten)]
         lines: logs::LogsArgs,
-        /// Task ID, or SERVICE.SLOT.
-        #[arg(value_name = "TASK")]
+        /// Container name or ID, task ID, or SERVICE.SLOT.
+        #[arg(value_name = "CONTAINER|TASK")]
         task: String,
     },
-    /// Run a command in the container of a task on any node.
+    /// Run a command in a container, or in a task on any node.
     #[command(after_help = examples::EXEC)]
     Exec(exec::ExecArgs),
-    /// Show the CPU, memory, network and disk usage of tasks.
+    /// Show the CPU, memory, network and disk usage of tasks, and of this node's containers.
     #[command(after_help = examples::STATS)]
     Stats(stats::StatsArgs),
     /// Stream events of containers, images, services and nodes.
@@ -257,6 +278,10 @@ async fn execute(command: ClientCommand, socket: &Path) -> anyhow::Result<ExitCo
     };
 
     match command {
+        ClientCommand::Container(command) => container::run(command, &client, &mut output).await,
+        ClientCommand::Inspect(args) => inspect::run(&args, &client, &mut output).await,
+        ClientCommand::Build(args) => build::run(*args, &client, &mut output).await,
+        ClientCommand::Push(args) => push::run(&args, &client, &mut output).await,
         ClientCommand::Image(command) => image::run(command, &client, &mut output).await,
         ClientCommand::Service(command) => service::run(command, &client, &mut output).await,
         ClientCommand::Logs { lines, task } => logs::task(&task, &lines, &client).await,

@@ -6,6 +6,7 @@
 //! Every key is either supported, rejected with an error that names it, or reported in a warning. No key that affects
 //! a service is ignored silently. See `docs/guides/stacks.md`.
 
+mod build;
 pub mod capabilities;
 mod dependencies;
 mod deploy;
@@ -34,6 +35,7 @@ use bollard::models::ServiceSpec;
 use serde_json::Value;
 use shoal_cluster::intent::model::object::DataKind;
 
+pub use build::{Build, Dockerfile};
 pub use dependencies::{Condition, Dependencies, Dependency, is_scheduled};
 pub use environment::{ENV_FILE_BYTES_MAX, env_file};
 pub use files::{FileReference, SecretOrConfig};
@@ -63,6 +65,8 @@ pub struct Stack {
     pub secrets: Vec<SecretOrConfig>,
     /// The stack's own configs, and the external configs that its services use.
     pub configs: Vec<SecretOrConfig>,
+    /// The images to build, by name. This is empty unless [`ReadContext::build`] is set.
+    pub builds: BTreeMap<String, Build>,
     /// The order in which the services are deployed.
     pub dependencies: Dependencies,
     /// The values that `docker stack deploy` reads differently.
@@ -85,6 +89,8 @@ pub struct ReadContext<'a> {
     pub stack: &'a str,
     /// The absolute path of the Compose file's directory. Relative bind mount sources are resolved against it.
     pub folder: &'a Path,
+    /// Whether the `build` keys are read. Otherwise they are ignored with a warning.
+    pub build: bool,
     /// Looks up a variable for `${NAME}` or for an environment entry without a value.
     pub variables: &'a dyn Fn(&str) -> Option<String>,
     /// Reads a file relative to the Compose file's directory, with a size limit in bytes.
@@ -143,8 +149,10 @@ pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Compos
     let mut secrets = files::DataSection::read(DataKind::Secret, section("secrets"), context, &mut errors);
     let mut configs = files::DataSection::read(DataKind::Config, section("configs"), context, &mut errors);
 
+    let mut builds = BTreeMap::new();
     let mut scope = service::ServiceContext {
         context,
+        builds: &mut builds,
         networks: &mut networks,
         volumes: &volumes,
         secrets: &mut secrets,
@@ -165,6 +173,7 @@ pub fn read(texts: &[String], context: &ReadContext<'_>) -> Result<Stack, Compos
         networks: networks.used(),
         secrets: secrets.needed(),
         configs: configs.needed(),
+        builds,
         dependencies,
         docker_readings,
         warnings,

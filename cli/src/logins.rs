@@ -19,8 +19,28 @@ const HUB_KEY: &str = "https://index.docker.io/v1/";
 /// Returns the `X-Registry-Auth` header for the registry of an image, if the user has credentials for it.
 pub async fn header(image: &str) -> Option<HeaderValue> {
     let login = find_login(&file()?, image.parse::<Reference>().ok()?.domain()).await.ok()??;
-    let login = json!({ "username": login.username, "password": login.password });
-    let mut header = HeaderValue::try_from(URL_SAFE.encode(login.to_string())).ok()?;
+    encode(&json!({ "username": login.username, "password": login.password }))
+}
+
+/// Returns the `X-Registry-Config` header, which has the user's credentials for all registries.
+pub async fn build_header() -> Option<HeaderValue> {
+    let file = file()?;
+    let document: Value = serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?;
+    let sections = ["auths", "credHelpers"].into_iter().filter_map(|section| document[section].as_object());
+
+    let mut logins = json!({});
+    for (key, _) in sections.flatten() {
+        let address = key.split_once("://").map_or(key.as_str(), |(_, address)| address);
+        let host = if key == HUB_KEY { "docker.io" } else { address.split('/').next().unwrap_or(address) };
+        if let Ok(Some(login)) = find_login(&file, host).await {
+            logins[key] = json!({ "username": login.username, "password": login.password, "serveraddress": key });
+        }
+    }
+    encode(&logins)
+}
+
+fn encode(credentials: &Value) -> Option<HeaderValue> {
+    let mut header = HeaderValue::try_from(URL_SAFE.encode(credentials.to_string())).ok()?;
     header.set_sensitive(true);
     Some(header)
 }

@@ -13,7 +13,7 @@ use bollard::models::{
 use shoal_node::APPARMOR;
 
 /// The size limit of a profile's file. The profile is stored without its whitespace.
-const PROFILE_BYTES_MAX: usize = 1024 * 1024;
+pub(crate) const PROFILE_BYTES_MAX: usize = 1024 * 1024;
 
 /// Selects the seccomp filter: `default`, `unconfined`, or the path of a profile that `read` can read.
 pub(crate) fn set_seccomp(

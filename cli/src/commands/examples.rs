@@ -19,6 +19,56 @@ Examples:
 
 Run `shoal COMMAND --help` for more information about a command.";
 
+pub(super) const RUN: &str = "\
+Examples:
+  # Open a shell in a temporary container
+  shoal run --rm -it alpine sh
+
+  # Serve a directory on port 8080 of this node, also after a reboot
+  shoal run -d --name site --restart unless-stopped -p 8080:80 \\
+    -v ./site:/usr/share/nginx/html:ro nginx:alpine
+
+  # Run a migration with the image, environment, secrets and networks of a service
+  shoal run --rm --like shop_web ./manage.py migrate";
+
+pub(super) const PS: &str = "\
+Examples:
+  # List all containers that do not belong to a service
+  shoal ps --all --filter is-task=false
+
+  # Print only names and published ports
+  shoal ps --format '{{.Names}} {{.Ports}}'";
+
+pub(super) const CP: &str = "\
+Examples:
+  # Copy the contents of a directory into a container
+  shoal cp ./public/. site:/usr/share/nginx/html
+
+  # Copy a file out of the second task of the service web
+  shoal cp web.2:/tmp/heap.dump .";
+
+pub(super) const INSPECT: &str = "\
+Examples:
+  # Print the state of a container
+  shoal inspect --format '{{.State.Status}}' site
+
+  # Show a service that has the same name as an image
+  shoal inspect --type service web";
+
+pub(super) const BUILD: &str = "\
+Examples:
+  # Build the current directory, and run the image in the cluster
+  shoal build -t app . && shoal service create --name app --replicas 3 app
+
+  # Build one stage of another Dockerfile
+  shoal build -t app:test -f ci/Dockerfile --target test --build-arg VERSION=2 .";
+
+pub(super) const PUSH: &str = "\
+Examples:
+  # Give an image a name in a registry, and upload it
+  shoal image tag app registry.example.com/shop/app:2
+  shoal push registry.example.com/shop/app:2";
+
 pub(super) const DEMO: &str = "\
 Examples:
   # Start three nodes, deploy a service, kill a node, and clean up
@@ -507,6 +557,8 @@ mod tests {
             "shoal",
             "shoal up",
             "shoal demo",
+            "shoal run",
+            "shoal build",
             "shoal doctor",
             "shoal join-token",
             "shoal service create",

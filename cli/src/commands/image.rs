@@ -1,6 +1,6 @@
 //! `shoal image` manages the images of this node. Other nodes can fetch these images from it.
 
-mod pull;
+pub(super) mod pull;
 mod save;
 
 use std::path::{Path, PathBuf};
@@ -91,7 +91,7 @@ pub enum ImageCommand {
     },
     /// Remove untagged images and unused image data.
     Prune {
-        /// Remove all images that no service uses, not just untagged images.
+        /// Remove all images that no service or container uses, not just untagged images.
         #[arg(short, long)]
         all: bool,
         /// Do not prompt for confirmation.
@@ -103,7 +103,7 @@ pub enum ImageCommand {
     },
     /// Remove image tags. Removing the last tag deletes the image from this node.
     Rm {
-        /// Remove the image even if a task on this node uses it.
+        /// Remove the image even if a task or container on this node uses it.
         #[arg(short, long)]
         force: bool,
         /// Image names or IDs.

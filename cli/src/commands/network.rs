@@ -1,10 +1,12 @@
 //! `shoal network` manages networks. Services on the same network can find each other by name.
 
 use std::collections::HashMap;
+use std::net::Ipv4Addr;
 use std::process::ExitCode;
 
 use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest, NetworkCreateResponse};
 use clap::{Args, Subcommand};
+use serde_json::json;
 
 use super::examples;
 use super::format::InspectArgs;
@@ -14,7 +16,7 @@ use super::service::labels;
 use crate::client::Client;
 use crate::commands::words::{joined, short_id};
 
-/// The only supported network driver.
+/// The driver of cluster networks.
 pub(super) const DRIVER: &str = "overlay";
 
 #[derive(Debug, Subcommand)]
@@ -22,6 +24,26 @@ pub enum NetworkCommand {
     /// Create a network. Attach services to it with `shoal service create --network`.
     #[command(after_help = examples::NETWORK_CREATE)]
     Create(NetworkCreateArgs),
+    /// Connect a container to a network.
+    Connect {
+        /// Add a DNS name for the container on this network (repeatable).
+        #[arg(long, value_name = "NAME")]
+        alias: Vec<String>,
+        /// IPv4 address of the container on a local network.
+        #[arg(long, value_name = "ADDRESS")]
+        ip: Option<Ipv4Addr>,
+        /// Network name or ID.
+        network: String,
+        /// Container name or ID.
+        container: String,
+    },
+    /// Disconnect a container from a network.
+    Disconnect {
+        /// Network name or ID.
+        network: String,
+        /// Container name or ID.
+        container: String,
+    },
     /// List networks.
     #[command(visible_alias = "list")]
     Ls {
@@ -39,7 +61,7 @@ pub enum NetworkCommand {
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
     },
-    /// Remove networks that no service uses.
+    /// Remove networks that no service or container uses.
     #[command(visible_alias = "remove")]
     Rm {
         /// Network names or IDs.
@@ -50,10 +72,13 @@ pub enum NetworkCommand {
 
 #[derive(Debug, Args)]
 pub struct NetworkCreateArgs {
-    /// Network driver. Only overlay is supported.
-    #[arg(short, long, default_value = DRIVER)]
-    driver: String,
-    /// Mark the network as attachable. This has no effect, because shoal has no standalone containers.
+    /// Network driver: overlay for a cluster network, or bridge for a local network [default: depends on the scope].
+    #[arg(short, long)]
+    driver: Option<String>,
+    /// Create the network in the whole cluster, or only on this node [default: swarm on a manager, otherwise local].
+    #[arg(long, value_parser = ["swarm", "local"])]
+    scope: Option<String>,
+    /// Mark a cluster network as attachable by standalone containers.
     #[arg(long)]
     attachable: bool,
     /// Restrict external access to and from the network.
@@ -65,7 +90,7 @@ pub struct NetworkCreateArgs {
     /// Set a driver option (repeatable).
     #[arg(short, long, value_name = "OPTION=VALUE")]
     opt: Vec<String>,
-    /// Subnet in CIDR format. It is stored and shown but has no effect (repeatable).
+    /// Subnet in CIDR format. A cluster network stores it, but does not use it (repeatable).
     #[arg(long, value_name = "CIDR")]
     subnet: Vec<String>,
     /// Network name.
@@ -80,6 +105,17 @@ pub(super) async fn run(command: NetworkCommand, client: &Client, output: &mut O
             output.line(&id)?;
             Ok(ExitCode::SUCCESS)
         }
+        NetworkCommand::Connect { alias, ip, network, container } => {
+            let endpoint = json!({ "Aliases": alias, "IPAMConfig": ip.map(|ip| json!({ "IPv4Address": ip })) });
+            let path = format!("{}/connect", ObjectKind::Network.path(&network));
+            client.post_without_response(&path, &json!({ "Container": container, "EndpointConfig": endpoint })).await?;
+            Ok(ExitCode::SUCCESS)
+        }
+        NetworkCommand::Disconnect { network, container } => {
+            let path = format!("{}/disconnect", ObjectKind::Network.path(&network));
+            client.post_without_response(&path, &json!({ "Container": container })).await?;
+            Ok(ExitCode::SUCCESS)
+        }
         NetworkCommand::Ls { no_trunc, args } => list(no_trunc, &args, client, output).await,
         NetworkCommand::Inspect { how, networks } => {
             objects::inspect("/networks", &networks, &how, client, output).await
@@ -92,7 +128,8 @@ fn request(args: NetworkCreateArgs) -> NetworkCreateRequest {
     NetworkCreateRequest {
         name: args.name,
         ipam: ipam(args.subnet),
-        driver: Some(args.driver),
+        driver: args.driver,
+        scope: args.scope,
         attachable: Some(args.attachable),
         internal: Some(args.internal),
         labels: Some(labels(&args.label)),

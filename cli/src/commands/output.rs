@@ -12,6 +12,8 @@ use serde_json::ser::{PrettyFormatter, Serializer};
 use shoal_api::escape;
 use shoal_api::status::Stored;
 
+use crate::client::ClientError;
+
 /// Minimum time between progress lines without a terminal. It is five times longer if only numbers have changed.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -141,6 +143,25 @@ impl Output {
 
 /// Returns `true` if the error means that the reader of our output has exited, as with `| head`.
 pub(super) fn is_closed_pipe(error: &anyhow::Error) -> bool {
+    // A broken connection to the node, as during an upload, is a failure.
+    if error.chain().any(|cause| cause.is::<ClientError>()) {
+        return false;
+    }
+
     let io = error.chain().find_map(|cause| cause.downcast_ref::<io::Error>());
     io.is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn broken_upload_is_not_a_closed_output() {
+        let broken = || io::Error::from(io::ErrorKind::BrokenPipe);
+        assert!(is_closed_pipe(&broken().into()));
+
+        let upload = ClientError::Connection { socket: "/socket".into(), source: broken().into() };
+        assert!(!is_closed_pipe(&upload.into()));
+    }
 }

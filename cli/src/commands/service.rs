@@ -2,14 +2,14 @@
 
 mod converge;
 mod create;
-mod env;
+pub(super) mod env;
 pub(super) mod failure;
 mod fields;
 mod flags;
 mod generic;
 mod list;
 mod mode;
-mod mounts;
+pub(super) mod mounts;
 mod options;
 mod ports;
 mod progress;
@@ -44,7 +44,7 @@ pub(super) use converge::{INTERRUPTED, INTERVAL, Stability};
 pub(super) use list::{TaskListArgs, all_services, services, tasks_of, tasks_where};
 pub(super) use mode::is_job;
 use mode::set_replicas;
-pub(super) use options::labels;
+pub(super) use options::{labels, ulimit};
 pub(super) use progress::Progress;
 pub(super) use restart::force_update;
 

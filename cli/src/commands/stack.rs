@@ -28,6 +28,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::Value;
 use shoal_cluster::CommandError;
 
+use super::build::build;
 use super::examples;
 use super::format::FormatArgs;
 use super::logs::{self, TaskLogsArgs};
@@ -101,6 +102,9 @@ pub struct DeployArgs {
     /// Path to a Compose file, or `-` for standard input. Later files override earlier files (repeatable).
     #[arg(short = 'c', long = "compose-file", value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
+    /// Build the images of the services that have a `build` key before deploying.
+    #[arg(long)]
+    build: bool,
     /// Remove services, networks, secrets and configs that the files no longer declare.
     #[arg(long)]
     prune: bool,
@@ -188,7 +192,7 @@ fn report_empty(stack: &StackName, output: &mut Output) -> ExitCode {
 }
 
 async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let stack = files::read(&args.files, args.stack.as_str())?;
+    let stack = files::read(&args.files, args.stack.as_str(), args.build)?;
     for warning in &stack.warnings {
         output.warning(warning);
     }
@@ -197,10 +201,22 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
     let info: Value = client.get_json("/info").await?;
     ensure!(info.pointer("/Swarm/ControlAvailable") != Some(&Value::Bool(false)), CommandError::NotManager);
 
-    let mut existing = query::existing(&args.stack, &stack, client).await?;
-    if args.resolve_image == ResolveImage::Always {
-        existing.images = query::images(&stack, client, output).await;
+    for (image, instructions) in &stack.builds {
+        if args.dry_run {
+            output.line(&format!("build   image    {image}  (its services are updated if the image changes)"))?;
+        } else {
+            output.line(&format!("build   image    {image}"))?;
+            let built = build(instructions, args.wait.quiet, client, output).await;
+            built.with_context(|| format!("cannot build {image}, so nothing was deployed"))?;
+        }
     }
+
+    // A new build is always deployed. In a dry run, the image may not exist yet.
+    let should_resolve = |image: &str| {
+        if stack.builds.contains_key(image) { !args.dry_run } else { args.resolve_image == ResolveImage::Always }
+    };
+    let mut existing = query::existing(&args.stack, &stack, client).await?;
+    existing.images = query::images(&stack, should_resolve, client, output).await;
 
     let options = PlanOptions { prune: args.prune };
     let steps = plan::deploy(&stack, args.stack.as_str(), &existing, options)?;

@@ -1,4 +1,4 @@
-//! `shoal stats` shows the resource usage of tasks, which it requests from the nodes that run them.
+//! `shoal stats` shows the resource usage of tasks and containers, which it requests from the nodes that run them.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -43,9 +43,18 @@ struct Row {
 }
 
 pub(super) async fn run(args: &StatsArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
-    let rows = tasks(args, client).await?;
-    output.progress(&format!("measuring {} tasks for a second…", rows.len()));
-    let reported: BTreeMap<String, Usage> = client.get_json("/shoal/usage").await?;
+    let info: Value = client.get_json("/info").await?;
+    let mut rows = Vec::new();
+    let mut reported: BTreeMap<String, Usage> = BTreeMap::new();
+    if info["Swarm"]["LocalNodeState"] != "inactive" || args.service.is_some() {
+        rows = tasks(args, client).await?;
+        reported = client.get_json("/shoal/usage").await?;
+    }
+    if args.service.is_none() {
+        rows.extend(containers(info["Name"].as_str().unwrap_or_default(), client).await?);
+    }
+
+    output.progress(&format!("measuring {} containers for a second…", rows.len()));
     let first = samples(&rows, client).await;
     tokio::time::sleep(INTERVAL).await;
     let second = samples(&rows, client).await;
@@ -84,6 +93,21 @@ async fn samples(rows: &[Row], client: &Client) -> Vec<Result<Value, ClientError
         client.get_json::<Value>(&format!("/containers/{}/stats?stream=0&one-shot=1", encoded(&row.id))).await
     });
     futures::stream::iter(requests).buffered(CONCURRENT_REQUESTS_MAX).collect().await
+}
+
+/// Lists the running containers of this node that are not tasks.
+async fn containers(node: &str, client: &Client) -> anyhow::Result<Vec<Row>> {
+    let containers: Vec<Value> = client.get_json("/containers/json").await?;
+    let standalone = containers.iter().filter(|container| container["Labels"]["com.docker.swarm.task.id"].is_null());
+
+    let row = |container: &Value| Row {
+        id: container["Id"].as_str().unwrap_or_default().to_owned(),
+        name: container["Names"][0].as_str().unwrap_or_default().trim_start_matches('/').to_owned(),
+        node: node.to_owned(),
+    };
+    let mut rows: Vec<Row> = standalone.map(row).collect();
+    rows.sort_by(|one, two| one.name.cmp(&two.name));
+    Ok(rows)
 }
 
 async fn tasks(args: &StatsArgs, client: &Client) -> anyhow::Result<Vec<Row>> {

@@ -12,8 +12,8 @@ const NARROW_GAP_CHARS: usize = 2;
 /// In a shrunk table, this column moves to separate lines.
 const ERROR: &str = "ERROR";
 /// These columns are never truncated, because users copy their values into commands.
-const NEVER_TRUNCATED: [&str; 9] =
-    ["NAME", "HOSTNAME", "MEMBER", "NODE", "VOLUME NAME", "REPOSITORY", "TAG", "ADDRESS", "PORTS"];
+const NEVER_TRUNCATED: [&str; 10] =
+    ["NAME", "NAMES", "HOSTNAME", "MEMBER", "NODE", "VOLUME NAME", "REPOSITORY", "TAG", "ADDRESS", "PORTS"];
 /// Minimum width of a truncated column.
 const CUT_CHARS_MIN: usize = 7;
 

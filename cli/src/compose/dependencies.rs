@@ -208,6 +208,7 @@ mod tests {
     /// Returns one line for each dependency of the services in these files, and the warnings.
     fn read(files: &[&str]) -> (Vec<String>, Vec<String>) {
         let context = ReadContext {
+            build: false,
             stack: "s",
             folder: std::path::Path::new("/"),
             variables: &|_| None,

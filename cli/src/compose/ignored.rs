@@ -23,7 +23,7 @@ pub(super) fn key(what: &str, key: &str, at: &Located<'_>, warnings: &mut Vec<St
 /// Returns the reason why a key is ignored.
 fn ignored(key: &str) -> Option<&'static str> {
     Some(match key {
-        "build" => "shoal does not build images: load them with `shoal image load`",
+        "build" => "pass --build to build the image",
         "container_name" => "containers are named after their tasks",
         "links" => "the names of services resolve without links: use `depends_on` to order a deployment",
         "expose" => "all ports are open inside a network",

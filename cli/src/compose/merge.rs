@@ -12,7 +12,7 @@ use super::tree::Located;
 use super::{mounts, ports};
 
 /// The keys whose maps can also be written as lists of `NAME=value` or of names.
-const MAPS: [&str; 6] = ["environment", "labels", "sysctls", "networks", "driver_opts", "depends_on"];
+const MAPS: [&str; 7] = ["environment", "labels", "sysctls", "networks", "driver_opts", "depends_on", "args"];
 /// The keys whose lists can also be written as a single item.
 const LISTS: [&str; 4] = ["env_file", "dns", "dns_search", "tmpfs"];
 /// The keys whose lists form one command, and are therefore replaced instead of concatenated.
@@ -38,6 +38,15 @@ pub(super) fn merge(under: &mut Value, over: Value, key: &str) {
             lower.retain(|item| identities(key, item).iter().all(|place| !taken.contains(place)));
             lower.extend(over);
             Value::Array(lower)
+        }
+        // The short syntax of `build` is the path of the context.
+        (context @ Value::String(_), Value::Object(mut over)) if key == "build" => {
+            over.entry("context").or_insert(context);
+            Value::Object(over)
+        }
+        (Value::Object(mut lower), context @ Value::String(_)) if key == "build" => {
+            lower.insert("context".to_owned(), context);
+            Value::Object(lower)
         }
         (_, over) => over,
     };

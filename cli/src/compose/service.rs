@@ -1,5 +1,7 @@
 //! Converts one service of a Compose file to a service spec of the Docker API.
 
+use std::collections::BTreeMap;
+
 use bollard::models::{
     EndpointSpec, ResourcesUlimits, ServiceSpec, TaskSpec, TaskSpecContainerSpec, TaskSpecLogDriver, TaskSpecResources,
     TaskSpecRestartPolicy, TaskSpecRestartPolicyConditionEnum as Condition,
@@ -7,6 +9,7 @@ use bollard::models::{
 use shoal_api::extra_hosts::parse_address;
 use shoal_node::{DEVICES, USERNS};
 
+use super::build::{self, Build};
 use super::deploy::{self, Deploy};
 use super::environment::{env_files, environment};
 use super::files::DataSection;
@@ -19,6 +22,7 @@ use crate::security::{set_apparmor, set_seccomp};
 /// The top-level objects that a service can refer to.
 pub(super) struct ServiceContext<'a, 'b> {
     pub(super) context: &'a ReadContext<'b>,
+    pub(super) builds: &'a mut BTreeMap<String, Build>,
     pub(super) networks: &'a mut Networks,
     pub(super) volumes: &'a Volumes,
     pub(super) secrets: &'a mut DataSection,
@@ -50,9 +54,11 @@ pub(super) fn read(
 ) -> Result<ServiceSpec, ComposeError> {
     let mut draft = Draft::default();
     let mut networks = None;
+    let mut build = None;
     let mut errors = Vec::new();
     tree::each(at, &mut errors, |key, at| {
         match key {
+            "build" if scope.context.build => build = (!at.is_null()).then_some(at),
             "deploy" => draft.deploy = deploy::read(&at)?,
             // Dependencies are read when all services are known.
             "depends_on" => {}
@@ -76,6 +82,12 @@ pub(super) fn read(
         Ok(())
     });
 
+    if let Some(at) = &build {
+        let default_name = format!("{}-{name}", scope.context.stack).to_lowercase();
+        let image = draft.container.image.get_or_insert(default_name);
+        errors.extend(build::add(image, at, scope.context, scope.builds).err());
+    }
+
     let has_image = draft.container.image.is_some();
     let mut spec = draft.finish(scope.context);
     spec.name = Some(scope.context.scoped(name));
@@ -85,7 +97,7 @@ pub(super) fn read(
     }
 
     if !has_image {
-        errors.push(invalid(at, "has no image: build the image, load it with `shoal image load` and set `image`"));
+        errors.push(invalid(at, "has no image: set `image`, or set `build` and pass --build"));
     } else if let Err(reason) = (scope.context.check)(&spec) {
         errors.push(invalid(at, reason));
     }

@@ -89,7 +89,7 @@ fn context(read: &dyn Fn(&Path, usize) -> io::Result<Vec<u8>>) -> ReadContext<'_
         "HOME" => Some("/home/anna".to_owned()),
         _ => None,
     };
-    ReadContext { check: &|_| Ok(()), stack: "shop", folder: Path::new("/srv/shop"), variables, read }
+    ReadContext { check: &|_| Ok(()), stack: "shop", build: false, folder: Path::new("/srv/shop"), variables, read }
 }
 
 fn files(path: &Path, _: usize) -> io::Result<Vec<u8>> {
@@ -437,4 +437,32 @@ fn alias_bombs_and_deep_nesting_fail() {
 
     let deep = format!("x-a: {}1{}", "[".repeat(5_000), "]".repeat(5_000));
     assert!(matches!(stack(&deep), Err(ComposeError::Yaml(_))));
+}
+
+fn built(texts: &[&str]) -> Result<Stack, ComposeError> {
+    let texts: Vec<String> = texts.iter().map(|text| (*text).to_owned()).collect();
+    read(&texts, &ReadContext { build: true, ..context(&files) })
+}
+
+#[test]
+fn builds_are_merged_and_named() {
+    let over = "services: { Web: { build: { dockerfile: ci/File, args: [TAG, UNSET] } } }";
+    let stack = built(&["services: { Web: { build: app } }", over]).unwrap();
+
+    let build = &stack.builds["shop-web"];
+    assert_eq!(build.context, Path::new("/srv/shop/app"));
+    assert_eq!(build.dockerfile, Some(Dockerfile::Path("/srv/shop/app/ci/File".into())));
+    assert_eq!(build.args, BTreeMap::from([("TAG".to_owned(), "v2".to_owned())]));
+    assert_eq!(container(&stack.services[0]).image.as_deref(), Some("shop-web"));
+}
+
+#[test]
+fn builds_are_validated_only_on_request() {
+    for (text, expected) in [
+        ("services: { a: { image: x, build: { ssh: [default] } } }", "services.a.build.ssh: is not supported"),
+        ("services: { a: { image: x, build: a }, b: { image: x, build: b } }", "builds x differently"),
+    ] {
+        assert!(built(&[text]).unwrap_err().to_string().contains(expected), "{text}");
+        assert!(stack(text).unwrap().builds.is_empty(), "{text}");
+    }
 }

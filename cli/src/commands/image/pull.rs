@@ -18,6 +18,29 @@ use crate::client::Client;
 use crate::logins;
 
 pub(super) async fn pull(image: &str, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    pull_with(image, client, output, Output::line).await?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Pulls an image without writing to standard output, which `shoal run` reserves for the container.
+pub(in crate::commands) async fn pull_to_stderr(
+    image: &str,
+    client: &Client,
+    output: &mut Output,
+) -> anyhow::Result<()> {
+    pull_with(image, client, output, |output, line| {
+        output.note(line);
+        Ok(())
+    })
+    .await
+}
+
+async fn pull_with(
+    image: &str,
+    client: &Client,
+    output: &mut Output,
+    print: fn(&mut Output, &str) -> std::io::Result<()>,
+) -> anyhow::Result<()> {
     let reference: Reference = image.parse().with_context(|| format!("invalid image name {image:?}"))?;
     let options = CreateImageOptionsBuilder::default().from_image(&reference.to_string()).build();
     let login = match logins::file() {
@@ -38,11 +61,13 @@ pub(super) async fn pull(image: &str, client: &Client, output: &mut Output) -> a
             bail!(error.message.unwrap_or_else(|| "the pull failed".to_owned()));
         }
         match layers.update(message) {
-            Some(line) => output.line(&line)?,
+            Some(line) => print(output, &line)?,
             None => output.progress(&layers.progress_bar()),
         }
     }
-    Ok(ExitCode::SUCCESS)
+
+    output.clear_progress();
+    Ok(())
 }
 
 /// The downloaded and total bytes of each layer, by layer ID.

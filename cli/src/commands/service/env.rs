@@ -1,5 +1,6 @@
-//! Reads the environment files of `--env-file`.
+//! Reads variables from the command line and from the files of `--env-file`.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use crate::commands::input;
@@ -7,7 +8,7 @@ use crate::compose::{ENV_FILE_BYTES_MAX, env_file};
 
 /// Returns the variables of a file as `NAME=value`. As in Docker, a name without a value gets its value from this
 /// process's environment, and is skipped if it is not set there.
-pub(super) fn of_file(path: &Path) -> anyhow::Result<Vec<String>> {
+pub(in crate::commands) fn of_file(path: &Path) -> anyhow::Result<Vec<String>> {
     let text = input::text(path, ENV_FILE_BYTES_MAX)?;
     let variables = env_file(&text);
     let variables = variables.map_err(|line| anyhow::anyhow!("{}: line {line} is not NAME=VALUE", path.display()))?;
@@ -16,6 +17,15 @@ pub(super) fn of_file(path: &Path) -> anyhow::Result<Vec<String>> {
         Some(format!("{name}={value}"))
     };
     Ok(variables.into_iter().filter_map(entry).collect())
+}
+
+/// Returns the last value of each `NAME[=VALUE]` entry. Names without a value are treated as in [`of_file`].
+pub(in crate::commands) fn resolve(entries: &[String]) -> BTreeMap<String, String> {
+    let pair = |entry: &String| match entry.split_once('=') {
+        Some((name, value)) => Some((name.to_owned(), value.to_owned())),
+        None => Some((entry.clone(), std::env::var(entry).ok()?)),
+    };
+    entries.iter().filter_map(pair).collect()
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use super::options::labels;
 
 /// Parses Docker's `type=…,source=…,target=…` syntax. Options that shoal does not support are passed on, so that the
 /// node returns an error that names them.
-pub(super) fn parse(text: &str) -> anyhow::Result<Mount> {
+pub(in crate::commands) fn parse(text: &str) -> anyhow::Result<Mount> {
     let mut mount = Mount { typ: Some(MountType::VOLUME), ..Mount::default() };
     let fields = Fields::new("--mount", text)?;
     for field in fields.iter() {

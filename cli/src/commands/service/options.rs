@@ -331,7 +331,7 @@ fn host(text: &str) -> anyhow::Result<String> {
 }
 
 /// Parses `NAME=SOFT[:HARD]`. A value of -1 means no limit.
-fn ulimit(text: &str) -> anyhow::Result<ResourcesUlimits> {
+pub(in crate::commands) fn ulimit(text: &str) -> anyhow::Result<ResourcesUlimits> {
     let parsed = text.split_once('=').and_then(|(name, limits)| {
         let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
         Some((name.to_owned(), soft.parse().ok()?, hard.parse().ok()?))

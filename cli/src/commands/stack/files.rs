@@ -21,13 +21,16 @@ pub struct ConfigArgs {
     /// Path to a Compose file, or `-` for standard input. Later files override earlier files (repeatable).
     #[arg(short = 'c', long = "compose-file", value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
+    /// Also validate the `build` keys, as `stack deploy --build` does. Nothing is built.
+    #[arg(long)]
+    build: bool,
     /// Stack name, which is used as a prefix for the names of the stack's objects.
     #[arg(default_value = "stack")]
     stack: StackName,
 }
 
 pub(super) fn config(args: &ConfigArgs) -> anyhow::Result<ExitCode> {
-    let stack = read(&args.files, args.stack.as_str())?;
+    let stack = read(&args.files, args.stack.as_str(), args.build)?;
     let mut output = Output::new();
     for warning in &stack.warnings {
         output.warning(warning);
@@ -38,14 +41,15 @@ pub(super) fn config(args: &ConfigArgs) -> anyhow::Result<ExitCode> {
 
 /// Reads Compose files using this process's environment, and validates the services as a node would. Relative paths
 /// are resolved against the directory of the first file.
-pub(super) fn read(files: &[PathBuf], stack: &str) -> anyhow::Result<Stack> {
-    read_with(files, stack, &|spec| validate_offline(spec).map_err(|why| why.to_string()))
+pub(super) fn read(files: &[PathBuf], stack: &str, build: bool) -> anyhow::Result<Stack> {
+    read_with(files, stack, build, &|spec| validate_offline(spec).map_err(|why| why.to_string()))
 }
 
 /// Like [`read`], but with a custom check for services.
 pub(in crate::commands) fn read_with(
     files: &[PathBuf],
     stack: &str,
+    build: bool,
     check: &dyn Fn(&ServiceSpec) -> Result<(), String>,
 ) -> anyhow::Result<Stack> {
     let texts = files.iter().map(|path| input::text(path, FILE_BYTES_MAX)).collect::<anyhow::Result<Vec<_>>>()?;
@@ -53,6 +57,7 @@ pub(in crate::commands) fn read_with(
     let absolute = std::path::absolute(folder.join("."))?;
     let context = ReadContext {
         stack,
+        build,
         check,
         folder: &absolute,
         variables: &|name| std::env::var(name).ok(),

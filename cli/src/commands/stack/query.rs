@@ -75,7 +75,10 @@ pub(super) async fn objects_of(name: &StackName, client: &Client) -> anyhow::Res
 }
 
 async fn all(secrets: Vec<Secret>, configs: Vec<Secret>, client: &Client) -> anyhow::Result<Existing> {
-    let networks: Vec<Network> = client.get_json(ObjectKind::Network.collection()).await?;
+    // Services cannot use this node's local networks, such as the networks of a Compose project.
+    let mut networks: Vec<Network> = client.get_json(ObjectKind::Network.collection()).await?;
+    networks.retain(|network| network.scope.as_deref() != Some("local") || network.name.as_deref() == Some("host"));
+
     let services: Vec<Service> = service::get_json(client, "/services?status=true").await?;
     Ok(Existing::new(networks, secrets, configs, services))
 }
@@ -91,16 +94,17 @@ async fn data(kind: ObjectKind, name: &StackName, names: &FilterArgs, client: &C
     Ok(found)
 }
 
-/// Resolves each image name to its current digest, or to the error that the lookup returned.
+/// Resolves each selected image name to its current digest, or to the error that the lookup returned.
 /// Prints the node's warnings.
 pub(super) async fn images(
     stack: &Stack,
+    should_resolve: impl Fn(&str) -> bool,
     client: &Client,
     output: &mut Output,
 ) -> BTreeMap<String, Result<String, String>> {
     let names: BTreeSet<&String> =
         stack.services.iter().filter_map(|spec| spec.labels.as_ref()?.get(IMAGE_LABEL)).collect();
-    let lookups = names.into_iter().map(async |name| {
+    let lookups = names.into_iter().filter(|name| should_resolve(name)).map(async |name| {
         let client = client.logged_in(Some(name)).await;
         (name, client.get_json::<Value>(&format!("/distribution/{}/json", encoded(name))).await)
     });

@@ -26,6 +26,7 @@ configs: { conf: { content: "a = 1" } }
 
 fn stack(text: &str) -> Stack {
     let context = ReadContext {
+        build: false,
         stack: "shop",
         folder: std::path::Path::new("/srv/shop"),
         variables: &|_| None,

@@ -1,0 +1,178 @@
+//! The commands that run and manage the standalone containers of this node.
+
+mod attach;
+mod copy;
+mod flags;
+mod list;
+mod ports;
+mod run;
+
+use std::process::ExitCode;
+
+use anyhow::ensure;
+use clap::{Args, Subcommand};
+use futures::StreamExt;
+use hyper::Method;
+
+use super::examples;
+use super::objects::Failures;
+use super::output::Output;
+use crate::client::{Client, ClientError, encoded};
+
+/// Maximum number of containers that one command stops or removes at the same time.
+const CONCURRENT_REQUESTS_MAX: usize = 32;
+
+#[derive(Debug, Subcommand)]
+pub enum ContainerCommand {
+    /// Create and run a container on this node.
+    ///
+    /// This command exits with the container's exit code. It exits with 125 if the container cannot be run, with 126
+    /// if its command cannot be executed, and with 127 if its command is not found.
+    #[command(
+        after_help = examples::RUN,
+        override_usage = "shoal run [OPTIONS] <IMAGE|--like SERVICE> [COMMAND]..."
+    )]
+    Run(Box<run::RunArgs>),
+    /// List the containers on this node, including the containers of tasks.
+    #[command(after_help = examples::PS)]
+    Ps(list::PsArgs),
+    /// Start stopped containers.
+    Start(StartArgs),
+    /// Stop running containers.
+    Stop(StopArgs),
+    /// Stop containers and start them again.
+    Restart(StopArgs),
+    /// Send a signal to running containers.
+    Kill {
+        /// Signal name or number.
+        #[arg(short, long, default_value = "KILL")]
+        signal: String,
+        /// Container names or IDs.
+        #[arg(required = true, value_name = "CONTAINER")]
+        containers: Vec<String>,
+    },
+    /// Remove containers.
+    Rm {
+        /// Kill running containers, and ignore containers that do not exist.
+        #[arg(short, long)]
+        force: bool,
+        /// Also remove the containers' anonymous volumes.
+        #[arg(short, long)]
+        volumes: bool,
+        /// Container names or IDs.
+        #[arg(required = true, value_name = "CONTAINER")]
+        containers: Vec<String>,
+    },
+    /// Copy files between this machine and a container, or a task on any node.
+    ///
+    /// If the destination is a directory, the source is copied into it. A source that ends in `/.` stands for the
+    /// contents of a directory.
+    #[command(after_help = examples::CP)]
+    Cp(copy::CopyArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct StartArgs {
+    /// Show the container's output, forward signals, and exit with the container's exit code.
+    #[arg(short, long)]
+    attach: bool,
+    /// Attach, and also pass standard input to the container.
+    #[arg(short, long)]
+    interactive: bool,
+    /// Container names or IDs.
+    #[arg(required = true, value_name = "CONTAINER")]
+    containers: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub struct StopArgs {
+    /// Signal that asks the container to stop [default: the container's stop signal].
+    #[arg(short, long)]
+    signal: Option<String>,
+    /// Seconds to wait before killing the container, or -1 for no limit [default: the container's stop timeout].
+    #[arg(short, long, alias = "time", value_name = "SECONDS", allow_negative_numbers = true)]
+    timeout: Option<i32>,
+    /// Container names or IDs.
+    #[arg(required = true, value_name = "CONTAINER")]
+    containers: Vec<String>,
+}
+
+pub(super) async fn run(command: ContainerCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    match command {
+        ContainerCommand::Run(args) => run::run(&args, client, output).await,
+        ContainerCommand::Ps(args) => list::run(&args, client, output).await,
+        ContainerCommand::Start(args) => start(&args, client, output).await,
+        ContainerCommand::Stop(args) => stop("stop", &args, client, output).await,
+        ContainerCommand::Restart(args) => stop("restart", &args, client, output).await,
+        ContainerCommand::Kill { signal, containers } => {
+            let action = format!("kill?signal={}", encoded(&signal));
+            let requests = containers.iter().map(|name| control(name, &action, client));
+            report_each(&containers, requests, CONCURRENT_REQUESTS_MAX, output).await
+        }
+        ContainerCommand::Rm { force, volumes, containers } => {
+            let requests = containers.iter().map(|name| remove(name, force, volumes, client));
+            report_each(&containers, requests, CONCURRENT_REQUESTS_MAX, output).await
+        }
+        ContainerCommand::Cp(args) => copy::run(&args, client, output).await,
+    }
+}
+
+async fn start(args: &StartArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    if args.attach || args.interactive {
+        ensure!(args.containers.len() == 1, "--attach and --interactive accept only one container");
+        return attach::start_existing(&args.containers[0], args.interactive, client).await;
+    }
+
+    // Start the containers in order, because a container may share the network of an earlier container.
+    let requests = args.containers.iter().map(|name| control(name, "start", client));
+    report_each(&args.containers, requests, 1, output).await
+}
+
+async fn stop(verb: &str, args: &StopArgs, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
+    let signal = args.signal.iter().map(|signal| format!("signal={}", encoded(signal)));
+    let timeout = args.timeout.map(|seconds| format!("t={seconds}"));
+    let action = format!("{verb}?{}", signal.chain(timeout).collect::<Vec<_>>().join("&"));
+
+    let concurrency = if verb == "stop" { CONCURRENT_REQUESTS_MAX } else { 1 };
+    let requests = args.containers.iter().map(|name| control(name, &action, client));
+    report_each(&args.containers, requests, concurrency, output).await
+}
+
+/// Returns the API path of a container.
+fn path(name: &str) -> String {
+    format!("/containers/{}", encoded(name))
+}
+
+/// Posts an action such as `start`. It is not an error if the container is already in the requested state.
+async fn control(name: &str, action: &str, client: &Client) -> Result<(), ClientError> {
+    match client.open_with(Method::POST, &format!("{}/{action}", path(name))).await {
+        Err(error) if !error.is_status(304) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+async fn remove(name: &str, force: bool, volumes: bool, client: &Client) -> Result<(), ClientError> {
+    match client.delete_without_response(&format!("{}?force={force}&v={volumes}", path(name))).await {
+        Err(error) if force && error.is_status(404) => Ok(()),
+        removed => removed,
+    }
+}
+
+/// Runs one request for each container, and prints the names of the containers whose request succeeded.
+async fn report_each(
+    names: &[String],
+    requests: impl Iterator<Item = impl Future<Output = Result<(), ClientError>>>,
+    concurrency: usize,
+    output: &mut Output,
+) -> anyhow::Result<ExitCode> {
+    let results: Vec<_> = futures::stream::iter(requests).buffered(concurrency).collect().await;
+
+    let mut failures = Failures::default();
+    for (name, result) in names.iter().zip(results) {
+        match result {
+            Ok(()) => output.line(name)?,
+            Err(error) => failures.add(error, output),
+        }
+    }
+    failures.done()
+}
