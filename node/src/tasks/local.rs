@@ -154,7 +154,8 @@ impl Tasks for LocalTasks {
 
     fn files(&self, task: TaskId, request: FileRequest) -> BoxFuture<'static, Result<Session, TaskError>> {
         let runtime = self.runtime.clone();
-        async move { files::of_task(runtime, &task.to_string(), request).await.map_err(|error| task_error(task, &error)) }.boxed()
+        let id = task.to_string();
+        async move { files::of_task(runtime, &id, request).await.map_err(|error| task_error(task, &error)) }.boxed()
     }
 
     fn logs(&self, request: LogRequest) -> mpsc::Receiver<LogEvent> {

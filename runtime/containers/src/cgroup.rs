@@ -1,7 +1,7 @@
 //! Creates, reads and removes a container's cgroups on v1, hybrid and v2 hosts.
 //!
-//! The OCI runtime writes the initial limits. This module runs only in the shim. It also mounts the hierarchies in the shim's
-//! private mount namespace if they are hidden, for example by the new `/sys` that `ip netns exec` mounts.
+//! The OCI runtime writes the initial limits. This module runs only in the shim. It also mounts the hierarchies in the
+//! shim's private mount namespace if they are hidden, for example by the new `/sys` that `ip netns exec` mounts.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -2,10 +2,11 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::unistd::Pid;
 
 use super::super::console::ConsoleSocket;
@@ -80,14 +81,21 @@ fn run(
     } else {
         None
     };
-    fs::write(bundle::EXEC_PROCESS, process.to_string()).map_err(&failed)?;
+
+    // The native runtime reads this file from memory, so that commands and health checks also run on a full disk.
+    let memory = memfd_create(bundle::EXEC_PROCESS, MFdFlags::MFD_CLOEXEC).ok();
+    let path = match (oci_runtime, &memory) {
+        (OciRuntime::Native, Some(file)) => format!("/proc/self/fd/{}", file.as_raw_fd()).into(),
+        _ => absolute(bundle::EXEC_PROCESS)?,
+    };
+    fs::write(&path, process.to_string()).map_err(&failed)?;
 
     if spec.privileged && *oci_runtime == OciRuntime::Native {
         follow_cgroup(container.init_process.pid).map_err(&failed)?;
     }
 
     let filter = if exec.privileged { Filter::None } else { Filter::of(&spec.privileges) };
-    let command = ExecCommand { spec, process: absolute(bundle::EXEC_PROCESS)?, streams, filter, identity };
+    let command = ExecCommand { spec, process: path, streams, filter, identity };
     let started = oci_runtime.exec(&command);
 
     let _ = fs::write("/proc/self/oom_score_adj", container.host.oom_score_adj.to_string());
@@ -103,6 +111,10 @@ fn follow_cgroup(first: Pid) -> io::Result<()> {
     let Some(group) = groups.trim_end().strip_prefix("0::") else { return Ok(()) };
 
     let mut config: serde_json::Value = bundle::read(Path::new(""), bundle::CONFIG)?;
+    if config["linux"]["cgroupsPath"] == group {
+        return Ok(());
+    }
+
     config["linux"]["cgroupsPath"] = group.into();
     bundle::write(Path::new(""), bundle::CONFIG, &config)
 }
