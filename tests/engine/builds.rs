@@ -14,6 +14,7 @@ use crate::support::{PROGRAM, text};
 
 pub(crate) const TESTS: &[(&str, Test<Engines>)] = &[
     ("stages_arguments_and_cache", stages_arguments_and_cache),
+    ("changed_mount_is_not_cached", changed_mount_is_not_cached),
     ("failures_are_reported", failures_are_reported),
     ("context_is_confined", context_is_confined),
     ("steps_use_networks", steps_use_networks),
@@ -65,6 +66,17 @@ fn stages_arguments_and_cache(engines: &mut Engines) -> Result<()> {
     )?;
     engines.prints(ALONE, &format!("DOCKER_BUILDKIT=0 docker builder prune --force >&2; {cache}"), "0")?;
     engines.prints(ALONE, "rm -r context; docker run --rm built:1 cat /made", "hello kept")
+}
+
+fn changed_mount_is_not_cached(engines: &mut Engines) -> Result<()> {
+    let script = build("-q -t mounted", "FROM box:1\nRUN --mount=type=bind,source=word,target=/word cp /word /made");
+    let with_word = |word| engines.sh(ALONE, &format!("mkdir -p context; echo {word} >context/word; {script}"));
+
+    with_word("one")?;
+    let id = with_word("two")?;
+    engines.prints(ALONE, "docker run --rm mounted cat /made", "two")?;
+    ensure!(with_word("two")? == id, "the unchanged step was not cached");
+    Ok(())
 }
 
 fn failures_are_reported(engines: &mut Engines) -> Result<()> {
@@ -184,7 +196,7 @@ fn with_buildah(engines: &mut Engines, buildah: &Path, test: impl FnOnce(&Engine
 
 fn missing_and_newer_buildah(engines: &mut Engines) -> Result<()> {
     let dockerfile = "FROM box:1\nRUN <<END\nping -c1 localhost && echo new >/made\nEND\nCOPY --link Dockerfile /";
-    let script = build("-t modern", dockerfile);
+    let script = build("-t modern --label 'price=$five'", dockerfile);
     if engines.sh(ALONE, "buildah --version")?.contains("version 1.28") {
         engines.fails(ALONE, &script, "here-document requires buildah 1.33")?;
         engines.fails(ALONE, &build("", "FROM box:1\nCOPY --link Dockerfile /"), "install a newer buildah")?;
@@ -202,6 +214,7 @@ fn missing_and_newer_buildah(engines: &mut Engines) -> Result<()> {
         }
         std::os::unix::fs::symlink(newer, &link)?;
         engines.sh(ALONE, &script)?;
+        engines.prints(ALONE, "docker inspect -f '{{.Config.Labels.price}}' modern", "$five")?;
         engines.prints(ALONE, "docker run --rm modern cat /made", "new")
     })
 }
@@ -287,7 +300,8 @@ fn remote_archives_and_search(engines: &mut Engines) -> Result<()> {
     engines.soon(ALONE, "docker search --filter stars=3 --format '{{.Name}}' 127.0.0.1:5080/web", "liked")?;
 
     let url = "http://127.0.0.1:5080/context.tgz";
-    engines.sh(ALONE, &format!("docker import {url}; {CURL} -X POST 'http://node/build?t=remote&remote={url}'"))?;
+    let query = format!("t=remote&remote={url}&dockerfile=Dockerfile&dockerfile=ignored");
+    engines.sh(ALONE, &format!("docker import {url}; {CURL} -X POST 'http://node/build?{query}'"))?;
     engines.prints(ALONE, "docker inspect -f '{{.Config.Labels.remote}}' remote", "1")?;
     engines.fails(ALONE, &format!("docker import {url}.absent"), "404")
 }

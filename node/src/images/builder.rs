@@ -3,6 +3,7 @@
 mod buildah;
 mod checks;
 mod context;
+mod mounted_files;
 mod options;
 mod output;
 mod transfer;
@@ -42,13 +43,17 @@ impl Build {
         shoal_images::extract_files(archive, &context, self.store.limits()).context("invalid build context")?;
 
         let text = context::take_dockerfile(&context, self.options.dockerfile.as_deref())?;
-        let stages = Dockerfile::parse(&text)
+        let mut stages = Dockerfile::parse(&text)
             .and_then(|dockerfile| Stages::select(dockerfile, &self.options.arguments, self.options.target.as_deref()))
             .map_err(anyhow::Error::msg)?;
 
         for instruction in stages.instructions() {
             checks::instruction(instruction, self.buildah.version, &context)
                 .map_err(|error| anyhow!(instruction.error(error)))?;
+        }
+
+        if self.buildah.version < mounted_files::COMPARED_SINCE {
+            stages.insert_arguments(|instruction| mounted_files::argument(instruction, &context))?;
         }
         Ok(stages)
     }

@@ -43,7 +43,7 @@ pub(crate) struct Dockerfile {
 }
 
 /// One instruction, with its continuation lines joined.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Instruction {
     /// The number of the first line, counted from 1.
     line: usize,

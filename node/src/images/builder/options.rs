@@ -41,7 +41,6 @@ impl Options {
         let mut flags = Vec::new();
         flags.extend(self.no_cache.then(|| "--no-cache".to_owned()));
         flags.extend(self.arguments.iter().map(|(name, value)| format!("--build-arg={name}={value}")));
-        flags.extend(self.labels.iter().map(|(name, value)| format!("--label={name}={value}")));
         flags.extend(self.hosts.iter().map(|(name, address)| format!("--add-host={name}:{address}")));
         flags.extend(self.resources.iter().map(|(flag, value)| format!("--{flag}={value}")));
         flags.extend(self.ulimits.iter().map(|(name, (soft, hard))| format!("--ulimit={name}={soft}:{hard}")));

@@ -48,16 +48,26 @@ impl Build {
         Ok(id)
     }
 
-    /// Adds the image with this ID to the store.
+    /// Adds the labels to the image that has this ID in buildah, and adds the result to the store.
     pub(super) async fn export(&self, id: Digest, bases: &BTreeMap<String, Image>) -> Result<(Image, ImageHold)> {
-        if let Some(existing) = self.with_store(move |store| Ok(held(store, id))).await? {
+        // The configuration in the OCI layout lacks Docker's fields, so only the layers are taken from there.
+        let mut config = self.config_of(&id.hex()).await?;
+        ensure!(Digest::of(&config) == id, "the configuration from buildah does not match the image ID");
+        let mut document: Value = serde_json::from_slice(&config)?;
+
+        // With `--label`, newer versions of buildah would substitute variables in the values.
+        if !self.options.labels.is_empty() {
+            for (name, value) in &self.options.labels {
+                document["config"]["Labels"][name] = json!(value);
+            }
+            config = serde_json::to_vec(&document)?;
+        }
+
+        let labelled_id = Digest::of(&config);
+        if let Some(existing) = self.with_store(move |store| Ok(held(store, labelled_id))).await? {
             return Ok(existing);
         }
 
-        // The configuration in the OCI layout lacks Docker's fields, so only the layers are taken from there.
-        let config = self.config_of(&id.hex()).await?;
-        ensure!(Digest::of(&config) == id, "the configuration from buildah does not match the image ID");
-        let document: Value = serde_json::from_slice(&config)?;
         let diff_ids: Option<Vec<Digest>> = serde_json::from_value(document["rootfs"]["diff_ids"].clone())?;
         let diff_ids = diff_ids.unwrap_or_default();
 

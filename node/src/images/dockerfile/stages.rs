@@ -72,6 +72,22 @@ impl Stages {
         self.stages.iter().flat_map(|stage| &stage.instructions)
     }
 
+    /// Inserts an `ARG` before each instruction for which `declaration` returns one.
+    pub(crate) fn insert_arguments<E>(
+        &mut self,
+        declaration: impl Fn(&Instruction) -> Result<Option<String>, E>,
+    ) -> Result<(), E> {
+        for stage in &mut self.stages {
+            for instruction in std::mem::take(&mut stage.instructions) {
+                if let Some(arguments) = declaration(&instruction)? {
+                    stage.instructions.push(Instruction { keyword: "ARG", arguments, ..Instruction::default() });
+                }
+                stage.instructions.push(instruction);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the Dockerfile with each name in [`Self::images`] replaced by its ID.
     pub(crate) fn render(&self, ids: &BTreeMap<String, String>) -> Result<String, String> {
         let mut instructions = self.preamble.clone();

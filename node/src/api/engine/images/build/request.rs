@@ -95,7 +95,8 @@ pub(super) fn options(store: &ImageStore, params: &Params) -> Result<Options, Ap
     let has_cache_source = cache_from.is_empty() || cache_from.iter().any(|name| store.resolve(name).is_some());
 
     Ok(Options {
-        dockerfile: params.text("dockerfile").map(str::to_owned),
+        // Docker reads the first value. docker-py sends the contents of the file as a second value.
+        dockerfile: params.all("dockerfile").next().filter(|name| !name.is_empty()).map(str::to_owned),
         target: params.text("target").map(str::to_owned),
         arguments: arguments.into_iter().filter_map(|(name, value)| Some((name, value?))).collect(),
         labels: json(params, "labels")?,
