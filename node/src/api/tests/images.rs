@@ -30,6 +30,7 @@ async fn pull_streams_progress_lines() {
 async fn early_pull_failure_sets_the_status() {
     let nowhere = "/images/create?fromImage=nowhere";
     assert_error(Method::POST, nowhere, "", StatusCode::NOT_FOUND, "has no image").await;
+    assert_error(Method::POST, nowhere, "", StatusCode::NOT_FOUND, "No such image").await;
     let secret = "/images/create?fromImage=secret&tag=1";
     assert_error(Method::POST, secret, "", StatusCode::NOT_FOUND, "shoal login").await;
     assert_error(Method::POST, "/images/create", "", StatusCode::BAD_REQUEST, "fromImage is missing").await;

@@ -68,7 +68,10 @@ async fn pull(
             send(ProgressMessage::Line(json!({ "status": format!("Status: {what} {reference}") })));
         }
         // Return 404 as Docker Engine does. On a 401, clients prompt for credentials, which makes scripts hang.
-        Err(PullError::Denied(text)) => send(ProgressMessage::Failed(ApiError::NotFound(text))),
+        // Client libraries recognise a missing image by the first words.
+        Err(PullError::Denied(text) | PullError::NotFound(text)) => {
+            send(ProgressMessage::Failed(ApiError::NotFound(format!("No such image: {reference}: {text}"))));
+        }
         Err(error) => send(ProgressMessage::Failed(error.into())),
     }
 }
