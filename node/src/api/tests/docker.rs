@@ -340,7 +340,7 @@ async fn docker_cli_manages_services() {
             ("service create -d --name x --replicas 200000 far:1", "200000 replicas"),
             ("service rollback web", "does not have a previous spec"),
             ("pause web.1", "this container is a task"),
-            ("run far:1", "containers"),
+            ("run --pull never nowhere:1", "No such image"),
             ("swarm init", "This node is already part of a swarm"),
             ("swarm join --token a 10.0.0.1:2377", "This node is already part of a swarm"),
             ("swarm unlock-key", "no unlock key is set"),

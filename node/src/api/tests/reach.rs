@@ -134,7 +134,7 @@ async fn inspects_and_controls_containers_by_name() {
     )
     .await;
     assert_error(Method::POST, "/containers/nope/stop", "", StatusCode::NOT_FOUND, "No such container").await;
-    assert_error(Method::POST, "/containers/web.1/rename?name=x", "", StatusCode::NOT_IMPLEMENTED, "containers").await;
+    assert_error(Method::POST, "/containers/web.1/rename?name=x", "", StatusCode::NOT_IMPLEMENTED, "is a task").await;
 }
 
 async fn create_exec(cluster: &TestCluster, body: Value) -> String {

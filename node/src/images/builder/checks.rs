@@ -1,7 +1,7 @@
 //! Rejects the instructions that the installed buildah would misread or run unsafely.
 //!
 //! Old versions of buildah resolve the source of `RUN --mount` on the host, so a link in the context or in an image
-//! would expose the host's files. With those versions, a mount is allowed only if its source can be checked in advance.
+//! would expose the host's files. These versions may use a mount only if its source can be checked in advance.
 
 use std::path::Path;
 

@@ -32,7 +32,7 @@ pub(super) fn reader(body: Body) -> impl Read + Send + 'static {
     SyncIoBridge::new(StreamReader::new(chunks.fuse().boxed()))
 }
 
-/// Reads the rest of an archive in the background. Some clients read the response only after they have sent everything.
+/// Reads the rest of an archive in the background. Some clients read the response only after sending everything.
 pub(super) fn discard(mut rest: impl Read + Send + 'static) {
     tokio::task::spawn_blocking(move || io::copy(&mut rest, &mut io::sink()));
 }
