@@ -125,6 +125,8 @@ async fn run_node(args: &mut UpArgs) -> anyhow::Result<()> {
 }
 
 /// Obtains an identity, starts the node and runs it. Returns `true` if the node has permanently left its cluster.
+///
+/// Sets `args.engine` if standalone containers still need a daemon after that.
 async fn enter_and_run(
     args: &mut UpArgs,
     directory: &DataDirectory,
@@ -150,6 +152,7 @@ async fn enter_and_run(
                     if matches!(outcome, UnlockOutcome::Stopped) {
                         stores.standalone.shut_down().await;
                     }
+                    args.engine |= stores.standalone.has_active_containers();
                     return Ok(matches!(outcome, UnlockOutcome::Left));
                 }
             }
@@ -164,7 +167,9 @@ async fn enter_and_run(
     let node = finish_entering(node, &identity, entered, server).await?;
     node_info::announce(args, &identity, &node.handle, is_new);
 
-    run_member(args, directory, &node, server).await
+    let has_left = run_member(args, directory, &node, server).await?;
+    args.engine |= node.handle.standalone.has_active_containers();
+    Ok(has_left)
 }
 
 /// Applies a new cluster's initial settings, connects the API to the node, and responds to any waiting client.

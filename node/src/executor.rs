@@ -94,6 +94,8 @@ pub struct Executor {
     pub listening: watch::Sender<BTreeMap<TaskId, Listeners>>,
     /// Cancelled when the node shuts down. This stops all tasks and prevents new tasks from starting.
     pub stopping: CancellationToken,
+    /// Cancelled once the tasks of the previous daemon are adopted and its leftovers are removed.
+    pub recovered: CancellationToken,
     pub supervisors: TaskTracker,
     pub forwarders: logs::Forwarders,
 }
@@ -126,6 +128,7 @@ pub(crate) fn stop_settings(container: &ContainerStatus) -> (i32, Duration) {
 /// Executes commands until the channel is closed.
 pub async fn run(executor: Arc<Executor>, mut commands: mpsc::UnboundedReceiver<TaskCommand>) {
     let mut stops: HashMap<TaskId, CancellationToken> = recover(&executor).await;
+    executor.recovered.cancel();
 
     while let Some(command) = commands.recv().await {
         match command {

@@ -161,6 +161,11 @@ impl Standalone {
         self.registry.lock().all()
     }
 
+    /// Returns `true` if any container runs or is about to restart.
+    pub fn has_active_containers(&self) -> bool {
+        self.list().iter().any(|container| container.record().state.is_active())
+    }
+
     /// Finds a container by its ID, its name or a unique prefix of its ID.
     pub fn find(&self, text: &str) -> Result<Option<Arc<Container>>, Error> {
         self.registry.lock().find(text)

@@ -15,6 +15,8 @@ pub(crate) const TESTS: &[(&str, Test<Engines>)] = &[
     ("network_keeps_loopback_private", loopback_is_private),
     ("network_bad_input", bad_input),
     ("network_of_the_cluster", cluster_networks),
+    ("network_is_converted_for_a_service", converted_for_a_service),
+    ("network_port_of_a_container_is_reported", port_of_a_container_is_reported),
     ("network_survives_daemon_and_membership", survives_daemon_and_membership),
 ];
 
@@ -265,4 +267,26 @@ fn survives_daemon_and_membership(engines: &mut Engines) -> Result<()> {
     engines.sh(ALONE, "docker rm -f web client")?;
     engines.restart(ALONE)?;
     engines.prints(ALONE, "nft list tables; ip -o link show type bridge; docker network rm lasting", "lasting")
+}
+
+fn converted_for_a_service(engines: &mut Engines) -> Result<()> {
+    const CREATE: &str = "docker service create -d --no-resolve-image --name late --replicas 0 --network first box:1";
+    let script = "docker network create --scope local --internal --label a=b first
+        docker network create --scope local second
+        docker create --name member --network first box:1";
+    engines.sh(MANAGER, script)?;
+    engines.fails(MANAGER, CREATE, "while container member is connected")?;
+
+    engines.sh(MANAGER, &format!("docker rm member; {CREATE} 2>&1 | grep 'now span all nodes'"))?;
+    engines.sh(MANAGER, "shoal service update --detach --network-add second late")?;
+    let inspect = "docker network inspect first second --format '{{.Scope}} {{.Internal}} {{.Labels}}'";
+    engines.prints(MANAGER, inspect, "swarm true map[a:b]\nswarm false map[]")?;
+    engines.sh(MANAGER, "docker service rm late; docker network rm first second").map(drop)
+}
+
+fn port_of_a_container_is_reported(engines: &mut Engines) -> Result<()> {
+    let script = "docker run -d --name holder -p 18095:80 box:1
+        docker service create -d --name late --replicas 0 -p 18095:80 box:1 2>&1 | grep 'holder uses port 18095'
+        docker service rm late";
+    engines.sh(MANAGER, script).map(drop)
 }

@@ -11,6 +11,10 @@ pub(crate) const TESTS: &[(&str, Test<Engines>)] = named_by_function![
     restart_policies_apply_after_a_stop_and_a_power_loss,
     crashes_during_create_and_remove_leave_nothing_behind,
     container_outlives_init_join_drain_and_leave,
+    daemon_stays_for_its_containers_after_leaving,
+    exec_writes_no_file,
+    failed_save_is_repeated,
+    secrets_are_awaited_after_a_power_loss,
 ];
 
 const STATES: &str = "docker ps -a --filter is-task=false --format {{.Names}}={{.State}} | sort | xargs";
@@ -104,4 +108,51 @@ fn container_outlives_init_join_drain_and_leave(engines: &mut Engines) -> Result
 
     engines.sh(ALONE, "docker swarm leave")?;
     check(engines)
+}
+
+fn daemon_stays_for_its_containers_after_leaving(engines: &mut Engines) -> Result<()> {
+    engines.hosts.hosts[ALONE].end()?;
+    engines.hosts.hosts[ALONE].launch(&[])?;
+    engines.soon(ALONE, "docker info --format {{.Swarm.LocalNodeState}}", "active")?;
+
+    engines.sh(ALONE, "docker run -d --hostname kept -p 18090:80 box:1; docker swarm leave --force")?;
+    engines.soon(ALONE, "docker info --format {{.Swarm.LocalNodeState}}", "inactive")?;
+    engines.soon(ALONE, "curl -sS --max-time 2 127.0.0.1:18090/hostname", "kept")
+}
+
+/// A directory in place of the file makes a write fail, as a full disk would.
+fn exec_writes_no_file(engines: &mut Engines) -> Result<()> {
+    let script = "id=$(docker run -d box:1)
+        mkdir data/standalone/runtime/containers/$id/exec.json
+        docker exec $id ls /proc/self/fd | xargs";
+    engines.prints(ALONE, script, "0 1 2 3")
+}
+
+fn failed_save_is_repeated(engines: &mut Engines) -> Result<()> {
+    let id = engines.sh(ALONE, "docker run -d --name stopped --restart unless-stopped box:1")?;
+    let record = format!("data/standalone/containers/{id}/container");
+
+    // `diff` waits for the container's lock, and thus for the last write.
+    engines.sh(ALONE, &format!("mkdir {record}.new; docker kill stopped; docker diff stopped; rmdir {record}.new"))?;
+    engines.soon(ALONE, &format!("grep -ow exited {record}.json"), "exited")?;
+
+    engines.restart(ALONE)?;
+    engines.prints(ALONE, STATES, "stopped=exited")
+}
+
+fn secrets_are_awaited_after_a_power_loss(engines: &mut Engines) -> Result<()> {
+    let script = "docker swarm init
+        echo hidden | docker secret create word -
+        docker service create -d --name model --replicas 0 --secret word box:1
+        shoal run -d --name once --restart on-failure:1 --like model";
+    engines.sh(ALONE, script)?;
+    let key = engines.sh(ALONE, "docker swarm update --autolock > /dev/null; docker swarm unlock-key --quiet")?;
+
+    // The lock keeps the node from starting before the container's only restart is due.
+    engines.hosts.hosts[ALONE].die();
+    engines.start(ALONE)?;
+    engines.sh(ALONE, &format!("sleep 1; echo {key} | docker swarm unlock"))?;
+
+    engines.soon(ALONE, "docker exec once cat /run/secrets/word", "hidden")?;
+    engines.sh(ALONE, "docker swarm leave --force").map(drop)
 }

@@ -174,7 +174,7 @@ pub(super) fn re_execute(socket: &ApiSocket) -> anyhow::Error {
     let program = env::current_exe().ok().filter(|path| path.exists()).unwrap_or_else(|| "/proc/self/exe".into());
     let mut command = std::process::Command::new(program);
     let mut words = env::args_os();
-    command.arg0(words.next().unwrap_or_default()).args(words);
+    command.arg0(words.next().unwrap_or_default()).args(words).env("SHOAL_ENGINE", "true");
 
     let error = match socket.descriptor() {
         Ok(socket) => command.stdin(socket).exec(),

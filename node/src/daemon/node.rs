@@ -139,6 +139,7 @@ impl Node {
             events: task_event_sender,
             listening: listening_sender,
             stopping: CancellationToken::new(),
+            recovered: CancellationToken::new(),
             supervisors: TaskTracker::new(),
             forwarders: Default::default(),
         });

@@ -35,6 +35,9 @@ pub(crate) async fn mount_files(
     order: &TaskOrder,
     spec: &mut ContainerSpec,
 ) -> Result<Option<TaskFiles>, String> {
+    // The recovery would remove the files, because they belong to no task.
+    executor.recovered.cancelled().await;
+
     spec.mounts.extend(files::mounts(&order.spec.container.files, &TaskFiles::directory(executor, order)));
     TaskFiles::create(executor, order).await
 }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use shoal_images::Image;
@@ -23,6 +24,8 @@ pub struct Container {
     /// Keeps the image from being removed. It is an error if the image was missing when the daemon started.
     pub(super) image: Result<HeldImage, String>,
     record: Mutex<Arc<Record>>,
+    /// Whether the last attempt to write the record has failed.
+    is_unsaved: AtomicBool,
     lifecycle: Arc<tokio::sync::Mutex<Lifecycle>>,
     endings: broadcast::Sender<Ending>,
 }
@@ -60,7 +63,8 @@ pub enum WaitCondition {
 impl Container {
     pub(super) fn new(id: String, directory: PathBuf, record: Record, image: Result<HeldImage, String>) -> Arc<Self> {
         let record = Mutex::new(Arc::new(record));
-        Arc::new(Self { id, directory, image, record, lifecycle: Arc::default(), endings: broadcast::Sender::new(2) })
+        let endings = broadcast::Sender::new(2);
+        Arc::new(Self { id, directory, image, record, is_unsaved: false.into(), lifecycle: Arc::default(), endings })
     }
 
     /// Returns a snapshot of the configuration and the state.
@@ -151,7 +155,21 @@ impl Container {
         let record = self.record();
         let path = self.directory.join(record::FILE);
         let write = move || file::replace(&path, &serde_json::to_vec(&*record)?, file::SECRET_MODE).map(drop);
-        on_disk("save the container", write).await
+
+        let saved = on_disk("save the container", write).await;
+        self.is_unsaved.store(saved.is_err(), Ordering::Relaxed);
+        saved
+    }
+
+    /// Repeats a failed write of the record, unless the container is busy.
+    pub(super) async fn retry_save(&self) {
+        if self.is_unsaved.load(Ordering::Relaxed)
+            && let Ok(locked) = Arc::clone(&self.lifecycle).try_lock_owned()
+            && !locked.is_removed
+        {
+            // The first failure has been reported.
+            let _ = self.save(&locked).await;
+        }
     }
 
     /// Writes a change of state that must take effect even if the disk is full.

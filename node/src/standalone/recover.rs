@@ -15,6 +15,7 @@ use crate::executor::oom::{self, OomKills};
 const BOOT_ID: &str = "boot-id";
 /// The longest grace period at shutdown. It must stay below the timeout of the systemd unit.
 const SHUTDOWN_TIMEOUT_MAX_S: i64 = 100;
+const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 impl Standalone {
     /// Loads the containers, adopts those that run, finishes removals and applies restart policies.
@@ -56,6 +57,7 @@ impl Standalone {
         }
 
         tokio::spawn(Arc::clone(self).report_oom_kills());
+        tokio::spawn(Arc::clone(self).keep_retrying_saves());
         Ok(())
     }
 
@@ -134,6 +136,20 @@ impl Standalone {
         }
     }
 
+    async fn keep_retrying_saves(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(SAVE_RETRY_INTERVAL).await;
+            self.retry_saves().await;
+        }
+    }
+
+    /// Writes the changes that were made on a full disk. Otherwise the next daemon would undo a `stop` or a `pause`.
+    async fn retry_saves(&self) {
+        for container in self.list() {
+            container.retry_save().await;
+        }
+    }
+
     /// Stops all containers. The next daemon starts them according to their restart policies.
     pub async fn shut_down(&self) {
         self.stopping.cancel();
@@ -147,6 +163,7 @@ impl Standalone {
                 tracing::warn!(%error, "cannot stop a container");
             }
         }
+        self.retry_saves().await;
         self.networks.remove_unused().await;
     }
 

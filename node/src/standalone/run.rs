@@ -146,7 +146,10 @@ impl Standalone {
         let mut spec = self.spec(container).await?;
         let _starting = self.mounts.mount(id, &record.mounts, &mut spec).await?;
         let _secrets = match &record.like {
-            Some(order) => one_off::mount_files(self.executor()?, order, &mut spec).await.map_err(Error::Failed)?,
+            Some(order) => {
+                self.networks.await_node().await;
+                one_off::mount_files(self.executor()?, order, &mut spec).await.map_err(Error::Failed)?
+            }
             None => None,
         };
         self.networks.prepare(id, &record.config, &record.host, &mut spec).await?;

@@ -1,5 +1,6 @@
 //! Handles `/networks`: cluster networks, local networks and the pre-defined networks of both kinds.
 
+pub(crate) mod convert;
 mod endpoints;
 pub(crate) mod ingress;
 mod warnings;
@@ -118,7 +119,11 @@ pub(crate) async fn inspect(
     params: Params,
 ) -> Result<Json<Value>, ApiError> {
     let views = node.views();
-    let network = find(&node, &views, &text, params.text("scope"))?;
+    let network = match params.text("scope") {
+        // Docker's client looks up the networks of a service in this scope.
+        Some("swarm") => convert::find_for_service(&node, &views, &text)?,
+        scope => find(&node, &views, &text, scope)?,
+    };
 
     let mut containers = node.standalone.networks.containers_on(id(&network));
     if !is_local(&network) || name(&network) == HOST {

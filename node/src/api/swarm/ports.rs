@@ -139,3 +139,12 @@ pub(crate) fn not_served(ports: &[Port]) -> Option<String> {
     let text = || format!("SCTP ports are stored but not opened: {}", ports.join(", "));
     (!ports.is_empty()).then(text)
 }
+
+/// Returns a warning if a standalone container on this node has one of the ports.
+pub(crate) fn used_by_container(node: &NodeHandle, ports: &[Port]) -> Option<String> {
+    ports.iter().filter(|port| port.protocol != Protocol::Sctp).find_map(|port| {
+        let number = port.published;
+        let name = node.standalone.networks.publisher_of(number, port.protocol == Protocol::Udp)?;
+        Some(format!("container {name} uses port {number} on this node: the service cannot open it until {name} stops"))
+    })
+}

@@ -24,6 +24,7 @@ use super::virtual_addresses::VirtualAddresses;
 use super::{jobs, ports, schedules};
 use crate::api::engine::distribution::pin;
 use crate::api::engine::images::login;
+use crate::api::engine::networks::convert;
 use crate::api::http::body::Parsed;
 use crate::api::http::error::ApiError;
 use crate::api::http::filters::{Filters, in_map};
@@ -136,6 +137,7 @@ pub(crate) async fn create(
         spec.name = Some(generate_name(&spec));
     }
 
+    let converted = convert::for_service(&node, &mut spec).await?;
     let ignored = without_effect(&spec);
     let mut spec = accept(&KnownObjects::of(&node.views()), spec)?;
     schedules::check(None, &spec)?;
@@ -143,16 +145,16 @@ pub(crate) async fn create(
     spec.task.image = image;
     let name = spec.name.clone();
     let warning = ports::not_served(&spec.endpoint.ports);
+    let used = ports::used_by_container(&node, &spec.endpoint.ports);
     let socket = docker_socket_warning(&spec);
     let writers = super::writers::warning(&spec, None);
 
     let applied = node.apply(Command::CreateService(spec)).await?;
     match applied.receipt {
         Receipt::Service { id, .. } => {
-            let created = Created {
-                id: id.to_string(),
-                stored: Stored::from(applied).and(image_warning).and(warning).and(ignored).and(socket).and(writers),
-            };
+            let warnings = [image_warning, warning, used, converted, ignored, socket, writers];
+            let stored = warnings.into_iter().fold(Stored::from(applied), Stored::and);
+            let created = Created { id: id.to_string(), stored };
             Ok((StatusCode::CREATED, Extension(audit::Created(name.to_string())), Json(created)))
         }
         Receipt::Done => Err(ApiError::Internal(format!("service {name} was created, but its ID is unknown"))),
@@ -181,7 +183,7 @@ pub(crate) async fn update(
     Segment(id): Segment,
     params: Params,
     headers: HeaderMap,
-    Parsed(spec): Parsed<DockerSpec>,
+    Parsed(mut spec): Parsed<DockerSpec>,
 ) -> Result<Json<Stored>, ApiError> {
     let version = params.number("version")?;
     let views = node.views();
@@ -202,19 +204,21 @@ pub(crate) async fn update(
         return Ok(Json(Stored::from(applied).and(replaced)));
     }
 
+    let converted = convert::for_service(&node, &mut spec).await?;
     let ignored = without_effect(&spec);
     let mut spec = accept(&KnownObjects::of(&node.views()), spec)?;
     schedules::check(Some(&lookup::service(&node.views(), &id.to_string())?.spec), &spec)?;
     let (image, image_warning) = pin(&node, spec.task.image, Some(&current), login(&headers)?).await?;
     spec.task.image = image;
     let warning = ports::not_served(&spec.endpoint.ports);
+    let used = ports::used_by_container(&node, &spec.endpoint.ports);
     let socket = docker_socket_warning(&spec).filter(|_| !mounts_docker_socket(&previous));
     let writers = super::writers::warning(&spec, Some(&previous));
     let replaced = conflicts::replaced(&node.views(), &name);
     let applied = node.apply(Command::UpdateService { id, version, spec }).await?;
     let paused = still_paused(&node.views(), &id);
 
-    let warnings = [image_warning, warning, ignored, socket, writers, replaced, paused];
+    let warnings = [image_warning, warning, used, converted, ignored, socket, writers, replaced, paused];
     Ok(Json(warnings.into_iter().fold(Stored::from(applied), Stored::and)))
 }
 

@@ -145,9 +145,13 @@ impl Networks {
     }
 
     /// Waits for the node to start, because restart policies apply before that.
-    pub(super) async fn await_cluster(&self) -> Result<Cluster, Error> {
+    pub async fn await_node(&self) {
         let mut membership = self.membership.subscribe();
         let _ = timeout(WAIT_MAX, membership.wait_for(|now| !matches!(now, Membership::Unknown))).await;
+    }
+
+    pub(super) async fn await_cluster(&self) -> Result<Cluster, Error> {
+        self.await_node().await;
 
         let reason = "the container uses a cluster network, but this node is locked or is not in a cluster";
         self.cluster().ok_or_else(|| Error::Conflict(reason.to_owned()))

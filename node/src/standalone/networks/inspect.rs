@@ -6,7 +6,7 @@ use bollard::models::EndpointIpamConfig;
 use serde_json::{Map, Value, json};
 use shoal_overlay::local::Link;
 
-use super::endpoint::Endpoint;
+use super::endpoint::{Driver, Endpoint};
 use super::run::Run;
 use super::{BRIDGE, Entry, Networks};
 
@@ -49,6 +49,19 @@ impl Networks {
             containers.insert(entry.member.id.clone(), shown);
         }
         containers
+    }
+
+    /// Returns the name of a running or stopped container that is connected to the named local network.
+    pub fn any_member_of(&self, network: &str) -> Option<String> {
+        let is_member = |entry: &&Entry| entry.config.on(Driver::Bridge).any(|one| one.network.name == network);
+        self.state.lock().entries.values().find(is_member).map(|entry| entry.member.name.clone())
+    }
+
+    /// Returns the name of a running container that publishes this port of the host.
+    pub fn publisher_of(&self, port: u16, is_udp: bool) -> Option<String> {
+        let has_port =
+            |run: &Run| run.published.iter().any(|one| one.host.port() == port && one.port.is_udp() == is_udp);
+        self.state.lock().running().find(|(_, run)| has_port(run)).map(|(entry, _)| entry.member.name.clone())
     }
 }
 
