@@ -35,7 +35,7 @@ fn container_id(node: &NodeHandle, text: &str) -> Result<String, ApiError> {
     match target(node, text)? {
         Target::Standalone(container) => Ok(container.id.clone()),
         Target::Task(_) => Err(ApiError::UseInstead(
-            "the container belongs to a service: change its networks with `service update --network-add` or \
+            "the container is a task: change its networks with `docker service update --network-add` or \
              `--network-rm`",
         )),
     }
