@@ -8,6 +8,15 @@ pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 /// The label on log lines that shoal itself inserts into a task's log stream.
 pub const NOTE_LABEL: &str = "shoal.note";
 
+/// The container label that names an AppArmor profile. Swarm can only turn its default profile on or off.
+pub const APPARMOR: &str = "shoal.apparmor";
+
+/// The container label that selects the user namespace: `private` creates one, and `host` uses the host's.
+pub const USERNS: &str = "shoal.userns";
+
+/// The container label with a comma-separated list of host devices, each as `HOST[:CONTAINER[:ACCESS]]`.
+pub const DEVICES: &str = "shoal.devices";
+
 /// The words in a task's error that mean that its restart policy allows no further attempt.
 pub const GIVEN_UP: &str = "given up after";
 

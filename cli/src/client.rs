@@ -1,4 +1,4 @@
-//! A client for the API that a node serves on its Unix socket.
+//! A client for the API that a node serves on its Unix socket, on this machine or through SSH.
 //!
 //! Docker Engine API calls go through bollard where possible. Routes below `/shoal/` and calls with 64-bit version
 //! numbers, which bollard cannot express, use a plain HTTP connection.
@@ -7,9 +7,10 @@ mod socket;
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use axum::body::Body;
-use bollard::{ClientVersion, Docker};
+use bollard::{BollardRequest, ClientVersion, Docker};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
@@ -26,8 +27,12 @@ use tokio::net::UnixStream;
 use tokio_util::io::ReaderStream;
 
 use crate::logins;
+use crate::remote::host::SshHost;
+use crate::remote::session::Session;
 use socket::Socket;
 
+const VERSION: ClientVersion =
+    ClientVersion { major_version: API_VERSION.0 as usize, minor_version: API_VERSION.1 as usize };
 const JSON: &str = "application/json";
 /// Maximum size of a response body. The status of the largest supported cluster is a few megabytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
@@ -39,10 +44,12 @@ const CALL_TIMEOUT_SECONDS: u64 = 60 * 60;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b':').remove(b',');
 
 /// A client for one running node.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Client {
     docker: Docker,
+    /// The path of the socket. With an SSH session, this is the URL that error messages show.
     socket: PathBuf,
+    session: Option<Arc<Session>>,
     /// The user's registry credentials, as the name and value of a header.
     login: Option<(&'static str, HeaderValue)>,
 }
@@ -86,11 +93,26 @@ impl Client {
     pub async fn connect(socket: &Path) -> Result<Self, ClientError> {
         UnixStream::connect(socket).await.map_err(|error| connect_error(socket, error))?;
 
-        let (major, minor) = API_VERSION;
-        let version = ClientVersion { major_version: major as usize, minor_version: minor as usize };
-        let docker = Docker::connect_with_unix(&socket.to_string_lossy(), CALL_TIMEOUT_SECONDS, &version);
+        let docker = Docker::connect_with_unix(&socket.to_string_lossy(), CALL_TIMEOUT_SECONDS, &VERSION);
         let docker = docker.map_err(|error| Self::error_at(socket, error))?;
-        Ok(Self { docker, socket: socket.to_owned(), login: None })
+        Ok(Self { docker, socket: socket.to_owned(), session: None, login: None })
+    }
+
+    /// Creates a client for the node at the other end of an SSH session.
+    pub(crate) fn over_ssh(session: Arc<Session>) -> Result<Self, ClientError> {
+        let socket = PathBuf::from(session.host.to_string());
+        let shared = Arc::clone(&session);
+        let transport = move |request| send_over_ssh(Arc::clone(&shared), request);
+
+        let docker =
+            Docker::connect_with_custom_transport(transport, Some("http://shoal"), CALL_TIMEOUT_SECONDS, &VERSION);
+        let docker = docker.map_err(|error| Self::error_at(&socket, error))?;
+        Ok(Self { docker, socket, session: Some(session), login: None })
+    }
+
+    /// Returns the node's host, if the client reaches it through SSH.
+    pub(crate) fn ssh_host(&self) -> Option<&SshHost> {
+        self.session.as_ref().map(|session| &session.host)
     }
 
     /// Returns a client that sends the user's credentials for the registry of `image`. If the user has no credentials
@@ -100,13 +122,13 @@ impl Client {
             Some(image) => logins::header(image).await.map(|value| ("X-Registry-Auth", value)),
             None => None,
         };
-        Self { docker: self.docker.clone(), socket: self.socket.clone(), login }
+        Self { login, ..self.clone() }
     }
 
     /// Returns a client that sends the user's credentials for all registries, because a build can pull from any.
     pub async fn with_all_logins(&self) -> Self {
         let login = logins::build_header().await.map(|value| ("X-Registry-Config", value));
-        Self { docker: self.docker.clone(), socket: self.socket.clone(), login }
+        Self { login, ..self.clone() }
     }
 
     /// Returns the bollard client. Convert its errors with [`Client::error`].
@@ -245,9 +267,8 @@ impl Client {
     ) -> Result<Response<Incoming>, ClientError> {
         let connection_error =
             |error: hyper::Error| ClientError::Connection { socket: self.socket.clone(), source: error.into() };
-        let stream = UnixStream::connect(&self.socket).await.map_err(|error| connect_error(&self.socket, error))?;
-        let (mut sender, connection) =
-            http1::handshake(TokioIo::new(Socket(stream))).await.map_err(connection_error)?;
+        let stream = Socket(self.open_stream().await?);
+        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(connection_error)?;
         // If the connection fails, the request fails too and reports the error.
         tokio::spawn(connection.with_upgrades());
 
@@ -263,6 +284,14 @@ impl Client {
         sender.send_request(request).await.map_err(connection_error)
     }
 
+    async fn open_stream(&self) -> Result<UnixStream, ClientError> {
+        let Some(session) = &self.session else {
+            return UnixStream::connect(&self.socket).await.map_err(|error| connect_error(&self.socket, error));
+        };
+        let opened = session.open().await;
+        opened.map_err(|error| ClientError::Connection { socket: self.socket.clone(), source: error.into() })
+    }
+
     async fn read_error(&self, response: Response<Incoming>) -> ClientError {
         let status = response.status();
         match Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await {
@@ -274,6 +303,22 @@ impl Client {
     fn invalid_response(&self, source: Box<dyn std::error::Error + Send + Sync>) -> ClientError {
         ClientError::InvalidResponse { socket: self.socket.clone(), source }
     }
+}
+
+/// Sends one of bollard's requests on a new connection of an SSH session.
+async fn send_over_ssh(
+    session: Arc<Session>,
+    mut request: BollardRequest,
+) -> Result<Response<Incoming>, bollard::errors::Error> {
+    if let Some(path) = request.uri().path_and_query().cloned() {
+        *request.uri_mut() = path.into();
+    }
+    request.headers_mut().insert(header::HOST, HeaderValue::from_static("shoal"));
+
+    let stream = session.open().await.map_err(io::Error::other)?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection.with_upgrades());
+    Ok(sender.send_request(request).await?)
 }
 
 /// Percent-encodes text for use as a path segment or a query value.

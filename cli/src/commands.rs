@@ -1,7 +1,7 @@
 //! The commands, flags and output of the command line.
 //!
 //! `shoal up`, `shoal demo`, `shoal simulate` and `shoal stack config` run locally. All other commands call a node's
-//! API over its socket, as the Docker CLI does, so they work on any node and see the same state as any other client.
+//! API over its socket or through SSH, as the Docker CLI does, so they see the same state as any other client.
 //!
 //! Doc comments on clap types are help text. After changing them, update `docs/reference/cli.md` by running this
 //! crate's unit tests with `SHOAL_UPDATE_DOCS=1`.
@@ -14,14 +14,17 @@ mod ca;
 mod cert;
 mod conflicts;
 mod container;
+pub mod context;
 pub mod dashboard;
 mod data;
 mod doctor;
+#[cfg(feature = "node")]
 pub mod enter;
 mod events;
 mod examples;
 mod exec;
 mod format;
+mod host_check;
 mod image;
 mod input;
 mod inspect;
@@ -38,29 +41,33 @@ mod outline;
 mod output;
 mod pack;
 mod plan;
+mod port_forward;
 mod push;
 #[cfg(test)]
 mod reference;
 mod service;
 mod session;
+#[cfg(feature = "node")]
 pub mod simulate;
 pub mod stack;
 mod stats;
 mod status;
+pub mod system;
 mod table;
 mod upgrade;
 mod version;
 mod volume;
 pub mod words;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{Args, Parser, Subcommand};
-use shoal_api::SOCKET;
+use clap::{Parser, Subcommand};
+#[cfg(feature = "node")]
 use shoal_node::UpArgs;
 
-use crate::client::{Client, ClientError};
+use crate::client::ClientError;
+use crate::remote::target::{Target, TargetArgs};
 use objects::ObjectKind;
 use output::Output;
 
@@ -68,9 +75,8 @@ use output::Output;
 #[derive(Debug, Parser)]
 #[command(name = "shoal", version, propagate_version = false, max_term_width = 100, after_help = examples::SHOAL)]
 pub struct Cli {
-    /// Path of the node's API socket.
-    #[arg(long, global = true, env = "SHOAL_SOCKET", value_name = "PATH", default_value = SOCKET)]
-    pub socket: PathBuf,
+    #[command(flatten)]
+    pub target: TargetArgs,
     #[command(subcommand)]
     pub command: Command,
 }
@@ -78,16 +84,25 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run a node: create a cluster, or join a cluster with --seed and --token.
+    #[cfg(feature = "node")]
     Up(Box<UpArgs>),
     /// Run a three-node demo cluster on this machine (requires root).
     #[command(after_help = examples::DEMO)]
+    #[cfg(feature = "node")]
     Demo(DemoArgs),
     /// Simulate node failures and show which services survive them.
     #[command(after_help = examples::SIMULATE)]
+    #[cfg(feature = "node")]
     Simulate(simulate::SimulateArgs),
     /// Manage stacks, which are deployed from Compose files.
     #[command(subcommand)]
     Stack(stack::StackCommand),
+    /// Manage contexts: the clusters that this client reaches through SSH.
+    #[command(subcommand)]
+    Context(context::ContextCommand),
+    /// Serve clients that connect through SSH.
+    #[command(subcommand)]
+    System(system::SystemCommand),
     /// Generate the completion script for a shell.
     #[command(after_help = examples::COMPLETION)]
     Completion {
@@ -104,7 +119,8 @@ pub enum Command {
     Client(ClientCommand),
 }
 
-#[derive(Clone, Debug, Args)]
+#[cfg(feature = "node")]
+#[derive(Clone, Debug, clap::Args)]
 pub struct DemoArgs {
     /// Leave the three nodes running afterwards, and print how to use them.
     #[arg(long, conflicts_with = "clean")]
@@ -152,6 +168,9 @@ pub enum ClientCommand {
     /// Run a command in a container, or in a task on any node.
     #[command(after_help = examples::EXEC)]
     Exec(exec::ExecArgs),
+    /// Forward local TCP ports to a service, even if it publishes no ports.
+    #[command(after_help = examples::PORT_FORWARD)]
+    PortForward(port_forward::PortForwardArgs),
     /// Show the CPU, memory, network and disk usage of tasks, and of this node's containers.
     #[command(after_help = examples::STATS)]
     Stats(stats::StatsArgs),
@@ -249,8 +268,8 @@ pub enum ClientCommand {
 ///
 /// # Errors
 /// Returns an error that is written for the user. Print it with [`report`].
-pub fn run(command: ClientCommand, socket: &Path) -> anyhow::Result<ExitCode> {
-    wait_for(execute(command, socket))
+pub fn run(command: ClientCommand, selection: &TargetArgs) -> anyhow::Result<ExitCode> {
+    wait_for(execute(command, selection))
 }
 
 /// Runs a command to completion. A closed standard output, as with `| head`, is not an error.
@@ -269,11 +288,30 @@ fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<
     done
 }
 
-async fn execute(command: ClientCommand, socket: &Path) -> anyhow::Result<ExitCode> {
+async fn execute(command: ClientCommand, selection: &TargetArgs) -> anyhow::Result<ExitCode> {
     let mut output = Output::new();
-    let client = match (&command, Client::connect(socket).await) {
-        (ClientCommand::Version { format }, _) => return version::run(format.as_deref(), socket, &mut output).await,
-        (ClientCommand::Doctor, Err(ClientError::NotRunning(_))) => return doctor::before_up(&mut output),
+    if let ClientCommand::Node(node::NodeCommand::Add(args)) = &command {
+        return node::add::run(args, selection, &mut output).await;
+    }
+
+    let target = selection.resolve()?;
+    if let (ClientCommand::Leave { .. } | ClientCommand::Unlock, Target::Context(name, _)) = (&command, &target) {
+        anyhow::bail!(
+            "this command applies to one node, but the context {name} can select any manager: choose the node with \
+             `shoal -H ssh://HOST`, or this machine with `shoal --context default`"
+        );
+    }
+
+    let client = match (&command, target.connect().await) {
+        (ClientCommand::Version { format }, client) => {
+            return version::run(format.as_deref(), client, &mut output).await;
+        }
+        (ClientCommand::Doctor, Err(error)) if matches!(error.downcast_ref(), Some(ClientError::NotRunning(_))) => {
+            return host_check::run(&mut output);
+        }
+        (ClientCommand::Doctor, Ok(client)) if client.ssh_host().is_some() && client.is_waiting().await? => {
+            anyhow::bail!("the node is not in a cluster: run `shoal doctor` on its host, or use `shoal node add`");
+        }
         (_, client) => client?,
     };
 
@@ -286,6 +324,7 @@ async fn execute(command: ClientCommand, socket: &Path) -> anyhow::Result<ExitCo
         ClientCommand::Service(command) => service::run(command, &client, &mut output).await,
         ClientCommand::Logs { lines, task } => logs::task(&task, &lines, &client).await,
         ClientCommand::Exec(args) => exec::run(args, &client).await,
+        ClientCommand::PortForward(args) => port_forward::run(&args, &target, client, &mut output).await,
         ClientCommand::Stats(args) => stats::run(&args, &client, &mut output).await,
         ClientCommand::Events(args) => events::run(&args, &client, &mut output).await,
         ClientCommand::Volume(command) => volume::run(command, &client, &mut output).await,
@@ -339,9 +378,9 @@ mod tests {
     #[test]
     fn socket_flag_is_global() {
         for line in ["shoal --socket /x service ls", "shoal service ls --socket /x"] {
-            assert_eq!(parse(line).unwrap().socket, PathBuf::from("/x"), "{line}");
+            assert_eq!(parse(line).unwrap().target.local_socket().unwrap(), PathBuf::from("/x"), "{line}");
         }
-        assert_eq!(parse("shoal status").unwrap().socket, PathBuf::from(SOCKET));
+        assert_eq!(parse("shoal status").unwrap().target.local_socket().unwrap(), PathBuf::from(shoal_api::SOCKET));
     }
 
     #[test]

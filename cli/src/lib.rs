@@ -8,35 +8,27 @@
 pub mod client;
 mod commands;
 mod compose;
+#[cfg(feature = "node")]
+mod daemon;
+#[cfg(feature = "node")]
 mod demo;
 mod logins;
+mod remote;
 mod security;
 
 use std::process::ExitCode;
 
 use clap::Parser;
-use shoal_node::UpArgs;
 
 use commands::{Cli, Command};
+#[cfg(feature = "node")]
 pub use demo::image_builder;
-use demo::whoami;
-
-/// The first argument that a node passes when it starts a container's shim.
-const SHIM: &str = "shim";
 
 /// Runs the program with the arguments of this process.
 pub fn main() -> ExitCode {
-    if std::env::args_os().nth(1).is_some_and(|word| word == SHIM) {
-        return shoal_containers::shim_main(std::env::args_os().skip(2));
-    }
-    if std::env::args_os().nth(1).is_some_and(|word| word == shoal_node::FINISHER) {
-        return shoal_node::finisher_main();
-    }
-    if std::env::args_os().nth(1).is_some_and(|word| word == shoal_node::https_proxy::ARGUMENT) {
-        return shoal_node::https_proxy::main();
-    }
-    if let Some(arguments) = whoami::arguments(std::env::args_os()) {
-        return whoami::run(&arguments);
+    #[cfg(feature = "node")]
+    if let Some(status) = daemon::run_helper() {
+        return status;
     }
     execute(Cli::parse()).unwrap_or_else(|error| commands::report(&error))
 }
@@ -50,23 +42,19 @@ pub fn run(words: Vec<String>) -> anyhow::Result<ExitCode> {
 }
 
 fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
-    let Cli { socket, command } = cli;
+    let Cli { target, command } = cli;
     match command {
-        Command::Up(args) => run_node(UpArgs { socket, ..*args }),
-        Command::Demo(args) => demo::run(&args),
+        #[cfg(feature = "node")]
+        Command::Up(args) => daemon::run(shoal_node::UpArgs { socket: target.local_socket()?, ..*args }),
+        #[cfg(feature = "node")]
+        Command::Demo(args) => target.local_socket().and_then(|_| demo::run(&args)),
+        #[cfg(feature = "node")]
         Command::Simulate(args) => commands::simulate::run(&args),
-        Command::Stack(command) => commands::stack::run(command, &socket),
+        Command::Stack(command) => commands::stack::run(command, &target),
+        Command::Context(command) => commands::context::run(command, &target),
+        Command::System(command) => commands::system::run(&command, &target.local_socket()?),
         Command::Completion { shell } => commands::manual::completion(shell),
         Command::Manual { directory } => commands::manual::pages(&directory),
-        Command::Client(command) => commands::run(command, &socket),
+        Command::Client(command) => commands::run(command, &target),
     }
-}
-
-fn run_node(args: UpArgs) -> anyhow::Result<ExitCode> {
-    shoal_node::prepare(&args)?;
-    let used_waiting_node = commands::enter::run(&args)?;
-    if !used_waiting_node {
-        shoal_node::run(args)?;
-    }
-    Ok(ExitCode::SUCCESS)
 }

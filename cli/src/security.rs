@@ -10,7 +10,7 @@ use bollard::models::{
     TaskSpecContainerSpecPrivilegesAppArmorModeEnum as AppArmorMode, TaskSpecContainerSpecPrivilegesSeccomp as Seccomp,
     TaskSpecContainerSpecPrivilegesSeccompModeEnum as SeccompMode,
 };
-use shoal_node::APPARMOR;
+use shoal_api::services::APPARMOR;
 
 /// The size limit of a profile's file. The profile is stored without its whitespace.
 pub(crate) const PROFILE_BYTES_MAX: usize = 1024 * 1024;

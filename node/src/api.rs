@@ -52,7 +52,7 @@ pub use monitoring::alerts::send as send_alerts;
 pub use monitoring::dashboard::{DashboardConfig, parse_url as parse_dashboard_url};
 pub use swarm::lock::Unlock;
 pub use swarm::membership::{Endpoints, JoinRequest, MembershipState};
-pub use swarm::spec::{APPARMOR, accept_outline, to_model_spelling, validate_offline};
+pub use swarm::spec::{accept_outline, validate_offline};
 
 /// The parts of the node that the API uses. Cheap to clone.
 #[derive(Clone)]

@@ -47,7 +47,6 @@ pub use self::docker_paths::is_docker_socket;
 use self::end::{is_exit_known, supervise};
 use self::files::TaskFiles;
 use self::health::HealthStates;
-pub use self::labels::{DEVICES, USERNS};
 use self::listening::Observer;
 pub use self::options::{check, host_paths};
 use self::retry::retry;

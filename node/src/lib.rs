@@ -30,9 +30,8 @@ mod testing;
 mod transport;
 mod volumes;
 
-pub use api::{APPARMOR, accept_outline, to_model_spelling, validate_offline};
+pub use api::{accept_outline, validate_offline};
 pub use daemon::{UpArgs, check_port, prepare, run, token_to_join};
-pub use executor::{DEVICES, USERNS};
 pub use network::ports::{FINISHER, finisher_main};
 pub use shoal_proxy::process as https_proxy;
 pub use sys::host::{apparmor_advice, selinux_advice};

@@ -1,5 +1,6 @@
 //! Checks the project's structural rules: dependencies between crates and modules, comments, links and scripts.
 
+mod client;
 mod imports;
 mod scripts;
 mod sources;

@@ -41,8 +41,15 @@ pub(super) async fn run(args: &DashboardArgs, client: &Client, output: &mut Outp
     output.line(&link.url)?;
     output.note("The link works once, within five minutes.");
 
+    let is_loopback = link.url.starts_with(&format!("http://{}/", link.address)) && link.address.ip().is_loopback();
+    if let Some(host) = client.ssh_host().filter(|_| is_loopback) {
+        let forward = format!("{}:{}", link.address.port(), link.address);
+        output.note(&format!("To open it, run this first: ssh -N -L {forward} {}", host.arguments().join(" ")));
+        return Ok(ExitCode::SUCCESS);
+    }
+
     let is_open = !args.no_open && open_browser(&link.url);
-    if !is_open && link.url.starts_with(&format!("http://{}/", link.address)) && link.address.ip().is_loopback() {
+    if !is_open && is_loopback {
         let host = nix::unistd::gethostname().unwrap_or_default();
         output.note(&format!(
             "To open it on another machine, run this there first: ssh -N -L {}:{} {}",

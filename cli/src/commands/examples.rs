@@ -69,6 +69,7 @@ Examples:
   shoal image tag app registry.example.com/shop/app:2
   shoal push registry.example.com/shop/app:2";
 
+#[cfg(feature = "node")]
 pub(super) const DEMO: &str = "\
 Examples:
   # Start three nodes, deploy a service, kill a node, and clean up
@@ -81,6 +82,7 @@ Examples:
   shoal demo --keep
   shoal demo --clean";
 
+#[cfg(feature = "node")]
 pub(super) const SIMULATE: &str = "\
 Examples:
   # Check that the stack survives the failure of any two nodes
@@ -236,6 +238,43 @@ pub(super) const STACK_CONFIG: &str = "\
 Examples:
   # Validate two Compose files and print the merged result
   shoal stack config -c compose.yaml -c production.yaml shop";
+
+pub(super) const NODE_ADD: &str = "\
+Examples:
+  # Turn three empty machines into a cluster
+  shoal node add root@192.0.2.1
+  shoal node add root@192.0.2.2
+  shoal node add root@192.0.2.3
+
+  # Add a worker that has a different processor than this machine
+  shoal node add --role worker --binary ./shoal-aarch64 pi@192.0.2.4";
+
+pub(super) const CONTEXT_CREATE: &str = "\
+Examples:
+  # Use an existing cluster through either of two managers
+  shoal context create production root@192.0.2.1 root@192.0.2.2
+  shoal context use production
+
+  # Create a second cluster
+  shoal context create staging
+  shoal --context staging node add root@192.0.2.9";
+
+pub(super) const IMAGE_PUSH: &str = "\
+Examples:
+  # Build an image with Docker and send it to the cluster
+  docker build -t shop:2 .
+  shoal image push shop:2
+
+  # Send an image from another tool
+  podman save shop:2 | shoal image push --input -";
+
+pub(super) const PORT_FORWARD: &str = "\
+Examples:
+  # Reach a database at 127.0.0.1:5432
+  shoal port-forward shop_db 5432
+
+  # Reach port 80 at local port 8080, and port 9090 at any free port
+  shoal port-forward web 8080:80 :9090";
 
 pub(super) const NODE_UPDATE: &str = "\
 Examples:

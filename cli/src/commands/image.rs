@@ -1,6 +1,7 @@
 //! `shoal image` manages the images of this node. Other nodes can fetch these images from it.
 
 pub(super) mod pull;
+mod push;
 mod save;
 
 use std::path::{Path, PathBuf};
@@ -54,6 +55,12 @@ pub enum ImageCommand {
         /// Image name, with a tag or digest.
         image: String,
     },
+    /// Send images from this machine's Docker, or from an archive, to the cluster.
+    ///
+    /// Only the layers that the node lacks are transferred. Other nodes fetch the image from that node when they need
+    /// it. To upload an image to a registry, use `shoal push`.
+    #[command(after_help = examples::IMAGE_PUSH)]
+    Push(push::ImagePushArgs),
     /// List the images on this node.
     #[command(visible_alias = "list")]
     Ls {
@@ -116,6 +123,7 @@ pub(super) async fn run(command: ImageCommand, client: &Client, output: &mut Out
     match command {
         ImageCommand::Load { file } => load(&file, client, output).await,
         ImageCommand::Pull { image } => pull::pull(&image, client, output).await,
+        ImageCommand::Push(args) => push::run(args, client, output).await,
         ImageCommand::Tag { image, name } => tag(&image, &name, client).await,
         ImageCommand::Save { output: file, images } => save::save(file.as_deref(), &images, client, output).await,
         ImageCommand::Prune { all, force, filter } => {

@@ -1,5 +1,6 @@
 //! `shoal node` and `shoal leave` manage the members of the cluster.
 
+pub(super) mod add;
 mod drain;
 
 use std::process::ExitCode;
@@ -20,6 +21,12 @@ use crate::client::{Client, encoded};
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
+    /// Install shoal on a machine through SSH, and add the machine to the cluster.
+    ///
+    /// If there is no cluster yet, the command creates one and saves it as the current context. If a step fails, the
+    /// command undoes its changes to the machine. Adding a member again changes nothing.
+    #[command(after_help = examples::NODE_ADD)]
+    Add(add::AddArgs),
     /// List the nodes in the cluster.
     #[command(visible_alias = "list")]
     Ls(ListArgs),
@@ -151,6 +158,7 @@ async fn store(args: &NodeUpdateArgs, client: &Client) -> anyhow::Result<Stored>
 
 pub(super) async fn run(command: NodeCommand, client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     match command {
+        NodeCommand::Add(_) => unreachable!("`node add` runs before a node is selected"),
         NodeCommand::Ls(args) => list(&args, client, output).await,
         NodeCommand::Update(args) => update(&args, client, output).await,
         NodeCommand::Drain(args) => drain::run(&args, client, output).await,

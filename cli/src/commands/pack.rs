@@ -130,8 +130,9 @@ impl Packer {
             self.builder.append_data(&mut header, name, &mut contents)?;
             ensure!(contents.limit() == 0, "the file was truncated while it was being read");
         } else {
-            header.set_device_major(rustix::fs::major(metadata.rdev()))?;
-            header.set_device_minor(rustix::fs::minor(metadata.rdev()))?;
+            let device = metadata.rdev() as rustix::fs::Dev;
+            header.set_device_major(rustix::fs::major(device))?;
+            header.set_device_minor(rustix::fs::minor(device))?;
             self.builder.append_data(&mut header, name, io::empty())?;
         }
         Ok(())

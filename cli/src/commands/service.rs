@@ -29,9 +29,9 @@ use clap::{Args, Subcommand};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_api::lenient::read_model;
+use shoal_api::spelling::to_model_spelling;
 use shoal_api::status::Stored;
 use shoal_api::units::parse_duration;
-use shoal_node::to_model_spelling;
 
 use super::examples;
 use super::format::InspectArgs;

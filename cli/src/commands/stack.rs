@@ -20,7 +20,7 @@ mod watch;
 mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
@@ -37,6 +37,8 @@ use super::output::Output;
 use super::service::{self, TaskListArgs, WaitArgs};
 use crate::client::Client;
 use crate::compose::NAMESPACE_LABEL;
+use crate::remote::target::TargetArgs;
+#[cfg(feature = "node")]
 pub(super) use files::read_with;
 use name::StackName;
 use plan::PlanOptions;
@@ -137,11 +139,11 @@ enum ResolveImage {
 ///
 /// # Errors
 /// Fails if the node rejects a request or a Compose file is invalid. Errors in a file include the path of the key.
-pub fn run(command: StackCommand, socket: &Path) -> anyhow::Result<ExitCode> {
+pub fn run(command: StackCommand, target: &TargetArgs) -> anyhow::Result<ExitCode> {
     match command {
         StackCommand::Config(args) => files::config(&args),
         StackCommand::Client(command) => super::wait_for(async move {
-            let client = Client::connect(socket).await?;
+            let client = target.resolve()?.connect().await?;
             run_on_node(command, &client, &mut Output::new()).await
         }),
     }
@@ -200,6 +202,7 @@ async fn deploy(args: DeployArgs, client: &Client, output: &mut Output) -> anyho
     // A worker does not return the full specs of services, so every service would appear to have changed.
     let info: Value = client.get_json("/info").await?;
     ensure!(info.pointer("/Swarm/ControlAvailable") != Some(&Value::Bool(false)), CommandError::NotManager);
+    files::validate_on_node(&stack, client).await?;
 
     for (image, instructions) in &stack.builds {
         if args.dry_run {

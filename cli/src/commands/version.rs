@@ -1,6 +1,5 @@
 //! `shoal version` prints the version of the client, and of the node if it is running.
 
-use std::path::Path;
 use std::process::ExitCode;
 
 use serde_json::{Value, json};
@@ -8,21 +7,25 @@ use serde_json::{Value, json};
 use super::output::Output;
 use crate::client::{Client, ClientError};
 
-pub(super) async fn run(format: Option<&str>, socket: &Path, output: &mut Output) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(
+    format: Option<&str>,
+    client: anyhow::Result<Client>,
+    output: &mut Output,
+) -> anyhow::Result<ExitCode> {
     if let Some(template) = format {
-        let server: Option<Value> = async { Client::connect(socket).await?.get_json("/version").await }.await.ok();
+        let server: Option<Value> = async { anyhow::Ok(client?.get_json("/version").await?) }.await.ok();
         let both = json!({ "Client": { "Version": env!("CARGO_PKG_VERSION") }, "Server": server });
         return super::format::each(template, &[both], output).map(|()| ExitCode::SUCCESS);
     }
 
     output.line(&format!("Client:  shoal {}", env!("CARGO_PKG_VERSION")))?;
-    let client = match Client::connect(socket).await {
+    let client = match client {
         Ok(client) => client,
-        Err(ClientError::NotRunning(_)) => {
+        Err(error) => {
+            let Some(ClientError::NotRunning(socket)) = error.downcast_ref() else { return Err(error) };
             output.line(&format!("Node:    not running at {}", socket.display()))?;
             return Ok(ExitCode::SUCCESS);
         }
-        Err(error) => return Err(error.into()),
     };
 
     let version = client.docker().version().await.map_err(|error| client.error(error))?;

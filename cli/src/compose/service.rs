@@ -7,7 +7,7 @@ use bollard::models::{
     TaskSpecRestartPolicy, TaskSpecRestartPolicyConditionEnum as Condition,
 };
 use shoal_api::extra_hosts::parse_address;
-use shoal_node::{DEVICES, USERNS};
+use shoal_api::services::{DEVICES, USERNS};
 
 use super::build::{self, Build};
 use super::deploy::{self, Deploy};

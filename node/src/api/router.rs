@@ -22,7 +22,7 @@ use super::http::body::drain;
 use super::http::error::{ApiError, abbreviate};
 use super::http::unsupported;
 use super::monitoring::{alerts, audit, dashboard, metrics, problems, resources};
-use super::shoal::{backup, ca, certificates, conflicts, doctor, plan, status, tokens};
+use super::shoal::{backup, ca, certificates, conflicts, doctor, plan, port_forward, status, tokens, validate};
 use super::swarm::{data, lock, membership, nodes, ports, rollouts, schedules, services, settings, tasks};
 use crate::driver::commands::ApplyError;
 use axum::routing::{delete, get, post, put};
@@ -65,7 +65,7 @@ pub(super) fn router(node: NodeHandle) -> Router {
 /// because its copy of the state is out of date.
 fn is_cluster_path(path: &str) -> bool {
     const PREFIXES: [&str; 6] = ["nodes", "services", "tasks", "secrets", "configs", "shoal"];
-    const EXCEPTIONS: [&str; 3] = ["/shoal/audit", "/shoal/status", "/swarm/leave"];
+    const EXCEPTIONS: [&str; 4] = ["/shoal/audit", "/shoal/blobs", "/shoal/status", "/swarm/leave"];
 
     let has_prefix = path.split('/').nth(1).is_some_and(|first| PREFIXES.contains(&first));
     path == "/swarm" || has_prefix && !EXCEPTIONS.contains(&path)
@@ -137,6 +137,8 @@ fn cluster_routes() -> Router<NodeHandle> {
         .route("/shoal/ports", get(ports::conditions))
         .route("/shoal/services/{id}/history", get(rollouts::history))
         .route("/shoal/services/{id}/run", post(schedules::run))
+        .route("/shoal/services/{id}/port-forward", post(port_forward::connect))
+        .route("/shoal/validate", post(validate::service))
         .route("/shoal/why", get(plan::why))
         .route("/shoal/problems", get(problems::list))
         .route("/shoal/resources", get(resources::list))

@@ -8,6 +8,8 @@ pub(crate) mod doctor;
 pub(crate) mod drain;
 mod health;
 pub(crate) mod plan;
+pub(crate) mod port_forward;
 mod privileges;
 pub(crate) mod status;
 pub(crate) mod tokens;
+pub(crate) mod validate;

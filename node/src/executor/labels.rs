@@ -4,14 +4,10 @@
 
 use std::collections::BTreeMap;
 
+pub(super) use shoal_api::services::{DEVICES, USERNS};
 use shoal_cluster::hash::digest;
 use shoal_cluster::intent::model::service::file::RELOAD_LABEL;
 use shoal_containers::{ContainerSpec, Device};
-
-/// Selects the user namespace: `private` creates one for the container, and `host` uses the host's.
-pub const USERNS: &str = "shoal.userns";
-/// A comma-separated list of host devices, each as `HOST[:CONTAINER[:ACCESS]]`.
-pub const DEVICES: &str = "shoal.devices";
 
 /// The number of user ids in one user namespace.
 const IDS: u32 = 1 << 16;

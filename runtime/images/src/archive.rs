@@ -82,6 +82,9 @@ pub enum LoadError {
     /// The archive refers to a file that it does not contain.
     #[error("the archive is incomplete: {0} is missing")]
     Missing(String),
+    /// The archive leaves out a file that the store cannot provide.
+    #[error("the node's copy of {0} is missing, damaged or too large; send the whole archive with `shoal image load`")]
+    Stored(Digest),
     #[error("blob {digest} has {found} bytes, but the manifest declares {declared}")]
     Size { digest: Digest, declared: u64, found: u64 },
     #[error(

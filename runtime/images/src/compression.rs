@@ -7,6 +7,7 @@ mod zstd;
 use std::io::{self, BufRead, BufReader, Read};
 
 use flate2::bufread::MultiGzDecoder;
+#[cfg(feature = "store")]
 use oci_spec::image::MediaType;
 
 use zstd::Frames;
@@ -45,7 +46,16 @@ impl<R: Read> Decoder<R> {
     }
 }
 
+/// Returns a reader for the decompressed contents of a stream. An uncompressed stream is passed through.
+///
+/// # Errors
+/// Fails if the stream cannot be read or has an unsupported format.
+pub fn decompress(stream: impl Read) -> Result<impl Read, CompressionError> {
+    Decoder::new(stream)
+}
+
 /// Returns the media type that matches a layer's compression.
+#[cfg(feature = "store")]
 pub(super) fn layer_type(blob: impl Read) -> Result<MediaType, CompressionError> {
     Ok(match Decoder::new(blob)? {
         Decoder::Plain(_) => MediaType::ImageLayer,

@@ -20,7 +20,7 @@ mod tls;
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::Future,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use tokio::{sync::Semaphore, task::JoinSet, time::timeout_at};
 
-pub use credentials::{CredentialsError, Login, logins_file};
+pub use credentials::{CredentialsError, Login, find as find_login, logins_file};
 pub use error::RegistryError;
 pub use search::SearchResult;
 pub use tls::TlsFiles;
@@ -348,14 +348,6 @@ impl Failures {
             error => error,
         }
     }
-}
-
-/// Looks up the login for a registry in Docker's `config.json`.
-///
-/// # Errors
-/// Returns a [`CredentialsError`] if the file or its credential helper cannot be used.
-pub async fn find_login(file: &Path, registry: &str) -> Result<Option<Login>, CredentialsError> {
-    credentials::find(file, registry).await
 }
 
 /// Returns the reference's digest if it has one, and otherwise its tag.

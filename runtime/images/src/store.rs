@@ -12,6 +12,7 @@
 
 mod assemble;
 pub(super) mod blob;
+pub(crate) mod contents;
 mod hold;
 mod index;
 mod prune;
@@ -203,7 +204,7 @@ impl ImageStore {
     /// # Errors
     /// Returns a [`LoadError`] if the archive is invalid. No image is registered in that case.
     pub fn load(&self, archive: impl Read) -> Result<Vec<Loaded>, LoadError> {
-        let spool = archive::Spool::read(archive, &self.temp, &self.limits)?;
+        let spool = archive::Spool::read(archive, &contents::Contents::of(self), &self.temp, &self.limits)?;
 
         let _activity = self.blobs.activity.read();
         let images = archive::import(spool, &self.blobs, &self.temp, &self.limits)?;

@@ -12,8 +12,8 @@ use bollard::models::{
     HealthConfig, ServiceSpec, TaskSpec, TaskSpecContainerSpec, TaskSpecLogDriver, TaskSpecRestartPolicyConditionEnum,
 };
 use clap::{Args, ValueEnum};
+use shoal_api::services::{DEVICES, USERNS};
 use shoal_api::units::{parse_cpus, parse_duration, parse_memory};
-use shoal_node::{DEVICES, USERNS};
 
 use super::options::{labels, split_command};
 use crate::commands::input;

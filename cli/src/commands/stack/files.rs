@@ -9,9 +9,9 @@ use anyhow::Context;
 use bollard::models::ServiceSpec;
 use clap::Args;
 use serde_json::json;
-use shoal_node::validate_offline;
 
 use super::name::StackName;
+use crate::client::Client;
 use crate::commands::input;
 use crate::commands::output::Output;
 use crate::compose::{self, Dependency, FILE_BYTES_MAX, Network, ReadContext, SecretOrConfig, Stack};
@@ -42,7 +42,29 @@ pub(super) fn config(args: &ConfigArgs) -> anyhow::Result<ExitCode> {
 /// Reads Compose files using this process's environment, and validates the services as a node would. Relative paths
 /// are resolved against the directory of the first file.
 pub(super) fn read(files: &[PathBuf], stack: &str, build: bool) -> anyhow::Result<Stack> {
-    read_with(files, stack, build, &|spec| validate_offline(spec).map_err(|why| why.to_string()))
+    #[cfg(feature = "node")]
+    let check = |spec: &ServiceSpec| shoal_node::validate_offline(spec).map_err(|why| why.to_string());
+    #[cfg(not(feature = "node"))]
+    let check = |_: &ServiceSpec| Ok(());
+
+    read_with(files, stack, build, &check)
+}
+
+/// Has the node validate all services before anything is deployed. A client-only build cannot validate them itself,
+/// and a remote node can run a different release.
+pub(super) async fn validate_on_node(stack: &Stack, client: &Client) -> anyhow::Result<()> {
+    if cfg!(feature = "node") && client.ssh_host().is_none() {
+        return Ok(());
+    }
+
+    for spec in &stack.services {
+        match client.post_without_response("/shoal/validate", spec).await {
+            // Earlier releases validate a service only when it is deployed.
+            Err(error) if error.is_status(404) => break,
+            checked => checked.with_context(|| format!("service {}", spec.name.as_deref().unwrap_or_default()))?,
+        }
+    }
+    Ok(())
 }
 
 /// Like [`read`], but with a custom check for services.

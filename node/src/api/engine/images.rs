@@ -55,6 +55,7 @@ pub(crate) fn routes() -> Router<NodeHandle> {
         .route("/images/prune", post(prune::prune))
         .route("/images/search", get(search::search))
         .route("/images/{*rest}", any(named))
+        .route("/shoal/blobs", post(load::stored))
 }
 
 /// `POST /images/create` either imports or pulls an image.

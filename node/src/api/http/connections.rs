@@ -168,7 +168,7 @@ fn too_many(max: usize, what: &str) -> Response {
 fn is_stream(uri: &Uri) -> bool {
     let follows = |pair: &str| pair.strip_prefix("follow=").is_some_and(|value| !matches!(value, "" | "0" | "false"));
     match uri.path().rsplit('/').next() {
-        Some("events" | "stats" | "attach" | "ws" | "start" | "wait") => true,
+        Some("events" | "stats" | "attach" | "port-forward" | "ws" | "start" | "wait") => true,
         Some("logs") => uri.query().is_some_and(|query| query.split('&').any(follows)),
         _ => false,
     }

@@ -19,7 +19,6 @@ mod profiles;
 mod refuse;
 mod rolling;
 mod show;
-mod spelling;
 #[cfg(test)]
 pub(crate) mod tests;
 mod uses;
@@ -36,10 +35,8 @@ pub(crate) use generic::of_node as generic_resources_of;
 pub(crate) use log::show as show_log;
 pub(crate) use mode::word as mode_word;
 pub(crate) use mount::{share_options, show_share};
-pub use profiles::APPARMOR;
 pub(crate) use profiles::security_options;
 pub(crate) use show::{image_text, show, show_spec_of_task, show_template_of};
-pub use spelling::to_model_spelling;
 pub(crate) use uses::{KnownObjects, show_port, with_network_ids};
 pub(crate) use warnings::without_effect;
 

@@ -10,11 +10,13 @@ use std::{
 
 use super::LoadError;
 use crate::{
+    STORED_LINK_PREFIX,
     compression::Decoder,
-    digest::{Digest, Hasher},
+    digest::{Digest, Hasher, HashingReader},
     limits::Limits,
     store::{
         blob::read_document,
+        contents::Contents,
         temp::{Temp, TempFile},
     },
     tar_stream::{Entry, Kind, TarLimits, TarStream},
@@ -61,7 +63,12 @@ impl Spooled {
 
 impl Spool {
     /// Reads an archive to its end.
-    pub(crate) fn read(archive: impl Read, temp: &Temp, limits: &Limits) -> Result<Self, LoadError> {
+    pub(crate) fn read(
+        archive: impl Read,
+        stored: &Contents<'_>,
+        temp: &Temp,
+        limits: &Limits,
+    ) -> Result<Self, LoadError> {
         let tar_limits = TarLimits {
             entries_max: limits.archive_entries_max,
             bytes_max: limits.archive_bytes_max,
@@ -70,6 +77,7 @@ impl Spool {
         };
         let mut stream = TarStream::new(Decoder::new(archive)?, tar_limits);
         let mut spool = Self { files: BTreeMap::new(), paths: BTreeMap::new() };
+        let mut restored_bytes = 0;
 
         while let Some(entry) = stream.next_entry()? {
             let path = parse_path(&entry.path)?;
@@ -80,6 +88,11 @@ impl Spool {
                     spool.add(spooled)?;
                 }
                 Kind::Directory => {}
+                Kind::Symlink if entry.link.starts_with(STORED_LINK_PREFIX.as_bytes()) => {
+                    let spooled = restore(&entry, path, stored, temp, limits.archive_bytes_max - restored_bytes)?;
+                    restored_bytes += spooled.bytes;
+                    spool.add(spooled)?;
+                }
                 Kind::Symlink | Kind::HardLink => {
                     let target = link_target(&entry, &path)?;
                     spool.paths.insert(path, Item::Link(target));
@@ -154,6 +167,30 @@ fn spool_file<R: Read>(stream: &mut TarStream<R>, path: String, temp: &Temp) -> 
 
     let bytes = hasher.bytes();
     Ok(Spooled { file: guard, path, digest: hasher.finish(), bytes })
+}
+
+/// Copies the stored data that a link stands for, and verifies it. The copy is safe from a concurrent prune.
+fn restore(
+    link: &Entry,
+    path: String,
+    stored: &Contents<'_>,
+    temp: &Temp,
+    bytes_max: u64,
+) -> Result<Spooled, LoadError> {
+    let name = String::from_utf8_lossy(&link.link[STORED_LINK_PREFIX.len()..]);
+    let expected: Digest = name.parse().map_err(|source| LoadError::Name { path: path.clone(), source })?;
+    let source = stored.open(&expected).ok_or(LoadError::Stored(expected))?;
+
+    let (guard, file) = temp.file().map_err(LoadError::Io)?;
+    let mut reader = HashingReader::new(source.take(bytes_max));
+    let mut writer = io::BufWriter::with_capacity(256 << 10, file);
+    let bytes = io::copy(&mut reader, &mut writer).map_err(LoadError::Io)?;
+    writer.flush().map_err(LoadError::Io)?;
+
+    if reader.into_hasher().finish() != expected {
+        return Err(LoadError::Stored(expected));
+    }
+    Ok(Spooled { file: guard, path, digest: expected, bytes })
 }
 
 /// Normalises a path by removing empty and `.` components. Rejects absolute paths and `..`.

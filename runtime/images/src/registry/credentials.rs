@@ -38,7 +38,7 @@ pub struct Login {
 
 impl Login {
     /// Returns `true` if the password is an identity token.
-    pub(super) fn is_identity_token(&self) -> bool {
+    pub fn is_identity_token(&self) -> bool {
         self.username == TOKEN_USER
     }
 
@@ -112,7 +112,7 @@ fn home_dir() -> Option<PathBuf> {
 }
 
 /// Returns the login for the registry at `host`, if any. A missing file contains no logins.
-pub(super) async fn find(path: &Path, host: &str) -> Result<Option<Login>, CredentialsError> {
+pub async fn find(path: &Path, host: &str) -> Result<Option<Login>, CredentialsError> {
     find_by(path, host, |helper| format!("docker-credential-{helper}").into()).await
 }
 

@@ -12,7 +12,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, bail, ensure};
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, linkat, mkdirat, mknodat, openat, symlinkat, unlinkat};
+use rustix::fs::{AtFlags, Mode, OFlags, linkat, mkdirat, openat, symlinkat, unlinkat};
 use rustix::io::Errno;
 use tar::{Archive, Entry, EntryType, Header};
 
@@ -27,6 +27,12 @@ pub(super) struct Destination {
     pub(super) keep_owners: bool,
 }
 
+/// The flags for opening a directory to look up names in it. On Linux, this needs no read permission.
+#[cfg(target_os = "linux")]
+const SEARCH: OFlags = OFlags::PATH.union(OFlags::DIRECTORY);
+#[cfg(not(target_os = "linux"))]
+const SEARCH: OFlags = OFlags::DIRECTORY;
+
 /// A directory that gets its mode and time after its contents have been written.
 struct OpenDirectory {
     path: PathBuf,
@@ -37,7 +43,7 @@ struct OpenDirectory {
 impl Destination {
     /// Unpacks an archive, and returns the number of device files that were skipped.
     pub(super) fn unpack(&self, archive: impl Read) -> anyhow::Result<u64> {
-        let root = rustix::fs::open(&self.directory, OFlags::PATH | OFlags::DIRECTORY, Mode::empty());
+        let root = rustix::fs::open(&self.directory, SEARCH, Mode::empty());
         let root = root.with_context(|| format!("cannot open the directory {}", self.directory.display()))?;
 
         let mut archive = Archive::new(archive);
@@ -99,8 +105,9 @@ impl Destination {
                 ensure!(written == entry.size(), "the archive is incomplete");
                 self.set_attributes(&file, entry.header())?;
             }
+            #[cfg(target_os = "linux")]
             EntryType::Fifo => {
-                mknodat(&parent, name, FileType::Fifo, private, 0)?;
+                rustix::fs::mknodat(&parent, name, rustix::fs::FileType::Fifo, private, 0)?;
                 let pipe = openat(&parent, name, OFlags::NONBLOCK | OFlags::NOFOLLOW, Mode::empty())?;
                 self.set_attributes(&File::from(pipe), entry.header())?;
             }
@@ -140,7 +147,7 @@ fn open_parent<'a>(root: &OwnedFd, path: &'a Path) -> anyhow::Result<(OwnedFd, &
 
     let mut parent = root.try_clone()?;
     for component in components {
-        parent = openat(&parent, component, OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?;
+        parent = openat(&parent, component, SEARCH | OFlags::NOFOLLOW, Mode::empty())?;
     }
     Ok((parent, name))
 }

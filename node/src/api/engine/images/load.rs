@@ -3,16 +3,18 @@
 use std::io::{self, Read};
 use std::time::Instant;
 
+use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::header;
 use axum::response::Response;
 use serde_json::json;
-use shoal_images::{LoadError, Loaded};
+use shoal_images::{Digest, LoadError, Loaded};
 use tokio::sync::mpsc;
 
 use super::progress::{LINE_INTERVAL, ProgressMessage, answer};
 use super::upload::{self, ARCHIVE_BYTES_MAX};
 use crate::api::NodeHandle;
+use crate::api::http::body::Parsed;
 use crate::api::http::error::{ApiError, with_causes};
 use crate::api::http::params::Params;
 
@@ -58,6 +60,14 @@ pub(crate) async fn load(
     });
 
     answer(lines).await
+}
+
+/// `POST /shoal/blobs`: returns the digests whose data a client can leave out of an archive.
+pub(crate) async fn stored(
+    State(node): State<NodeHandle>,
+    Parsed(digests): Parsed<Vec<Digest>>,
+) -> Result<Json<Vec<Digest>>, ApiError> {
+    super::blocking(&node, move |images| Ok(Json(images.stored_among(digests)))).await
 }
 
 async fn record_tags(node: &NodeHandle, loaded: &[Loaded]) {

@@ -39,7 +39,7 @@ pub(super) fn describe(node: &NodeHandle, method: &Method, uri: &Uri) -> Option<
             )
         }
         Method::HEAD => false,
-        _ => !matches!(last, "wait" | "resize"),
+        _ => !matches!(last, "wait" | "resize") && !matches!(path, "blobs" | "validate"),
     };
     if !is_recorded {
         return None;

@@ -10,9 +10,9 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde_json::Value;
+use shoal_api::spelling::{containers, of_docker};
 use shoal_cluster::membership::member::Role;
 
-use super::spelling::{containers, of_docker};
 use crate::api::NodeHandle;
 use crate::api::http::error::ApiError;
 

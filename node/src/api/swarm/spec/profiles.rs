@@ -8,13 +8,11 @@ use bollard::models::{
     TaskSpecContainerSpecPrivilegesAppArmorModeEnum as AppArmorMode, TaskSpecContainerSpecPrivilegesSeccomp as Seccomp,
     TaskSpecContainerSpecPrivilegesSeccompModeEnum as SeccompMode,
 };
+use shoal_api::services::APPARMOR;
 use shoal_cluster::intent::model::service::container::ContainerOptions;
 use shoal_cluster::intent::model::service::runtime::AppArmor;
 
 use super::accept::AcceptError;
-
-/// The container label that names an AppArmor profile. Swarm can only turn its default profile on or off.
-pub const APPARMOR: &str = "shoal.apparmor";
 
 pub(super) fn is_unfiltered(privileges: &Privileges) -> bool {
     privileges.seccomp.as_ref().is_some_and(|seccomp| seccomp.mode == Some(SeccompMode::UNCONFINED))

@@ -14,7 +14,7 @@ const MODELS: &str = "HealthCheck";
 const PARENTS: [&str; 6] = ["Spec", "PreviousSpec", "TaskTemplate", "Conflict", "versions", "spec"];
 
 /// Applies Docker's spelling to a service, a task, a spec or a list of them. Returns `true` if anything changed.
-pub(super) fn of_docker(value: &mut Value) -> bool {
+pub fn of_docker(value: &mut Value) -> bool {
     rename(value, MODELS, DOCKER)
 }
 
@@ -35,7 +35,7 @@ fn rename(value: &mut Value, from: &str, to: &str) -> bool {
 }
 
 /// Calls `each` for every container spec in a service, a task, a spec or a list of them.
-pub(super) fn containers(value: &mut Value, each: &mut impl FnMut(&mut Map<String, Value>)) {
+pub fn containers(value: &mut Value, each: &mut impl FnMut(&mut Map<String, Value>)) {
     match value {
         Value::Array(items) => {
             for item in items {

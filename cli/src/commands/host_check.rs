@@ -1,0 +1,53 @@
+//! The part of `shoal doctor` that checks whether this host can run a node.
+
+use std::process::ExitCode;
+
+use super::output::Output;
+
+#[cfg(not(feature = "node"))]
+pub(super) fn run(_: &mut Output) -> anyhow::Result<ExitCode> {
+    anyhow::bail!("this program contains only the client: select a cluster with -H or `shoal context use`")
+}
+
+/// Checks a host whose node is not running or is not in a cluster.
+#[cfg(feature = "node")]
+pub(super) fn run(output: &mut Output) -> anyhow::Result<ExitCode> {
+    use std::path::Path;
+    use std::process::Command;
+
+    use clap::Parser;
+    use shoal_node::{UpArgs, apparmor_advice, check_port, selinux_advice};
+    use shoal_overlay::{HostNetworks, has_nft, outdated_software};
+
+    use crate::demo::preflight;
+
+    // These are the arguments that `shoal up` would get from its defaults and the environment.
+    let args = UpArgs::try_parse_from(["shoal"])?;
+    let existing_directory = args.data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    let mut problems = preflight::missing(existing_directory);
+
+    let has_tar = Command::new("tar").arg("--version").output().is_ok();
+    for (program, is_installed, package, consequence) in [
+        ("nft", has_nft(), "nftables", "outbound access and network isolation are disabled"),
+        ("tar", has_tar, "tar", "volumes cannot be exported or moved"),
+    ] {
+        if !is_installed {
+            problems.push(format!("{program}: not found, so {consequence}; install the package {package}"));
+        }
+    }
+    problems.extend(outdated_software());
+    problems.extend([selinux_advice, apparmor_advice].iter().filter_map(|advice| advice(Path::new("/"))));
+    if let Err(error) = check_port(&args) {
+        problems.push(format!("{error:#}"));
+    }
+    if let Some(overlap) = HostNetworks::read(args.address_pool.unwrap_or_default(), &args.interface).overlap() {
+        problems.push(format!("{overlap}: create the cluster with `shoal up --address-pool CIDR`"));
+    }
+
+    if problems.is_empty() {
+        output.line("This host has everything that a node needs. Run `shoal up` to create a cluster.")?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    output.lines(&problems)?;
+    Ok(ExitCode::FAILURE)
+}

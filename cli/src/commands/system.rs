@@ -1,0 +1,97 @@
+//! `shoal system` contains the commands that remote clients run on a host through SSH.
+
+use std::path::Path;
+use std::process::{Command, ExitCode};
+
+use anyhow::{Context, ensure};
+use clap::Subcommand;
+use shoal_api::SOCKET;
+use tokio::io::{self, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
+
+use super::output::Output;
+use crate::client::{Client, ClientError};
+use crate::remote::multiplex;
+use crate::remote::session::READY;
+use crate::remote::ssh::MESSAGE_PREFIX;
+use crate::remote::standing::Standing;
+
+/// The link to the node's socket that `packaging/docker-socket` creates.
+const SERVICE_LINK: &str = "/run/shoal-docker-socket";
+const BUFFER_BYTES: usize = 64 << 10;
+
+#[derive(Debug, Subcommand)]
+pub enum SystemCommand {
+    /// Connect standard input and output to the API of the node on this machine.
+    ///
+    /// `shoal -H ssh://HOST` and `docker -H ssh://HOST` run this command on the host. If the user has no permission
+    /// to use the socket, the command tries `sudo` without a password.
+    DialStdio {
+        /// Carry many connections instead of one.
+        #[arg(long, hide = true)]
+        multiplex: bool,
+    },
+    /// Print the membership state of the node on this machine, for the installation script.
+    #[command(hide = true)]
+    State,
+}
+
+pub fn run(command: &SystemCommand, socket: &Path) -> anyhow::Result<ExitCode> {
+    // An SSH login does not have the service's SHOAL_SOCKET in its environment.
+    let is_elsewhere = socket == Path::new(SOCKET) && !socket.exists();
+    let linked = std::fs::read_link(SERVICE_LINK).ok().filter(|_| is_elsewhere);
+    let socket = linked.as_deref().unwrap_or(socket);
+
+    super::wait_for(async {
+        let client = match Client::connect(socket).await {
+            Err(error @ ClientError::Permission(_)) if !nix::unistd::geteuid().is_root() => {
+                return run_with_sudo(command, socket).context(error);
+            }
+            client => client?,
+        };
+
+        match command {
+            SystemCommand::State => Output::new().line(&Standing::of(&client).await?.state)?,
+            SystemCommand::DialStdio { multiplex: false } => relay(socket).await?,
+            SystemCommand::DialStdio { multiplex: true } => {
+                Output::new().line(&format!("{MESSAGE_PREFIX}{READY}"))?;
+                match multiplex::serve(io::join(io::stdin(), io::stdout()), socket).await {
+                    // An I/O error means that the client has disconnected.
+                    Err(error) if !error.is_io() => return Err(error.into()),
+                    _ => {}
+                }
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn run_with_sudo(command: &SystemCommand, socket: &Path) -> anyhow::Result<ExitCode> {
+    let words: &[&str] = match command {
+        SystemCommand::State => &["state"],
+        SystemCommand::DialStdio { multiplex: false } => &["dial-stdio"],
+        SystemCommand::DialStdio { multiplex: true } => &["dial-stdio", "--multiplex"],
+    };
+
+    let mut sudo = Command::new("sudo");
+    sudo.arg("-n").arg(std::env::current_exe()?).arg("system").args(words).arg("--socket").arg(socket);
+    ensure!(sudo.status().is_ok_and(|status| status.success()), "sudo without a password failed too");
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Relays one connection until the node closes it. The end of the input closes only the sending direction.
+async fn relay(socket: &Path) -> io::Result<()> {
+    let (reader, mut writer) = UnixStream::connect(socket).await?.into_split();
+    tokio::spawn(
+        async move { io::copy_buf(&mut BufReader::with_capacity(BUFFER_BYTES, io::stdin()), &mut writer).await },
+    );
+
+    let mut output = io::stdout();
+    let copied = io::copy(&mut BufReader::with_capacity(BUFFER_BYTES, reader), &mut output).await;
+    output.flush().await?;
+    match copied {
+        // If the node left input unread, the socket reports a reset after the last output.
+        Err(error) if error.kind() != io::ErrorKind::ConnectionReset => Err(error),
+        _ => Ok(()),
+    }
+}

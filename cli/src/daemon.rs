@@ -1,0 +1,37 @@
+//! The entry points of the daemon and of its helper processes. A client-only build has none of them.
+
+use std::process::ExitCode;
+
+use shoal_node::UpArgs;
+
+use crate::commands;
+use crate::demo::whoami;
+
+/// The first argument that a node passes when it starts a container's shim.
+const SHIM: &str = "shim";
+
+/// Runs this process as a helper, if its arguments select one.
+pub fn run_helper() -> Option<ExitCode> {
+    if std::env::args_os().nth(1).is_some_and(|word| word == SHIM) {
+        return Some(shoal_containers::shim_main(std::env::args_os().skip(2)));
+    }
+    if std::env::args_os().nth(1).is_some_and(|word| word == shoal_node::FINISHER) {
+        return Some(shoal_node::finisher_main());
+    }
+    if std::env::args_os().nth(1).is_some_and(|word| word == shoal_node::https_proxy::ARGUMENT) {
+        return Some(shoal_node::https_proxy::main());
+    }
+    if let Some(arguments) = whoami::arguments(std::env::args_os()) {
+        return Some(whoami::run(&arguments));
+    }
+    None
+}
+
+pub fn run(args: UpArgs) -> anyhow::Result<ExitCode> {
+    shoal_node::prepare(&args)?;
+    let used_waiting_node = commands::enter::run(&args)?;
+    if !used_waiting_node {
+        shoal_node::run(args)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
