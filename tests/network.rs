@@ -543,15 +543,19 @@ fn doctor_reports_blocked_node_pairs(network: &mut Network) -> Result<()> {
     ensure!(first.ok("doctor")?.matches(": ok").count() == 3);
     second.shell("nft 'add table ip mine; add chain ip mine in { type filter hook input priority 0; }'")?;
 
-    for (dropped, found) in [("udp length > 500", "only short packets get"), ("udp dport 7946", "no tunnel")] {
-        second.shell(&format!("nft 'add rule ip mine in ip saddr 198.18.106.3 {dropped} drop'"))?;
-        until(found, || {
+    let finds = |dropped: &str, lines: [&str; 3]| {
+        second.shell(&format!("nft 'add rule ip mine in {dropped} drop'"))?;
+        until(lines[1], || {
             let printed = format!("{:#}", first.ok("doctor").err().context("the doctor found no problem")?);
-            let lines =
-                ["node1: ok".to_owned(), format!("node2: {found} to node3"), format!("node3: {found} to node2")];
             lines.iter().all(|line| printed.contains(line)).then_some(()).context(printed)
-        })?;
-    }
+        })
+    };
+    finds(
+        "ip saddr 198.18.106.3 udp length > 500",
+        ["node1: ok", "node2: only short packets get to node3", "node3: only short packets get to node2"],
+    )?;
+    // If only one pair were blocked, the first node would relay its packets.
+    finds("udp dport 7946", ["node1: no tunnel to node2", "node2: no tunnel to node1", "node3: no tunnel to node2"])?;
 
     until("the status shows the firewall command", || {
         let status = second.get("/shoal/status")?.to_string();

@@ -3,6 +3,8 @@
 //! New fields may be added, but existing fields keep their names and meanings. Digests and fingerprints are
 //! hexadecimal. "This node" always means the node that handles the request.
 
+use std::net::SocketAddr;
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_cluster::plan::placement::{Assignments, Inputs, Load};
@@ -33,6 +35,35 @@ pub struct Status {
     pub reserved: Reserved,
     #[serde(default)]
     pub upgrade: UpgradeStatus,
+    /// The paths from this node to the members that are up. With `?paths=all`, a manager adds the other nodes' paths.
+    #[serde(default)]
+    pub paths: Vec<PathStatus>,
+    #[serde(default)]
+    pub relay: RelayStatus,
+}
+
+/// The path of the tunnel between two nodes. Only the names are present if no path works.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PathStatus {
+    pub from: String,
+    pub to: String,
+    /// The destination of the packets, if the path is direct.
+    pub address: Option<SocketAddr>,
+    /// Name of the node that relays the packets, if the path is not direct.
+    pub relay: Option<String>,
+    pub round_trip_us: Option<u64>,
+    /// Size of the largest task packet that travels without fragmentation.
+    pub mtu: Option<u16>,
+}
+
+/// The traffic that this node has relayed between other nodes since the daemon started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RelayStatus {
+    pub forwarded_bytes: u64,
+    /// Bytes that exceeded the limit.
+    pub dropped_bytes: u64,
+    /// The value of `--relay-limit`.
+    pub limit_mbit: u32,
 }
 
 /// The progress of a cluster upgrade, in terms of the data formats that the nodes support.
@@ -238,6 +269,9 @@ pub struct Join {
     pub manager: Option<String>,
     /// The join token for workers, if this node has it.
     pub worker: Option<String>,
+    /// Advice for machines that cannot reach `seed` because it is a private address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
 }
 
 /// The request body of `POST /shoal/join`, which creates or rotates a join token.

@@ -2,6 +2,7 @@
 //! usage and counters.
 
 pub mod audit;
+pub mod paths;
 pub mod queries;
 pub mod resources;
 pub mod task_counts;
@@ -16,6 +17,8 @@ use audit::AuditLog;
 use queries::Queries;
 use task_counts::TaskCounts;
 
+use crate::transport::Transport;
+
 /// The parts of this module that the API uses.
 pub struct Monitoring {
     pub audit: Arc<AuditLog>,
@@ -28,6 +31,7 @@ pub struct MemberSources {
     pub queries: Queries,
     pub runtime: Runtime,
     pub overlay: Weak<Overlay>,
+    pub transport: Transport,
     pub dns: Arc<DnsServer>,
     pub task_counts: Arc<TaskCounts>,
 }

@@ -7,6 +7,7 @@ pub(crate) mod labels;
 mod linger;
 mod load_balancer;
 pub(crate) mod names;
+pub(crate) mod nat;
 mod pacing;
 pub(crate) mod policy;
 pub(crate) mod ports;

@@ -13,6 +13,7 @@ mod handshake;
 pub mod hello;
 mod limit_log;
 mod message;
+pub(crate) mod nat;
 mod peer_state;
 mod removed_peers;
 mod serve;
@@ -22,7 +23,7 @@ mod throttle;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -43,6 +44,7 @@ pub use counted::Traffic;
 use event_loop::{CONNECTION_IDLE, EventLoop, TransportCommand};
 use handshake::{Handshake, HandshakeError, multiaddress};
 use message::SendQueue;
+use nat::{Alternatives, PublicAddress};
 use removed_peers::RemovedPeers;
 pub(crate) use serve::serve_streams;
 
@@ -122,6 +124,8 @@ struct Shared {
     node: NodeId,
     queues: Mutex<BTreeMap<NodeId, Arc<SendQueue>>>,
     peers: Mutex<BTreeMap<NodeId, SocketAddr>>,
+    /// The peers that have a connection outside the tunnel.
+    direct_peers: Mutex<BTreeMap<NodeId, SocketAddr>>,
     blobs: Mutex<StreamAcceptor>,
     tasks: Mutex<StreamAcceptor>,
     counters: Arc<Counters>,
@@ -194,6 +198,7 @@ impl Transport {
             node: identity.node_id(),
             queues: Mutex::default(),
             peers: Mutex::default(),
+            direct_peers: Mutex::default(),
             blobs: Mutex::default(),
             tasks: Mutex::default(),
             counters,
@@ -240,6 +245,33 @@ impl Transport {
     /// Replaces the addresses at which members are dialled. Other peers are forgotten once they are disconnected.
     pub fn set_addresses(&self, addresses: BTreeMap<NodeId, Vec<SocketAddr>>) {
         self.command(TransportCommand::SetAddresses(addresses));
+    }
+
+    /// Sets this node's overlay address. Call this before the overlay has it, so that every connection through the
+    /// tunnel is recognised.
+    pub fn set_overlay_ip(&self, ip: Option<IpAddr>) {
+        *self.shared.handshake.overlay_ip.lock() = ip;
+    }
+
+    /// Replaces the other ways to dial members. Call this regularly, because it also repeats the dials that move
+    /// connections into or out of the tunnel.
+    pub fn set_alternatives(&self, alternatives: BTreeMap<NodeId, Alternatives>) {
+        self.command(TransportCommand::SetAlternatives(alternatives));
+    }
+
+    /// Listens on this node's overlay address too.
+    pub fn listen_in_overlay(&self, address: SocketAddr) {
+        self.command(TransportCommand::Listen(address));
+    }
+
+    /// Returns the translated addresses at which peers see this node.
+    pub fn public_addresses(&self) -> BTreeMap<NodeId, PublicAddress> {
+        self.shared.handshake.public.all()
+    }
+
+    /// Returns the peers that have a connection outside the tunnel, and their listen addresses.
+    pub fn direct_peers(&self) -> BTreeMap<NodeId, SocketAddr> {
+        self.shared.direct_peers.lock().clone()
     }
 
     /// Connects to whichever member listens at `address`. This is used for seeds, whose node id is unknown.

@@ -16,7 +16,7 @@ mod thread;
 pub mod tunnel;
 mod warnings;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -36,6 +36,7 @@ use crate::tunnel::data::{Resources, Suspension};
 use crate::tunnel::endpoint::Configs;
 use crate::tunnel::peers::Identity;
 use crate::tunnel::peers::silence::HostMonitor;
+use crate::tunnel::relay::Relays;
 use crate::tunnel::stats::Counters;
 
 pub use crate::config::{INTERFACE, Identify, MTU, OverlayConfig, PORT};
@@ -53,7 +54,9 @@ pub use crate::link::sysctl::has_ipv6;
 pub use crate::link::tun::TunError;
 pub use crate::packet::forward::DropReason;
 pub use crate::tunnel::endpoint::{MTU_MAX, MTU_MIN, TunnelError};
+pub use crate::tunnel::peers::paths::{PathHints, PeerPath, PeerPaths, Via};
 pub use crate::tunnel::peers::silence::SilentPeers;
+pub use crate::tunnel::relay::RelayLoad;
 pub use crate::tunnel::stats::Stats;
 
 /// The overlay of one node, in the network namespace of the thread that started it.
@@ -65,6 +68,7 @@ pub struct Overlay {
     listen: SocketAddr,
     counters: Arc<Counters>,
     monitor: Arc<HostMonitor>,
+    relays: Arc<Relays>,
     links: Links,
     firewall: Firewall,
     ingress: Arc<Ingress>,
@@ -85,6 +89,7 @@ impl Overlay {
         let sockets = tunnel::endpoint::bind(config.listen, shards)?;
         let listen =
             sockets[0].udp.local_addr().map_err(|source| TunnelError::Io { address: config.listen, source })?;
+        let relays = Arc::clone(&sockets[0].relays);
 
         let tun = Tun::inherit_or_open(config.inherited_interface, &config.interface)?;
         let links = Links::start(config.interface.clone(), config.mtu, config.pool)?;
@@ -119,7 +124,7 @@ impl Overlay {
             clients: Arc::clone(&ingress.clients),
         })?;
 
-        Ok(Self { listen, counters, monitor, links, firewall, ingress, data, suspension })
+        Ok(Self { listen, counters, monitor, relays, links, firewall, ingress, data, suspension })
     }
 
     /// Returns the tunnel's listen address, with the actual port if port 0 was configured.
@@ -213,7 +218,7 @@ impl Overlay {
         [self.firewall.warnings(), self.links.warnings.get()].concat()
     }
 
-    /// Returns the peers whose tunnel and kernel have both stopped answering.
+    /// Returns the peers whose tunnel and kernel have both stopped answering, or to which there is no path.
     pub fn silent_peers(&self) -> watch::Receiver<SilentPeers> {
         self.monitor.silent.subscribe()
     }
@@ -226,6 +231,25 @@ impl Overlay {
     /// Sets the TCP addresses at which the kernels of peers are probed. Firewalls must let these connections pass.
     pub fn set_host_addresses(&self, addresses: impl IntoIterator<Item = (NodeId, SocketAddr)>) {
         *self.monitor.addresses.lock() = addresses.into_iter().collect();
+    }
+
+    /// Sets the further addresses at which peers are dialled if their advertised addresses do not work.
+    pub fn set_path_hints(&self, hints: BTreeMap<NodeId, PathHints>) {
+        *self.monitor.hints.lock() = hints;
+    }
+
+    /// Returns the paths of the working tunnels. A new round-trip time or MTU does not count as a change.
+    pub fn paths(&self) -> watch::Receiver<PeerPaths> {
+        self.monitor.paths.subscribe()
+    }
+
+    /// Lets this node relay up to `mbit` Mbit/s for other nodes. It relays nothing until this is called.
+    pub fn set_relay_limit(&self, mbit: u32) {
+        self.relays.set_limit(mbit);
+    }
+
+    pub fn relay_load(&self) -> RelayLoad {
+        self.relays.load()
     }
 
     /// Returns the packet counters and the connection state of each peer.

@@ -1,5 +1,6 @@
 //! Encrypted tunnels between nodes: QUIC connections, and the data channels that carry packets.
 
+pub(crate) mod budget;
 pub(crate) mod channel;
 pub(crate) mod data;
 pub(crate) mod datagrams;
@@ -7,7 +8,9 @@ pub(crate) mod endpoint;
 pub(crate) mod fragments;
 pub(crate) mod hello;
 pub(crate) mod kernel_probes;
+pub(crate) mod lookup;
 pub(crate) mod peers;
 pub mod ping;
+pub(crate) mod relay;
 pub(crate) mod socket;
 pub(crate) mod stats;

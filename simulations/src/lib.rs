@@ -11,6 +11,7 @@ mod daemon;
 mod disk;
 pub mod dissemination;
 pub mod membership;
+pub mod nat;
 mod network;
 mod node;
 pub mod options;

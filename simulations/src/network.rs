@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use shoal_cluster::seed::Stream;
 
+use crate::nat::Topology;
 use crate::options::{Fault, Options};
 
 /// The minimum delay between two nodes, in microseconds.
@@ -32,6 +33,7 @@ pub(crate) struct Network {
     split: BTreeSet<usize>,
     /// The one-way links that drop all messages.
     cut: BTreeSet<(usize, usize)>,
+    pub(crate) topology: Topology,
     /// For each pair, whether it has exchanged a message since both started.
     connected: Vec<Vec<bool>>,
     /// The number of messages and bytes sent.
@@ -61,6 +63,7 @@ impl Network {
             jitter_us: LAN_JITTER_US + only(Fault::Reorder, REORDER_US),
             split: BTreeSet::new(),
             cut: BTreeSet::new(),
+            topology: Topology::default(),
             connected: vec![vec![false; options.nodes]; options.nodes],
             sent: (0, 0),
             lost: 0,
@@ -87,6 +90,12 @@ impl Network {
         self.cut.insert((from, to));
     }
 
+    /// Sets the one-way delay and the loss of every link.
+    pub(crate) fn degrade(&mut self, delay_ms: u32, loss_permille: u64) {
+        self.delay_us = LAN_DELAY_US + u64::from(delay_ms) * 1_000;
+        self.loss = loss_permille;
+    }
+
     /// Removes the partition and restores all links.
     pub(crate) fn join(&mut self) {
         self.split.clear();
@@ -96,6 +105,7 @@ impl Network {
     /// Disables all network faults permanently.
     pub(crate) fn heal(&mut self) {
         self.join();
+        self.topology = Topology::default();
         self.loss = 0;
         self.duplicate = 0;
         self.truncate = 0;
@@ -105,7 +115,14 @@ impl Network {
 
     /// Returns `true` if messages can pass in this direction.
     pub(crate) fn passes(&self, from: usize, to: usize) -> bool {
-        self.split.contains(&from) == self.split.contains(&to) && !self.cut.contains(&(from, to))
+        self.split.contains(&from) == self.split.contains(&to)
+            && !self.cut.contains(&(from, to))
+            && self.hops(from, to) > 0
+    }
+
+    /// Returns the number of links that a message crosses, or 0 if routers leave no path.
+    fn hops(&self, from: usize, to: usize) -> u64 {
+        self.topology.hops(from, to, self.connected.len()).unwrap_or(0)
     }
 
     /// Returns `true` if messages can pass between two nodes in both directions.
@@ -117,23 +134,26 @@ impl Network {
     pub(crate) fn carry(&mut self, from: usize, to: usize, bytes: Vec<u8>) -> [Option<Delivery>; 2] {
         self.sent.0 += 1;
         self.sent.1 += bytes.len() as u64;
-        if !self.passes(from, to) || self.happens(self.loss) {
+        self.topology.set_running(from, true);
+
+        let hops = self.hops(from, to);
+        if !self.passes(from, to) || self.happens(self.loss.saturating_mul(hops)) {
             self.lost += 1;
             return [None, None];
         }
 
         let duplicate = self.happens(self.duplicate).then(|| bytes.clone());
         self.doubled += u64::from(duplicate.is_some());
-        [Some(self.copy(bytes)), duplicate.map(|bytes| self.copy(bytes))]
+        [Some(self.copy(bytes, hops)), duplicate.map(|bytes| self.copy(bytes, hops))]
     }
 
-    fn copy(&mut self, mut bytes: Vec<u8>) -> Delivery {
+    fn copy(&mut self, mut bytes: Vec<u8>, hops: u64) -> Delivery {
         if self.happens(self.truncate) {
             let length = self.random.below(bytes.len() as u64 + 1) as usize;
             bytes.truncate(length);
             self.truncated += 1;
         }
-        let delay_us = self.delay_us + self.random.below(self.jitter_us);
+        let delay_us = self.delay_us * hops + self.random.below(self.jitter_us);
         Delivery { delay_us, bytes }
     }
 

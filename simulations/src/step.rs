@@ -6,6 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::nat::Router;
+
 /// A step and its time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timed {
@@ -50,6 +52,14 @@ pub enum Step {
     Cut { from: usize, to: usize },
     /// Two nodes cannot reach each other, while other nodes reach both.
     Sever { a: usize, b: usize },
+    /// The nodes move into one LAN behind a router. A second router in front of the same nodes makes a double NAT.
+    Nat { nodes: Vec<usize>, router: Router },
+    /// The router in front of a node gets another public address, or its mappings time out.
+    Remap { node: usize },
+    /// Every link gets this one-way delay and this loss.
+    Degrade { delay_ms: u32, loss_permille: u64 },
+    /// The run fails if one of these nodes is declared down during the rest of the fault phase.
+    ExpectUp { nodes: Vec<usize> },
     /// All partitions and broken links are repaired.
     Join,
     /// A daemon crashes after `after` more actions and restarts after `down_ms`. With `power`, its containers die too.
@@ -107,6 +117,9 @@ impl Step {
             | Self::Halve
             | Self::Cut { .. }
             | Self::Sever { .. }
+            | Self::Nat { .. }
+            | Self::Remap { .. }
+            | Self::Degrade { .. }
             | Self::Crash { .. }
             | Self::Flap { .. }
             | Self::Roll { .. }
@@ -128,6 +141,7 @@ impl Step {
             | Self::Want { .. }
             | Self::Leave { .. }
             | Self::Join
+            | Self::ExpectUp { .. }
             | Self::Drift { .. }
             | Self::SetClock { .. }
             | Self::Exit { .. }

@@ -184,12 +184,14 @@ impl World {
             assert!(self.instant_events < INSTANT_EVENTS_MAX, "virtual time is stuck at {at_us} us");
 
             self.at_us = at_us;
+            self.network.topology.now_us = at_us;
             self.free.push(slot);
             if let Some(event) = self.events[slot].take() {
                 self.happen(event);
             }
         }
         self.at_us = end_us;
+        self.network.topology.now_us = end_us;
     }
 
     /// Ends all faults: repairs the network and restarts every node that is down or away.
@@ -408,6 +410,7 @@ impl World {
             self.queue_at(LEASE, Event::Lease { node, run, paused_until_us: 0 });
         }
 
+        self.network.topology.set_running(node, false);
         for peer in self.network.disconnect(node) {
             // A machine without power is silent. A machine whose daemon died resets its connections.
             if !power && self.network.passes(node, peer) {

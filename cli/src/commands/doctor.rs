@@ -1,53 +1,17 @@
 //! `shoal doctor` prints one line for each problem on this host or in the cluster, and fails if there is a problem.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
-use clap::Parser;
-use shoal_node::{UpArgs, apparmor_advice, check_port, selinux_advice};
-use shoal_overlay::{HostNetworks, has_nft, outdated_software};
+use shoal_api::status::Status;
 
 use super::output::Output;
+use super::status::path_lines;
 use crate::client::Client;
-use crate::demo::preflight;
-
-/// Checks a host whose node is not running or is not in a cluster.
-pub(super) fn before_up(output: &mut Output) -> anyhow::Result<ExitCode> {
-    // These are the arguments that `shoal up` would get from its defaults and the environment.
-    let args = UpArgs::try_parse_from(["shoal"])?;
-    let existing_directory = args.data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
-    let mut problems = preflight::missing(existing_directory);
-
-    let has_tar = Command::new("tar").arg("--version").output().is_ok();
-    for (program, is_installed, package, consequence) in [
-        ("nft", has_nft(), "nftables", "outbound access and network isolation are disabled"),
-        ("tar", has_tar, "tar", "volumes cannot be exported or moved"),
-    ] {
-        if !is_installed {
-            problems.push(format!("{program}: not found, so {consequence}; install the package {package}"));
-        }
-    }
-    problems.extend(outdated_software());
-    problems.extend([selinux_advice, apparmor_advice].iter().filter_map(|advice| advice(Path::new("/"))));
-    if let Err(error) = check_port(&args) {
-        problems.push(format!("{error:#}"));
-    }
-    if let Some(overlap) = HostNetworks::read(args.address_pool.unwrap_or_default(), &args.interface).overlap() {
-        problems.push(format!("{overlap}: create the cluster with `shoal up --address-pool CIDR`"));
-    }
-
-    if problems.is_empty() {
-        output.line("This host has everything that a node needs. Run `shoal up` to create a cluster.")?;
-        return Ok(ExitCode::SUCCESS);
-    }
-    output.lines(&problems)?;
-    Ok(ExitCode::FAILURE)
-}
 
 pub(super) async fn run(client: &Client, output: &mut Output) -> anyhow::Result<ExitCode> {
     if client.is_waiting().await? {
-        return before_up(output);
+        return super::host_check::run(output);
     }
 
     let nodes: BTreeMap<String, Vec<String>> = client.get_json("/shoal/doctor").await?;
@@ -59,5 +23,8 @@ pub(super) async fn run(client: &Client, output: &mut Output) -> anyhow::Result<
             output.line(&format!("{node}: {}", finding.replace(char::is_control, " ")))?;
         }
     }
+
+    let status: Status = client.get_json("/shoal/status?paths=all").await?;
+    output.lines(&path_lines(&status.paths))?;
     Ok(if nodes.values().all(Vec::is_empty) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

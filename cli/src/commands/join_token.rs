@@ -61,6 +61,9 @@ pub(super) async fn run(args: &JoinTokenArgs, client: &Client, output: &mut Outp
         let command = join.command(token);
         output
             .text(&format!("To add a {word} to this cluster, run the following command on it:\n\n    {command}\n"))?;
+        if let Some(note) = &join.note {
+            output.note(note);
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

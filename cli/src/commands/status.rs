@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use shoal_api::status::{MemberStatus, Status, UpgradeStatus};
+use shoal_api::status::{MemberStatus, PathStatus, RelayStatus, Status, UpgradeStatus};
 use shoal_api::timestamp::now_ms;
 use shoal_api::units::{duration, size};
 
@@ -71,6 +71,7 @@ fn lines(status: &Status, now_ms: u64) -> Vec<String> {
         format!("Services:  {}, {} of {} tasks running", status.services, status.tasks_running, status.tasks_wanted),
     ];
     lines.extend(quic_line(&status.members));
+    lines.extend(relay_line(status.relay));
     if let Some(line) = upgrade_line(&status.upgrade) {
         lines.push(line);
     }
@@ -83,7 +84,37 @@ fn lines(status: &Status, now_ms: u64) -> Vec<String> {
     lines.push(String::new());
     let rows: Vec<_> = status.members.iter().map(|member| row(status, member)).collect();
     lines.extend(table(["MEMBER", "STATE", "ADDRESS", "BLOCK", "INTENT", "PLAN", "BEHIND", "HEARD"], &rows));
+    lines.extend(path_lines(&status.paths));
     lines
+}
+
+/// Returns an empty line and a table of the paths between nodes, if there are any.
+pub(super) fn path_lines(paths: &[PathStatus]) -> Vec<String> {
+    if paths.is_empty() {
+        return Vec::new();
+    }
+
+    let rows: Vec<_> = paths.iter().map(path_row).collect();
+    [vec![String::new()], table(["FROM", "TO", "PATH", "RTT", "MTU"], &rows)].concat()
+}
+
+fn path_row(path: &PathStatus) -> [String; 5] {
+    let route = match (&path.relay, path.address) {
+        (Some(relay), _) => format!("through {relay}"),
+        (None, Some(address)) => format!("direct ({address})"),
+        (None, None) => "none".to_owned(),
+    };
+    let round_trip = path.round_trip_us.map_or_else(|| "-".to_owned(), |us| format!("{:.1}ms", us as f64 / 1000.0));
+    let mtu = path.mtu.map_or_else(|| "-".to_owned(), |mtu| mtu.to_string());
+    [path.from.clone(), path.to.clone(), route, round_trip, mtu]
+}
+
+/// Returns a line about the traffic that this node has relayed, if there was any.
+fn relay_line(RelayStatus { forwarded_bytes, dropped_bytes, limit_mbit }: RelayStatus) -> Option<String> {
+    let forwarded = size(forwarded_bytes);
+    let dropped = size(dropped_bytes);
+    (forwarded_bytes > 0)
+        .then(|| format!("Relayed:   {forwarded}, {dropped} dropped at the limit of {limit_mbit} Mbit/s"))
 }
 
 /// Returns a line that lists the peers whose task traffic travels in QUIC datagrams, if there are any.
@@ -203,6 +234,8 @@ mod tests {
             tasks_running: 2,
             reserved: Reserved { cpu_percent: 85, memory_percent: 10 },
             upgrade: UpgradeStatus::default(),
+            paths: Vec::new(),
+            relay: RelayStatus::default(),
         };
 
         let lines = lines(&status, 90_000);

@@ -109,6 +109,10 @@ pub struct UpArgs {
     /// [default: the faster data channel, with keys from QUIC].
     #[arg(long, env = "SHOAL_QUIC_ONLY")]
     pub quic_only: bool,
+    /// Maximum traffic in Mbit/s that this node relays between nodes that cannot reach each other. Use 0 to relay
+    /// nothing.
+    #[arg(long, env = "SHOAL_RELAY_LIMIT", value_name = "MBIT", default_value_t = 10_000)]
+    pub relay_limit: u32,
     /// Path of an external OCI runtime: `runc` or a compatible program [default: the built-in runtime].
     #[arg(long, env = "SHOAL_RUNTIME", value_name = "PATH")]
     pub runtime: Option<PathBuf>,

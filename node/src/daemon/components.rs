@@ -16,6 +16,7 @@ use crate::executor;
 use crate::identity::authority::{node_id_of, pool_of};
 use crate::identity::{self, Identity};
 use crate::monitoring::audit::AuditLog;
+use crate::network::nat;
 use crate::network::ports::Ports;
 use crate::standalone::{self, Standalone};
 use crate::volumes::Volumes;
@@ -117,6 +118,8 @@ pub(super) fn start_overlay(
         identify: Arc::new(node_id_of),
     })?;
 
+    overlay.set_relay_limit(args.relay_limit);
+    overlay.set_path_hints(nat::saved_hints(&args.data_dir));
     restart::take_interface();
     if let Some(state) = ingress_cache::take(&args.data_dir) {
         overlay.restore_ingress(state);

@@ -70,7 +70,7 @@ impl RunsElsewhere {
 
         let client = Identity::load(&args.data_dir)?.gossip_client()?;
         let started_us = DuplicateNodes::default().started_us();
-        let hello = Hello { port: args.listen.port(), started_us, is_inactive: true, listed: None };
+        let hello = Hello { port: args.listen.port(), started_us, is_inactive: true, listed: None, seen: None };
         let announce = async {
             loop {
                 for member in self.members.iter().chain([&self.address]) {

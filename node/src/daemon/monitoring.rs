@@ -28,6 +28,7 @@ pub(super) fn start(
         own,
         data: data.to_owned(),
         runtime: runtime.clone(),
+        overlay: Arc::downgrade(&executor.overlay),
         audit: Arc::clone(&audit),
         views: views.clone(),
     };
@@ -40,6 +41,13 @@ pub(super) fn start(
     tokio::spawn(Arc::clone(&task_counts).follow(own, views.clone(), now_ms()));
 
     let overlay = Arc::downgrade(&executor.overlay);
-    let member = MemberSources { queries, runtime, overlay, dns: Arc::clone(&executor.dns), task_counts };
+    let member = MemberSources {
+        queries,
+        runtime,
+        overlay,
+        transport: transport.clone(),
+        dns: Arc::clone(&executor.dns),
+        task_counts,
+    };
     (Monitoring { audit, member: Some(member) }, handler)
 }

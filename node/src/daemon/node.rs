@@ -37,6 +37,7 @@ use crate::identity::{Identity, admission, authority};
 use crate::images::{self, ImageSources, Images};
 use crate::monitoring::Monitoring;
 use crate::network::host_addresses;
+use crate::network::nat::NatTraversal;
 use crate::network::ports::Ports;
 use crate::network::reconcile::{self, Targets};
 use crate::network::silence;
@@ -154,7 +155,7 @@ impl Node {
         // Start the background tasks.
         stores.standalone.join_cluster(&executor);
         tokio::spawn(executor::run(Arc::clone(&executor), task_commands));
-        start_network(&executor, &transport, &ports, last_names);
+        start_network(&executor, data, &transport, &ports, last_names);
         tokio::spawn(Seeds::of(data, &args.seed).dial(own, transport.clone(), views.clone()));
         tokio::spawn(address::follow(advertised.ip(), transport.clone(), commands.clone()));
 
@@ -242,6 +243,10 @@ impl PeerListeners {
             transport.listen(address);
         }
 
+        // A resumed overlay already carries connections.
+        let overlay_ip = host::assigned().find(|entry| entry.interface == args.interface && entry.address.is_ipv4());
+        transport.set_overlay_ip(overlay_ip.map(|entry| entry.address));
+
         let listen = transport.listen_address();
         let overlay = match resumed.filter(|overlay| overlay.listen_address() == listen) {
             Some(overlay) => Arc::new(overlay),
@@ -254,7 +259,15 @@ impl PeerListeners {
 }
 
 /// Starts applying the views to the overlay, the DNS server and the published ports.
-fn start_network(executor: &Executor, transport: &Transport, ports: &Arc<Ports>, last_names: LastNames) {
+fn start_network(
+    executor: &Executor,
+    data: &std::path::Path,
+    transport: &Transport,
+    ports: &Arc<Ports>,
+    last_names: LastNames,
+) {
+    NatTraversal::start(executor.node, data, transport.clone(), Arc::clone(&executor.overlay), executor.views.clone());
+
     let targets = Targets {
         own: executor.node,
         transport: transport.clone(),
@@ -380,7 +393,7 @@ fn serve_tasks(
     let runtime = executor.runtime.clone();
     let health = Arc::clone(&executor.health);
     let volumes = Arc::clone(&executor.volumes);
-    let doctor = Doctor::new(Arc::clone(&executor.overlay), executor.views.clone());
+    let doctor = Doctor::new(Arc::clone(&executor.overlay), transport.clone(), executor.views.clone());
     let examine: tasks::Examine = Arc::new(move || doctor.examine());
     let local: Arc<dyn Tasks> =
         Arc::new(tasks::LocalTasks::new(runtime, health, volumes, Some(examine)).with_holds(holds));

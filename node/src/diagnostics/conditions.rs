@@ -58,7 +58,7 @@ pub fn watch(
     let clock = clock::watch(own, transport.clone(), views.clone());
     let obstacles = Obstacles::new(own, data, Arc::clone(ports), &saved);
     let volumes = Arc::clone(&executor.volumes);
-    let doctor = Doctor::new(Arc::clone(&executor.overlay), views.clone());
+    let doctor = Doctor::new(Arc::clone(&executor.overlay), transport.clone(), views.clone());
     let mut watcher = Watcher { own, data: data.to_owned(), doctor, volumes, obstacles };
 
     // Use a separate thread, because checking a path on an unresponsive network share blocks.

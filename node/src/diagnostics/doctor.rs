@@ -13,6 +13,7 @@ use shoal_overlay::{MTU, Overlay};
 use tokio::sync::watch;
 
 use crate::sys::host;
+use crate::transport::Transport;
 
 /// The prefix of the finding that lists the nodes without a tunnel.
 pub const NO_TUNNEL: &str = "no tunnel to";
@@ -27,12 +28,13 @@ const SHORT_BYTES: u16 = 64;
 #[derive(Clone, Debug)]
 pub struct Doctor {
     overlay: Arc<Overlay>,
+    transport: Transport,
     views: watch::Receiver<Arc<Views>>,
 }
 
 impl Doctor {
-    pub fn new(overlay: Arc<Overlay>, views: watch::Receiver<Arc<Views>>) -> Self {
-        Self { overlay, views }
+    pub fn new(overlay: Arc<Overlay>, transport: Transport, views: watch::Receiver<Arc<Views>>) -> Self {
+        Self { overlay, transport, views }
     }
 
     /// Returns the problems that are known without sending any packets.
@@ -49,9 +51,9 @@ impl Doctor {
 
         let lost_long = ping::silent(nodes.keys().copied().collect(), MTU)?;
         let lost_short = ping::silent(lost_long.clone(), SHORT_BYTES)?;
-        let connected = self.overlay.stats().connected;
+        let connected = self.overlay.paths().borrow().clone();
         let (with_tunnel, without_tunnel): (BTreeSet<_>, _) =
-            lost_short.iter().map(|address| nodes[address]).partition(|node| connected.contains(node));
+            lost_short.iter().map(|address| nodes[address]).partition(|node| connected.contains_key(node));
         let only_short = lost_long.difference(&lost_short).map(|address| nodes[address]);
 
         let mut findings = self.findings(without_tunnel);
@@ -80,11 +82,23 @@ impl Doctor {
         let address = listen.ip();
         let port = listen.port();
 
+        let connections = self.transport.direct_peers();
+        let (with_tcp, without_tcp): (Vec<_>, Vec<_>) =
+            without_tunnel.into_iter().partition(|node| connections.contains_key(node));
+
         let mut findings = self.overlay.warnings();
-        if let Some(nodes) = self.node_list(without_tunnel) {
+        if let Some(nodes) = self.node_list(with_tcp) {
             findings.push(format!(
-                "{NO_TUNNEL} {nodes}, so tasks there are unreachable: open that UDP port on both hosts and in any \
-                 firewall between them, for example with `ufw allow {port}/udp` or `firewall-cmd --add-port={port}/udp`"
+                "{NO_TUNNEL} {nodes}, so tasks there are unreachable: TCP works, but UDP is blocked, and task traffic \
+                 needs UDP. Allow it on both hosts and in any firewall between them, for example with \
+                 `ufw allow {port}/udp` or `firewall-cmd --add-port={port}/udp`"
+            ));
+        }
+        if let Some(nodes) = self.node_list(without_tcp) {
+            findings.push(format!(
+                "{NO_TUNNEL} {nodes}, so tasks there are unreachable: no known address works, and no node can relay. \
+                 Open or forward port {port} for TCP and UDP on one node that both sides can reach, and if that node \
+                 is behind NAT, start it with `--advertise-addr PUBLIC_ADDRESS`"
             ));
         }
 

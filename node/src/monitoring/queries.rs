@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::{FutureExt, Stream, StreamExt};
@@ -11,11 +11,12 @@ use serde::{Deserialize, Serialize};
 use shoal_cluster::intent::model::monitoring::MONITORING_FORMAT;
 use shoal_cluster::{NodeId, TaskId, Views};
 use shoal_containers::Runtime;
+use shoal_overlay::Overlay;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::audit::{AuditLog, Filter, Line};
-use super::resources;
+use super::{paths, resources};
 use crate::tasks::{QueryFn, TaskError};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,6 +33,8 @@ pub enum Query {
     /// Appends the lines that follow the line `after` to the copy of the sender's audit log. Returns the sequence
     /// number of the copy's last line. Workers may send this query too.
     CopyAudit { after: u64, lines: Vec<Line> },
+    /// Returns the paths of the node's tunnels.
+    Paths,
 }
 
 /// Sends queries to any node, including this node.
@@ -83,6 +86,7 @@ pub struct QueryHandler {
     pub own: NodeId,
     pub data: PathBuf,
     pub runtime: Runtime,
+    pub overlay: Weak<Overlay>,
     pub audit: Arc<AuditLog>,
     pub views: watch::Receiver<Arc<Views>>,
 }
@@ -106,6 +110,10 @@ impl QueryHandler {
         let own = self.own;
         let response = match query {
             Query::Resources(tasks) => serde_json::to_vec(&resources::read(&self.runtime, &self.data, tasks).await),
+            Query::Paths => {
+                let overlay = self.overlay.upgrade().ok_or_else(|| anyhow::anyhow!("the node is stopping"))?;
+                serde_json::to_vec(&paths::local(&own, &overlay, &self.views.borrow()))
+            }
             Query::Audit(filter) => {
                 serde_json::to_vec(&tokio::task::spawn_blocking(move || audit.search(own, &filter)).await??)
             }

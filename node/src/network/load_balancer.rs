@@ -106,13 +106,15 @@ impl LoadBalancer {
 
         let older = views.members.iter().filter(|member| member.meta.wire_version < FORMAT_MIN);
         let older: BTreeSet<NodeId> = older.map(|member| member.id).collect();
+        let is_ambiguous = shares_its_address(views);
 
         for (outside, port) in served {
             let Some(number) = port_numbers(outside) else { continue };
             let mut forwarded = ForwardedPort { is_held: self.held.contains(&number), ..port.forwarded.clone() };
 
             // The daemon keeps proxying a port as long as one of its tasks is on an older node.
-            if !open.contains(outside) || forwarded.backends.iter().any(|backend| older.contains(&backend.node)) {
+            let has_older = forwarded.backends.iter().any(|backend| older.contains(&backend.node));
+            if !open.contains(outside) || has_older || is_ambiguous {
                 forwarded.open = Families::NONE;
             }
             ports.insert(number, forwarded);
@@ -138,6 +140,14 @@ impl LoadBalancer {
         }
         down
     }
+}
+
+/// Returns `true` if a peer behind another router has the same private address as this node. Replies to forwarded
+/// packets find their ingress node by that address, so this node must proxy its clients instead.
+fn shares_its_address(views: &Views) -> bool {
+    let own = views.blocks.iter().find(|(_, block)| **block == views.routes.own);
+    let Some(addresses) = own.and_then(|(node, _)| views.host_addresses.get(node)) else { return false };
+    views.routes.peers.values().any(|route| addresses.contains(&route.endpoint.ip()))
 }
 
 fn ready_tasks<'a>(views: &'a Views, service: &Service) -> &'a [Addresses] {

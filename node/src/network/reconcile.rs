@@ -176,6 +176,7 @@ fn distrusted(before: &Views, now: &Views, targets: &Targets) -> Vec<NodeId> {
 
 /// Gives the transport the current members, and the removed nodes that it must reject.
 pub fn follow_members(transport: &Transport, own: &NodeId, views: &Views) {
+    transport.set_overlay_ip(views.routes.own.node().v4.map(IpAddr::V4));
     transport.set_listed(views.members.iter().map(|member| (member.id, member.meta.gossip)).collect());
     let others = views.removed.keys().filter(|node| *node != own);
     let name = |node| views.member(node).map(|member| member.meta.name.to_string()).unwrap_or_default();

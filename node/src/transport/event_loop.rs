@@ -22,9 +22,10 @@ use tracing::{debug, error, info};
 
 use super::counted::Counters;
 use super::failure::{is_refusal, reason_of};
-use super::handshake::{Handshake, multiaddress};
+use super::handshake::{Handshake, multiaddress, socket_address};
 use super::message::{SendQueue, read_messages, write_messages};
-use super::peer_state::PeerState;
+use super::nat::Alternatives;
+use super::peer_state::{PeerConnection, PeerState};
 use super::removed_peers;
 use super::streams::{BLOBS, InboundStream, MESSAGES, OpenReply, Streams, TASKS};
 use super::{Behaviour, BehaviourEvent, Shared, TransportEvent};
@@ -45,6 +46,8 @@ const _: () = assert!(IN_USE.as_secs() < CONNECTION_IDLE.as_secs());
 pub(super) enum TransportCommand {
     /// Replace the addresses of all members.
     SetAddresses(BTreeMap<NodeId, Vec<SocketAddr>>),
+    /// Replace the other ways to dial members.
+    SetAlternatives(BTreeMap<NodeId, Alternatives>),
     /// Dial an address, whichever node listens there.
     Dial(SocketAddr),
     /// Listen on an additional address.
@@ -73,6 +76,9 @@ pub(super) struct EventLoop {
     internal_commands: mpsc::UnboundedReceiver<TransportCommand>,
     peers: BTreeMap<NodeId, PeerState>,
     addresses: BTreeMap<NodeId, Vec<SocketAddr>>,
+    alternatives: BTreeMap<NodeId, Alternatives>,
+    /// The overlay address at which each peer was last dialled.
+    dialled_in_tunnel: BTreeMap<NodeId, SocketAddr>,
     seeds: HashMap<ConnectionId, SocketAddr>,
     readers: Arc<Semaphore>,
     tasks: JoinSet<()>,
@@ -97,6 +103,8 @@ impl EventLoop {
             internal_commands,
             peers: BTreeMap::new(),
             addresses: BTreeMap::new(),
+            alternatives: BTreeMap::new(),
+            dialled_in_tunnel: BTreeMap::new(),
             seeds: HashMap::new(),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             tasks: JoinSet::new(),
@@ -122,6 +130,7 @@ impl EventLoop {
     async fn handle_command(&mut self, command: TransportCommand) {
         match command {
             TransportCommand::SetAddresses(addresses) => self.set_addresses(addresses).await,
+            TransportCommand::SetAlternatives(alternatives) => self.set_alternatives(alternatives).await,
             TransportCommand::Dial(address) => self.dial_seed(address),
             TransportCommand::Listen(address) => super::listen_too(&mut self.swarm, address),
             TransportCommand::Close(node) => self.close(node, true).await,
@@ -145,23 +154,62 @@ impl EventLoop {
             let keep = self.addresses.contains_key(node) || !state.is_idle(now);
             if !keep {
                 self.shared.queues.lock().remove(node);
+                self.dialled_in_tunnel.remove(node);
             }
             keep
         });
     }
 
+    /// Moves new streams into or out of the tunnel. Open streams stay on their connection until they end.
+    async fn set_alternatives(&mut self, alternatives: BTreeMap<NodeId, Alternatives>) {
+        self.alternatives = alternatives;
+        let mut moved = Vec::new();
+        let mut dials = Vec::new();
+
+        for (node, state) in &mut self.peers {
+            let before = state.best();
+            let prefers_tunnel = self.alternatives.get(node).is_some_and(|known| known.tunnel.is_some());
+            let has_changed = std::mem::replace(&mut state.prefers_tunnel, prefers_tunnel) != prefers_tunnel;
+            if state.best() != before {
+                moved.push(*node);
+            }
+
+            // After a change, a pending dial probably goes to an address that does not answer.
+            let is_due = has_changed || before.is_some() && !state.dialling;
+            if is_due && state.newest(prefers_tunnel).is_none() {
+                dials.push(*node);
+            }
+        }
+
+        for node in moved {
+            self.start_writer(node);
+        }
+        for node in dials {
+            self.dial_if(node, PeerCondition::Always).await;
+        }
+    }
+
     /// Closes connections to addresses that a peer no longer has, because they would take minutes to time out.
     async fn abandon(&mut self, node: NodeId, left: &[SocketAddr]) {
         let Some(state) = self.peers.get_mut(&node) else { return };
-        if state.connections.iter().all(|(_, address)| left.contains(address)) {
+        if state.connections.iter().all(|connection| left.contains(&connection.address)) {
             return self.close(node, true).await;
         }
 
-        let dead: Vec<_> = state.connections.extract_if(.., |(_, address)| left.contains(address)).collect();
-        for (connection, _) in dead {
-            self.swarm.close_connection(connection);
+        let dead: Vec<_> = state.connections.extract_if(.., |connection| left.contains(&connection.address)).collect();
+        for connection in dead {
+            self.swarm.close_connection(connection.id);
             self.start_writer(node);
         }
+        self.publish_direct_address(node);
+    }
+
+    fn publish_direct_address(&mut self, node: NodeId) {
+        let mut direct = self.shared.direct_peers.lock();
+        match self.peers.get(&node).and_then(|state| state.newest(false)) {
+            Some(connection) => direct.insert(node, connection.address),
+            None => direct.remove(&node),
+        };
     }
 
     /// Starts the task that writes a peer's messages to its newest connection, replacing any previous writer.
@@ -188,8 +236,8 @@ impl EventLoop {
     /// Closes all connections to a peer. Reports this immediately, because the peer may reconnect before they end.
     async fn close(&mut self, node: NodeId, planned: bool) {
         let Some(state) = self.peers.get_mut(&node).filter(|state| !state.connections.is_empty()) else { return };
-        for (connection, _) in std::mem::take(&mut state.connections) {
-            self.swarm.close_connection(connection);
+        for connection in std::mem::take(&mut state.connections) {
+            self.swarm.close_connection(connection.id);
         }
         self.handle_disconnected(node, planned).await;
     }
@@ -209,10 +257,23 @@ impl EventLoop {
     }
 
     async fn dial(&mut self, node: NodeId) {
-        let mut addresses = self.addresses.get(&node).cloned().unwrap_or_default();
+        self.dial_if(node, PeerCondition::NotDialing).await;
+    }
+
+    async fn dial_if(&mut self, node: NodeId, condition: PeerCondition) {
+        let Alternatives { observed, tunnel, .. } = self.alternatives.get(&node).cloned().unwrap_or_default();
+        if let Some(address) = tunnel {
+            self.dialled_in_tunnel.insert(node, address);
+        }
+
+        let mut addresses = Vec::from_iter(tunnel);
+        if tunnel.is_none() || self.peers.get(&node).is_none_or(|state| state.connections.is_empty()) {
+            addresses.extend(self.addresses.get(&node).into_iter().flatten());
+            addresses.extend(observed);
+        }
         addresses.truncate(ADDRESSES_MAX);
         let options = DialOpts::peer_id(peer_id_of(&node))
-            .condition(PeerCondition::NotDialing)
+            .condition(condition)
             .addresses(addresses.into_iter().map(multiaddress).collect())
             .allocate_new_port()
             .build();
@@ -228,8 +289,8 @@ impl EventLoop {
 
     async fn open(&mut self, to: NodeId, protocol: StreamProtocol, dial: bool, reply: OpenReply) {
         let state = self.peers.entry(to).or_insert_with(|| PeerState::new(self.shared.queue(to)));
-        if let Some((connection, _)) = state.connections.last() {
-            self.swarm.behaviour_mut().streams.open(peer_id_of(&to), *connection, protocol, reply);
+        if let Some(connection) = state.best() {
+            self.swarm.behaviour_mut().streams.open(peer_id_of(&to), connection, protocol, reply);
         } else if dial && (state.dialling || state.may_dial(Instant::now())) {
             state.wait(protocol, reply);
             if !state.dialling {
@@ -270,9 +331,19 @@ impl EventLoop {
             return;
         };
 
+        let is_in_tunnel = match point {
+            ConnectedPoint::Dialer { .. } => self.dialled_in_tunnel.get(&node) == Some(&address),
+            ConnectedPoint::Listener { local_addr, .. } => {
+                socket_address(local_addr).is_some_and(|local| Some(local.ip()) == *self.handshake.overlay_ip.lock())
+            }
+        };
+
         let state = self.peers.entry(node).or_insert_with(|| PeerState::new(self.shared.queue(node)));
         let first = state.connections.is_empty();
-        if let Some(oldest) = state.connected(connection, address) {
+        // The writer may be waiting on a connection of the other kind that no longer works.
+        let changes_kind = !first && is_in_tunnel == state.prefers_tunnel && state.newest(is_in_tunnel).is_none();
+        state.was_at_advertised |= self.addresses.get(&node).is_some_and(|advertised| advertised.contains(&address));
+        if let Some(oldest) = state.connected(PeerConnection { id: connection, address, is_in_tunnel }) {
             self.swarm.close_connection(oldest);
         }
 
@@ -284,12 +355,15 @@ impl EventLoop {
         }
 
         self.shared.peers.lock().insert(node, address);
+        self.publish_direct_address(node);
         if self.shared.removed_peers.is_removed(&node) {
             removed_peers::dismiss(node, self.internal_sender.clone());
         }
 
-        if first {
+        if first || changes_kind {
             self.start_writer(node);
+        }
+        if first {
             debug!(%node, %address, dialled = point.is_dialer(), "connected");
             self.emit(TransportEvent::Connected(node, address)).await;
         }
@@ -298,11 +372,18 @@ impl EventLoop {
     async fn handle_closed(&mut self, peer: PeerId, connection: ConnectionId, cause: Option<ConnectionError>) {
         let Some(node) = node_id_of_peer(&peer) else { return };
         let Some(state) = self.peers.get_mut(&node) else { return };
+        let idle = matches!(cause, Some(ConnectionError::KeepAliveTimeout)) || state.queue.idle_for() > IN_USE;
+        let had_direct = state.newest(false).is_some();
         if !state.disconnected(connection) {
+            // A killed daemon cannot reset connections through the tunnel. A dial shows whether it has died.
+            let is_in_doubt = had_direct && state.newest(false).is_none() && !state.prefers_tunnel && !idle;
+            self.publish_direct_address(node);
+            if is_in_doubt {
+                self.dial(node).await;
+            }
             return;
         }
 
-        let idle = matches!(cause, Some(ConnectionError::KeepAliveTimeout)) || state.queue.idle_for() > IN_USE;
         match cause {
             Some(cause) => debug!(%node, %cause, idle, "disconnected"),
             None => debug!(%node, idle, "disconnected"),
@@ -318,13 +399,17 @@ impl EventLoop {
         }
         state.queue.connected.store(false, Ordering::Release);
         self.shared.peers.lock().remove(&node);
+        self.shared.direct_peers.lock().remove(&node);
 
         let dial = !state.dialling && state.may_dial(Instant::now()) && self.addresses.contains_key(&node);
         if planned {
             self.emit(TransportEvent::Closed(node)).await;
             return;
         }
-        self.emit(TransportEvent::Lost(node)).await;
+
+        // A router or a relay can break the connection between two healthy nodes.
+        let is_indirect = self.alternatives.get(&node).is_some_and(Alternatives::is_indirect);
+        self.emit(if is_indirect { TransportEvent::Closed(node) } else { TransportEvent::Lost(node) }).await;
         if dial {
             // An immediate dial shows whether the process has died or only the connection broke.
             self.dial(node).await;
@@ -349,8 +434,16 @@ impl EventLoop {
             // Another dial to this peer is in progress and will report its own result.
             return;
         }
+
+        // With NAT, the refusal may come from a router, or from another machine that has the same private address.
+        let is_indirect = self.alternatives.get(&node).is_some_and(Alternatives::is_indirect);
+        let has_nat = is_indirect || !self.handshake.public.is_empty();
+        let refused = is_refusal(error) && (state.was_at_advertised || !has_nat);
         if !state.connections.is_empty() {
             state.dialling = false;
+            if refused && state.newest(false).is_none() && !is_indirect {
+                self.emit(TransportEvent::DialFailed { to: node, refused }).await;
+            }
             return;
         }
 
@@ -358,7 +451,6 @@ impl EventLoop {
         state.queue.connect_requested.store(false, Ordering::Release);
         Counters::add(&self.shared.counters.dropped_messages, state.queue.clear());
 
-        let refused = is_refusal(error);
         debug!(%node, refused, reason = reason_of(error), "cannot connect");
         self.emit(TransportEvent::DialFailed { to: node, refused }).await;
     }

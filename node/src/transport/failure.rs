@@ -5,6 +5,8 @@ use std::io;
 
 use libp2p::swarm::DialError;
 
+use super::handshake::HandshakeError;
+
 /// Returns `true` if the node's process is gone: either the connection was refused or another node answered.
 pub(super) fn is_refusal(error: &DialError) -> bool {
     match error {
@@ -21,7 +23,8 @@ pub(super) fn is_refusal(error: &DialError) -> bool {
 }
 
 fn is_connection_refused(error: &(dyn Error + 'static)) -> bool {
-    error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    matches!(error.downcast_ref(), Some(HandshakeError::OtherNode))
+        || error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Returns the root causes of a failed dial as text.

@@ -30,6 +30,7 @@ use tracing::{debug, warn};
 use super::TransportEvent;
 use super::counted::{CountedStream, Counters};
 use super::hello::{Hello, ask};
+use super::nat::{PublicAddress, PublicAddresses};
 use super::removed_peers::RemovedPeers;
 use crate::identity::admission::Joiner;
 use crate::identity::pending_connections::{PendingConnections, Permit};
@@ -69,6 +70,8 @@ pub(super) enum HandshakeError {
     Clock(String),
     #[error("the peer's certificate is not a node certificate")]
     NotANode,
+    #[error("another node has this address")]
+    OtherNode,
     #[error("the peer was removed from this cluster")]
     Removed,
     #[error("the same node identity is running on another machine")]
@@ -77,6 +80,16 @@ pub(super) enum HandshakeError {
     Hello,
     #[error("the connection broke: {0}")]
     Io(io::Error),
+}
+
+/// The two ends of a TCP connection.
+#[derive(Clone, Copy)]
+struct Ends {
+    local: SocketAddr,
+    remote: SocketAddr,
+    is_incoming: bool,
+    /// The peer that was dialled, unless the connection is incoming or goes to a seed.
+    expected: Option<PeerId>,
 }
 
 /// The configuration and state that all handshakes share.
@@ -96,6 +109,9 @@ pub(super) struct Handshake {
     reported: Mutex<HashMap<IpAddr, Instant>>,
     /// The listen port from each peer's hello, kept until the event loop reports the connection.
     ports: Mutex<HashMap<PeerId, u16>>,
+    pub(super) public: PublicAddresses,
+    /// This node's overlay address. A connection that has it as its local address goes through the tunnel.
+    pub(super) overlay_ip: Mutex<Option<IpAddr>>,
 }
 
 impl Handshake {
@@ -122,6 +138,8 @@ impl Handshake {
             pending: PendingConnections::default(),
             reported: Mutex::default(),
             ports: Mutex::default(),
+            public: PublicAddresses::default(),
+            overlay_ip: Mutex::default(),
         })
     }
 
@@ -132,16 +150,23 @@ impl Handshake {
         point: ConnectedPoint,
     ) -> Result<(PeerId, Connection), HandshakeError> {
         let address = socket.0.peer_addr().map_err(HandshakeError::Io)?;
+        let local = socket.0.local_addr().map_err(HandshakeError::Io)?;
+        let expected = match point.get_remote_address().iter().last() {
+            Some(Protocol::P2p(peer)) => Some(peer),
+            _ => None,
+        };
+        let ends = Ends { local, remote: address, is_incoming: point.is_listener(), expected };
+
         set_socket_options(&socket);
         let socket = CountedStream::new(socket, self.counters.clone());
 
         let upgraded = match point {
-            ConnectedPoint::Dialer { .. } => timeout(HANDSHAKE_TIMEOUT, self.connect(socket, address)).await,
+            ConnectedPoint::Dialer { .. } => timeout(HANDSHAKE_TIMEOUT, self.connect(socket, ends)).await,
             ConnectedPoint::Listener { .. } => {
                 let permit = self.pending.enter(address.ip());
                 let lost = permit.lost();
                 tokio::select! {
-                    accepted = timeout(HANDSHAKE_TIMEOUT, self.accept(socket, address, permit)) => accepted,
+                    accepted = timeout(HANDSHAKE_TIMEOUT, self.accept(socket, ends, permit)) => accepted,
                     () = lost => Ok(Err(HandshakeError::Evicted)),
                 }
             }
@@ -157,9 +182,10 @@ impl Handshake {
     async fn accept(
         &self,
         socket: CountedStream<TcpStream>,
-        address: SocketAddr,
+        ends: Ends,
         permit: Permit,
     ) -> Result<(PeerId, Connection), HandshakeError> {
+        let address = ends.remote;
         let start = LazyConfigAcceptor::new(Acceptor::default(), socket).await.map_err(tls_error)?;
         let wants = |alpn| start.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == alpn));
         let is_locked = wants(UNLOCK_ALPN);
@@ -172,7 +198,7 @@ impl Handshake {
         }
 
         let stream = start.into_stream(self.gossip_server.clone()).await.map_err(tls_error)?;
-        let (peer, stream) = self.exchange_hellos(stream.into(), address, true).await?;
+        let (peer, stream) = self.exchange_hellos(stream.into(), ends).await?;
         let connection = yamux::Config::default().upgrade_inbound(stream, YAMUX).await.map_err(HandshakeError::Io)?;
         Ok((peer, connection))
     }
@@ -180,11 +206,11 @@ impl Handshake {
     async fn connect(
         &self,
         socket: CountedStream<TcpStream>,
-        address: SocketAddr,
+        ends: Ends,
     ) -> Result<(PeerId, Connection), HandshakeError> {
         let connecting = TlsConnector::from(self.gossip_client.clone()).connect(server_name(), socket);
         let stream = connecting.await.map_err(tls_error)?;
-        let (peer, stream) = self.exchange_hellos(stream.into(), address, false).await?;
+        let (peer, stream) = self.exchange_hellos(stream.into(), ends).await?;
         let connection = yamux::Config::default().upgrade_outbound(stream, YAMUX).await.map_err(HandshakeError::Io)?;
         Ok((peer, connection))
     }
@@ -194,20 +220,25 @@ impl Handshake {
     async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         mut stream: TlsStream<S>,
-        address: SocketAddr,
-        is_incoming: bool,
+        ends: Ends,
     ) -> Result<(PeerId, TlsStream<S>), HandshakeError> {
+        let address = ends.remote;
         let (_, session) = stream.get_ref();
         if session.alpn_protocol() != Some(GOSSIP_ALPN) {
             return Err(HandshakeError::Tls("the peer did not request the gossip protocol".to_owned()));
         }
         let node = session.peer_certificates().and_then(node_id_of).ok_or(HandshakeError::NotANode)?;
-        if is_incoming && !self.removed_peers.may_connect(&node, address, Instant::now()) {
+        if ends.is_incoming && !self.removed_peers.may_connect(&node, address, Instant::now()) {
             return Err(HandshakeError::Removed);
         }
 
         let peer = peer_id_of(&node);
-        let hello = self.hello(self.duplicates.listed(&node));
+        // Private addresses repeat in different networks. Failing here lets the dials to other addresses continue.
+        if ends.expected.is_some_and(|expected| expected != peer) {
+            return Err(HandshakeError::OtherNode);
+        }
+
+        let hello = Hello { seen: Some(address), ..self.hello(self.duplicates.listed(&node)) };
         hello.write(&mut stream).await.map_err(tls_error)?;
         let theirs = Hello::read(&mut stream).await.map_err(tls_error)?.ok_or(HandshakeError::Hello)?;
 
@@ -224,6 +255,8 @@ impl Handshake {
             return Err(HandshakeError::Duplicate);
         }
 
+        self.record_public_address(node, ends, theirs.seen);
+
         let mut ports = self.ports.lock();
         if ports.len() >= REPORTED_MAX {
             ports.clear();
@@ -233,8 +266,20 @@ impl Handshake {
         Ok((peer, stream))
     }
 
+    /// Records whether `peer` sees this node at a translated address.
+    fn record_public_address(&self, peer: NodeId, ends: Ends, seen: Option<SocketAddr>) {
+        let local = ends.local.ip().to_canonical();
+        if *self.overlay_ip.lock() == Some(local) {
+            return;
+        }
+
+        let advertised = self.duplicates.listed(&self.node).map(|address| address.ip());
+        let translated = seen.filter(|seen| seen.ip() != local && Some(seen.ip()) != advertised);
+        self.public.record(peer, translated.map(|address| PublicAddress { address, is_reachable: ends.is_incoming }));
+    }
+
     fn hello(&self, listed: Option<SocketAddr>) -> Hello {
-        Hello { port: self.port, started_us: self.duplicates.started_us(), is_inactive: false, listed }
+        Hello { port: self.port, started_us: self.duplicates.started_us(), is_inactive: false, listed, seen: None }
     }
 
     /// Returns `true` if an older process with this node's identity answers at `listed`, the address that a peer has
@@ -265,7 +310,7 @@ impl Handshake {
         match error {
             // These cases were already logged where they were detected.
             HandshakeError::Joiner | HandshakeError::Removed | HandshakeError::Duplicate => return,
-            HandshakeError::Io(_) | HandshakeError::Timeout => {
+            HandshakeError::Io(_) | HandshakeError::Timeout | HandshakeError::OtherNode => {
                 debug!(%address, %error, "a connection failed during the handshake");
                 return;
             }

@@ -32,21 +32,24 @@ pub struct Hello {
     pub is_inactive: bool,
     /// The receiver's advertised address, as known to the sender.
     pub listed: Option<SocketAddr>,
+    /// The receiver's address on this connection, as seen by the sender.
+    pub seen: Option<SocketAddr>,
 }
 
 impl Hello {
     pub(super) async fn write(self, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-        let listed = self.listed.unwrap_or((Ipv6Addr::UNSPECIFIED, 0).into());
-        let ip = match listed.ip() {
-            IpAddr::V4(v4) => v4.to_ipv6_mapped(),
-            IpAddr::V6(v6) => v6,
-        };
-
         let mut body = [VERSION, self.port].map(u16::to_be_bytes).concat();
         body.extend(self.started_us.to_be_bytes());
         body.push(self.is_inactive.into());
-        body.extend(ip.octets());
-        body.extend(listed.port().to_be_bytes());
+        for address in [self.listed, self.seen] {
+            let address = address.unwrap_or((Ipv6Addr::UNSPECIFIED, 0).into());
+            let ip = match address.ip() {
+                IpAddr::V4(v4) => v4.to_ipv6_mapped(),
+                IpAddr::V6(v6) => v6,
+            };
+            body.extend(ip.octets());
+            body.extend(address.port().to_be_bytes());
+        }
 
         stream.write_all(&[&[body.len() as u8], body.as_slice()].concat()).await?;
         stream.flush().await
@@ -64,19 +67,30 @@ impl Hello {
     fn decode(body: &[u8]) -> Option<Self> {
         let (_, rest) = body.split_first_chunk::<2>()?;
         let (port, rest) = rest.split_first_chunk()?;
-        let first = Self { port: u16::from_be_bytes(*port), started_us: 0, is_inactive: false, listed: None };
+        let first =
+            Self { port: u16::from_be_bytes(*port), started_us: 0, is_inactive: false, listed: None, seen: None };
 
         let later = || {
             let (started_us, rest) = rest.split_first_chunk()?;
             let (inactive, rest) = rest.split_first()?;
-            let (ip, rest) = rest.split_first_chunk::<16>()?;
-            let (port, _) = rest.split_first_chunk()?;
-            let listed = SocketAddr::new(IpAddr::from(*ip).to_canonical(), u16::from_be_bytes(*port));
-            let listed = Some(listed).filter(|address| address.port() != 0);
-            Some(Self { started_us: u64::from_be_bytes(*started_us), is_inactive: *inactive != 0, listed, ..first })
+            let (listed, rest) = rest.split_first_chunk()?;
+            let listed = decode_address(listed);
+            let seen = rest.first_chunk().and_then(decode_address);
+            Some(Self {
+                started_us: u64::from_be_bytes(*started_us),
+                is_inactive: *inactive != 0,
+                listed,
+                seen,
+                ..first
+            })
         };
         Some(later().unwrap_or(first))
     }
+}
+
+fn decode_address(&[ip @ .., high, low]: &[u8; 18]) -> Option<SocketAddr> {
+    let port = u16::from_be_bytes([high, low]);
+    (port != 0).then(|| SocketAddr::new(IpAddr::from(ip).to_canonical(), port))
 }
 
 /// Exchanges hellos with the node at `address`, and returns its id and its hello.
@@ -101,7 +115,7 @@ mod tests {
     #[test]
     fn hello_is_compatible_across_releases() {
         let listed = Some(SocketAddr::from(([192, 0, 2, 1], 7946)));
-        let hello = Hello { port: 7946, started_us: 1 << 50, is_inactive: true, listed };
+        let hello = Hello { port: 7946, started_us: 1 << 50, is_inactive: true, listed, seen: listed };
         let mut bytes = Cursor::new(Vec::new());
         block_on(hello.write(&mut bytes)).expect("writing to memory succeeds");
         let bytes = bytes.into_inner();
@@ -110,9 +124,12 @@ mod tests {
         let read = |bytes: &[u8]| block_on(Hello::read(&mut Cursor::new(bytes)));
         assert_eq!(read(&bytes).expect("whole"), Some(hello));
 
-        let first = Hello { port: 7946, started_us: 0, is_inactive: false, listed: None };
+        let first = Hello { port: 7946, started_us: 0, is_inactive: false, listed: None, seen: None };
         assert_eq!(read(&[4, 0, 1, 0x1f, 0x0a]).expect("whole"), Some(first));
         assert_eq!(read(&[3, 0, 1, 0x1f]).expect("whole"), None);
+
+        let without_seen = [&[31], &bytes[1..32]].concat();
+        assert_eq!(read(&without_seen).expect("whole"), Some(Hello { seen: None, ..hello }));
 
         let later = [&[bytes[0] + 2], &bytes[1..], &[7, 7]].concat();
         assert_eq!(read(&later).expect("whole"), Some(hello), "a later release may append fields");

@@ -20,11 +20,24 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3);
 /// Maximum number of stream requests that wait for a connection.
 const WAITING_MAX: usize = 32;
 
+/// An established connection.
+#[derive(Clone, Copy)]
+pub(super) struct PeerConnection {
+    pub(super) id: ConnectionId,
+    /// The peer's listen address.
+    pub(super) address: SocketAddr,
+    pub(super) is_in_tunnel: bool,
+}
+
 /// The event loop's state for one peer.
 pub(super) struct PeerState {
     pub(super) queue: Arc<SendQueue>,
-    /// Established connections with the peer's listen address, newest last. There are two if both sides dialled.
-    pub(super) connections: Vec<(ConnectionId, SocketAddr)>,
+    /// Established connections, newest last. There are two of one kind if both sides dialled.
+    pub(super) connections: Vec<PeerConnection>,
+    /// Whether new streams should use a connection through the tunnel.
+    pub(super) prefers_tunnel: bool,
+    /// Whether the peer has ever been connected at its advertised address.
+    pub(super) was_at_advertised: bool,
     pub(super) writer: Option<AbortHandle>,
     pub(super) dialling: bool,
     failures: u32,
@@ -37,6 +50,8 @@ impl PeerState {
         Self {
             queue,
             connections: Vec::new(),
+            prefers_tunnel: false,
+            was_at_advertised: false,
             writer: None,
             dialling: false,
             failures: 0,
@@ -64,20 +79,33 @@ impl PeerState {
         self.waiting.clear();
     }
 
-    /// Records a connection. If there are now more than two, returns the oldest for the caller to close.
-    pub(super) fn connected(&mut self, connection: ConnectionId, address: SocketAddr) -> Option<ConnectionId> {
+    /// Returns the newest connection inside or outside the tunnel.
+    pub(super) fn newest(&self, is_in_tunnel: bool) -> Option<PeerConnection> {
+        self.connections.iter().rfind(|connection| connection.is_in_tunnel == is_in_tunnel).copied()
+    }
+
+    /// Returns the connection for new streams.
+    pub(super) fn best(&self) -> Option<ConnectionId> {
+        Some(self.newest(self.prefers_tunnel).or_else(|| self.newest(!self.prefers_tunnel))?.id)
+    }
+
+    /// Records a connection. If there are now more than two of its kind, returns the oldest for the caller to close.
+    pub(super) fn connected(&mut self, new: PeerConnection) -> Option<ConnectionId> {
         self.dialling = false;
         self.failures = 0;
         self.not_before = None;
-        self.connections.push((connection, address));
-        if self.connections.len() > 2 { Some(self.connections.remove(0).0) } else { None }
+        self.connections.push(new);
+
+        let oldest = self.connections.iter().filter(|old| old.is_in_tunnel == new.is_in_tunnel).nth_back(2)?.id;
+        self.disconnected(oldest);
+        Some(oldest)
     }
 
     /// Removes a connection that has ended, and returns `true` if it was the last. Returns `false` for a connection
     /// that this node closed, because that connection was already removed.
     pub(super) fn disconnected(&mut self, connection: ConnectionId) -> bool {
         let before = self.connections.len();
-        self.connections.retain(|(id, _)| *id != connection);
+        self.connections.retain(|known| known.id != connection);
         self.connections.len() < before && self.connections.is_empty()
     }
 
@@ -99,6 +127,23 @@ impl PeerState {
 mod tests {
     use super::*;
 
+    fn direct(id: ConnectionId) -> PeerConnection {
+        PeerConnection { id, address: SocketAddr::from(([127, 0, 0, 1], 1)), is_in_tunnel: false }
+    }
+
+    #[test]
+    fn direct_connections_do_not_replace_the_tunnel() {
+        let mut state = PeerState::new(Arc::new(SendQueue::new()));
+        let ids = [1, 2, 3].map(ConnectionId::new_unchecked);
+        state.connected(PeerConnection { is_in_tunnel: true, ..direct(ids[0]) });
+        assert_eq!(state.best(), Some(ids[0]));
+
+        assert_eq!([ids[1], ids[2]].map(|id| state.connected(direct(id))), [None; 2]);
+        assert_eq!(state.best(), Some(ids[2]));
+        state.prefers_tunnel = true;
+        assert_eq!(state.best(), Some(ids[0]));
+    }
+
     #[test]
     fn backoff_grows_and_resets_on_connect() {
         let mut state = PeerState::new(Arc::new(SendQueue::new()));
@@ -115,18 +160,17 @@ mod tests {
         assert!(!state.may_dial(now + BACKOFF_MAX / 2));
         assert!(state.may_dial(now + BACKOFF_MAX));
 
-        state.connected(ConnectionId::new_unchecked(1), SocketAddr::from(([127, 0, 0, 1], 1)));
+        state.connected(direct(ConnectionId::new_unchecked(1)));
         assert!(state.may_dial(now));
     }
 
     #[test]
     fn third_connection_replaces_the_oldest() {
         let mut state = PeerState::new(Arc::new(SendQueue::new()));
-        let address = SocketAddr::from(([127, 0, 0, 1], 1));
         let ids = [1, 2, 3].map(ConnectionId::new_unchecked);
-        assert_eq!(state.connected(ids[0], address), None);
-        assert_eq!(state.connected(ids[1], address), None);
-        assert_eq!(state.connected(ids[2], address), Some(ids[0]));
+        assert_eq!(state.connected(direct(ids[0])), None);
+        assert_eq!(state.connected(direct(ids[1])), None);
+        assert_eq!(state.connected(direct(ids[2])), Some(ids[0]));
 
         assert!(!state.disconnected(ids[0]), "this connection was already replaced");
         assert!(!state.disconnected(ids[1]));

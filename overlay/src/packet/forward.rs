@@ -23,7 +23,7 @@ pub enum DropReason {
     NoTask,
     /// The source is not in the sending node's block.
     ForeignSource,
-    /// A peer sent a packet whose destination is not in our block. Nodes do not relay packets.
+    /// A peer sent a packet whose destination is not in our block. Nodes relay only encrypted datagrams.
     ForeignDestination,
     /// There is currently no connection to the node that owns the destination.
     NotConnected,
@@ -101,6 +101,11 @@ impl Table {
             table.owners_v6.entry(u128::from(route.block.v6) >> (128 - BLOCK_PREFIX_V6)).or_insert(node);
         }
         table
+    }
+
+    /// Returns `true` if `address` is in the block of this node or of a peer.
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+        self.own.contains(address) || self.owner(address).is_some()
     }
 
     /// Returns the peer that a packet from this host must be sent to.

@@ -37,7 +37,7 @@ const SAFE_PACKET_BYTES: usize = DATAGRAM_BYTES_MIN as usize - OVERHEAD;
 /// Both peers derive their keys from this label, so it must never change.
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-shoal-lane";
 
-// Datagram kinds.
+// Datagram kinds. Relays use 14 and 15.
 const PACKET: u8 = 0;
 const OPEN_PACKET: u8 = 1;
 const FRAGMENT: u8 = 2;
@@ -127,6 +127,15 @@ impl DataChannel {
     /// Returns the source address of the peer's newest datagram.
     pub(crate) fn address(&self) -> SocketAddr {
         self.route.lock().0.address
+    }
+
+    pub(crate) fn target(&self) -> Target {
+        self.route.lock().0
+    }
+
+    /// Returns the size of the largest packet that currently travels in one datagram.
+    pub(crate) fn packet_bytes_max(&self) -> usize {
+        if self.route.lock().1.fits_full_mtu() { self.mtu } else { SAFE_PACKET_BYTES }
     }
 
     /// Returns `true` if the channel is open. In either case, the packet triggers probing of the path.

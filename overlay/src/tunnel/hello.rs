@@ -14,6 +14,8 @@ const VERSION: u8 = 1;
 // The bits of the flags byte.
 const HAS_AES: u8 = 1;
 const REASSEMBLES: u8 = 2;
+const TRAVERSES_NAT: u8 = 4;
+const IS_FROM_SEARCH: u8 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
@@ -21,6 +23,10 @@ pub(crate) struct Hello {
     pub(crate) epoch: u64,
     /// Whether the sender accepts fragments in QUIC datagrams.
     pub(crate) reassembles: bool,
+    /// Whether the sender supports lookups, relays and gossip through the tunnel.
+    pub(crate) traverses_nat: bool,
+    /// Whether the sender dialled this connection to replace a missing, broken or indirect path.
+    pub(crate) is_from_search: bool,
     /// `None` if the sender uses only QUIC, or if its release has no data channels.
     pub(crate) channel: Option<Offer>,
 }
@@ -62,6 +68,12 @@ fn encode(hello: Hello) -> Vec<u8> {
     if hello.reassembles {
         flags |= REASSEMBLES;
     }
+    if hello.traverses_nat {
+        flags |= TRAVERSES_NAT;
+    }
+    if hello.is_from_search {
+        flags |= IS_FROM_SEARCH;
+    }
 
     let id = hello.channel.as_ref().map_or(&[][..], |channel| &channel.id);
     [&[VERSION][..], &hello.epoch.to_be_bytes(), &[flags], id].concat()
@@ -71,7 +83,13 @@ fn decode(bytes: &[u8]) -> Result<Hello, HelloError> {
     let (&[_, epoch @ ..], rest) = bytes.split_first_chunk::<9>().ok_or(HelloError::Short)?;
     let flags = rest.first().copied().unwrap_or(0);
     let channel = rest.first_chunk::<4>().map(|&[_, id @ ..]| Offer { id, has_aes: flags & HAS_AES != 0 });
-    Ok(Hello { epoch: u64::from_be_bytes(epoch), reassembles: flags & REASSEMBLES != 0, channel })
+    Ok(Hello {
+        epoch: u64::from_be_bytes(epoch),
+        reassembles: flags & REASSEMBLES != 0,
+        traverses_nat: flags & TRAVERSES_NAT != 0,
+        is_from_search: flags & IS_FROM_SEARCH != 0,
+        channel,
+    })
 }
 
 #[cfg(test)]
@@ -85,7 +103,7 @@ mod tests {
     /// Release 0.2.0 reads any hello of 13 or more bytes as an offer.
     #[test]
     fn hello_without_an_offer_has_ten_bytes() {
-        let hello = Hello { epoch: 5, reassembles: true, channel: None };
+        let hello = Hello { epoch: 5, reassembles: true, traverses_nat: false, is_from_search: false, channel: None };
         assert_eq!(encode(hello), [1, 0, 0, 0, 0, 0, 0, 0, 5, 2]);
         assert_eq!(decode(&encode(hello)).unwrap(), hello);
         assert!(!decode(&encode(hello)[..9]).unwrap().reassembles);
@@ -101,7 +119,7 @@ mod tests {
             prop_assert_eq!(&hello.epoch.to_be_bytes(), &bytes[1..9]);
             prop_assert_eq!(hello.channel.is_some(), bytes.len() >= 13);
             if hello.channel.is_some() {
-                let known = [&[VERSION], &bytes[1..9], &[bytes[9] & 3], &bytes[10..13]].concat();
+                let known = [&[VERSION], &bytes[1..9], &[bytes[9] & 15], &bytes[10..13]].concat();
                 prop_assert_eq!(encode(hello), known);
             }
             Ok(())

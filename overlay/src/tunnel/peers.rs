@@ -5,6 +5,8 @@
 //! with a new epoch always replaces the old connection. See `docs/internals/protocol.md#tunnel`.
 
 mod dial;
+pub(crate) mod paths;
+mod search;
 pub(crate) mod silence;
 
 use std::collections::BTreeMap;
@@ -21,14 +23,21 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use self::silence::HostMonitor;
+use self::paths::PathState;
+use self::silence::{HostMonitor, Received};
 use crate::Identify;
 use crate::packet::forward::{DropReason, Table};
 use crate::tunnel::channel::{self, ChannelId, DataChannel};
 use crate::tunnel::datagrams::DatagramSender;
 use crate::tunnel::endpoint::Close;
+use crate::tunnel::relay::{Relays, Token};
 use crate::tunnel::socket::{Batch, Socket};
 use crate::tunnel::stats::Counters;
+
+/// Two connections count as dialled at the same time if they are established within this time.
+const SIMULTANEOUS: Duration = Duration::from_millis(900);
+/// A direct path is flapping if it is replaced within this time after a search has found it.
+const FLAPPING: Duration = Duration::from_secs(5);
 
 /// Passes each new connection to the loop that reads its packets.
 type Connected = mpsc::UnboundedSender<(NodeId, Connection)>;
@@ -54,6 +63,7 @@ pub(crate) struct Peers {
     endpoint: Endpoint,
     counters: Arc<Counters>,
     monitor: Arc<HostMonitor>,
+    relays: Arc<Relays>,
     connected: Connected,
     /// Wakes the send loop when a tunnel is established.
     pub(crate) installed: Notify,
@@ -77,6 +87,7 @@ struct Peer {
     changed: Arc<Notify>,
     dialler: JoinHandle<()>,
     up: Option<Arc<Tunnel>>,
+    path: PathState,
 }
 
 /// A connection that has completed the hello exchange.
@@ -90,9 +101,30 @@ pub(crate) struct Tunnel {
     since: Instant,
     /// Whether an outgoing packet has already requested the next tick of [`silence`].
     is_watched: AtomicBool,
+    /// The receive counter at the time when the tunnel was last found to have stopped answering.
+    stalled_at: Mutex<Option<Received>>,
+    /// The node that relays this tunnel.
+    relay: Option<NodeId>,
+    /// `None` unless this tunnel can carry the relayed datagrams of other tunnels.
+    relay_token: Option<Token>,
+    /// Whether the peer supports lookups and relays.
+    traverses_nat: bool,
+    /// Whether either side dialled this connection in a [`search`].
+    is_from_search: bool,
 }
 
 impl Tunnel {
+    /// Returns `true` if this new tunnel replaces a live tunnel to the same peer.
+    fn supersedes(&self, old: &Self) -> bool {
+        if self.is_from_search && old.since.elapsed() >= SIMULTANEOUS {
+            return true;
+        }
+        if self.origin.epoch == old.origin.epoch && self.relay.is_some() != old.relay.is_some() {
+            return self.relay.is_none();
+        }
+        replaces(self.origin, old.origin)
+    }
+
     fn tick(&self, probes: &mut Batch) {
         if let Some(channel) = &self.channel {
             channel.tick(self.connection.remote_address(), probes);
@@ -136,6 +168,7 @@ impl Peers {
             endpoint,
             counters,
             monitor,
+            relays: Arc::clone(&socket.relays),
             connected,
             installed: Notify::new(),
             probes,
@@ -180,7 +213,7 @@ impl Peers {
     /// Probes the paths and rotates the keys of all channels. Never returns.
     pub(crate) async fn maintain_channels(self: Arc<Self>) {
         let mut keyed = Instant::now();
-        loop {
+        for tick in (0..=u32::MAX).cycle() {
             sleep(channel::TICK).await;
             let tunnels: Vec<_> = self.state().peers.values().filter_map(|peer| peer.up.clone()).collect();
             let channels: Vec<_> = tunnels.iter().filter_map(|tunnel| tunnel.channel.clone()).collect();
@@ -196,6 +229,7 @@ impl Peers {
             }
             let open = channels.iter().filter(|channel| channel.is_open());
             self.counters.set_channels(open.map(|channel| channel.peer).collect());
+            self.maintain_paths(tick);
 
             let mut state = self.state();
             state.channels = channels.into_iter().map(|channel| (channel.id, channel)).collect();
@@ -218,6 +252,7 @@ impl Peers {
                 if let Some(up) = peer.up {
                     Close::NoRoute.close(&up.connection);
                 }
+                self.relays.remove_peer(&id);
                 self.counters.forget(&id);
             }
         }
@@ -232,7 +267,9 @@ impl Peers {
                 None => {
                     let changed = Arc::new(Notify::new());
                     let dialler = tokio::spawn(Arc::clone(self).keep_connected(id, Arc::clone(&changed), is_starting));
-                    state.peers.insert(id, Peer { endpoint: route.endpoint, changed, dialler, up: None });
+                    let path = PathState::default();
+                    state.peers.insert(id, Peer { endpoint: route.endpoint, changed, dialler, up: None, path });
+                    self.relays.add_peer(id);
                     self.counters.set_connected(id, false);
                 }
             }
@@ -254,7 +291,7 @@ impl Peers {
             return;
         };
         if let Some(old) = &peer.up {
-            if old.connection.close_reason().is_none() && !replaces(new.origin, old.origin) {
+            if old.connection.close_reason().is_none() && !new.supersedes(old) {
                 Close::Duplicate.close(&new.connection);
                 return;
             }
@@ -263,7 +300,16 @@ impl Peers {
 
         let connection = new.connection.clone();
         let channel = new.channel.clone();
-        tracing::info!(peer = %id, from = %connection.remote_address(), "the tunnel to a peer is up");
+        match new.relay {
+            Some(relay) => tracing::info!(peer = %id, %relay, "the tunnel to a peer is up"),
+            None => tracing::info!(peer = %id, from = %connection.remote_address(), "the tunnel to a peer is up"),
+        }
+
+        if let Some(old) = peer.up.as_ref().filter(|old| old.relay.is_none()) {
+            peer.path.is_flapping = old.is_from_search && old.since.elapsed() < FLAPPING;
+        }
+        peer.path.relay = new.relay;
+        self.relays.set_hop(&id, new.hop());
         peer.up = Some(Arc::new(new));
         peer.changed.notify_one();
         self.installed.notify_one();

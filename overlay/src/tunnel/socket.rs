@@ -3,9 +3,11 @@
 mod batch;
 mod quic;
 
+use std::cell::RefCell;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsRawFd;
+use std::sync::Arc;
 
 use nix::cmsg_space;
 use nix::errno::Errno;
@@ -14,8 +16,9 @@ use nix::sys::socket::{ControlMessage, MsgFlags, MultiHeaders, SockaddrStorage, 
 use quinn::udp::{RecvMeta, UdpSocketState};
 use socket2::{Domain, Protocol, Type};
 
-pub(crate) use self::batch::Batch;
+pub(crate) use self::batch::{Batch, drop_reason};
 pub(crate) use self::quic::{ForQuic, QuicSocket};
+use crate::tunnel::relay::{self, Relays};
 
 /// The size of each socket's send buffer and receive buffer.
 const BUFFER_BYTES: usize = 8 << 20;
@@ -23,6 +26,11 @@ const BUFFER_BYTES: usize = 8 << 20;
 const MESSAGE_BYTES_MAX: usize = 65_400;
 const SEGMENTS_MAX: usize = 64;
 const HOP_LIMIT: u32 = 64;
+
+thread_local! {
+    /// The reused buffer in which datagrams get their relay headers.
+    static RELAYED: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
 
 /// The destination of a datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +44,8 @@ pub(crate) struct Target {
 #[derive(Debug)]
 pub(crate) struct Socket {
     pub(crate) udp: std::net::UdpSocket,
+    /// Shared by the sockets of all shards.
+    pub(crate) relays: Arc<Relays>,
     state: UdpSocketState,
     shard: usize,
 }
@@ -43,21 +53,22 @@ pub(crate) struct Socket {
 impl Socket {
     /// Opens one socket per shard on the same port, in the network namespace of the calling thread.
     pub(crate) fn bind(address: SocketAddr, shards: usize) -> io::Result<Vec<Self>> {
+        let relays = Arc::new(Relays::default());
         // Bind the first socket without `SO_REUSEPORT`, so that a port conflict is detected.
-        let alone = Self::open(address, None)?;
+        let alone = Self::open(address, None, &relays)?;
         if shards == 1 {
             return Ok(vec![alone]);
         }
 
         let address = alone.udp.local_addr()?;
         socket2::SockRef::from(&alone.udp).set_reuse_port(true)?;
-        let others = (1..shards).map(|shard| Self::open(address, Some(shard)));
+        let others = (1..shards).map(|shard| Self::open(address, Some(shard), &relays));
         let sockets = [Ok(alone)].into_iter().chain(others).collect::<io::Result<Vec<_>>>()?;
         sockets[0].steer(shards)?;
         Ok(sockets)
     }
 
-    fn open(address: SocketAddr, further: Option<usize>) -> io::Result<Self> {
+    fn open(address: SocketAddr, further: Option<usize>, relays: &Arc<Relays>) -> io::Result<Self> {
         let socket = socket2::Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
         if address.ip() == Ipv6Addr::UNSPECIFIED {
             socket.set_only_v6(false)?;
@@ -77,7 +88,8 @@ impl Socket {
         }
 
         socket.bind(&address.into())?;
-        Ok(Self { state: UdpSocketState::new((&socket).into())?, udp: socket.into(), shard: further.unwrap_or(0) })
+        let state = UdpSocketState::new((&socket).into())?;
+        Ok(Self { state, udp: socket.into(), relays: Arc::clone(relays), shard: further.unwrap_or(0) })
     }
 
     /// Attaches a BPF filter that steers each datagram to its shard's socket, and QUIC to the first socket.
@@ -103,6 +115,22 @@ impl Socket {
 
     /// Sends datagrams of `size` bytes each; the last may be shorter. Never waits.
     pub(crate) fn send(&self, target: Target, datagrams: &[u8], size: usize) -> nix::Result<()> {
+        if !relay::is_relayed(target.address) {
+            return self.send_direct(target, datagrams, size);
+        }
+
+        let (header, relay) = self.relays.outbound(target.address, self.shard as u8).ok_or(Errno::ENOTCONN)?;
+        RELAYED.with_borrow_mut(|buffer| {
+            buffer.clear();
+            for datagram in datagrams.chunks(size) {
+                buffer.extend_from_slice(&header);
+                buffer.extend_from_slice(datagram);
+            }
+            self.send_direct(relay, buffer, size + header.len())
+        })
+    }
+
+    fn send_direct(&self, target: Target, datagrams: &[u8], size: usize) -> nix::Result<()> {
         let together = (MESSAGE_BYTES_MAX / size).clamp(1, SEGMENTS_MAX).min(self.state.max_gso_segments());
         let attempt = |target| match self.send_messages(target, datagrams, size, together) {
             // Some interfaces do not support segmentation offload.

@@ -69,6 +69,12 @@ impl World {
                 self.network.cut(wrap(b), wrap(a));
                 self.count("pairs severed");
             }
+            Step::Nat { ref nodes, router } => {
+                self.network.topology.add_router(&Vec::from_iter(nodes.iter().copied().map(wrap)), router);
+            }
+            Step::Remap { node } => self.network.topology.remap(wrap(node)),
+            Step::Degrade { delay_ms, loss_permille } => self.network.degrade(delay_ms, loss_permille),
+            Step::ExpectUp { ref nodes } => self.network.topology.expected_up.extend(nodes.iter().copied().map(wrap)),
             Step::Join => self.network.join(),
             Step::Crash { node, after, down_ms, power } => self.crash(wrap(node), after, down_ms, power),
             Step::Flap { node, times, every_ms } => self.flap(wrap(node), times, every_ms),

@@ -162,6 +162,12 @@ impl World {
                 if matches!(event, shoal_cluster::Event::NodeSuspect(_)) {
                     self.begin_host_check(node);
                 }
+                if let shoal_cluster::Event::NodeDown(id) = &event
+                    && let Some(down) =
+                        self.index.get(id).filter(|down| self.network.topology.expected_up.contains(down))
+                {
+                    self.ledger.violations.push(format!("node {node} falsely declared node {down} down"));
+                }
                 if let shoal_cluster::Event::FormatRaised(format) = event {
                     self.note_raise(node, format);
                 }

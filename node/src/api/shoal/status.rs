@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::State;
+use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
 use shoal_cluster::address::{BLOCK_PREFIX_V4, BLOCK_PREFIX_V6};
 use shoal_cluster::intent::model::service::Service;
@@ -26,6 +26,7 @@ use crate::api::swarm::services::{running, wanted};
 use crate::api::swarm::{conditions, ports, schedules, tasks};
 use crate::api::{NodeHandle, NodeInfo, lookup};
 use crate::driver::commands::CommandRequest;
+use crate::monitoring::paths;
 use crate::transport::duplicates::DUPLICATE_ADVICE;
 use shoal_api::status::{
     DigestReport, HoldFormat, MemberStatus, NodeBehind, NodeStatus, Reserved, Status, UpgradeStatus,
@@ -40,13 +41,21 @@ const SAMPLE: usize = 8;
 const SEARCH: Duration = Duration::from_secs(20);
 
 /// `GET /shoal/status`
-pub(crate) async fn status(State(node): State<NodeHandle>) -> Json<Status> {
+pub(crate) async fn status(State(node): State<NodeHandle>, RawQuery(query): RawQuery) -> Json<Status> {
     let views = compared(&node).await;
     let about = &node.about;
     let tunnels = (about.tunnels)();
     let mut members: Vec<MemberStatus> =
         views.members.iter().map(|found| member(&views, found, tunnels.get(&found.id).copied())).collect();
     members.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
+
+    let sources = node.monitoring.member.as_ref();
+    let wants_all = query.is_some_and(|query| query.split('&').any(|pair| pair == "paths=all"));
+    let overlay = || sources?.overlay.upgrade();
+    let paths = match sources.filter(|_| wants_all && node.check_manager().is_ok()) {
+        Some(sources) => paths::of_all_nodes(&sources.queries, &views).await,
+        None => overlay().map(|overlay| paths::local(&about.id, &overlay, &views)).unwrap_or_default(),
+    };
 
     Json(Status {
         shoal: crate::identity::short(&about.shoal),
@@ -61,6 +70,8 @@ pub(crate) async fn status(State(node): State<NodeHandle>) -> Json<Status> {
         tasks_running: views.services.iter().map(|service| running(&views, service.id)).sum(),
         reserved: Reserved::of(&views.inputs, &views.assignments),
         upgrade: upgrade(&views),
+        paths,
+        relay: overlay().map(|overlay| paths::relay(&overlay)).unwrap_or_default(),
     })
 }
 

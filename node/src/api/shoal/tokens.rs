@@ -1,5 +1,7 @@
 //! Handles `/shoal/join`, which shows, creates and rotates join tokens.
 
+use std::net::SocketAddrV4;
+
 use axum::Json;
 use axum::extract::State;
 use shoal_cluster::TrustCommand;
@@ -38,7 +40,35 @@ pub(crate) async fn show(State(node): State<NodeHandle>) -> Result<Json<Join>, A
     if manager.is_none() && worker.is_none() {
         return Err(ApiError::NotFound("this node holds no join tokens: ask a manager".to_owned()));
     }
-    Ok(Json(Join { seed: status::advertised(&node.views(), &node.about), manager, worker }))
+
+    let (seed, note) = seed(&node);
+    Ok(Json(Join { seed, manager, worker, note }))
+}
+
+/// Returns the address for joining nodes, with advice if machines in other networks may not reach it.
+fn seed(node: &NodeHandle) -> (String, Option<String>) {
+    let views = node.views();
+    let advertised = status::advertised(&views, &node.about);
+    let sources = node.monitoring.member.as_ref();
+    let reports = sources.map(|sources| sources.transport.public_addresses()).unwrap_or_default();
+
+    // A worker must not be able to send joining nodes elsewhere.
+    if let Some((_, public)) = reports.iter().find(|(peer, public)| public.is_reachable && views.is_manager(peer)) {
+        return (
+            public.address.to_string(),
+            Some(format!("Machines in this node's own network can use {advertised}.")),
+        );
+    }
+
+    let is_private = advertised.parse::<SocketAddrV4>().is_ok_and(|address| address.ip().is_private());
+    let reason = match reports.values().next() {
+        Some(public) => format!("This node is behind NAT, and another node sees it at {}.", public.address.ip()),
+        None if is_private => format!("{advertised} is a private address."),
+        None => return (advertised, None),
+    };
+    let advice = "From another network, use a manager's public address as the seed. To print it here, start this \
+                  node with `--advertise-addr PUBLIC_ADDRESS`.";
+    (advertised, Some(format!("{reason} {advice}")))
 }
 
 /// `POST /shoal/join`: responds like `GET`. A new token with an expiry or use limit replaces its role's token there.

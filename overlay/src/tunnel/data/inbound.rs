@@ -3,6 +3,7 @@
 use std::io::IoSliceMut;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Instant;
 
 use futures::FutureExt;
 use quinn::Connection;
@@ -19,7 +20,9 @@ use crate::tunnel::channel::{self, DataChannel};
 use crate::tunnel::datagrams;
 use crate::tunnel::endpoint::{MTU_MAX, OVERHEAD};
 use crate::tunnel::fragments::Reassembler;
-use crate::tunnel::socket::Batch;
+use crate::tunnel::lookup::Lookup;
+use crate::tunnel::relay::{self, Route};
+use crate::tunnel::socket::{Batch, drop_reason};
 
 /// The maximum number of messages received per system call.
 const MESSAGES: usize = 16;
@@ -110,11 +113,49 @@ impl Inbound {
             return;
         }
 
-        for datagram in message.chunks_mut(stride) {
-            if let Err(why) = self.datagram(datagram, meta) {
+        let mut rest = message;
+        while !rest.is_empty() {
+            // Consecutive datagrams with the same relay header are handled together.
+            let header = relay::header_of(&rest[..stride.min(rest.len())]);
+            let count = match header {
+                Some(_) => rest.chunks(stride).take_while(|datagram| relay::header_of(datagram) == header).count(),
+                None => 1,
+            };
+            let (datagrams, later) = rest.split_at_mut((count * stride).min(rest.len()));
+            rest = later;
+
+            let handled = match header {
+                Some(header) => self.relayed(&header, datagrams, meta),
+                None => self.datagram(datagrams, meta),
+            };
+            if let Err(why) = handled {
                 self.shard.counters.dropped(why);
             }
         }
+    }
+
+    /// Forwards or unwraps datagrams that all start with `header`.
+    fn relayed(&mut self, header: &relay::Header, datagrams: &mut [u8], meta: &RecvMeta) -> Result<(), DropReason> {
+        let socket = &self.shard.socket;
+        match socket.relays.inbound(header, meta.addr)? {
+            Route::Forward(header, target) => {
+                if socket.relays.admit(datagrams.len(), Instant::now()) {
+                    for datagram in datagrams.chunks_mut(meta.stride) {
+                        datagram[..header.len()].copy_from_slice(&header);
+                    }
+                    socket.send(target, datagrams, meta.stride).map_err(drop_reason)?;
+                }
+            }
+            Route::Deliver(addr) => {
+                let inner = RecvMeta { addr, dst_ip: None, stride: meta.stride - header.len(), ..*meta };
+                for datagram in datagrams.chunks_mut(meta.stride) {
+                    if let Err(why) = self.datagram(&mut datagram[header.len()..], &inner) {
+                        self.shard.counters.dropped(why);
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 
     fn quic_datagram(
@@ -123,6 +164,11 @@ impl Inbound {
         datagram: &[u8],
         reassembler: &mut Reassembler,
     ) -> Result<(), DropReason> {
+        if let Some(lookup) = Lookup::decode(datagram) {
+            self.shard.peers.handle_lookup(peer, lookup);
+            return Ok(());
+        }
+
         match datagrams::receive(datagram, reassembler)? {
             Some(packet) => self.packet(peer, &packet, Checksum::Complete),
             None => Ok(()),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quinn::Connection;
 use rustls::pki_types::CertificateDer;
 use shoal_cluster::id::NodeId;
@@ -18,6 +19,7 @@ use crate::tunnel::channel::{DataChannel, Offer};
 use crate::tunnel::datagrams::DatagramSender;
 use crate::tunnel::endpoint::{Close, HANDSHAKES_MAX};
 use crate::tunnel::hello::{self, Hello, HelloError};
+use crate::tunnel::relay::{Token, is_relayed};
 
 /// The delay after the first failed dial. It doubles with each failure, up to [`REDIAL_MAX`].
 const REDIAL_MIN: Duration = Duration::from_millis(200);
@@ -30,12 +32,14 @@ const GRACE: Duration = Duration::from_millis(500);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The redial delay is reset when a connection that lasted this long is lost.
 const STABLE_AFTER: Duration = Duration::from_secs(5);
+/// Both peers derive the relay token from this label, so it must never change.
+const RELAY_LABEL: &[u8] = b"EXPORTER-shoal-relay";
 
 const _: () = assert!(REDIAL_MIN.as_millis() < REDIAL_MAX.as_millis());
 const _: () = assert!(GRACE.as_millis() < HANDSHAKE_TIMEOUT.as_millis());
 
 #[derive(Debug, thiserror::Error)]
-enum DialError {
+pub(super) enum DialError {
     #[error("cannot dial: {0}")]
     Connect(#[from] quinn::ConnectError),
     #[error("handshake failed: {0}")]
@@ -87,7 +91,7 @@ impl Peers {
             Close::NoRoute.close(&connection);
             return Ok(());
         }
-        self.establish(peer, connection, peer < self.identity.node).await
+        self.establish(peer, connection, false).await
     }
 
     /// Dials `peer` whenever there is no connection to it. Runs until the peer is removed from the routes.
@@ -127,7 +131,7 @@ impl Peers {
 
             if let Err(error) = self.dial(peer, endpoint).await {
                 // Early failures are normal, because a node that just joined is not yet in every peer's routes.
-                if warned || pause < WARN_AFTER {
+                if warned || pause < WARN_AFTER || self.tunnel(&peer).is_some() {
                     tracing::debug!(%peer, %endpoint, %error, "no tunnel to a peer yet");
                 } else {
                     tracing::warn!(%peer, %endpoint, %error, "no tunnel to a peer; retrying");
@@ -163,27 +167,45 @@ impl Peers {
     }
 
     async fn dial(self: &Arc<Self>, peer: NodeId, endpoint: SocketAddr) -> Result<(), DialError> {
-        let attempt = async {
-            let connection = self.endpoint.connect(endpoint, &self.identity.server_name)?.await?;
-            let found = self.node_of(&connection);
-            if found != Some(peer) {
-                Close::Identity.close(&connection);
-                return Err(DialError::WrongNode { found });
-            }
-            self.establish(peer, connection, self.identity.node < peer).await
-        };
+        let attempt = async { self.establish(peer, self.connect(peer, endpoint).await?, false).await };
         timeout(HANDSHAKE_TIMEOUT, attempt).await.unwrap_or(Err(DialError::Timeout))
     }
 
-    async fn establish(
+    /// Completes a handshake with `peer`. The connection has no effect on either side until it is established.
+    pub(super) async fn connect(&self, peer: NodeId, address: SocketAddr) -> Result<Connection, DialError> {
+        let connection = self.endpoint.connect(address, &self.identity.server_name)?.await?;
+        let found = self.node_of(&connection);
+        if found != Some(peer) {
+            Close::Identity.close(&connection);
+            return Err(DialError::WrongNode { found });
+        }
+        Ok(connection)
+    }
+
+    /// Exchanges hellos, and installs the connection as the tunnel to `peer`.
+    pub(super) async fn establish(
         self: &Arc<Self>,
         peer: NodeId,
         connection: Connection,
-        dialled_by_lower: bool,
+        is_from_search: bool,
     ) -> Result<(), DialError> {
+        let address = connection.remote_address();
+        let relay = self.relays.nodes_of(address).filter(|(_, named)| *named == peer).map(|(relay, _)| relay);
+        if is_relayed(address) && relay.is_none() {
+            Close::Identity.close(&connection);
+            return Err(DialError::WrongNode { found: Some(peer) });
+        }
+
+        let dialled_by_lower = connection.side().is_client() == (self.identity.node < peer);
         let offer =
             (!self.identity.quic_only).then(|| Offer::new(self.channels_created.fetch_add(1, Ordering::Relaxed)));
-        let own = Hello { epoch: self.identity.epoch, reassembles: true, channel: offer };
+        let own = Hello {
+            epoch: self.identity.epoch,
+            reassembles: true,
+            traverses_nat: true,
+            is_from_search,
+            channel: offer,
+        };
         let other = hello::exchange(&connection, own).await.inspect_err(|_| Close::Hello.close(&connection))?;
 
         let offers = own.channel.zip(other.channel);
@@ -192,11 +214,16 @@ impl Peers {
         let tunnel = Tunnel {
             peer,
             datagrams: DatagramSender::new(connection.clone(), other.reassembles),
+            relay_token: relay_token(&connection).filter(|_| other.traverses_nat && relay.is_none()),
             connection,
             channel: channel.map(Arc::new),
             origin: ConnectionOrigin { epoch: other.epoch, dialled_by_lower },
             since: Instant::now(),
             is_watched: AtomicBool::new(false),
+            stalled_at: Mutex::default(),
+            relay,
+            traverses_nat: other.traverses_nat,
+            is_from_search: other.traverses_nat && (is_from_search || other.is_from_search),
         };
         self.install(peer, tunnel);
         Ok(())
@@ -207,4 +234,10 @@ impl Peers {
         let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
         (self.identity.identify)(&chain)
     }
+}
+
+fn relay_token(connection: &Connection) -> Option<Token> {
+    let mut token = Token::default();
+    connection.export_keying_material(&mut token, RELAY_LABEL, b"").ok()?;
+    Some(token)
 }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -15,11 +16,15 @@ use shoal_cluster::membership::host_check::{HostCheck, HostProbe, Silence, TICK}
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
+use super::paths::{PathHints, PeerPaths};
 use super::{Peers, Tunnel};
 use crate::tunnel::kernel_probes::KernelProbes;
 
 /// The limit on hosts whose kernels are probed at the same time. Further hosts do not count as silent.
 const PROBED_HOSTS_MAX: usize = 64;
+/// A tunnel is stalled when it has not answered for this time plus [`STALL_ROUND_TRIPS`].
+const STALL_TIME: Duration = Duration::from_secs(1);
+const STALL_ROUND_TRIPS: u32 = 3;
 
 /// The peers whose hosts are silent.
 pub type SilentPeers = BTreeMap<NodeId, Silence>;
@@ -30,6 +35,10 @@ pub(crate) struct HostMonitor {
     /// The TCP address at which each peer's kernel is probed. The default is the endpoint of its tunnel.
     pub(crate) addresses: Mutex<BTreeMap<NodeId, SocketAddr>>,
     pub(crate) silent: watch::Sender<SilentPeers>,
+    pub(crate) hints: Mutex<BTreeMap<NodeId, PathHints>>,
+    pub(crate) paths: watch::Sender<PeerPaths>,
+    /// The peers to which there is no path. They are avoided like silent hosts, but that is no evidence of a failure.
+    unreachable: Mutex<BTreeSet<NodeId>>,
     requested: Mutex<BTreeSet<NodeId>>,
     has_requests: Notify,
 }
@@ -41,7 +50,19 @@ impl HostMonitor {
         self.has_requests.notify_one();
     }
 
-    fn publish(&self, silent: SilentPeers) {
+    pub(super) fn set_unreachable(&self, peers: BTreeSet<NodeId>) {
+        let mut unreachable = self.unreachable.lock();
+        if *unreachable != peers {
+            *unreachable = peers;
+            self.has_requests.notify_one();
+        }
+    }
+
+    fn publish(&self, mut silent: SilentPeers) {
+        for peer in self.unreachable.lock().iter() {
+            silent.entry(*peer).or_insert(Silence::Brief);
+        }
+
         let before = self.silent.borrow().clone();
         if before == silent {
             return;
@@ -55,7 +76,7 @@ impl HostMonitor {
 }
 
 /// A value that changes whenever anything authentic arrives from a peer: the connection's id and a counter.
-type Received = (usize, u64);
+pub(super) type Received = (usize, u64);
 
 /// A peer from which an answer is expected.
 struct WatchedPeer {
@@ -63,15 +84,24 @@ struct WatchedPeer {
     /// `None` while the peer answers between any two ticks.
     check: Option<HostCheck>,
     kernel: KernelProbes,
+    /// Whether the peer is behind NAT or a relay. Its kernel cannot be probed, so its daemon may only be busy.
+    is_hidden: bool,
+    unanswered_ticks: u32,
 }
 
 impl WatchedPeer {
     fn new(tunnel: &Tunnel) -> Self {
-        Self { received: tunnel.received(), check: None, kernel: KernelProbes::default() }
+        Self {
+            received: tunnel.received(),
+            check: None,
+            kernel: KernelProbes::default(),
+            is_hidden: false,
+            unanswered_ticks: 0,
+        }
     }
 
     fn silence(&self) -> Option<Silence> {
-        self.check.as_ref()?.silence()
+        self.check.as_ref()?.silence().map(|silence| if self.is_hidden { Silence::Brief } else { silence })
     }
 
     fn kernel_answered(&mut self) {
@@ -83,6 +113,11 @@ impl WatchedPeer {
 }
 
 impl Tunnel {
+    /// Returns `true` if the peer has stopped answering on this tunnel.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stalled_at.lock().is_some_and(|received| received == self.received())
+    }
+
     fn received(&self) -> Received {
         let frames = self.connection.stats().frame_rx;
         let in_channel = self.channel.as_ref().map_or(0, |channel| channel.received());
@@ -137,18 +172,28 @@ impl Peers {
                 // The last outgoing packet may be newer than the answer.
                 return is_requested;
             }
-            Some(tunnel) if peer.check.is_none() => peer.check = Some(HostCheck::new(tunnel.connection.rtt())),
+            Some(tunnel) if peer.check.is_none() => {
+                peer.check = Some(HostCheck::new(tunnel.connection.rtt()));
+                peer.is_hidden = tunnel.relay.is_some() || self.hints(id).is_behind_nat;
+            }
             // A restarting daemon closes its tunnels. A silent host stays silent after its tunnel has timed out.
             None if peer.silence().is_none() => return false,
             Some(_) | None => {}
         }
+
+        if let Some(tunnel) = &tunnel
+            && TICK * peer.unanswered_ticks >= STALL_TIME + tunnel.connection.rtt() * STALL_ROUND_TRIPS
+        {
+            *tunnel.stalled_at.lock() = Some(peer.received);
+        }
+        peer.unanswered_ticks = peer.unanswered_ticks.saturating_add(1);
 
         let Some(probe) = peer.check.as_mut().and_then(HostCheck::tick) else { return true };
         if let Some(tunnel) = &tunnel {
             self.probe_tunnel(tunnel);
         }
 
-        if probe == HostProbe::TunnelAndKernel {
+        if probe == HostProbe::TunnelAndKernel && !peer.is_hidden {
             let address = self.monitor.addresses.lock().get(id).copied().unwrap_or(endpoint);
             let is_new = peer.kernel.is_empty();
             *probed_hosts += usize::from(is_new);
@@ -162,7 +207,7 @@ impl Peers {
     }
 
     /// Sends a datagram that every release answers.
-    fn probe_tunnel(&self, tunnel: &Tunnel) {
+    pub(super) fn probe_tunnel(&self, tunnel: &Tunnel) {
         match tunnel.channel.as_ref().filter(|channel| channel.is_open()) {
             Some(channel) => channel.probe(&mut self.probes.lock()),
             // QUIC acknowledges the empty datagram. Sending fails only if the connection has just been closed.

@@ -45,11 +45,17 @@ impl Batch {
 
     pub(crate) fn flush(&mut self) {
         let Some((target, size)) = self.run.take() else { return };
-        match self.socket.send(target, &self.bytes[..std::mem::take(&mut self.filled)], size) {
-            Ok(()) => {}
-            Err(Errno::EAGAIN | Errno::ENOBUFS) => self.counters.dropped(DropReason::QueueFull),
-            Err(Errno::EMSGSIZE) => self.counters.dropped(DropReason::TooBig),
-            Err(_) => self.counters.dropped(DropReason::NotConnected),
+        if let Err(error) = self.socket.send(target, &self.bytes[..std::mem::take(&mut self.filled)], size) {
+            self.counters.dropped(drop_reason(error));
         }
+    }
+}
+
+/// Classifies a failed send.
+pub(crate) fn drop_reason(error: Errno) -> DropReason {
+    match error {
+        Errno::EAGAIN | Errno::ENOBUFS => DropReason::QueueFull,
+        Errno::EMSGSIZE => DropReason::TooBig,
+        _ => DropReason::NotConnected,
     }
 }

@@ -65,7 +65,14 @@ pub(super) fn network(families: &mut Families, node: &NodeHandle, sources: &Memb
         .with([("outcome", "failed")], dns.failed)
         .with([("outcome", "rejected")], dns.rejected);
 
-    let Some(tunnel) = sources.overlay.upgrade().map(|overlay| overlay.stats()) else { return };
+    let Some(overlay) = sources.overlay.upgrade() else { return };
+    let relay = overlay.relay_load();
+    families
+        .counter("relay_bytes", "Traffic that this node has relayed between other nodes, or dropped at its limit.")
+        .with([("outcome", "forwarded")], relay.forwarded_bytes)
+        .with([("outcome", "dropped")], relay.dropped_bytes);
+
+    let tunnel = overlay.stats();
     families
         .counter("tunnel_bytes", "Task traffic to and from other nodes.")
         .with([("direction", "sent")], tunnel.bytes_out)

@@ -1,0 +1,161 @@
+//! Tracks the path to each peer, and starts a [search](super::search) when that path is missing, broken or indirect.
+//!
+//! A working tunnel to a peer's advertised address needs no search. See `docs/internals/protocol.md#paths`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_cluster::id::NodeId;
+
+use super::search::{Need, SearchHandle};
+use super::{Peer, Peers, Tunnel};
+use crate::tunnel::budget::Budget;
+use crate::tunnel::channel::TICK;
+use crate::tunnel::relay::Hop;
+
+/// A peer counts as unreachable after this time without a working tunnel. A daemon restarts faster than that.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
+/// Tunnels through NAT or a relay are checked once in this many ticks, even if they are idle.
+const CHECK_TICKS: u32 = 4;
+
+/// The daemon's knowledge of how a peer may be reached, in addition to its advertised address.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PathHints {
+    /// The addresses of the peer's interfaces.
+    pub interfaces: Vec<SocketAddr>,
+    /// The addresses at which this node has recently seen the peer.
+    pub observed: Vec<SocketAddr>,
+    /// Whether the peer is behind NAT, so that its kernel cannot be probed.
+    pub is_behind_nat: bool,
+    /// Whether the peer or this node is behind NAT.
+    pub crosses_nat: bool,
+}
+
+/// The route that a tunnel's datagrams take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Via {
+    Direct(SocketAddr),
+    Relay(NodeId),
+}
+
+/// The path of a working tunnel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerPath {
+    pub via: Via,
+    pub round_trip: Duration,
+    /// The largest inner packet that is known to fit into one datagram.
+    pub mtu: u16,
+    /// Whether the peer's release supports lookups, relays and gossip through the tunnel.
+    pub traverses_nat: bool,
+}
+
+/// The paths of all working tunnels.
+pub type PeerPaths = BTreeMap<NodeId, PeerPath>;
+
+/// The state of one peer that outlives its tunnels.
+#[derive(Default)]
+pub(super) struct PathState {
+    pub(super) search: Option<SearchHandle>,
+    /// The relay of the latest tunnel.
+    pub(super) relay: Option<NodeId>,
+    /// Whether the latest tunnel replaced a direct path that had failed soon after a search found it.
+    pub(super) is_flapping: bool,
+    /// Limits the dials to this peer's own addresses.
+    pub(super) own_dials: Budget,
+    /// Limits the dials to the addresses that this peer reports for other nodes.
+    pub(super) reported_dials: Budget,
+    ticks_without_tunnel: u32,
+}
+
+impl Tunnel {
+    /// Returns `true` if the tunnel is open and has not stopped answering.
+    pub(super) fn is_working(&self) -> bool {
+        self.connection.close_reason().is_none() && !self.is_stalled()
+    }
+
+    /// Returns the address from which the peer's datagrams arrive.
+    pub(super) fn address(&self) -> SocketAddr {
+        let address =
+            self.channel.as_ref().map_or_else(|| self.connection.remote_address(), |channel| channel.address());
+        SocketAddr::new(address.ip().to_canonical(), address.port())
+    }
+
+    pub(super) fn hop(&self) -> Option<Hop> {
+        Some(Hop { token: self.relay_token?, target: self.channel.as_ref()?.target() })
+    }
+
+    fn path(&self, mtu: u16) -> PeerPath {
+        let fits = match self.channel.as_ref().filter(|channel| channel.is_open()) {
+            Some(channel) => channel.packet_bytes_max(),
+            None => self.connection.max_datagram_size().unwrap_or(0),
+        };
+        PeerPath {
+            via: self.relay.map_or_else(|| Via::Direct(self.address()), Via::Relay),
+            round_trip: self.connection.rtt(),
+            mtu: fits.min(mtu.into()) as u16,
+            traverses_nat: self.traverses_nat,
+        }
+    }
+}
+
+impl Peer {
+    /// Returns the reason to search for another path, if there is one.
+    pub(super) fn need(&self) -> Option<Need> {
+        let Some(tunnel) = self.up.as_ref().filter(|tunnel| tunnel.connection.close_reason().is_none()) else {
+            return Some(Need::Missing);
+        };
+
+        if tunnel.is_stalled() {
+            Some(Need::Stalled(tunnel.since))
+        } else if tunnel.relay.is_some() {
+            Some(Need::Relayed(tunnel.since))
+        } else {
+            (tunnel.traverses_nat && tunnel.is_dialled_elsewhere(self.endpoint))
+                .then_some(Need::Elsewhere(tunnel.since))
+        }
+    }
+}
+
+impl Peers {
+    /// Starts and stops searches, and publishes the paths. Call this once per [`TICK`], with the tick's number.
+    pub(super) fn maintain_paths(self: &Arc<Self>, tick: u32) {
+        let mut paths = PeerPaths::new();
+        let mut unreachable = BTreeSet::new();
+
+        for (id, peer) in &mut self.state().peers {
+            let need = peer.need();
+            if peer.path.search.as_ref().map(|search| search.need) != need {
+                peer.path.search = need.map(|need| SearchHandle::start(self, *id, need, &peer.path));
+            }
+            self.relays.set_hop(id, peer.up.as_ref().and_then(|tunnel| tunnel.hop()));
+
+            let Some(tunnel) = peer.up.as_ref().filter(|_| !need.is_some_and(Need::is_outage)) else {
+                peer.path.ticks_without_tunnel = peer.path.ticks_without_tunnel.saturating_add(1);
+                if TICK * peer.path.ticks_without_tunnel >= UNREACHABLE_AFTER {
+                    unreachable.insert(*id);
+                }
+                continue;
+            };
+
+            peer.path.ticks_without_tunnel = 0;
+            paths.insert(*id, tunnel.path(self.identity.mtu));
+            if tick.is_multiple_of(CHECK_TICKS) && (tunnel.relay.is_some() || self.hints(id).crosses_nat) {
+                self.monitor.request(*id);
+            }
+        }
+
+        self.monitor.set_unreachable(unreachable);
+        self.monitor.paths.send_if_modified(|published| {
+            let route = |(id, path): (&NodeId, &PeerPath)| (*id, path.via);
+            let is_changed = !published.iter().map(route).eq(paths.iter().map(route));
+            *published = paths;
+            is_changed
+        });
+    }
+
+    pub(super) fn hints(&self, peer: &NodeId) -> PathHints {
+        self.monitor.hints.lock().get(peer).cloned().unwrap_or_default()
+    }
+}
