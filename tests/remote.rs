@@ -30,6 +30,7 @@ const TESTS: &[(&str, harness::Test<Machines>)] = named_by_function![
     connecting::docker_needs_only_shoal_on_the_host,
     connecting::hosts_are_reached_or_explained,
     connecting::contexts_have_the_lowest_priority,
+    connecting::silent_manager_is_skipped,
     transfers::push_sends_only_missing_layers,
     transfers::streams_arrive_complete,
     transfers::port_forward_outlives_its_manager,

@@ -83,3 +83,12 @@ pub(crate) fn contexts_have_the_lowest_priority(machines: &mut Machines) -> Resu
     machines.fails("SHOAL_CONFIG=damaged shoal node ls", "correct or delete the file")?;
     machines.prints(&format!("SHOAL_CONFIG=damaged shoal -H one {OWN_NAME}"), "node=one")
 }
+
+pub(crate) fn silent_manager_is_skipped(machines: &mut Machines) -> Result<()> {
+    machines.grow(3)?;
+    machines.on(0, "nft 'add table inet mute; add chain inet mute in { type filter hook input priority 0; }'")?;
+    machines.on(0, "nft add rule inet mute in tcp dport 22 drop")?;
+
+    machines.prints(&format!("shoal context create silent one two; shoal -c silent {OWN_NAME}"), "node=two")?;
+    machines.on(0, "nft delete table inet mute").map(drop)
+}

@@ -10,9 +10,9 @@ use serde_json::json;
 use crate::machines::{LAPTOP, Machines, contains};
 use crate::support::{TIMEOUT, inside, tools, until};
 
-/// Writes two archives whose images share a layer of 4 MB. Only the first archive has that layer compressed.
+/// Writes two archives whose images share a layer of 1 MB. Only the first archive has that layer compressed.
 const TWO_IMAGES: &str = r#"
-    head -c 4000000 /dev/urandom >base; head -c 100000 /dev/urandom >top
+    head -c 1000000 /dev/urandom >base; head -c 100000 /dev/urandom >top
     tar -cf base.tar base; tar -cf top.tar top; gzip -k base.tar
     describe() {
         sha256sum $2 | jq -Rn --arg cpu "$(dpkg --print-architecture)" \
@@ -39,8 +39,8 @@ pub(crate) fn push_sends_only_missing_layers(machines: &mut Machines) -> Result<
         contains(&printed, "Loaded image: ")
     };
 
-    push("shoal -H one image push -i 'app $1.tgz'", 4_000_000..u64::MAX)?;
-    push("cat app2.tar | shoal -H one image push -i -", 100_000..1_000_000)?;
+    push("shoal -H one image push -i 'app $1.tgz'", 1_000_000..u64::MAX)?;
+    push("cat app2.tar | shoal -H one image push -i -", 100_000..500_000)?;
 
     // The result is the same as that of a complete transfer.
     machines.ok("shoal -H three image load app2.tar")?;
@@ -48,7 +48,7 @@ pub(crate) fn push_sends_only_missing_layers(machines: &mut Machines) -> Result<
     ensure!(blobs("one")? == blobs("three")?);
 
     // The third server plays the laptop's Docker Engine.
-    push("DOCKER_HOST=ssh://three shoal -H one image push app:2", 0..1_000_000)?;
+    push("DOCKER_HOST=ssh://three shoal -H one image push app:2", 0..500_000)?;
     machines.fails("DOCKER_HOST=ssh://three shoal image push none:1", "`docker save` cannot export")?;
     machines.fails("shoal image push -i base.tar", "neither manifest.json nor index.json")?;
     machines.fails("head -c 99999 app2.tar | shoal image push -i -", "truncated")?;
@@ -119,12 +119,17 @@ pub(crate) fn port_forward_outlives_its_manager(machines: &mut Machines) -> Resu
     until("the error is shown", || machines.prints("cat started.log", "cannot connect to port 8 of service my_echo"))?;
     machines.prints("shoal -c forward audit", "service port-forward")?;
 
-    machines.on(0, "systemctl stop shoal")?;
+    // The daemon hangs, but its SSH connection stays open.
+    machines.on(0, "kill -STOP $(cat /run/service.pid)")?;
     until("another manager forwards", || echo(&connect(7007)?, 1000))?;
     machines.prints("cat started.log", "Using ssh://two")?;
+    machines.on(0, "kill -CONT $(cat /run/service.pid)")?;
+
+    machines.on(1, "systemctl stop shoal")?;
+    until("the first manager forwards again", || echo(&connect(7007)?, 1000))?;
 
     // Adding a stopped member only starts it.
-    machines.prints("shoal node add root@one", "one is already a manager")
+    machines.prints("shoal node add ssh://ada@two:22", "two is already a manager")
 }
 
 /// Sends data, closes the sending direction, and expects the same data back.

@@ -24,6 +24,9 @@ const CONNECTIONS_MAX: usize = 256;
 const BUFFER_BYTES: usize = 64 << 10;
 /// Pause after a failure to accept a connection, which usually means that no file descriptor is free.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
+/// How often the manager is pinged while a new connection waits for it.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub struct PortForwardArgs {
@@ -126,10 +129,10 @@ impl Forwarder<'_> {
     async fn open(&self, port: NonZeroU16) -> anyhow::Result<(TokioIo<Upgraded>, Connected)> {
         let path = format!("/shoal/services/{}/port-forward?port={port}", encoded(self.service));
         let used = self.current.lock().await.clone();
-        match used.client.attach(&path).await {
-            Ok(stream) => return Ok((stream, used)),
-            Err(error @ ClientError::Rejected { status: 400..500, .. }) => return Err(error.into()),
-            Err(_) => {}
+        match attach(&used.client, &path).await {
+            Some(Ok(stream)) => return Ok((stream, used)),
+            Some(Err(error @ ClientError::Rejected { status: 400..500, .. })) => return Err(error.into()),
+            Some(Err(_)) | None => {}
         }
 
         let mut current = self.current.lock().await;
@@ -139,6 +142,26 @@ impl Forwarder<'_> {
         }
         let used = current.clone();
         drop(current);
-        Ok((used.client.attach(&path).await?, used))
+
+        let stream = attach(&used.client, &path).await.context("the manager does not respond")??;
+        Ok((stream, used))
+    }
+}
+
+/// Requests a connection. Returns `None` if the manager stops responding. A manager that is only waiting for a task
+/// still responds to pings.
+async fn attach(client: &Client, path: &str) -> Option<Result<TokioIo<Upgraded>, ClientError>> {
+    let unresponsive = async {
+        loop {
+            tokio::time::sleep(PING_INTERVAL).await;
+            if tokio::time::timeout(PING_TIMEOUT, client.open("/_ping")).await.is_err() {
+                break;
+            }
+        }
+    };
+
+    tokio::select! {
+        attached = client.attach(path) => Some(attached),
+        () = unresponsive => None,
     }
 }

@@ -52,8 +52,8 @@ impl Standing {
     pub fn check_member(&self, cluster: Option<&str>) -> anyhow::Result<()> {
         match self.state.as_str() {
             "inactive" => bail!("the node is not in a cluster"),
-            "locked" => bail!("the node is locked: run `shoal -H HOST unlock`"),
-            "error" => bail!("the node was removed from its cluster: run `shoal -H HOST leave`, and add it again"),
+            "locked" => bail!("the node is locked: run `shoal unlock` on its host"),
+            "error" => bail!("the node was removed from its cluster: run `shoal leave` on its host, and add it again"),
             _ => {}
         }
         ensure!(cluster.is_none() || cluster == self.cluster.as_deref(), "the node belongs to a different cluster");

@@ -108,6 +108,8 @@ copy_binary() {
     chmod 755 $partial
     $partial up --help </dev/null >/dev/null ||
         fail "The binary cannot run a node on this host ($(uname -m)): pass a suitable build with --binary."
+    $partial system --help </dev/null >/dev/null 2>&1 ||
+        fail "The binary does not support SSH clients: pass a newer build with --binary."
     sync $partial
     on_failure "rm -f /usr/local/bin/shoal"
     mv $partial /usr/local/bin/shoal
