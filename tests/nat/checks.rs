@@ -14,6 +14,8 @@ use crate::support::{TIMEOUT, inside, tools, until};
 
 /// The log message of a node that declares another node down.
 pub(crate) const DOWN_MESSAGE: &str = "node is down";
+/// The registry in this name is a closed port of the test host, so the nodes do not wait for it.
+pub(crate) const IMAGE: &str = "127.0.0.1:9/box:1";
 /// A web server that responds with the name of its node.
 const SERVER: &str = "echo $NODE > /tmp/index.html; echo started on $NODE; exec busybox httpd -f -p 80 -h /tmp";
 
@@ -47,7 +49,7 @@ pub(crate) fn ensure_nobody_was_down(internet: &Internet) -> Result<()> {
 /// Loads the test image on one host.
 pub(crate) fn load_image(internet: &Internet, host: usize) -> Result<()> {
     let archive =
-        tools::archive_with(&internet.cluster.path("image"), "box:1", &json!({}), &["sh", "busybox"], |root| {
+        tools::archive_with(&internet.cluster.path("image"), IMAGE, &json!({}), &["sh", "busybox"], |root| {
             Ok(fs::write(root.join("serve"), SERVER)?)
         })?;
     internet.host(host).ok(&format!("image load {}", archive.display())).map(drop)
@@ -55,10 +57,10 @@ pub(crate) fn load_image(internet: &Internet, host: usize) -> Result<()> {
 
 /// Creates the service `web`, with one task on each of three nodes, on the published port 8080.
 pub(crate) fn serve(internet: &Internet) -> Result<()> {
-    internet.host(0).ok(
-        "service create -d --no-resolve-image --name web --replicas 3 --replicas-max-per-node 1 --publish 8080:80 \
-         --env NODE={{.Node.Hostname}} box:1 sh /serve",
-    )?;
+    internet.host(0).ok(&format!(
+        "service create --detach --name web --replicas 3 --replicas-max-per-node 1 --publish 8080:80 \
+         --env NODE={{{{.Node.Hostname}}}} {IMAGE} sh /serve",
+    ))?;
     internet.cluster.settle("web", 3).map(drop)
 }
 

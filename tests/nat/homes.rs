@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
-use crate::checks::{self, Connection, in_task, requests, wait_for_answers, wait_for_path};
+use crate::checks::{self, Connection, IMAGE, in_task, requests, wait_for_answers, wait_for_path};
 use crate::internet::{Internet, Nat, PUBLIC};
 use crate::support::{PROGRAM, text, until};
 
@@ -24,7 +24,7 @@ pub(crate) fn create() -> Result<Internet> {
         checks::load_image(internet, 1)?;
         internet
             .host(1)
-            .ok("service create -d --no-resolve-image --name far --constraint node.hostname==node3 box:1 sh /serve")?;
+            .ok(&format!("service create -d --name far --constraint node.hostname==node3 {IMAGE} sh /serve"))?;
         internet.cluster.settle("far", 1)?;
         checks::serve(internet)
     })?;
