@@ -19,6 +19,7 @@ mod layer;
 mod limits;
 #[cfg(feature = "store")]
 mod platform;
+#[cfg(feature = "store")]
 pub mod progress;
 #[cfg(feature = "store")]
 mod read_ahead;
