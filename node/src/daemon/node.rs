@@ -149,8 +149,7 @@ impl Node {
         transport.serve_blobs(images.blob_source());
         let (monitoring, query_handler) = monitoring::start(&executor, &transport, data, stores.audit);
         let task_router = serve_tasks(&executor, &transport, commands.clone(), query_handler);
-        let members = ViewsDirectory { own, views: views.clone(), commands: commands.clone(), vault: vault.clone() };
-        serve_identity(data, &identity, members, listeners.joiners)?;
+        serve_identity(data, &identity, &executor, commands.clone(), listeners.joiners)?;
 
         // Start the background tasks.
         stores.standalone.join_cluster(&executor);
@@ -363,9 +362,13 @@ async fn listen_for_dns(dns: &DnsServer, wanted: &[SocketAddr]) -> anyhow::Resul
 fn serve_identity(
     data: &std::path::Path,
     identity: &Arc<Identity>,
-    members: ViewsDirectory,
+    executor: &Executor,
+    commands: mpsc::Sender<CommandRequest>,
     joiners: mpsc::Receiver<admission::Joiner>,
 ) -> anyhow::Result<()> {
+    let vault = Arc::clone(&executor.vault);
+    let members = ViewsDirectory { own: executor.node, views: executor.views.clone(), commands, vault };
+
     let follower = Follower::new(data, Arc::clone(identity), Arc::clone(&members.vault))?;
     tokio::spawn(follower.run(members.views.clone()));
     tokio::spawn(admission::serve(Arc::clone(identity), Arc::new(members), joiners));
