@@ -20,6 +20,11 @@ pub(crate) struct Answer {
 
 /// Queries a node for the A records of a name, from the node's own host.
 pub(crate) fn ask(node: &Node, name: &str) -> Result<Answer> {
+    ask_within(node, name, Duration::from_secs(5))
+}
+
+/// Like [`ask`], with this timeout for the response.
+pub(crate) fn ask_within(node: &Node, name: &str, timeout: Duration) -> Result<Answer> {
     let mut question = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         question.push(u8::try_from(label.len())?);
@@ -30,7 +35,7 @@ pub(crate) fn ask(node: &Node, name: &str) -> Result<Answer> {
     let length = question.len();
     let answer = inside(&node.namespace, move || -> std::io::Result<Vec<u8>> {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
-        socket.set_read_timeout(Some(Duration::from_secs(5)))?;
+        socket.set_read_timeout(Some(timeout))?;
         socket.send_to(&question, "127.0.0.1:7953")?;
         let mut buffer = vec![0; 4096];
         let length = socket.recv(&mut buffer)?;

@@ -19,6 +19,8 @@ const PAUSE: Duration = Duration::from_millis(10);
 const REQUESTS_MIN: usize = 50;
 /// The timeout for one attempt, after which the client tries another task.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for one DNS query. It is short, so that two lost datagrams do not look like an outage of [`TIMEOUT`].
+const DNS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The results of the requests.
 #[derive(Debug, Default)]
@@ -95,7 +97,7 @@ impl LoadResults {
 
 /// Resolves a name and requests the page from one of its tasks, without retrying.
 fn page(node: &Node, name: &str, number: usize) -> Result<()> {
-    let answer = dns::ask(node, name).context("the DNS query failed")?;
+    let answer = dns::ask_within(node, name, DNS_TIMEOUT).context("the DNS query failed")?;
     ensure!(!answer.addresses.is_empty(), "no address: code {}", answer.code);
     let address = answer.addresses[number % answer.addresses.len()];
     let page = inside(&node.namespace, move || -> std::io::Result<String> {
