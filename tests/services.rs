@@ -306,33 +306,47 @@ fn placed(lab: &Lab) -> Result<Vec<(String, String)>> {
     Ok(places.iter().filter_map(|(slot, node)| Some((format!("seer.{slot}"), name(node)?))).collect())
 }
 
+/// Waits until every node runs at least two slots of `seer` and no slot of any service has yet to move.
+fn balanced(lab: &Lab) -> Result<Vec<(String, String)>> {
+    until("rebalancing has ended", || {
+        let placed = placed(lab)?;
+        let has_share = |name: &String| placed.iter().filter(|(_, node)| node == name).count() >= 2;
+        ensure!(lab.nodes.iter().all(|node| has_share(&node.name)), "{placed:?}");
+
+        let plan: Value = serde_json::from_str(&lab.ok("plan --json")?)?;
+        ensure!(plan["moved"] == 0 && planned(lab, "")? == placed, "{plan}, but {placed:?}");
+        Ok(placed)
+    })
+}
+
+fn comes_true(lab: &Lab, predicted: &[(String, String)]) -> Result<()> {
+    until("the placement matches the prediction", || {
+        let planned = planned(lab, "")?;
+        let placed = placed(lab)?;
+        ensure!(planned == predicted && placed == predicted, "{predicted:?}, but {planned:?} and {placed:?}");
+        Ok(())
+    })
+}
+
 pub(crate) fn plan_predicts_drain_and_failure(lab: &mut Lab) -> Result<()> {
     lab.ok(&format!("service create --name seer --replicas 7 --update-monitor 500ms {PAGE}"))?;
-    let now = planned(lab, "")?;
+
+    let before = balanced(lab)?;
     let drained = planned(lab, "--drain node2")?;
-    let lost = planned(lab, "--fail node3")?;
-    ensure!(now.len() == 7 && now != drained && now != lost && drained != lost, "{now:?}\n{drained:?}\n{lost:?}");
-
-    let comes = |lab: &Lab, predicted: &Vec<_>| {
-        until("the placement matches the prediction", || {
-            let planned = planned(lab, "")?;
-            let placed = placed(lab)?;
-            ensure!(planned == *predicted && placed == *predicted, "{predicted:?}, but {planned:?} and {placed:?}");
-            Ok(())
-        })
-    };
-
-    comes(lab, &now)?;
+    ensure!(drained.len() == 7 && drained != before, "{before:?}\n{drained:?}");
     lab.ok("node update --availability drain node2")?;
-    comes(lab, &drained)?;
+    comes_true(lab, &drained)?;
 
+    // A node that returns gets its share, but not necessarily its former slots, so the next forecast starts from here.
     lab.ok("node update --availability active node2")?;
-    comes(lab, &now)?;
+    let before = balanced(lab)?;
+    let lost = planned(lab, "--fail node3")?;
+    ensure!(lost.len() == 7 && lost != before, "{before:?}\n{lost:?}");
     lab.nodes[2].kill()?;
-    comes(lab, &lost)?;
+    comes_true(lab, &lost)?;
 
     lab.nodes[2].start()?;
-    comes(lab, &now)?;
+    balanced(lab)?;
     lab.ok("service rm seer")?;
     Ok(())
 }
