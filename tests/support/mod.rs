@@ -107,7 +107,9 @@ pub(crate) struct Lab {
 impl Lab {
     /// Runs `shoal demo --keep`.
     pub(crate) fn start() -> Result<Self> {
-        let output = shoal(&["demo", "--keep"])?;
+        let mut demo = Command::new(PROGRAM);
+        demo.args(["demo", "--keep"]).env("SHOAL_REBALANCE_DELAY", REBALANCE_DELAY);
+        let output = demo.stdin(Stdio::null()).output()?;
         ensure!(output.status.success(), "{}", text(&output));
         let directory = PathBuf::from(fs::read_to_string(Path::new(RECORD).join("directory"))?);
         let node = |number: u8| Node {
