@@ -15,10 +15,17 @@ use crate::support::{PROGRAM, until};
 const SOAK_SECONDS: u64 = 5;
 /// The tunnels are idle for this long between two exchanges, which exceeds the routers' mapping timeout.
 const SOAK_PAUSE: Duration = Duration::from_secs(40);
+/// The time after which a suspicion that no other node confirms has expired.
+const SUSPICION: Duration = Duration::from_secs(8);
 
 fn drop_incoming(host: &Host, matches: &str) -> Result<()> {
     let chain = format!("chain in {{ type filter hook input priority 0; {matches} drop; }}");
     host.shell(&format!("nft 'table ip cut {{ {chain}; }}'")).map(drop)
+}
+
+/// Returns the command that makes a router drop the matching packets.
+fn drop_forwarded(matches: &str) -> String {
+    format!("nft 'table ip cut {{ chain routed {{ type filter hook forward priority 0; {matches} drop; }}; }}'")
 }
 
 pub(crate) fn holes_are_punched_and_the_lan_is_preferred(internet: &mut Internet) -> Result<()> {
@@ -116,6 +123,33 @@ pub(crate) fn node_without_udp_is_reported_and_avoided(internet: &mut Internet) 
 
     internet.host(2).shell("nft delete table ip cut")?;
     wait_for_answers(3, || in_task(public, &requests("web")))
+}
+
+pub(crate) fn blocking_udp_declares_nobody_down(internet: &mut Internet) -> Result<()> {
+    internet.add_router(1, Nat::Randomising, 1)?;
+    let router = internet.add_router(2, Nat::Randomising, 2)?;
+    internet.start()?;
+    wait_for_path(internet.host(1), internet.host(2), "through node1")?;
+    internet.cluster.agree()?;
+
+    internet.on_router(router, &drop_forwarded("meta l4proto udp"))?;
+    wait_for_path(internet.host(0), internet.host(2), "none")?;
+    sleep(SUSPICION);
+    checks::ensure_nobody_was_down(internet)
+}
+
+/// Both nodes behind the router suspect the public node, and both find its host silent.
+pub(crate) fn reconnecting_router_declares_nobody_down(internet: &mut Internet) -> Result<()> {
+    let router = internet.add_router(1, Nat::Preserving, 1)?;
+    internet.move_behind(2, router)?;
+    internet.start()?;
+    wait_for_path(internet.host(1), internet.host(2), "direct")?;
+    until("the doctor finds no problem", || internet.host(0).ok("doctor"))?;
+
+    let cut = drop_forwarded("oifname eth0");
+    internet.on_router(router, &format!("{cut}; sleep 2.2; nft delete table ip cut"))?;
+    sleep(SUSPICION);
+    checks::ensure_nobody_was_down(internet)
 }
 
 /// Runs two homes over slow links. In a long run, their routers take turns to get a new address every two minutes.

@@ -3,7 +3,8 @@
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use super::message::Body;
+use super::member::MemberState;
+use super::message::{Body, Update};
 use super::probe::{Cause, Probe, TURNS};
 use super::{Membership, MembershipAction};
 use crate::clock::Instant;
@@ -75,6 +76,9 @@ impl Membership {
     }
 
     /// Pings the target again and asks a few other members to ping it too.
+    ///
+    /// A suspicion travels with the request and its refutation with the reply. If this node has no direct path to the
+    /// target and the regular updates were lost, the target has no other way to refute in time.
     fn ask_others(&mut self, target: NodeId, number: u64) {
         let helpers = self.up.choose(&mut self.random, self.config.indirect_probes, Some(target));
         if let Some(probe) = self.probes.of(&target) {
@@ -82,8 +86,11 @@ impl Membership {
         }
 
         self.send(target, Body::Ping { number }, Vec::new());
+        let suspect = self.members.get(&target).zip(self.suspicions.get(&target));
+        let suspicion = suspect
+            .and_then(|(member, suspicion)| Some(Update { member: member.clone(), accuser: suspicion.accuser()? }));
         for helper in helpers {
-            self.send(helper, Body::PingRequest { number, target }, Vec::new());
+            self.send(helper, Body::PingRequest { number, target }, Vec::from_iter(suspicion.clone()));
         }
     }
 
@@ -113,7 +120,9 @@ impl Membership {
         } else if self.probes.is_overdue(&from, number) {
             self.record_slow(now, from);
         } else if let Some(relay) = self.probes.relayed(&from, number) {
-            self.send(relay.origin, Body::PingReply { number: relay.number, reached: true }, Vec::new());
+            let alive = self.members.get(&from).filter(|member| member.state == MemberState::Alive);
+            let record = alive.map(|member| Update { member: member.clone(), accuser: self.own.id });
+            self.send(relay.origin, Body::PingReply { number: relay.number, reached: true }, Vec::from_iter(record));
         }
     }
 

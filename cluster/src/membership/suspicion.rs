@@ -53,6 +53,11 @@ impl Suspicion {
         self.accusers.len() <= self.expected && self.accusers.insert(accuser)
     }
 
+    /// Returns one of the accusers.
+    pub(super) fn accuser(&self) -> Option<NodeId> {
+        self.accusers.first().copied()
+    }
+
     /// Returns `true` if a second node accuses the suspect, or if there is no other node that could.
     pub(super) fn is_shared(&self) -> bool {
         self.accusers.len() > 1 || self.expected == 0

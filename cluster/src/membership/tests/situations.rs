@@ -360,6 +360,21 @@ fn crash_is_detected_after_heavy_loss() {
     }
 }
 
+/// This happens when a router starts to block UDP: only the TCP connection to the public node comes back.
+#[test]
+fn suspect_refutes_through_a_third_node() {
+    for seed in 0..40 {
+        let mut network = Network::settled(seed, 3);
+        network.cut_between(&[2], &[0, 1]);
+        network.run(SECOND * 2);
+
+        network.cut.clear();
+        network.cut_between(&[2], &[1]);
+        network.run(SECOND * 30);
+        assert_eq!(network.deaths(), [], "seed {seed}");
+    }
+}
+
 #[test]
 fn same_seed_gives_same_events() {
     let trace = |seed| {

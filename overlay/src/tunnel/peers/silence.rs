@@ -86,6 +86,8 @@ struct WatchedPeer {
     kernel: KernelProbes,
     /// Whether the peer is behind NAT or a relay. Its kernel cannot be probed, so its daemon may only be busy.
     is_hidden: bool,
+    /// Whether either node is behind NAT. A router that reconnects silences the peer for all nodes behind it.
+    crosses_nat: bool,
     unanswered_ticks: u32,
 }
 
@@ -96,12 +98,14 @@ impl WatchedPeer {
             check: None,
             kernel: KernelProbes::default(),
             is_hidden: false,
+            crosses_nat: false,
             unanswered_ticks: 0,
         }
     }
 
     fn silence(&self) -> Option<Silence> {
-        self.check.as_ref()?.silence().map(|silence| if self.is_hidden { Silence::Brief } else { silence })
+        let is_evidence = !self.is_hidden && !self.crosses_nat;
+        self.check.as_ref()?.silence().map(|silence| if is_evidence { silence } else { Silence::Brief })
     }
 
     fn kernel_answered(&mut self) {
@@ -174,7 +178,9 @@ impl Peers {
             }
             Some(tunnel) if peer.check.is_none() => {
                 peer.check = Some(HostCheck::new(tunnel.connection.rtt()));
-                peer.is_hidden = tunnel.relay.is_some() || self.hints(id).is_behind_nat;
+                let hints = self.hints(id);
+                peer.is_hidden = tunnel.relay.is_some() || hints.is_behind_nat;
+                peer.crosses_nat = hints.crosses_nat;
             }
             // A restarting daemon closes its tunnels. A silent host stays silent after its tunnel has timed out.
             None if peer.silence().is_none() => return false,
