@@ -82,6 +82,13 @@ impl Topology {
         (!self.stopped_us.contains_key(&relay)).then_some(2)
     }
 
+    /// Returns `true` if a router translates the traffic between two nodes. The daemon then counts neither a silent
+    /// tunnel nor a lost connection as evidence of a failure.
+    pub(crate) fn crosses_nat(&self, a: usize, b: usize) -> bool {
+        let lan = |node| self.sites.get(&node).map(|site| site.lan);
+        lan(a) != lan(b)
+    }
+
     fn is_direct(&self, a: usize, b: usize) -> bool {
         let sites = [a, b].map(|node| self.sites.get(&node));
         let is_online = sites.iter().flatten().all(|site| site.offline_until_us <= self.now_us);

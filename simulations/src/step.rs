@@ -58,7 +58,8 @@ pub enum Step {
     Remap { node: usize },
     /// Every link gets this one-way delay and this loss.
     Degrade { delay_ms: u32, loss_permille: u64 },
-    /// The run fails if one of these nodes is declared down during the rest of the fault phase.
+    /// The run fails if one of these nodes is declared down during the rest of the fault phase. Operators do not shut
+    /// these nodes down, because others may depend on them as relays.
     ExpectUp { nodes: Vec<usize> },
     /// All partitions and broken links are repaired.
     Join,

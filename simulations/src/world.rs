@@ -413,7 +413,7 @@ impl World {
         self.network.topology.set_running(node, false);
         for peer in self.network.disconnect(node) {
             // A machine without power is silent. A machine whose daemon died resets its connections.
-            if !power && self.network.passes(node, peer) {
+            if !power && self.network.passes(node, peer) && !self.network.topology.crosses_nat(node, peer) {
                 let run = self.nodes[peer].run;
                 self.queue_at(Duration::from_micros(RESET_US), Event::Lost { node: peer, run, peer: node });
             }

@@ -284,6 +284,10 @@ impl World {
 
     /// Makes a node hand over its tasks, and schedules its departure.
     fn leave(&mut self, node: usize, back_ms: u64) {
+        if self.network.topology.expected_up.contains(&node) {
+            return;
+        }
+
         if self.nodes[node].is_responsive(self.at_us) && self.nodes.iter().filter(|node| node.is_up()).count() > 1 {
             let _answered = self.command(node, Command::HandOver);
             self.queue_at(HAND_OVER, Event::Leave { node, back_ms });

@@ -23,7 +23,10 @@ impl World {
     pub(super) fn check_hosts(&mut self, node: usize, run: u64) {
         let Some(core) = self.nodes[node].core().filter(|_| self.nodes[node].run == run) else { return };
 
-        let is_silent = |peer: &usize| self.nodes[*peer].lost_power || !self.network.passes_both_ways(node, *peer);
+        let is_silent = |peer: &usize| {
+            let is_unreachable = self.nodes[*peer].lost_power || !self.network.passes_both_ways(node, *peer);
+            is_unreachable && !self.network.topology.crosses_nat(node, *peer)
+        };
         let suspects = core.membership().members().values().filter(|member| member.state == MemberState::Suspect);
         let hosts: BTreeSet<_> =
             suspects.map(|member| member.id).filter(|id| self.index.get(id).is_none_or(is_silent)).collect();

@@ -166,7 +166,8 @@ impl World {
                     && let Some(down) =
                         self.index.get(id).filter(|down| self.network.topology.expected_up.contains(down))
                 {
-                    self.ledger.violations.push(format!("node {node} falsely declared node {down} down"));
+                    let at_ms = self.at_us / 1_000;
+                    self.ledger.violations.push(format!("node {node} falsely declared node {down} down at {at_ms} ms"));
                 }
                 if let shoal_cluster::Event::FormatRaised(format) = event {
                     self.note_raise(node, format);
