@@ -129,7 +129,9 @@ fn can_move(own: NodeId, service: &Service, revision: u64, cluster: StateRef<'_>
     }
 
     let has_failed = |report: &NodeReport| {
-        report.is_blocked(&service.id) || report.start_failures.contains_key(&(service.id, revision))
+        // Placement ignores all requests to be avoided if every node makes one, whichever revisions they are about.
+        let mut failures = report.start_failures.iter().filter(|((id, _), _)| *id == service.id);
+        report.is_blocked(&service.id) || failures.any(|((_, failed), failure)| *failed == revision || failure.avoid)
     };
     let is_candidate = |node: &NodeInput| {
         let is_eligible = node.active && input.may_run_on(node) && input.reserved.fits(&node.capacity);

@@ -86,9 +86,11 @@ impl Failing {
         let was_moving = before.as_ref().is_some_and(|before| before.cause == Cause::Unknown && before.avoid);
         self.is_stranded |= was_moving && evidence.has_no_slot_to_try();
 
+        // No other node tries the target of a paused update, so the conclusion must outlast the node that confirmed it.
+        let is_paused = goal.stage == Stage::Frozen && goal.base.is_some() && goal.target.revision == revision;
         let cause = if evidence.starts_elsewhere {
             Cause::Host
-        } else if evidence.fails_elsewhere {
+        } else if evidence.fails_elsewhere || (is_paused && cause_before == Some(Cause::Revision)) {
             Cause::Revision
         } else if evidence.runs_here || cause_before == Some(Cause::Host) {
             Cause::Host
@@ -101,7 +103,6 @@ impl Failing {
             self.since = now;
         }
 
-        let is_paused = goal.stage == Stage::Frozen && goal.base.is_some() && goal.target.revision == revision;
         let avoid = match cause {
             Cause::Host => true,
             // If the rollout reaches another node anyway, the healthy tasks on this node do not have to move.
