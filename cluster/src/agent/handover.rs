@@ -12,6 +12,7 @@ use crate::intent::model::service::Service;
 use crate::membership::member::Member;
 use crate::mutation::{self, Mutation};
 use crate::plan::StateRef;
+use crate::plan::rollout::Stage;
 use crate::reports::attempts::Next;
 use crate::reports::task::TaskState;
 
@@ -105,7 +106,13 @@ impl Agent {
 
         let (id, slot) = task.slot();
         let there = report.tasks_in(id, slot..=slot);
-        let running = there.filter(|other| other.state == TaskState::Running).map(|other| other.revision);
+        let mut running =
+            there.filter(|other| other.state == TaskState::Running).map(|other| other.revision).peekable();
+        // A paused rollout never replaces the task on the assigned node, however old its revision is.
+        if goals.of(service).stage == Stage::Frozen && running.peek().is_some() {
+            return true;
+        }
+
         let over = report.attempts_in(id, slot..=slot).filter(|(_, past)| match past.next {
             Next::Another => false,
             Next::GivenUp => self.must_go(&task.report, cluster),
