@@ -41,6 +41,7 @@ mod fence;
 mod handover;
 mod held;
 mod jobs;
+mod location;
 mod reconcile;
 mod restart;
 mod rolling;
@@ -205,6 +206,7 @@ impl Agent {
         self.report_start_failures(cluster);
         self.report_attempts(cluster);
         self.forget(cluster);
+        self.release_locations(now, cluster);
         self.forget_failures(cluster);
     }
 

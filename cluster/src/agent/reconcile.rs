@@ -74,15 +74,6 @@ impl Agent {
         self.awaited = awaited;
     }
 
-    /// Marks the live tasks whose slot is pinned to this node, so that the slot stays here after the task exits.
-    pub(super) fn update_pinned(&mut self, cluster: StateRef<'_>) {
-        for task in self.tasks.values_mut().filter(|task| !task.report.state.is_final()) {
-            let service = cluster.intent.service(&task.report.service);
-            task.pinned = service.is_some_and(|service| cluster.plan.holds_slots(service))
-                && cluster.plan.assignments.get(&task.slot()) == Some(&self.own);
-        }
-    }
-
     /// Stops the live tasks that are no longer wanted, and all but the best task in each slot. In a start-first
     /// update, the old task keeps running until the new task has run long enough.
     pub(super) fn stop_unwanted<'a>(
@@ -319,7 +310,7 @@ impl Agent {
                 started = self.start(now, block, service, slot.1, launch);
             }
             if !started && aim.revision == goals.of(service).target.revision {
-                self.make_room(now, cluster, service, aim.revision);
+                self.make_room(now, cluster, service, slot.1, aim);
             }
         }
     }
@@ -340,7 +331,7 @@ impl Agent {
 
     /// Claims the task's unclaimed volumes for this node. Global services use each node's own volumes and claim
     /// nothing.
-    fn claim_volumes(&mut self, cluster: StateRef<'_>, service: &Service, slot: u32, task: &TaskSpec) {
+    pub(super) fn claim_volumes(&mut self, cluster: StateRef<'_>, service: &Service, slot: u32, task: &TaskSpec) {
         if service.spec.mode.is_global() || mutation::on(Mutation::VolumesUnclaimed) {
             return;
         }
@@ -419,11 +410,6 @@ impl Agent {
         let lives = |task: &&Task| task.report.state < TaskState::Stopping;
         let live: BTreeSet<Slot> = self.tasks.values().filter(lives).map(Task::slot).collect();
         self.slots.retain(|slot, _| is_here(slot) || live.contains(slot));
-
-        for task in self.tasks.values_mut().filter(|task| task.report.held && !is_here(&task.slot())) {
-            task.report.held = false;
-            self.actions.push_back(AgentAction::Report(task.report.clone()));
-        }
     }
 
     /// Returns `true` if the oldest finished task pins the slot and must be kept. That is needed when the later tasks

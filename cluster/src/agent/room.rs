@@ -14,6 +14,7 @@ use crate::id::{NodeId, ServiceId};
 use crate::intent::model::service::Service;
 use crate::plan::StateRef;
 use crate::plan::placement::{Amounts, Room};
+use crate::plan::rollout::Aim;
 use crate::plan::{capacity, reserved};
 use crate::reports::task::TaskState;
 
@@ -49,18 +50,23 @@ impl Agent {
 
     /// Stops an unassigned, outdated task of the service to make room for a task of the target revision. The rollout
     /// would otherwise wait forever.
-    pub(super) fn make_room(&mut self, now: Now, cluster: StateRef<'_>, service: &Service, target: u64) {
+    pub(super) fn make_room(&mut self, now: Now, cluster: StateRef<'_>, service: &Service, slot: u32, target: Aim<'_>) {
         let spare = |task: &&Task| {
             let report = &task.report;
             report.service == service.id
                 && report.state == TaskState::Running
-                && report.revision != target
+                && report.revision != target.revision
                 && cluster.plan.assignments.get(&task.slot()).is_none()
         };
 
         // Stop the highest slot, because lower slots are the first to be assigned again.
         let last = self.tasks.values().filter(spare).max_by_key(|task| task.report.slot);
-        if let Some(id) = last.map(|task| task.report.id) {
+        let Some(id) = last.map(|task| task.report.id) else { return };
+
+        // The other slots are unassigned until the target's volumes have a node. Some of them may then get to stay.
+        let queued = self.actions.len();
+        self.claim_volumes(cluster, service, slot, target.task);
+        if self.actions.len() == queued {
             self.stop(now, id, cluster);
         }
     }

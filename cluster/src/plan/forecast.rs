@@ -107,8 +107,8 @@ impl Forecast {
 /// Changes sorted inputs as if every assigned slot had started a task on its node, unless the slot has finished.
 fn start_tasks(inputs: &mut Inputs, assignments: &Assignments) {
     let earlier = inputs.locations.chunk_by(|one, other| one.slot == other.slot);
-    let finished = earlier.filter(|all| all.iter().all(|location| location.phase == Phase::Finished));
-    let finished: BTreeSet<(ServiceId, u32)> = finished.map(|all| all[0].slot).collect();
+    let finished: BTreeMap<(ServiceId, u32), &[Location]> =
+        earlier.filter(|all| has_finished(all)).map(|all| (all[0].slot, all)).collect();
 
     let mut locations = Vec::new();
     for index in 0..inputs.services.len() {
@@ -119,8 +119,15 @@ fn start_tasks(inputs: &mut Inputs, assignments: &Assignments) {
                 inputs.pinned.insert((id, slot), node);
             }
             if service.moves_max.is_some() {
-                let phase = if finished.contains(&(id, slot)) { Phase::Finished } else { Phase::Running };
-                locations.push(Location { slot: (id, slot), node, phase });
+                let at = |phase| Location { slot: (id, slot), node, phase };
+                match finished.get(&(id, slot)) {
+                    // A finished slot that moves leaves its last task behind.
+                    Some(all) if all.contains(&at(Phase::Exited)) => {
+                        locations.extend([Phase::Exited, Phase::Finished].map(at))
+                    }
+                    Some(_) => locations.push(at(Phase::Finished)),
+                    None => locations.push(at(Phase::Running)),
+                }
             }
             if service.binding(slot) == Some(Binding::New) {
                 let service = &mut Arc::make_mut(&mut inputs.services)[index];
@@ -130,6 +137,13 @@ fn start_tasks(inputs: &mut Inputs, assignments: &Assignments) {
     }
 
     inputs.locations = Arc::new(locations);
+}
+
+/// Returns `true` if the slot with these locations starts no further task.
+fn has_finished(locations: &[Location]) -> bool {
+    let mut phases = locations.iter().map(|location| location.phase);
+    phases.clone().any(|phase| phase == Phase::Finished)
+        && phases.all(|phase| matches!(phase, Phase::Exited | Phase::Finished))
 }
 
 impl Change {

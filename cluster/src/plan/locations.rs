@@ -3,6 +3,7 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 
 use super::placement::{Location, Phase, ServiceInput};
 use crate::id::{NodeId, ServiceId};
@@ -12,7 +13,7 @@ use crate::membership::Membership;
 use crate::membership::member::Member;
 use crate::mutation::{self, Mutation};
 use crate::reports::stability::{STABILITY_FORMAT, Stability};
-use crate::reports::task::TaskState;
+use crate::reports::task::{PinnedTask, TaskState};
 use crate::reports::{NodeReport, Reports};
 
 /// Returns the value of [`ServiceInput::moves_max`] for a service that does not pin its slots.
@@ -37,7 +38,7 @@ pub(super) fn locations(membership: &Membership, reports: &Reports, services: &[
 
     let mut found = Vec::new();
     for (member, report) in reports_of_live_nodes(membership, reports) {
-        for task in report.pinned() {
+        for task in decisive_tasks(report) {
             if located.contains(&task.service) && !mutation::on(Mutation::LocationsIgnored) {
                 let phase = if is_current(member, report) { phase(task.state) } else { Phase::Unknown };
                 let location = Location { slot: (task.service, task.slot), node: member.id, phase };
@@ -52,6 +53,17 @@ pub(super) fn locations(membership: &Membership, reports: &Reports, services: &[
 
     found.sort_by_key(|(location, since_ms)| (location.slot, *since_ms));
     Arc::new(found.into_iter().map(|(location, _)| location).collect())
+}
+
+/// Returns one task for each slot on a node: the best live task, or else the task that exited last.
+fn decisive_tasks(report: &NodeReport) -> Vec<&PinnedTask> {
+    let mut tasks = Vec::from_iter(report.pinned());
+    tasks.sort_by_key(|task| {
+        let exited = task.state.is_final().then_some(Reverse(task.since_ms));
+        (task.service, task.slot, exited, phase(task.state), task.since_ms)
+    });
+    tasks.dedup_by_key(|task| (task.service, task.slot));
+    tasks
 }
 
 /// Returns the value of [`Inputs::stability`](super::Inputs::stability).
@@ -77,7 +89,7 @@ fn phase(state: TaskState) -> Phase {
     match state {
         TaskState::Accepted | TaskState::Preparing | TaskState::Starting => Phase::Starting,
         TaskState::Running => Phase::Running,
-        TaskState::Stopping => Phase::Stopping,
-        TaskState::Complete | TaskState::Failed | TaskState::Shutdown => Phase::Exited,
+        TaskState::Stopping | TaskState::Shutdown => Phase::Stopping,
+        TaskState::Complete | TaskState::Failed => Phase::Exited,
     }
 }

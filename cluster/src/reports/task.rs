@@ -30,8 +30,8 @@ pub struct TaskReport {
     pub proven: Option<RolloutDirection>,
     /// Whether the slot stays pinned to this node although the task has exited.
     ///
-    /// It is cleared when the slot moves to another node. Before format 10, it is set only for services that are not
-    /// rebalanced.
+    /// It is cleared when the slot has moved to another node. Before format 10, it is set only for services that are
+    /// not rebalanced.
     pub held: bool,
     /// The time of the last state change, in milliseconds since the Unix epoch on the node's clock.
     pub since_ms: u64,
@@ -51,8 +51,7 @@ pub struct Running {
 }
 
 impl TaskReport {
-    /// Returns `true` if the node keeps the slot, because the task has not exited or another task will follow it
-    /// there.
+    /// Returns `true` if the node keeps the slot, because the task has not exited or its successor has yet to start.
     pub fn pins_slot(&self) -> bool {
         !self.state.is_final() || self.held
     }

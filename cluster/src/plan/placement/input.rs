@@ -227,8 +227,9 @@ pub struct Location {
 pub enum Phase {
     Running,
     Starting,
-    /// The task has exited, and the node keeps the slot for the next task.
+    /// The task has exited by itself, and the node keeps the slot for the next task.
     Exited,
+    /// The task is stopping or was stopped.
     Stopping,
     /// The node has restarted since it reported the task.
     Unknown,

@@ -33,11 +33,20 @@ struct Search<'a> {
 }
 
 /// Returns the node of each slot after the moves that may happen now, and the nodes to which any move leads. `phases`
-/// holds the phase of each slot's task on its node in `layout`.
-pub(super) fn apply(layout: Layout<'_>, phases: &[Option<Phase>]) -> (Vec<u16>, BTreeSet<u16>) {
+/// holds the phase of each slot's task on its node in `layout`. `successors` lists the slots and nodes of the tasks
+/// that are starting next to another task.
+pub(super) fn apply(
+    layout: Layout<'_>,
+    phases: &[Option<Phase>],
+    successors: &[(u32, u16)],
+) -> (Vec<u16>, BTreeSet<u16>) {
     let target = layout.target;
     let mut nodes = layout.nodes.clone();
-    let moves = Search::new(layout).run();
+    let mut search = Search::new(layout);
+    for (slot, to) in successors {
+        search.continue_move(*slot, *to);
+    }
+    let moves = search.run();
     let receivers = moves.values().flatten().map(|(_, node)| *node).collect();
 
     for (service, moves) in moves {
@@ -95,6 +104,15 @@ impl<'a> Search<'a> {
         }
 
         self.moves
+    }
+
+    /// Keeps a move that has begun, even if a move that finished earlier has taken away its reason.
+    fn continue_move(&mut self, slot: u32, to: u16) {
+        let service = self.layout.service_of(slot);
+        let from = self.layout.nodes[slot as usize];
+        if self.layout.count(service, from).has_surplus() && self.accepts(service, to, Reason::UnevenService) {
+            self.move_slot(service, slot, to);
+        }
     }
 
     fn move_slot(&mut self, service: usize, slot: u32, to: u16) {
