@@ -121,11 +121,19 @@ pub(crate) fn check(world: &mut World, predicted: Option<Prediction>, what: &str
     Ok(())
 }
 
+/// Returns the plan's assignments. If the moves of a service are held up because its tasks fail to start, returns the
+/// assignments to which these moves lead.
+fn destinations(core: &Cluster) -> Assignments {
+    let forecast = Forecast::of(core.plan().inputs().as_ref().clone(), &[]);
+    let is_held_up = forecast.moves().iter().any(|moved| start_failures::is_affected(core, &moved.slot.0));
+    if is_held_up { forecast.after.assignments() } else { core.plan().assignments.clone() }
+}
+
 /// Returns `true` if the forecast matches the plan, `false` if they cannot be compared, and an error if they differ.
 fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, String> {
     let Some((_, core)) = world.up().next() else { return Err("forecast: no node is up".to_owned()) };
     let predicted = predicted.after_rollouts(core);
-    let actual = Prediction::new(&core.plan().assignments, core.plan().inputs(), core);
+    let actual = Prediction::new(&destinations(core), core.plan().inputs(), core);
 
     if actual.avoided != predicted.avoided {
         return Ok(false);

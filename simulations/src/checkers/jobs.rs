@@ -4,7 +4,8 @@
 //! complete. A slot also does not complete twice if the second task starts well after the first task ran, except in
 //! these cases, which the report counts:
 //!
-//! - A fault may have hidden the first task ([`Step::may_hide_reports`]), and the second task started before the heal.
+//! - A fault may have hidden the first task ([`Step::may_hide_reports`]), and the second task started before the
+//!   reports could spread after the heal.
 //! - The daemon that ran the first task has died since, and may not have reported the task.
 //! - The job has run another revision since. A concurrent write won, which discards earlier completions.
 //! - The job was removed since, which deletes its completions, and a concurrent write has brought it back.
@@ -24,7 +25,7 @@ use crate::workload;
 use crate::world::World;
 
 /// The longest time that a report needs to reach all nodes when there are no faults.
-const PROPAGATION_US: u64 = 5_000_000;
+pub(crate) const PROPAGATION_US: u64 = 5_000_000;
 
 /// The first task that exited with code 0, for each service, revision and slot.
 #[derive(Debug, Default)]

@@ -16,7 +16,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
             .intent()
             .entries()
             .chain(core.intent().revoked_entries())
-            .filter(|entry| entry.key.kind == crate::world::FUTURE_KIND)
+            .filter(|entry| entry.key.kind == crate::world::FUTURE_KIND && entry.version.value.is_some())
             .count() as u64;
         if !(least..=most).contains(&held) {
             return Err(format!("node {index} has {held} of the {least} entries that only newer releases can read"));

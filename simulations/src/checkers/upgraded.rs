@@ -19,7 +19,9 @@ pub(crate) fn note(world: &World) -> Lasting {
     let Some((_, core)) = world.up().next() else { return Lasting::new() };
     let planned = |order: &TaskOrder| core.plan().assignments.get(&(order.service, order.slot));
     // A rollout that waits for room may continue at any time.
-    let waits: BTreeSet<ServiceId> = core.intent().rolling().map(|service| service.id).collect();
+    let mut waits: BTreeSet<ServiceId> = core.intent().rolling().map(|service| service.id).collect();
+    // A restarted daemon tries again to start the services that failed on its host, so their slots may return to it.
+    waits.extend(super::start_failures::note(core).into_iter().map(|(_, (service, _))| service));
     let lasting = |order: &TaskOrder| {
         workload::flaw(order).is_none() && !workload::is_of_job(order) && !waits.contains(&order.service)
     };

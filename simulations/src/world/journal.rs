@@ -92,6 +92,11 @@ impl World {
             lines.push(("failures", sorted(failures.map(|(_, failures)| &failures.slots))));
         }
 
+        let inputs = core.plan().inputs();
+        let locations = inputs.locations.iter().filter(|location| location.slot.0 == service.id);
+        lines.push(("locations", sorted(locations.map(|at| (at.slot.1, self.number(&at.node), at.phase)))));
+        lines.push(("stability", sorted(inputs.stability.iter().map(|(id, state)| (self.number(id), state)))));
+
         let input = core.plan().inputs().services.iter().find(|input| input.id == service.id);
         let avoided = input.into_iter().flat_map(|input| &input.avoided);
         lines.push(("avoided", sorted(avoided.map(|id| self.number(id)))));

@@ -6,7 +6,7 @@ use shoal_cluster::io::DRAIN;
 use shoal_cluster::{Input, TaskCommand, TaskEvent, TaskId};
 
 use super::{Event, World};
-use crate::checkers::jobs::Work;
+use crate::checkers::jobs::{PROPAGATION_US, Work};
 use crate::containers::{Container, Phase};
 use crate::options::{Fault, Sabotage};
 use crate::workload::{self, Flaw};
@@ -212,7 +212,8 @@ impl World {
     /// Records that a task of a job has completed, even if no daemon is running to report it.
     fn did_work(&mut self, node: usize, container: &Container) {
         self.count("tasks of jobs that did their work");
-        let is_excused = container.ordered_us < self.hidden_until_us;
+        let is_excused = self.may_have_hidden_reports()
+            && container.ordered_us < self.hidden_until_us.saturating_add(PROPAGATION_US);
         match self.watch.done.add(&self.nodes, node, container, is_excused) {
             Work::New => {}
             Work::Again => self.count("tasks of jobs that did what another had done"),
