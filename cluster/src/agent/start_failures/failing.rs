@@ -86,7 +86,7 @@ impl Failing {
         let was_moving = before.as_ref().is_some_and(|before| before.cause == Cause::Unknown && before.avoid);
         self.is_stranded |= was_moving && evidence.has_no_slot_to_try();
 
-        // No other node tries the target of a paused update, so the conclusion must outlast the node that confirmed it.
+        // No other node tries the target of a paused update, so the conclusion must outlast its witness.
         let is_paused = goal.stage == Stage::Frozen && goal.base.is_some() && goal.target.revision == revision;
         let cause = if evidence.starts_elsewhere {
             Cause::Host
