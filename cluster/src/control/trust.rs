@@ -4,6 +4,7 @@
 //! `docs/internals/protocol.md#the-trust-controller`.
 
 pub(super) mod certificates;
+mod import;
 pub(super) mod keys;
 mod readers;
 pub(super) mod roles;
@@ -121,8 +122,10 @@ impl TrustController {
             return;
         }
 
+        // The first manager may have joined later, and then lacks the files.
+        import::unreadable_credentials(ctx);
         if is_first_manager(ctx) {
-            certificates::import_initial_credentials(ctx);
+            import::missing_credentials(ctx);
             roles::revoke_removed_managers(ctx);
             certificates::maintain(ctx, &self.authenticated, interval_elapsed);
             keys::withdraw_rings_from_revoked(ctx);

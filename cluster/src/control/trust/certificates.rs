@@ -59,28 +59,6 @@ pub(super) fn acknowledge_root(ctx: &mut Context) {
     }
 }
 
-/// Copies the root and the join tokens from this manager's files into intent, unless intent already has them.
-///
-/// Before format 5, managers kept these credentials only in files.
-pub(super) fn import_initial_credentials(ctx: &mut Context) {
-    let trust = Arc::clone(ctx.intent.trust());
-    if trust.root().is_some() && trust.token(true).is_some() && trust.token(false).is_some() {
-        return;
-    }
-    let Some(initial) = ctx.config.signer.initial_credentials() else { return };
-
-    if trust.root().is_none() {
-        let key = keys::wrap(ctx, &initial.root_key);
-        write_item(ctx, &Item::Root(Root { generation: 0, certificate: initial.root, key, earlier: Vec::new() }));
-    }
-
-    for (manager, secret) in [(true, initial.manager), (false, initial.worker)] {
-        if trust.token(manager).is_none() {
-            write_join_token(ctx, manager, 0, &secret);
-        }
-    }
-}
-
 /// Writes the default join token of a role. Its secret is stored encrypted, so that managers can display it.
 pub(crate) fn write_join_token(ctx: &mut Context, manager: bool, generation: u64, secret: &Plain) {
     let id = Token::id_of(&secret.0);

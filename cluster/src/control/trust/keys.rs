@@ -14,7 +14,7 @@ use crate::intent::model::object::DataKind;
 use crate::intent::trust::credentials::Item;
 use crate::intent::trust::keyring::{Content, Handed, Purpose, Wrapped};
 use crate::signer::vault::{Plain, SecretKey};
-use crate::wire;
+use crate::{plan, wire};
 
 /// The number of bytes after which one check stops re-encrypting. The last secret or config may exceed the limit.
 const REENCRYPT_BYTES_MAX: usize = 1 << 20;
@@ -35,6 +35,14 @@ pub(crate) fn wrap(ctx: &mut Context, plain: &Plain) -> Wrapped {
 /// Decrypts the result of [`wrap`]. Returns `None` if this node does not have the ring.
 pub(crate) fn unwrap(ctx: &Context, wrapped: &Wrapped) -> Option<Plain> {
     ctx.intent.encrypted().unwrap(wrapped, &ctx.own, &*ctx.config.signer)
+}
+
+/// Returns `true` if the ring of wrapped bytes has been granted only to nodes that are no longer managers.
+pub(super) fn is_unreadable(ctx: &Context, wrapped: &Wrapped) -> bool {
+    let encrypted = ctx.intent.encrypted();
+    encrypted.sealed(&wrapped.ring, &ctx.own).is_none()
+        && encrypted.rings().any(|(id, _)| id == wrapped.ring)
+        && managers(ctx).iter().all(|node| encrypted.sealed(&wrapped.ring, node).is_none())
 }
 
 /// Encrypts the contents of a secret or config with a key of their own, and publishes them.
@@ -171,10 +179,17 @@ fn decrypt_legacy_data(ctx: &Context, id: &ObjectId) -> Option<Plain> {
     ctx.config.signer.decrypt(&key, id, &ctx.intent.encrypted().get(id)?)
 }
 
-/// Returns the nodes that have a manager term and have not been removed.
+/// Returns the managers that have not been removed.
+///
+/// After an upgrade, some managers have yet to start a term. They are included, because existing secrets would
+/// otherwise depend on the disk of the manager that encrypts them again.
 fn managers(ctx: &Context) -> Vec<NodeId> {
     let mut managers: Vec<NodeId> = ctx.intent.role_log().managers().collect();
+    let members = ctx.membership.insiders().filter(|member| plan::manages(&ctx.intent, member));
+    managers.extend(members.map(|member| member.id));
+
     managers.retain(|node| !ctx.intent.out().contains_key(node));
+    managers.sort_unstable();
     managers.dedup();
     managers
 }
