@@ -68,8 +68,8 @@ impl Placement {
             remaining.extend(self.rooms.iter().zip(&layout.used).map(|(room, used)| room.minus(*used)));
         }
 
-        let starting = tasks.iter().filter(|task| task.phase == Phase::Starting && !task.is_best);
-        let successors: Vec<(u32, u16)> = starting.map(|task| (task.slot, task.node)).collect();
+        let live = tasks.iter().filter(|task| matches!(task.phase, Phase::Starting | Phase::Running) && !task.is_best);
+        let successors: Vec<(u32, u16)> = live.map(|task| (task.slot, task.node)).collect();
         let (nodes, receivers) = rebalance::apply(layout, &phases, &successors);
         self.adjusted = Some(Adjusted { nodes, remaining, receivers });
     }

@@ -34,7 +34,7 @@ struct Search<'a> {
 
 /// Returns the node of each slot after the moves that may happen now, and the nodes to which any move leads. `phases`
 /// holds the phase of each slot's task on its node in `layout`. `successors` lists the slots and nodes of the tasks
-/// that are starting next to another task.
+/// that are starting or running next to a better task.
 pub(super) fn apply(
     layout: Layout<'_>,
     phases: &[Option<Phase>],
