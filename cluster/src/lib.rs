@@ -422,7 +422,7 @@ impl Cluster {
         removal::reconcile(ctx);
         members::run_actions(ctx);
 
-        let update = self.plan_controller.reconcile(ctx);
+        let update = self.plan_controller.reconcile(ctx, self.task_controller.is_due());
         if update != PlanUpdate::Skipped {
             self.views = None;
         }
@@ -432,7 +432,9 @@ impl Cluster {
         self.task_controller.run_actions(ctx);
 
         let mut changed = plan_changed || agent_ran;
-        changed |= self.rollout_controller.reconcile(ctx, changed);
+        if !self.plan_controller.is_postponed() {
+            changed |= self.rollout_controller.reconcile(ctx, changed);
+        }
         changed |= self.stability_controller.reconcile(ctx, plan_changed);
         changed |= self.schedule_controller.reconcile(ctx);
         changed |= self.format_controller.reconcile(ctx);

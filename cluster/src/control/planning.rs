@@ -11,7 +11,10 @@ use crate::mutation::{self, Mutation};
 use crate::plan;
 
 /// The largest cluster in which every change leads to a new plan immediately.
-const UNTHROTTLED_MEMBERS_MAX: usize = 100;
+const UNTHROTTLED_MEMBERS_MAX: usize = 16;
+
+/// The largest cluster in which only reports wait for the next plan. Commands and node failures take effect at once.
+const URGENT_MEMBERS_MAX: usize = 100;
 
 /// The minimum time between two plans in larger clusters, per member.
 ///
@@ -70,8 +73,14 @@ impl PlanController {
         self.due
     }
 
-    /// Updates the plan if the replicated state has changed and the minimum interval has passed.
-    pub(crate) fn reconcile(&mut self, ctx: &mut Context) -> PlanUpdate {
+    /// Returns `true` if the plan is older than the replicated state.
+    pub(crate) fn is_postponed(&self) -> bool {
+        self.due != NEVER
+    }
+
+    /// Updates the plan if the replicated state has changed and the minimum interval has passed. `is_needed` means
+    /// that the agent is about to act on the plan.
+    pub(crate) fn reconcile(&mut self, ctx: &mut Context, is_needed: bool) -> PlanUpdate {
         if !ctx.config.plans {
             return PlanUpdate::Skipped;
         }
@@ -85,7 +94,10 @@ impl PlanController {
         if self.seen == Some(changes) || overlooked {
             return PlanUpdate::Skipped;
         }
-        if ctx.now.mono < self.not_before {
+
+        let only_reports = self.seen.is_some_and(|seen| StateChanges { reports: changes.reports, ..seen } == changes);
+        let may_wait = (only_reports && !is_needed) || ctx.membership.members().len() > URGENT_MEMBERS_MAX;
+        if may_wait && ctx.now.mono < self.not_before {
             self.due = self.not_before;
             return PlanUpdate::Skipped;
         }

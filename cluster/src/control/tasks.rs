@@ -74,6 +74,11 @@ impl TaskController {
         true
     }
 
+    /// Returns `true` if the agent has work to do even if the plan does not change.
+    pub(crate) fn is_due(&self) -> bool {
+        self.reconcile_due
+    }
+
     /// Runs the actions that the agent has queued.
     pub(crate) fn run_actions(&mut self, ctx: &mut Context) {
         while let Some(action) = self.agent.poll() {

@@ -119,8 +119,14 @@ fn images_after_a_loss(views: &Views, placement_now: &Placement, own: NodeId) ->
     let busy_nodes: BTreeSet<NodeId> = placement_now.assignments().iter().map(|(_, node)| node).collect();
     let work = placement_now.assignments().len().saturating_mul(views.inputs.nodes.len()).max(1);
 
+    let digests: BTreeSet<_> = views.services.iter().filter_map(|one| one.spec.task.image.digest.as_ref()).collect();
+
     let mut images = BTreeMap::new();
     for lost in busy_nodes.iter().filter(|node| **node != own).take(WORK_MAX / work) {
+        if images.len() == digests.len() {
+            break;
+        }
+
         let mut placement = placement_now.clone();
         placement.without(lost);
         add_images(&mut images, views, &placement, own);

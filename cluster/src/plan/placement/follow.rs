@@ -29,8 +29,11 @@ impl Placed {
             self.placement.follow(inputs);
         }
 
-        self.assignments = self.placement.assignments();
-        self.digest = self.assignments.digest();
+        // Most changes are tasks that start or stop on their assigned nodes, and comparing is cheaper than hashing.
+        let earlier = core::mem::replace(&mut self.assignments, self.placement.assignments());
+        if earlier.is_empty() || earlier != self.assignments {
+            self.digest = self.assignments.digest();
+        }
         true
     }
 
