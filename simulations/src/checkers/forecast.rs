@@ -5,7 +5,13 @@
 //! - The world has pinned services and some slot has no room. The plan then depends on which slot found room first.
 //! - A service was rolled back or created its volumes in the meantime.
 //! - A node has begun or ceased to be avoided because of a start failure.
+//! - A replicated job has made progress, which may have freed its reservations.
 //! - A node joins while a global job waits for room elsewhere.
+//! - A node joins, and one move makes room for another. The result then depends on which move ends first.
+//! - A node joins, and pending slots would start elsewhere in the moment before it gets its labels.
+//!
+//! A slot that waits for its restart delay has no task that keeps it in place, so the slots of a failing service may
+//! be on each other's nodes.
 //!
 //! A rollout that ends in the meantime is a second change, so the forecast is continued with it.
 
@@ -13,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_cluster::plan::forecast::{Change, Forecast};
-use shoal_cluster::plan::placement::{Amounts, Assignments, Inputs, NodeInput, ServiceInput};
+use shoal_cluster::plan::placement::{Amounts, Assignments, Inputs, NodeInput, Placement, ServiceInput};
 use shoal_cluster::plan::volumes::{VolumeAffinity, affinities};
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
@@ -30,6 +36,8 @@ pub(crate) struct Prediction {
     inputs: Inputs,
     /// The services that could still start two revisions.
     updating: BTreeSet<ServiceId>,
+    /// The assignments before the change, if the change is a join.
+    before_join: Option<Assignments>,
 }
 
 impl Prediction {
@@ -50,6 +58,7 @@ impl Prediction {
             avoided: start_failures::note(core),
             inputs: inputs.clone(),
             updating: updating(core),
+            before_join: None,
         }
     }
 
@@ -69,7 +78,24 @@ impl Prediction {
         }
 
         let after = Forecast::of(inputs, &[]).after;
-        Self { avoided: self.avoided, ..Self::new(&after.assignments(), after.inputs(), core) }
+        Self {
+            avoided: self.avoided,
+            before_join: self.before_join,
+            ..Self::new(&after.assignments(), after.inputs(), core)
+        }
+    }
+
+    /// Returns `true` if a node has room for its new slots only because slots that it had `before` leave it.
+    fn reuses_room(&self, before: &Assignments) -> bool {
+        self.inputs.nodes.iter().any(|node| {
+            let slots: BTreeSet<(ServiceId, u32)> = before.of(&node.id).chain(self.assignments.of(&node.id)).collect();
+            let mut total = Amounts::default();
+            for service in slots.iter().filter_map(|slot| self.inputs.services.iter().find(|one| one.id == slot.0)) {
+                total.nano_cpus += service.reserved.nano_cpus;
+                total.memory_bytes += service.reserved.memory_bytes;
+            }
+            !total.fits(&node.capacity)
+        })
     }
 }
 
@@ -111,7 +137,23 @@ pub(crate) fn predict_join(
     let known = |node: &NodeInput| forecast.before.inputs().nodes.iter().any(|known| known.id == node.id);
     let new = forecast.after.inputs().nodes.iter().find(|node| !known(node)).cloned();
     let new = new.ok_or("forecast: the forecast of a join contains no new node")?;
-    Ok((Prediction::of(&forecast, core).filter(|_| !waits), new))
+    let before_join = Some(forecast.before.assignments());
+    let predicted = Prediction::of(&forecast, core).filter(|_| !waits && !labels_come_too_late(&forecast.before, &new));
+    Ok((predicted.map(|predicted| Prediction { before_join, ..predicted }), new))
+}
+
+/// Returns `true` if the labels of a joining node decide where a pending slot starts.
+fn labels_come_too_late(before: &Placement, new: &NodeInput) -> bool {
+    let unlabelled = NodeInput { labels: BTreeMap::new(), ..new.clone() };
+    let [early, late] = [unlabelled, new.clone()].map(|node| {
+        let mut inputs = before.inputs().as_ref().clone();
+        inputs.nodes.push(Arc::new(node));
+        inputs.nodes.sort_by_key(|node| node.id);
+        Placement::of(inputs).assignments()
+    });
+
+    let before = before.assignments();
+    early.iter().any(|(slot, node)| before.get(&slot).is_none() && late.get(&slot).is_some_and(|other| *other != node))
 }
 
 /// Compares a forecast, if there is one, with the plan of the first live node. All nodes have the same plan.
@@ -156,14 +198,39 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
         return Ok(false);
     }
 
+    let mut jobs = predicted.inputs.services.iter().filter(|one| one.job.is_some() && !one.global);
+    if jobs.any(|job| job.reserved != Amounts::default() && !actual.inputs.services.contains(job))
+        && predicted.assignments != actual.assignments
+    {
+        return Ok(false);
+    }
+
+    if let Some(before) = &predicted.before_join
+        && predicted.assignments != actual.assignments
+        && (predicted.reuses_room(before) || actual.reuses_room(before))
+    {
+        return Ok(false);
+    }
+
     let predicted = predicted.assignments;
     let actual = actual.assignments;
     let mut slots = predicted.iter().chain(actual.iter()).map(|(slot, _)| slot);
-    let Some(slot) = slots.find(|slot| predicted.get(slot) != actual.get(slot)) else { return Ok(true) };
+    let is_swapped =
+        |id: &ServiceId| start_failures::is_affected(core, id) && nodes_of(&predicted, id) == nodes_of(&actual, id);
+    let Some(slot) = slots.find(|slot| predicted.get(slot) != actual.get(slot) && !is_swapped(&slot.0)) else {
+        return Ok(true);
+    };
 
     let name =
         core.intent().service(&slot.0).map_or_else(|| slot.0.to_string(), |service| service.spec.name.to_string());
     let expected = predicted.get(&slot).map(ToString::to_string);
     let found = actual.get(&slot).map(ToString::to_string);
     Err(format!("forecast: {what} put {name}.{} on {found:?}, but the forecast was {expected:?}", slot.1))
+}
+
+/// Returns the node of each slot of a service, sorted by node.
+fn nodes_of(assignments: &Assignments, service: &ServiceId) -> Vec<NodeId> {
+    let mut nodes: Vec<NodeId> = assignments.slots(service).map(|(_, node)| node).collect();
+    nodes.sort_unstable();
+    nodes
 }

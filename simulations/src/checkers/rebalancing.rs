@@ -47,7 +47,9 @@ pub(crate) fn respects_parallelism(world: &World, node: usize) -> Result<(), Str
         let is_moving = |(slot, to): &(u32, NodeId)| {
             running.get(&(input.id, *slot)).is_some_and(|nodes| !nodes.contains(to) && nodes.iter().all(is_eligible))
         };
-        let moving = core.plan().assignments.slots(&input.id).filter(is_moving).count();
+        // In an unfinished update, slots return to the volumes of the previous revision without waiting.
+        let is_free = |(slot, _): &(u32, NodeId)| !inputs.pinned.contains_key(&(input.id, *slot));
+        let moving = core.plan().assignments.slots(&input.id).filter(is_free).filter(is_moving).count();
         if moving > limit {
             let name = &service.spec.name;
             return Err(format!("rebalancing: {moving} slots of {name} move at once, but its parallelism is {limit}"));

@@ -23,7 +23,7 @@ use shoal_cluster::plan::rollout::{self, Goal};
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
-use super::start_failures;
+use super::{rollouts, start_failures};
 use crate::node::Node;
 use crate::workload;
 use crate::world::World;
@@ -188,10 +188,12 @@ fn stays_with_volumes(core: &Cluster, node: NodeId, order: &TaskOrder, at: NodeI
     is_outdated && !is_drained && base_volumes_elsewhere(core, &order.service, order.slot, at) == Some(node)
 }
 
-/// Returns `true` if a node does not update its tasks of a service, because it cannot start the new revision.
+/// Returns `true` if a node does not update its tasks of a service, because it cannot start the new revision or
+/// because of a bug in its release.
 fn is_passed_over(core: &Cluster, id: &ServiceId, node: &NodeId) -> bool {
     core.intent().service(id).is_some_and(|service| {
         rollout::passes_over(service, &Goal::of(service, core.intent().verdict(service)), core.state(), node)
+            || rollouts::waits_for_upgrade(core, service, node)
     })
 }
 
@@ -224,7 +226,8 @@ pub(super) fn may_stay_behind(core: &Cluster, node: NodeId, order: &TaskOrder) -
 
     let is_released = core.membership().members().get(&at).is_some_and(|member| member.meta.wire_version < FORMAT);
     let is_stranded = is_released && base_volumes_elsewhere(core, &order.service, order.slot, at).is_some();
-    (slot.left && slot.revision != Some(order.revision)) || is_stranded || stays_with_volumes(core, node, order, at)
+    let has_no_successor = slot.lacks || (slot.left && slot.revision != Some(order.revision));
+    has_no_successor || is_stranded || stays_with_volumes(core, node, order, at)
 }
 
 /// Returns how many slots may be empty in a paused rollout: those in progress plus those allowed to fail.

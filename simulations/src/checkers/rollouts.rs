@@ -6,10 +6,12 @@ use shoal_cluster::id::RolloutDirection;
 use shoal_cluster::intent::model::service::Service;
 use shoal_cluster::intent::model::update::{UpdateConfig, UpdateOrder};
 use shoal_cluster::plan::rollout::{self, Goal, Progress};
+use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
 use crate::containers::{Container, Phase};
 use crate::node::Node;
+use crate::workload;
 use crate::world::World;
 
 /// The percentage of a duration that must have passed in true time. The nodes' clocks run up to 2 % fast.
@@ -38,12 +40,32 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     // Without a majority, no task of a fenced service may start.
     let may_start = |service: &&Service| !service.spec.is_fenced() || core.membership().has_majority();
     let mut rolling = core.intent().rolling().filter(has_slots).filter(may_start);
-    match rolling.find(|service| !waits_for_room(world, core, service)) {
+    let is_stalled = |service: &Service| {
+        core.plan().assignments.slots(&service.id).any(|(_, node)| waits_for_upgrade(core, service, &node))
+    };
+    match rolling.find(|service| !waits_for_room(world, core, service) && !is_stalled(service)) {
         Some(service) => {
             Err(format!("the rollout of {} has not finished: {}", service.spec.name, state(core, service)))
         }
         None => Ok(()),
     }
+}
+
+/// Returns `true` if a node runs a release with a known bug that keeps it from updating its slots of a service.
+pub(super) fn waits_for_upgrade(core: &Cluster, service: &Service, node: &NodeId) -> bool {
+    let format = core.membership().members().get(node).map_or(FORMAT, |member| member.meta.wire_version);
+    let goal = Goal::of(service, core.intent().verdict(service));
+
+    // Both releases miss that an earlier slot's task has failed before it ran.
+    let Some(direction) = goal.direction() else {
+        return format < FORMAT && workload::is_flawed(core, goal.target.task);
+    };
+
+    // The first release also counts the failures of slots that have moved since.
+    format == 1
+        && core.reports().failures(&service.id, direction).any(|(reporter, failures)| {
+            failures.slots.iter().any(|slot| core.plan().assignments.get(&(service.id, *slot)) != Some(reporter))
+        })
 }
 
 /// Describes the progress of a rollout, for an error message.

@@ -21,7 +21,9 @@ pub(crate) fn note(world: &World) -> Lasting {
     // A rollout that waits for room may continue at any time.
     let mut waits: BTreeSet<ServiceId> = core.intent().rolling().map(|service| service.id).collect();
     // A restarted daemon tries again to start the services that failed on its host, so their slots may return to it.
-    waits.extend(super::start_failures::note(core).into_iter().map(|(_, (service, _))| service));
+    // An upgraded cluster also begins to move slots that have been failing to start all along.
+    let services = core.intent().services().map(|service| service.id);
+    waits.extend(services.filter(|id| super::start_failures::is_affected(core, id)));
     let lasting = |order: &TaskOrder| {
         workload::flaw(order).is_none() && !workload::is_of_job(order) && !waits.contains(&order.service)
     };
