@@ -11,6 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::io::BufWriter;
 use futures::{AsyncRead, AsyncWrite};
 use futures_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
 use libp2p::PeerId;
@@ -53,7 +54,9 @@ const REPORTED_MAX: usize = 1024;
 const YAMUX: &str = "/yamux/1.0.0";
 
 /// A multiplexed connection to a peer.
-pub(super) type Connection = yamux::Muxer<TlsStream<CountedStream<TcpStream>>>;
+///
+/// Yamux writes the header and the body of a frame separately. The buffer joins them into one TLS record and packet.
+pub(super) type Connection = yamux::Muxer<BufWriter<TlsStream<CountedStream<TcpStream>>>>;
 
 /// The reason why a TCP connection did not become a peer connection.
 #[derive(Debug, thiserror::Error)]
@@ -199,7 +202,10 @@ impl Handshake {
 
         let stream = start.into_stream(self.gossip_server.clone()).await.map_err(tls_error)?;
         let (peer, stream) = self.exchange_hellos(stream.into(), ends).await?;
-        let connection = yamux::Config::default().upgrade_inbound(stream, YAMUX).await.map_err(HandshakeError::Io)?;
+        let connection = yamux::Config::default()
+            .upgrade_inbound(BufWriter::new(stream), YAMUX)
+            .await
+            .map_err(HandshakeError::Io)?;
         Ok((peer, connection))
     }
 
@@ -211,7 +217,10 @@ impl Handshake {
         let connecting = TlsConnector::from(self.gossip_client.clone()).connect(server_name(), socket);
         let stream = connecting.await.map_err(tls_error)?;
         let (peer, stream) = self.exchange_hellos(stream.into(), ends).await?;
-        let connection = yamux::Config::default().upgrade_outbound(stream, YAMUX).await.map_err(HandshakeError::Io)?;
+        let connection = yamux::Config::default()
+            .upgrade_outbound(BufWriter::new(stream), YAMUX)
+            .await
+            .map_err(HandshakeError::Io)?;
         Ok((peer, connection))
     }
 

@@ -189,6 +189,26 @@ async fn messages_arrive_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn small_message_takes_one_tls_record() {
+    const MESSAGES: u64 = 200;
+    // One byte of payload, its length and the header of its frame.
+    const FRAME_BYTES: u64 = 1 + 4 + 12;
+    const RECORD_OVERHEAD: u64 = 22;
+
+    let one = Node::founder();
+    let mut two = Node::joined(&one, "two").await;
+    one.knows(&[&two]);
+    talk(&one, &mut two, "hello").await;
+
+    let before = two.transport.traffic().received_bytes;
+    for _ in 0..MESSAGES {
+        talk(&one, &mut two, "x").await;
+    }
+    let each = (two.transport.traffic().received_bytes - before) / MESSAGES;
+    assert!(each < FRAME_BYTES + 2 * RECORD_OVERHEAD, "{each} bytes for each message");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn flooding_member_is_throttled() {
     let mut one = Node::founder();
     let loud = Node::joined(&one, "loud").await;
