@@ -74,7 +74,7 @@ pub use io::{
 pub use view::Views;
 
 /// The maximum number of times that the controllers run in one turn. Any remaining work is done in the next turn.
-const STEPS_MAX: usize = 8;
+const STEPS_MAX: usize = 12;
 
 /// How long cached views stay valid if nothing changes. Views contain ages, which go out of date by themselves.
 const VIEW_AGE_MAX: Duration = Duration::from_secs(1);
@@ -420,6 +420,7 @@ impl Cluster {
         let ctx = &mut self.ctx;
         self.trust_controller.handle_revoked_writes(ctx);
         removal::reconcile(ctx);
+        let format_changed = self.format_controller.reconcile(ctx);
         members::run_actions(ctx);
 
         let update = self.plan_controller.reconcile(ctx, self.task_controller.is_due());
@@ -427,17 +428,21 @@ impl Cluster {
             self.views = None;
         }
 
+        // A stop cannot be undone, so the agent must not act on a plan that this node has just made obsolete.
         let plan_changed = update == PlanUpdate::Changed;
+        if self.stability_controller.reconcile(ctx, plan_changed) {
+            self.task_controller.mark_due();
+            return true;
+        }
+
         let agent_ran = self.task_controller.reconcile(ctx, plan_changed);
         self.task_controller.run_actions(ctx);
 
-        let mut changed = plan_changed || agent_ran;
+        let mut changed = format_changed || plan_changed || agent_ran;
         if !self.plan_controller.is_postponed() {
             changed |= self.rollout_controller.reconcile(ctx, changed);
         }
-        changed |= self.stability_controller.reconcile(ctx, plan_changed);
         changed |= self.schedule_controller.reconcile(ctx);
-        changed |= self.format_controller.reconcile(ctx);
         changed |= volumes::confirm(ctx);
         changed |= self.trust_controller.reconcile(ctx);
         changed

@@ -30,18 +30,15 @@ impl TaskController {
 
     pub(crate) fn handle_event(&mut self, ctx: &mut Context, event: TaskEvent) {
         // The report of the previous epoch stays valid until we know which containers survived the restart.
-        let is_recovery = matches!(event, TaskEvent::Recovered(_));
-        if is_recovery {
+        if matches!(event, TaskEvent::Recovered(_)) {
             ctx.reports.begin();
         }
 
         self.agent.handle(ctx.now, event);
         self.reconcile_due = true;
 
-        // The recovered tasks may pin their slots, so the plan must know them before the agent acts on it.
-        if is_recovery {
-            self.run_actions(ctx);
-        }
+        // Placement depends on the states of tasks, so the plan must include the event before the agent acts on it.
+        self.run_actions(ctx);
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Now) {
@@ -72,6 +69,11 @@ impl TaskController {
         self.reconcile_due = false;
         self.agent.reconcile(ctx.now, ctx.state());
         true
+    }
+
+    /// Makes the agent reconcile at the next opportunity, even if the plan does not change again.
+    pub(crate) fn mark_due(&mut self) {
+        self.reconcile_due = true;
     }
 
     /// Returns `true` if the agent has work to do even if the plan does not change.
