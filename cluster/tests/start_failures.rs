@@ -88,6 +88,23 @@ fn tasks_leave_a_broken_host() {
 }
 
 #[test]
+fn tasks_leave_a_broken_host_whose_daemon_keeps_restarting() {
+    let mut world = cluster(2);
+    world.nodes[1].refuses = |_| true;
+    create(&mut world, spec("web", 2));
+
+    for failures in 1..=2 {
+        world.run_until("a task fails", |world| world.nodes[1].refused == failures);
+        world.crash(1);
+        world.start(1);
+    }
+    world.run_until("a third task fails", |world| world.nodes[1].refused == 3);
+
+    let took = world.run_until("the other node runs both slots", |world| tasks(world).count() == 2);
+    assert!(took < Duration::from_secs(1), "{took:?}");
+}
+
+#[test]
 fn task_finds_the_only_working_host() {
     for working in 0..4 {
         let mut world = cluster(4);

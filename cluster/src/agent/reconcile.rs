@@ -185,9 +185,12 @@ impl Agent {
             Some(node) if !job && single_writer::applies_to(service, &goals.of(service)) => {
                 self.decide_writer(now, task, node, cluster, service, goals)
             }
-            Some(node) if is_crowded(node, cluster) && self.must_go(report, cluster) => Decision::Stop,
             // The slot may come back at once, even because of a report or a claim that this node makes in this turn.
-            Some(node) if is_crowded(node, cluster) && self.exceeds(cluster, service) => Decision::StopSoon,
+            Some(node)
+                if is_crowded(node, cluster) && (self.must_go(report, cluster) || self.exceeds(cluster, service)) =>
+            {
+                Decision::StopSoon
+            }
             // The new node does not run the slot yet.
             Some(_) => Decision::Keep,
             None if report.state < TaskState::Running => Decision::Stop,
@@ -266,6 +269,7 @@ impl Agent {
             if !self.slots.contains_key(&slot) {
                 self.follow(slot, service, aim.revision);
                 self.learn(now, cluster, slot, service, aim);
+                self.skip_delay_of_other_host(cluster, slot, aim.revision);
             }
 
             let mut tasks = live.get(&slot).into_iter().flatten().map(|id| &self.tasks[id].report);

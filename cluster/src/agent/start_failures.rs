@@ -16,7 +16,7 @@ use self::evidence::{Evidence, has_exited, has_image};
 use self::failing::{Failing, Signs};
 use super::rolling::{Goals, wake};
 use super::task::Task;
-use super::{Agent, AgentAction, single_writer};
+use super::{Agent, AgentAction, Slot, single_writer};
 use crate::clock::Now;
 use crate::id::{ServiceId, TaskId};
 use crate::intent::model::service::{RestartCondition, RestartPolicy, Service};
@@ -95,6 +95,19 @@ impl Agent {
         [self.start_failures.reported(&key), published].into_iter().flatten().any(|one| one.cause != Cause::Revision)
     }
 
+    /// Ends the restart delay of a slot that has just arrived, if a faulty host may have caused the delay.
+    pub(super) fn skip_delay_of_other_host(&mut self, cluster: StateRef<'_>, slot: Slot, revision: u64) {
+        let key = (slot.0, revision);
+        let mut failures = cluster.reports.iter().filter_map(|(_, report)| report.start_failures.get(&key));
+
+        if !self.start_failures.revisions.contains_key(&key)
+            && failures.any(|failure| failure.avoid && failure.cause != Cause::Revision)
+            && let Some(restart) = self.slots.get_mut(&slot)
+        {
+            restart.skip_delay();
+        }
+    }
+
     /// Counts the new start failures, and reviews the conclusions about all revisions that cannot start.
     pub(super) fn watch_start_failures<'a>(&mut self, now: Now, cluster: StateRef<'a>, goals: &mut Goals<'a>) {
         self.start_failures.revisions.retain(|(id, revision), failing| {
@@ -137,7 +150,10 @@ impl Agent {
         let is_limited = policy.condition == RestartCondition::None || policy.attempts_max.is_some();
         let is_costly = is_limited || policy.delay(1) > DELAY_MAX;
         let is_known = failing.was_retried || evidence.fails_elsewhere;
-        failing.is_due |= failing.count >= FAILURES_MAX || is_costly || is_known || !evidence.has_alternative();
+        // Unlike the count, the slot's history survives a restart of the daemon.
+        let earlier_exits = self.slots.get(&task.slot()).map_or(0, |restart| restart.past().in_a_row);
+        let is_repeated = failing.count >= FAILURES_MAX || earlier_exits >= u64::from(FAILURES_MAX);
+        failing.is_due |= is_repeated || is_costly || is_known || !evidence.has_alternative();
 
         // A faulty host must not use up the last attempt of a slot that another node could run.
         let may_be_host = evidence.starts_elsewhere || !evidence.fails_elsewhere;
