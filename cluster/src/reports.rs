@@ -152,7 +152,8 @@ impl Reports {
     /// Handles the head that a node has sent for its own report. The report is confirmed if this copy has reached that
     /// head.
     pub fn confirm(&mut self, node: &NodeId, theirs: Head) {
-        if self.head(node) < theirs || self.is_of_earlier_epoch(node, theirs) {
+        // While a newer edition is incomplete, the copy in effect is an older one, whatever the heads say.
+        if self.incoming.contains_key(node) || self.head(node) < theirs || self.is_of_earlier_epoch(node, theirs) {
             return;
         }
 
