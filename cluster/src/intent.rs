@@ -36,7 +36,7 @@ use self::model::node::NodeIntent;
 use self::model::service::Service;
 use self::served::Served;
 use self::tombstone::Tombstones;
-use self::trust::role_log::RoleLog;
+use self::trust::role_log::{RoleLog, Signatory};
 use crate::clock::Stamp;
 use crate::crdt::{Actor, Context, Dot, Register, Vector, Version};
 use crate::id::{NodeId, ServiceId};
@@ -78,6 +78,8 @@ pub struct Intent {
     held_over: BTreeSet<Key>,
     /// The nodes whose writes were revoked since the last call of [`Self::take_revoked_authors`].
     overruled: BTreeSet<NodeId>,
+    /// The manager identity with which this node has last signed a write since it started.
+    last_signatory: Option<Signatory>,
     /// The key of each surviving write, by actor and counter.
     dots: BTreeMap<(Actor, u64), Key>,
     vector: Vector,
@@ -110,6 +112,7 @@ impl Intent {
             superseded: BTreeMap::new(),
             held_over: BTreeSet::new(),
             overruled: BTreeSet::new(),
+            last_signatory: None,
             dots: BTreeMap::new(),
             vector: Vector::default(),
             served: Served::default(),
@@ -252,7 +255,13 @@ impl Intent {
             value,
             proof: AuthorProof::default(),
         };
-        let entry = Entry { key, version }.signed_as(signatory, &*self.signer);
+        let entry = Entry { key, version };
+
+        // One write of a series can end this node's term, by completing a revocation. Peers would refuse the remaining
+        // writes from a worker, and never agree with this node again. In the old term, they are revoked everywhere.
+        self.last_signatory = signatory.or(self.last_signatory);
+        let signatory = if entry.is_allowed_for_worker() { signatory } else { self.last_signatory };
+        let entry = entry.signed_as(signatory, &*self.signer);
 
         self.join(entry.clone());
         self.vector.insert(entry.version.dot);

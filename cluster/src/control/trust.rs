@@ -157,7 +157,9 @@ impl TrustController {
         }
 
         let until = self.held_until.unwrap_or(ctx.now.mono + ctx.config.sync_interval * HOLD_ROUNDS);
-        if until <= ctx.now.mono {
+        // A joining node can receive a write before its revocation. It has no task to keep, and must not start one.
+        let is_joining = !ctx.gossip.is_settled() && ctx.intent.block_of(&ctx.own).is_none();
+        if until <= ctx.now.mono || is_joining {
             ctx.intent.end_holding_over();
         }
         self.held_until = ctx.intent.holds_over().then_some(until);
