@@ -34,9 +34,8 @@ pub enum Change {
 pub struct Forecast {
     pub before: Placement,
     pub after: Placement,
-    /// The placement after the changes, but before the moved slots run on their new nodes. It explains the moves.
-    /// `None` if it is the same as `after`.
-    before_starting: Option<Placement>,
+    /// The placements that lead to `after`, in order. The first one that contains a move explains it.
+    earlier: Vec<(Assignments, Placement)>,
 }
 
 /// A slot that would move to another node.
@@ -58,30 +57,24 @@ impl Forecast {
             change.apply(&mut changed);
         }
         changed.sort();
-        let mut after = Placement::of(changed.clone());
 
-        // Once a moved slot runs on its new node, it stays there. That can affect the other slots.
-        let mut before_starting = None;
-        for _ in 0..ROUNDS_MAX {
-            let assignments = after.assignments();
-            start_tasks(&mut changed, &assignments);
-            if changed == **after.inputs() {
-                break;
-            }
-
-            let earlier = core::mem::replace(&mut after, Placement::of(changed.clone()));
-            before_starting.get_or_insert(earlier);
-            if after.assignments() == assignments {
-                break;
-            }
+        // A new node gets pending slots at once, but running slots only after it has become stable.
+        let mut earlier = Vec::new();
+        if changed.stability != inputs.stability {
+            let stability = core::mem::replace(&mut changed.stability, inputs.stability.clone());
+            let joined = settle(&mut changed, &mut earlier);
+            earlier.push((joined.assignments(), joined));
+            changed.stability = stability;
         }
 
-        Self { before: Placement::of(inputs), after, before_starting }
+        let after = settle(&mut changed, &mut earlier);
+        Self { before: Placement::of(inputs), after, earlier }
     }
 
     /// Explains the new location of a slot that would move. Returns `None` if the slot does not exist.
     pub fn why(&self, moved: &Move) -> Option<Why> {
-        self.before_starting.as_ref().unwrap_or(&self.after).why(&moved.slot.0, moved.slot.1)
+        let first = self.earlier.iter().find(|(assignments, _)| assignments.get(&moved.slot) == moved.to.as_ref());
+        first.map_or(&self.after, |(_, placement)| placement).why(&moved.slot.0, moved.slot.1)
     }
 
     /// Returns every slot that would move, sorted by service and slot number.
@@ -102,6 +95,28 @@ impl Forecast {
         moves.dedup();
         moves
     }
+}
+
+/// Places and starts slots until none moves. Returns the last placement, and appends the others to `earlier`.
+///
+/// Once a moved slot runs on its new node, it stays there. That can affect the other slots.
+fn settle(inputs: &mut Inputs, earlier: &mut Vec<(Assignments, Placement)>) -> Placement {
+    let mut placement = Placement::of(inputs.clone());
+    for _ in 0..ROUNDS_MAX {
+        let assignments = placement.assignments();
+        start_tasks(inputs, &assignments);
+        if *inputs == **placement.inputs() {
+            break;
+        }
+
+        let previous = core::mem::replace(&mut placement, Placement::of(inputs.clone()));
+        let is_settled = placement.assignments() == assignments;
+        earlier.push((assignments, previous));
+        if is_settled {
+            break;
+        }
+    }
+    placement
 }
 
 /// Changes sorted inputs as if every assigned slot had started a task on its node, unless the slot has finished.
