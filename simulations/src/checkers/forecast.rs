@@ -8,10 +8,11 @@
 //! - A replicated job has made progress, which may have freed its reservations.
 //! - A node joins while a global job waits for room elsewhere.
 //! - A node joins, and one move makes room for another. The result then depends on which move ends first.
-//! - A node joins, and pending slots would start elsewhere in the moment before it gets its labels.
+//! - A node joins, and slots would start elsewhere in the moment before it gets its labels.
+//! - A slot of a failing service is not on its predicted node. It has no task that keeps it in place.
 //!
-//! A slot that waits for its restart delay has no task that keeps it in place, so the slots of a failing service may
-//! be on each other's nodes.
+//! Moving slots that reserve resources may be on each other's nodes, because they compete for room with the tasks of
+//! other services that start in the meantime.
 //!
 //! A rollout that ends in the meantime is a second change, so the forecast is continued with it.
 
@@ -38,13 +39,18 @@ pub(crate) struct Prediction {
     updating: BTreeSet<ServiceId>,
     /// The assignments before the change, if the change is a join.
     before_join: Option<Assignments>,
+    /// The slots that are predicted to move.
+    moved: BTreeSet<(ServiceId, u32)>,
 }
 
 impl Prediction {
     fn of(forecast: &Forecast, core: &Cluster) -> Option<Self> {
         let pinned = forecast.after.inputs().services.iter().any(|service| service.pinned);
         let lacks_room = forecast.before.pending() > 0 || forecast.after.pending() > 0;
-        (!pinned || !lacks_room).then(|| Self::new(&forecast.after.assignments(), forecast.after.inputs(), core))
+        (!pinned || !lacks_room).then(|| Self {
+            moved: forecast.moves().iter().map(|moved| moved.slot).collect(),
+            ..Self::new(&forecast.after.assignments(), forecast.after.inputs(), core)
+        })
     }
 
     fn new(assignments: &Assignments, inputs: &Inputs, core: &Cluster) -> Self {
@@ -59,6 +65,7 @@ impl Prediction {
             inputs: inputs.clone(),
             updating: updating(core),
             before_join: None,
+            moved: BTreeSet::new(),
         }
     }
 
@@ -81,6 +88,7 @@ impl Prediction {
         Self {
             avoided: self.avoided,
             before_join: self.before_join,
+            moved: self.moved,
             ..Self::new(&after.assignments(), after.inputs(), core)
         }
     }
@@ -142,7 +150,7 @@ pub(crate) fn predict_join(
     Ok((predicted.map(|predicted| Prediction { before_join, ..predicted }), new))
 }
 
-/// Returns `true` if the labels of a joining node decide where a pending slot starts.
+/// Returns `true` if the labels of a joining node decide where a slot starts before that node is stable.
 fn labels_come_too_late(before: &Placement, new: &NodeInput) -> bool {
     let unlabelled = NodeInput { labels: BTreeMap::new(), ..new.clone() };
     let [early, late] = [unlabelled, new.clone()].map(|node| {
@@ -153,7 +161,9 @@ fn labels_come_too_late(before: &Placement, new: &NodeInput) -> bool {
     });
 
     let before = before.assignments();
-    early.iter().any(|(slot, node)| before.get(&slot).is_none() && late.get(&slot).is_some_and(|other| *other != node))
+    early
+        .iter()
+        .any(|(slot, node)| before.get(&slot) != Some(&node) && late.get(&slot).is_some_and(|other| *other != node))
 }
 
 /// Compares a forecast, if there is one, with the plan of the first live node. All nodes have the same plan.
@@ -212,14 +222,20 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
         return Ok(false);
     }
 
+    let reserves = |id: ServiceId| actual.services.iter().any(|one| one.id == id && one.reserved != Amounts::default());
+    let may_swap = |slot: &(ServiceId, u32)| predicted.moved.contains(slot) && reserves(slot.0);
     let predicted = predicted.assignments;
     let actual = actual.assignments;
-    let mut slots = predicted.iter().chain(actual.iter()).map(|(slot, _)| slot);
+
+    let slots = predicted.iter().chain(actual.iter()).map(|(slot, _)| slot);
+    let different: Vec<_> = slots.filter(|slot| predicted.get(slot) != actual.get(slot)).collect();
+    if different.iter().any(|slot| start_failures::is_affected(core, &slot.0)) {
+        return Ok(false);
+    }
+
     let is_swapped =
-        |id: &ServiceId| start_failures::is_affected(core, id) && nodes_of(&predicted, id) == nodes_of(&actual, id);
-    let Some(slot) = slots.find(|slot| predicted.get(slot) != actual.get(slot) && !is_swapped(&slot.0)) else {
-        return Ok(true);
-    };
+        |slot: &(ServiceId, u32)| may_swap(slot) && nodes_of(&predicted, &slot.0) == nodes_of(&actual, &slot.0);
+    let Some(slot) = different.into_iter().find(|slot| !is_swapped(slot)) else { return Ok(true) };
 
     let name =
         core.intent().service(&slot.0).map_or_else(|| slot.0.to_string(), |service| service.spec.name.to_string());

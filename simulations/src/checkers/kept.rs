@@ -59,7 +59,8 @@ pub(crate) fn check(world: &World, kept: &Kept, gone: Option<NodeId>) -> Result<
         let wanted = core.intent().nodes().get(node).map(|node| node.spec.availability).unwrap_or_default();
         let Some(service) = core.intent().service(&slot.0).filter(|_| wanted != Availability::Drain) else { continue };
         let now = core.plan().assignments.get(slot);
-        if now != Some(node) {
+        // A node that runs more tasks than its limit allows keeps them all, whichever of their slots are assigned.
+        if now != Some(node) && !(now.is_none() && runs_over_limit(world, service, node, slot.1)) {
             let name = &service.spec.name;
             return Err(format!(
                 "kept: slot {} of {name} should stay on {node}, but is now assigned to {now:?}",
@@ -69,4 +70,12 @@ pub(crate) fn check(world: &World, kept: &Kept, gone: Option<NodeId>) -> Result<
     }
 
     Ok(())
+}
+
+/// Returns `true` if a node runs a slot, and more tasks of the service than its limit per node.
+fn runs_over_limit(world: &World, service: &Service, node: &NodeId, slot: u32) -> bool {
+    let orders = world.nodes.iter().filter(|machine| machine.id == *node).flat_map(|at| at.containers.running());
+    let slots: Vec<u32> = orders.filter(|order| order.service == service.id).map(|order| order.slot).collect();
+    let limit = service.spec.placement.replicas_per_node_max as usize;
+    limit > 0 && slots.len() > limit && slots.contains(&slot)
 }

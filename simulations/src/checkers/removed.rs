@@ -78,7 +78,10 @@ impl Removed {
             let removes = |removal: &&Removal| {
                 let young = at_us - removal.at_us < horizon_us;
                 let counts = core.intent().is_accepted(&key, &removal.tombstone);
-                young && counts && removal.stored_by.contains(&node) && removal.tombstone.context.covers(&version.dot)
+                // With an earlier stamp, the author has seen only a revoked successor, so the two versions conflict.
+                let tombstone = &removal.tombstone;
+                let has_seen = tombstone.context.covers(&version.dot) && tombstone.stamp > version.stamp;
+                young && counts && removal.stored_by.contains(&node) && has_seen
             };
             if let Some(removal) = self.0.get(&key).into_iter().flatten().find(removes).filter(|_| held) {
                 let ago_ms = (at_us - removal.at_us) / 1_000;

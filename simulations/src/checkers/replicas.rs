@@ -77,10 +77,11 @@ pub(crate) fn check(world: &mut World) -> Result<(), String> {
         all.any(|order| (order.service, order.slot) == *key)
     };
     let lacks_room = |key: &(ServiceId, u32), at: NodeId| crowded.contains(&at) && !runs(key, at);
-    // A rollout waits for those of its slots that wait for room.
+    // A rollout waits for those of its slots that wait for room or for the upgrade of their node.
     let waits = |key: &(ServiceId, u32), at: NodeId| lacks_room(key, at) && is_bounded(core, key.0);
     let waiting = wanted.iter().filter(|(key, slot)| slot.at.is_some_and(|at| waits(key, at)));
-    let waiting: BTreeSet<ServiceId> = waiting.map(|((service, _), _)| *service).collect();
+    let stalled = core.intent().rolling().filter(|service| rollouts::is_stalled(core, service)).map(|one| one.id);
+    let waiting: BTreeSet<ServiceId> = waiting.map(|((service, _), _)| *service).chain(stalled).collect();
     for ((service, _), slot) in &mut wanted {
         if waiting.contains(service) {
             slot.revision = None;

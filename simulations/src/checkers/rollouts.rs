@@ -40,15 +40,17 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     // Without a majority, no task of a fenced service may start.
     let may_start = |service: &&Service| !service.spec.is_fenced() || core.membership().has_majority();
     let mut rolling = core.intent().rolling().filter(has_slots).filter(may_start);
-    let is_stalled = |service: &Service| {
-        core.plan().assignments.slots(&service.id).any(|(_, node)| waits_for_upgrade(core, service, &node))
-    };
-    match rolling.find(|service| !waits_for_room(world, core, service) && !is_stalled(service)) {
+    match rolling.find(|service| !waits_for_room(world, core, service) && !is_stalled(core, service)) {
         Some(service) => {
             Err(format!("the rollout of {} has not finished: {}", service.spec.name, state(core, service)))
         }
         None => Ok(()),
     }
+}
+
+/// Returns `true` if any node of a service [`waits_for_upgrade`].
+pub(super) fn is_stalled(core: &Cluster, service: &Service) -> bool {
+    core.plan().assignments.slots(&service.id).any(|(_, node)| waits_for_upgrade(core, service, &node))
 }
 
 /// Returns `true` if a node runs a release with a known bug that keeps it from updating its slots of a service.
@@ -182,12 +184,11 @@ impl Moves {
             }
         }
 
-        // A slot can hold two outdated tasks after a start-first rollout was replaced by another rollout. Stopping one
+        // A slot can hold two tasks after a start-first rollout was replaced by another rollout. Stopping one
         // of them does not move the slot.
         let stays = |other: &Container| {
             let same = (other.order.service, other.order.slot) == (order.service, order.slot);
-            let outdated = other.order.id != order.id && other.order.revision != goal.target.revision;
-            same && outdated && other.phase == Phase::Running
+            same && other.order.id != order.id && other.phase == Phase::Running
         };
         if nodes[node].containers.iter().any(stays) {
             return Ok(());

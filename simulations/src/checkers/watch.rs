@@ -9,7 +9,7 @@ use std::net::Ipv6Addr;
 use shoal_cluster::intent::key::Key;
 use shoal_cluster::record::Record;
 use shoal_cluster::reports::task::TaskState;
-use shoal_cluster::{Cluster, ServiceId, TaskOrder};
+use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
 use super::SharedAddresses;
 use super::available::Available;
@@ -36,7 +36,7 @@ pub(crate) struct Watch {
     /// When the task with each address exited.
     addresses: BTreeMap<Ipv6Addr, u64>,
     /// For each slot and node, when the last task exited and in which epoch of the node.
-    slots: BTreeMap<(ServiceId, u32), BTreeMap<usize, (u64, u64)>>,
+    slots: BTreeMap<(ServiceId, u32), BTreeMap<NodeId, (u64, u64)>>,
     moves: Moves,
     /// IPv4 addresses that are shared.
     pub(crate) shared_addresses: SharedAddresses,
@@ -65,13 +65,13 @@ impl Watch {
         }
 
         self.addresses.insert(order.addresses.v6, at_us);
-        self.slots.entry((order.service, order.slot)).or_default().insert(node, (at_us, nodes[node].begun));
+        self.slots.entry((order.service, order.slot)).or_default().insert(nodes[node].id, (at_us, nodes[node].begun));
     }
 
     /// Records that a new daemon has adopted a container that exited while no daemon ran. The daemon reports the task
     /// as running until it learns of the exit, so other nodes may take it for a successor.
     pub(crate) fn adopted(&mut self, at_us: u64, nodes: &[Node], node: usize, order: &TaskOrder) {
-        self.slots.entry((order.service, order.slot)).or_default().insert(node, (at_us, nodes[node].begun));
+        self.slots.entry((order.service, order.slot)).or_default().insert(nodes[node].id, (at_us, nodes[node].begun));
     }
 
     /// Returns `true` if a task in the slot has exited by itself, so that its restart policy may have finished the
@@ -161,11 +161,11 @@ impl Watch {
         let mut running = others.flat_map(|(_, machine)| machine.containers.running());
         let runs = running.any(|there| (there.service, there.slot) == slot);
         // A node that knows that another node has restarted must not trust that node's earlier reports.
-        let outdated = |other: usize, begun: u64| {
-            core.membership().members().get(&nodes[other].id).is_some_and(|member| member.meta.epoch > begun)
+        let outdated = |other: NodeId, begun: u64| {
+            core.membership().members().get(&other).is_some_and(|member| member.meta.epoch > begun)
         };
-        let recent = |(other, (ended, begun)): (&usize, &(u64, u64))| {
-            *other != node && at_us.saturating_sub(*ended) < SUCCESSOR_US && !outdated(*other, *begun)
+        let recent = |(other, (ended, begun)): (&NodeId, &(u64, u64))| {
+            *other != nodes[node].id && at_us.saturating_sub(*ended) < SUCCESSOR_US && !outdated(*other, *begun)
         };
         let ran = self.slots.get(&slot).is_some_and(|ends| ends.iter().any(recent));
 
