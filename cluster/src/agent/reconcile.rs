@@ -269,7 +269,6 @@ impl Agent {
             if !self.slots.contains_key(&slot) {
                 self.follow(slot, service, aim.revision);
                 self.learn(now, cluster, slot, service, aim);
-                self.skip_delay_of_other_host(cluster, slot, aim.revision);
             }
 
             let mut tasks = live.get(&slot).into_iter().flatten().map(|id| &self.tasks[id].report);

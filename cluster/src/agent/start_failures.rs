@@ -16,7 +16,7 @@ use self::evidence::{Evidence, has_exited, has_image};
 use self::failing::{Failing, Signs};
 use super::rolling::{Goals, wake};
 use super::task::Task;
-use super::{Agent, AgentAction, Slot, single_writer};
+use super::{Agent, AgentAction, single_writer};
 use crate::clock::Now;
 use crate::id::{ServiceId, TaskId};
 use crate::intent::model::service::{RestartCondition, RestartPolicy, Service};
@@ -93,19 +93,6 @@ impl Agent {
         let key = (service, revision);
         let published = cluster.reports.of(&self.own).and_then(|report| report.start_failures.get(&key));
         [self.start_failures.reported(&key), published].into_iter().flatten().any(|one| one.cause != Cause::Revision)
-    }
-
-    /// Ends the restart delay of a slot that has just arrived, if a faulty host may have caused the delay.
-    pub(super) fn skip_delay_of_other_host(&mut self, cluster: StateRef<'_>, slot: Slot, revision: u64) {
-        let key = (slot.0, revision);
-        let mut failures = cluster.reports.iter().filter_map(|(_, report)| report.start_failures.get(&key));
-
-        if !self.start_failures.revisions.contains_key(&key)
-            && failures.any(|failure| failure.avoid && failure.cause != Cause::Revision)
-            && let Some(restart) = self.slots.get_mut(&slot)
-        {
-            restart.skip_delay();
-        }
     }
 
     /// Counts the new start failures, and reviews the conclusions about all revisions that cannot start.
