@@ -108,8 +108,15 @@ impl Context {
     ///
     /// Hashing `subject` with each manager's id spreads the work over the managers that are up.
     pub(crate) fn responsible_manager(&self, subject: u64) -> Option<NodeId> {
+        self.responsible_manager_among(subject, |_| true)
+    }
+
+    /// Like [`Self::responsible_manager`], but passes over the managers that cannot make the write.
+    pub(crate) fn responsible_manager_among(&self, subject: u64, is_able: fn(&Member) -> bool) -> Option<NodeId> {
         // All releases must choose the same manager, so the label of this hash cannot change.
         let rank = |node: &NodeId| (hash::rank64("judge", &[&subject.to_be_bytes(), &node.0]), *node);
-        self.active_managers().min_by_key(rank)
+        let able =
+            self.membership.members().values().filter(|member| self.is_active_manager(member) && is_able(member));
+        able.map(|member| member.id).min_by_key(rank)
     }
 }

@@ -80,7 +80,7 @@ impl FormatController {
     /// time.
     fn next_activation(&self, ctx: &Context) -> Option<Activation> {
         let format = status(&ctx.intent, &ctx.membership).next()?;
-        if ctx.responsible_manager(u64::from(format)) != Some(ctx.own) {
+        if ctx.responsible_manager_among(u64::from(format), |member| member.meta.counts) != Some(ctx.own) {
             return None;
         }
 
