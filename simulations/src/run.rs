@@ -190,6 +190,9 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
             return Err(Outcome::Failed(checkers::violations(world)));
         }
         world.upgrade_latecomers();
+        if world.options.horizon_s.is_some() && world.at_us - began > micros(world.options.liveness_max() / 3) {
+            world.upgrade_for_repair();
+        }
         let violation = checkers::first_violation(world);
         if world.revokes() && !violation.as_ref().is_some_and(|what| what.starts_with("agreement")) {
             trust::restore_roles(world);

@@ -7,7 +7,7 @@
 //!
 //! These slots are exempt:
 //!
-//! - slots of a rollout that still waits for room
+//! - slots of a rollout that still waits for room, and outdated slots that a finished rollout passed over
 //! - unassigned slots, and slots whose node still runs a task of an unassigned slot
 //! - slots that have no attempts left, or that have a bad image
 //! - slots of fenced services, which stop before they start elsewhere
@@ -20,6 +20,7 @@ use std::collections::BTreeSet;
 
 use shoal_cluster::intent::model::node::Availability;
 use shoal_cluster::intent::model::service::Mode;
+use shoal_cluster::plan::rollout::{Goal, Stage};
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
 use super::{replicas, writers};
@@ -45,7 +46,11 @@ impl Available {
         let waits: BTreeSet<ServiceId> = core.intent().rolling().map(|service| service.id).collect();
         let plain = |order: &&TaskOrder| {
             let service = core.intent().service(&order.service).filter(|service| !waits.contains(&service.id));
-            service.is_some_and(|service| service.spec.mode == Mode::Replicated && !service.spec.is_fenced())
+            service.is_some_and(|service| {
+                let goal = Goal::of(service, core.intent().verdict(service));
+                let awaits_update = goal.stage == Stage::Settled && order.revision != goal.target.revision;
+                service.spec.mode == Mode::Replicated && !service.spec.is_fenced() && !awaits_update
+            })
         };
 
         let all = running.filter(plain).map(|order| (order.service, order.slot)).collect();

@@ -9,7 +9,8 @@
 //! - A node joins while a global job waits for room elsewhere.
 //! - A node joins, and one move makes room for another. The result then depends on which move ends first.
 //! - A node joins, and slots would start elsewhere in the moment before it gets its labels.
-//! - A slot of a failing service is not on its predicted node. It has no task that keeps it in place.
+//! - A slot without a task that keeps it in place is not on its predicted node. Either its service keeps failing, or
+//!   it is a fenced slot that still waits for its turn.
 //!
 //! Moving slots that reserve resources may be on each other's nodes, because they compete for room with the tasks of
 //! other services that start in the meantime.
@@ -20,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_cluster::plan::forecast::{Change, Forecast};
-use shoal_cluster::plan::placement::{Amounts, Assignments, Inputs, NodeInput, Placement, ServiceInput};
+use shoal_cluster::plan::placement::{Amounts, Assignments, Inputs, NodeInput, Phase, Placement, ServiceInput};
 use shoal_cluster::plan::volumes::{VolumeAffinity, affinities};
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
@@ -224,12 +225,16 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
 
     let reserves = |id: ServiceId| actual.services.iter().any(|one| one.id == id && one.reserved != Amounts::default());
     let may_swap = |slot: &(ServiceId, u32)| predicted.moved.contains(slot) && reserves(slot.0);
+    let is_waiting = |slot: &(ServiceId, u32)| {
+        let is_fenced = core.intent().service(&slot.0).is_some_and(|service| service.spec.is_fenced());
+        is_fenced && actual.inputs.locations.iter().all(|at| at.slot != *slot || at.phase == Phase::Stopping)
+    };
     let predicted = predicted.assignments;
     let actual = actual.assignments;
 
     let slots = predicted.iter().chain(actual.iter()).map(|(slot, _)| slot);
     let different: Vec<_> = slots.filter(|slot| predicted.get(slot) != actual.get(slot)).collect();
-    if different.iter().any(|slot| start_failures::is_affected(core, &slot.0)) {
+    if different.iter().any(|slot| start_failures::is_affected(core, &slot.0) || is_waiting(slot)) {
         return Ok(false);
     }
 

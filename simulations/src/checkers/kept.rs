@@ -73,7 +73,7 @@ pub(crate) fn check(world: &World, kept: &Kept, gone: Option<NodeId>) -> Result<
 }
 
 /// Returns `true` if a node runs a slot, and more tasks of the service than its limit per node.
-fn runs_over_limit(world: &World, service: &Service, node: &NodeId, slot: u32) -> bool {
+pub(super) fn runs_over_limit(world: &World, service: &Service, node: &NodeId, slot: u32) -> bool {
     let orders = world.nodes.iter().filter(|machine| machine.id == *node).flat_map(|at| at.containers.running());
     let slots: Vec<u32> = orders.filter(|order| order.service == service.id).map(|order| order.slot).collect();
     let limit = service.spec.placement.replicas_per_node_max as usize;

@@ -6,7 +6,7 @@ use shoal_cluster::plan::placement::Amounts;
 use shoal_cluster::reports::stability::STABILITY_FORMAT;
 use shoal_cluster::{NodeId, ServiceId};
 
-use super::start_failures;
+use super::{kept, start_failures};
 use crate::world::World;
 
 /// Checks that every active node is stable. Until then, rebalancing may still begin.
@@ -42,10 +42,11 @@ pub(crate) fn respects_parallelism(world: &World, node: usize) -> Result<(), Str
             continue;
         }
 
-        // A task on a node that is not eligible moves as soon as it can.
+        // A task on a node that is not eligible, or that is over its limit, moves as soon as it can.
         let is_eligible = |id: &NodeId| inputs.nodes.iter().any(|at| at.id == *id && at.active && input.may_run_on(at));
         let is_moving = |(slot, to): &(u32, NodeId)| {
-            running.get(&(input.id, *slot)).is_some_and(|nodes| !nodes.contains(to) && nodes.iter().all(is_eligible))
+            let may_stay = |id: &NodeId| is_eligible(id) && !kept::runs_over_limit(world, service, id, *slot);
+            running.get(&(input.id, *slot)).is_some_and(|nodes| !nodes.contains(to) && nodes.iter().all(may_stay))
         };
         // In an unfinished update, slots return to the volumes of the previous revision without waiting.
         let is_free = |(slot, _): &(u32, NodeId)| !inputs.pinned.contains_key(&(input.id, *slot));

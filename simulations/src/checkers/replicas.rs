@@ -56,7 +56,8 @@ pub(crate) fn check(world: &mut World) -> Result<(), String> {
     let Some((_, core)) = world.up().next() else { return Err("no node is up".to_owned()) };
     let mut wanted = wanted(core);
     for (key, slot) in wanted.iter_mut().filter(|(_, slot)| slot.gives_up) {
-        slot.over = world.watch.may_be_over(*key, slot.revision);
+        let goes_on = !slot.flawed && has_current_task(world, *key, slot);
+        slot.over = !goes_on && world.watch.may_be_over(*key, slot.revision);
         slot.flawed |= slot.over;
     }
 
@@ -157,6 +158,13 @@ pub(crate) fn check(world: &mut World) -> Result<(), String> {
     }
 
     Ok(())
+}
+
+/// Returns `true` if a slot's assigned node has a container of the wanted revision, so the slot has not finished.
+fn has_current_task(world: &World, key: (ServiceId, u32), slot: &Slot) -> bool {
+    let assigned = world.nodes.iter().filter(|node| Some(node.id) == slot.at);
+    let mut orders = assigned.flat_map(|node| node.containers.iter()).map(|container| &container.order);
+    orders.any(|order| (order.service, order.slot) == key && Some(order.revision) == slot.revision)
 }
 
 /// Returns the nodes on which tasks of unassigned slots run.

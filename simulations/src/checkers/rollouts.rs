@@ -150,7 +150,10 @@ impl Moves {
             container.phase == Phase::Running && (container.order.service, container.order.slot) == slot
         };
 
-        if order.revision == goal.target.revision && nodes[node].containers.iter().any(predecessor) {
+        // A node that loses the slot in the same turn stops the new task again before it runs.
+        let is_here =
+            nodes[node].core().is_some_and(|core| core.plan().assignments.get(&slot) == Some(&nodes[node].id));
+        if is_here && order.revision == goal.target.revision && nodes[node].containers.iter().any(predecessor) {
             return self.moved(at_us, nodes, node, service, &goal, order.slot);
         }
         Ok(())

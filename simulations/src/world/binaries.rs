@@ -60,6 +60,24 @@ impl World {
         }
     }
 
+    /// Upgrades the nodes of the first release if a node still has a write whose tombstone another node has collected.
+    ///
+    /// That release repairs intent only while all reports are equal, which a task that keeps failing can prevent.
+    pub(crate) fn upgrade_for_repair(&mut self) {
+        let is_gone = |entry: Entry| {
+            let Entry { key, version } = entry;
+            version.value.is_some() && self.up().any(|(_, core)| core.intent().is_gone(&key, &version.dot))
+        };
+        if self.options.release.format() != 1 || !self.up().flat_map(|(_, core)| core.intent().entries()).any(is_gone) {
+            return;
+        }
+
+        for node in self.released() {
+            self.count("nodes upgraded because their release did not repair intent");
+            self.install(node, false);
+        }
+    }
+
     /// Returns `true` if a downgrade is still allowed, because the released core can read the format in force.
     pub(super) fn may_downgrade(&self) -> bool {
         let mut records = self.nodes.iter().flat_map(|node| node.disk.records());
