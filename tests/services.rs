@@ -307,11 +307,19 @@ fn placed(lab: &Lab) -> Result<Vec<(String, String)>> {
 }
 
 /// Waits until every node runs at least two slots of `seer` and no slot of any service has yet to move.
+///
+/// A move lasts until its old task has exited. Before that, a failure can leave the slot on its old node, so a forecast
+/// would be out of date a moment later.
 fn balanced(lab: &Lab) -> Result<Vec<(String, String)>> {
     until("rebalancing has ended", || {
         let placed = placed(lab)?;
         let has_share = |name: &String| placed.iter().filter(|(_, node)| node == name).count() >= 2;
         ensure!(lab.nodes.iter().all(|node| has_share(&node.name)), "{placed:?}");
+
+        let tasks = lab.nodes[0].api("GET", "/tasks", b"")?.1;
+        for task in tasks.as_array().context("expected a list of tasks")? {
+            ensure!((task["DesiredState"] == "running") == (task["Status"]["State"] == "running"), "{task}");
+        }
 
         let plan: Value = serde_json::from_str(&lab.ok("plan --json")?)?;
         ensure!(plan["moved"] == 0 && planned(lab, "")? == placed, "{plan}, but {placed:?}");
