@@ -295,6 +295,29 @@ fn range_of_own_writes_is_ignored() {
 }
 
 #[test]
+fn late_response_skips_no_write_after_a_lost_log() {
+    // The small write is sent again. The large write is not, so the range has to end before it.
+    for (size, upto) in [(1, 3), (60_000, 1)] {
+        let mut author = Node::new(0);
+        let entries: Vec<Entry> = (0..3).map(|number| author.write(1, key(number), Some(vec![1; size]))).collect();
+        let mut asker = Node::new(1);
+        asker.learn(&entries[1]);
+        let response = author.ranges_for(&asker.intent, usize::MAX);
+
+        let mut restarted = Node::new(1);
+        for range in response {
+            restarted.learn_range(range);
+        }
+        assert_eq!(restarted.intent.vector().counter(&author.intent.actor()), upto);
+
+        for range in author.ranges_for(&restarted.intent, usize::MAX) {
+            restarted.learn_range(range);
+        }
+        assert_eq!(restarted.intent.digest(), author.intent.digest());
+    }
+}
+
+#[test]
 fn repair_restores_a_skipped_write() {
     let mut nodes: Vec<Node> = (0..2).map(Node::new).collect();
     let entry = nodes[0].intent.write(1, key(0), Some(vec![1]));

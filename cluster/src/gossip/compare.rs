@@ -87,6 +87,12 @@ impl StateRef<'_> {
 
     /// Returns as much of the data that a peer lacks as fits in one message, or `None` if the peer lacks nothing.
     pub fn lacking(&self, theirs: &Known, batch: usize) -> Option<Ranges> {
+        let mut ranges = self.select_lacking(theirs, batch)?;
+        self.intent.restore_omitted(&mut ranges.intent);
+        Some(ranges)
+    }
+
+    fn select_lacking(&self, theirs: &Known, batch: usize) -> Option<Ranges> {
         let mut ranges = Ranges {
             span: theirs.span,
             buckets: theirs.buckets.clone(),

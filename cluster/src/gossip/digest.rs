@@ -222,6 +222,7 @@ impl StateRef<'_> {
             }
         }
 
+        self.intent.restore_omitted(&mut delta.intent);
         (!delta.intent.is_empty() || !delta.reports.is_empty()).then_some(delta)
     }
 
@@ -305,7 +306,7 @@ mod tests {
         let delta =
             with(&all, |cluster| cluster.delta(&[request], BATCH_BYTES_MAX)).expect("there is something to send");
         let counters: Vec<u64> = delta.intent[0].entries.iter().map(|entry| entry.version.dot.counter).collect();
-        assert_eq!((counters, delta.intent[0].after, delta.intent[0].upto), (alloc::vec![2, 4], 1, 4));
+        assert_eq!((counters, delta.intent[0].after, delta.intent[0].upto), (alloc::vec![2, 3, 4], 1, 4));
     }
 
     #[test]

@@ -5,9 +5,13 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+use super::key::Key;
 use super::{Entry, Intent, Learned};
 use crate::crdt::{Actor, Dot};
 use crate::limits::CLAIM_JUMP_MAX;
+
+/// The maximum size of the writes in one message that the receiver already has. It is in addition to the batch.
+const REPEATED_BYTES_MAX: usize = 16 * 1024;
 
 /// All surviving writes of one actor in `after+1..=upto`, plus any later writes that the sender has after a gap.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +52,8 @@ impl Intent {
     /// Returns the writes of `actor` that a peer lacks, and whether the range holds all of them.
     ///
     /// The peer knows all writes up to the counter `theirs`, plus the counters in `ahead`. The range is limited to
-    /// `bytes`, but its first entry is included whatever its size.
+    /// `bytes`, but its first entry is included whatever its size. Unless `ahead` is empty, the range must pass through
+    /// [`Self::restore_omitted`] before it is sent.
     pub fn range(&self, actor: Actor, theirs: u64, ahead: &BTreeSet<u64>, bytes: usize) -> Option<(Range, bool)> {
         let own = self.vector.counter(&actor);
         let mut range = Range { actor, after: theirs, upto: own.max(theirs), entries: Vec::new(), collected: 0 };
@@ -59,11 +64,7 @@ impl Intent {
             if ahead.contains(&counter) {
                 continue;
             }
-            let dot = Dot::new(actor, counter);
-            let version =
-                self.versions(key).iter().chain(self.revoked_versions(key)).find(|version| version.dot == dot);
-            let Some(version) = version else { continue };
-            let entry = Entry { key: key.clone(), version: version.clone() };
+            let Some(entry) = self.entry_with_dot(key, Dot::new(actor, counter)) else { continue };
 
             used += entry.weight();
             if used > bytes && !range.entries.is_empty() {
@@ -76,6 +77,36 @@ impl Intent {
 
         range.collected = self.collected().counter(&actor).min(range.upto);
         (range.upto > theirs || !range.entries.is_empty()).then_some((range, complete))
+    }
+
+    /// Adds the writes that the ranges of one message cover but omit, because the peer said that it has them. A range
+    /// ends before the first such write that does not fit.
+    ///
+    /// The peer may lose these writes in a crash before the message arrives. It would then consider them removed, and
+    /// make the other nodes remove them too. They are added last, so that they never displace data that the peer lacks.
+    pub fn restore_omitted(&self, ranges: &mut [Range]) {
+        let mut budget = REPEATED_BYTES_MAX;
+        for range in ranges.iter_mut().filter(|range| range.upto > range.after) {
+            let actor = range.actor;
+            for (&(_, counter), key) in self.dots.range((actor, range.after + 1)..=(actor, range.upto)) {
+                let found = range.entries.binary_search_by_key(&counter, |entry| entry.version.dot.counter);
+                let Err(index) = found else { continue };
+                let Some(entry) = self.entry_with_dot(key, Dot::new(actor, counter)) else { continue };
+                let Some(remaining) = budget.checked_sub(entry.weight()) else {
+                    range.upto = counter - 1;
+                    range.collected = range.collected.min(range.upto);
+                    break;
+                };
+
+                budget = remaining;
+                range.entries.insert(index, entry);
+            }
+        }
+    }
+
+    fn entry_with_dot(&self, key: &Key, dot: Dot) -> Option<Entry> {
+        let version = self.versions(key).iter().chain(self.revoked_versions(key)).find(|version| version.dot == dot)?;
+        Some(Entry { key: key.clone(), version: version.clone() })
     }
 
     /// Merges the entries of a range and then marks the whole range as known. The version vector stops before the

@@ -69,6 +69,8 @@ impl Node {
             let ahead = ahead.get(actor).unwrap_or(&nothing);
             self.intent.range(*actor, other.vector().counter(actor), ahead, bytes)
         };
-        actors.iter().filter_map(range).map(|(range, _)| range).collect()
+        let mut ranges: Vec<Range> = actors.iter().filter_map(range).map(|(range, _)| range).collect();
+        self.intent.restore_omitted(&mut ranges);
+        ranges
     }
 }
