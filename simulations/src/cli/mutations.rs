@@ -54,8 +54,9 @@ pub(crate) fn mutations(args: &MutationArgs) -> anyhow::Result<ExitCode> {
         }
 
         tried += 1;
-        let before = known.get(&name).and_then(|seed| scripts.iter().find(|script| script.options.seed == *seed));
-        let again = before.and_then(|script| catch(mutation, std::slice::from_ref(script)));
+        // A recorded run can have the same seed as a generated run.
+        let mut before = scripts.iter().filter(|script| known.get(&name) == Some(&script.options.seed));
+        let again = before.find_map(|script| catch(mutation, std::slice::from_ref(script)));
         match again.or_else(|| catch(mutation, &scripts)) {
             Some(report) => {
                 println!("{name:<26} caught by seed {:>3}: {}", report.options.seed, report.outcome.kind());
