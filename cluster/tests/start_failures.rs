@@ -101,7 +101,7 @@ fn tasks_leave_a_broken_host_whose_daemon_keeps_restarting() {
     world.run_until("a third task fails", |world| world.nodes[1].refused == 3);
 
     let took = world.run_until("the other node runs both slots", |world| tasks(world).count() == 2);
-    assert!(took < Duration::from_secs(6), "the third restart delay is 4 s, but the move took {took:?}");
+    assert!(took < Duration::from_secs(1), "the slot must skip its restart delay, but took {took:?}");
 }
 
 #[test]

@@ -291,6 +291,7 @@ impl Agent {
             if restart.deadline().is_none() {
                 self.learn(now, cluster, slot, service, aim);
             }
+            self.skip_delay_of_faulty_host(cluster, slot);
 
             let ready = self.slots.get(&slot).is_some_and(Restart::is_ready);
             // A start-first task needs no room of its own, because it takes over the room of its predecessor.

@@ -16,13 +16,14 @@ use self::evidence::{Evidence, has_exited, has_image};
 use self::failing::{Failing, Signs};
 use super::rolling::{Goals, wake};
 use super::task::Task;
-use super::{Agent, AgentAction, single_writer};
+use super::{Agent, AgentAction, Slot, single_writer};
 use crate::clock::Now;
-use crate::id::{ServiceId, TaskId};
+use crate::id::{NodeId, ServiceId, TaskId};
 use crate::intent::model::service::{RestartCondition, RestartPolicy, Service};
 use crate::limits::START_FAILURES_PER_NODE_MAX;
 use crate::plan::StateRef;
 use crate::plan::rollout::{Aim, Goal};
+use crate::reports::NodeReport;
 use crate::reports::start_failures::{Cause, START_FAILURES_FORMAT, StartFailure, StartFailureKey};
 use crate::reports::task::TaskState;
 
@@ -93,6 +94,23 @@ impl Agent {
         let key = (service, revision);
         let published = cluster.reports.of(&self.own).and_then(|report| report.start_failures.get(&key));
         [self.start_failures.reported(&key), published].into_iter().flatten().any(|one| one.cause != Cause::Revision)
+    }
+
+    /// Ends a slot's restart delay if its last task has failed on another host that is known to be faulty.
+    ///
+    /// With a growing delay, a slot would not get past several faulty hosts before the first of them is tried again.
+    pub(super) fn skip_delay_of_faulty_host(&mut self, cluster: StateRef<'_>, slot: Slot) {
+        let Some(restart) = self.slots.get_mut(&slot).filter(|restart| restart.deadline().is_some()) else { return };
+        let key = (slot.0, restart.revision());
+        let has_caused_delay = |(node, report): (&NodeId, &NodeReport)| {
+            *node != self.own
+                && report.start_failures.get(&key).is_some_and(|failure| failure.cause == Cause::Host)
+                && report.attempts.get(&(slot.0, slot.1, key.1)) == Some(restart.past())
+        };
+
+        if self.start_failures.reported(&key).is_none() && cluster.reports.iter().any(has_caused_delay) {
+            restart.skip_delay();
+        }
     }
 
     /// Counts the new start failures, and reviews the conclusions about all revisions that cannot start.
