@@ -53,6 +53,9 @@ pub(crate) trait Released: Debug {
     /// Returns the digests of the core's intent and plan.
     fn digests(&self) -> ([u8; 32], [u8; 32]);
 
+    /// Returns `true` if the core has received only a part of the newest edition of some report.
+    fn has_partial_report(&self) -> bool;
+
     /// Returns `true` if the core has the complete contents of a secret or config.
     fn has_bytes(&self, object: &ObjectId) -> bool;
 }

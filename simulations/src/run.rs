@@ -183,6 +183,7 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
     let began = world.at_us;
     let sent = world.network.sent.1;
     let mut passing_since: Option<(u64, u64, over::Over)> = None;
+    let mut last_violation = None;
 
     loop {
         holds(world).map_err(|what| Outcome::Failed(vec![what]))?;
@@ -214,12 +215,14 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
             }
         } else {
             passing_since = None;
+            last_violation.clone_from(&violation);
         }
 
         progress::print(world, violation.as_ref());
         if world.at_us - began > micros(world.options.liveness_max()) {
             let silence = if world.network.sent.1 == sent { " (and no node sends messages)" } else { "" };
-            let lines = checkers::violations(world).into_iter().map(|line| format!("{line}{silence}"));
+            let recent = last_violation.filter(|_| violation.is_none()).map(|line| format!("{line} (a moment ago)"));
+            let lines = checkers::violations(world).into_iter().chain(recent).map(|line| format!("{line}{silence}"));
             return Err(Outcome::NoProgress(lines.collect()));
         }
         world.run_until(world.at_us + interval);

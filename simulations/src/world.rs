@@ -133,6 +133,7 @@ impl World {
         let mut disks = options.stream("disks");
         let nodes: Vec<Node> =
             (0..options.nodes).map(|index| Node::new(index, &options, disk(&options, &mut disks, index))).collect();
+        let latecomers = kept_out.iter().map(|node| nodes[*node].id).collect();
 
         let mut world = Self {
             at_us: 0,
@@ -145,7 +146,7 @@ impl World {
             hidden_until_us: 0,
             noted: None,
             kept_out,
-            latecomers: BTreeSet::new(),
+            latecomers,
             queue: BinaryHeap::new(),
             events: Vec::new(),
             free: Vec::new(),

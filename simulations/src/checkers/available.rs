@@ -24,6 +24,7 @@ use shoal_cluster::plan::rollout::{Goal, Stage};
 use shoal_cluster::{Cluster, ServiceId, TaskOrder};
 
 use super::{replicas, writers};
+use crate::daemon::Daemon;
 use crate::node::Node;
 use crate::workload;
 use crate::world::World;
@@ -78,7 +79,9 @@ impl Available {
         let slot = (order.service, order.slot);
         // The state of a released core cannot be read, so use another node's state in that case.
         let core = nodes[node].core().or_else(|| nodes.iter().find_map(Node::core));
-        if core.is_some_and(|core| is_excused(core, nodes, slot)) {
+        // The releases have a known bug: the first part of a new report confirms the tasks from before a restart.
+        let is_misled = matches!(&nodes[node].daemon, Some(Daemon::Released(old)) if old.has_partial_report());
+        if is_misled || core.is_some_and(|core| is_excused(core, nodes, slot)) {
             self.missing.insert(slot);
             return Ok(());
         }

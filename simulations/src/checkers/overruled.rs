@@ -33,9 +33,10 @@ pub(crate) fn shown(core: &Cluster, key: &Key) -> BTreeSet<Value> {
     }
 }
 
-/// Exempts the writes that a released core is about to record as collected. [`check`] can ask only current cores.
+/// Exempts the writes that a node is about to record as collected. [`check`] cannot ask a released core, or a node
+/// that has lost its log since.
 pub(crate) fn note_collected(world: &mut World, node: usize, records: &[Vec<u8>]) {
-    if world.nodes[node].core().is_some() {
+    if world.nodes[node].core().is_some() && world.options.horizon_s.is_none() {
         return;
     }
 

@@ -39,13 +39,23 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     let has_slots = |service: &&Service| core.plan().assignments.slots(&service.id).next().is_some();
     // Without a majority, no task of a fenced service may start.
     let may_start = |service: &&Service| !service.spec.is_fenced() || core.membership().has_majority();
-    let mut rolling = core.intent().rolling().filter(has_slots).filter(may_start);
+    let mut rolling =
+        core.intent().rolling().filter(has_slots).filter(may_start).filter(|it| !lacks_only_a_manager(world, core, it));
     match rolling.find(|service| !waits_for_room(world, core, service) && !is_stalled(core, service)) {
         Some(service) => {
             Err(format!("the rollout of {} has not finished: {}", service.spec.name, state(core, service)))
         }
         None => Ok(()),
     }
+}
+
+/// Returns `true` if the reports decide a rollout, but no manager is up to write the verdict.
+fn lacks_only_a_manager(world: &World, core: &Cluster, service: &Service) -> bool {
+    let is_manager = |(index, node): (usize, &Node)| {
+        node.is_up() && core.intent().role_log().manages(node.id, index < world.options.managers())
+    };
+    !world.nodes.iter().enumerate().any(is_manager)
+        && rollout::ruling(service, core.intent().verdict(service), core.state()).is_some()
 }
 
 /// Returns `true` if any node of a service [`waits_for_upgrade`].

@@ -71,6 +71,11 @@ macro_rules! adapter {
                 (self.0.intent().digest(), self.0.plan().digest)
             }
 
+            fn has_partial_report(&self) -> bool {
+                let reports = self.0.reports();
+                reports.iter().any(|(node, report)| report.head() != reports.head(node))
+            }
+
             fn has_bytes(&self, object: &ObjectId) -> bool {
                 has_bytes(&self.0, &old::ObjectId(object.0))
             }
