@@ -308,8 +308,8 @@ fn placed(lab: &Lab) -> Result<Vec<(String, String)>> {
 
 /// Waits until every node runs at least two slots of `seer` and no slot of any service has yet to move.
 ///
-/// A move lasts until its old task has exited. Before that, a failure can leave the slot on its old node, so a forecast
-/// would be out of date a moment later.
+/// A move lasts until its old task has exited. Before that, a failure can leave the slot on its old node, so a
+/// forecast would be out of date a moment later.
 fn balanced(lab: &Lab) -> Result<Vec<(String, String)>> {
     until("rebalancing has ended", || {
         let placed = placed(lab)?;

@@ -52,7 +52,7 @@ impl Intent {
     /// Returns the writes of `actor` that a peer lacks, and whether the range holds all of them.
     ///
     /// The peer knows all writes up to the counter `theirs`, plus the counters in `ahead`. The range is limited to
-    /// `bytes`, but its first entry is included whatever its size. Unless `ahead` is empty, the range must pass through
+    /// `bytes`, but its first entry is included whatever its size. Unless `ahead` is empty, pass the range to
     /// [`Self::restore_omitted`] before it is sent.
     pub fn range(&self, actor: Actor, theirs: u64, ahead: &BTreeSet<u64>, bytes: usize) -> Option<(Range, bool)> {
         let own = self.vector.counter(&actor);
@@ -83,7 +83,7 @@ impl Intent {
     /// ends before the first such write that does not fit.
     ///
     /// The peer may lose these writes in a crash before the message arrives. It would then consider them removed, and
-    /// make the other nodes remove them too. They are added last, so that they never displace data that the peer lacks.
+    /// make the other nodes remove them too. They are added last, so that they never displace missing data.
     pub fn restore_omitted(&self, ranges: &mut [Range]) {
         let mut budget = REPEATED_BYTES_MAX;
         for range in ranges.iter_mut().filter(|range| range.upto > range.after) {
