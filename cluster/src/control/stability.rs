@@ -12,6 +12,8 @@ pub(crate) struct StabilityController {
     stable_at: Option<Instant>,
     /// Whether the node asks for its share once it is stable. `None` until the node has caught up with the cluster.
     wants_share: Option<bool>,
+    /// Whether the node has been stable since the daemon started.
+    was_stable: bool,
     /// The time of the last turn.
     last_turn: Instant,
     /// The number of other members that were up in the last turn.
@@ -22,7 +24,7 @@ pub(crate) struct StabilityController {
 
 impl StabilityController {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { stable_at: None, wants_share: None, last_turn: now, others_up: 0, is_minority: false }
+        Self { stable_at: None, wants_share: None, was_stable: false, last_turn: now, others_up: 0, is_minority: false }
     }
 
     /// Updates the stability in this node's report. Returns `true` if it has changed.
@@ -46,6 +48,9 @@ impl StabilityController {
         let wants_share = self.wants_share.get_or_insert_with(|| has_arrived_empty(ctx));
         if self.stable_at.is_some() {
             *wants_share |= !is_active || (plan_changed && is_losing_slots(ctx));
+        } else if !core::mem::replace(&mut self.was_stable, true) {
+            // The node may have stopped waiting for its peers before it had received the services.
+            *wants_share |= has_arrived_empty(ctx);
         } else if inputs.stability.get(&ctx.own) == Some(&Stability::WantsShare) {
             *wants_share &= ctx.plan.is_receiving(&ctx.own);
         }
