@@ -144,6 +144,9 @@ impl Plan {
 /// The newest version of the planning rules that this release implements.
 pub const VERSION: u16 = FORMAT;
 
+/// The first format with [`Inputs::moves_survive_restarts`].
+const LASTING_MOVES_FORMAT: u16 = 11;
+
 /// Returns the format whose planning rules apply. It does not depend on which nodes are up, so old and new releases
 /// agree during a rolling upgrade.
 fn version(intent: &Intent) -> u16 {
@@ -199,7 +202,16 @@ fn follow_services(
     let locations = locations::locations(membership, reports, &services);
     let stability = locations::stability(membership, reports);
 
-    let inputs = Inputs { services, nodes, pinned, tasks_per_node_max, locations, stability, moves_at_once: false };
+    let inputs = Inputs {
+        services,
+        nodes,
+        pinned,
+        tasks_per_node_max,
+        locations,
+        stability,
+        moves_at_once: false,
+        moves_survive_restarts: version(intent) >= LASTING_MOVES_FORMAT,
+    };
     let placement_changed = placed.follow(inputs);
     with_placement(Plan { placed, ..earlier }, placement_changed, shoal, intent, membership, reports)
 }

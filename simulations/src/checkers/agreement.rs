@@ -5,12 +5,9 @@ use std::net::SocketAddr;
 
 use shoal_cluster::intent::Entry;
 use shoal_cluster::intent::conflict::Conflict;
-use shoal_cluster::intent::model::service::Service;
-use shoal_cluster::plan::rollout::Goal;
 use shoal_cluster::{Cluster, NodeId};
 
 use crate::daemon::Daemon;
-use crate::workload;
 use crate::world::World;
 
 /// The addresses of the nodes that are up.
@@ -56,10 +53,9 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
             continue;
         };
 
-        let is_in_transit = || world.nodes[*other].core().is_some_and(|first| differ_by_restarts(first, core));
         let difference = if expected.intent_digest != state.intent_digest {
             "have different intent"
-        } else if expected.plan_digest != state.plan_digest && !is_in_transit() {
+        } else if expected.plan_digest != state.plan_digest {
             "have different plans"
         } else if expected.conflicts != state.conflicts {
             "show different conflicts"
@@ -71,23 +67,6 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     }
 
     first.map_or(Ok(()), |(index, state)| check_released(world, &up, index, &state))
-}
-
-/// Returns `true` if two nodes assign slots differently only because they have not seen the same restarts yet.
-///
-/// A service that always fails and has no restart delay never stops changing, so some report is always in transit.
-fn differ_by_restarts(one: &Cluster, other: &Cluster) -> bool {
-    let differs =
-        |service: &&Service| one.plan().assignments.slots(&service.id).ne(other.plan().assignments.slots(&service.id));
-    let never_rests = |service: &Service| {
-        let task = Goal::of(service, one.intent().verdict(service)).target.task;
-        task.restart.delay_ms == 0 && workload::is_flawed(one, task)
-    };
-
-    let mut differing = one.intent().services().filter(differs).peekable();
-    one.plan().inputs().locations != other.plan().inputs().locations
-        && differing.peek().is_some()
-        && differing.all(never_rests)
 }
 
 /// Describes a value that only one of the two nodes has.

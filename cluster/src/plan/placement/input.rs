@@ -255,6 +255,8 @@ pub struct Inputs {
     pub stability: BTreeMap<NodeId, Stability>,
     /// Whether rebalancing ignores [`ServiceInput::moves_max`]. Forecasts use this to skip to the final result.
     pub moves_at_once: bool,
+    /// Whether a move that has begun continues while tasks of its service restart.
+    pub moves_survive_restarts: bool,
 }
 
 impl Inputs {

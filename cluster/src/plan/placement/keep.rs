@@ -68,8 +68,9 @@ impl Placement {
             remaining.extend(self.rooms.iter().zip(&layout.used).map(|(room, used)| room.minus(*used)));
         }
 
-        let live = tasks.iter().filter(|task| matches!(task.phase, Phase::Starting | Phase::Running) && !task.is_best);
-        let successors: Vec<(u32, u16)> = live.map(|task| (task.slot, task.node)).collect();
+        let last_phase = if self.inputs.moves_survive_restarts { Phase::Exited } else { Phase::Starting };
+        let successors = tasks.iter().filter(|task| task.phase <= last_phase && !task.is_best);
+        let successors: Vec<(u32, u16)> = successors.map(|task| (task.slot, task.node)).collect();
         let (nodes, receivers) = rebalance::apply(layout, &phases, &successors);
         self.adjusted = Some(Adjusted { nodes, remaining, receivers });
     }

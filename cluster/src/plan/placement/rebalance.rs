@@ -34,7 +34,7 @@ struct Search<'a> {
 
 /// Returns the node of each slot after the moves that may happen now, and the nodes to which any move leads. `phases`
 /// holds the phase of each slot's task on its node in `layout`. `successors` lists the slots and nodes of the tasks
-/// that are starting or running next to a better task.
+/// that are starting, running or about to restart next to a better task.
 pub(super) fn apply(
     layout: Layout<'_>,
     phases: &[Option<Phase>],
@@ -46,6 +46,7 @@ pub(super) fn apply(
     for (slot, to) in successors {
         search.continue_move(*slot, *to);
     }
+    let begun: BTreeSet<(u32, u16)> = search.moves.values().flatten().copied().collect();
     let moves = search.run();
     let receivers = moves.values().flatten().map(|(_, node)| *node).collect();
 
@@ -64,7 +65,14 @@ pub(super) fn apply(
 
         let is_free = |slot: usize| is_changing(slot) || phases[slot] == Some(Phase::Finished);
         let (free, limited): (Vec<_>, Vec<_>) = moves.into_iter().partition(|(slot, _)| is_free(*slot as usize));
-        for (slot, node) in free.into_iter().chain(limited.into_iter().take(moves_max.saturating_sub(changing))) {
+
+        // The moves that have begun come first. Other slots that are changing only keep new moves from beginning.
+        let mut allowed = moves_max.saturating_sub(changing);
+        if target.inputs.moves_survive_restarts {
+            allowed = allowed.max(limited.iter().take(moves_max).take_while(|one| begun.contains(one)).count());
+        }
+
+        for (slot, node) in free.into_iter().chain(limited.into_iter().take(allowed)) {
             nodes[slot as usize] = node;
         }
     }

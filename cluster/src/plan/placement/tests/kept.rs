@@ -172,3 +172,25 @@ proptest! {
         prop_assert_eq!(forecast.after.assignments(), rounds(&without(&inputs, lost)).pop().unwrap());
     }
 }
+
+#[test]
+fn restarts_cancel_a_move_only_in_earlier_formats() {
+    let inputs = with_kept_slots(Inputs::new(vec![service(1, 3)], vec![node(1, 4, &[]), node(2, 4, &[])]));
+    let id = inputs.services[0].id;
+    let old = inputs.nodes[0].id;
+    let new = inputs.nodes[1].id;
+    let inputs = running(&inputs, (1..=3).map(|slot| ((id, slot), old)));
+    let moving = Placement::of(inputs.clone()).assignments().of(&new).next().unwrap();
+
+    for phase in [Phase::Starting, Phase::Exited] {
+        let mut locations = Vec::clone(&inputs.locations);
+        locations.iter_mut().find(|location| location.slot != moving).unwrap().phase = Phase::Starting;
+        locations.push(Location { slot: moving, node: new, phase });
+        locations.sort_by_key(|location| location.slot);
+
+        for (moves_survive_restarts, expected) in [(false, old), (true, new)] {
+            let inputs = Inputs { locations: Arc::new(locations.clone()), moves_survive_restarts, ..inputs.clone() };
+            assert_eq!(Placement::of(inputs).assignments().get(&moving), Some(&expected), "{phase:?}");
+        }
+    }
+}
