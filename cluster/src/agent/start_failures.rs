@@ -7,7 +7,7 @@
 mod evidence;
 mod failing;
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -74,6 +74,17 @@ impl StartFailures {
 /// Returns the spec of a revision, if slots may still start that revision.
 fn in_use<'a>(goal: &Goal<'a>, revision: u64) -> Option<Aim<'a>> {
     [Some(goal.target), goal.base].into_iter().flatten().find(|aim| aim.revision == revision)
+}
+
+/// Returns `true` if a slot of a service is still changing its task after the task numbered `failed` did not start.
+/// Each slot gets one attempt, because the previous revision may keep failing too.
+fn is_restoring(tasks: &BTreeMap<TaskId, Task>, service: ServiceId, failed: u64) -> bool {
+    let tasks = || tasks.values().filter(|task| task.report.service == service);
+    let exited = tasks().filter(|task| matches!(task.report.state, TaskState::Complete | TaskState::Failed));
+    let tried: BTreeSet<Slot> = exited.filter(|task| task.number > failed).map(Task::slot).collect();
+
+    let mut changing = tasks().filter(|task| !task.report.state.is_final() && task.report.state != TaskState::Running);
+    changing.any(|task| !tried.contains(&task.slot()))
 }
 
 impl Agent {
@@ -247,11 +258,7 @@ impl Agent {
 
         for (key, failing) in &mut self.start_failures.revisions {
             let Some(failure) = &mut failing.reported else { continue };
-            let is_changing = |task: &Task| {
-                let report = &task.report;
-                report.service == key.0 && !report.state.is_final() && report.state != TaskState::Running
-            };
-            failure.restoring = failure.restoring && self.tasks.values().any(is_changing);
+            failure.restoring = failure.restoring && is_restoring(&self.tasks, key.0, failing.last_task);
 
             if own.start_failures.get(key) != Some(&*failure) {
                 self.actions.push_back(AgentAction::ReportStartFailure(*key, Some(failure.clone())));

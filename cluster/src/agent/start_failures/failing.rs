@@ -25,6 +25,8 @@ pub(super) struct Failing {
     pub(super) rollout: Option<RolloutId>,
     /// The number of tasks that have failed since one last started.
     pub(super) count: u32,
+    /// The number of the newest task that has failed.
+    pub(super) last_task: u64,
     /// Whether the failures have been frequent or costly enough to be reported.
     pub(super) is_due: bool,
     /// The conclusion that this node reports.
@@ -67,6 +69,7 @@ impl Failing {
     pub(super) fn add(&mut self, now: Instant, task: &Task, lacks_image: bool) {
         let report = &task.report;
         self.count = self.count.saturating_add(1);
+        self.last_task = self.last_task.max(task.number);
         self.since = now;
         self.host_may_work = false;
         self.lacks_image = lacks_image;
