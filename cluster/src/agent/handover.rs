@@ -2,9 +2,9 @@
 
 use core::time::Duration;
 
-use super::Agent;
 use super::rolling::{Goals, wake};
 use super::task::Task;
+use super::{Agent, Slot};
 use crate::clock::Now;
 use crate::id::{NodeId, TaskId};
 use crate::intent::model::node::Availability;
@@ -14,7 +14,7 @@ use crate::mutation::{self, Mutation};
 use crate::plan::StateRef;
 use crate::plan::rollout::Stage;
 use crate::reports::attempts::Next;
-use crate::reports::task::TaskState;
+use crate::reports::task::{TaskReport, TaskState};
 
 /// How long a task keeps running after it has become redundant or unassigned. The plan may have changed again, so that
 /// the slot comes back and the other node stops its own task. This node learns of such a change within this time.
@@ -38,7 +38,21 @@ pub(super) fn is_evacuating(member: &Member, cluster: StateRef<'_>) -> bool {
     availability == Some(Availability::Drain) || member.meta.leaving
 }
 
+/// Returns `true` if the slot of a running task may be assigned to `node` only because of a task that it
+/// reported before it was away.
+pub(super) fn is_claim_stale(node: &NodeId, task: &Task, cluster: StateRef<'_>) -> bool {
+    let (service, slot) = task.slot();
+    let report = cluster.reports.of(node).filter(|_| !cluster.reports.is_confirmed(node));
+    task.report.state == TaskState::Running
+        && report.is_some_and(|report| report.tasks_in(service, slot..=slot).any(TaskReport::pins_slot))
+}
+
 impl Agent {
+    /// Returns `true` if a task of the slot runs on this node.
+    pub(super) fn runs_slot(&self, slot: Slot) -> bool {
+        self.tasks.values().any(|task| task.slot() == slot && task.report.state == TaskState::Running)
+    }
+
     /// Applies a decision to the task's handover timer. Returns `true` if the task must be stopped now.
     pub(super) fn is_due_to_stop(&mut self, now: Now, id: &TaskId, decision: Decision) -> bool {
         let Some(task) = self.tasks.get_mut(id) else { return false };

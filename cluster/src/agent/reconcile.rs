@@ -176,8 +176,13 @@ impl Agent {
 
         match cluster.plan.assignments.get(&task.slot()) {
             Some(node) if *node == self.own || mutation::on(Mutation::DoublePlacement) => Decision::Keep,
+            Some(node) if fenced && handover::is_claim_stale(node, task, cluster) && !self.must_go(report, cluster) => {
+                Decision::Keep
+            }
             Some(_) if fenced && !mutation::on(Mutation::FenceIgnored) => Decision::Stop,
             Some(_) if mutation::on(Mutation::BreakBeforeMake) => Decision::Stop,
+            // The old task keeps the slot here if the move is called off, as it is when another slot restarts.
+            Some(_) if report.state < TaskState::Running && self.runs_slot(task.slot()) => Decision::StopSoon,
             Some(_) if report.state < TaskState::Running => Decision::Stop,
             Some(node) if self.is_succeeded(node, task, cluster, service, goals) => Decision::StopSoon,
             // No other node starts a job's slot while the slot runs here.
@@ -231,8 +236,7 @@ impl Agent {
                     TaskState::Accepted | TaskState::Preparing | TaskState::Starting => true,
                     TaskState::Running => {
                         let succeeded = self.slots.get(&slot).is_some_and(|known| known.is_done_with(aim.revision));
-                        let is_suspended = self.suspends_update(cluster, service.id, aim.revision);
-                        !is_suspended
+                        !self.keeps_running_tasks(cluster, service, aim, goals)
                             && goals.reaches(service, slot.1)
                             && (succeeded || !goals.starts_beside(service, slot.1, before))
                     }
@@ -245,6 +249,18 @@ impl Agent {
                 }
             }
         }
+    }
+
+    /// Returns `true` if start failures have suspended the update on this node. Empty slots may then fall back to the
+    /// previous revision, but running tasks of any revision stay.
+    fn keeps_running_tasks<'a>(
+        &self,
+        cluster: StateRef<'a>,
+        service: &'a Service,
+        aim: Aim<'a>,
+        goals: &mut Goals<'a>,
+    ) -> bool {
+        [aim, goals.of(service).target].iter().any(|aim| self.suspends_update(cluster, service.id, aim.revision))
     }
 
     /// Starts a task in each assigned slot that has no live task and does not have to wait. With start-first, also
@@ -274,8 +290,9 @@ impl Agent {
             let mut tasks = live.get(&slot).into_iter().flatten().map(|id| &self.tasks[id].report);
             let waits = tasks.any(|task| {
                 let predecessor = task.state == TaskState::Running && task.revision != aim.revision;
-                let is_suspended = self.suspends_update(cluster, service.id, aim.revision);
-                !predecessor || is_suspended || !goals.starts_beside(service, slot.1, before)
+                !predecessor
+                    || self.keeps_running_tasks(cluster, service, aim, goals)
+                    || !goals.starts_beside(service, slot.1, before)
             });
             let held = service.spec.mode.is_job() && self.holds_job(service, slot, cluster);
             let away = !service.spec.mode.is_global() && self.is_away(cluster, slot.1, aim.task);
