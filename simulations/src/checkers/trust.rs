@@ -1,7 +1,7 @@
 //! Promise 7: trust inside the cluster converges.
 //!
 //! Every node has the right role and a valid certificate. No write made after its author's revocation is accepted.
-//! Workers have exactly the keys that they need now or after the failure of any one node.
+//! Workers have exactly the keys that they need now, after the failure of any one node, or to retry a failed start.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use shoal_cluster::intent::trust::role_log::{ROLE_LOG_FORMAT, Signatory};
 use shoal_cluster::plan::forecast::{Change, Forecast};
 use shoal_cluster::plan::placement::{Assignments, Inputs};
 use shoal_cluster::signer::{AuthorProof, HashSigner};
-use shoal_cluster::{Cluster, NodeId, ObjectId};
+use shoal_cluster::{Cluster, NodeId, ObjectId, ServiceId};
 
 use crate::workload::trust::manages;
 use crate::world::World;
@@ -80,14 +80,21 @@ fn keys(world: &World, core: &Cluster, has_manager: bool) -> Result<(), String> 
     let is_kept = |id: &ObjectId| {
         encrypted.contents().get(id).is_some_and(|it| encrypted.rings().any(|(ring, _)| ring == it.ring))
     };
+    let files = |(service, node): (ServiceId, NodeId)| {
+        let specs = intent.service(&service).into_iter().flat_map(|service| service.in_use(intent.verdict(service)));
+        specs.flat_map(move |spec| spec.task.container.files.iter().map(move |file| (file.id, node)))
+    };
+    // Without a manager, a start failure is a second failure. Only the first one is prepared for.
+    let is_covered = |id: &ServiceId| has_manager || core.reports().avoided().all(|(failing, _)| failing != *id);
     let needed = |assignments: &Assignments| -> BTreeSet<(ObjectId, NodeId)> {
-        let slots = assignments.iter().filter_map(|((service, _), node)| Some((intent.service(&service)?, node)));
-        let specs =
-            slots.flat_map(|(service, node)| service.in_use(intent.verdict(service)).map(move |spec| (spec, node)));
-        specs.flat_map(|(spec, node)| spec.task.container.files.iter().map(move |file| (file.id, node))).collect()
+        let readers = assignments.iter().map(|((service, _), node)| (service, node));
+        readers.filter(|(service, _)| is_covered(service)).flat_map(files).collect()
     };
 
     let mut wanted = needed(&core.plan().assignments);
+    for service in inputs.services.iter().filter(|_| has_manager) {
+        wanted.extend(service.avoided.iter().flat_map(|node| files((service.id, *node))));
+    }
     if has_manager && !wanted.is_empty() && inputs.nodes.iter().any(|node| !node.manager) {
         for lost in &inputs.nodes {
             wanted.extend(needed(&Forecast::of(inputs.clone(), &[Change::Fail(lost.id)]).after.assignments()));
