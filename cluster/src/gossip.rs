@@ -48,6 +48,8 @@ pub(crate) struct Gossip {
     lazy: LazyPush,
     requests: Requests,
     write_acks: WriteAcks,
+    /// The counter of the last write that must not be pushed eagerly. See [`Self::publish_in_order`].
+    last_ordered: u64,
     acknowledged: Acknowledged,
     /// The members from which this node catches up after starting, with the number of rounds repeated with each.
     catching_up: BTreeMap<NodeId, u32>,
@@ -107,6 +109,7 @@ impl Gossip {
             lazy: LazyPush::new(config.lazy_push_interval, now),
             requests: Requests::default(),
             write_acks: WriteAcks::default(),
+            last_ordered: 0,
             acknowledged: Acknowledged::default(),
             catching_up: BTreeMap::new(),
             repairing: BTreeMap::new(),

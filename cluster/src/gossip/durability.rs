@@ -81,7 +81,7 @@ impl Gossip {
         }
 
         let own = replica.intent.actor();
-        let upto = self.write_acks.upto();
+        let upto = self.write_acks.upto().max(self.last_ordered);
         if let Some((range, _)) = replica.intent.range(own, upto, &BTreeSet::new(), replica.config.batch_bytes) {
             let hops = hops(replica);
             for entry in range.entries {

@@ -32,6 +32,17 @@ impl Gossip {
         self.eager.entry(hops(replica), None, entry);
     }
 
+    /// Persists writes that must not reach a member before the earlier writes of this node.
+    ///
+    /// Eager pushes can be lost or reordered, so the writes are only announced. Members then request them as ranges.
+    pub(crate) fn publish_in_order(&mut self, replica: &mut Replica<'_>, entries: &[Entry]) {
+        for entry in entries {
+            replica.outbox.persist_entry(entry);
+            self.lazy.add(Subject::writes(&entry.version.dot.actor), Vec::new());
+            self.last_ordered = entry.version.dot.counter;
+        }
+    }
+
     /// Pushes the changes that were written or received in this turn, and retries requests that have timed out.
     pub(crate) fn push(&mut self, replica: &mut Replica<'_>) {
         let hops = hops(replica);
