@@ -70,6 +70,12 @@ pub enum TrustError {
     /// The keys have not arrived yet, or no manager that has them is up.
     #[error("this manager has not received the cluster's keys yet: try again, or start a manager that has them")]
     NoKeys,
+    /// Like [`Self::NoKeys`]. The key is lost if its manager was demoted or removed before it had shared the key.
+    #[error(
+        "this manager has not received the key of the root CA: try again, or start a manager that has it; \
+         if no such manager is left, run `shoal ca rotate`"
+    )]
+    NoRootKey,
     /// The revocation would not fit in one write.
     #[error("cannot revoke a node that has promoted more than {WRITE_HASHES_MAX} managers: move to a new cluster")]
     TooManyRoleChanges,

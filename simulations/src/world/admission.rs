@@ -3,12 +3,13 @@
 //! As in `node/src/identity/credentials.rs`, a node accepts a peer if intent has a certificate for the peer's key, if
 //! the peer is a manager or a contact, or if the peer presents a currently valid certificate from a trusted root.
 
+use shoal_cluster::io::TrustError;
 use shoal_cluster::signer::HashSigner;
-use shoal_cluster::{Cluster, Command, TrustCommand};
+use shoal_cluster::{Cluster, Command, CommandError, TrustCommand};
 
 use super::World;
 use crate::node::Leaf;
-use crate::workload::trust::manages;
+use crate::workload::trust::{manages, rotate};
 
 impl World {
     /// Maps any number to the index of a manager. Operators send their commands to managers.
@@ -50,10 +51,22 @@ impl World {
             token.and_then(|it| core.intent().encrypted().unwrap(it, &self.nodes[at].id, &HashSigner::Manager));
 
         let admit = |secret| Command::Trust(TrustCommand::Admit { node: id, secret });
-        if secret.and_then(|secret| self.command(at, admit(secret))).is_some_and(|answer| answer.is_ok()) {
-            self.nodes[node].leaf = self.nodes[at].core().and_then(|core| Leaf::of(core, &id));
+        match secret.and_then(|secret| self.command(at, admit(secret))) {
+            Some(Ok(_)) => self.nodes[node].leaf = self.nodes[at].core().and_then(|core| Leaf::of(core, &id)),
+            // The operator follows the advice in the error message.
+            Some(Err(CommandError::Trust(TrustError::NoRootKey))) if self.healed && self.is_root_key_lost(at) => {
+                rotate(self, at, false);
+            }
+            Some(Err(_)) | None => {}
         }
         self.nodes[node].leaf.is_some()
+    }
+
+    /// Returns `true` if no node that is up has a valid grant of the ring that encrypts the root key of node `at`.
+    fn is_root_key_lost(&self, at: usize) -> bool {
+        self.nodes[at].core().and_then(|core| core.intent().trust().root()).is_some_and(|root| {
+            self.up().flat_map(|(_, core)| core.intent().encrypted().rings()).all(|(id, _)| id != root.key.ring)
+        })
     }
 
     /// Updates the certificate that a node presents to the newest certificate that it knows.

@@ -50,7 +50,7 @@ pub(super) fn run(ctx: &mut Context, command: TrustCommand) -> Result<(), Comman
 }
 
 fn admit(ctx: &mut Context, node: NodeId, secret: &Plain) -> Result<(), CommandError> {
-    let issuer = Issuer::load(ctx).ok_or(TrustError::NoKeys)?;
+    let issuer = Issuer::load(ctx).ok_or(TrustError::NoRootKey)?;
 
     let trust = ctx.intent.trust();
     let id = Token::id_of(&secret.0);
