@@ -326,6 +326,14 @@ impl Cluster {
         &self.ctx.plan
     }
 
+    /// Returns the assignments for which the last turn started or stopped a task, or else the current assignments.
+    ///
+    /// The two can differ, because a task that starts or stops changes the plan in the same turn.
+    pub fn assignments_behind(&self, task: &TaskId) -> &plan::placement::Assignments {
+        let decision = self.task_controller.decisions.iter().rfind(|(id, _)| id == task);
+        decision.map_or(&self.ctx.plan.assignments, |(_, assignments)| assignments)
+    }
+
     /// Returns intent, membership, reports and the plan together.
     pub fn state(&self) -> StateRef<'_> {
         self.ctx.state()
@@ -402,6 +410,7 @@ impl Cluster {
 
     /// Runs the controllers until nothing changes, then sends the changes to other nodes.
     fn turn(&mut self) {
+        self.task_controller.decisions.clear();
         for _ in 0..STEPS_MAX {
             if !self.run_controllers() {
                 break;

@@ -10,6 +10,7 @@ mod constraints;
 pub(crate) mod copies;
 mod detection;
 mod drained;
+pub(crate) mod drift;
 mod durability;
 pub(crate) mod fenced;
 mod followed;

@@ -1,5 +1,6 @@
 //! One simulated machine, with a real core and a simulated disk, container runtime and clock.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -67,6 +68,8 @@ pub(crate) struct Node {
     pub(crate) started_us: u64,
     /// The core's epoch since that start.
     pub(crate) begun: u64,
+    /// The epochs of all starts, including those before the disk was lost.
+    epochs: BTreeSet<u64>,
     /// When the node last lost its disk, or 0 if it never did.
     pub(crate) lost_us: u64,
     /// The highest incarnation that the node may have sent.
@@ -153,6 +156,7 @@ impl Node {
             refuses_until_us: 0,
             started_us: 0,
             begun: 0,
+            epochs: BTreeSet::new(),
             lost_us: 0,
             sent_incarnation: 0,
             leaf: None,
@@ -165,6 +169,7 @@ impl Node {
     pub(crate) fn start(&mut self, at_us: u64, seed: &[u8; 32], options: &Options) -> Result<(), StartError> {
         self.lost_power = false;
         let epoch = self.disk.bump_epoch(at_us).map_err(|_| StartError::Disk)?;
+        let epoch = self.skip_lost_epochs(at_us, epoch);
         self.run += 1;
         self.crash_in = None;
         self.timer_us = None;
@@ -200,8 +205,21 @@ impl Node {
         };
 
         self.begun = daemon.epoch();
+        self.epochs.insert(self.begun);
         self.daemon = Some(daemon);
         Ok(())
+    }
+
+    /// Returns the minimum epoch for a start. The protocol assumes that the clock of a node that has lost its disk
+    /// does not show the second of an earlier start (`docs/internals/protocol.md`), so such a second is skipped.
+    fn skip_lost_epochs(&self, at_us: u64, counted: u64) -> u64 {
+        let after_last = if self.disk.records().is_empty() { 0 } else { self.begun + 1 };
+        let next = after_last.max(self.now(at_us).wall_ms / 1_000);
+        if self.lost_us == 0 || !self.epochs.contains(&next) {
+            return counted;
+        }
+
+        (next..u64::MAX).find(|epoch| !self.epochs.contains(epoch)).unwrap_or(counted)
     }
 
     /// Returns the core if the node runs the current version.

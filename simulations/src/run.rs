@@ -13,6 +13,7 @@ use shoal_cluster::intent::model::node::{Availability, NodeSpec};
 use shoal_cluster::plan::forecast::Change;
 
 use crate::checkers::available::Available;
+use crate::checkers::drift::Drift;
 use crate::checkers::{self, forecast, kept, over, rebalancing, schedules, survivor};
 use crate::options::Fault;
 use crate::progress;
@@ -181,6 +182,7 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
     let interval = micros(CHECK_INTERVAL * world.options.pace);
     let steady = micros(STEADY * world.options.pace);
     let began = world.at_us;
+    let stuck_at = began + micros(world.options.liveness_max() / 3);
     let sent = world.network.sent.1;
     let mut passing_since: Option<(u64, u64, over::Over)> = None;
     let mut last_violation = None;
@@ -191,7 +193,10 @@ fn settle_while(world: &mut World, holds: impl Fn(&World) -> Result<(), String>)
             return Err(Outcome::Failed(checkers::violations(world)));
         }
         world.upgrade_latecomers();
-        if world.options.horizon_s.is_some() && world.at_us - began > micros(world.options.liveness_max() / 3) {
+        if (stuck_at..stuck_at + interval).contains(&world.at_us) {
+            world.restart_for_global_job();
+        }
+        if world.options.horizon_s.is_some() && world.at_us > stuck_at {
             world.upgrade_for_repair();
         }
         let violation = checkers::first_violation(world);
@@ -240,6 +245,7 @@ fn lose(world: &mut World, report: &mut Report) -> Result<(), Outcome> {
     let before = started(world);
     let id = world.nodes[gone].id;
     let stay = kept::note_bystanders(world);
+    world.watch.drift = Drift::note(world);
     let predicted = forecast::predict(world, Change::Fail(id));
 
     world.unplug(gone);
@@ -268,6 +274,7 @@ fn lose(world: &mut World, report: &mut Report) -> Result<(), Outcome> {
 /// Promise 9: upgrades the nodes that still run a released core, one at a time. Every container must keep running.
 fn upgrade(world: &mut World) -> Result<(), Outcome> {
     let released = world.released();
+    world.watch.drift = Drift::note(world);
     let before = checkers::upgraded::note(world);
 
     for node in &released {
@@ -308,6 +315,7 @@ fn drain(world: &mut World) -> Result<(), Outcome> {
     let before = availability(world, at, node);
 
     let stay = kept::note_bystanders(world);
+    world.watch.drift = Drift::note(world);
     let predicted = forecast::predict(world, Change::Drain(id));
     set_availability(world, at, node, Availability::Drain).map_err(wrong)?;
     settle_fresh(world)?;
@@ -327,6 +335,7 @@ fn join(world: &mut World) -> Result<(), Outcome> {
     let wrong = |what: String| Outcome::Failed(vec![what]);
     let labels = BTreeMap::from([(ZONE.to_owned(), "b".to_owned())]);
     let stay = kept::note(world);
+    world.watch.drift = Drift::note(world);
     let (predicted, joining) = forecast::predict_join(world, labels.clone()).map_err(wrong)?;
 
     world.admit(&joining);

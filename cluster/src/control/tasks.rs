@@ -6,8 +6,10 @@ use alloc::vec::Vec;
 use super::Context;
 use crate::agent::{Agent, AgentAction};
 use crate::clock::{Instant, Now};
+use crate::id::TaskId;
 use crate::intent::model::service::container::VolumeName;
-use crate::io::{Action, TaskEvent};
+use crate::io::{Action, TaskCommand, TaskEvent, TaskOrder};
+use crate::plan::placement::Assignments;
 use crate::record::Record;
 use crate::reports::containers::ContainerRequest;
 
@@ -16,12 +18,14 @@ pub(crate) struct TaskController {
     agent: Agent,
     /// Whether the agent must reconcile even if the plan is unchanged.
     reconcile_due: bool,
+    /// The tasks that were started or stopped in this turn, with the assignments at that moment.
+    pub(crate) decisions: Vec<(TaskId, Assignments)>,
 }
 
 impl TaskController {
     /// Creates a controller whose agent first reconciles when this node has caught up with the cluster.
     pub(crate) fn new(agent: Agent) -> Self {
-        Self { agent, reconcile_due: true }
+        Self { agent, reconcile_due: true, decisions: Vec::new() }
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
@@ -84,6 +88,12 @@ impl TaskController {
     /// Runs the actions that the agent has queued.
     pub(crate) fn run_actions(&mut self, ctx: &mut Context) {
         while let Some(action) = self.agent.poll() {
+            if let AgentAction::Task(
+                TaskCommand::Start(TaskOrder { id, .. }) | TaskCommand::Stop(id) | TaskCommand::Drain(id),
+            ) = &action
+            {
+                self.decisions.push((*id, ctx.plan.assignments.clone()));
+            }
             run_action(ctx, action);
         }
         if let Some(containers) = self.agent.containers.poll() {

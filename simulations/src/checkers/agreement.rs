@@ -46,7 +46,7 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
         }
 
         // With a tombstone horizon of seconds, a node may forget a removal before the conflicting write arrives.
-        let conflicts = if world.options.horizon_s.is_none() { core.conflicts() } else { Vec::new() };
+        let conflicts = if world.options.horizon_s.is_none() { lasting_conflicts(world, core) } else { Vec::new() };
         let state = NodeState { intent_digest: core.intent().digest(), plan_digest: core.plan().digest, conflicts };
         let Some((other, expected)) = &first else {
             first = Some((index, state));
@@ -67,6 +67,18 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     }
 
     first.map_or(Ok(()), |(index, state)| check_released(world, &up, index, &state))
+}
+
+/// Returns the conflicts on a node, without the removals that some node has collected because a clock has jumped.
+fn lasting_conflicts(world: &World, core: &Cluster) -> Vec<Conflict> {
+    let mut conflicts = core.conflicts();
+    for Conflict { key, versions } in &mut conflicts {
+        let is_collected = |dot| world.up().any(|(_, other)| other.intent().is_gone(key, &dot));
+        versions.retain(|write| write.value.is_some() || !is_collected(write.dot));
+    }
+
+    conflicts.retain(|conflict| conflict.versions.iter().any(|write| write.value != conflict.versions[0].value));
+    conflicts
 }
 
 /// Describes a value that only one of the two nodes has.

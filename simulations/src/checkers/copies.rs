@@ -2,7 +2,7 @@
 //!
 //! The check runs just before the author's disk is lost.
 
-use shoal_cluster::crdt::Dot;
+use shoal_cluster::crdt::{Context, Dot};
 use shoal_cluster::intent::Entry;
 use shoal_cluster::record::Record;
 
@@ -25,8 +25,16 @@ pub(crate) fn check(world: &World, node: usize) -> Result<(), String> {
         if missing.is_empty() {
             return Ok(());
         }
-        if let Ok(Record::Entry(Entry { version, .. })) = Record::decode(record) {
-            missing.retain(|dot| *dot != version.dot && !version.context.covers(dot));
+        match Record::decode(record) {
+            Ok(Record::Entry(Entry { version, .. })) => {
+                missing.retain(|dot| *dot != version.dot && !version.context.covers(dot));
+            }
+            // A node that has collected a tombstone still knows of the removal.
+            Ok(Record::Collected(counters)) => {
+                let collected: Context = counters.into_iter().collect();
+                missing.retain(|dot| !collected.covers(dot));
+            }
+            Ok(_) | Err(_) => {}
         }
     }
 

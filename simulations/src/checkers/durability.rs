@@ -37,8 +37,10 @@ fn lost_to_concurrent_write(world: &World, core: &Cluster, key: &Key, history: &
     let lost_a_log =
         ["disks lost", "removed machines that joined again"].iter().any(|it| world.counts.contains_key(it));
 
-    // A removal is not kept beyond the horizon.
-    let is_kept = |write: &Wanted| keeps(core, key, *write) || (write.is_none() && world.options.horizon_s.is_some());
+    // A removal is not kept beyond the horizon, which also passes when a clock jumps.
+    let is_collected = world.options.horizon_s.is_some()
+        || history.last.as_ref().is_some_and(|last| core.intent().collected().covers(&last.dot));
+    let is_kept = |write: &Wanted| keeps(core, key, *write) || (write.is_none() && is_collected);
     let mut latest = history.acknowledged.iter().chain(&history.unanswered);
     let had_seen = history.last.as_ref().is_some_and(|last| last.context.covers(&winner.dot));
     lost_a_log && !had_seen && latest.any(is_kept)

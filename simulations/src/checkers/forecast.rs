@@ -3,6 +3,7 @@
 //! Jobs are never compared. The whole comparison is skipped, and the skip is counted in the report, in these cases:
 //!
 //! - The world has pinned services and some slot has no room. The plan then depends on which slot found room first.
+//! - Several pinned slots move, and the one that starts first changes where the others go.
 //! - A service was rolled back or created its volumes in the meantime.
 //! - A node has begun or ceased to be avoided because of a start failure.
 //! - A replicated job has made progress, which may have freed its reservations.
@@ -10,7 +11,7 @@
 //! - A node joins, and one move makes room for another. The result then depends on which move ends first.
 //! - A node joins, and slots would start elsewhere in the moment before it gets its labels.
 //! - A slot without a task that keeps it in place is not on its predicted node. Either its service keeps failing, or
-//!   it is a fenced slot that still waits for its turn.
+//!   a fenced slot of the service still waits for its turn.
 //!
 //! Moving slots that reserve resources may be on each other's nodes, because they compete for room with the tasks of
 //! other services that start in the meantime.
@@ -92,6 +93,20 @@ impl Prediction {
             moved: self.moved,
             ..Self::new(&after.assignments(), after.inputs(), core)
         }
+    }
+
+    /// Returns `true` if the first pinned slot that starts on its new node changes where the other pinned slots go.
+    fn depends_on_start_order(&self) -> bool {
+        let mut inputs = self.inputs.clone();
+        inputs.pinned.retain(|slot, _| !self.moved.contains(slot));
+        let new_pins = || self.inputs.pinned.iter().filter(|(slot, _)| self.moved.contains(slot));
+
+        new_pins().any(|(first, node)| {
+            let mut inputs = inputs.clone();
+            inputs.pinned.insert(*first, *node);
+            let assignments = Placement::of(inputs).assignments();
+            new_pins().any(|(slot, node)| assignments.get(slot) != Some(node))
+        })
     }
 
     /// Returns `true` if a node has room for its new slots only because slots that it had `before` leave it.
@@ -192,6 +207,11 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
         return Ok(false);
     }
 
+    let has_drifted = world.watch.drift.as_ref().is_some_and(|drift| drift.avoids_other_nodes);
+    if predicted.assignments != actual.assignments && (has_drifted || predicted.depends_on_start_order()) {
+        return Ok(false);
+    }
+
     // A task may have failed on the new node, which rolls its service back to different constraints. Nothing else
     // changes specs in the meantime.
     let rolled_back =
@@ -234,7 +254,9 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
 
     let slots = predicted.iter().chain(actual.iter()).map(|(slot, _)| slot);
     let different: Vec<_> = slots.filter(|slot| predicted.get(slot) != actual.get(slot)).collect();
-    if different.iter().any(|slot| start_failures::is_affected(core, &slot.0) || is_waiting(slot)) {
+    let is_queued = |id: ServiceId| actual.slots(&id).any(|(number, _)| is_waiting(&(id, number)));
+    if different.iter().any(|slot| start_failures::is_affected(core, &slot.0) || is_waiting(slot) || is_queued(slot.0))
+    {
         return Ok(false);
     }
 

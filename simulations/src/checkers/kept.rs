@@ -39,7 +39,12 @@ fn note_services(world: &World, must_stay: impl Fn(&Cluster, &Service) -> bool) 
             let slot = (order.service, order.slot);
             let service = core.intent().service(&order.service);
             let here = core.plan().assignments.get(&slot) == Some(&world.nodes[index].id);
+            // During an update, the volumes of the previous revision pin a slot instead of its task.
+            let pin = core.plan().inputs().pinned.get(&slot);
+            let follows_volumes = pin.is_some_and(|node| *node != world.nodes[index].id)
+                && service.is_some_and(|service| service.in_use(core.intent().verdict(service)).count() > 1);
             if here
+                && !follows_volumes
                 && !start_failures::is_affected(core, &order.service)
                 && service.is_some_and(|service| must_stay(core, service))
             {

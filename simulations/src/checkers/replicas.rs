@@ -119,7 +119,8 @@ pub(crate) fn check(world: &mut World) -> Result<(), String> {
             // happen.
             let old = slot.revision != Some(order.revision);
             let waits = slot.at.is_some_and(|at| crowded.contains(&at));
-            let stays = slot.at.is_some_and(|at| stays_with_volumes(core, node.id, order, at));
+            let stays = slot.at.is_some_and(|at| stays_with_volumes(core, node.id, order, at))
+                || is_ahead_of_stalled_update(core, order);
             let left = ((slot.left && old) || slot.lacks || slot.over || waits || stays)
                 && slot.at.is_some_and(|at| at != node.id);
             let beside = slot.over && slot.beside;
@@ -236,7 +237,17 @@ pub(super) fn may_stay_behind(core: &Cluster, node: NodeId, order: &TaskOrder) -
     let is_released = core.membership().members().get(&at).is_some_and(|member| member.meta.wire_version < FORMAT);
     let is_stranded = is_released && base_volumes_elsewhere(core, &order.service, order.slot, at).is_some();
     let has_no_successor = slot.lacks || (slot.left && slot.revision != Some(order.revision));
-    has_no_successor || is_stranded || stays_with_volumes(core, node, order, at)
+    has_no_successor
+        || is_stranded
+        || is_ahead_of_stalled_update(core, order)
+        || stays_with_volumes(core, node, order, at)
+}
+
+/// Returns `true` if a task has been updated, and a bug in a released core keeps the update from reaching its
+/// successor.
+fn is_ahead_of_stalled_update(core: &Cluster, order: &TaskOrder) -> bool {
+    let service = core.intent().rolling().find(|service| service.id == order.service);
+    service.is_some_and(|service| service.revision == order.revision && rollouts::is_stalled(core, service))
 }
 
 /// Returns how many slots may be empty in a paused rollout: those in progress plus those allowed to fail.

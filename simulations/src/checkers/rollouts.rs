@@ -161,10 +161,11 @@ impl Moves {
         };
 
         // A node that loses the slot in the same turn stops the new task again before it runs.
-        let is_here =
-            nodes[node].core().is_some_and(|core| core.plan().assignments.get(&slot) == Some(&nodes[node].id));
+        let is_here = nodes[node]
+            .core()
+            .is_some_and(|core| core.assignments_behind(&order.id).get(&slot) == Some(&nodes[node].id));
         if is_here && order.revision == goal.target.revision && nodes[node].containers.iter().any(predecessor) {
-            return self.moved(at_us, nodes, node, service, &goal, order.slot);
+            return self.moved(at_us, nodes, node, service, &goal, order);
         }
         Ok(())
     }
@@ -176,7 +177,7 @@ impl Moves {
         let Some(core) = nodes[node].core() else { return Ok(()) };
         let block = core.plan().blocks.get(&nodes[node].id);
         let at_home = block.is_some_and(|block| order.addresses.iter().all(|address| block.contains(address)));
-        let here = core.plan().assignments.get(&(order.service, order.slot)) == Some(&nodes[node].id);
+        let here = core.assignments_behind(&order.id).get(&(order.service, order.slot)) == Some(&nodes[node].id);
         let is_away = |name| core.intent().volumes().get(name).is_some_and(|holder| *holder != nodes[node].id);
         let has_lost_volume = !service.spec.mode.is_global() && order.spec.container.volumes().any(is_away);
         if !here || !at_home || has_lost_volume || order.revision == goal.target.revision {
@@ -206,7 +207,7 @@ impl Moves {
         if nodes[node].containers.iter().any(stays) {
             return Ok(());
         }
-        self.moved(at_us, nodes, node, service, &goal, order.slot)
+        self.moved(at_us, nodes, node, service, &goal, order)
     }
 
     /// Records that a container has exited, how long it ran, and whether it exited by itself.
@@ -241,8 +242,9 @@ impl Moves {
         node: usize,
         service: &Service,
         goal: &Goal<'_>,
-        slot: u32,
+        order: &TaskOrder,
     ) -> Result<(), String> {
+        let slot = order.slot;
         let Some(direction) = goal.direction() else { return Ok(()) };
         let parallelism = match goal.config.parallelism {
             0 => usize::MAX,
@@ -286,7 +288,7 @@ impl Moves {
             return Ok(());
         }
         // The slots of a node that cannot start the target are out of the rollout, like unassigned slots.
-        let assigned = core.plan().assignments.slots(&service.id);
+        let assigned = core.assignments_behind(&order.id).slots(&service.id);
         let awaited = assigned.filter(|(_, node)| !rollout::passes_over(service, goal, core.state(), node));
         let known: BTreeSet<u32> = awaited.map(|(slot, _)| slot).collect();
         moved.under_way.insert(slot, known);

@@ -1,9 +1,9 @@
 //! Promise 9: upgrading a node stops no container, and the current format is in force once all nodes are upgraded.
 //!
 //! The check runs in a healed world and covers the tasks that run on their assigned node. Among those tasks, only jobs
-//! and bad images exit by themselves.
+//! and bad images exit by themselves. A slot may still move if the inputs of placement [drift](super::drift).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use shoal_cluster::wire::extension::FORMAT;
 use shoal_cluster::{ServiceId, TaskId, TaskOrder};
@@ -11,8 +11,8 @@ use shoal_cluster::{ServiceId, TaskId, TaskOrder};
 use crate::workload;
 use crate::world::World;
 
-/// The names of the containers that must keep running.
-pub(crate) type Lasting = BTreeMap<TaskId, String>;
+/// The orders of the containers that must keep running.
+pub(crate) type Lasting = Vec<TaskOrder>;
 
 /// Returns the containers that would keep running without an upgrade.
 pub(crate) fn note(world: &World) -> Lasting {
@@ -30,7 +30,7 @@ pub(crate) fn note(world: &World) -> Lasting {
 
     let running = world.nodes.iter().flat_map(|node| node.containers.running().map(|order| (node.id, order)));
     let running = running.filter(|(node, order)| lasting(order) && planned(order) == Some(node));
-    running.map(|(_, order)| (order.id, format!("{}.{}", order.service_name, order.slot))).collect()
+    running.map(|(_, order)| order.clone()).collect()
 }
 
 /// Returns `true` if any node uses the current format.
@@ -42,8 +42,12 @@ pub(crate) fn is_activated(world: &World) -> bool {
 pub(crate) fn check(world: &World, before: &Lasting) -> Result<(), String> {
     let now: Vec<TaskId> =
         world.nodes.iter().flat_map(|node| node.containers.running()).map(|order| order.id).collect();
-    if let Some((_, name)) = before.iter().find(|(id, _)| !now.contains(id)) {
-        return Err(format!("upgraded: task {name} exited while the nodes were upgraded"));
+    let drift = world.watch.drift.as_ref().filter(|drift| drift.avoids_other_nodes || drift.has_lost_pin);
+    let was_displaced =
+        |order: &TaskOrder| drift.is_some_and(|it| it.reassigned.contains(&(order.service, order.slot)));
+    if let Some(order) = before.iter().find(|order| !now.contains(&order.id) && !was_displaced(order)) {
+        let TaskOrder { service_name, slot, .. } = order;
+        return Err(format!("upgraded: task {service_name}.{slot} exited while the nodes were upgraded"));
     }
 
     match world.up().find(|(_, core)| core.intent().format() != FORMAT) {

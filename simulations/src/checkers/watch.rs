@@ -13,6 +13,7 @@ use shoal_cluster::{Cluster, NodeId, ServiceId, TaskOrder};
 
 use super::SharedAddresses;
 use super::available::Available;
+use super::drift::Drift;
 use super::fenced::Fenced;
 use super::jobs::{self, Done};
 use super::over::{self, Over};
@@ -53,6 +54,8 @@ pub(crate) struct Watch {
     /// The volume claims that are known to be durable.
     pub(crate) claims: Claims,
     pub(crate) writers: Writers,
+    /// Set when the first phase after the heal begins.
+    pub(crate) drift: Option<Drift>,
 }
 
 impl Watch {
@@ -132,12 +135,17 @@ impl Watch {
             revision == order.revision && service.spec.has_slot(order.slot) && !service.spec.mode.is_job()
         });
 
+        let assignments = core.assignments_behind(&order.id);
+        let assigned = assignments.get(&slot);
+        if let Some(drift) = self.drift.as_mut().filter(|_| assigned != Some(&nodes[node].id)) {
+            drift.reassigned.insert(slot);
+        }
+
         // A fenced task stops before its successor starts, and whenever its node loses the majority.
         if self.fenced.contains(&order.service) {
             return Ok(());
         }
 
-        let assigned = core.plan().assignments.get(&slot);
         let elsewhere = assigned.is_some_and(|assigned| *assigned != nodes[node].id);
         let block = core.plan().blocks.get(&nodes[node].id);
         let at_home = block.is_some_and(|block| order.addresses.iter().all(|address| block.contains(address)));
@@ -177,7 +185,7 @@ impl Watch {
         let over = past.any(|((service, number, _), past)| (*service, *number) == slot && past.is_over());
         let crowded = there().any(|task| {
             let service = core.intent().service(&task.service).filter(|service| service.spec.has_slot(task.slot));
-            let placed = core.plan().assignments.get(&(task.service, task.slot)).is_some();
+            let placed = assignments.get(&(task.service, task.slot)).is_some();
             task.state == TaskState::Running && service.is_some() && !placed
         });
 

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use shoal_cluster::intent::Entry;
+use shoal_cluster::intent::model::service::Mode;
 use shoal_cluster::limits::RECORD_BYTES_MAX;
-use shoal_cluster::wire;
+use shoal_cluster::{NodeId, wire};
 
 use super::World;
+use crate::daemon::Daemon;
 
 /// How long a daemon is down while its binary is replaced.
 const REPLACED: Duration = Duration::from_millis(200);
@@ -46,6 +48,13 @@ impl World {
     pub(super) fn note_raise(&mut self, node: usize, format: u16) {
         if let Some(core) = self.nodes[node].core().filter(|_| format > self.options.release.format()) {
             self.latecomers.retain(|id| !core.membership().members().contains_key(id));
+
+            // A node that was downgraded while it was cut off could not announce its release in time either.
+            let seems_current = |id: &NodeId| {
+                core.membership().members().get(id).is_some_and(|member| member.meta.wire_version >= format)
+            };
+            let released = self.nodes.iter().filter(|machine| machine.is_released).map(|machine| machine.id);
+            self.latecomers.extend(released.filter(seems_current));
         }
     }
 
@@ -75,6 +84,25 @@ impl World {
         for node in self.released() {
             self.count("nodes upgraded because their release did not repair intent");
             self.install(node, false);
+        }
+    }
+
+    /// Restarts the released cores that have another plan and should run a slot of a global job.
+    ///
+    /// When a global job runs again, the releases keep a cached placement without the nodes where it had completed.
+    pub(crate) fn restart_for_global_job(&mut self) {
+        let Some((_, core)) = self.up().next() else { return };
+        let is_job = |id| core.intent().service(&id).is_some_and(|service| service.spec.mode == Mode::GlobalJob);
+        let mut stale = self.released();
+        stale.retain(|node| {
+            let machine = &self.nodes[*node];
+            matches!(&machine.daemon, Some(Daemon::Released(old)) if old.digests().1 != core.plan().digest)
+                && core.plan().assignments.of(&machine.id).any(|(service, _)| is_job(service))
+        });
+
+        for node in stale {
+            self.count("released cores restarted because they missed a global job");
+            self.kill(node, REPLACED);
         }
     }
 

@@ -54,10 +54,24 @@ impl World {
             let up = core.membership().members().keys().filter(|id| core.membership().is_up(id));
             lines.push(("members", sorted(up.map(|id| self.number(id)))));
 
+            lines.extend(self.describe_other_inputs(core));
+
             let service = core.intent().services().find(|service| service.spec.name.as_str() == name);
             lines.extend(service.into_iter().flat_map(|service| self.describe_service(core, service)));
         }
         lines
+    }
+
+    /// Describes the inputs of placement through which other services and nodes affect the traced service.
+    fn describe_other_inputs(&self, core: &Cluster) -> [(&'static str, String); 3] {
+        let inputs = core.plan().inputs();
+        let name = |id| core.intent().service(id).map_or("", |service| service.spec.name.as_str());
+        let pins = inputs.pinned.iter().map(|((id, slot), node)| (name(id), slot, self.number(node)));
+        let avoided =
+            inputs.services.iter().flat_map(|one| one.avoided.iter().map(|node| (name(&one.id), self.number(node))));
+        let inactive = inputs.nodes.iter().filter(|node| !node.active).map(|node| self.number(&node.id));
+
+        [("pins", sorted(pins)), ("avoided", sorted(avoided)), ("inactive", sorted(inactive))]
     }
 
     fn describe_service(&self, core: &Cluster, service: &Service) -> Vec<(&'static str, String)> {
@@ -96,10 +110,6 @@ impl World {
         let locations = inputs.locations.iter().filter(|location| location.slot.0 == service.id);
         lines.push(("locations", sorted(locations.map(|at| (at.slot.1, self.number(&at.node), at.phase)))));
         lines.push(("stability", sorted(inputs.stability.iter().map(|(id, state)| (self.number(id), state)))));
-
-        let input = core.plan().inputs().services.iter().find(|input| input.id == service.id);
-        let avoided = input.into_iter().flat_map(|input| &input.avoided);
-        lines.push(("avoided", sorted(avoided.map(|id| self.number(id)))));
         lines
     }
 

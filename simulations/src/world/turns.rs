@@ -95,6 +95,10 @@ impl World {
             self.ledger.revoked_keys.extend(core.intent().revoked_keys().cloned());
         }
 
+        if let Some((drift, core)) = self.watch.drift.as_mut().zip(self.nodes[node].core()) {
+            drift.observe(core);
+        }
+
         self.print_changes(node);
         self.update_certificate(node);
         self.compact(node);
