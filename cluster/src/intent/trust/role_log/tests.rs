@@ -112,3 +112,11 @@ fn revocation_needs_pages_and_close_is_final() {
     assert!(role_log.bars(&term(2), &hash_of(9), &dispute));
     assert!(!role_log.bars(&term(2), &hash_of(8), &grant(3)), "a listed change may arrive late");
 }
+
+#[test]
+fn rival_revocations_of_shared_key_leave_managers() {
+    // Node 7 has not caught up, and its clock is behind.
+    let late =
+        [(10, Signatory::Shared, grant(7)), (11, term(7), grant(3)), (0, term(7), revoke(Signatory::Shared, &[10]))];
+    assert_eq!(managers(&late), [1, 2, 3]);
+}

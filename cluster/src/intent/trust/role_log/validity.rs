@@ -20,6 +20,7 @@ use super::{Record, RoleChange, Signatory, WriteHash};
 ///
 /// Concurrent demotions could leave the cluster without a manager. In that case the latest demotion is ignored and
 /// the evaluation is repeated, until a manager remains or no demotion is left. Permanent removals are never ignored.
+/// As a last resort, a revocation of the shared key is ignored if it [`defeats_itself`].
 pub(super) fn valid_changes(records: &BTreeMap<WriteHash, Record>) -> BTreeSet<WriteHash> {
     let mut ignored = BTreeSet::new();
 
@@ -35,9 +36,27 @@ pub(super) fn valid_changes(records: &BTreeMap<WriteHash, Record>) -> BTreeSet<W
         }
 
         let demotions = valid_records().filter(|(_, record)| record.is_demotion());
-        let Some((latest, _)) = demotions.max_by_key(|(hash, record)| (record.stamp, *hash)) else { return valid };
+        let contradictions = valid_records().filter(|(_, record)| defeats_itself(record, records, &valid));
+        let age = |(hash, record): &(WriteHash, &Record)| (record.stamp, *hash);
+        let Some((latest, _)) = demotions.max_by_key(age).or_else(|| contradictions.max_by_key(age)) else {
+            return valid;
+        };
         ignored.insert(latest);
     }
+}
+
+/// Returns `true` if a revocation of the shared key has won a cycle, but its author has ended up without a term
+/// because it granted one to the author of a rival revocation.
+fn defeats_itself(record: &Record, records: &BTreeMap<WriteHash, Record>, valid: &BTreeSet<WriteHash>) -> bool {
+    let revokes_shared_key = |record: &&Record| record.revokes() == Some(Signatory::Shared);
+    let valid_records = || valid.iter().filter_map(|hash| records.get(hash));
+    if !revokes_shared_key(&record) || valid_records().any(|other| other.grants() == Some(record.by)) {
+        return false;
+    }
+
+    let granted: BTreeSet<Signatory> =
+        records.values().filter(|other| other.by == record.by).filter_map(Record::grants).collect();
+    valid_records().filter(revokes_shared_key).any(|rival| rival.by != record.by && granted.contains(&rival.by))
 }
 
 /// The state of one evaluation.
