@@ -30,8 +30,8 @@ pub(super) fn check(world: &mut World) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns `true` if the winner is a write that the last acknowledged write had not seen because a log was lost, and
-/// that write or a later one is kept beside the winner.
+/// Returns `true` if the winner is a write that the last acknowledged write had not seen because a log or a
+/// removal was lost, and that write or a later one is kept beside the winner.
 fn lost_to_concurrent_write(world: &World, core: &Cluster, key: &Key, history: &History) -> bool {
     let Some(winner) = core.intent().versions(key).iter().find(|version| version.value.is_some()) else { return false };
     let lost_a_log =
@@ -43,7 +43,9 @@ fn lost_to_concurrent_write(world: &World, core: &Cluster, key: &Key, history: &
     let is_kept = |write: &Wanted| keeps(core, key, *write) || (write.is_none() && is_collected);
     let mut latest = history.acknowledged.iter().chain(&history.unanswered);
     let had_seen = history.last.as_ref().is_some_and(|last| last.context.covers(&winner.dot));
-    lost_a_log && !had_seen && latest.any(is_kept)
+    // Managers do not believe a demoted node that alone remembers a removal.
+    let has_returned = world.revokes() && core.intent().collected().covers(&winner.dot);
+    (lost_a_log || has_returned) && !had_seen && latest.any(is_kept)
 }
 
 /// Returns `true` if the write is among the versions that the node stores under the key.

@@ -9,7 +9,8 @@
 //! - A replicated job has made progress, which may have freed its reservations.
 //! - A node joins while a global job waits for room elsewhere.
 //! - A node joins, and one move makes room for another. The result then depends on which move ends first.
-//! - A node joins, and slots would start elsewhere in the moment before it gets its labels.
+//! - A node joins, and slots would start elsewhere before it gets its labels or completes a global job.
+//! - A node joins, and slots differ only in services with finished slots, which take whichever place is left.
 //! - A slot without a task that keeps it in place is not on its predicted node. Either its service keeps failing, or
 //!   a fenced slot of the service still waits for its turn.
 //!
@@ -162,24 +163,26 @@ pub(crate) fn predict_join(
     let new = forecast.after.inputs().nodes.iter().find(|node| !known(node)).cloned();
     let new = new.ok_or("forecast: the forecast of a join contains no new node")?;
     let before_join = Some(forecast.before.assignments());
-    let predicted = Prediction::of(&forecast, core).filter(|_| !waits && !labels_come_too_late(&forecast.before, &new));
+    let predicted = Prediction::of(&forecast, core)
+        .filter(|_| !waits && !starts_too_early(core.plan().inputs(), &forecast.before, &new));
     Ok((predicted.map(|predicted| Prediction { before_join, ..predicted }), new))
 }
 
-/// Returns `true` if the labels of a joining node decide where a slot starts before that node is stable.
-fn labels_come_too_late(before: &Placement, new: &NodeInput) -> bool {
+/// Returns `true` if a slot would start elsewhere before a joining node has its labels and has completed the global
+/// jobs. The `current` inputs still have the reservations of these jobs.
+fn starts_too_early(current: &Inputs, before: &Placement, new: &NodeInput) -> bool {
     let unlabelled = NodeInput { labels: BTreeMap::new(), ..new.clone() };
-    let [early, late] = [unlabelled, new.clone()].map(|node| {
-        let mut inputs = before.inputs().as_ref().clone();
+    let [early, late] = [(current, unlabelled), (before.inputs().as_ref(), new.clone())].map(|(inputs, node)| {
+        let mut inputs = inputs.clone();
         inputs.nodes.push(Arc::new(node));
         inputs.nodes.sort_by_key(|node| node.id);
         Placement::of(inputs).assignments()
     });
 
     let before = before.assignments();
-    early
-        .iter()
-        .any(|(slot, node)| before.get(&slot) != Some(&node) && late.get(&slot).is_some_and(|other| *other != node))
+    let starts =
+        |slot, node| before.get(&slot) != Some(&node) || current.locations.iter().all(|location| location.slot != slot);
+    early.iter().any(|(slot, node)| starts(slot, node) && late.get(&slot).is_some_and(|other| *other != node))
 }
 
 /// Compares a forecast, if there is one, with the plan of the first live node. All nodes have the same plan.
@@ -249,6 +252,9 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
         let is_fenced = core.intent().service(&slot.0).is_some_and(|service| service.spec.is_fenced());
         is_fenced && actual.inputs.locations.iter().all(|at| at.slot != *slot || at.phase == Phase::Stopping)
     };
+    let is_join = predicted.before_join.is_some();
+    let has_finished_slot =
+        |id: ServiceId| actual.inputs.locations.iter().any(|at| at.slot.0 == id && at.phase == Phase::Finished);
     let predicted = predicted.assignments;
     let actual = actual.assignments;
 
@@ -257,6 +263,10 @@ fn compare(world: &World, predicted: Prediction, what: &str) -> Result<bool, Str
     let is_queued = |id: ServiceId| actual.slots(&id).any(|(number, _)| is_waiting(&(id, number)));
     if different.iter().any(|slot| start_failures::is_affected(core, &slot.0) || is_waiting(slot) || is_queued(slot.0))
     {
+        return Ok(false);
+    }
+
+    if is_join && !different.is_empty() && different.iter().all(|slot| has_finished_slot(slot.0)) {
         return Ok(false);
     }
 

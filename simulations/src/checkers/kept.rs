@@ -11,7 +11,7 @@ use shoal_cluster::intent::model::service::{Mode, Reserved, Service};
 use shoal_cluster::reports::stability::STABILITY_FORMAT;
 use shoal_cluster::{Cluster, NodeId, ServiceId};
 
-use super::start_failures;
+use super::{replicas, start_failures};
 use crate::world::World;
 
 /// The node of each slot that must stay.
@@ -40,9 +40,8 @@ fn note_services(world: &World, must_stay: impl Fn(&Cluster, &Service) -> bool) 
             let service = core.intent().service(&order.service);
             let here = core.plan().assignments.get(&slot) == Some(&world.nodes[index].id);
             // During an update, the volumes of the previous revision pin a slot instead of its task.
-            let pin = core.plan().inputs().pinned.get(&slot);
-            let follows_volumes = pin.is_some_and(|node| *node != world.nodes[index].id)
-                && service.is_some_and(|service| service.in_use(core.intent().verdict(service)).count() > 1);
+            let volumes = replicas::base_volumes_elsewhere(core, &order.service, order.slot, world.nodes[index].id);
+            let follows_volumes = volumes.is_some() && service.is_some_and(|service| service.spec.is_pinned());
             if here
                 && !follows_volumes
                 && !start_failures::is_affected(core, &order.service)

@@ -181,7 +181,7 @@ pub(super) fn crowded(nodes: &[Node], core: &Cluster) -> BTreeSet<NodeId> {
 }
 
 /// Returns the node with the volumes of an unfinished update's previous revision, if the slot is assigned elsewhere.
-fn base_volumes_elsewhere(core: &Cluster, id: &ServiceId, slot: u32, at: NodeId) -> Option<NodeId> {
+pub(super) fn base_volumes_elsewhere(core: &Cluster, id: &ServiceId, slot: u32, at: NodeId) -> Option<NodeId> {
     let service = core.intent().service(id).filter(|service| !service.spec.mode.is_global())?;
     let base =
         service.base().filter(|_| matches!(core.intent().verdict(service), Verdict::Progressing | Verdict::Paused))?;
