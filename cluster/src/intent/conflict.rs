@@ -81,8 +81,8 @@ fn read<T: Extensible>(value: &[u8]) -> Option<T> {
 pub(super) struct Conflicted(BTreeSet<Key>);
 
 impl Conflicted {
-    pub(super) fn contains(&self, key: &Key) -> bool {
-        self.0.contains(key)
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.0.iter()
     }
 
     /// Updates the set after a register has changed.

@@ -18,15 +18,19 @@ impl Intent {
         accepted.map(|(key, version)| Entry { key: key.clone(), version: version.clone() })
     }
 
-    /// Returns the tombstones that conflict with a value and that a revoked write had overwritten.
+    /// Returns the tombstones that conflict with a value and that a revoked write may have overwritten.
     ///
     /// A node that applied or received only the revoked write lacks such a tombstone, and so does not show the
     /// conflict. Anti-entropy cannot detect this, because the digest does not cover tombstones.
     pub(crate) fn contested_tombstones(&self) -> impl Iterator<Item = Entry> {
-        let conflicted = self.revoked.iter().filter(|(key, _)| self.conflicted.contains(key));
-        conflicted.flat_map(|(key, revoked)| {
+        let is_revoked = |node| self.role_log().revoked().any(|term| term.node() == Some(node));
+        self.conflicted.keys().flat_map(move |key| {
+            // A revoked write is dropped once it is overwritten. Only its author remains, in the newer context.
+            let mut overwritten = self.versions(key).iter().flat_map(|version| version.context.iter());
+            let had_revoked_author = overwritten.any(|(actor, _)| is_revoked(actor.node));
             let is_contested = move |version: &&Version| {
-                version.value.is_none() && revoked.iter().any(|write| write.overwrites(version))
+                version.value.is_none()
+                    && (had_revoked_author || self.revoked_versions(key).iter().any(|write| write.overwrites(version)))
             };
             let tombstones = self.versions(key).iter().filter(is_contested);
             tombstones.map(move |version| Entry { key: key.clone(), version: version.clone() })
