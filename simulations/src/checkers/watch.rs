@@ -149,7 +149,10 @@ impl Watch {
         let elsewhere = assigned.is_some_and(|assigned| *assigned != nodes[node].id);
         let block = core.plan().blocks.get(&nodes[node].id);
         let at_home = block.is_some_and(|block| order.addresses.iter().all(|address| block.contains(address)));
-        if wanted && at_home && assigned == Some(&nodes[node].id) {
+        // A stop for an update can move the slot to a node where it has failed, and so cause a rollback at once.
+        let is_back = core.intent().service(&slot.0).is_some_and(|service| core.intent().verdict(service).is_back());
+        let caused_rollback = is_back && core.plan().assignments.get(&slot) != assigned;
+        if wanted && at_home && assigned == Some(&nodes[node].id) && !caused_rollback {
             let duplicate = |there: &&TaskOrder| (there.service, there.slot) == slot && there.id != order.id;
             return match nodes[node].containers.running().find(duplicate) {
                 Some(_) => Ok(()),
