@@ -3,7 +3,7 @@
 //! Jobs are never compared. The whole comparison is skipped, and the skip is counted in the report, in these cases:
 //!
 //! - The world has pinned services and some slot has no room. The plan then depends on which slot found room first.
-//! - Several pinned slots move, and the one that starts first changes where the others go.
+//! - A pinned slot moves, and its start changes where other moving slots go.
 //! - A service was rolled back or created its volumes in the meantime.
 //! - A node has begun or ceased to be avoided because of a start failure.
 //! - A replicated job has made progress, which may have freed its reservations.
@@ -96,17 +96,19 @@ impl Prediction {
         }
     }
 
-    /// Returns `true` if the first pinned slot that starts on its new node changes where the other pinned slots go.
+    /// Returns `true` if a moving slot gets another node once one or all of the moving pinned slots have started.
     fn depends_on_start_order(&self) -> bool {
         let mut inputs = self.inputs.clone();
         inputs.pinned.retain(|slot, _| !self.moved.contains(slot));
-        let new_pins = || self.inputs.pinned.iter().filter(|(slot, _)| self.moved.contains(slot));
+        Arc::make_mut(&mut inputs.locations).retain(|location| !self.moved.contains(&location.slot));
+        let at_first = Placement::of(inputs.clone()).assignments();
 
-        new_pins().any(|(first, node)| {
+        let new_pins: Vec<_> = self.inputs.pinned.iter().filter(|(slot, _)| self.moved.contains(slot)).collect();
+        new_pins.chunks(1).chain([new_pins.as_slice()]).any(|started| {
             let mut inputs = inputs.clone();
-            inputs.pinned.insert(*first, *node);
+            inputs.pinned.extend(started.iter().copied());
             let assignments = Placement::of(inputs).assignments();
-            new_pins().any(|(slot, node)| assignments.get(slot) != Some(node))
+            self.moved.iter().any(|slot| assignments.get(slot) != at_first.get(slot))
         })
     }
 
