@@ -93,7 +93,8 @@ fn keys(world: &World, core: &Cluster, has_manager: bool) -> Result<(), String> 
 
     let mut wanted = needed(&core.plan().assignments);
     for service in inputs.services.iter().filter(|_| has_manager) {
-        wanted.extend(service.avoided.iter().flat_map(|node| files((service.id, *node))));
+        let retries = service.avoided.iter().flat_map(|node| files((service.id, *node)));
+        wanted.extend(retries.filter(|(id, node)| encrypted.was_open_to(id, node, false)));
     }
     if has_manager && !wanted.is_empty() && inputs.nodes.iter().any(|node| !node.manager) {
         for lost in &inputs.nodes {

@@ -97,35 +97,37 @@ impl Readers {
 
     /// Grants workers the keys that they need to run these assignments.
     fn grant_needed(&mut self, ctx: &mut Context, assignments: &Assignments) {
-        let slots = self.files.keys().flat_map(|id| assignments.slots(id).map(|(_, node)| (*id, node)));
-        self.grant(ctx, &slots.collect());
-    }
+        for (service, files) in &self.files {
+            let nodes: BTreeSet<NodeId> = assignments.slots(service).map(|(_, node)| node).collect();
+            for node in nodes {
+                if ctx.intent.role_log().manages(node, false) {
+                    continue;
+                }
 
-    /// Grants keys to the workers that a service avoids after a start failure. Its slots return to them if no other
-    /// node is left.
-    fn grant_retries(&mut self, ctx: &mut Context) {
-        if self.files.is_empty() {
-            return;
-        }
-
-        let services = &ctx.plan.inputs().services;
-        let is_avoided = |(id, node): &(ServiceId, NodeId)| {
-            services.binary_search_by_key(id, |one| one.id).is_ok_and(|index| services[index].avoided.contains(node))
-        };
-        let avoided = ctx.reports.avoided().filter(is_avoided).collect();
-        self.grant(ctx, &avoided);
-    }
-
-    /// Grants each of these workers the keys of its service.
-    fn grant(&mut self, ctx: &mut Context, readers: &BTreeSet<(ServiceId, NodeId)>) {
-        for (service, node) in readers {
-            if ctx.intent.role_log().manages(*node, false) {
-                continue;
+                for id in files {
+                    if self.needed.insert((*id, node)) {
+                        grant_content_key(ctx, *id, node);
+                    }
+                }
             }
+        }
+    }
 
-            for id in self.files.get(service).into_iter().flatten() {
-                if self.needed.insert((*id, *node)) {
-                    grant_content_key(ctx, *id, *node);
+    /// Keeps keys on the workers that a service avoids after a start failure, because its slots may return to them.
+    ///
+    /// A worker can report any failure, so it gets only the keys that it has had before.
+    fn grant_retries(&mut self, ctx: &mut Context) {
+        let inputs = Arc::clone(ctx.plan.inputs());
+        for service in inputs.services.iter() {
+            for node in &service.avoided {
+                if ctx.intent.role_log().manages(*node, false) {
+                    continue;
+                }
+
+                for id in self.files.get(&service.id).into_iter().flatten() {
+                    if ctx.intent.encrypted().was_open_to(id, node, false) && self.needed.insert((*id, *node)) {
+                        grant_content_key(ctx, *id, *node);
+                    }
                 }
             }
         }
